@@ -22,7 +22,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from accelerate import Accelerator
 
@@ -74,6 +74,10 @@ SKIPPED_CASE_REASON = "it could not be used when the data were packed"
 
 _RETRY_ADVICE = "Check the address, the connection and your credentials. The same command goes on from there."
 
+_LISTING_SUFFIX = "rows.gz"
+_COPY_BLOCK_BYTES = 2**24
+_MAX_FAILURES_SHOWN = 5  # if no case at all can be read
+
 
 @dataclass(frozen=True)
 class Shard:
@@ -107,17 +111,41 @@ class Shard:
         return hash_value([FileVersion.of(path).stamp for case in self.cases for path in case.streams["video"].paths])
 
 
+class _Listing(NamedTuple):
+    """The contents of the file ``rows.gz`` beside a shard: its rows of the index, and what it was made from.
+
+    Attributes:
+        source_hash: `Shard.source_hash`; stored as ``original``.
+        videos_hash: the result of `Shard.hash_video_files`; stored as ``videos``.
+        case_hashes: the hash of each packed case; stored as ``versions``.
+        rows: the index row of each packed case.
+    """
+
+    source_hash: str
+    videos_hash: str
+    case_hashes: list[str]
+    rows: list[dict[str, Any]]
+
+    @property
+    def tar_bytes(self) -> int:
+        """The size of the shard's tar file."""
+        if not self.rows:
+            return len(TAR_END_MARKER)
+        _shard_index, size = self.rows[0]["shard"]
+        return int(size)
+
+
 def pack(data: str, settings: Sequence[str], out: str, cases_per_shard: int) -> dict[str, str]:
     """Write a data set as shards. Under ``torchrun``, the shards are divided among the processes.
 
     Args:
         data: a data set by name, or a folder or file.
         settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``.
-        out: a folder or URL: empty, or written by the same command before; cases left out then may be repaired.
+        out: a folder or URL: empty, or written by the same command before, whose skipped cases are then tried again.
         cases_per_shard: cases in a shard.
 
     Returns:
-        The reason for each case that is left out, by id. All others are packed.
+        The reason for each skipped case, by id. All others are packed.
 
     Raises:
         DataError: no case can be read, or ``out`` holds something else. StoreError: it fails.
@@ -132,41 +160,61 @@ def pack(data: str, settings: Sequence[str], out: str, cases_per_shard: int) -> 
     shards = _plan_shards(cases, cases_per_shard)
     source_hash = _hash_source(index, shards)
     is_repair = _check_destination(root, index, shards)
-    # Equal hashes merge into one key. Gathering is also a barrier: nobody writes before all have seen the destination.
-    if len(_gather_from_processes(accelerator, {source_hash: True})) > 1:
-        raise ConfigError(
-            "The processes see different data. Give all the same files, with the same times of change, and the same "
-            "pseudonym key (MEDVID_KEY_FILE)."
-        )
+    _require_same_data(accelerator, source_hash)
     layout_text = f"{counted(len(shards), 'shard')}, {counted(accelerator.num_processes, 'process')}"
     progress.say(f"packing  {counted(len(cases), 'case')} of {spec.name} into {layout_text}")
+    _print_notes(data, index, cases, progress)
+    if is_repair and accelerator.is_main_process:
+        progress.say(f"replaces the shards at {root}, which lacked cases; all that they hold is packed again or kept")
+        _remove(f"{root}/{HEADER_FILE}")  # the pack counts as unfinished until its index is written again
+
+    process_shards = shards[accelerator.process_index :: accelerator.num_processes]
+    failures = _gather_from_processes(accelerator, _write_missing_shards(root, process_shards, index, progress))
+    skipped = {**index.skipped, **failures}
+    all_failed = len(failures) == len(cases)
+    for line in describe_failures(skipped, max_cases=_MAX_FAILURES_SHOWN if all_failed else None):
+        progress.say(f"left out {line}")
+    if all_failed:
+        raise DataError("Nothing was packed: no case can be read. Mend files or settings, and repeat the command.")
+
+    if accelerator.is_main_process:
+        _store_empty_shards(root, shards, failures)
+        header = _make_header(spec, replace(index, skipped=skipped), source_hash)
+        total_bytes = _write_index_and_header(root, shards, header)
+        progress.say(f"wrote    {counted(len(cases) - len(failures), 'case')}, {total_bytes / 1e6:.1f} MB, to {root}")
+    # Wait for the main process to finish writing: a process that exits with an error stops all others.
+    _gather_from_processes(accelerator, {})
+    return skipped
+
+
+def _require_same_data(accelerator: Accelerator, source_hash: str) -> None:
+    """Raise `ConfigError` if the processes see different data.
+
+    This is also a barrier: no process writes before all have checked the destination.
+    """
+    distinct_hashes = _gather_from_processes(accelerator, {source_hash: True})
+    if len(distinct_hashes) > 1:
+        raise ConfigError(
+            "The processes see different data. Give all the same files, with the same modification times, and the "
+            "same pseudonym key (MEDVID_KEY_FILE)."
+        )
+
+
+def _print_notes(data: str, index: Index, cases: Sequence[Case], progress: Progress) -> None:
+    """Print the notes on the data set and its cases, each once, and how to trace pseudonymous ids to their files."""
     for note in dict.fromkeys((*index.notes, *collect_case_notes(cases), *collect_format_notes(cases))):
         progress.note(str(note))
     if index.paths:
         progress.say(
             f"private  shards hold no paths; medvid-run data check {shell_quote(data)} lists the file of each id"
         )
-    if is_repair and accelerator.is_main_process:
-        progress.say(f"replaces the shards at {root}, which lacked cases; all that they hold is packed again or kept")
-        _remove(f"{root}/{HEADER_FILE}")  # the pack counts as unfinished until its index is written again
-    process_shards = shards[accelerator.process_index :: accelerator.num_processes]
-    failures = _gather_from_processes(accelerator, _write_missing_shards(root, process_shards, index, progress))
-    skipped = {**index.skipped, **failures}
-    all_failed = len(failures) == len(cases)
-    for line in describe_failures(skipped, max_cases=5 if all_failed else None):
-        progress.say(f"left out {line}")
-    if all_failed:
-        raise DataError("Nothing was packed: no case can be read. Mend files or settings, and repeat the command.")
-    if accelerator.is_main_process:
-        for shard in shards:
-            # A shard without any readable case is stored empty, so that the numbers of the shards have no gap.
-            if all(case.case_id in failures for case in shard.cases):
-                _store_shard(root, shard, io.BytesIO(), [], "")
-        size = _write_index_and_header(root, shards, _make_header(spec, replace(index, skipped=skipped), source_hash))
-        progress.say(f"wrote    {counted(len(cases) - len(failures), 'case')}, {size / 1e6:.1f} MB, to {root}")
-    # Wait for the main process to finish writing: a process that exits with an error stops all others.
-    _gather_from_processes(accelerator, {})
-    return skipped
+
+
+def _store_empty_shards(root: str, shards: Sequence[Shard], failures: Mapping[str, str]) -> None:
+    """Store an empty tar file for each shard without a readable case, so that the shard numbers have no gap."""
+    for shard in shards:
+        if all(case.case_id in failures for case in shard.cases):
+            _store_shard(root, shard, io.BytesIO(), rows=[], videos_hash="")
 
 
 def _embed_file_metadata(case: Case) -> Case:
@@ -196,30 +244,32 @@ def _open_dataset(data: str, settings: Sequence[str]) -> tuple[DatasetSpec, Inde
         listed = pseudonymise_consistently(resolve(spec.index)(root, config), index, root)
         damaged = {name: reason for name, reason in listed.skipped.items() if name not in listed.unannotated}
         index = replace(index, skipped={**index.skipped, **damaged})
-    folder = str(root.parent if isinstance(root, Path) and root.is_file() else root)
-    dataset_notes = (note for note in index.notes if not as_remark(note).cases)  # notes on cases are stored with them
-    notes = tuple(reword(note, str(note).replace(folder, "DATA")) if root else note for note in dataset_notes)
-    return resolve(spec.origin)(root) if spec.origin else spec, replace(index, notes=notes)
+    dataset_notes = tuple(note for note in index.notes if not as_remark(note).cases)  # cases store their own notes
+    if root:
+        folder = str(root.parent if isinstance(root, Path) and root.is_file() else root)
+        dataset_notes = tuple(reword(note, str(note).replace(folder, "DATA")) for note in dataset_notes)
+    if spec.origin:  # the input is itself packed: describe the data set that it was made from
+        spec = resolve(spec.origin)(root)
+    return spec, replace(index, notes=dataset_notes)
 
 
 def _plan_shards(cases: Sequence[Case], cases_per_shard: int) -> list[Shard]:
     """Divide the cases into shards, in the order of the data set."""
     shards = []
-    for shard_index, first in enumerate(range(0, len(cases), cases_per_shard)):
-        shard_cases = cases[first : first + cases_per_shard]
-        versions = _hash_cases(shard_cases, lambda case: serialise_case(replace(case, notes=(), sketch="")))
-        shards.append(Shard(shard_index, first, shard_cases, versions))
+    for shard_index, first_case_index in enumerate(range(0, len(cases), cases_per_shard)):
+        shard_cases = cases[first_case_index : first_case_index + cases_per_shard]
+        case_hashes = _hash_cases(shard_cases, lambda case: serialise_case(replace(case, notes=(), sketch="")))
+        shards.append(Shard(shard_index, first_case_index, shard_cases, case_hashes))
     return shards
 
 
-def _hash_cases(cases: Sequence[Case], describe: Callable[[Case], Mapping[str, Any]]) -> dict[str, str]:
-    """Return `Shard.versions`. ``describe`` serialises a case, in the present format or in format 1."""
+def _hash_cases(cases: Sequence[Case], serialise: Callable[[Case], Mapping[str, Any]]) -> dict[str, str]:
+    """Return the hash of each case, by id. ``serialise`` describes a case in the present format or in format 1."""
 
     def hash_case(case: Case) -> str:
         other_paths = [path for name, source in case.streams.items() if name != "video" for path in source.paths]
-        return hash_value(
-            [describe(case), case.streams, [FileVersion.of(path).stamp for path in (*other_paths, find_fan_mask(case))]]
-        )
+        file_stamps = [FileVersion.of(path).stamp for path in (*other_paths, find_fan_mask(case))]
+        return hash_value([serialise(case), case.streams, file_stamps])
 
     return {case.case_id: hash_case(case) for case in cases}
 
@@ -252,16 +302,18 @@ def _check_destination(root: str, index: Index, shards: Sequence[Shard]) -> bool
     if "://" not in root:
         remove_abandoned(Path(root))
     names = _list_file_names(root)
-    if others := [name for name in names if not name.startswith(PREFIX)]:
-        raise DataError(f"{root} holds something else, such as {others[0]}. Choose another --out.")
-    if (head := read_header(root)) is None or head.original == _hash_source(index, shards):
+    if foreign_names := [name for name in names if not name.startswith(PREFIX)]:
+        raise DataError(f"{root} holds something else, such as {foreign_names[0]}. Choose another --out.")
+    header = read_header(root)
+    if header is None or header.original == _hash_source(index, shards):
         return False
     format_1_shards = [shard.in_format_1 for shard in shards]
-    if head.original == _hash_source(index, format_1_shards):
+    if header.original == _hash_source(index, format_1_shards):
         return False
-    versions = {version for shard in (*shards, *format_1_shards) for version in shard.versions.values()}
-    listings = (_read_listing(f"{root}/{name[:-3]}rows.gz") for name in names if name.endswith(".tar"))
-    if head.skipped and all(listing and versions.issuperset(listing["versions"]) for listing in listings):
+    current_hashes = {case_hash for shard in (*shards, *format_1_shards) for case_hash in shard.versions.values()}
+    shard_stems = [name.removesuffix(".tar") for name in names if name.endswith(".tar")]
+    listings = (_read_listing(f"{root}/{stem}.{_LISTING_SUFFIX}") for stem in shard_stems)
+    if header.skipped and all(listing and current_hashes.issuperset(listing.case_hashes) for listing in listings):
         return True
     raise DataError(
         f"{root} holds other data, or these as they were before a change, or in shards of another size. Choose "
@@ -284,35 +336,40 @@ def _write_missing_shards(root: str, shards: Sequence[Shard], index: Index, prog
     return failures
 
 
-def _read_listing(url: str) -> dict[str, Any] | None:
-    """Return the listing that `_store_shard` wrote beside a shard; None if it is missing or truncated.
-
-    Its keys are ``original`` (`Shard.source_hash`), ``videos`` (`Shard.hash_video_files`), ``versions`` (those of the
-    packed cases) and ``rows``. Each row's ``shard`` is the shard's index and the size of its tar file in bytes.
-    """
+def _read_listing(url: str) -> _Listing | None:
+    """Return the listing that `_store_shard` wrote beside a shard; None if it is missing or truncated."""
     try:
-        listing = parse_json(gzip.decompress(read_file(url) or b""))
-        return {key: listing[key] for key in ("original", "videos", "versions", "rows")}
+        stored = parse_json(gzip.decompress(read_file(url) or b""))
+        return _Listing(
+            source_hash=stored["original"],
+            videos_hash=stored["videos"],
+            case_hashes=stored["versions"],
+            rows=stored["rows"],
+        )
     except OSError, EOFError, zlib.error, ValueError, KeyError, TypeError:
         return None
 
 
-def _read_matching_listing(root: str, shard: Shard) -> dict[str, Any] | None:
+def _read_matching_listing(root: str, shard: Shard) -> _Listing | None:
     """Return the listing of a shard; None if it is missing, truncated or made from other data."""
-    listing = _read_listing(f"{root}/{format_shard_name(shard.index, 'rows.gz')}")
-    if listing and (listing["original"] == shard.source_hash or listing["original"] == shard.in_format_1.source_hash):
-        return listing
-    return None
+    listing = _read_listing(f"{root}/{format_shard_name(shard.index, _LISTING_SUFFIX)}")
+    if listing is None:
+        return None
+    is_match = listing.source_hash == shard.source_hash or listing.source_hash == shard.in_format_1.source_hash
+    return listing if is_match else None
 
 
 def _is_complete(root: str, shard: Shard) -> bool:
-    """Whether a shard is there with all its cases as they are now: those that could not be read are tried again."""
+    """Whether a shard is stored with all of its cases, none of which has changed since."""
     listing = _read_matching_listing(root, shard)
-    if listing is None or len(listing["rows"]) < len(shard.cases) or listing["videos"] != shard.hash_video_files():
+    if listing is None:
+        return False
+    has_skipped_cases = len(listing.rows) < len(shard.cases)
+    if has_skipped_cases or listing.videos_hash != shard.hash_video_files():
         return False
     url = f"{root}/{format_shard_name(shard.index)}"
-    size = retry(url, lambda system, path: system.exists(path) and system.size(path), _RETRY_ADVICE)
-    return bool(size == listing["rows"][0]["shard"][1])
+    stored_bytes = retry(url, lambda system, path: system.exists(path) and system.size(path), _RETRY_ADVICE)
+    return bool(stored_bytes == listing.tar_bytes)
 
 
 def _write_shard(root: str, shard: Shard, index: Index) -> dict[str, str]:
@@ -321,9 +378,8 @@ def _write_shard(root: str, shard: Shard, index: Index) -> dict[str, str]:
     failures = {}
     unlabelled_ids = {case.case_id for case in index.unlabelled}
     videos_hash = shard.hash_video_files()  # before reading, so that a file that changes meanwhile is packed again
-    destination = Path(root).expanduser().absolute()  # patient images stay on the same disk as their shard
-    folder = None if "://" in root else next(filter(Path.is_dir, (destination, *destination.parents)))
-    with tempfile.TemporaryFile(dir=folder, prefix=".") as tar:  # a kill leaves nothing of it
+    # Not in the system's temporary folder: patient images stay on the same disk as their shard.
+    with tempfile.TemporaryFile(dir=_find_existing_folder(root), prefix=".") as tar:  # a kill leaves nothing of it
         for key, case in enumerate(shard.cases, shard.first_case_index):
             try:
                 if case.case_id in unlabelled_ids:
@@ -338,8 +394,16 @@ def _write_shard(root: str, shard: Shard, index: Index) -> dict[str, str]:
     return failures
 
 
+def _find_existing_folder(root: str) -> Path | None:
+    """Return the destination folder, or else its nearest parent that exists; None if the destination is a URL."""
+    if "://" in root:
+        return None
+    destination = Path(root).expanduser().absolute()
+    return next(filter(Path.is_dir, (destination, *destination.parents)))
+
+
 def _store_shard(root: str, shard: Shard, tar: IO[bytes], rows: Sequence[Mapping[str, Any]], videos_hash: str) -> None:
-    """End a tar file and copy it; then write its listing: its rows of the index, and what they were made from."""
+    """Terminate a tar file and copy it to the destination; then write its `_Listing`."""
     tar.write(TAR_END_MARKER)
     listing = {
         "original": shard.source_hash,
@@ -351,13 +415,13 @@ def _store_shard(root: str, shard: Shard, tar: IO[bytes], rows: Sequence[Mapping
     def copy(system: Any, path: str) -> None:
         tar.seek(0)
         with system.open(path, "wb") as file:
-            while block := tar.read(2**24):
+            while block := tar.read(_COPY_BLOCK_BYTES):
                 file.write(block)
 
-    url = f"{root}/{format_shard_name(shard.index, 'rows.gz')}"
-    _write_file(url, b"")  # an earlier shard's listing must not survive if the copy is interrupted
+    listing_url = f"{root}/{format_shard_name(shard.index, _LISTING_SUFFIX)}"
+    _write_file(listing_url, b"")  # an earlier shard's listing must not survive if the copy is interrupted
     retry(f"{root}/{format_shard_name(shard.index)}", copy, _RETRY_ADVICE)
-    _write_file(url, gzip.compress(json.dumps(listing).encode(), mtime=0))
+    _write_file(listing_url, gzip.compress(json.dumps(listing).encode(), mtime=0))
 
 
 def _remove(url: str) -> None:
@@ -374,7 +438,7 @@ def _write_file(url: str, content: bytes) -> None:
     retry(url, put, _RETRY_ADVICE)
 
 
-def _make_header(spec: DatasetSpec, index: Index, original: str) -> ShardsHeader:
+def _make_header(spec: DatasetSpec, index: Index, source_hash: str) -> ShardsHeader:
     """Return the header of the packed data set, still without the hash of the index."""
     return ShardsHeader(
         format=FORMAT,
@@ -385,7 +449,7 @@ def _make_header(spec: DatasetSpec, index: Index, original: str) -> ShardsHeader
         skipped={f"(unnamed {number})": SKIPPED_CASE_REASON for number in range(1, len(index.skipped) + 1)},
         notes=tuple(map(str, index.notes)),
         remarks=list_informational_notes(index.notes),
-        original=original,
+        original=source_hash,
         index="",
     )
 
@@ -402,20 +466,22 @@ def _write_index_and_header(root: str, shards: Sequence[Shard], header: ShardsHe
             )
         # Serialise the cases again: the listing of a kept shard in format 1 lacks some of their fields.
         cases = {case.case_id: case for case in shard.cases}
-        rows = [{**row, "case": serialise_case(cases[row["case"]["case_id"]])} for row in listing["rows"]]
+        rows = [{**row, "case": serialise_case(cases[row["case"]["case_id"]])} for row in listing.rows]
         chunks.append(gzip.compress("".join(f"{json.dumps(row)}\n" for row in rows).encode(), mtime=0))
-        total_bytes += rows[0]["shard"][1] if rows else len(TAR_END_MARKER)
-    expected_names = {
-        HEADER_FILE,
-        INDEX_FILE,
-        *(format_shard_name(shard.index, ending) for shard in shards for ending in ("tar", "rows.gz")),
-    }
-    for name in _list_file_names(root):
-        # Remove the numbered files that an earlier attempt with more shards has left.
-        if name not in expected_names and name.removeprefix(PREFIX)[:6].isdecimal():
-            _remove(f"{root}/{name}")
+        total_bytes += listing.tar_bytes
+    _remove_surplus_shards(root, shards)
     content = b"".join(chunks)
     _write_file(f"{root}/{INDEX_FILE}", content)
     header = replace(header, index=digest(content))
     _write_file(f"{root}/{HEADER_FILE}", json.dumps(dataclasses.asdict(header), indent=2).encode())
     return total_bytes
+
+
+def _remove_surplus_shards(root: str, shards: Sequence[Shard]) -> None:
+    """Remove the numbered files that an earlier attempt with more shards has left."""
+    shard_files = {format_shard_name(shard.index, suffix) for shard in shards for suffix in ("tar", _LISTING_SUFFIX)}
+    expected_names = {HEADER_FILE, INDEX_FILE, *shard_files}
+    for name in _list_file_names(root):
+        is_numbered = name.removeprefix(PREFIX)[:6].isdecimal()
+        if is_numbered and name not in expected_names:
+            _remove(f"{root}/{name}")

@@ -19,8 +19,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="key=value",
         nargs="*",
         default=[],
-        help="clip.adapt=false shows the frames to the network as they are; clip.adapt=true adapts them even for a "
-        "model that does not record the form of its training videos",
+        help="clip.adapt=false turns test-time normalisation off; clip.adapt=true turns it on, even for a model that "
+        "does not store the appearance statistics of its training videos",
     )
     parser.add_argument("--out", metavar="DIR", type=Path, default=Path("predictions"), help="default: predictions")
     add_options(parser, "device", "precision")

@@ -45,7 +45,7 @@ class StreamResult:
         frames: received.
         predicted: of these, those predicted.
         dropped: of these, those dropped because the model was busy.
-        skipped: of these, those left out to keep the model's rate and stride.
+        skipped: of these, those skipped to keep the model's frame rate and stride.
         seconds: from the first frame to the last score.
         work: time the model took for a frame.
         latency: time from a frame's arrival to its score, waiting included.

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 import av
 import av.error
@@ -55,7 +56,7 @@ def iterate_live_frames(path: str, device_format: str | None = None, idle_s: flo
         path: a video, DICOM or NIfTI file, a folder of images that may still be growing, an address that FFmpeg opens
             or, with ``device_format``, a capture device.
         device_format: FFmpeg's name of the device's kind: ``v4l2`` (Linux), ``avfoundation`` (macOS), ``dshow``
-            (Windows), ``lavfi`` (a synthetic picture).
+            (Windows), ``lavfi`` (a synthetic test image).
         idle_s: a folder is considered complete after this many seconds without a new file.
 
     Raises:
@@ -69,7 +70,8 @@ def iterate_live_frames(path: str, device_format: str | None = None, idle_s: flo
         yield from _watch_folder(Path(path), idle_s)
     else:
         fps = video.probe_fps(path)
-        yield from (LiveFrame(frame_index, *frame, fps) for frame_index, frame in enumerate(video.iterate(path)))
+        for frame_index, (image, time_s) in enumerate(video.iterate(path)):
+            yield LiveFrame(frame_index, image, time_s, fps)
 
 
 def open_cine(path: Path, black_out: bool) -> Case | None:
@@ -103,7 +105,7 @@ def _decode_live_source(path: str, device_format: str | None) -> Iterator[LiveFr
         container = av.open(path, format=device_format, options=get_decoder_options())
     except (av.error.FFmpegError, OSError, ValueError) as error:
         raise DataError(
-            f"{source_name} cannot be opened ({error}). Check its name, and with a device --device-format."
+            f"{source_name} cannot be opened ({error}). Check its name and, for a device, --device-format."
         ) from error
     frame_index = 0
     with container:
@@ -128,69 +130,98 @@ def _decode_live_source(path: str, device_format: str | None) -> Iterator[LiveFr
 
 
 def _watch_folder(folder: Path, idle_s: float) -> Iterator[LiveFrame]:
-    """Yield the images of a folder, each as soon as it is complete. They must be added in ascending order of name.
-
-    Listing a folder takes longer the more files it contains. Therefore, while frames arrive with rising numbers, the
-    next one is looked up by its name.
-    """
-    num_read = num_consecutive = 0  # the latter counts the latest frames whose numbers rose by exactly 1
-    last_name = ""
-    last_frame_time = last_listing_time = time.monotonic()
+    """Yield the images of a folder, each as soon as it is complete. They must be added in ascending order of name."""
+    watcher = _FolderWatcher(folder, idle_s)
     while True:
-        next_name = _increment_name(last_name)
-        now = time.monotonic()
-        # Three cases: the expected next name exists; it is not overdue yet, so wait for it; or list the folder.
-        # ``newest`` is the name of the last file in the folder, the only one that may still be being written.
-        if num_consecutive >= MIN_CONSECUTIVE_FRAMES and (folder / next_name).exists():
-            names = [next_name]
-            newest = "" if (folder / _increment_name(next_name)).exists() else next_name
-        elif num_consecutive >= MIN_CONSECUTIVE_FRAMES and now - max(last_frame_time, last_listing_time) <= min(
-            LISTING_INTERVAL_S, idle_s
-        ):
+        poll_time = time.monotonic()
+        new_images = watcher.find_new_images(poll_time)
+        if new_images is None:
             time.sleep(POLL_INTERVAL_S)
             continue
-        else:
-            names, newest = _list_new_images(folder, last_name, num_read)
-            last_listing_time = now
-        num_read_before = num_read
-        for name in names:
-            is_finished = name != newest or time.monotonic() - last_frame_time > idle_s
-            image = _read_complete_image(folder / name, must_be_complete=is_finished)
-            if image is None:
-                break
-            yield LiveFrame(num_read, image, None)
-            num_consecutive = num_consecutive + 1 if name == _increment_name(last_name) else 0
-            last_name = name
-            num_read += 1
-            last_frame_time = time.monotonic()
-        if num_read == num_read_before:
-            if now - last_frame_time > idle_s:
+        num_read_before = watcher.num_read
+        yield from watcher.read(new_images)
+        if watcher.num_read == num_read_before:
+            if watcher.has_timed_out(poll_time):
                 break
             time.sleep(POLL_INTERVAL_S)
-    if not num_read:
+    if not watcher.num_read:
         raise DataError(f"{folder} holds no image ({', '.join(SUFFIXES)}), and none came for {idle_s:g} seconds.")
 
 
-def _list_new_images(folder: Path, last_name: str, num_read: int) -> tuple[list[str], str]:
-    """Return the names of the images that follow ``last_name``, in order, and the name of the newest image.
+class _NewImages(NamedTuple):
+    """Image files that have not been read yet.
+
+    Attributes:
+        names: their names, in order.
+        newest_name: the last file of the folder, the only one that may still be being written; empty if none may be.
+    """
+
+    names: list[str]
+    newest_name: str
+
+
+class _FolderWatcher:
+    """Finds and reads the new images of a growing folder.
+
+    Listing a folder takes longer the more files it contains. Therefore, while frames arrive with consecutive numbers,
+    the next one is looked up by its name.
+    """
+
+    def __init__(self, folder: Path, idle_s: float) -> None:
+        self._folder = folder
+        self._idle_s = idle_s
+        self.num_read = 0
+        self._num_consecutive = 0  # the latest frames whose numbers rose by exactly 1
+        self._last_name = ""
+        self._last_frame_time = time.monotonic()
+        self._last_listing_time = self._last_frame_time
+
+    def find_new_images(self, now: float) -> _NewImages | None:
+        """Return the images to read next; None if the expected one is missing, but it is too early for a listing."""
+        if self._num_consecutive >= MIN_CONSECUTIVE_FRAMES:
+            expected_name = _increment_name(self._last_name)
+            if (self._folder / expected_name).exists():
+                has_successor = (self._folder / _increment_name(expected_name)).exists()
+                return _NewImages([expected_name], newest_name="" if has_successor else expected_name)
+            waited_s = now - max(self._last_frame_time, self._last_listing_time)
+            if waited_s <= min(LISTING_INTERVAL_S, self._idle_s):
+                return None
+        self._last_listing_time = now
+        return _list_new_images(self._folder, self._last_name, self.num_read)
+
+    def read(self, new_images: _NewImages) -> Iterator[LiveFrame]:
+        """Yield the images as frames, and stop at one that is still being written."""
+        for name in new_images.names:
+            must_be_complete = name != new_images.newest_name or self.has_timed_out(time.monotonic())
+            image = _read_complete_image(self._folder / name, must_be_complete)
+            if image is None:
+                return
+            yield LiveFrame(self.num_read, image, time_s=None)
+            is_consecutive = name == _increment_name(self._last_name)
+            self._num_consecutive = self._num_consecutive + 1 if is_consecutive else 0
+            self._last_name = name
+            self.num_read += 1
+            self._last_frame_time = time.monotonic()
+
+    def has_timed_out(self, now: float) -> bool:
+        """Whether no frame has arrived for more than ``idle_s`` seconds."""
+        return now - self._last_frame_time > self._idle_s
+
+
+def _list_new_images(folder: Path, last_name: str, num_read: int) -> _NewImages:
+    """List the folder, and return the images that follow ``last_name``, which is empty before the first frame.
 
     Raises:
-        DataError: there are more files before it than were taken: one came late. Or they are not one sequence.
+        DataError: a file arrived out of order, or the images are not one sequence.
     """
-    with os.scandir(folder) as entries:
-        images = {entry.name for entry in entries if entry.name.lower().endswith(SUFFIXES) and entry.name[0] != "."}
-    # A mask of the ultrasound sector is no frame. The test for "fan." only saves time.
-    images = {name for name in images if "fan." not in name or not is_fan_mask(Path(name))}
-    names = sort_frame_names(sorted(images | ({last_name} if last_name else set()), key=natural_key))
-    frames = {path.name for path in drop_other_streams([folder / name for name in names])}
-    names = [name for name in names if name in frames or name == last_name]
-    numbered = [folder / name for name in names if any(map(str.isdigit, name))]
+    names = _list_frame_names(folder, last_name)
+    numbered_paths = [folder / name for name in names if any(map(str.isdigit, name))]
     if not last_name:
-        _require_one_recording(numbered)
-        check_frame_order(list(map(str, numbered)))
+        _require_one_recording(numbered_paths)
+        check_frame_order(list(map(str, numbered_paths)))
     elif names[-1] != last_name:
-        with suppress(UnclearTimesError):  # a clock that has just filled another minute
-            _require_one_recording(numbered)
+        with suppress(UnclearTimesError):  # timestamps in the names are ambiguous just after a new minute begins
+            _require_one_recording(numbered_paths)
     num_earlier = names.index(last_name) + 1 if last_name else 0
     new_names = names[num_earlier:]
     if num_earlier > num_read:
@@ -198,7 +229,20 @@ def _list_new_images(folder: Path, last_name: str, num_read: int) -> tuple[list[
             f"A file was added to {folder} after {last_name} was taken, but comes before it by name. A stream only "
             "goes forward: number the files in the order in which they are written."
         )
-    return new_names[:MAX_NAMES_PER_LISTING], new_names[-1] if new_names else ""
+    return _NewImages(new_names[:MAX_NAMES_PER_LISTING], newest_name=new_names[-1] if new_names else "")
+
+
+def _list_frame_names(folder: Path, last_name: str) -> list[str]:
+    """Return the names of a folder's frames, in order. ``last_name`` is among them even if its file was deleted."""
+    with os.scandir(folder) as entries:
+        images = {entry.name for entry in entries if entry.name.lower().endswith(SUFFIXES) and entry.name[0] != "."}
+    # A mask of the ultrasound sector is no frame. The test for "fan." only saves time.
+    images = {name for name in images if "fan." not in name or not is_fan_mask(Path(name))}
+    if last_name:
+        images.add(last_name)
+    names = sort_frame_names(sorted(images, key=natural_key))
+    frame_names = {path.name for path in drop_other_streams([folder / name for name in names])}
+    return [name for name in names if name in frame_names or name == last_name]
 
 
 def _require_one_recording(paths: list[Path]) -> None:
@@ -215,16 +259,14 @@ def _require_one_recording(paths: list[Path]) -> None:
 def _increment_name(name: str) -> str:
     """The name with the next number, ``frame_0010.png`` after ``frame_0009.png``; empty if there is no number."""
     match = _NUMBERED_NAME.fullmatch(name)
-    return f"{match[1]}{int(match[2]) + 1:0{len(match[2])}}{match[3]}" if match else ""
+    if not match:
+        return ""
+    prefix, digits, suffix = match.groups()
+    return f"{prefix}{int(digits) + 1:0{len(digits)}}{suffix}"
 
 
 def _read_complete_image(path: Path, must_be_complete: bool) -> Array | None:
-    """Read an image; None if it is still being written.
-
-    Args:
-        path: the file.
-        must_be_complete: whether it must be complete by now.
-    """
+    """Read an image. If it cannot be decoded yet, return None, or raise `DataError` if it ``must_be_complete``."""
     try:
         return np.array(read_image(str(path)))  # a copy: Pillow's own array is read-only, about which PyTorch warns
     except DataError:

@@ -1,4 +1,4 @@
-"""Write the masks of a stream as they come, a video with their overlay, and the table of its lesions."""
+"""Write the outputs of a live segmentation: a mask per frame, an overlay video, and the table of lesions."""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -25,45 +25,76 @@ _MAX_OVERLAY_SIDE = 640
 """A larger overlay would take longer to encode than a network takes to segment the frame."""
 
 _TEXT_SEARCH_INTERVAL = 50
-"""Every so many frames, one is searched for burned-in text, which is blacked out in the overlay."""
+"""Number of frames between two searches for burned-in text, which is blacked out in the overlay."""
 
 
 @contextmanager
 def record_masks(folder: Path, output: OutputSpec) -> Iterator[Callable[[LiveFrame], None]]:
     """Yield a function that writes an analysed frame's mask at once. The overlay is complete when the block ends."""
-    (folder / MASK_FOLDER).mkdir(parents=True)
-    searched_images = deque[Array](maxlen=2)
-    text = BurnedInText()
-    first: LiveFrame | None = None  # drawn only when the second frame arrives, which determines the frame rate
+    mask_folder = folder / MASK_FOLDER
+    mask_folder.mkdir(parents=True)
+    with VideoWriter(folder / OVERLAY_FILE) as writer:
+        overlay = _OverlayVideo(writer, output)
 
-    def draw(frame: LiveFrame, first: LiveFrame) -> None:
-        """Append a frame with its mask to the overlay video, whose size follows from the first frame."""
-        height, width = first.image.shape[:2]
-        image = resize_image(frame.image, compute_display_size(height, width, MIN_VIDEO_SIDE, _MAX_OVERLAY_SIDE))
-        overlay.append(overlay_prediction(image, frame.answers[output.name].numpy(), len(output.classes)))
+        def record(frame: LiveFrame) -> None:
+            _write_mask(frame, mask_folder, output)
+            overlay.add(frame)
 
-    def record(frame: LiveFrame) -> None:
-        nonlocal text, first
-        unfinished = folder / MASK_FOLDER / ".next.png"  # a program that watches the folder never reads half a file
-        save_mask(frame.answers[output.name].numpy(), unfinished, output.classes)
-        unfinished.replace(folder / MASK_FOLDER / f"{frame.number:06}.png")
-        if first is None or overlay.frames % _TEXT_SEARCH_INTERVAL == _TEXT_SEARCH_INTERVAL - 1:
-            searched_images.appendleft(frame.image.copy())
-            text = BurnedInText.find(list(searched_images))
-        frame = replace(frame, image=text.black_out(frame.image))
-        if first is None:
-            first = frame
-            return
-        if not overlay.frames:
-            step_s = (frame.time_s or 0.0) - (first.time_s or 0.0)
-            overlay.fps = choose_display_fps(1 / step_s if step_s else None)
-            draw(first, first)
-        draw(frame, first)
-
-    with VideoWriter(folder / OVERLAY_FILE) as overlay:
         yield record
-        if first and not overlay.frames:
-            draw(first, first)
+        overlay.finish()
+
+
+def _write_mask(frame: LiveFrame, folder: Path, output: OutputSpec) -> None:
+    """Write a frame's mask atomically, so that a program that watches the folder never reads half a file."""
+    temporary_path = folder / ".next.png"
+    save_mask(frame.answers[output.name].numpy(), temporary_path, output.classes)
+    temporary_path.replace(folder / f"{frame.number:06}.png")
+
+
+class _OverlayVideo:
+    """A video of the frames with their predicted masks, in which burned-in text is blacked out.
+
+    The frame rate follows from the times of the first two frames, so the first is held back until the second arrives.
+    """
+
+    def __init__(self, writer: VideoWriter, output: OutputSpec) -> None:
+        self._writer = writer
+        self._output = output
+        self._first_frame: LiveFrame | None = None
+        self._searched_images = deque[Array](maxlen=2)  # the latest images that were searched for text, newest first
+        self._text = BurnedInText()
+
+    def add(self, frame: LiveFrame) -> None:
+        """Add the next frame of the stream."""
+        frame = self._black_out_text(frame)
+        if self._first_frame is None:
+            self._first_frame = frame
+            return
+        if not self._writer.frames:  # this is the second frame
+            interval_s = (frame.time_s or 0.0) - (self._first_frame.time_s or 0.0)
+            self._writer.fps = choose_display_fps(1 / interval_s if interval_s else None)
+            self._encode(self._first_frame)
+        self._encode(frame)
+
+    def finish(self) -> None:
+        """Write the first frame if it is still held back, because no other followed."""
+        if self._first_frame is not None and not self._writer.frames:
+            self._encode(self._first_frame)
+
+    def _black_out_text(self, frame: LiveFrame) -> LiveFrame:
+        is_search_due = (self._writer.frames + 1) % _TEXT_SEARCH_INTERVAL == 0
+        if self._first_frame is None or is_search_due:
+            self._searched_images.appendleft(frame.image.copy())
+            self._text = BurnedInText.find(list(self._searched_images))
+        return replace(frame, image=self._text.black_out(frame.image))
+
+    def _encode(self, frame: LiveFrame) -> None:
+        """Append a frame with its mask. The first frame determines the size of the video."""
+        assert self._first_frame is not None
+        height, width = self._first_frame.image.shape[:2]
+        image = resize_image(frame.image, compute_display_size(height, width, MIN_VIDEO_SIDE, _MAX_OVERLAY_SIDE))
+        mask = frame.answers[self._output.name].numpy()
+        self._writer.append(overlay_prediction(image, mask, len(self._output.classes)))
 
 
 @contextmanager
@@ -76,13 +107,14 @@ def record_lesions(file: IO[str], output: OutputSpec) -> Iterator[Callable[[Live
     write_lines(file, [columns])
     tracked_lesions: list[Lesion] = []
 
-    def update(present: Sequence[Lesion]) -> None:
-        numbers = {lesion.number for lesion in present}
-        write_lines(file, (map(lesion.row.get, columns) for lesion in tracked_lesions if lesion.number not in numbers))
+    def write_ended_lesions(current_lesions: Sequence[Lesion]) -> None:
+        current_numbers = {lesion.number for lesion in current_lesions}
+        ended_lesions = [lesion for lesion in tracked_lesions if lesion.number not in current_numbers]
+        write_lines(file, (map(lesion.row.get, columns) for lesion in ended_lesions))
         file.flush()
-        tracked_lesions[:] = present
+        tracked_lesions[:] = current_lesions
 
     try:
-        yield lambda frame: update(frame.lesions)
+        yield lambda frame: write_ended_lesions(frame.lesions)
     finally:
-        update(())
+        write_ended_lesions(current_lesions=())

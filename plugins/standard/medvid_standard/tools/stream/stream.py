@@ -21,9 +21,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
-from torch import nn
+from torch import Tensor, nn
 
 from medvid.formatting import counted
 from medvid.media.video import probe_fps
@@ -56,6 +56,9 @@ from medvid_standard.tools.stream.streamer import Streamer as Streamer
 TABLE_FILE = "stream.csv"
 LATENCY_FILE = "latency.json"
 
+_MAX_CONSOLE_VALUES = 6
+"""The console's status line shows at most this many values of a frame."""
+
 Row = dict[str, Any]
 
 
@@ -86,11 +89,7 @@ def predict_stream(
     if predictor.loaded and (runs := predictor.loaded.runs):
         raise ConfigError(f"A stream is predicted by one model, not by several. Name one run: {shell_quote(runs[0])}.")
     streamer = Streamer(predictor.model, predictor.device, adapt=adapt)
-    predictor.announce(STREAM_SUBJECT)
-    if mask_output := find_mask_output(predictor.info.outputs):
-        areas = [f"area/{name}" for name in mask_output.mask_classes[1:]]
-        predictor.say("note", warn_of_measurements(predictor.info.agreement, areas))
-    predictor.say("note", list(streamer.list_notes()))
+    _print_model_notes(predictor, streamer)
 
     is_stored = device_format is None and (Path(path).is_file() or Path(path).is_dir())  # unlike a pipe or a device
     # A cine (DICOM, NIfTI, NRRD) is complete on disk, so it can be normalised as a whole before it is played.
@@ -98,8 +97,9 @@ def predict_stream(
         frames = play_cine(_normalise_cine(streamer, video, predictor))
     else:
         frames = iterate_live_frames(path, device_format, idle_s)
-        # The header of a video file is read only for a model that lists lesions, which needs the pixel spacing.
-        video = _probe_video(Path(path)) if is_stored and mask_output and mask_output.lesions else None
+        mask_output = find_mask_output(predictor.info.outputs)
+        needs_pixel_spacing = mask_output is not None and bool(mask_output.lesions)  # to measure the lesions
+        video = _probe_video(Path(path)) if is_stored and needs_pixel_spacing else None
     streamer.warm_up()
     streamer.begin(lambda remark: predictor.say(remark.kind, [remark.text]), video)
 
@@ -127,6 +127,15 @@ def predict_stream(
         console.finish(result, folder)
 
 
+def _print_model_notes(predictor: Predictor, streamer: Streamer) -> None:
+    """Print what the user should know about the model before the first frame is read."""
+    predictor.announce(STREAM_SUBJECT)
+    if mask_output := find_mask_output(predictor.info.outputs):
+        areas = [f"area/{name}" for name in mask_output.mask_classes[1:]]
+        predictor.say("note", warn_of_measurements(predictor.info.agreement, areas))
+    predictor.say("note", list(streamer.list_notes()))
+
+
 @contextmanager
 def _remove_outputs_on_failure(folder: Path) -> Iterator[None]:
     """Remove what was written before the disk or the memory ran out, so that the command can be repeated."""
@@ -149,17 +158,19 @@ def _remove_outputs_on_failure(folder: Path) -> Iterator[None]:
 def _normalise_cine(streamer: Streamer, cine: Case, predictor: Predictor) -> Case:
     """Return a cine with the intensity scale and orientation of the training data; turn off the streamer's scaling."""
     info = streamer.info
-    adapts = info.uses_test_time_normalisation(streamer.clip.adapt)
+    normalises = info.uses_test_time_normalisation(streamer.clip.adapt)
     # Masks and points must stay in the file's pixel coordinates, so for them only the intensities are normalised.
-    keeps_pixels = any(output.task in ("points", "segmentation") for output in info.outputs)
+    keeps_coordinates = any(output.task in ("points", "segmentation") for output in info.outputs)
     with suppress(DataError):  # the frames before a damaged one are still predicted
-        predictor.say("caution", list(list_input_warnings(info, cine, adapts and not keeps_pixels)))
-    if not adapts:
+        predictor.say("caution", list(list_input_warnings(info, cine, normalises and not keeps_coordinates)))
+    if not normalises:
         return cine
     if info.form.reading:
         # The cine is scaled below. Clear the streamer's statistics, so that it does not scale each frame again.
         streamer.info = replace(info, form=replace(info.form, reading=StorageStatistics()))
-    return scale_video(cine, get_reading(info).stretches) if keeps_pixels else harmonise_video(info, cine)[0]
+    if keeps_coordinates:
+        return scale_video(cine, get_reading(info).stretches)
+    return harmonise_video(info, cine)[0]
 
 
 def _probe_video(file: Path) -> Case | None:
@@ -204,58 +215,76 @@ def stream(
             written.
     """
     mask_output = find_mask_output(streamer.info.outputs)
-    output_paths = [path]
-    if mask_output:
-        output_paths += [path.with_name(name) for name in (MASK_FOLDER, OVERLAY_FILE, Lesion.TABLE)]
-    for output_path in output_paths:
-        if output_path.exists():
-            raise DataError(f"{output_path} is there already. Choose another --out.")
-    if path.parent.exists() and not path.parent.is_dir():
-        raise DataError(f"{path.parent} is a file; it must be a folder. Choose another --out.")
+    _require_unused_paths(path, writes_masks=mask_output is not None)
     result = result or StreamResult()
     arrivals = (replace(frame, arrived_s=time.perf_counter()) for frame in frames)
-    intake = _FrameReader(streamer.admit(arrivals), queue_size, drop)
-    intake.start()
+    reader = _FrameReader(streamer.admit(arrivals), queue_size, drop)
+    reader.start()
     started_s = time.perf_counter()
     with ExitStack() as files:
         write = None  # the files are opened at the first prediction, whose row gives the columns
         try:
-            for admitted in itertools.islice(intake, max_frames):
-                begun_s = time.perf_counter()
-                frame = streamer.analyse(admitted)
-                row = _tabulate(streamer, frame)
-                work_s = time.perf_counter() - begun_s
-                latency_s = begun_s + work_s - frame.arrived_s
-                row |= {"work_ms": round(1e3 * work_s, 3), "latency_ms": round(1e3 * latency_s, 3)}
-                if frame.cautions is not None:
-                    row["cautions"] = frame.cautions
+            for admitted in itertools.islice(reader, max_frames):
+                frame, row, timing = _predict_timed(streamer, admitted)
                 write = write or _open_files(files, path, list(row), mask_output)
                 write(frame, row)
-                result.work.add(work_s)
-                result.latency.add(latency_s)
+                result.work.add(timing.work_s)
+                result.latency.add(timing.latency_s)
                 result.predicted += 1
                 show(frame, row)
         except KeyboardInterrupt:
             pass
         finally:
-            intake.waiting.shutdown(immediate=True)
+            reader.waiting.shutdown(immediate=True)
             result.seconds = time.perf_counter() - started_s
-            result.dropped = intake.dropped
+            result.dropped = reader.dropped
             result.skipped = streamer.pacer.skipped
-            result.frames = intake.num_received + result.skipped
-    if intake.error is not None:
-        raise intake.error
+            result.frames = reader.num_received + result.skipped
+    if reader.error is not None:
+        raise reader.error
     return result
+
+
+def _require_unused_paths(table: Path, writes_masks: bool) -> None:
+    """Raise `DataError` if an output of the stream exists already, or if its folder is a file."""
+    output_paths = [table]
+    if writes_masks:
+        output_paths += [table.with_name(name) for name in (MASK_FOLDER, OVERLAY_FILE, Lesion.TABLE)]
+    for output_path in output_paths:
+        if output_path.exists():
+            raise DataError(f"{output_path} is there already. Choose another --out.")
+    if table.parent.exists() and not table.parent.is_dir():
+        raise DataError(f"{table.parent} is a file; it must be a folder. Choose another --out.")
+
+
+class _FrameTiming(NamedTuple):
+    """Seconds for one frame: ``work_s`` to predict it, and ``latency_s`` from its arrival to its prediction."""
+
+    work_s: float
+    latency_s: float
+
+
+def _predict_timed(streamer: Streamer, frame: LiveFrame) -> tuple[LiveFrame, Row, _FrameTiming]:
+    """Predict one frame; return it with its predictions, its complete row of ``stream.csv``, and its timing."""
+    started_s = time.perf_counter()
+    frame = streamer.analyse(frame)
+    row = _tabulate(streamer, frame)
+    work_s = time.perf_counter() - started_s
+    latency_s = started_s + work_s - frame.arrived_s
+    row |= {"work_ms": round(1e3 * work_s, 3), "latency_ms": round(1e3 * latency_s, 3)}
+    if frame.cautions is not None:
+        row["cautions"] = frame.cautions
+    return frame, row, _FrameTiming(work_s, latency_s)
 
 
 class _FrameReader(threading.Thread):
     """A producer thread that reads frames into a bounded queue. Iterating yields them until the source ends."""
 
-    def __init__(self, frames: Iterator[LiveFrame], length: int, drop: bool) -> None:
+    def __init__(self, frames: Iterator[LiveFrame], queue_size: int, drop: bool) -> None:
         super().__init__(daemon=True, name="medvid-intake")
         self._frames = frames
         self._drop = drop
-        self.waiting = queue.Queue[LiveFrame](length)
+        self.waiting = queue.Queue[LiveFrame](queue_size)
         self.num_received = 0
         self.dropped = 0
         self.error: BaseException | None = None
@@ -292,23 +321,29 @@ def _tabulate(streamer: Streamer, frame: LiveFrame) -> Row:
     for output in streamer.info.outputs:
         if task_of(output).belongs_to == "pixel":
             row |= {f"area_pixels/{name}": area for name, area in streamer.measure_areas(predictions).items()}
-            continue
-        numbers = predictions[output.name].reshape(-1).tolist()
-        names = [f"{output.name}/{label}" for label in task_of(output).labels(output)]
-        row |= zip(names if len(numbers) > 1 else [output.name], numbers, strict=True)
-        if output.name + ALARM in predictions:
-            row[f"alarm/{output.name}"] = int(predictions[output.name + ALARM])
-        for kind, suffix in (("weighted", WEIGHTED_SUFFIX), ("confidence", CONFIDENCE_SUFFIX)):
-            if (values := predictions.get(output.name + suffix)) is not None:
-                names = [f"{kind}/{output.name}/{name}" for name in output.classes]
-                row |= zip(names, values.flatten().tolist(), strict=True)
+        else:
+            row |= _tabulate_output(output, predictions)
     for decision in Decision.all_for(streamer.info, predictions):
         row |= decision.columns
     # The first row fixes the table's columns, so every regressed value gets a column ``withheld/``, even if empty.
-    measured = [
+    regressed_names = [
         name for output in streamer.info.outputs if output.task == "regression" for name in list_column_suffixes(output)
     ]
-    return row | {f"withheld/{name}": frame.withheld.get(name, "") for name in (*measured, *frame.withheld)}
+    return row | {f"withheld/{name}": frame.withheld.get(name, "") for name in (*regressed_names, *frame.withheld)}
+
+
+def _tabulate_output(output: OutputSpec, predictions: Mapping[str, Tensor]) -> Row:
+    """Return the columns of an output that is not a mask: its values, and any alarm, weighted values or confidences."""
+    numbers = predictions[output.name].reshape(-1).tolist()
+    names = [f"{output.name}/{label}" for label in task_of(output).labels(output)]
+    row: Row = dict(zip(names if len(numbers) > 1 else [output.name], numbers, strict=True))
+    if output.name + ALARM in predictions:
+        row[f"alarm/{output.name}"] = int(predictions[output.name + ALARM])
+    for prefix, suffix in (("weighted", WEIGHTED_SUFFIX), ("confidence", CONFIDENCE_SUFFIX)):
+        if (values := predictions.get(output.name + suffix)) is not None:
+            names = [f"{prefix}/{output.name}/{name}" for name in output.classes]
+            row |= zip(names, values.flatten().tolist(), strict=True)
+    return row
 
 
 def _open_files(
@@ -344,20 +379,20 @@ class _Console:
     def __init__(self, info: ModelInfo, progress: Progress) -> None:
         self._info = info
         self._progress = progress
-        self._previous: Row = {}
-        self._lesion_count = 0
+        self._previous_row: Row = {}
+        self._num_lesions = 0
 
     def show(self, frame: LiveFrame, row: Row) -> None:
         time_text = f"at frame {frame.number}" + ("" if frame.time_s is None else f" ({frame.time_s:.2f} s)")
         for lesion in frame.lesions:
             if lesion.start_frame == frame.number:
-                self._lesion_count += 1
+                self._num_lesions += 1
                 self._progress.say(f"found    {lesion.name} {time_text}, with confidence {lesion.confidence:.3f}")
         for name in self._info.alarms:
             is_on = row.get(f"alarm/{name}", 0)
-            if is_on != self._previous.get(f"alarm/{name}", 0):
+            if is_on != self._previous_row.get(f"alarm/{name}", 0):
                 self._progress.say(f"alarm    {name} {'begins' if is_on else 'ends'} {time_text}")
-        self._previous = row
+        self._previous_row = row
         self._progress.live(_describe_row(row, self._info.outputs))
 
     def finish(self, result: StreamResult, folder: Path) -> None:
@@ -366,15 +401,15 @@ class _Console:
         write_json(folder / LATENCY_FILE, result.summarise())
         for line in result.describe():
             self._progress.say(line)
-        masks = find_mask_output(self._info.outputs)
-        beside = f", with {MASK_FOLDER} and {OVERLAY_FILE} beside it" if masks else ""
+        mask_output = find_mask_output(self._info.outputs)
+        beside = f", with {MASK_FOLDER} and {OVERLAY_FILE} beside it" if mask_output else ""
         self._progress.say(f"wrote    {folder / TABLE_FILE}{beside}")
-        if masks and masks.lesions:
-            self._progress.say(f"listed   {counted(self._lesion_count, 'lesion')} in {folder / Lesion.TABLE}")
+        if mask_output and mask_output.lesions:
+            self._progress.say(f"listed   {counted(self._num_lesions, 'lesion')} in {folder / Lesion.TABLE}")
 
 
 def _describe_row(row: Mapping[str, Any], outputs: Iterable[OutputSpec]) -> str:
-    """Describe one frame in a few words, beginning with its present class."""
+    """Return the console's status line for a frame: its most probable class first, then the other values."""
     numbers = {name: value for name, value in row.items() if isinstance(value, float) and name != "time_s"}
     entries = []
     for output in outputs:
@@ -384,4 +419,4 @@ def _describe_row(row: Mapping[str, Any], outputs: Iterable[OutputSpec]) -> str:
     for name, value in numbers.items():
         if not name.startswith("threshold/"):
             entries.append(f"{name} withheld" if row.get(f"withheld/{name}") else f"{name} {value:.3f}")
-    return f"frame {row['frame']}: {', '.join(entries[:6])}"
+    return f"frame {row['frame']}: {', '.join(entries[:_MAX_CONSOLE_VALUES])}"

@@ -63,8 +63,8 @@ class Streamer:
         self.info = get_model_info(model)
         self.predictor = Predictor.load(model, device=device, trained=trained)
         self.clip = self.info.clip_config(adapt=adapt)
-        self._abilities = self.predictor.abilities
-        _require_streaming(self._abilities)
+        self._capabilities = self.predictor.abilities
+        _require_streaming(self._capabilities)
         self.reset()
 
     def reset(self) -> None:
@@ -73,15 +73,15 @@ class Streamer:
 
     def begin(self, say: RemarkCallback, video: Case | None = None) -> None:
         """Start a new stream, whose warnings and notes are passed to ``say``. ``video`` provides the pixel spacing."""
-        abilities = replace(self._abilities, info_override=self.info)
+        capabilities = replace(self._capabilities, info_override=self.info)
         windows = Windows(ClipPlan(self.clip, self.info.clip), 1, self.predictor.device)
-        pacer, *later_steps = build_pipeline(abilities, self.info.outputs, windows, video, live=say).stages
+        pacer, *later_steps = build_pipeline(capabilities, self.info.outputs, windows, video, live=say).stages
         assert isinstance(pacer, LiveSubsampler)
         self.pacer = pacer  # the command runs it in another thread, so that skipped frames never wait in its queue
         self._later_stages = Pipeline[LiveFrame](later_steps)
         self._frame_numbers = itertools.count()
         self._predictions: dict[str, Tensor] = {}
-        self.withheld = Withheld.for_model(abilities.model)
+        self.withheld = Withheld.for_model(capabilities.model)
         self.lesions: list[Lesion] = []
 
     @property
@@ -92,9 +92,9 @@ class Streamer:
 
     def list_notes(self) -> Iterator[str]:
         """Yield what a user should know about the frames that the model reads."""
-        if not self._abilities.is_causal and self._abilities.temporal_stage is not None:
+        if not self._capabilities.is_causal and self._capabilities.temporal_stage is not None:
             yield "each frame is segmented alone, since the temporal stage needs later ones (model.causal)"
-        elif not self._abilities.is_causal:
+        elif not self._capabilities.is_causal:
             yield "each frame is segmented alone, as in training"
         if rate := self.info.rate / self.clip.stride:
             yield f"the model analyses the stream at {rate:.3g} fps, and skips the other frames"
@@ -168,9 +168,9 @@ class Streamer:
         return output
 
 
-def _require_streaming(abilities: Capabilities) -> None:
+def _require_streaming(capabilities: Capabilities) -> None:
     """Raise `ConfigError` if the model needs more than the frames received so far."""
-    info = get_model_info(abilities.model)
+    info = get_model_info(capabilities.model)
     model = f"Model {info.spec.name!r}"
     if info.preprocess:
         raise ConfigError(
@@ -186,15 +186,16 @@ def _require_streaming(abilities: Capabilities) -> None:
         )
     if info.clip.streams != ("video",):
         raise ConfigError(f"{model} needs {', '.join(info.clip.streams)}; only video can stream.")
-    if isinstance(abilities.model, Ensemble):
+    if isinstance(capabilities.model, Ensemble):
         raise ConfigError("A stream is predicted by one model, not by several. Name one run.")
     # A model that is not causal can still stream if it predicts only masks, and can segment a frame without the others.
-    supports_single_frames = info.frames == 1 or abilities.temporal_stage is not None
-    if not abilities.is_causal and (list_non_mask_outputs(info.outputs) or not supports_single_frames):
+    supports_single_frames = info.frames == 1 or capabilities.temporal_stage is not None
+    segments_frames_independently = supports_single_frames and not list_non_mask_outputs(info.outputs)
+    if not capabilities.is_causal and not segments_frames_independently:
         if info.spec.base:
             raise ConfigError(
-                f"{model} cannot stream: frame by frame, its changed network does not give the answers for a whole "
-                "clip. Use medvid-run predict."
+                f"{model} cannot stream: frame by frame, its modified network does not give the same predictions as "
+                "for a whole clip. Use medvid-run predict."
             )
         # Called for its error, in which the network itself says how to train a causal version.
-        abilities.network.initial_state(1)
+        capabilities.network.initial_state(1)
