@@ -16,7 +16,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             tasks=DENSE_TASKS,
             index=f"{layouts}.echo_phantom:index",
             config="medvid_standard.phantoms.echo:EchoPhantomConfig",
-            card=make_card(summary="Beating hearts in ultrasound, drawn on the fly: nothing to download"),
+            card=make_card(summary="Beating hearts in ultrasound, rendered on the fly: nothing to download"),
         ),
         DatasetSpec(
             name="echo-landmarks",
@@ -206,7 +206,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             folders=("labeled-data",),
             sidecars=True,
             index=f"{layouts}.deeplabcut:index",
-            card=make_card(summary="The labelled pictures of a DeepLabCut or Lightning Pose project."),
+            card=make_card(summary="The labelled images of a DeepLabCut or Lightning Pose project."),
         ),
         DatasetSpec(
             name="annotated",
@@ -215,7 +215,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             index="medvid_standard.annotated:index",
             unlabelled="medvid_standard.annotated:unlabelled",
             config="medvid_standard.annotated:AnnotatedConfig",
-            card=make_card(summary="Drawn and model-labelled masks from medvid-run annotate."),
+            card=make_card(summary="Manual and model-labelled masks from medvid-run annotate."),
         ),
         DatasetSpec(
             name="shards",

@@ -77,7 +77,7 @@ def medvid_losses() -> list[LossSpec]:
             config="medvid_standard.losses.config:RecallConfig",
             capturable=True,
             card=make_card(
-                summary="Cross-entropy, each class weighted by the share of its pixels that is missed.",
+                summary="Cross-entropy, each class weighted by the fraction of its pixels that is missed.",
                 paper="Tian et al., Striking the Right Balance: Recall Loss for Semantic Segmentation, ICRA 2022",
             ),
         ),

@@ -49,18 +49,18 @@ _HELD_OUT_SEED = "dataset.seed=20261224"
 
 QUESTIONS: Mapping[str, BenchmarkQuestion] = {
     "heart": BenchmarkQuestion(
-        "Outline the left ventricle and its wall in every frame",
-        "echo-phantom",
-        "segmentation",
-        "dice",
-        (_HELD_OUT_SEED, "dataset.cases=150", "split.val=0.05", "split.test=0.76"),
+        title="Outline the left ventricle and its wall in every frame",
+        data="echo-phantom",
+        task="segmentation",
+        metric="dice",
+        settings=(_HELD_OUT_SEED, "dataset.cases=150", "split.val=0.05", "split.test=0.76"),
     ),
     "gait": BenchmarkQuestion(
-        "Who of these walking people has a spinal deformity?",
-        "gait-phantom",
-        "classification",
-        "accuracy",
-        (
+        title="Who of these walking people has a spinal deformity?",
+        data="gait-phantom",
+        task="classification",
+        metric="accuracy",
+        settings=(
             _HELD_OUT_SEED,
             "dataset.patients=240",
             "dataset.videos_per_patient=[1,1]",
@@ -69,24 +69,24 @@ QUESTIONS: Mapping[str, BenchmarkQuestion] = {
         ),
     ),
     "order": BenchmarkQuestion(
-        "Are the frames of this beating heart in order, reversed or shuffled?",
-        "motion-phantom",
-        "classification",
-        "accuracy",
-        ("dataset.question=order", "dataset.patients=260", "split.test=0.4"),
+        title="Are the frames of this beating heart in order, reversed or shuffled?",
+        data="motion-phantom",
+        task="classification",
+        metric="accuracy",
+        settings=("dataset.question=order", "dataset.patients=260", "split.test=0.4"),
     ),
     "ejection-fraction": BenchmarkQuestion(
-        "How much of its blood does this heart eject, in percent?",
-        "motion-phantom",
-        "regression",
-        "mae",
-        (_HELD_OUT_SEED, "dataset.question=ejection_fraction", "dataset.patients=260", "split.test=0.4"),
+        title="How much of its blood does this heart eject, in percent?",
+        data="motion-phantom",
+        task="regression",
+        metric="mae",
+        settings=(_HELD_OUT_SEED, "dataset.question=ejection_fraction", "dataset.patients=260", "split.test=0.4"),
     ),
     "camus": BenchmarkQuestion(
-        "Outline the left ventricle, its wall and the left atrium, in patients",
-        "camus",
-        "segmentation",
-        "dice",
+        title="Outline the left ventricle, its wall and the left atrium, in patients",
+        data="camus",
+        task="segmentation",
+        metric="dice",
         source="https://www.creatis.insa-lyon.fr/Challenge/camus/",
     ),
 }
@@ -99,13 +99,10 @@ def list_eligible_models(
     """Return the installed models that support a question; those that need pretrained weights only if requested."""
     model_names = []
     for spec in plugins.specs(ModelSpec):
-        needs_other_data = "preprocess" in spec.recipe and spec.recipe.get("dataset") != question.data
         name = plugins.name_of("model", spec)
-        if (
-            question.task in spec.tasks
-            and not needs_other_data
-            and (name in requested_models or not spec.needs_weights)
-        ):
+        needs_other_data = "preprocess" in spec.recipe and spec.recipe.get("dataset") != question.data
+        is_opt_in = spec.needs_weights and name not in requested_models
+        if question.task in spec.tasks and not needs_other_data and not is_opt_in:
             model_names.append(name)
     return model_names
 
@@ -139,7 +136,7 @@ def write_board(
     models_by_question = _select_models(question_names, models, folders)
     tables: list[Table] = []
     notes: list[str] = []
-    reasons: list[str] = []
+    failure_reasons: list[str] = []
     comparisons: dict[str, Comparison] = {}
     for name, eligible_models in models_by_question.items():
         question = QUESTIONS[name]
@@ -155,16 +152,16 @@ def write_board(
         except MedvidError as error:
             comparison = None
             failures["The comparison"] = _summarise_error(error)
-        reasons += failures.values()
+        failure_reasons += failures.values()
         if comparison is None:
-            notes.append(f"No model answered the question {name}. {_describe_failures(failures)}")
+            notes.append(f"No model has a result for the question {name}. {_describe_failures(failures)}")
         else:
             write_comparison(comparison, out / name)
             comparisons[name] = comparison
             tables.append(_tabulate_question(question, comparison, failures))
             _write_markdown(comparisons, tables, notes, out)  # a board stopped halfway shows what is done
-    if reasons and not comparisons:
-        raise ConfigError(f"No model could answer. The first reason: {reasons[0]}")
+    if failure_reasons and not comparisons:
+        raise ConfigError(f"No model has a result. The first reason: {failure_reasons[0]}")
     for note in notes:
         log(f"note     {note}")
     _write_markdown(comparisons, tables, notes, out)

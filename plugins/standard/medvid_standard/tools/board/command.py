@@ -1,6 +1,6 @@
 """Train every installed model on the same fixed questions, and write one table for each: board.md.
 
-Each model answers with its preset small. Finished runs are kept, stopped ones resumed: repeat the command after a stop,
+Each model uses its preset small. Finished runs are kept, stopped ones resumed: repeat the command after a stop,
 or after installing another model.
 """
 

@@ -1,4 +1,4 @@
-"""Check a data set before training: read every video and mask, and show what is wrong or lopsided.
+"""Check a data set before training: read every video and mask, and show what is wrong or imbalanced.
 
 Exit code 0: training can start; 1: something should be mended first.
 """
@@ -27,7 +27,7 @@ def run(arguments: argparse.Namespace) -> None:
     from medvid.system.progress import Progress
     from medvid_core.errors import DataError
     from medvid_standard.tools.check.findings import check_data
-    from medvid_standard.tools.check.page import format_findings, is_of_other_data, write_findings
+    from medvid_standard.tools.check.page import format_findings, holds_other_data, write_findings
 
     require_dataset_overrides(arguments.settings)
     data = Path(arguments.data).resolve()
@@ -42,7 +42,7 @@ def run(arguments: argparse.Namespace) -> None:
     progress.say("\n".join(format_findings(findings)), stdout=True)
     if arguments.out is None:  # folders in different places may have the same name
         folders = (out.with_name(f"{out.name}-{number}") if number > 1 else out for number in itertools.count(1))
-        out = next(folder for folder in folders if not is_of_other_data(folder, findings))
+        out = next(folder for folder in folders if not holds_other_data(folder, findings))
     progress.say(f"wrote    {write_findings(out, findings)}")
     if findings.paths:
         progress.say(write_paths(out, findings.paths))

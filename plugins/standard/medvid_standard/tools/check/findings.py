@@ -1,6 +1,6 @@
 """Inspect every video and mask of a data set, and list what would stop a training or bias its result.
 
-`check_data` does the work of ``medvid-run data check``, and `medvid_standard.tools.check.page` presents its `Findings`.
+`check_data` does the work of ``medvid-run data check``, and `medvid_standard.tools.check.page` presents its `DataCheckFindings`.
 They have three levels: *problems* stop a training or cost it cases, *warnings* name shortcuts that a model could learn,
 and *remarks* are for information. Each ``_describe_`` function returns the remarks on one topic, often none.
 """
@@ -39,13 +39,15 @@ from medvid_standard.formats.placed_masks import NIFTI_FILES, SEGMENTS, SLICES
 from medvid_standard.tools.check.reading import CaseInspection, read_case
 
 _SHORT_CLIP_FRAMES = 8
-"""A clip of fewer frames is very short if it also has at most a quarter of the usual number."""
+"""A clip of fewer frames is very short if it also has at most a quarter of the median number."""
+
+_MAX_DUPLICATE_NOTES = 3
 
 _QUICK_NOTE = "at most three frames of each video were checked"
 
 
 @dataclass(frozen=True)
-class Findings:
+class DataCheckFindings:
     """The result of a check.
 
     Attributes:
@@ -54,11 +56,11 @@ class Findings:
         outputs: what there is to predict.
         inspections: the result for every case that the data set lists.
         problems: what would stop a training, or make it skip cases.
-        remarks: notes that the user should read, but need not act on.
-        paths: see `Index`.
+        remarks: notes that the user should read. Those that report an assumption or a possible mistake come first.
+        paths: the file of each case whose id is a pseudonym; see `Index`.
         warnings: shortcuts: metadata columns that predict a label without the video.
-        synthetic: see `Index`.
-        num_suspect_notes: how many of the first remarks report that something was assumed, or may be wrong.
+        synthetic: whether the videos are generated.
+        num_suspect_notes: how many of the first remarks report an assumption or a possible mistake.
         quick: whether only a few frames and masks of each video were read.
         recorded_problems: if the data cannot be opened, what the page shows in place of ``problems``, whose text may
             name patients.
@@ -78,7 +80,7 @@ class Findings:
     recorded_problems: Sequence[str] = ()
 
 
-def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progress) -> Findings:
+def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progress) -> DataCheckFindings:
     """Open a data set as training does, then read its videos and masks.
 
     Args:
@@ -99,17 +101,17 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     try:
         index = index_dataset(spec, root, config, user_path=Path(data))
     except DataError as error:
-        return Findings(spec.name, root, (), (), [str(error)], recorded_problems=[describe_for_record(error)])
+        return DataCheckFindings(
+            spec.name,
+            root,
+            outputs=(),
+            inspections=(),
+            problems=[str(error)],
+            recorded_problems=[describe_for_record(error)],
+        )
     inspections, problems = _inspect_cases(index, quick, progress)
     usable = [inspection for inspection in inspections if not inspection.problem]
-    suspect_notes = [note for note in index.notes if as_remark(note).needs_action]
-    if find_mask_output(index.outputs) and not quick:
-        suspect_notes += _describe_empty_masks(usable, config)
-    if not index.synthetic:
-        suspect_notes += [*_describe_mask_like_frames(inspections), *_describe_unusual_clips(usable)]
-        if not quick:
-            suspect_notes += _describe_duplicate_masks(usable)
-    suspect_notes += _describe_unused_masks(index.cases)
+    suspect_notes = _list_suspect_notes(index, inspections, config, quick)
     informative_notes = [note for note in index.notes if not as_remark(note).needs_action]
     notes = [*suspect_notes, *informative_notes, *_describe_privacy_risks(inspections)]
     if quick:
@@ -120,14 +122,14 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     except DataError as error:
         problems.append(str(error))
     warnings = list_shortcut_warnings(find_shortcuts([inspection.case for inspection in usable], index.outputs))
-    return Findings(
-        spec.name,
-        root,
-        index.outputs,
-        inspections,
-        problems,
-        list(map(str, notes)),
-        index.paths,
+    return DataCheckFindings(
+        name=spec.name,
+        root=root,
+        outputs=index.outputs,
+        inspections=inspections,
+        problems=problems,
+        remarks=list(map(str, notes)),
+        paths=index.paths,
         warnings=warnings,
         synthetic=index.synthetic,
         num_suspect_notes=len(suspect_notes),
@@ -135,7 +137,23 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     )
 
 
-def _check_unlabelled(path: Path, settings: Sequence[str], reason: str, quick: bool, progress: Progress) -> Findings:
+def _list_suspect_notes(index: Index, inspections: Sequence[CaseInspection], config: object, quick: bool) -> list[Note]:
+    """Return the notes which report that something was assumed, or may be wrong."""
+    usable = [inspection for inspection in inspections if not inspection.problem]
+    notes = [note for note in index.notes if as_remark(note).needs_action]
+    if find_mask_output(index.outputs) and not quick:
+        notes += _describe_empty_masks(usable, config)
+    if not index.synthetic:
+        notes += [*_describe_mask_like_frames(inspections), *_describe_unusual_clips(usable)]
+        if not quick:
+            notes += _describe_duplicate_masks(usable)
+    notes += _describe_unused_masks(index.cases)
+    return notes
+
+
+def _check_unlabelled(
+    path: Path, settings: Sequence[str], reason: str, quick: bool, progress: Progress
+) -> DataCheckFindings:
     """Check videos that match no data set layout: they can be used for prediction, but not for training.
 
     Raises:
@@ -155,7 +173,16 @@ def _check_unlabelled(path: Path, settings: Sequence[str], reason: str, quick: b
         *_describe_privacy_risks(inspections),
     ]
     remarks = [*map(str, notes), *([_QUICK_NOTE] if quick else [])]
-    return Findings("videos without annotation", path, (), inspections, problems, remarks, index.paths, quick=quick)
+    return DataCheckFindings(
+        name="videos without annotation",
+        root=path,
+        outputs=(),
+        inspections=inspections,
+        problems=problems,
+        remarks=remarks,
+        paths=index.paths,
+        quick=quick,
+    )
 
 
 def _describe_empty_masks(inspections: Sequence[CaseInspection], config: object) -> list[str]:
@@ -163,17 +190,26 @@ def _describe_empty_masks(inspections: Sequence[CaseInspection], config: object)
     inspections = [inspection for inspection in inspections if not is_declared_healthy(inspection.case)]
     contents = {inspection.case.case_id: inspection.content for inspection in inspections}
     notes = warn_of_empty_masks([inspection.case for inspection in inspections], contents, config)
-    masks = {
+    mask_sources = {
         inspection.case.case_id: inspection.case.streams["mask"]
         for inspection in inspections
         if inspection.content.annotated
     }
-    # The outer slices of a stack often show no object. They are not reported if another slice in the same files does.
-    stacks = {name: source.paths for name, source in masks.items() if source.reader in (SLICES, NIFTI_FILES, SEGMENTS)}
-    nonempty_stacks = {paths for name, paths in stacks.items() if any(contents[name].presence)}
-    empty = [name for name in masks if not any(contents[name].presence) and stacks.get(name) not in nonempty_stacks]
-    if empty and getattr(config, "mask_empty", "") != "absent":
-        notes.append(f"{counted(len(empty), 'case')} with nothing but empty masks: {join_truncated(empty)}")
+    ids_with_object = {case_id for case_id in mask_sources if any(contents[case_id].presence)}
+    # The outer slices of a volume often show no object. They are not reported if another slice in the same files does.
+    volume_readers = (SLICES, NIFTI_FILES, SEGMENTS)
+    volume_paths = {
+        case_id: source.paths for case_id, source in mask_sources.items() if source.reader in volume_readers
+    }
+    volumes_with_object = {paths for case_id, paths in volume_paths.items() if case_id in ids_with_object}
+    empty_ids = [
+        case_id
+        for case_id in mask_sources
+        if case_id not in ids_with_object and volume_paths.get(case_id) not in volumes_with_object
+    ]
+    empty_means_absent = getattr(config, "mask_empty", "") == "absent"
+    if empty_ids and not empty_means_absent:
+        notes.append(f"{counted(len(empty_ids), 'case')} with nothing but empty masks: {join_truncated(empty_ids)}")
     return notes
 
 
@@ -185,7 +221,8 @@ def _describe_unused_masks(cases: Sequence[Case]) -> list[str]:
     names = []
     for folder, folder_masks in itertools.groupby(sorted(masks), key=lambda path: path.parent):
         unused = [path for path in list_files(folder, SUFFIXES) if str(path) not in used]
-        names += [path.name for path, mask in find_owners(list(folder_masks), unused).items() if mask.stem in path.stem]
+        mask_by_file = find_owners(list(folder_masks), unused)
+        names += [path.name for path, mask in mask_by_file.items() if mask.stem in path.stem]
     if not names:
         return []
     return [
@@ -211,32 +248,46 @@ def _describe_mask_like_frames(inspections: Sequence[CaseInspection]) -> list[st
 
 def _describe_unusual_clips(inspections: Sequence[CaseInspection]) -> list[str]:
     """Return a note for each of black frames, very short clips, and masks that do not follow their frames."""
-    notes = []
-    median_frames = statistics.median_high([inspection.case.frames for inspection in inspections] or [0])
-    videos = [
-        inspection.case
-        for inspection in inspections
-        if inspection.case.frames > 1 or inspection.case.streams["video"].reader != "frames"
+    return [
+        *_describe_black_frames(inspections),
+        *_describe_short_clips([inspection.case for inspection in inspections]),
+        *_describe_copied_masks(inspections),
     ]
-    # Single images do not count as short clips, unless there is only one, which may then be a mistake.
-    clips = videos if len(inspections) - len(videos) > 1 else [inspection.case for inspection in inspections]
-    black = [
+
+
+def _describe_black_frames(inspections: Sequence[CaseInspection]) -> list[str]:
+    descriptions = [
         f"{inspection.case.case_id} (frame {join_truncated(list(map(str, inspection.black_frames)), 3)})"
         for inspection in inspections
         if inspection.black_frames
     ]
-    if black:
-        notes.append(f"{counted(len(black), 'case')} with black frames: {join_truncated(black)}")
-    if short := [case for case in clips if case.frames < _SHORT_CLIP_FRAMES and 4 * case.frames <= median_frames]:
-        names = join_truncated([f"{case.case_id} ({counted(case.frames, 'frame')})" for case in short])
-        notes.append(f"{counted(len(short), 'very short clip')}, where {median_frames} frames are usual: {names}")
-    if copied := [inspection.case.case_id for inspection in inspections if inspection.has_identical_masks]:
-        notes.append(
-            f"{counted(len(copied), 'case')} whose masks are identical although the frames differ: "
-            f"{join_truncated(copied)}. That is right only if the object stands still; "
-            "otherwise keep the mask of the frame that was drawn on"
-        )
-    return notes
+    if not descriptions:
+        return []
+    return [f"{counted(len(descriptions), 'case')} with black frames: {join_truncated(descriptions)}"]
+
+
+def _describe_short_clips(cases: Sequence[Case]) -> list[str]:
+    median_frames = statistics.median_high([case.frames for case in cases] or [0])
+    videos = [case for case in cases if case.frames > 1 or case.streams["video"].reader != "frames"]
+    # Still images do not count as short clips, unless there is only one, which may then be a mistake.
+    num_stills = len(cases) - len(videos)
+    clips = videos if num_stills > 1 else cases
+    short_clips = [case for case in clips if case.frames < _SHORT_CLIP_FRAMES and 4 * case.frames <= median_frames]
+    if not short_clips:
+        return []
+    names = join_truncated([f"{case.case_id} ({counted(case.frames, 'frame')})" for case in short_clips])
+    return [f"{counted(len(short_clips), 'very short clip')}, where {median_frames} frames are usual: {names}"]
+
+
+def _describe_copied_masks(inspections: Sequence[CaseInspection]) -> list[str]:
+    case_ids = [inspection.case.case_id for inspection in inspections if inspection.has_identical_masks]
+    if not case_ids:
+        return []
+    return [
+        f"{counted(len(case_ids), 'case')} whose masks are identical although the frames differ: "
+        f"{join_truncated(case_ids)}. That is right only if the object stands still; "
+        "otherwise keep only the mask of the frame that was annotated"
+    ]
 
 
 def _describe_duplicate_masks(inspections: Sequence[CaseInspection]) -> list[str]:
@@ -245,8 +296,11 @@ def _describe_duplicate_masks(inspections: Sequence[CaseInspection]) -> list[str
     for inspection in inspections:
         if any(inspection.content.presence) and inspection.case.recording:
             recordings.setdefault(inspection.content.digest, {})[inspection.case.recording] = inspection.case.case_id
-    shared = [list(names.values()) for names in recordings.values() if len(names) > 1]
-    return [f"{join_truncated(names)} have identical masks, although their videos differ" for names in shared[:3]]
+    duplicate_groups = [list(case_ids.values()) for case_ids in recordings.values() if len(case_ids) > 1]
+    return [
+        f"{join_truncated(case_ids)} have identical masks, although their videos differ"
+        for case_ids in duplicate_groups[:_MAX_DUPLICATE_NOTES]
+    ]
 
 
 def _has_masks_as_frames(case: Case) -> bool:
@@ -283,12 +337,12 @@ def _describe_training_setup(index: Index, inspections: Sequence[CaseInspection]
     cases = [inspection.case for inspection in inspections]
     contents = {inspection.case.case_id: inspection.content for inspection in inspections}
     notes = []
-    masks = find_mask_output(index.outputs)
-    if masks and not quick and (lesions := find_lesion_classes(masks, cases)):
+    mask_output = find_mask_output(index.outputs)
+    if mask_output and not quick and (lesion_classes := find_lesion_classes(mask_output, cases)):
         notes.append(
-            f"training takes these classes for lesions, unless you set train.lesions: {join_truncated(lesions)}"
+            f"training takes these classes for lesions, unless you set train.lesions: {join_truncated(lesion_classes)}"
         )
-        if not has_empty_frames(replace(masks, lesions=lesions), contents.values()):
+        if not has_empty_frames(replace(mask_output, lesions=lesion_classes), contents.values()):
             notes.append(NO_HEALTHY_FRAMES)
     if names := [name for name in index.skipped if name in index.unannotated]:
         notes.append(
@@ -297,4 +351,5 @@ def _describe_training_setup(index: Index, inspections: Sequence[CaseInspection]
         )
     if unannotated_ids := [case.case_id for case in cases if not has_target(case, *index.outputs)]:
         notes.append(f"{counted(len(unannotated_ids), 'case')} without annotation: {join_truncated(unannotated_ids)}")
-    return [*notes, *try_splitting(cases, index.outputs, contents, quick and bool(masks))]
+    masks_were_sampled = quick and bool(mask_output)
+    return [*notes, *try_splitting(cases, index.outputs, contents, masks_were_sampled)]

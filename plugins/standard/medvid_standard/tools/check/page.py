@@ -31,49 +31,57 @@ from medvid_core.io.tables import write_rows
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import find_mask_output, has_target, task_of
-from medvid_standard.tools.check.findings import Findings
+from medvid_standard.tools.check.findings import DataCheckFindings
 from medvid_standard.tools.check.reading import CaseInspection
 
 MAX_THUMBNAILS = 120
-"""At most this many cases have a picture: those with a problem first, then others spread evenly over the data."""
+"""At most this many cases have a thumbnail: those with a problem first, then others spread evenly over the data."""
 MAX_QUICK_THUMBNAILS = 24
 _LINE_WIDTH = 1000  # the terminal wraps longer lines itself
-_THUMBNAIL_SIDE = 240  # pixels of the longer side of a picture
+_THUMBNAIL_SIDE = 240  # pixels of the longer side
 
 
-def summarise_cases(findings: Findings) -> dict[str, str]:
+def summarise_cases(findings: DataCheckFindings) -> dict[str, str]:
     """Return the overview of a data set as label → text: cases, frames, masks, image size, frame rate, pixel size."""
     cases = [inspection.case for inspection in findings.inspections]
     if not cases:
         return {}
-    frames = sorted(case.frames for case in cases)
-    patients = len({case.group_id for case in cases})
-    num_masks = sum(case.mask_count for case in cases)
-    masks = f"on {num_masks:,} of the frames" + ("; the others are unlabelled" if num_masks < sum(frames) else "")
-    if num_model_labelled := sum(len(case.model_labelled) for case in cases):
-        masks += f"; {num_model_labelled:,} masks are model-labelled, {num_masks - num_model_labelled:,} drawn"
-    return {
-        "cases": f"{len(cases)} of {counted(patients, 'patient')}",
-        "frames": f"{sum(frames):,}, {frames[0]} to {frames[-1]} a case",
-        **({"masks": masks} if find_mask_output(findings.outputs) else {}),
-        "size": _format_counts(
-            f"{inspection.size[1]}x{inspection.size[0]}" for inspection in findings.inspections if any(inspection.size)
-        ),
-        "frame rate": _format_counts("unknown" if not case.fps else f"{case.fps:.4g} fps" for case in cases),
-        "pixel size": _format_counts("known" if case.spacing else "unknown" for case in cases),
+    frame_counts = sorted(case.frames for case in cases)
+    num_patients = len({case.group_id for case in cases})
+    sizes = [inspection.size for inspection in findings.inspections if any(inspection.size)]
+    overview = {
+        "cases": f"{len(cases)} of {counted(num_patients, 'patient')}",
+        "frames": f"{sum(frame_counts):,}, {frame_counts[0]} to {frame_counts[-1]} a case",
     }
+    if find_mask_output(findings.outputs):
+        overview["masks"] = _describe_mask_counts(cases)
+    overview["size"] = _format_counts(f"{width}x{height}" for height, width in sizes)
+    overview["frame rate"] = _format_counts(f"{case.fps:.4g} fps" if case.fps else "unknown" for case in cases)
+    overview["pixel size"] = _format_counts("known" if case.spacing else "unknown" for case in cases)
+    return overview
+
+
+def _describe_mask_counts(cases: Sequence[Case]) -> str:
+    """Say how many frames have a mask, and how many of the masks are pseudo-labels from a model."""
+    num_masks = sum(case.mask_count for case in cases)
+    text = f"on {num_masks:,} of the frames"
+    if num_masks < sum(case.frames for case in cases):
+        text += "; the others are unlabelled"
+    if num_model_labelled := sum(len(case.model_labelled) for case in cases):
+        text += f"; {num_model_labelled:,} masks are model-labelled, {num_masks - num_model_labelled:,} annotated"
+    return text
 
 
 def _format_counts(values: Iterable[str], max_values: int = 4) -> str:
     """Return ``640x480 (12), 320x240 (3)``; only the value if all are the same."""
-    count = Counter(values)
-    if len(count) == 1:
-        return next(iter(count))
-    text = ", ".join(f"{value} ({number})" for value, number in count.most_common(max_values))
-    return text + (f" and {len(count) - max_values} others" if len(count) > max_values else "")
+    counts = Counter(values)
+    if len(counts) == 1:
+        return next(iter(counts))
+    text = ", ".join(f"{value} ({number})" for value, number in counts.most_common(max_values))
+    return text + (f" and {len(counts) - max_values} others" if len(counts) > max_values else "")
 
 
-def tabulate_balance(findings: Findings) -> Table:
+def tabulate_balance(findings: DataCheckFindings) -> Table:
     """Return a row for each class: how many cases and patients hold it and, for masks, how much of them it covers."""
     rows = [row for output in findings.outputs for row in _tabulate_output(output, findings.inspections)]
     header = list(dict.fromkeys(name for row in rows for name in row))
@@ -95,20 +103,39 @@ def _tabulate_output(output: OutputSpec, inspections: Sequence[CaseInspection]) 
         cases_with_class = [
             inspection.case for inspection in inspections if f"{output.name}: {name}" in inspection.content.classes
         ]
-        coverage = {}
-        if output == find_mask_output([output]):  # a segmentation: the percentages of frames and pixels with the class
-            annotated = [inspection.content for inspection in inspections if inspection.content.annotated]
-            weights = [content.annotated for content in annotated]
-            for key, attribute in (("frames", "presence"), ("pixels", "shares")):
-                fractions = [getattr(content, attribute)[class_index] for content in annotated]
-                percent = 100 * float(np.average(fractions, weights=weights)) if annotated else 0.0
-                coverage[key] = f"{percent:.1f} %" if percent >= 0.1 or not percent else f"{percent:.1g} %"
+        if output == find_mask_output([output]):
+            coverage = _measure_mask_coverage(class_index, inspections)
         else:
-            targets = [inspection.case.frame_targets for inspection in inspections]
-            if labels := [target[output.name] for target in targets if output.name in target]:
-                coverage["frames"] = f"{sum(case_labels.count(class_index) for case_labels in labels):,}"
+            coverage = _count_labelled_frames(output, class_index, inspections)
         rows.append(_make_class_row(output, name, cases_with_class) | coverage)
     return rows
+
+
+def _measure_mask_coverage(class_index: int, inspections: Sequence[CaseInspection]) -> dict[str, str]:
+    """Return the cells ``frames`` and ``pixels``: the percentages of the annotated ones that contain a class."""
+    contents = [inspection.content for inspection in inspections if inspection.content.annotated]
+    mask_counts = [content.annotated for content in contents]
+    return {
+        "frames": _format_mean_percent([content.presence[class_index] for content in contents], mask_counts),
+        "pixels": _format_mean_percent([content.shares[class_index] for content in contents], mask_counts),
+    }
+
+
+def _format_mean_percent(fractions: Sequence[float], weights: Sequence[int]) -> str:
+    """Return a weighted mean as a percentage. A tiny one keeps a significant digit, so that it is not read as 0."""
+    percent = 100 * float(np.average(fractions, weights=weights)) if fractions else 0.0
+    return f"{percent:.1f} %" if percent >= 0.1 or not percent else f"{percent:.1g} %"
+
+
+def _count_labelled_frames(
+    output: OutputSpec, class_index: int, inspections: Sequence[CaseInspection]
+) -> dict[str, str]:
+    """Return the cell ``frames``, the number of frames with a class; no cell if the output has no frame labels."""
+    targets = [inspection.case.frame_targets for inspection in inspections]
+    labels_by_case = [target[output.name] for target in targets if output.name in target]
+    if not labels_by_case:
+        return {}
+    return {"frames": f"{sum(labels.count(class_index) for labels in labels_by_case):,}"}
 
 
 def _make_class_row(output: OutputSpec, name: str, cases: Sequence[Case]) -> dict[str, str]:
@@ -116,7 +143,7 @@ def _make_class_row(output: OutputSpec, name: str, cases: Sequence[Case]) -> dic
     return {"output": output.name, "class": name, "cases": str(len(cases)), "patients": str(len(patients))}
 
 
-def format_findings(findings: Findings) -> list[str]:
+def format_findings(findings: DataCheckFindings) -> list[str]:
     """Return the findings as text."""
     text_lines = [f"{findings.name}{f' at {findings.root}' if findings.root else ''}"]
     text_lines += [f"  {name:<10}  {value}" for name, value in summarise_cases(findings).items()]
@@ -132,7 +159,7 @@ def format_findings(findings: Findings) -> list[str]:
     return [*text_lines, "", _format_verdict(findings)]
 
 
-def _format_verdict(findings: Findings) -> str:
+def _format_verdict(findings: DataCheckFindings) -> str:
     if findings.problems:
         return "Mend the problems before training."
     if findings.num_suspect_notes:
@@ -144,7 +171,7 @@ def _format_verdict(findings: Findings) -> str:
     return "Training is safe, but mind the warnings." if findings.warnings else "Training is safe."
 
 
-def is_of_other_data(folder: Path, findings: Findings) -> bool:
+def holds_other_data(folder: Path, findings: DataCheckFindings) -> bool:
     """Whether a folder holds anything but an earlier check of the same data."""
     if not (page := folder / "check.html").is_file():
         return folder.is_file() or (folder.is_dir() and not is_empty(folder))
@@ -153,17 +180,17 @@ def is_of_other_data(folder: Path, findings: Findings) -> bool:
     return findings.root is not None and f">{escape_control_characters(findings.root)} · " not in text
 
 
-def write_findings(folder: Path, findings: Findings) -> Path:
+def write_findings(folder: Path, findings: DataCheckFindings) -> Path:
     """Write ``cases.csv``, a row for each case, and ``check.html``; return the page."""
     folder.mkdir(parents=True, exist_ok=True)
-    shown = _choose_shown(findings)
+    shown = _choose_thumbnail_cases(findings)
     by_id = {inspection.case.case_id: inspection for inspection in shown}
     thumbnails = read_in_parallel(
         lambda case: _render_thumbnail(by_id[case.case_id], findings.outputs), [inspection.case for inspection in shown]
     )
     page = render(
         "medvid_standard/tools/check/page.html",
-        found=replace(findings, problems=findings.recorded_problems or findings.problems),
+        findings=replace(findings, problems=findings.recorded_problems or findings.problems),
         num_cases=len(findings.inspections),
         verdict=_format_verdict(findings),
         overview=summarise_cases(findings),
@@ -177,12 +204,12 @@ def write_findings(folder: Path, findings: Findings) -> Path:
     )
     path = folder / "check.html"
     write_text(path, page)
-    if findings.inspections:  # written after the page, since `is_of_other_data` recognises the folder by the page
+    if findings.inspections:  # written after the page, since `holds_other_data` recognises the folder by the page
         write_rows(folder / "cases.csv", [_make_case_row(inspection) for inspection in findings.inspections])
     return path
 
 
-def _choose_shown(findings: Findings) -> list[CaseInspection]:
+def _choose_thumbnail_cases(findings: DataCheckFindings) -> list[CaseInspection]:
     """Return the cases that get a thumbnail; see `MAX_THUMBNAILS`."""
     unusable = [inspection for inspection in findings.inspections if inspection.problem]
     usable = [inspection for inspection in findings.inspections if not inspection.problem]
@@ -193,13 +220,14 @@ def _choose_shown(findings: Findings) -> list[CaseInspection]:
 
 def _make_case_row(inspection: CaseInspection) -> dict[str, Any]:
     case = inspection.case
+    height, width = inspection.size
     return {
         "case_id": case.case_id,
         "group_id": case.group_id,
         "split": case.split or "",
         "frames": case.frames,
-        "height": inspection.size[0],
-        "width": inspection.size[1],
+        "height": height,
+        "width": width,
         "fps": "" if case.fps is None else case.fps,
         "annotated_frames": inspection.content.annotated,
         "classes": "; ".join(sorted(inspection.content.classes)),
@@ -212,7 +240,7 @@ def _make_case_row(inspection: CaseInspection) -> dict[str, Any]:
 def _render_thumbnail(inspection: CaseInspection, outputs: Sequence[OutputSpec]) -> str:
     """Return the middle frame, of those that are annotated if any are, as a ``data:`` URL; empty if unreadable."""
     case = inspection.case
-    masks = find_mask_output(outputs)
+    mask_output = find_mask_output(outputs)
     frames = case.annotated or range(case.frames)
     frame = frames[len(frames) // 2] if inspection.preview_frame is None else inspection.preview_frame
     try:
@@ -220,9 +248,9 @@ def _render_thumbnail(inspection: CaseInspection, outputs: Sequence[OutputSpec])
         height, width = image.shape[:2]
         size = compute_display_size(height, width, 1, _THUMBNAIL_SIDE, case.shown_aspect)
         image = resize_image(image, size)
-        if masks is not None and "mask" in case.streams:
+        if mask_output is not None and "mask" in case.streams:
             mask = read_case_masks(case, [frame], (height, width))[0][0]
-            image = overlay_prediction(image, np.where(mask == UNLABELLED, 0, mask), len(masks.classes))
+            image = overlay_prediction(image, np.where(mask == UNLABELLED, 0, mask), len(mask_output.classes))
     except DataError:  # the caption has the problem
         return ""
     return data_uri(as_webp(Image.fromarray(image)), "image/webp")

@@ -2,10 +2,11 @@
 
 import zlib
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from medvid.cohort.contents import CaseContent
 from medvid.media.video import list_keyframes
+from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.data.readers import image_size, read_case_masks, read_images
 from medvid_core.errors import DataError
@@ -50,14 +51,33 @@ class CaseInspection:
     preview_frame: int | None = None
 
 
+@dataclass
+class _MaskCopyDetector:
+    """Detects one mask that was copied onto different frames, by the hashes of both."""
+
+    mask_hashes: set[int] = field(default_factory=set)
+    image_hashes: set[int] = field(default_factory=set)
+
+    def add(self, images: Array, masks: Array) -> None:
+        """Hash the annotated frames of a chunk. Hashing stops once two masks differ."""
+        for image, mask in zip(images, masks, strict=True):
+            if len(self.mask_hashes) < 2 and (mask != UNLABELLED).any():
+                self.mask_hashes.add(zlib.crc32(mask.tobytes()))
+                self.image_hashes.add(zlib.crc32(image.tobytes()))
+
+    @property
+    def has_copies(self) -> bool:
+        """Whether all masks are identical, although their frames differ."""
+        return len(self.mask_hashes) == 1 and len(self.image_hashes) >= _MIN_MASK_COPIES
+
+
 def read_case(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> CaseInspection:
     """Read the frames of a case and their masks; if ``quick``, at most three of each."""
-    inspection = CaseInspection(
-        case, (0, 0), _sample_content(case, outputs) if quick else CaseContent.from_case(case, outputs)
-    )
+    content = _sample_content(case, outputs) if quick else CaseContent.from_case(case, outputs)
+    # It is filled in step by step, so that it keeps what is known if a frame cannot be read.
+    inspection = CaseInspection(case, size=(0, 0), content=content)
     black_frames: list[int] = []
-    mask_hashes: set[int] = set()
-    annotated_frame_hashes: set[int] = set()
+    copy_detector = _MaskCopyDetector()
     try:
         if quick:
             chunks: Sequence[Sequence[int]] = [_choose_cheap_frames(case)]
@@ -67,35 +87,33 @@ def read_case(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> CaseIns
         for frames in chunks:
             images = read_images(case.streams["video"], frames)
             inspection = replace(inspection, size=(images.shape[1], images.shape[2]))
-            black_frames += [
-                frame for frame, image in zip(frames, images, strict=True) if image.max() <= _MAX_BLACK_LEVEL
-            ]
-            if frames[0] == 0:  # only the first chunk is tested, on up to three frames that are not empty
-                sampled_images = (image for image in images[:: 1 + len(images) // 3] if image.any())
-                inspection = replace(
-                    inspection, has_mask_like_frames={looks_like_mask(image) for image in sampled_images} == {True}
-                )
+            black_frames += _find_black_frames(frames, images)
+            if frames[0] == 0:  # only the first chunk is tested
+                inspection = replace(inspection, has_mask_like_frames=_look_like_masks(images))
             if quick:
                 inspection = replace(inspection, preview_frame=min(case.annotated or [frames[len(frames) // 2]]))
             elif "mask" in case.streams:
-                for image, mask in zip(images, read_case_masks(case, frames, inspection.size)[0], strict=True):
-                    # Look for one mask copied onto different frames. Hashing stops once two masks differ.
-                    if len(mask_hashes) < 2 and (mask != UNLABELLED).any():
-                        mask_hashes.add(zlib.crc32(mask.tobytes()))
-                        annotated_frame_hashes.add(zlib.crc32(image.tobytes()))
+                copy_detector.add(images, masks=read_case_masks(case, frames, inspection.size)[0])
         marks = find_marks(case)
     except DataError as error:
         return replace(inspection, problem=str(error))
-    is_copied = (
-        len(mask_hashes) == 1 and len(annotated_frame_hashes) >= _MIN_MASK_COPIES and any(inspection.content.presence)
-    )
     return replace(
         inspection,
-        problem=inspection.content.problem,
+        problem=content.problem,
         marks=marks,
         black_frames=tuple(black_frames),
-        has_identical_masks=is_copied,
+        has_identical_masks=copy_detector.has_copies and any(content.presence),
     )
+
+
+def _find_black_frames(frames: Sequence[int], images: Array) -> list[int]:
+    return [frame for frame, image in zip(frames, images, strict=True) if image.max() <= _MAX_BLACK_LEVEL]
+
+
+def _look_like_masks(images: Array) -> bool:
+    """Whether images look like masks, judged by up to three of them. Empty ones are ignored."""
+    sampled_images = [image for image in images[:: 1 + len(images) // 3] if image.any()]
+    return bool(sampled_images) and all(looks_like_mask(image) for image in sampled_images)
 
 
 def _pick_first_middle_last(frames: Sequence[int]) -> list[int]:
@@ -122,7 +140,7 @@ def _choose_cheap_frames(case: Case) -> list[int]:
     return _pick_first_middle_last(range(case.frames))
 
 
-def _divide_frames(frames: int, size: tuple[int, int]) -> list[range]:
+def _divide_frames(num_frames: int, size: tuple[int, int]) -> list[range]:
     """Divide the frame indices into chunks that fit into memory."""
     chunk_size = max(1, MAX_DECODED_BYTES // (3 * size[0] * size[1]))
-    return [range(first, min(first + chunk_size, frames)) for first in range(0, frames, chunk_size)]
+    return [range(first, min(first + chunk_size, num_frames)) for first in range(0, num_frames, chunk_size)]

@@ -14,7 +14,7 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from medvid.evaluation.findings import MIN_PATIENTS
 from medvid.formatting import as_float, counted, format_with_interval, metric_name
@@ -28,16 +28,22 @@ from medvid_standard.tools.checklist.records import RESAMPLES, Evaluation, RunEv
 
 Facts = Iterator[tuple[str, str]]
 RUN = StoredRun.RECORD
-CONFIG = StoredRun.CONFIG
-SUMMARY = StoredRun.SUMMARY
+CONFIG_FILE = StoredRun.CONFIG
+SUMMARY_FILE = StoredRun.SUMMARY
 SITE_COLUMNS = ("site", "centre", "center", "hospital", "institution")
-_SLASHES = {"/", "\\"}
+_PATH_SEPARATORS = ("/", "\\")
 
 
 def _format_values(values: Mapping[str, Any]) -> str:
     """Return the settings that have a value, without anything that may be a path."""
-    texts = {key: str(tuples_to_lists(value)) for key, value in values.items() if value not in (None, "", [], (), {})}
-    return ", ".join(f"{key}={'(not shown)' if _SLASHES & {*text} else text}" for key, text in texts.items())
+    entries = []
+    for key, value in values.items():
+        if value in (None, "", [], (), {}):
+            continue
+        text = str(tuples_to_lists(value))
+        may_be_path = any(separator in text for separator in _PATH_SEPARATORS)
+        entries.append(f"{key}={'(not shown)' if may_be_path else text}")
+    return ", ".join(entries)
 
 
 def _format_settings(evidence: RunEvidence, *prefixes: str) -> str:
@@ -56,7 +62,7 @@ def describe_sources(evidence: RunEvidence) -> Facts:
             continue
         data = evaluation.tables.data
         kind = "synthetic videos from" if data.get("synthetic") else "files in the layout"
-        file = SUMMARY if evaluation.is_external else RUN
+        file = SUMMARY_FILE if evaluation.is_external else RUN
         yield f"{evaluation.name}: {kind} {data['name']}, fingerprint {data['fingerprint'][:8]}", file
 
 
@@ -64,18 +70,26 @@ def describe_files(evidence: RunEvidence) -> Facts:
     """How many files of an export were used, and why others were excluded, if ``files.csv`` is beside the manifest."""
     root = Path(evidence.run.data["root"])
     table = (root if root.is_dir() else root.parent) / "files.csv"
-    if not evidence.run.data["root"] or not table.is_file():
+    if not evidence.run.data["root"] or not table.is_file() or not _is_export_table(table):
         return
-    if not any({"kind", "used", "reason", "case_id"} <= {*cells} for _, cells in read_lines(table, {}, [])[:1]):
-        return  # an unrelated table with the same name
     rows = [row for _, row in read_table(table, ())]
-    if not {row["case_id"] for row in rows} >= {*evidence.run.splits["train"]}:
+    exported_ids = {row["case_id"] for row in rows}
+    if not exported_ids.issuperset(evidence.run.splits["train"]):
         return  # the table belongs to another export
     unused = [row for row in rows if row["used"] == "no"]
     yield f"Of {len(rows)} exported files, {len(rows) - len(unused)} were taken", table.name
     reasons = Counter("damaged" if row["kind"] == "damaged" else f"{row['kind']}, {row['reason']}" for row in unused)
     for reason, count in reasons.most_common():
-        yield f"{count} left out: {reason}", table.name
+        yield f"{count} excluded: {reason}", table.name
+
+
+def _is_export_table(table: Path) -> bool:
+    """Whether a table has the columns of an export's ``files.csv``, and is not an unrelated one with that name."""
+    lines = read_lines(table, {}, [])
+    if not lines:
+        return False
+    _, header = lines[0]
+    return {"kind", "used", "reason", "case_id"} <= set(header)
 
 
 def describe_skipped(evidence: RunEvidence) -> Facts:
@@ -88,19 +102,15 @@ def describe_skipped(evidence: RunEvidence) -> Facts:
 def describe_missing(evidence: RunEvidence) -> Facts:
     """Cases without a score."""
     for evaluation in evidence.evaluations:
-        count = sum(1 for _ in evaluation.tables.stored.table()) - len(evaluation.tables.rows)
-        yield (
-            f"{evaluation.name}: {counted(count, 'case')} unreadable or without ground truth, so not scored",
-            StoredRun.CASES,
-        )
+        num_cases = sum(1 for _ in evaluation.tables.stored.table())
+        unscored = counted(num_cases - len(evaluation.tables.rows), "case")
+        yield f"{evaluation.name}: {unscored} unreadable or without ground truth, so not scored", StoredRun.CASES
 
 
 def describe_subsets(evidence: RunEvidence) -> Facts:
     """The settings that choose cases and clips."""
-    yield (
-        _format_settings(evidence, "dataset.", "outputs", "study.views", "clip.sampling", "clip.per_case", "clip.max_"),
-        CONFIG,
-    )
+    prefixes = ("dataset.", "outputs", "study.views", "clip.sampling", "clip.per_case", "clip.max_")
+    yield _format_settings(evidence, *prefixes), CONFIG_FILE
 
 
 def describe_preprocessing(evidence: RunEvidence) -> Facts:
@@ -108,20 +118,18 @@ def describe_preprocessing(evidence: RunEvidence) -> Facts:
     info = evidence.run.info
     clips = f"Clips of {info.frames} frames at stride {info.stride}, resized to {info.size[0]} × {info.size[1]} pixels"
     if info.rate:
-        clips += f", from videos thinned to {info.rate:g} fps"
+        clips += f", from videos subsampled to {info.rate:g} fps"
     yield f"{clips}; mean {list(info.clip.mean)}, standard deviation {list(info.clip.std)}", StoredRun.MODEL
-    yield _format_settings(evidence, "clip.black_out", "clip.fan_crop", "clip.padding", "preprocess."), CONFIG
+    yield _format_settings(evidence, "clip.black_out", "clip.fan_crop", "clip.padding", "preprocess."), CONFIG_FILE
 
 
 def describe_split(evidence: RunEvidence) -> Facts:
     """How the data were split."""
     if evidence.run.settings.get("split.file"):
-        yield f"By a file of folds. {_format_settings(evidence, 'split.fold')}".rstrip(". "), CONFIG
+        yield f"By a file of folds. {_format_settings(evidence, 'split.fold')}".rstrip(". "), CONFIG_FILE
     else:
-        yield (
-            f"Parts that the data fix were kept; any others were drawn with {_format_settings(evidence, 'split.')}",
-            CONFIG,
-        )
+        settings = _format_settings(evidence, "split.")
+        yield f"Splits that the data set defines were kept; any others were sampled with {settings}", CONFIG_FILE
 
 
 def describe_counts(evidence: RunEvidence) -> Facts:
@@ -146,7 +154,7 @@ def describe_disjoint(evidence: RunEvidence) -> Facts:
     """Whether any patient is in several splits. This is counted, not inferred from the settings."""
     split_counts = Counter(patient for patients in evidence.patients.values() for patient in patients)
     if num_shared := sum(count > 1 for count in split_counts.values()):
-        yield f"NOT disjoint: {counted(num_shared, 'patient')} in more than one part", StoredRun.IDENTITIES
+        yield f"NOT disjoint: {counted(num_shared, 'patient')} in more than one split", StoredRun.IDENTITIES
     elif len(split_counts) == sum(map(len, evidence.run.splits.values())):
         yield "Disjoint by video; the data treat each video as a different patient", StoredRun.IDENTITIES
     elif split_counts:
@@ -158,7 +166,7 @@ def describe_model(evidence: RunEvidence) -> Facts:
     model_record = evidence.run.record["model"]
     size = f"{model_record['parameters']:,} parameters, {model_record['trained_parameters']:,} of them trained"
     yield f"{model_record['name']} {model_record['version']}: {size}", RUN
-    yield _format_settings(evidence, "model."), CONFIG
+    yield _format_settings(evidence, "model."), CONFIG_FILE
     yield from describe_outputs(evidence)
 
 
@@ -170,14 +178,14 @@ def describe_outputs(evidence: RunEvidence) -> Facts:
 
 def describe_windows(evidence: RunEvidence) -> Facts:
     """How the clips of a video are joined."""
-    yield f"Clips cover each video: {_format_settings(evidence, 'clip.blend', 'clip.overlap')}", CONFIG
+    yield f"Clips cover each video: {_format_settings(evidence, 'clip.blend', 'clip.overlap')}", CONFIG_FILE
 
 
 def describe_pooling(evidence: RunEvidence) -> Facts:
     """How the videos of a study are joined."""
     for evaluation in evidence.evaluations:
         if studies := evaluation.record.get("studies"):
-            yield f"{evaluation.name}: one answer per study, pooled by {studies['pool']}", "studies.csv"
+            yield f"{evaluation.name}: one prediction per study, pooled by {studies['pool']}", "studies.csv"
 
 
 def describe_software(evidence: RunEvidence) -> Facts:
@@ -199,18 +207,18 @@ def describe_initial_weights(evidence: RunEvidence) -> Facts:
 def describe_training(evidence: RunEvidence) -> Facts:
     """Loss, optimiser and augmentation."""
     keys = ("epochs", "max_steps", "batch_size", "precision", "ema", "patience", "trainable")
-    yield _format_settings(evidence, *(f"train.{key}" for key in keys)), CONFIG
+    yield _format_settings(evidence, *(f"train.{key}" for key in keys)), CONFIG_FILE
     if evidence.run.settings.get("train.batch_size") == "auto":
         yield f"The batch size that was chosen: {evidence.run.record['batch_size']}", RUN
     for section in ("loss.", "optimizer.", "schedule."):
-        yield _format_settings(evidence, section), CONFIG
+        yield _format_settings(evidence, section), CONFIG_FILE
     defaults = {key: value for key, value in list_default_settings({}).items() if key.startswith("augment.")}
     changed = {
         key: value
         for key, value in evidence.run.settings.items()
         if key in defaults and tuples_to_lists(value) != defaults[key]
     }
-    yield _format_values(changed) or "No augmentation", CONFIG
+    yield _format_values(changed) or "No augmentation", CONFIG_FILE
 
 
 def describe_selection(evidence: RunEvidence) -> Facts:
@@ -219,7 +227,7 @@ def describe_selection(evidence: RunEvidence) -> Facts:
     if not evidence.run.splits.get("val"):
         yield "The last weights: there were no validation cases", RUN
     elif evidence.run.record.get("keeps_last"):
-        yield "The last weights: the validation cases judged them, and so did not choose them", RUN
+        yield "The last weights: the validation cases were used to score them, not to select them", RUN
     elif math.isfinite(as_float(best.get("value"))):
         metric = metric_name(read_validation_metric(evidence.run.record))
         yield f"Those of step {best['step']}, which had the best {metric} on the validation cases", RUN
@@ -235,17 +243,13 @@ def describe_imbalance(evidence: RunEvidence) -> Facts:
     settings = evidence.run.settings
     keys = [key for key in settings if key.startswith("loss.") and key.endswith(".class_weights") and settings[key]]
     if keys:
-        yield _format_settings(evidence, "loss.name", *keys), CONFIG
+        yield _format_settings(evidence, "loss.name", *keys), CONFIG_FILE
 
 
 def describe_metrics(evidence: RunEvidence) -> Facts:
     """The names of the metrics."""
-    yield (
-        ", ".join(
-            dict.fromkeys(metric_name(name) for evaluation in evidence.evaluations for name in evaluation.values)
-        ),
-        RUN,
-    )
+    names = [metric_name(name) for evaluation in evidence.evaluations for name in evaluation.values]
+    yield ", ".join(dict.fromkeys(names)), RUN
 
 
 def describe_uncertainty(evidence: RunEvidence) -> Facts:
@@ -266,7 +270,7 @@ def _describe_result(evaluation: Evaluation) -> Facts:
     sentences = [f"{evaluation.name}, {_format_scored_counts(evaluation)}: {scores}"]
     sentences += dict.fromkeys(f"Caution: {value.note}" for value in values.values() if value.note)
     if excluded := evaluation.record.get("mapping", {}).get("left_out"):
-        sentences.append(f"Caution: the mapping of classes left out {counted(len(excluded), 'video')}")
+        sentences.append(f"Caution: the mapping of classes excluded {counted(len(excluded), 'video')}")
     yield ". ".join([*sentences, *_list_leakage_warnings(evaluation)]), StoredRun.CASES
 
 
@@ -277,7 +281,7 @@ def _list_leakage_warnings(evaluation: Evaluation) -> list[str]:
         warnings.append("NOT independent: the run had no test cases")
     if training_videos := evaluation.tables.data.get("learnt_by_the_run"):
         warnings.append(
-            f"NOT independent: the model learnt from {len(training_videos)} of these videos, or from their patients"
+            f"NOT independent: the model was trained on {len(training_videos)} of these videos, or on their patients"
         )
     if evaluation.tables.data["name"] in evaluation.tables.info.weights.get("datasets", "").split():
         warnings.append("Caution: the initial weights were trained on this data set")
@@ -292,19 +296,16 @@ def describe_internal_test(evidence: RunEvidence) -> Facts:
 
 def describe_results(evidence: RunEvidence) -> Facts:
     """All results on the run's data."""
-    yield from (
-        fact
-        for evaluation in evidence.evaluations
-        if not evaluation.is_external
-        for fact in _describe_result(evaluation)
-    )
+    for evaluation in evidence.evaluations:
+        if not evaluation.is_external:
+            yield from _describe_result(evaluation)
 
 
 def describe_other_results(evidence: RunEvidence) -> Facts:
     """All results on other data."""
-    yield from (
-        fact for evaluation in evidence.evaluations if evaluation.is_external for fact in _describe_result(evaluation)
-    )
+    for evaluation in evidence.evaluations:
+        if evaluation.is_external:
+            yield from _describe_result(evaluation)
 
 
 def describe_all_results(evidence: RunEvidence) -> Facts:
@@ -318,63 +319,88 @@ def describe_all_results(evidence: RunEvidence) -> Facts:
 def describe_mapping(evidence: RunEvidence) -> Facts:
     """How the model's classes were mapped to those of external data."""
     for evaluation in evidence.evaluations:
-        mapped = evaluation.record.get("mapping") or {}
-        for output, pair in mapped.get("outputs", {}).items():
-            lines = [
-                f"{' + '.join(sides['model'])} {'~' if sides['approximate'] else '='} {' + '.join(sides['data'])}"
-                for sides in pair["classes"].values()
-            ]
-            lines += [
-                f"not scored, of the {side}: {', '.join(classes)}"
-                for side, classes in pair["not_scored"].items()
-                if classes
-            ]
-            yield f"{evaluation.name}, {output} (model = data): {'; '.join(lines)}", SUMMARY
-            yield from ((f"{evaluation.name}: {line}", SUMMARY) for line in pair.get("units", ()))
-        if excluded := mapped.get("left_out"):
-            yield f"{evaluation.name}: the mapping left out {counted(len(excluded), 'video')}", SUMMARY
+        mapping = evaluation.record.get("mapping") or {}
+        for output, output_mapping in mapping.get("outputs", {}).items():
+            yield f"{evaluation.name}, {output} (model = data): {_format_class_mapping(output_mapping)}", SUMMARY_FILE
+            for unit_conversion in output_mapping.get("units", ()):
+                yield f"{evaluation.name}: {unit_conversion}", SUMMARY_FILE
+        if excluded := mapping.get("left_out"):
+            yield f"{evaluation.name}: the mapping excluded {counted(len(excluded), 'video')}", SUMMARY_FILE
 
 
-def _iterate_subgroups(evidence: RunEvidence) -> Iterator[tuple[Evaluation, str, list[dict[str, Any]], str]]:
-    """Yield for each ``--by`` column: the evaluation, the column, groups large enough to name, a note on the others."""
+def _format_class_mapping(output_mapping: Mapping[str, Any]) -> str:
+    """Return text such as ``lv + la = cavity; not scored, of the model: wall``. ``~`` marks an approximate match."""
+    entries = []
+    for match in output_mapping["classes"].values():
+        sign = "~" if match["approximate"] else "="
+        entries.append(f"{' + '.join(match['model'])} {sign} {' + '.join(match['data'])}")
+    for side, classes in output_mapping["not_scored"].items():
+        if classes:
+            entries.append(f"not scored, of the {side}: {', '.join(classes)}")
+    return "; ".join(entries)
+
+
+class _SubgroupTable(NamedTuple):
+    """The results of an evaluation by the values of one ``--by`` column.
+
+    Attributes:
+        evaluation: the evaluation.
+        column: the column's name.
+        rows: one for each group with enough patients to be named.
+        num_small_groups: the number of other groups.
+    """
+
+    evaluation: Evaluation
+    column: str
+    rows: list[dict[str, Any]]
+    num_small_groups: int
+
+    def join_groups(self, descriptions: Sequence[str]) -> str:
+        """Join the descriptions of the named groups, and add the number of small ones."""
+        if self.num_small_groups:
+            small_groups = f"{counted(self.num_small_groups, 'group')} of fewer than {MIN_PATIENTS} patients"
+            descriptions = [*descriptions, small_groups]
+        return "; ".join(descriptions)
+
+
+def _iterate_subgroups(evidence: RunEvidence) -> Iterator[_SubgroupTable]:
+    """Yield a table for each ``--by`` column of each evaluation."""
     for evaluation in evidence.evaluations:
-        # The first row of each table is that of all cases.
-        for column, (_, *rows) in evaluation.record.get("subgroups", {}).items():
+        for column, (_all_cases_row, *rows) in evaluation.record.get("subgroups", {}).items():
             large_groups = [row for row in rows if row["patients"] >= MIN_PATIENTS]
-            small_groups_note = (
-                f"{counted(len(rows) - len(large_groups), 'group')} of fewer than {MIN_PATIENTS} patients"
-            )
-            yield evaluation, column, large_groups, small_groups_note if len(large_groups) < len(rows) else ""
+            yield _SubgroupTable(evaluation, column, large_groups, num_small_groups=len(rows) - len(large_groups))
 
 
 def describe_characteristics(evidence: RunEvidence) -> Facts:
     """Patients by the columns of ``--by``."""
-    for evaluation, column, rows, small_groups_note in _iterate_subgroups(evidence):
-        groups = [f"{row[column]}: {row['patients']} patients" for row in rows]
-        yield f"{evaluation.name}, by {column}: {'; '.join(filter(None, [*groups, small_groups_note]))}", SUMMARY
+    for table in _iterate_subgroups(evidence):
+        groups = [f"{row[table.column]}: {row['patients']} patients" for row in table.rows]
+        yield f"{table.evaluation.name}, by {table.column}: {table.join_groups(groups)}", SUMMARY_FILE
 
 
 def describe_populations(evidence: RunEvidence) -> Facts:
     """Patient characteristics, if some column is known for both the run's data and external data."""
-    known = {(column, evaluation.is_external) for evaluation, column, _, _ in _iterate_subgroups(evidence)}
-    if any((column, not other) in known for column, other in known):
+    tables = list(_iterate_subgroups(evidence))
+    internal_columns = {table.column for table in tables if not table.evaluation.is_external}
+    external_columns = {table.column for table in tables if table.evaluation.is_external}
+    if internal_columns & external_columns:
         yield from describe_characteristics(evidence)
 
 
 def describe_subgroups(evidence: RunEvidence, columns: Sequence[str] = ()) -> Facts:
     """The first metric by subgroup, for the given columns or else for all."""
-    for evaluation, column, rows, small_groups_note in _iterate_subgroups(evidence):
-        if not columns or column.lower() in columns:
-            name = next(iter(evaluation.values))
-            groups = [
-                f"{row[column]} {_format_interval([row.get(name + end) for end in ('', ':low', ':high')])}"
-                for row in rows
-            ]
-            yield (
-                f"{evaluation.name}, {metric_name(name)} by {column}: "
-                f"{'; '.join(filter(None, [*groups, small_groups_note]))}",
-                SUMMARY,
-            )
+    for table in _iterate_subgroups(evidence):
+        if columns and table.column.lower() not in columns:
+            continue
+        metric = next(iter(table.evaluation.values))
+        interval_keys = (metric, f"{metric}:low", f"{metric}:high")
+        groups = [
+            f"{row[table.column]} {_format_interval([row.get(key) for key in interval_keys])}" for row in table.rows
+        ]
+        yield (
+            f"{table.evaluation.name}, {metric_name(metric)} by {table.column}: {table.join_groups(groups)}",
+            SUMMARY_FILE,
+        )
 
 
 def describe_site_results(evidence: RunEvidence) -> Facts:
@@ -385,7 +411,7 @@ def describe_site_results(evidence: RunEvidence) -> Facts:
 def describe_site_method(evidence: RunEvidence) -> Facts:
     """How sites were compared, if they were."""
     if any(describe_site_results(evidence)):
-        yield f"Each site of {MIN_PATIENTS} or more patients was scored separately, with intervals", SUMMARY
+        yield f"Each site of {MIN_PATIENTS} or more patients was scored separately, with intervals", SUMMARY_FILE
 
 
 def _iterate_calibration_fits(evidence: RunEvidence) -> Iterator[dict[str, Any]]:
@@ -398,15 +424,15 @@ def describe_calibration(evidence: RunEvidence) -> Facts:
         slope = [round(value, 3) for value in fit["slope"]]
         intercept = [round(value, 3) for value in fit["intercept"]]
         failed = f"; no fit was possible for {', '.join(fit['unfitted'])}" if fit["unfitted"] else ""
-        yield f"Calibration of {fit['output']} on {fit['cases']}: logits × {slope} + {intercept}{failed}", SUMMARY
+        yield f"Calibration of {fit['output']} on {fit['cases']}: logits × {slope} + {intercept}{failed}", SUMMARY_FILE
 
 
 def describe_thresholds(evidence: RunEvidence) -> Facts:
     """The thresholds from validation."""
     for fit in _iterate_calibration_fits(evidence):
         for label, rules in fit["thresholds"].items():
-            cuts = ", ".join(f"{cut:.4g} ({rule})" for rule, cut in rules.items())
-            yield f"Thresholds for {label}, from validation cases: {cuts}", SUMMARY
+            thresholds = ", ".join(f"{threshold:.4g} ({rule})" for rule, threshold in rules.items())
+            yield f"Thresholds for {label}, from validation cases: {thresholds}", SUMMARY_FILE
 
 
 def _iterate_findings(evidence: RunEvidence) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -421,7 +447,7 @@ def _format_reliability(name: str, entry: Mapping[str, Any], state: str) -> tupl
     statistics = (
         f"{key} {_format_interval(entry[state][key.lower()])}" for key in ("ECE", "Brier", "intercept", "slope")
     )
-    return f"{name}, {state}: {'; '.join(statistics)}", SUMMARY
+    return f"{name}, {state}: {'; '.join(statistics)}", SUMMARY_FILE
 
 
 def describe_reliability(evidence: RunEvidence) -> Facts:
@@ -445,7 +471,7 @@ def describe_operating_points(evidence: RunEvidence) -> Facts:
         for point in entry.get("operating_points", ()):
             if point["chosen_on"] == "validation":
                 scores = "; ".join(f"{key} {_format_interval(value)}" for key, value in point["values"].items())
-                yield f"{name}, threshold {point['threshold']:.4g} from validation: {scores}", SUMMARY
+                yield f"{name}, threshold {point['threshold']:.4g} from validation: {scores}", SUMMARY_FILE
 
 
 def describe_failures(evidence: RunEvidence) -> Facts:

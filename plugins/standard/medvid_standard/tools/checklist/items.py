@@ -23,14 +23,14 @@ sources             | Where the data come from                         | 7  | 5a
 dates               | When the data were recorded                      |    | 5b  |
 setting             | Sites and kind of care                           |    | 6a  |
 eligibility         | Which patients could take part                   |    | 6b  |
-exclusions          | What was taken and what was left out             | 8  |     | files skipped
+exclusions          | Which data were included and excluded            | 8  |     | files skipped
 treatment           | How patients were treated                        |    | 6c  |
 preprocessing       | How videos were prepared                         | 9  | 7   | preprocessing
 subsets             | Which parts of the data were used                | 10 |     | subsets
 deidentification    | How identities were removed                      | 11 |     |
 missing_data        | What was done about gaps                         | 12 | 11  | missing skipped
 acquisition         | How the videos were recorded                     | 13 | 9b  |
-ground_truth        | What counts as the true answer                   | 14 | 8a  |
+ground_truth        | How the ground truth is defined                  | 14 | 8a  |
 ground_truth_reason | Why this ground truth                            | 15 |     |
 annotators          | Who labelled the data                            | 16 | 8b  |
 test_annotation     | How the test cases were labelled                 | 17 |     |
@@ -39,7 +39,7 @@ agreement           | How far repeated labels agree                    | 18 |   
 inputs              | Why these inputs                                 |    | 9a  |
 operators           | Who recorded or judged the inputs                |    | 9c  |
 split               | How the data were divided                        | 19 | 12a | split counts
-disjoint            | What the parts do not share                      | 20 |     | disjoint
+disjoint            | At which level the splits are disjoint           | 20 |     | disjoint
 sample_size         | Why this many cases                              | 21 | 10  |
 scaling             | How inputs enter the model                       |    | 12b | preprocessing
 model               | The model                                        | 22 | 22  | model pooling
@@ -53,13 +53,13 @@ sites               | How sites were compared                          |    | 12
 metrics             | What was measured                                | 28 | 12e | metrics
 uncertainty         | How uncertainty was estimated                    | 29 |     | uncertainty
 updating            | Adjustments after training                       |    | 12f | calibration
-inference           | How an answer is computed                        |    | 12g | windows pooling calibration
+inference           | How a prediction is computed                     |    | 12g | windows pooling calibration
 imbalance           | What was done about rare classes                 |    | 13  | imbalance
 fairness            | What was done to treat groups alike              |    | 14  |
-outputs             | What the model answers, and its thresholds       |    | 15  | outputs thresholds
+outputs             | What the model predicts, and its thresholds      |    | 15  | outputs thresholds
 differences         | How other data differ from the training data     |    | 16  | mapping
 robustness          | Results under changed conditions                 | 30 |     | subgroups other_results
-explanations        | How answers were explained                       | 31 |     |
+explanations        | How predictions were explained                   | 31 |     |
 internal_test       | Test on held-out cases of the same data          | 32 |     | internal_test
 external_test       | Test on other data                               | 33 |     | other_results mapping
 ethics              | Approval and consent                             |    | 17  |

@@ -64,7 +64,7 @@ class AttributionTarget:
         """Return the log odds, or the number, [B], of the model's output, [B,K]."""
         value = logits[:, self.index]
         if self.output.task == "classification":  # of a softmax
-            other_indices = [number for number in range(logits.shape[1]) if number != self.index]
+            other_indices = [index for index in range(logits.shape[1]) if index != self.index]
             value = value - logits[:, other_indices].logsumexp(1)
         return -value if self.negated else value
 
@@ -118,9 +118,10 @@ def parse_target(output: OutputSpec, wanted: str) -> AttributionTarget:
         ConfigError: the output has no such class.
     """
     labels = output.classes[:-1] if output.task == "ordinal" else output.classes
-    index_by_label = {label: number for number, label in enumerate(labels)}
+    index_by_label = {label: index for index, label in enumerate(labels)}
     if output.task == "ordinal":
-        index_by_label = {f"above {label}": number for label, number in index_by_label.items()} | index_by_label
+        index_by_label = {f"above {label}": index for label, index in index_by_label.items()} | index_by_label
+    # Try the text as it is first, since the name of a class may itself begin with "not ".
     for text, negated in ((wanted, False), (wanted.removeprefix(NEGATION_PREFIX), True)):
         if (name := respell(text, index_by_label, numbers=output.task == "regression")) in index_by_label:
             return AttributionTarget(output, index_by_label[name], negated=negated)
@@ -171,8 +172,8 @@ class Attribution:
 
     Attributes:
         maps: by stream, how much every pixel supports the target, float [T,H,W], on the CPU.
-        attributed: sum of all maps; None if it has no meaning.
-        difference: what the sum should be: the value of the clip minus that of the baseline.
+        attributed: the sum of all maps; None for Grad-CAM, whose sum has no meaning.
+        difference: what that sum should be: the score of the clip minus that of the baseline.
         sizes: by stream, frames, height and width of the original maps; empty: those of the clip.
     """
 
@@ -241,14 +242,15 @@ class GradCam:
         """
         streams = read_streams(batch, self.info)
         batch_with_grad: Any = {**batch, **{name: value.clone().requires_grad_() for name, value in streams.items()}}
-        frames = batch["frame_real"].shape[1]
+        num_frames = batch["frame_real"].shape[1]
         height, width = batch["video"].shape[-2:]
         maps_by_stream = {}
         sizes = {}
         for stream, layer in self.layers.items():
             maps = self._compute_maps(batch_with_grad, layer)
-            sizes[stream] = (maps.shape[0], maps.shape[1], maps.shape[2])
-            maps_by_stream[stream] = upsample_to_clip(maps, (frames, height, width)).cpu()
+            map_frames, map_height, map_width = maps.shape
+            sizes[stream] = (map_frames, map_height, map_width)
+            maps_by_stream[stream] = upsample_to_clip(maps, (num_frames, height, width)).cpu()
         return Attribution(maps_by_stream, sizes=sizes)
 
     def _compute_maps(self, batch: Batch, name: str) -> Tensor:
@@ -267,7 +269,7 @@ class GradCam:
         def score(_video: Tensor) -> Tensor:
             value: Tensor = self.scorer(batch)
             if not recorded or not _depends_on(value, recorded[-1]):
-                raise self._make_layer_error(name, "does not contribute to the answer")
+                raise self._make_layer_error(name, "does not contribute to the prediction")
             return value
 
         with layer.register_forward_hook(record):

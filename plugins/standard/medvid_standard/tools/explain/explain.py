@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -42,6 +42,7 @@ from medvid_core.errors import ConfigError, did_you_mean, shell_quote
 from medvid_core.inference.blending import WindowBlender
 from medvid_core.io.json import write_json
 from medvid_core.metrics import WEIGHTED_SUFFIX
+from medvid_core.specs import OutputSpec
 from medvid_standard.tools.explain.attribution import (
     COMPLETENESS_TOLERANCE,
     METHODS,
@@ -74,10 +75,10 @@ class Explanation:
         affine: [3,3], from the pixels of the source to those of the maps.
         source_size: height and width of the video in pixels.
         windows: how many windows the video was cut into.
-        attributed: sum of all maps, the mean over windows; None if it has no meaning.
-        difference: what that sum should be; None if it has no meaning.
-        gap: the completeness error: the largest difference between the two in any window.
-        largest_difference: the largest absolute expected sum of any window. In the mean, signs may cancel.
+        attributed: the sum of a window's maps, averaged over the windows; None for Grad-CAM.
+        difference: what that sum should be: the window's score minus the baseline's; None for Grad-CAM.
+        gap: the largest difference between those two sums in any window.
+        largest_expected_sum: the largest absolute expected sum of any window. In the mean, signs may cancel.
         map_sizes: by stream, frames, height and width of a window's maps before they were enlarged to the size of the
             clip; empty if they were not.
         adaptation: the video's test-time normalisation; ``affine`` includes it.
@@ -95,7 +96,7 @@ class Explanation:
     difference: float | None = None
     gap: float | None = None
     map_sizes: Mapping[str, tuple[int, int, int]] = field(default_factory=dict)
-    largest_difference: float = field(default=0.0, kw_only=True)
+    largest_expected_sum: float = field(default=0.0, kw_only=True)
     adaptation: Adaptation = field(default_factory=Adaptation, kw_only=True)
     withheld: str = field(default="", kw_only=True)
 
@@ -127,76 +128,131 @@ def explain(
         model_or_run: a model made by medvid, a run directory, or a model file.
         path: what to explain.
         out: folder to write to.
-        wanted: the class to explain, see `attribution.parse_target`; empty: the class
-            predicted for each video.
+        wanted: the class to explain, see `attribution.parse_target`; empty: the class predicted for each video.
         output: the output to explain; empty: the only one that can be explained.
         method: ``grad-cam`` or ``integrated-gradients``.
         overlap: frames that neighbouring windows share; 0 for as many as in the model's run.
         cache: folder of prepared videos, for models whose videos are prepared; empty: the user's own.
         settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not determine how ``path`` is
-            read; ``clip.adapt=false`` to show the videos to the network as they are.
+            read; ``clip.adapt=false`` to turn test-time normalisation off.
 
     Returns:
         The folder of each case.
 
     Raises:
-        ConfigError: the model, output, class or method do not fit; or several
-            data sets know the layout of ``path``, or a setting does not fit.
+        ConfigError: the model, output, class or method do not fit; or ``path`` matches several data set layouts; or
+            a setting does not fit.
         CheckpointError: the model cannot be loaded. DataError: nothing to explain; or ``out`` holds explanations of
             some of the cases; or, raised after all others are written, some cases cannot be read.
     """
     # Check the settings before the model is loaded, so that a mistake is reported at once.
     require_dataset_overrides([override for override in settings if not override.startswith("clip.adapt=")])
     predictor = _load_single_model(model_or_run)
-    info = predictor.info
-    progress = predictor.progress
-    output_spec = select_output(info, output)
-    always_withheld = Withheld.for_model(predictor.model)
-    if always_withheld.covers(output_spec):
-        raise ConfigError(f"There is no answer to explain. {' '.join(always_withheld.select(output_spec).describe())}")
-    if wanted == "" and output_spec.task == "regression" and len(output_spec.classes) > 1:
-        raise ConfigError(
-            f"Output {output_spec.name!r} has several numbers: say which with --class "
-            f"({', '.join(output_spec.classes)})."
-        )
-    target = parse_target(output_spec, wanted) if wanted else None
+    output_spec = select_output(predictor.info, output)
+    _require_reported_output(predictor, output_spec)
+    target = _parse_requested_target(output_spec, wanted)
     if method not in METHODS:
         raise ConfigError(
             f"--method {method}: there is no such method.{did_you_mean(method, METHODS)} Known: {', '.join(METHODS)}."
         )
     scorer = TargetScorer(predictor.model)
-    attributor = METHODS[method](scorer, info)
+    attributor = METHODS[method](scorer, predictor.info)
     videos = predictor.open(path, settings=settings, overlap=overlap, cache=cache)
-    predictor = videos.predictor  # with the crop that the settings ask for
+    explainer = _VideoExplainer(
+        predictor=videos.predictor,  # unlike ``predictor``, it crops the videos as the settings say
+        windows=videos.windows,
+        output=output_spec,
+        requested_target=target,
+        scorer=scorer,
+        attributor=attributor,
+        method_name=method,
+        extra_record={"model": predictor.info.name, "overlap": overlap},
+    )
+    options = {"overlap": overlap, "data": list(settings), "output": output, "wanted": wanted, "method": method}
+    return videos.write_folders(out, "explanation", explainer.write, **options)
 
-    def write(case: Case, folder: Path) -> None:
-        adaptation = _choose_adaptation(predictor, case, videos.windows)
-        windows = replace(videos.windows, batch_size=1).with_adaptation(adaptation)
-        predictions = predictor.answers(case, windows, [output_spec])
-        predicted = predictions[output_spec.name]
-        scorer.target = target or choose_predicted_target(
-            output_spec, predictions.get(output_spec.name + WEIGHTED_SUFFIX, predicted)
+
+def _require_reported_output(predictor: Predictor, output: OutputSpec) -> None:
+    """Raise `ConfigError` if the model's predictions for this output are withheld for every video."""
+    withheld = Withheld.for_model(predictor.model)
+    if withheld.covers(output):
+        raise ConfigError(f"There is no prediction to explain. {' '.join(withheld.select(output).describe())}")
+
+
+def _parse_requested_target(output: OutputSpec, wanted: str) -> AttributionTarget | None:
+    """Return the target that ``--class`` names; None if it is empty, so that each video's prediction is explained."""
+    if wanted:
+        return parse_target(output, wanted)
+    if output.task == "regression" and len(output.classes) > 1:
+        raise ConfigError(
+            f"Output {output.name!r} has several numbers: say which with --class ({', '.join(output.classes)})."
         )
-        subsampled = subsample_and_normalise(predictor.info, case, windows)
-        explanation = explain_case(
-            scorer, attributor, subsampled.video, subsampled.windows, predicted, target is None, progress
-        )
-        # A regressed number may also be withheld for this video alone, which only a full prediction shows.
-        withheld = (
-            predictor.predict(case, videos.windows).withheld if output_spec.task == "regression" else always_withheld
-        )
-        explanation = _withhold_prediction(explanation, withheld)
+    return None
+
+
+@dataclass(frozen=True, kw_only=True)
+class _VideoExplainer:
+    """Explains one video after another, with the same model, method and settings.
+
+    Attributes:
+        predictor: the model.
+        windows: how videos are cut into windows and read.
+        output: the output to explain.
+        requested_target: the class that the user named; None for the one predicted for each video.
+        scorer: wraps the model for ``attributor``. Its target is set for each video.
+        attributor: the attribution method, which the user calls ``method_name``.
+        extra_record: further entries for each ``explanation.json``.
+    """
+
+    predictor: Predictor
+    windows: Windows
+    output: OutputSpec
+    requested_target: AttributionTarget | None
+    scorer: TargetScorer
+    attributor: AttributionMethod
+    method_name: str
+    extra_record: Mapping[str, Any]
+
+    def write(self, case: Case, folder: Path) -> None:
+        """Explain a video, print the result and its warnings, and write its files into ``folder``."""
+        progress = self.predictor.progress
+        adaptation = _choose_adaptation(self.predictor, case, self.windows)
+        analysed_video, explanation = self._attribute(case, adaptation)
+        explanation = _withhold_prediction(explanation, self._find_withheld(case))
+
         progress.say(f"{case.case_id}: {describe_prediction(explanation)}{_format_map_sizes(explanation)}")
         for line in _list_notes(case, explanation):
             progress.note(f"{case.case_id}: {line}")
-        if ood_warning := detect_distribution_shift(predictor.info, case, [adaptation]).caution:
+        if ood_warning := detect_distribution_shift(self.predictor.info, case, [adaptation]).caution:
             progress.say(f"caution  {case.case_id}: {ood_warning}")
-        cautions = [*predictor.cautions(decides=False), *filter(None, [ood_warning])]
-        extra_record = {"model": info.name, "overlap": overlap, "cautions": cautions}
-        write_explanation(folder, subsampled.video, explanation, attributor, method, extra_record)
+        cautions = [*self.predictor.cautions(decides=False), *filter(None, [ood_warning])]
+        extra_record = {**self.extra_record, "cautions": cautions}
+        write_explanation(folder, analysed_video, explanation, self.attributor, self.method_name, extra_record)
 
-    options = {"overlap": overlap, "data": list(settings), "output": output, "wanted": wanted, "method": method}
-    return videos.write_folders(out, "explanation", write, **options)
+    def _attribute(self, case: Case, adaptation: Adaptation) -> tuple[Case, Explanation]:
+        """Predict, choose the target, and attribute it. Return the video at the model's frame rate, and its maps."""
+        windows = replace(self.windows, batch_size=1).with_adaptation(adaptation)
+        predictions = self.predictor.answers(case, windows, [self.output])
+        prediction = predictions[self.output.name]
+        weighted_prediction = predictions.get(self.output.name + WEIGHTED_SUFFIX, prediction)
+        self.scorer.target = self.requested_target or choose_predicted_target(self.output, weighted_prediction)
+        subsampled = subsample_and_normalise(self.predictor.info, case, windows)
+        explanation = explain_case(
+            self.scorer,
+            self.attributor,
+            subsampled.video,
+            subsampled.windows,
+            prediction,
+            is_predicted_target=self.requested_target is None,
+            progress=self.predictor.progress,
+        )
+        return subsampled.video, explanation
+
+    def _find_withheld(self, case: Case) -> Withheld:
+        """Return the predictions that are withheld for this video."""
+        if self.output.task == "regression":  # it may be withheld for this video alone, as only a full prediction shows
+            return self.predictor.predict(case, self.windows).withheld
+        return Withheld.for_model(self.predictor.model)
 
 
 def _choose_adaptation(predictor: Predictor, case: Case, windows: Windows) -> Adaptation:
@@ -204,8 +260,9 @@ def _choose_adaptation(predictor: Predictor, case: Case, windows: Windows) -> Ad
 
     If the model also segments, its masks decide the orientation, so the normalisation is taken from its first masks.
     """
-    first = next(predictor.masks(case, windows), None) if predictor.info.form or windows.clip.adapt else None
-    adaptation = first.adaptation if first else predictor.choose_adaptations(case, windows)[0]
+    may_normalise = predictor.info.form or windows.clip.adapt
+    first_masks = next(predictor.masks(case, windows), None) if may_normalise else None
+    adaptation = first_masks.adaptation if first_masks else predictor.choose_adaptations(case, windows)[0]
     return replace(adaptation, stretches=())  # one normalisation for the whole video, not one for each segment
 
 
@@ -217,9 +274,8 @@ def _withhold_prediction(explanation: Explanation, withheld: Withheld) -> Explan
 
 
 def _list_notes(case: Case, explanation: Explanation) -> list[str]:
-    return list(
-        filter(None, [describe_adaptation(case, explanation.adaptation.summary), *list_map_warnings(explanation)])
-    )
+    notes = [describe_adaptation(case, explanation.adaptation.summary), *list_map_warnings(explanation)]
+    return [note for note in notes if note]
 
 
 def _load_single_model(model_or_run: nn.Module | Path | str) -> Predictor:
@@ -230,6 +286,13 @@ def _load_single_model(model_or_run: nn.Module | Path | str) -> Predictor:
         raise ConfigError(f"One model is explained, not the mean of several. {remedy}.")
     predictor.model.requires_grad_(False)
     return predictor
+
+
+class _WindowSum(NamedTuple):
+    """For the completeness check of one window: the sum of its maps, and what that should be."""
+
+    total: float
+    expected: float
 
 
 def explain_case(
@@ -259,40 +322,47 @@ def explain_case(
     starts = windows.starts(case.frames)
     weights = windows.weights
     size = _choose_map_size(case, windows)
-    blends: dict[str, WindowBlender] = {}
-    sums: list[tuple[float, float]] = []  # for each window: the sum of its maps, and what that should be
+    blenders: dict[str, WindowBlender] = {}
+    window_sums: list[_WindowSum] = []
     sample: dict[str, Any] = {}
     for start in progress.track(starts, f"windows of {case.case_id}"):
         sample = windows.read(case, start)
         with enable_gradients(scorer):
             attribution = method.attribute(to_device(collate([sample]), windows.device))
-        for name, maps in attribution.maps.items():
-            window_maps = (
-                maps
-                if size == windows.clip.size
-                else _downscale_maps(maps, size, keeps_sum=attribution.attributed is not None)
-            )
-            blends.setdefault(name, WindowBlender()).add_window(
-                start, window_maps, weights, case.frames, windows.clip.stride
-            )
+        for stream, maps in attribution.maps.items():
+            if size != windows.clip.size:
+                maps = _downscale_maps(maps, size, keeps_sum=attribution.attributed is not None)
+            blender = blenders.setdefault(stream, WindowBlender())
+            blender.add_window(start, maps, weights, case.frames, windows.clip.stride)
         if attribution.attributed is not None and attribution.difference is not None:
-            sums.append((attribution.attributed, attribution.difference))
+            window_sums.append(_WindowSum(total=attribution.attributed, expected=attribution.difference))
     # The last window's sample and attribution stand for all: sizes and affine are the same in each.
     height, width = sample["source_size"].tolist()
-    return Explanation(
+    video_maps = {
+        stream: _collect_frame_maps(blender, case, windows.clip.stride) for stream, blender in blenders.items()
+    }
+    explanation = Explanation(
         target=scorer.target,
         prediction=scorer.target.select_prediction(predicted),
         predicted=is_predicted_target,
-        maps={name: _collect_frame_maps(blend, case, windows.clip.stride) for name, blend in blends.items()},
+        maps=video_maps,
         affine=make_resize_affine(windows.clip.size, size) @ sample["affine"],
         source_size=(height, width),
         windows=len(starts),
         map_sizes=attribution.sizes,
         adaptation=windows.adaptation or Adaptation(),
-        attributed=fmean(total for total, _ in sums) if sums else None,
-        difference=fmean(expected for _, expected in sums) if sums else None,
-        gap=max((abs(total - expected) for total, expected in sums), default=None),
-        largest_difference=max((abs(expected) for _, expected in sums), default=0.0),
+    )
+    return _add_completeness(explanation, window_sums) if window_sums else explanation
+
+
+def _add_completeness(explanation: Explanation, window_sums: Sequence[_WindowSum]) -> Explanation:
+    """Return the explanation with the statistics of its completeness check."""
+    return replace(
+        explanation,
+        attributed=fmean(window.total for window in window_sums),
+        difference=fmean(window.expected for window in window_sums),
+        gap=max(abs(window.total - window.expected) for window in window_sums),
+        largest_expected_sum=max(abs(window.expected) for window in window_sums),
     )
 
 
@@ -316,12 +386,12 @@ def _downscale_maps(maps: Tensor, size: tuple[int, int], keeps_sum: bool) -> Ten
     return rows.T @ maps @ columns
 
 
-def _collect_frame_maps(blend: WindowBlender, case: Case, stride: int) -> Tensor:
+def _collect_frame_maps(blender: WindowBlender, case: Case, stride: int) -> Tensor:
     """Return the blended maps of all frames, [T,h,w].
 
     With ``clip.windows``, a frame that the stride skips keeps the map before it, and frames between windows have none.
     """
-    frames, maps = blend.pop_before(case.frames)
+    frames, maps = blender.pop_before(case.frames)
     assert maps is not None  # a case has at least one frame
     all_maps = maps.new_zeros(case.frames, *maps.shape[1:])
     for frame, frame_map in zip(frames, maps, strict=True):
@@ -359,7 +429,7 @@ def list_map_warnings(explanation: Explanation) -> list[str]:
     lines = []
     if explanation.coarse_sizes:
         lines.append(
-            f"maps of {' and '.join(explanation.coarse_sizes)} places (height x width) are too coarse to say where. "
+            f"maps of {' and '.join(explanation.coarse_sizes)} cells (height x width) are too coarse to say where. "
             "Train with a larger clip.size, or use --method integrated-gradients"
         )
     if not any(bool(maps.any()) for maps in explanation.maps.values()):
@@ -368,7 +438,7 @@ def list_map_warnings(explanation: Explanation) -> list[str]:
         lines.append(
             f"nothing speaks for {explanation.target.label}; ask what speaks against it with {opposite_option}"
         )
-    elif explanation.gap is not None and explanation.gap > COMPLETENESS_TOLERANCE * explanation.largest_difference:
+    elif explanation.gap is not None and explanation.gap > COMPLETENESS_TOLERANCE * explanation.largest_expected_sum:
         lines.append(
             f"the maps of a window add up to {explanation.gap:.3g} more or less than they should (the mean is "
             f"{explanation.difference:.3g}): gradients vary too much between baseline and clip to be reliable"
@@ -387,17 +457,17 @@ def _make_captions(explanation: Explanation, attributor: AttributionMethod, stre
     target = explanation.target
     unit = _get_unit(target)
     if target.output.task == "regression":
-        pro = "lowers it" if target.negated else "raises it"
-        con = "raises it" if target.negated else "lowers it"
+        positive_effect = "lowers it" if target.negated else "raises it"
+        negative_effect = "raises it" if target.negated else "lowers it"
     else:
-        pro = "speaks for it"
-        con = "speaks against it"
-    colours = f"orange {pro}, blue {con}" if attributor.signed else f"orange {pro}"
-    notes = [] if bool(maps.any()) else [f"nothing in this video {pro}"]
+        positive_effect = "speaks for it"
+        negative_effect = "speaks against it"
+    colours = f"orange {positive_effect}, blue {negative_effect}" if attributor.signed else f"orange {positive_effect}"
+    notes = [] if bool(maps.any()) else [f"nothing in this video {positive_effect}"]
     if explanation.coarse_sizes:
-        notes.append(f"{' and '.join(explanation.coarse_sizes)} places: too coarse to say where")
-    curve = f"what a frame adds, {unit}" if attributor.signed else "strongest place of a frame"
-    return [describe_prediction(explanation), f"{attributor.title}{stream_suffix}: {colours}", *notes], curve
+        notes.append(f"{' and '.join(explanation.coarse_sizes)} cells: too coarse to say where")
+    curve_label = f"what a frame adds, {unit}" if attributor.signed else "maximum of each frame"
+    return [describe_prediction(explanation), f"{attributor.title}{stream_suffix}: {colours}", *notes], curve_label
 
 
 def write_explanation(
@@ -444,6 +514,21 @@ def write_explanation(
             "frame_maximum": maps.flatten(1).amax(1).tolist(),
             "frame_sum": maps.double().flatten(1).sum(1).tolist(),
         }
+    record = _make_record(case, explanation, attributor, method, streams, extra_record)
+    write_json(folder / RECORD_FILE, record)
+    _write_maps(folder / MAPS_FILE, explanation)
+
+
+def _make_record(
+    case: Case,
+    explanation: Explanation,
+    attributor: AttributionMethod,
+    method: str,
+    streams: Mapping[str, Any],
+    extra_record: Mapping[str, Any],
+) -> dict[str, Any]:
+    """Return the contents of ``explanation.json``. ``streams`` describes the files and maps of each stream."""
+    target = explanation.target
     times = case.times_of(np.arange(case.frames))
     kind = "number" if target.output.task == "regression" else "probability"
     value = {kind: None, "withheld": explanation.withheld} if explanation.withheld else {kind: explanation.prediction}
@@ -472,8 +557,7 @@ def write_explanation(
             "expected": explanation.difference,
             "largest_gap": explanation.gap,
         }
-    write_json(folder / RECORD_FILE, record)
-    _write_maps(folder / MAPS_FILE, explanation)
+    return record
 
 
 def _write_maps(path: Path, explanation: Explanation) -> None:

@@ -107,7 +107,7 @@ class HeatMap:
 
 
 def draw_heat(image: Bytes, heat: Floats) -> Bytes:
-    """Draw heat over a picture: orange where positive, blue where negative, more opaque where stronger.
+    """Blend a heat map over an image: orange where positive, blue where negative, more opaque where stronger.
 
     Args:
         image: uint8 [H,W,3].
@@ -144,7 +144,7 @@ def format_frame_label(case: Case, number: int) -> str:
     return f"frame {index}" if math.isnan(time_s) else f"frame {index}, {time_s:.2f} s"
 
 
-def write_heat(stem: Path, case: Case, heat: HeatMap, caption_lines: Sequence[str], curve: str) -> None:
+def write_heat(stem: Path, case: Case, heat: HeatMap, caption_lines: Sequence[str], curve_label: str) -> None:
     """Write ``<stem>.webm``, every frame with its heat, and ``<stem>.png``, some frames without and with it.
 
     Args:
@@ -152,17 +152,17 @@ def write_heat(stem: Path, case: Case, heat: HeatMap, caption_lines: Sequence[st
         case: the video.
         heat: the values to draw.
         caption_lines: text above the video and below the stills.
-        curve: what the curve of `HeatMap.frame_strengths` shows.
+        curve_label: what the curve of `HeatMap.frame_strengths` shows.
 
     Raises:
         DataError: a frame cannot be read.
     """
     track = Track(
-        curve,
-        heat.frame_strengths.astype(np.float64),
-        None,
-        np.full(case.frames, np.nan),
-        (curve,),
+        title=curve_label,
+        curve=heat.frame_strengths.astype(np.float64),
+        bands=None,
+        truth=np.full(case.frames, np.nan),
+        classes=(curve_label,),
         colours=(POSITIVE_COLOUR, NEGATIVE_COLOUR),
     )
     height, width = heat.source_size

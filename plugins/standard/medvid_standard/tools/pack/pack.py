@@ -87,24 +87,24 @@ class Shard:
         index: of the shard.
         first_case_index: the index of its first case in the data set, which is also that case's key in the tar file.
         cases: in order.
-        versions: by case id, a hash that changes if the case does: of its metadata, its video's fingerprint, and the
+        case_hashes: by case id, a hash that changes if the case does: of its metadata, its video's fingerprint, and the
             size and modification time of its other files.
     """
 
     index: int
     first_case_index: int
     cases: Sequence[Case]
-    versions: Mapping[str, str]
+    case_hashes: Mapping[str, str]
 
     @property
     def source_hash(self) -> str:
         """A hash of what the shard is made from."""
-        return hash_value([self.first_case_index, *self.versions.values()])
+        return hash_value([self.first_case_index, *self.case_hashes.values()])
 
     @functools.cached_property
-    def in_format_1(self) -> Shard:
+    def with_format_1_hashes(self) -> Shard:
         """The same shard with the hashes that format 1 gives it."""
-        return replace(self, versions=_hash_cases(self.cases, serialise_case_in_format_1))
+        return replace(self, case_hashes=_hash_cases(self.cases, serialise_case_in_format_1))
 
     def hash_video_files(self) -> str:
         """Return a hash of the video files' sizes and modification times. A fingerprint samples only some bytes."""
@@ -307,10 +307,10 @@ def _check_destination(root: str, index: Index, shards: Sequence[Shard]) -> bool
     header = read_header(root)
     if header is None or header.original == _hash_source(index, shards):
         return False
-    format_1_shards = [shard.in_format_1 for shard in shards]
+    format_1_shards = [shard.with_format_1_hashes for shard in shards]
     if header.original == _hash_source(index, format_1_shards):
         return False
-    current_hashes = {case_hash for shard in (*shards, *format_1_shards) for case_hash in shard.versions.values()}
+    current_hashes = {case_hash for shard in (*shards, *format_1_shards) for case_hash in shard.case_hashes.values()}
     shard_stems = [name.removesuffix(".tar") for name in names if name.endswith(".tar")]
     listings = (_read_listing(f"{root}/{stem}.{_LISTING_SUFFIX}") for stem in shard_stems)
     if header.skipped and all(listing and current_hashes.issuperset(listing.case_hashes) for listing in listings):
@@ -355,7 +355,7 @@ def _read_matching_listing(root: str, shard: Shard) -> _Listing | None:
     listing = _read_listing(f"{root}/{format_shard_name(shard.index, _LISTING_SUFFIX)}")
     if listing is None:
         return None
-    is_match = listing.source_hash == shard.source_hash or listing.source_hash == shard.in_format_1.source_hash
+    is_match = listing.source_hash == shard.source_hash or listing.source_hash == shard.with_format_1_hashes.source_hash
     return listing if is_match else None
 
 
@@ -408,7 +408,7 @@ def _store_shard(root: str, shard: Shard, tar: IO[bytes], rows: Sequence[Mapping
     listing = {
         "original": shard.source_hash,
         "videos": videos_hash,
-        "versions": [shard.versions[row["case"]["case_id"]] for row in rows],
+        "versions": [shard.case_hashes[row["case"]["case_id"]] for row in rows],
         "rows": [{**row, "shard": [shard.index, tar.tell()]} for row in rows],
     }
 
