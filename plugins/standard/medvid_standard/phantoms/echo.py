@@ -11,6 +11,7 @@ Example:
 
 import math
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -40,6 +41,7 @@ NO_CONTACT_AMPLITUDE = 0.02
 """The relative echo amplitude in frames in which the probe has lost contact with the skin."""
 
 _CHUNK_SAMPLES = 40_000  # beam samples processed at once: temporaries stay in the processor's cache
+_GOLDEN_RATIO_FRACTION = 0.6180339887498949
 
 
 @dataclass(kw_only=True)
@@ -84,11 +86,15 @@ class EchoPhantomConfig:
         radius = (edv_ml * 1000.0 / (0.746 * math.pi * 2.0 * aspect_ratio)) ** (1 / 3)
         thickness = rng.uniform(8.0, 11.0)
         ventricle = LeftVentricle(
-            length_mm=2.0 * aspect_ratio * radius, radius_mm=radius, septum_mm=thickness + rng.uniform(-0.3, 1.5),
-            lateral_mm=thickness, contraction=0.0, longitudinal=rng.uniform(0.35, 0.5),
+            length_mm=2.0 * aspect_ratio * radius,
+            radius_mm=radius,
+            septum_mm=thickness + rng.uniform(-0.3, 1.5),
+            lateral_mm=thickness,
+            contraction=0.0,  # fitted below
+            longitudinal=rng.uniform(0.35, 0.5),
             wall=str(rng.choice(WALLS)) if abnormal else "none",
             severity=float(rng.choice([0.6, 1.0])) if abnormal else 0.0,
-        )  # fmt: skip
+        )
         return _fit_contraction(ventricle, ejection_fraction)
 
     def draw_hidden(self, rng: np.random.Generator) -> tuple[int, ...]:
@@ -168,21 +174,39 @@ def sample_echo_case(config: EchoPhantomConfig, index: int) -> EchoCase:
     rng = np.random.default_rng([config.seed, index])
     # Steps of the golden ratio spread the abnormal cases evenly, so that even a few cases include both kinds.
     start = np.random.default_rng(config.seed).random()
-    abnormal = bool((start + index * 0.6180339887498949) % 1.0 < config.abnormal_fraction)
+    abnormal = bool((start + index * _GOLDEN_RATIO_FRACTION) % 1.0 < config.abnormal_fraction)
     ventricle = config.draw_ventricle(rng, abnormal)
-    edv, esv = (float(v) for v in ventricle.volume_ml(np.array([0.0, 1.0], np.float32)))
+    edv_ml, esv_ml = (float(volume) for volume in ventricle.volume_ml(np.array([0.0, 1.0], np.float32)))
     vendor = str(rng.choice(VENDORS)) if config.vendor == "mixed" else config.vendor
-    rate = float(rng.uniform(*config.heart_rate_bpm))
-    apex = (float(rng.uniform(0.0, 7.0)), float(rng.uniform(22.0, 30.0)))
-    depth = (apex[1] + ventricle.length_mm + 46.0) * STYLES[vendor].depth_ratio
-    ed_frame, es_frame = _sample_timing(rng, config, rate)
+    heart_rate_bpm = float(rng.uniform(*config.heart_rate_bpm))
+    apex_x_mm = float(rng.uniform(0.0, 7.0))
+    apex_depth_mm = float(rng.uniform(22.0, 30.0))
+    depth_mm = (apex_depth_mm + ventricle.length_mm + 46.0) * STYLES[vendor].depth_ratio
+    ed_frame, es_frame = _sample_timing(rng, config, heart_rate_bpm)
+    tilt_rad = float(np.deg2rad(rng.uniform(-9.0, 1.0)))
     case = EchoCase(
-        index=index, seed=config.seed, frames=config.frames, size=config.size, fps=config.fps, vendor=vendor,
-        heart_rate_bpm=rate, abnormal=abnormal, abnormal_wall=ventricle.wall, severity=ventricle.severity,
-        edv_ml=edv, esv_ml=esv, ejection_fraction=100.0 * (edv - esv) / edv, ed_frame=ed_frame, es_frame=es_frame,
-        spacing_mm=(0.0, 0.0), depth_mm=depth, apex_mm=apex, tilt_rad=float(np.deg2rad(rng.uniform(-9.0, 1.0))),
-        ventricle=ventricle, hidden=config.draw_hidden(rng),
-    )  # fmt: skip
+        index=index,
+        seed=config.seed,
+        frames=config.frames,
+        size=config.size,
+        fps=config.fps,
+        vendor=vendor,
+        heart_rate_bpm=heart_rate_bpm,
+        abnormal=abnormal,
+        abnormal_wall=ventricle.wall,
+        severity=ventricle.severity,
+        edv_ml=edv_ml,
+        esv_ml=esv_ml,
+        ejection_fraction=100.0 * (edv_ml - esv_ml) / edv_ml,
+        ed_frame=ed_frame,
+        es_frame=es_frame,
+        spacing_mm=(0.0, 0.0),  # set below, from the case's sector
+        depth_mm=depth_mm,
+        apex_mm=(apex_x_mm, apex_depth_mm),
+        tilt_rad=tilt_rad,
+        ventricle=ventricle,
+        hidden=config.draw_hidden(rng),
+    )
     return replace(case, spacing_mm=(case.sector.spacing_mm, case.sector.spacing_mm))
 
 
@@ -206,20 +230,20 @@ def _sample_timing(rng: np.random.Generator, config: EchoPhantomConfig, heart_ra
 
     The clip starts up to a quarter of a beat before the R peak, less if end-systole would otherwise fall outside it.
     """
-    closed_s = (
-        systole_s(heart_rate_bpm) + 0.4 * ISOVOLUMIC_RELAXATION_S
-    )  # in the middle of the period of smallest volume
-    systole_frames = round(closed_s * config.fps)
-    max_lead_frames = min(int(15.0 / heart_rate_bpm * config.fps), max(config.frames - 1 - systole_frames, 0))
+    end_systole_s = systole_s(heart_rate_bpm) + 0.4 * ISOVOLUMIC_RELAXATION_S  # within the period of smallest volume
+    systole_frames = round(end_systole_s * config.fps)
+    quarter_beat_frames = int(15.0 / heart_rate_bpm * config.fps)
+    spare_frames = max(config.frames - 1 - systole_frames, 0)
+    max_lead_frames = min(quarter_beat_frames, spare_frames)
     ed_frame = int(rng.integers(0, max_lead_frames + 1))
     times = np.arange(config.frames - ed_frame) / config.fps
-    first_beat = times < 60.0 / heart_rate_bpm
-    return ed_frame, ed_frame + int(np.argmin(volume_curve(times, heart_rate_bpm)[first_beat]))
+    is_first_beat = times < 60.0 / heart_rate_bpm
+    return ed_frame, ed_frame + int(np.argmin(volume_curve(times, heart_rate_bpm)[is_first_beat]))
 
 
 def landmarks(case: EchoCase) -> Doubles:
     """Return the `LANDMARKS` in every frame, x and y in pixels [T, 3, 2]; 0 is the centre of the first pixel."""
-    scene = _Scene(case, np.random.default_rng([case.seed, case.index, 1]))
+    scene = _Scene(case, _make_render_rng(case))
     x, y = scene.from_heart(*heart.landmarks(case.ventricle, scene.activation[:, 0]))
     return np.stack(case.sector.to_pixels(x, y), -1).astype(np.float64)
 
@@ -232,48 +256,78 @@ def render_case(case: EchoCase) -> tuple[Bytes, Bytes]:
 @cache_rendering
 def render_video(case: EchoCase) -> Bytes:
     """Render only the video of a clip."""
-    rng = np.random.default_rng([case.seed, case.index, 1])  # not the random stream of sample_echo_case
+    rng = _make_render_rng(case)
     return _Scene(case, rng).render_all_frames(rng)
 
 
 @cache_rendering
 def render_masks(case: EchoCase) -> Bytes:
     """Render only the masks of a clip, which is much faster than the video."""
-    scene = _Scene(case, np.random.default_rng([case.seed, case.index, 1]))
-    step = max(1, _CHUNK_SAMPLES // (case.size[0] * case.size[1]))
-    return np.concatenate([scene.masks(slice(k, min(k + step, case.frames))) for k in range(0, case.frames, step)])
+    scene = _Scene(case, _make_render_rng(case))
+    chunk_frames = max(1, _CHUNK_SAMPLES // (case.size[0] * case.size[1]))
+    return np.concatenate(
+        [
+            scene.masks(slice(start, min(start + chunk_frames, case.frames)))
+            for start in range(0, case.frames, chunk_frames)
+        ]
+    )
+
+
+def _make_render_rng(case: EchoCase) -> np.random.Generator:
+    """Return the random generator for rendering a case, which is independent of that of `sample_echo_case`."""
+    return np.random.default_rng([case.seed, case.index, 1])
+
+
+class _ProbeMotion(NamedTuple):
+    """The drift of the probe relative to the heart; each array is [T, 1, 1]."""
+
+    lateral_mm: Floats
+    axial_mm: Floats
+    rotation_rad: Floats
 
 
 class _Scene:
-    """The renderer of one clip. It holds what is sampled once: tissue texture, gain, clutter and probe motion."""
+    """The renderer of one clip. It holds what is sampled once: tissue texture, gain, clutter and probe motion.
+
+    Echoes are computed in beam space [R, B]: R depths along each of B beams. *Activation* is the state of contraction,
+    0 at end-diastole and 1 at end-systole.
+    """
 
     def __init__(self, case: EchoCase, rng: np.random.Generator) -> None:
         self.case = case
         self.style = STYLES[case.vendor]
         self.sector = case.sector
         depths, angles = self.sector.samples()
-        self.beams = (depths[:, None] * np.sin(angles), depths[:, None] * np.cos(angles))
+        self.beams = (depths[:, None] * np.sin(angles), depths[:, None] * np.cos(angles))  # x and z in mm, each [R, B]
         self.pixels = self.sector.pixels()
         self.inside = self.sector.inside()
+
+        # Measure the levels of plain tissue and of noise after the point spread; dividing by them calibrates the dB.
         self.texture = speckle.tissue_texture(rng)
         uniform_tissue = speckle.scatterers(self.texture, *self.beams)[None]
         tissue_rms = speckle.measure_rms(uniform_tissue, self.sector, self.style)
         noise_rms = speckle.measure_rms(speckle.complex_noise(rng, uniform_tissue.shape), self.sector, self.style)
-        self.blood = float(speckle.decibels(rng.uniform(-32.0, -26.0)))
+        self.blood_amplitude = float(speckle.decibels(rng.uniform(-32.0, -26.0)))
         self.gain = _sample_gain(rng, depths, angles, self.style) / tissue_rms
+
+        # Electronic noise grows with depth. Clutter is a static pattern, strongest near the probe.
         relative_depth = (depths / depths[-1])[:, None]
         self.noise = speckle.decibels(self.style.noise_db - 16.0 * (1.0 - relative_depth)) / noise_rms
         near_field = np.exp(-(((depths - 14.0) / 13.0) ** 2))[:, None] * speckle.decibels(self.style.clutter_db)
         haze = np.exp(-depths / 40.0)[:, None] * speckle.decibels(self.style.clutter_db - 13.0)
         self.clutter = (near_field + haze) / noise_rms * speckle.complex_noise(rng, (len(depths), len(angles)))
+
+        # The state of the heart, the mitral valve and the probe in each frame.
         self.activation = find_activation(case.ventricle, case.volumes_ml())
         self.opening = valve_opening(case.times_s(), case.heart_rate_bpm).astype(np.float32)[:, None, None]
         self.motion = _sample_probe_motion(rng, case)
 
     def render_all_frames(self, rng: np.random.Generator) -> Bytes:
         """Render the whole video, uint8 [T, H, W]."""
-        step = max(1, _CHUNK_SAMPLES // self.beams[0].size)
-        return np.concatenate([self.draw(slice(k, k + step), rng) for k in range(0, self.case.frames, step)])
+        chunk_frames = max(1, _CHUNK_SAMPLES // self.beams[0].size)
+        return np.concatenate(
+            [self.draw(slice(start, start + chunk_frames), rng) for start in range(0, self.case.frames, chunk_frames)]
+        )
 
     def draw(self, frames: slice, rng: np.random.Generator) -> Bytes:
         """Render some frames, uint8 [T, H, W]: echoes in beam space, noise, point spread, then scan conversion."""
@@ -282,7 +336,7 @@ class _Scene:
         opening = self.opening[frames]
         x, y = self.to_heart(*self.beams, frames)
         wall_coordinates = case.ventricle.walls(x, y, activation)
-        scatter, specular = echogenicity(case.ventricle, wall_coordinates, y, activation, opening, self.blood)
+        scatter, specular = echogenicity(case.ventricle, wall_coordinates, y, activation, opening, self.blood_amplitude)
         speckles = speckle.scatterers(self.texture, *case.ventricle.material(wall_coordinates))
         field = scatter * speckles + np.float32(0.35) * specular
         field = field * self.gain + self.clutter
@@ -338,10 +392,9 @@ def _sample_gain(rng: np.random.Generator, depths: Floats, angles: Floats, style
     return speckle.decibels(-(loss_db + 7.0 * edge))
 
 
-def _sample_probe_motion(rng: np.random.Generator, case: EchoCase) -> tuple[Floats, Floats, Floats]:
-    """Slow breathing drift: lateral and axial shifts in mm, and a rotation in radians; each [T, 1, 1]."""
+def _sample_probe_motion(rng: np.random.Generator, case: EchoCase) -> _ProbeMotion:
+    """Sample a slow, sinusoidal drift due to breathing."""
     phase = 2 * np.pi * case.times_s() * rng.uniform(0.15, 0.3)
     scales = (rng.uniform(0.4, 1.6), rng.uniform(0.3, 1.0), 0.012)
     waves = [scale * np.sin(phase + rng.uniform(0, 2 * np.pi)) for scale in scales]
-    x, z, rotation = (wave.astype(np.float32)[:, None, None] for wave in waves)
-    return x, z, rotation
+    return _ProbeMotion(*(wave.astype(np.float32)[:, None, None] for wave in waves))

@@ -5,12 +5,12 @@ segment determines its shading and texture. Segments are painted from far to nea
 """
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from medvid_standard.phantoms.walker import Doubles, Joints
+from medvid_standard.phantoms.walker import TRUNK, Doubles, Joints
 
 Floats = npt.NDArray[np.float32]
 Real = npt.NDArray[np.floating[Any]]
@@ -20,7 +20,7 @@ PATTERNS = ("plain", "plain", "rings", "stripes", "checks", "blotches")
 _TEXTURE_CELLS = 64  # cells along a side of a cloth texture
 _CELLS_PER_METRE = 100.0
 _EDGE_BLUR_PX = 1.3  # width of the ramp at an outline: the blur of the lens
-_TO_END = 9.0  # a position far beyond the end of a bone: the cloth covers all the rest
+_WHOLE_BONE = 9.0  # a position far beyond the end of a bone: the cloth covers all the rest
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,14 +64,21 @@ def sample_appearance(rng: np.random.Generator, height_m: tuple[float, float] = 
     """Sample a person's build and clothes."""
     shirt, accent, trousers = (_sample_cloth_colour(rng) for _ in range(3))
     return PersonAppearance(
-        height_m=float(rng.uniform(*height_m)), stout=float(rng.uniform(0.92, 1.28)),
-        skin=_SKINS[int(rng.integers(len(_SKINS)))], hair=_HAIRS[int(rng.integers(len(_HAIRS)))], shirt=shirt,
-        accent=accent, trousers=_scale_colour(trousers, 0.75),
+        height_m=float(rng.uniform(*height_m)),
+        stout=float(rng.uniform(0.92, 1.28)),
+        skin=_SKINS[int(rng.integers(len(_SKINS)))],
+        hair=_HAIRS[int(rng.integers(len(_HAIRS)))],
+        shirt=shirt,
+        accent=accent,
+        trousers=_scale_colour(trousers, 0.75),
         shoes=_scale_colour(_sample_cloth_colour(rng), float(rng.uniform(0.4, 1.1))),
         weave=(str(rng.choice(PATTERNS)), str(rng.choice(("plain", "plain", "plain", "blotches")))),
-        sleeve=float(rng.choice((0.42, 0.5, 1.0, 1.0))), legs=float(rng.choice((0.56, 1.0, 1.0, 1.0))),
-        hem=float(rng.uniform(0.0, 0.05)), long_hair=bool(rng.random() < 0.4), seed=int(rng.integers(2**31)),
-    )  # fmt: skip
+        sleeve=float(rng.choice((0.42, 0.5, 1.0, 1.0))),
+        legs=float(rng.choice((0.56, 1.0, 1.0, 1.0))),
+        hem=float(rng.uniform(0.0, 0.05)),
+        long_hair=bool(rng.random() < 0.4),
+        seed=int(rng.integers(2**31)),
+    )
 
 
 def _sample_cloth_colour(rng: np.random.Generator) -> Colour:
@@ -122,10 +129,10 @@ class BodySegment:
     Attributes:
         start, end: joints; for limbs from the trunk outward, for the foot from heel to toe.
         along: positions on the bone, 0 at the start and 1 at the end, where the outline is given.
-        front, back: distance of the outline from the bone there, in body heights.
-        bow: how far the bone itself bends forward there.
-        cloths: (position on the bone where it ends, name of a cloth), in order.
-        detail: "" or "head".
+        front, back: distance of the outline from the bone at each of those positions, in body heights.
+        cloths: what covers the bone, from start to end: (position where it ends, key of `Figure.cloths`).
+        bow: how far the bone itself bends forward at each of those positions.
+        detail: "head" if it gets hair and a face; otherwise empty.
     """
 
     start: str
@@ -138,13 +145,18 @@ class BodySegment:
     detail: str = ""
 
 
-def _make_arm(looks: PersonAppearance, side: str) -> tuple[BodySegment, ...]:
-    has_long_sleeves = looks.sleeve > 0.5
-    slack = 0.004 if has_long_sleeves else 0.0
-    upper_arm_cloths = ((_TO_END, "shirt"),) if has_long_sleeves else ((2 * looks.sleeve, "shirt"), (_TO_END, "skin"))
-    forearm_cloths = (
-        ((2 * looks.sleeve - 1.0, "shirt"), (_TO_END, "skin")) if has_long_sleeves else ((_TO_END, "skin"),)
-    )
+def _make_arm(appearance: PersonAppearance, side: str) -> tuple[BodySegment, ...]:
+    """Upper arm, forearm and hand."""
+    has_long_sleeves = appearance.sleeve > 0.5
+    slack = 0.004 if has_long_sleeves else 0.0  # of the cloth, in body heights
+    upper_arm_cloths: tuple[tuple[float, str], ...]
+    forearm_cloths: tuple[tuple[float, str], ...]
+    if has_long_sleeves:
+        upper_arm_cloths = ((_WHOLE_BONE, "shirt"),)
+        forearm_cloths = ((2 * appearance.sleeve - 1.0, "shirt"), (_WHOLE_BONE, "skin"))
+    else:
+        upper_arm_cloths = ((2 * appearance.sleeve, "shirt"), (_WHOLE_BONE, "skin"))
+        forearm_cloths = ((_WHOLE_BONE, "skin"),)
     return (
         BodySegment(
             start=f"{side}_shoulder", end=f"{side}_elbow", along=(0.0, 0.25, 0.6, 1.0),
@@ -158,60 +170,79 @@ def _make_arm(looks: PersonAppearance, side: str) -> tuple[BodySegment, ...]:
         ),
         BodySegment(
             start=f"{side}_wrist", end=f"{side}_fingers", along=(0.0, 0.3, 0.7, 1.0),
-            front=(0.013, 0.021, 0.019, 0.009), back=(0.012, 0.016, 0.014, 0.008), cloths=((_TO_END, "skin"),),
+            front=(0.013, 0.021, 0.019, 0.009), back=(0.012, 0.016, 0.014, 0.008), cloths=((_WHOLE_BONE, "skin"),),
         ),
     )  # fmt: skip
 
 
-def _make_leg(looks: PersonAppearance, side: str) -> tuple[BodySegment, ...]:
-    shank: tuple[tuple[float, str], ...] = ((0.97, "trousers"), (_TO_END, "shoes"))
-    loose = 0.008
-    if looks.legs < 0.75:  # shorts that end below the knee
-        shank = ((2 * looks.legs - 1.0, "trousers"), (0.93, "skin"), (_TO_END, "shoes"))
-        loose = 0.0
+def _make_leg(appearance: PersonAppearance, side: str) -> tuple[BodySegment, ...]:
+    """Thigh, shank, foot and toes."""
+    shank_cloths: tuple[tuple[float, str], ...] = ((0.97, "trousers"), (_WHOLE_BONE, "shoes"))
+    slack = 0.008
+    if appearance.legs < 0.75:  # shorts that end below the knee
+        shank_cloths = ((2 * appearance.legs - 1.0, "trousers"), (0.93, "skin"), (_WHOLE_BONE, "shoes"))
+        slack = 0.0
     return (
         BodySegment(
             start=f"{side}_hip", end=f"{side}_knee", along=(0.0, 0.2, 0.6, 1.0),
-            front=(0.056, 0.056, 0.043, 0.033), back=(0.060, 0.056, 0.041, 0.030), cloths=((_TO_END, "trousers"),),
+            front=(0.056, 0.056, 0.043, 0.033), back=(0.060, 0.056, 0.041, 0.030), cloths=((_WHOLE_BONE, "trousers"),),
         ),
         BodySegment(
             start=f"{side}_knee", end=f"{side}_ankle", along=(0.0, 0.12, 0.35, 0.7, 1.0),
-            front=(0.033, 0.031, 0.026 + loose / 2, 0.021 + loose, 0.018 + loose),
-            back=(0.030, 0.032, 0.040, 0.026 + loose, 0.020 + loose), cloths=shank,
+            front=(0.033, 0.031, 0.026 + slack / 2, 0.021 + slack, 0.018 + slack),
+            back=(0.030, 0.032, 0.040, 0.026 + slack, 0.020 + slack), cloths=shank_cloths,
         ),
         BodySegment(
             start=f"{side}_heel", end=f"{side}_ball", along=(0.0, 0.15, 0.4, 0.75, 1.0),
-            front=(0.020, 0.044, 0.046, 0.032, 0.024), back=(0.0, 0.0, 0.0, 0.0, 0.0), cloths=((_TO_END, "shoes"),),
+            front=(0.020, 0.044, 0.046, 0.032, 0.024), back=(0.0, 0.0, 0.0, 0.0, 0.0), cloths=((_WHOLE_BONE, "shoes"),),
         ),
         BodySegment(
             start=f"{side}_ball", end=f"{side}_toe", along=(0.0, 0.6, 1.0), front=(0.024, 0.018, 0.010),
-            back=(0.0, 0.0, 0.0), cloths=((_TO_END, "shoes"),),
+            back=(0.0, 0.0, 0.0), cloths=((_WHOLE_BONE, "shoes"),),
         ),
     )  # fmt: skip
 
 
-def _make_trunk(looks: PersonAppearance, bulge: float) -> tuple[BodySegment, ...]:
+def _make_trunk(appearance: PersonAppearance, bulge: float) -> tuple[BodySegment, ...]:
     """Neck, trunk and head; the trunk from top to bottom."""
-    hem_position = 1.0 + looks.hem / 0.288
+    hem_position = 1.0 + appearance.hem / TRUNK
     return (
         BodySegment(
             start="neck", end="chin", along=(0.0, 0.5, 1.0), front=(0.030, 0.026, 0.028), back=(0.034, 0.031, 0.034),
-            cloths=((0.1, "shirt"), (_TO_END, "skin")),
+            cloths=((0.1, "shirt"), (_WHOLE_BONE, "skin")),
         ),
         BodySegment(
             start="shoulders", end="hips", along=(0.0, 0.12, 0.3, 0.5, 0.7, 0.88, 1.0, 1.12),
             front=(0.020, 0.046, 0.066, 0.063, 0.058, 0.062, 0.056, 0.044),
             back=(0.030, 0.048, 0.056, 0.050, 0.047, 0.064, 0.073, 0.060),
             bow=(0.0, -0.6 * bulge, -bulge, -0.4 * bulge, 0.5 * bulge, 0.2 * bulge, 0.0, 0.0),
-            cloths=((hem_position, "shirt"), (_TO_END, "trousers")),
+            cloths=((hem_position, "shirt"), (_WHOLE_BONE, "trousers")),
         ),
         BodySegment(
             start="crown", end="chin", along=(0.46, 0.54, 0.60, 0.66, 0.73, 0.78, 0.86, 0.96, 1.0),
             front=(0.060, 0.058, 0.066, 0.069, 0.057, 0.059, 0.055, 0.050, 0.034),
             back=(0.060, 0.060, 0.058, 0.054, 0.048, 0.042, 0.032, 0.020, 0.008),
-            cloths=((_TO_END, "skin"),), detail="head",
+            cloths=((_WHOLE_BONE, "skin"),), detail="head",
         ),
     )  # fmt: skip
+
+
+class _BoneCoordinates(NamedTuple):
+    """The pixels of a box in the coordinates of a body segment; each array is [h, w].
+
+    Attributes:
+        along: the position along the bone, 0 at its start and 1 at its end.
+        along_px: the same in pixels.
+        across_px: the distance from the bone in pixels, positive to the front.
+        lateral: the same relative to the outline, -1 at the back and 1 at the front.
+        outside_px: the distance outside the outline in pixels, negative inside.
+    """
+
+    along: Real
+    along_px: Real
+    across_px: Real
+    lateral: Real
+    outside_px: Real
 
 
 class Figure:
@@ -237,15 +268,15 @@ class Figure:
         }
         near, far = ("right", "left") if direction > 0 else ("left", "right")
         neck, trunk, head = _make_trunk(looks, bulge)
-        # Each segment with its brightness: far limbs are in the shadow of the body.
+        # Each segment with its brightness, from far to near: far limbs are in the shadow of the body.
         self.parts = (
-            *((part, 0.70) for part in _make_arm(looks, far)),
-            *((part, 0.74) for part in _make_leg(looks, far)[::-1]),
+            *((segment, 0.70) for segment in _make_arm(looks, far)),
+            *((segment, 0.74) for segment in reversed(_make_leg(looks, far))),
             (neck, 0.9),
-            *((part, 1.0) for part in _make_leg(looks, near)[::-1]),
+            *((segment, 1.0) for segment in reversed(_make_leg(looks, near))),
             (trunk, 1.0),
             (head, 1.0),
-            *((part, 1.04) for part in _make_arm(looks, near)),
+            *((segment, 1.04) for segment in _make_arm(looks, near)),
         )
 
     def paint(self, canvas: Floats, coverage: Floats, joints_px: Joints, frame: int) -> None:
@@ -254,82 +285,99 @@ class Figure:
         ``joints_px``: joints in pixels (column, row) [T, 2].
         """
         for segment, brightness in self.parts:
-            self._paint(
+            self._paint_segment(
                 canvas, coverage, segment, brightness, joints_px[segment.start][frame], joints_px[segment.end][frame]
             )
 
-    def _paint(
+    def _paint_segment(
         self, canvas: Floats, coverage: Floats, segment: BodySegment, brightness: float, start: Doubles, end: Doubles
     ) -> None:
         """Alpha-blend one body segment, between two joints in pixels, into its bounding box on the canvas."""
         height_px = self.scale * self.looks.height_m
-        width_scale = height_px * (self.looks.stout if segment.detail == "" and "heel" not in segment.start else 1.0)
-        margin = width_scale * (max(*segment.front, *segment.back) + max(map(abs, segment.bow), default=0.0)) + 2.0
-        low = np.minimum(start, end) - margin
-        high = np.maximum(start, end) + margin
-        left, top = (max(int(edge), 0) for edge in low)
-        right = int(high[0]) + 1
-        bottom = int(high[1]) + 1
-        window = canvas[top:bottom, left:right]
+        widens_with_build = segment.detail != "head" and "heel" not in segment.start
+        width_scale = height_px * (self.looks.stout if widens_with_build else 1.0)
+        row_slice, column_slice = _find_bounding_box(segment, width_scale, start, end)
+        window = canvas[row_slice, column_slice]
         if window.size == 0:
             return
-        rows = np.arange(window.shape[0], dtype=np.float32)[:, None] + np.float32(top + 0.5 - start[1])
-        columns = np.arange(window.shape[1], dtype=np.float32) + np.float32(left + 0.5 - start[0])
-        length = max(float(np.hypot(*(end - start))), 1e-3)
-        ux, uy = (np.float32(step) for step in (end - start) / length)
-        # The segment's coordinates: along the bone from 0 to 1, and across it in pixels, positive to the front.
-        along = (columns * ux + rows * uy) / np.float32(length)
-        across = np.float32(self.direction) * (columns * uy - rows * ux)
-        on_bone = np.clip(along, segment.along[0], segment.along[-1])
-        bow = np.interp(on_bone, segment.along, segment.bow) * width_scale if segment.bow else 0.0
-        across = across - bow
-        is_in_front = across > 0
-        width = width_scale * np.where(
-            is_in_front,
-            np.interp(on_bone, segment.along, segment.front),
-            np.interp(on_bone, segment.along, segment.back),
-        )
-        beyond = (along - on_bone) * length
-        alpha = np.clip(0.5 - (np.hypot(across, beyond) - width) / _EDGE_BLUR_PX, 0.0, 1.0).astype(np.float32)
-        lateral = np.clip(across / np.maximum(width, 1e-3), -1.0, 1.0)
-        # lit from above and ahead; darker towards the outline
+
+        # The offsets of the pixel centres from the start of the bone, and the bone's unit vector.
+        dy = np.arange(window.shape[0], dtype=np.float32)[:, None] + np.float32(row_slice.start + 0.5 - start[1])
+        dx = np.arange(window.shape[1], dtype=np.float32) + np.float32(column_slice.start + 0.5 - start[0])
+        length_px = max(float(np.hypot(*(end - start))), 1e-3)
+        ux, uy = (np.float32(component) for component in (end - start) / length_px)
+        along = (dx * ux + dy * uy) / np.float32(length_px)
+        across_px = np.float32(self.direction) * (dx * uy - dy * ux)
+        pixels = _locate_on_segment(segment, along, across_px, length_px, width_scale)
+
+        alpha = np.clip(0.5 - pixels.outside_px / _EDGE_BLUR_PX, 0.0, 1.0).astype(np.float32)
+        # Shade it like a cylinder that is lit from above and ahead: darker towards the outline.
+        lateral = pixels.lateral
         shade = brightness * (0.66 + 0.34 * np.sqrt(1.0 - 0.92 * lateral**2) + 0.06 * lateral * (uy + 0.3))
-        colour = self._look_up_colour(segment, along, along * length, across, lateral) * shade[..., None]
+        colour = self._look_up_colour(segment, pixels) * shade[..., None]
         window += (colour.astype(np.float32) - window) * alpha[..., None]
-        window_coverage = coverage[top:bottom, left:right]
+        window_coverage = coverage[row_slice, column_slice]
         window_coverage += (1.0 - window_coverage) * alpha
 
-    def _look_up_colour(
-        self, segment: BodySegment, along: Real, along_px: Real, across_px: Real, lateral: Real
-    ) -> Floats:
+    def _look_up_colour(self, segment: BodySegment, pixels: _BoneCoordinates) -> Floats:
         """Return the unshaded colour of each pixel of a segment [..., 3], blending where two cloths meet."""
-        cells = _CELLS_PER_METRE / self.scale
-        row, column = (
-            np.floor(cells * position).astype(np.int64) & (_TEXTURE_CELLS - 1) for position in (along_px, across_px)
-        )
-        (_, name), *others = segment.cloths
-        colour = self.cloths[name][row, column]
-        border = segment.cloths[0][0]
-        for until, name in others:
-            edge = np.clip((along - border) * 24.0 + 0.5, 0.0, 1.0)[..., None]
-            colour = colour + (self.cloths[name][row, column] - colour) * edge
-            border = until
-        return self._add_face(colour, along, lateral) if segment.detail == "head" else colour
+        cells_per_px = _CELLS_PER_METRE / self.scale
+        row = np.floor(cells_per_px * pixels.along_px).astype(np.int64) % _TEXTURE_CELLS
+        column = np.floor(cells_per_px * pixels.across_px).astype(np.int64) % _TEXTURE_CELLS
+        (border, first_cloth), *later_cloths = segment.cloths
+        colour: Floats = self.cloths[first_cloth][row, column]
+        for next_border, cloth in later_cloths:
+            weight = np.clip((pixels.along - border) * 24.0 + 0.5, 0.0, 1.0)[..., None]
+            colour = colour + (self.cloths[cloth][row, column] - colour) * weight
+            border = next_border
+        return self._add_face(colour, pixels.along, pixels.lateral) if segment.detail == "head" else colour
 
     def _add_face(self, colour: Floats, along: Real, lateral: Real) -> Floats:
-        """Hair, eye, mouth and ear on the side of a head."""
-        looks = self.looks
+        """Add hair, ear, eye, brow and mouth to a head in profile. ``along`` is 0 at the crown and 1 at the chin."""
+        appearance = self.looks
         hairline = np.where(along < 0.34, 0.95 - 1.1 * np.maximum(along - 0.12, 0.0), 0.12 - 1.1 * (along - 0.34))
-        hairline = np.where(along > (1.2 if looks.long_hair else 0.66), -2.0, np.maximum(hairline, -0.22))
+        hairline = np.where(along > (1.2 if appearance.long_hair else 0.66), -2.0, np.maximum(hairline, -0.22))
         hair = np.clip((hairline - lateral) * 5.0, 0.0, 1.0)
+        # Each feature is a Gaussian blob.
         ear = np.exp(-(((along - 0.56) / 0.08) ** 2) - ((lateral + 0.02) / 0.13) ** 2) * 1.3
         eye = np.exp(-(((along - 0.5) / 0.035) ** 2) - ((lateral - 0.68) / 0.11) ** 2)
         brow = np.exp(-(((along - 0.42) / 0.025) ** 2) - ((lateral - 0.7) / 0.18) ** 2)
         mouth = np.exp(-(((along - 0.83) / 0.025) ** 2) - ((lateral - 0.85) / 0.16) ** 2)
-        combed = colour + (np.asarray(looks.hair) - colour) * hair[..., None]
-        face = combed + (0.88 * np.asarray(looks.skin) - combed) * np.clip(ear, 0.0, 1.0)[..., None]
-        dark = 1.0 - 0.8 * eye - 0.4 * brow - 0.45 * mouth
-        return np.asarray(face * dark[..., None], dtype=np.float32)
+        with_hair = colour + (np.asarray(appearance.hair) - colour) * hair[..., None]
+        face = with_hair + (0.88 * np.asarray(appearance.skin) - with_hair) * np.clip(ear, 0.0, 1.0)[..., None]
+        brightness = 1.0 - 0.8 * eye - 0.4 * brow - 0.45 * mouth
+        return np.asarray(face * brightness[..., None], dtype=np.float32)
+
+
+def _find_bounding_box(segment: BodySegment, width_scale: float, start: Doubles, end: Doubles) -> tuple[slice, slice]:
+    """Return the rows and columns that a segment may cover. ``width_scale`` converts its outline to pixels."""
+    max_width = max(*segment.front, *segment.back) + max(map(abs, segment.bow), default=0.0)
+    margin_px = width_scale * max_width + 2.0
+    left, top = np.minimum(start, end) - margin_px
+    right, bottom = np.maximum(start, end) + margin_px
+    return slice(max(int(top), 0), int(bottom) + 1), slice(max(int(left), 0), int(right) + 1)
+
+
+def _locate_on_segment(
+    segment: BodySegment, along: Real, across_px: Real, length_px: float, width_scale: float
+) -> _BoneCoordinates:
+    """Relate pixels to a segment's outline, given their positions along and across the straight bone."""
+    nearest_along = np.clip(along, segment.along[0], segment.along[-1])
+    bow_px = np.interp(nearest_along, segment.along, segment.bow) * width_scale if segment.bow else 0.0
+    across_px = across_px - bow_px
+    width_px = width_scale * np.where(
+        across_px > 0,
+        np.interp(nearest_along, segment.along, segment.front),
+        np.interp(nearest_along, segment.along, segment.back),
+    )
+    beyond_end_px = (along - nearest_along) * length_px
+    return _BoneCoordinates(
+        along=along,
+        along_px=along * length_px,
+        across_px=across_px,
+        lateral=np.clip(across_px / np.maximum(width_px, 1e-3), -1.0, 1.0),
+        outside_px=np.hypot(across_px, beyond_end_px) - width_px,
+    )
 
 
 def project_joints(
@@ -342,13 +390,10 @@ def project_joints(
     far = "left" if direction > 0 else "right"
     raised = {f"{far}_{name}": 0.014 for name in ("ankle", "heel", "ball", "toe")} | {f"{far}_knee": 0.006}
     height_px = scale * height_m
-    return {
-        name: np.stack(
-            [
-                origin[0] + direction * height_px * position[:, 0],
-                origin[1] - height_px * (position[:, 1] + raised.get(name, 0.0)),
-            ],
-            -1,
-        )
-        for name, position in joints.items()
-    }
+    origin_column, ground_row = origin
+    projected = {}
+    for name, position in joints.items():
+        columns = origin_column + direction * height_px * position[:, 0]
+        rows = ground_row - height_px * (position[:, 1] + raised.get(name, 0.0))
+        projected[name] = np.stack([columns, rows], -1)
+    return projected

@@ -3,7 +3,7 @@
 Two cues distinguish the classes, and either can be switched off.
 
 - static: Patients with a deformity lean further forward. Every single frame shows it, whatever their order.
-- dynamic: Everybody deviates from an even walk by a few hundredths of a second, alternately ahead and behind. Controls
+- dynamic: Everybody deviates from a steady walk by a few hundredths of a second, alternately ahead and behind. Controls
   do so slowly, about once per stride. With a deformity, part of the deviation comes in surges, about five per second,
   each fast and then nearly halted. Cadence, stride, path and the frequency of each pose have the same distribution in
   both classes: only the change from one frame to the next differs.
@@ -15,6 +15,7 @@ body walks, `medvid_standard.phantoms.figure` and `medvid_standard.phantoms.room
 import functools
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -32,13 +33,17 @@ CUES = ("both", "static", "dynamic")
 SETTINGS = ("room", "laboratory")
 FPS = 30.0
 
-_LEAN_DEG = 8.0  # mean of all; half of the difference between the classes is added or subtracted
+# Trunk lean in degrees. The means of the two classes lie half of the gap above and below the overall mean.
+_LEAN_DEG = 8.0
 _LEAN_GAP_DEG = 8.0
 _LEAN_SD_DEG = 2.4
-_DRIFT_S = (1.2, 1.6)  # period of the slow deviation that everybody has
-_DRIFT_LAG_S = (0.03, 0.045)
-_SURGE_S = (0.17, 0.23)  # period of the surges
+
+# Deviations from a steady walk, each as the range from which a patient's value is sampled.
+_DRIFT_PERIOD_S = (1.2, 1.6)  # period of the slow drift that everybody has
+_DRIFT_LAG_S = (0.03, 0.045)  # its amplitude
+_SURGE_PERIOD_S = (0.17, 0.23)  # period of the surges
 _SURGE_DEPTH = (0.6, 0.72)  # how much faster and slower than average; below 1 with the drift, so nobody steps back
+
 _MARGIN_M = 1.0  # room that the outline of a walker needs beyond the path of the hips
 _FLOOR_LINE = 0.80  # where wall and floor meet, as a fraction of the image height
 _ASSISTANT_OFFSET = 0.025  # how much higher an assistant's feet are, as a fraction of the image height
@@ -152,106 +157,157 @@ class Walk:
         return self.patient.style.stride * self.patient.looks.height_m / self.cycle_s
 
 
+class _Timing(NamedTuple):
+    """How a patient's gait runs ahead of and behind a steady walk, in seconds: a slow drift, and fast surges."""
+
+    drift_period_s: float
+    drift_lag_s: float
+    surge_period_s: float
+    surge_lag_s: float
+
+
 def sample_patient_walks(config: GaitPhantomConfig, patient_index: int) -> tuple[Walk, ...]:
     """Sample the parameters of all videos of a patient; the result does not depend on the number of patients."""
     rng = np.random.default_rng([config.seed, patient_index])
     label = patient_index % 2
-    looks = sample_appearance(rng)
-    lean_gap_scale = 1.0 - 0.7 * config.difficulty
-    # without the static cue, both classes are drawn from the mixture of the two
-    lean_class = label if config.cue != "dynamic" else int(rng.integers(2))
-    lean_offset_deg = float(np.clip(rng.standard_normal(), -2.5, 2.5)) * _LEAN_SD_DEG
-    style = GaitStyle(
-        reach=float(rng.uniform(0.72, 1.02)), arm_swing=float(rng.uniform(0.5, 1.2)),
-        lean_deg=_LEAN_DEG + (lean_class - 0.5) * _LEAN_GAP_DEG * lean_gap_scale + lean_offset_deg,
-        kyphosis=float(rng.uniform(0.004, 0.03)),
-        slump_deg=float(rng.uniform(-2.0, 12.0)), arms_held=config.setting == "laboratory",
-    )  # fmt: skip
+    appearance = sample_appearance(rng)
+    style = _sample_gait_style(rng, config, label)
     cycle_s = float(rng.uniform(1.0, 1.3))
-    drift_s, drift_lag_s, surge_s, depth = (
-        float(rng.uniform(*limits)) for limits in (_DRIFT_S, _DRIFT_LAG_S, _SURGE_S, _SURGE_DEPTH)
-    )
-    surge_lag_s = depth * surge_s / (2 * np.pi)
-    calm_lag_s = float(np.hypot(drift_lag_s, surge_lag_s))  # a control deviates as far overall
+    timing = _sample_timing(rng)
     height_fraction = float(rng.uniform(0.66, 0.76))  # of the image
-    num_videos = int(rng.integers(config.videos_per_patient[0], config.videos_per_patient[1] + 1))
-    has_surges = label == 1 and config.cue != "static"
+    min_videos, max_videos = config.videos_per_patient
+    num_videos = int(rng.integers(min_videos, max_videos + 1))
     walks = []
-    for video in range(num_videos):
-        rng = np.random.default_rng([config.seed, patient_index, video + 1])
-        even_phase = float(rng.uniform()) + np.arange(config.frames) / (FPS * cycle_s)
-        slow = _sample_waves(rng, config.frames, drift_s)
-        fast = _sample_waves(rng, config.frames, surge_s) * (1.0 - 0.55 * config.difficulty)
-        lag_s = drift_lag_s * slow + surge_lag_s * fast if has_surges else calm_lag_s * slow
-        patient = Person(
-            looks=looks, style=style, phase=tuple((even_phase + lag_s / cycle_s).tolist()), place_m=0.0,
-            ground=config.size[0] * float(rng.uniform(0.90, 0.95)),
-        )  # fmt: skip
-        walks.append(
-            _compose_walk(
-                config,
-                rng,
-                patient,
-                even_phase,
-                label,
-                cycle_s,
-                height_fraction,
-                (config.seed, patient_index, video + 1),
-            )
-        )
+    for video_number in range(1, num_videos + 1):
+        video_seed = (config.seed, patient_index, video_number)
+        video_rng = np.random.default_rng(video_seed)
+        steady_phase = float(video_rng.uniform()) + np.arange(config.frames) / (FPS * cycle_s)
+        phase = steady_phase + _sample_lag_s(video_rng, config, timing, label) / cycle_s
+        ground_row = config.size[0] * float(video_rng.uniform(0.90, 0.95))
+        patient = Person(looks=appearance, style=style, phase=tuple(phase.tolist()), place_m=0.0, ground=ground_row)
+        walk = _compose_walk(config, video_rng, patient, steady_phase, label, cycle_s, height_fraction, video_seed)
+        walks.append(walk)
     return tuple(walks)
+
+
+def _sample_gait_style(rng: np.random.Generator, config: GaitPhantomConfig, label: int) -> GaitStyle:
+    """Sample a patient's posture and swing. The lean is the static cue."""
+    lean_gap_scale = 1.0 - 0.7 * config.difficulty
+    # Without the static cue, the lean is that of a random class.
+    lean_class = label if config.cue != "dynamic" else int(rng.integers(2))
+    class_mean_deg = _LEAN_DEG + (lean_class - 0.5) * _LEAN_GAP_DEG * lean_gap_scale
+    lean_offset_deg = float(np.clip(rng.standard_normal(), -2.5, 2.5)) * _LEAN_SD_DEG
+    return GaitStyle(
+        reach=float(rng.uniform(0.72, 1.02)),
+        arm_swing=float(rng.uniform(0.5, 1.2)),
+        lean_deg=class_mean_deg + lean_offset_deg,
+        kyphosis=float(rng.uniform(0.004, 0.03)),
+        slump_deg=float(rng.uniform(-2.0, 12.0)),
+        arms_held=config.setting == "laboratory",
+    )
+
+
+def _sample_timing(rng: np.random.Generator) -> _Timing:
+    drift_period_s = float(rng.uniform(*_DRIFT_PERIOD_S))
+    drift_lag_s = float(rng.uniform(*_DRIFT_LAG_S))
+    surge_period_s = float(rng.uniform(*_SURGE_PERIOD_S))
+    surge_depth = float(rng.uniform(*_SURGE_DEPTH))
+    return _Timing(drift_period_s, drift_lag_s, surge_period_s, surge_lag_s=surge_depth * surge_period_s / (2 * np.pi))
+
+
+def _sample_lag_s(rng: np.random.Generator, config: GaitPhantomConfig, timing: _Timing, label: int) -> Doubles:
+    """Sample the deviation from a steady walk in each frame [T], in seconds. The surges are the dynamic cue."""
+    drift = _sample_waves(rng, config.frames, timing.drift_period_s)
+    surges = _sample_waves(rng, config.frames, timing.surge_period_s) * (1.0 - 0.55 * config.difficulty)
+    has_surges = CLASSES[label] == "deformity" and config.cue != "static"
+    if has_surges:
+        return timing.drift_lag_s * drift + timing.surge_lag_s * surges
+    # Without surges the drift is larger, so that the overall deviation is the same in both classes.
+    return float(np.hypot(timing.drift_lag_s, timing.surge_lag_s)) * drift
 
 
 def _sample_waves(rng: np.random.Generator, frames: int, period_s: float) -> Doubles:
     """Return waves between -1 and 1 [T], each of nearly that period, starting at a random phase."""
     times = np.arange(frames) / FPS
-    count = int(times[-1] / (0.9 * period_s)) + 3
-    starts = np.concatenate([[0.0], np.cumsum(period_s * rng.uniform(0.9, 1.1, count))]) - period_s * rng.uniform()
-    return np.asarray(np.sin(2 * np.pi * np.interp(times, starts, np.arange(count + 1))))
+    num_waves = int(times[-1] / (0.9 * period_s)) + 3
+    starts = np.concatenate([[0.0], np.cumsum(period_s * rng.uniform(0.9, 1.1, num_waves))]) - period_s * rng.uniform()
+    return np.asarray(np.sin(2 * np.pi * np.interp(times, starts, np.arange(num_waves + 1))))
 
 
 def _compose_walk(
-    config: GaitPhantomConfig, rng: np.random.Generator, patient: Person, even_phase: Doubles, label: int,
-    cycle_s: float, height_fraction: float, noise_seed: tuple[int, ...],
-) -> Walk:  # fmt: skip
-    """Place camera and assistant, so that the path of an even walk is roughly centred in the image."""
+    config: GaitPhantomConfig,
+    rng: np.random.Generator,
+    patient: Person,
+    steady_phase: Doubles,
+    label: int,
+    cycle_s: float,
+    height_fraction: float,
+    noise_seed: tuple[int, ...],
+) -> Walk:
+    """Position camera and assistant, so that the path of a steady walk is roughly centred in the image."""
     height, width = config.size
     stride_m = patient.style.stride * patient.looks.height_m
-    distance_m = stride_m * float(even_phase[-1] - even_phase[0])
+    distance_m = stride_m * float(steady_phase[-1] - steady_phase[0])
     scale = min(height_fraction * height / patient.looks.height_m, width / (distance_m + _MARGIN_M))
     spare_m = width / scale - distance_m - _MARGIN_M
-    middle_m = stride_m * float(even_phase[0] + even_phase[-1]) / 2
-    place_m = float(rng.uniform(-0.5, 0.5)) * spare_m - middle_m
-    placed = replace(patient, place_m=place_m)
+    middle_m = stride_m * float(steady_phase[0] + steady_phase[-1]) / 2
+    offset_m = float(rng.uniform(-0.5, 0.5)) * spare_m - middle_m
+    placed_patient = replace(patient, place_m=offset_m)
     assistant = None
     if rng.random() < config.assistants:
-        assistant = _sample_assistant(rng, placed, stride_m / cycle_s, even_phase, cycle_s, width / scale, height)
+        assistant = _sample_assistant(
+            rng,
+            placed_patient,
+            speed_m_s=stride_m / cycle_s,
+            steady_phase=steady_phase,
+            cycle_s=cycle_s,
+            width_m=width / scale,
+            image_height=height,
+        )
     return Walk(
-        size=config.size, label=label, patient=placed, assistant=assistant, setting=config.setting,
-        direction=int(rng.choice((-1, 1))), scale=scale, cycle_s=cycle_s, room=noise_seed[:2],
-        noise=float(rng.uniform(1.5, 5.0)), stream=noise_seed,
-    )  # fmt: skip
+        size=config.size,
+        label=label,
+        patient=placed_patient,
+        assistant=assistant,
+        setting=config.setting,
+        direction=int(rng.choice((-1, 1))),
+        scale=scale,
+        cycle_s=cycle_s,
+        room=noise_seed[:2],  # without the video's number: all videos of a patient show the same room
+        noise=float(rng.uniform(1.5, 5.0)),
+        stream=noise_seed,
+    )
 
 
 def _sample_assistant(
-    rng: np.random.Generator, patient: Person, speed_m_s: float, even_phase: Doubles, cycle_s: float, width_m: float,
-    height: int,
-) -> Person:  # fmt: skip
+    rng: np.random.Generator,
+    patient: Person,
+    speed_m_s: float,
+    steady_phase: Doubles,
+    cycle_s: float,
+    width_m: float,
+    image_height: int,
+) -> Person:
     """A taller person, a step further from the camera, who walks alongside or stands by; never hurried or surging."""
     height_m = patient.looks.height_m * float(rng.uniform(1.07, 1.16))
-    looks = sample_appearance(rng, (height_m, height_m))
+    appearance = sample_appearance(rng, (height_m, height_m))
     style = GaitStyle(reach=float(rng.uniform(0.85, 1.0)), arm_swing=0.8, lean_deg=float(rng.uniform(1.0, 6.0)))
-    phase = float(rng.uniform()) + (even_phase - even_phase[0]) * cycle_s * speed_m_s / (style.stride * height_m)
+    phase = float(rng.uniform()) + (steady_phase - steady_phase[0]) * cycle_s * speed_m_s / (style.stride * height_m)
     behind_m = float(rng.choice((-1.0, 1.0))) * float(rng.uniform(0.55, 0.9))
-    start_m = patient.place_m + patient.style.stride * patient.looks.height_m * float(even_phase[0])
+    start_m = patient.place_m + patient.style.stride * patient.looks.height_m * float(steady_phase[0])
     stands = bool(rng.random() < 0.4)
-    place_m = (
-        float(rng.uniform(-0.4, 0.4)) * width_m if stands else start_m + behind_m - style.stride * height_m * phase[0]
-    )
+    if stands:
+        offset_m = float(rng.uniform(-0.4, 0.4)) * width_m
+    else:
+        offset_m = start_m + behind_m - style.stride * height_m * phase[0]
     return Person(
-        looks=looks, style=style, phase=tuple(phase.tolist()), place_m=float(place_m),
-        ground=patient.ground - _ASSISTANT_OFFSET * height, stands=stands,
-    )  # fmt: skip
+        looks=appearance,
+        style=style,
+        phase=tuple(phase.tolist()),
+        place_m=float(offset_m),
+        ground=patient.ground - _ASSISTANT_OFFSET * image_height,
+        stands=stands,
+    )
 
 
 def compute_body_joints(person: Person) -> Joints:
@@ -278,7 +334,7 @@ STREAM_JOINTS = ("shoulder", "elbow", "wrist", "hip", "knee", "ankle", "heel", "
 @cache_rendering
 def compute_joint_stream(walk: Walk) -> Floats:
     """Return where the patient's joints are in the video, float32 [T,17,2]: x and y, 0 at the first pixel's centre."""
-    positions = _scene(walk).joints[-1]
+    positions = _get_scene(walk).patient_joints
     nose = (positions["crown"] + positions["chin"]) / 2
     limbs = [positions[f"{side}_{name}"] for name in STREAM_JOINTS for side in ("left", "right")]
     return np.asarray(np.stack([nose, *limbs], 1) - 0.5, np.float32)
@@ -301,17 +357,18 @@ class WalkGroundTruth:
 
 def compute_ground_truth(walk: Walk) -> WalkGroundTruth:
     """Return mask, box and joints of the patient in every frame; nobody stands in front of them."""
-    scene = _scene(walk)
+    scene = _get_scene(walk)
+    patient_figure = scene.people[-1]
     mask = np.zeros((walk.frames, *walk.size), np.float32)
-    blank = np.zeros((*walk.size, 3), np.float32)
-    for frame, cover in enumerate(mask):
-        scene.people[-1].paint(blank, cover, scene.joints[-1], frame)
+    unused_canvas = np.zeros((*walk.size, 3), np.float32)
+    for frame, coverage in enumerate(mask):
+        patient_figure.paint(unused_canvas, coverage, scene.patient_joints, frame)
     box = np.zeros((walk.frames, 4), np.int64)
     for frame, inside in enumerate(mask > 0.5):
         columns = np.flatnonzero(inside.any(0))
         rows = np.flatnonzero(inside.any(1))
         box[frame] = columns[0], rows[0], columns[-1] + 1, rows[-1] + 1
-    return WalkGroundTruth(mask=mask, box=box, joints=scene.joints[-1])
+    return WalkGroundTruth(mask=mask, box=box, joints=scene.patient_joints)
 
 
 class _WalkScene:
@@ -328,6 +385,7 @@ class _WalkScene:
             for person in persons
         ]
         self.joints = [compute_image_joints(walk, person) for person in persons]
+        self.patient_joints = self.joints[-1]
         self.grounds = [person.ground for person in persons]
 
     def draw(self, frame: int) -> Bytes:
@@ -351,16 +409,17 @@ class _WalkScene:
         pixels_per_m = self.walk.scale
         shadow = np.zeros((len(rows), len(columns)), np.float32)
         for name, radius_m, strength in (("hips", 0.33, 0.22), ("right_ball", 0.13, 0.3), ("left_ball", 0.13, 0.3)):
-            position = joints_px[name][frame]
-            contact = 1.0 if name == "hips" else float(np.exp((position[1] - ground) / (0.06 * pixels_per_m)))
-            squared_distance = ((columns - position[0]) / (radius_m * pixels_per_m)) ** 2 + (
-                rows / (0.05 * pixels_per_m)
-            ) ** 2
+            joint_column, joint_row = joints_px[name][frame]
+            # A foot's shadow fades as the foot leaves the ground.
+            contact = 1.0 if name == "hips" else float(np.exp((joint_row - ground) / (0.06 * pixels_per_m)))
+            dx = (columns - joint_column) / (radius_m * pixels_per_m)
+            dy = rows / (0.05 * pixels_per_m)
+            squared_distance = dx**2 + dy**2
             shadow += np.float32(strength * min(contact, 1.0)) * np.exp(-squared_distance)
         canvas[top:] *= (1.0 - np.minimum(shadow, 0.6))[..., None]
 
 
-_scene = functools.lru_cache(maxsize=32)(_WalkScene)
+_get_scene = functools.lru_cache(maxsize=32)(_WalkScene)
 
 
 def render(walk: Walk, frames: Sequence[int] | None = None) -> Bytes:
@@ -375,4 +434,4 @@ def render(walk: Walk, frames: Sequence[int] | None = None) -> Bytes:
 
 @cache_rendering
 def _render_frame(walk: Walk, frame: int) -> Bytes:
-    return _scene(walk).draw(frame)
+    return _get_scene(walk).draw(frame)

@@ -143,30 +143,42 @@ class Anatomy:
     tilt_rad: float
 
     def ventricle(self, ejection_fraction: float) -> LeftVentricle:
-        """Return the ventricle that ejects this percentage; the wall keeps its volume.
-
-        A healthy wall shortens the radius by c and the length by l c, so EF = 1 - (1 - c)^2 (1 - l c).
-        """
-        low = 0.0
-        high = 1.0
-        for _ in range(50):  # bisection
-            c = (low + high) / 2
-            ejected = 1.0 - (1.0 - c) ** 2 * (1.0 - self.longitudinal * c)
-            if 100.0 * ejected < ejection_fraction:
-                low = c
-            else:
-                high = c
+        """Return the ventricle that ejects this percentage, and has this anatomy's size at its mean volume."""
+        contraction = self._fit_contraction(ejection_fraction)
         mean_activation = 1.0 - self._mean_fullness()
-        radius = self.radius_mm / (1.0 - low * mean_activation)
-        length = self.length_mm / (1.0 - self.longitudinal * low * mean_activation)
+        # Sizes at end-diastole. The wall keeps its volume, which determines its thickness.
+        radius = self.radius_mm / (1.0 - contraction * mean_activation)
+        length = self.length_mm / (1.0 - self.longitudinal * contraction * mean_activation)
         septum, lateral = (
             math.sqrt(radius**2 + (2 * self.radius_mm + wall) * wall * self.length_mm / length) - radius
             for wall in (self.septum_mm, self.lateral_mm)
         )
         return LeftVentricle(
-            length_mm=length, radius_mm=radius, septum_mm=septum, lateral_mm=lateral, contraction=low,
-            longitudinal=self.longitudinal, wall="none", severity=0.0,
-        )  # fmt: skip
+            length_mm=length,
+            radius_mm=radius,
+            septum_mm=septum,
+            lateral_mm=lateral,
+            contraction=contraction,
+            longitudinal=self.longitudinal,
+            wall="none",
+            severity=0.0,
+        )
+
+    def _fit_contraction(self, ejection_fraction: float) -> float:
+        """Find by bisection the contraction c that gives this ejection fraction, in percent.
+
+        The radius shortens by c and the length by l c, where l is ``longitudinal``. So EF = 1 - (1 - c)^2 (1 - l c).
+        """
+        low = 0.0
+        high = 1.0
+        for _ in range(50):
+            middle = (low + high) / 2
+            ejected = 1.0 - (1.0 - middle) ** 2 * (1.0 - self.longitudinal * middle)
+            if 100.0 * ejected < ejection_fraction:
+                low = middle
+            else:
+                high = middle
+        return low
 
     def _mean_fullness(self) -> float:
         times = np.linspace(0.0, 60.0 / self.heart_rate_bpm, 200, endpoint=False)
@@ -186,13 +198,21 @@ def sample_anatomy(rng: np.random.Generator, config: MotionPhantomConfig) -> Ana
     volume_ml = rng.uniform(55.0, 120.0)
     radius = (volume_ml * 1000.0 / (0.746 * math.pi * 2.0 * aspect_ratio)) ** (1 / 3)  # as in the echo phantom
     wall_mm = rng.uniform(7.0, 14.0)
-    apex = (float(rng.uniform(-2.0, 8.0)), float(rng.uniform(19.0, 27.0)))
+    apex_x_mm = float(rng.uniform(-2.0, 8.0))
+    apex_depth_mm = float(rng.uniform(19.0, 27.0))
+    length_mm = 2.0 * aspect_ratio * radius
     return Anatomy(
-        vendor=vendor, heart_rate_bpm=float(rng.uniform(*config.heart_rate_bpm)), length_mm=2.0 * aspect_ratio * radius,
-        radius_mm=radius, septum_mm=wall_mm + float(rng.uniform(-1.0, 2.0)), lateral_mm=wall_mm,
-        longitudinal=float(rng.uniform(0.35, 0.5)), apex_mm=apex, tilt_rad=float(np.deg2rad(rng.uniform(-10.0, 2.0))),
-        depth_mm=(apex[1] + 2.0 * aspect_ratio * radius + float(rng.uniform(28.0, 40.0))) * STYLES[vendor].depth_ratio,
-    )  # fmt: skip
+        vendor=vendor,
+        heart_rate_bpm=float(rng.uniform(*config.heart_rate_bpm)),
+        length_mm=length_mm,
+        radius_mm=radius,
+        septum_mm=wall_mm + float(rng.uniform(-1.0, 2.0)),
+        lateral_mm=wall_mm,
+        longitudinal=float(rng.uniform(0.35, 0.5)),
+        apex_mm=(apex_x_mm, apex_depth_mm),
+        tilt_rad=float(np.deg2rad(rng.uniform(-10.0, 2.0))),
+        depth_mm=(apex_depth_mm + length_mm + float(rng.uniform(28.0, 40.0))) * STYLES[vendor].depth_ratio,
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -241,7 +261,7 @@ def make_recording(
         anatomy: the patient.
         ejection_fraction: in percent.
         rhythm: when the heart beats.
-        stream: see `Recording`.
+        stream: the random seed of the speckle, the noise and the drift of the probe.
         heart_time_s: the time within its rhythm at which the heart is shown in each frame [T]; None: the frame's own
             time.
         opening: a fixed state of the mitral valve, so that it reveals nothing; None: it follows the inflow.
@@ -266,13 +286,27 @@ def _make_echo_case(
     frames, beats = config.length
     edv, esv = (float(volume) for volume in ventricle.volume_ml(np.array([0.0, 1.0], np.float32)))
     heart = EchoCase(
-        index=0, seed=config.seed, frames=frames, size=config.size,
-        fps=frames * anatomy.heart_rate_bpm / (60.0 * beats), vendor=anatomy.vendor,
-        heart_rate_bpm=anatomy.heart_rate_bpm, abnormal=False, abnormal_wall="none", severity=0.0, edv_ml=edv,
-        esv_ml=esv, ejection_fraction=100.0 * (edv - esv) / edv, ed_frame=int(np.argmax(fullness)),
-        es_frame=int(np.argmin(fullness)), spacing_mm=(0.0, 0.0), depth_mm=anatomy.depth_mm, apex_mm=anatomy.apex_mm,
-        tilt_rad=anatomy.tilt_rad, ventricle=ventricle,
-    )  # fmt: skip
+        index=0,
+        seed=config.seed,
+        frames=frames,
+        size=config.size,
+        fps=frames * anatomy.heart_rate_bpm / (60.0 * beats),
+        vendor=anatomy.vendor,
+        heart_rate_bpm=anatomy.heart_rate_bpm,
+        abnormal=False,
+        abnormal_wall="none",
+        severity=0.0,
+        edv_ml=edv,
+        esv_ml=esv,
+        ejection_fraction=100.0 * (edv - esv) / edv,
+        ed_frame=int(np.argmax(fullness)),
+        es_frame=int(np.argmin(fullness)),
+        spacing_mm=(0.0, 0.0),
+        depth_mm=anatomy.depth_mm,
+        apex_mm=anatomy.apex_mm,
+        tilt_rad=anatomy.tilt_rad,
+        ventricle=ventricle,
+    )
     return replace(heart, spacing_mm=(heart.sector.spacing_mm, heart.sector.spacing_mm))
 
 

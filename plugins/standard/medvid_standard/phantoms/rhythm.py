@@ -54,24 +54,27 @@ class Rhythm:
     def fullness(self, time_s: Doubles) -> Doubles:
         """Return the fraction of the usual stroke volume in the ventricle [T]: 1 at end-diastole, 0 at end-systole."""
         beat, since_r_s = self._locate_in_beat(time_s)
-        planned = self._planned_s()
+        nominal_intervals_s = self._nominal_intervals_s()
         # An early beat starts from the incomplete filling before it.
-        start = np.concatenate([[1.0], self._compute_refilled_fraction(self._intervals_s(), planned)])
+        start_fullness = np.concatenate(
+            [[1.0], self._compute_refilled_fraction(self._intervals_s(), nominal_intervals_s)]
+        )
         ejection_end_s = systole_s(self.heart_rate_bpm)
         ejected = smoothstep((since_r_s - ISOVOLUMIC_CONTRACTION_S) / (ejection_end_s - ISOVOLUMIC_CONTRACTION_S))
         return np.asarray(
-            start[beat] * (1.0 - ejected) + self._compute_refilled_fraction(since_r_s, planned[beat]), dtype=np.float64
+            start_fullness[beat] * (1.0 - ejected)
+            + self._compute_refilled_fraction(since_r_s, nominal_intervals_s[beat]),
+            dtype=np.float64,
         )
 
     def opening(self, time_s: Doubles) -> Doubles:
         """How far the mitral valve is open [T], 0 to 1, as in `heart.valve_opening`."""
         beat, since_r_s = self._locate_in_beat(time_s)
-        step = 0.01
-        planned = self._planned_s()[beat]
-        rise = self._compute_refilled_fraction(since_r_s + step, planned) - self._compute_refilled_fraction(
-            since_r_s - step, planned
-        )
-        inflow = np.clip(rise / (2 * step) / 4.0, 0.0, 1.0) ** 0.6
+        step_s = 0.01
+        nominal_interval_s = self._nominal_intervals_s()[beat]
+        before = self._compute_refilled_fraction(since_r_s - step_s, nominal_interval_s)
+        after = self._compute_refilled_fraction(since_r_s + step_s, nominal_interval_s)
+        inflow = np.clip((after - before) / (2 * step_s) / 4.0, 0.0, 1.0) ** 0.6
         since_opening_s = since_r_s - self._filling_s
         remaining_s = self._intervals_s()[beat] - since_r_s
         window = smoothstep(since_opening_s / 0.04) * smoothstep(remaining_s / 0.04)
@@ -79,7 +82,8 @@ class Rhythm:
 
     def systole(self, time_s: Doubles) -> Bools:
         """Whether the ventricle contracts [T]: from the R peak to the end of ejection."""
-        return np.asarray(self._locate_in_beat(time_s)[1] < systole_s(self.heart_rate_bpm), dtype=np.bool_)
+        _, since_r_s = self._locate_in_beat(time_s)
+        return np.asarray(since_r_s < systole_s(self.heart_rate_bpm), dtype=np.bool_)
 
     @property
     def _filling_s(self) -> float:
@@ -94,17 +98,17 @@ class Rhythm:
     def _intervals_s(self) -> Doubles:
         return np.diff(np.array(self.r_peaks_s, dtype=np.float64))
 
-    def _planned_s(self) -> Doubles:
+    def _nominal_intervals_s(self) -> Doubles:
         """The interval each beat would have had if it were not cut short by an early beat."""
         usual_s = 60.0 / self.heart_rate_bpm
         intervals = self._intervals_s()
         return np.where(intervals < PREMATURE_FRACTION * usual_s, usual_s, intervals)
 
-    def _compute_refilled_fraction(self, since_s: Doubles, planned_s: Doubles) -> Doubles:
+    def _compute_refilled_fraction(self, since_r_s: Doubles, nominal_interval_s: Doubles) -> Doubles:
         """Return the fraction of the stroke volume that has flowed in: rapid filling, then the atrial kick."""
         diastole_s = 60.0 / self.heart_rate_bpm - self._filling_s
-        early = smoothstep((since_s - self._filling_s) / (0.42 * diastole_s))
-        kick = smoothstep((since_s - planned_s + 0.35 * diastole_s) / (0.35 * diastole_s))
+        early = smoothstep((since_r_s - self._filling_s) / (0.42 * diastole_s))
+        kick = smoothstep((since_r_s - nominal_interval_s + 0.35 * diastole_s) / (0.35 * diastole_s))
         return np.asarray(_EARLY_FILLING * early + _ATRIAL_KICK * kick, dtype=np.float64)
 
 

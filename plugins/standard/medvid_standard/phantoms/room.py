@@ -60,13 +60,13 @@ def _scale_colour(colour: _Rgb, factor: float) -> _Rgb:
 
 def _draw_wallpaper(rng: np.random.Generator, pen: ImageDraw.ImageDraw, width: int, floor: int) -> None:
     """Sometimes stripes, sometimes a dado of another colour."""
-    kind = int(rng.integers(3))
+    pattern = ("plain", "stripes", "dado")[int(rng.integers(3))]
     colour = _sample_colour(rng, _WALL_COLOURS)
-    if kind == 1:
+    if pattern == "stripes":
         step = int(rng.uniform(0.03, 0.07) * width)
         for left in range(0, width, step):
             pen.rectangle((left, 0, left + step // 2, floor), fill=colour)
-    elif kind == 2:
+    elif pattern == "dado":
         pen.rectangle((0, int(floor * rng.uniform(0.5, 0.65)), width, floor), fill=_scale_colour(colour, 0.9))
 
 
@@ -77,13 +77,12 @@ def _draw_floor(rng: np.random.Generator, pen: ImageDraw.ImageDraw, width: int, 
     seam = _scale_colour(colour, 0.88)
     step = float(rng.uniform(0.06, 0.14)) * width
     vanishing_x = width * float(rng.uniform(0.35, 0.65))
-    perspective_scale = (
-        0.9 * height / (0.9 * height + height - floor)
-    )  # at the wall: the boards meet 0.9 of a height above it
-    for k in range(-20, 40):
-        foot = k * step
+    # How much closer together the seams are at the wall. They meet 0.9 image heights above it.
+    perspective_scale = 0.9 * height / (0.9 * height + height - floor)
+    for seam_index in range(-20, 40):
+        bottom_x = seam_index * step
         pen.line(
-            (vanishing_x + (foot - vanishing_x) * perspective_scale, floor, foot, height),
+            (vanishing_x + (bottom_x - vanishing_x) * perspective_scale, floor, bottom_x, height),
             fill=seam,
             width=_SUPERSAMPLING - 1,
         )
@@ -183,7 +182,7 @@ def _draw_radiator(rng: np.random.Generator, pen: ImageDraw.ImageDraw, width: in
 
 
 def _sample_lighting(rng: np.random.Generator, size: tuple[int, int]) -> Floats:
-    """Brightness and tint that vary slowly over the picture, with fine grain from plaster and dust [H, W, 3]."""
+    """Brightness and tint that vary slowly over the image, with fine grain from plaster and dust [H, W, 3]."""
     rows, columns = np.indices(size, dtype=np.float32)
     y = rows / size[0] - 0.5
     x = columns / size[1] - 0.5

@@ -25,10 +25,20 @@ _TRANSITION_WIDTH = 0.16
 """Width of the transition between neighbouring segments, as a fraction of the long axis."""
 
 
+def _is_lateral(segment_index: int) -> bool:
+    """Whether one of the `SEGMENTS` belongs to the lateral wall, on the right of the image, and not to the septum."""
+    return segment_index >= 3
+
+
+def _get_position_in_wall(segment_index: int) -> int:
+    """Return 0 for an apical segment, 1 for a mid one and 2 for a basal one."""
+    return segment_index % 3
+
+
 def compute_segment_weights(level: Floats) -> Floats:
     """Return the weights [3, ...] of the three segments of a wall at a level (0 apex, 1 base). They sum to 1."""
-    first, second = (smoothstep((level - border) / _TRANSITION_WIDTH + 0.5) for border in (1 / 3, 2 / 3))
-    return np.stack([1 - first, first - second, second]).astype(np.float32)
+    beyond_apical, beyond_mid = (smoothstep((level - border) / _TRANSITION_WIDTH + 0.5) for border in (1 / 3, 2 / 3))
+    return np.stack([1 - beyond_apical, beyond_apical - beyond_mid, beyond_mid]).astype(np.float32)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,8 +66,9 @@ class SegmentedVentricle(LeftVentricle):
         """Return the fraction of healthy motion, 0 to 1."""
         if self.still < 0:
             return np.ones_like(level, np.float32)
-        is_affected_side = right == (self.still > 2)
-        return np.asarray(1.0 - compute_segment_weights(level)[self.still % 3] * is_affected_side, np.float32)
+        is_affected_side = right == _is_lateral(self.still)
+        akinetic_weight = compute_segment_weights(level)[_get_position_in_wall(self.still)]
+        return np.asarray(1.0 - akinetic_weight * is_affected_side, np.float32)
 
     def rest(self, level: Floats, right: npt.NDArray[np.bool_]) -> tuple[Floats, Floats]:
         """Half-axis of the cavity's ellipse, and thickness of the wall, at end-diastole, in mm."""
@@ -84,8 +95,8 @@ class SegmentedVentricle(LeftVentricle):
         classes = super().mask(x, y, activation)
         if self.still < 0:
             return classes
-        third = np.clip(3 * y / self.length(activation), 0, 2).astype(np.int64)
-        is_akinetic = (third == self.still % 3) & ((x > 0) == (self.still > 2))
+        position_in_wall = np.clip(3 * y / self.length(activation), 0, 2).astype(np.int64)
+        is_akinetic = (position_in_wall == _get_position_in_wall(self.still)) & ((x > 0) == _is_lateral(self.still))
         return np.where((classes == 2) & is_akinetic, 3, classes).astype(np.uint8)
 
 
@@ -147,13 +158,14 @@ def sample_segmented_ventricle(
     )
     if still < 0:
         return ventricle
-    # Give the akinetic segment the (geometric) mean width and thickness that it would have if it moved.
-    level = np.full(1, (still % 3 + 0.5) / 3, np.float32)
-    right = np.full(1, still > 2)
+    # Give the akinetic segment the (geometric) mean width and thickness that it would have over a beat if it moved.
+    level = np.full(1, (_get_position_in_wall(still) + 0.5) / 3, np.float32)
+    right = np.full(1, _is_lateral(still))
     beat = np.linspace(0.0, 0.8, 50, endpoint=False)
     activation = (1.0 - volume_curve(beat, 75.0)).astype(np.float32)[:, None]
     radii = ventricle.radius(level, right, activation)
     rest_radius, rest_thickness = ventricle.rest(level, right)
+    # The wall keeps its volume, as in `LeftVentricle.walls`.
     ring = (2 * rest_radius + rest_thickness) * rest_thickness * (ventricle.length_mm / ventricle.length(activation))
     wall_thicknesses = np.sqrt(radii * radii + ring) - radii
     widths[still] *= float(np.exp(np.log(radii / rest_radius).mean()))

@@ -1,11 +1,11 @@
-"""How a sector scanner forms its picture: scatterers, point spread, noise, log compression, scan conversion.
+"""How a sector scanner forms its image: scatterers, point spread, noise, log compression, scan conversion.
 
 Nothing here depends on the heart: anatomy is passed in as an echogenicity map in beam space and as the material
 coordinates that carry the scatterers, so that the speckle moves with the tissue.
 
 Sources: fully developed speckle as the modulus of a complex Gaussian field, hence Rayleigh distributed
 (Wagner et al. 1983, "Statistics of speckle in ultrasound B-scans"); the point spread as a separable Gaussian in
-beam space, whose width in millimetres therefore grows with depth; the picture as the logarithm of the envelope
+beam space, whose width in millimetres therefore grows with depth; the image as the logarithm of the envelope
 (Szabo, "Diagnostic Ultrasound Imaging", ch. 10).
 """
 
@@ -74,7 +74,7 @@ STYLES = {
 
 @dataclass(frozen=True, kw_only=True)
 class Sector:
-    """The sector: the probe at x = 0, z = 0; x to the right and z down the picture, in mm."""
+    """The sector: the probe at x = 0, z = 0; x to the right and z down the image, in mm."""
 
     size: tuple[int, int]
     depth_mm: float
@@ -110,7 +110,7 @@ class Sector:
         return depths, np.linspace(-half, half, int(1.15 * min(self.size)), dtype=np.float32)
 
     def scan_convert(self, polar: Floats) -> Floats:
-        """Beam space [T, R, B] to picture [T, H, W], bilinear; 0 outside the sector."""
+        """Beam space [T, R, B] to image [T, H, W], bilinear; 0 outside the sector."""
         depths, angles = self.samples()
         inside = self.inside()
         x, z = (c[inside] for c in self.pixels())
@@ -201,7 +201,7 @@ def measure_rms(field: Complexes, sector: Sector, style: ScannerStyle, bands: in
     """Root mean square [R, 1] of a field [1, R, B] after the point spread, smoothed over depth.
 
     The blur favours signals that are correlated between samples, more so on a fine grid: dividing by the level of plain
-    tissue gives levels in dB the same meaning at every picture size.
+    tissue gives levels in dB the same meaning at every image size.
     """
     depths, _ = sector.samples()
     power = (np.abs(point_spread(field, sector, style)[0]) ** 2).mean(axis=1)

@@ -48,7 +48,7 @@ class _AngleCurve:
     mean: float
     harmonics: tuple[tuple[float, float], ...]
 
-    def swing(self, phase: Doubles) -> Doubles:
+    def deviation(self, phase: Doubles) -> Doubles:
         """How far the angle is from its mean."""
         deviation = np.zeros_like(phase)
         for k, (cosine, sine) in enumerate(self.harmonics, start=1):
@@ -66,7 +66,8 @@ _FLAT_DEG = 5.0  # the sole lies flat if the curves tilt it by less
 _SWAY_DAMPING = 0.5  # the trunk advances more evenly than the legs alone would carry it
 _MAX_LEG_STRETCH = 1.01  # how much longer a leg may look at heel strike: a side view does not show the pelvis tilting
 _PELVIC_ROTATION = 0.014  # motion of each hip joint forward and back as the pelvis rotates
-_HELD_DEG = (35.0, 140.0)  # arms held up: upper arm against the trunk, forearm against the upper arm
+_HELD_UPPER_ARM_DEG = 35.0  # with the arms held up: the upper arm against the trunk
+_HELD_FOREARM_DEG = 140.0  # and the forearm against the upper arm
 _CLEARANCE = 0.012  # clearance of the swinging foot in addition to the curves
 _CYCLE_SAMPLES = 240  # samples of the cycle at which the motion of the pelvis is computed; even
 
@@ -99,8 +100,8 @@ class GaitStyle:
 
 def leg_angles(phase: Doubles, reach: float = 1.0) -> tuple[Doubles, Doubles, Doubles]:
     """Hip flexion, knee flexion and ankle dorsiflexion in degrees, according to the curves."""
-    knee = np.maximum(_KNEE.mean + _KNEE.swing(phase), 0.0)
-    return _HIP.mean + reach * _HIP.swing(phase), knee, _ANKLE.mean + _ANKLE.swing(phase)
+    knee = np.maximum(_KNEE.mean + _KNEE.deviation(phase), 0.0)
+    return _HIP.mean + reach * _HIP.deviation(phase), knee, _ANKLE.mean + _ANKLE.deviation(phase)
 
 
 def _compute_free_leg(phase: Doubles, reach: float) -> tuple[Doubles, Doubles]:
@@ -130,7 +131,14 @@ def _compute_stance_ankle(tilt: Doubles) -> Doubles:
 
 @dataclass(frozen=True)
 class _Pelvis:
-    """Motion of the hips over the cycle: steady progress and harmonics of the step; where the right foot lands."""
+    """The motion of the hips over the gait cycle: steady progress, plus a periodic part that repeats with each step.
+
+    Attributes:
+        stride: the distance covered in one cycle.
+        sway: Fourier coefficients of the forward and backward deviation from steady progress.
+        height: Fourier coefficients of the height above the ground.
+        foothold: x of the right ankle while that foot lies flat, in the first cycle.
+    """
 
     stride: float
     sway: npt.NDArray[np.complex128]
@@ -138,7 +146,7 @@ class _Pelvis:
     foothold: float
 
     def place(self, phase: Doubles) -> Doubles:
-        """Hip joints [..., 2]."""
+        """Return the midpoint between the hip joints [..., 2]."""
         waves = np.exp(4j * np.pi * phase[..., None] * np.arange(len(self.sway)))
         x, y = ((waves * terms).real.sum(-1) for terms in (self.sway, self.height))
         return np.stack([self.stride * phase + x, y], -1)
@@ -149,29 +157,46 @@ def _compute_pelvis(reach: float) -> _Pelvis:
     """Compute how the weight-bearing leg carries the hips; in double support the weight shifts between the legs."""
     phase = np.arange(_CYCLE_SAMPLES) / _CYCLE_SAMPLES
     free_ankle, tilt = _compute_free_leg(phase, reach)
-    hip_positions = _compute_stance_ankle(tilt) - free_ankle  # hips, relative to the foothold
-    half = _CYCLE_SAMPLES // 2
-    weight = smoothstep(phase[:half] / DOUBLE_SUPPORT)
-    speed = np.gradient(hip_positions[:, 0]) * _CYCLE_SAMPLES
-    forward_speed = weight * speed[:half] + (1 - weight) * speed[half:]
+    stance_ankle = _compute_stance_ankle(tilt)
+    hip_positions = stance_ankle - free_ankle  # relative to the foothold
+
+    # During one step, the leading leg is in the first half of its cycle, and the trailing leg in the second.
+    step_samples = _CYCLE_SAMPLES // 2
+    leading_weight = smoothstep(phase[:step_samples] / DOUBLE_SUPPORT)
+
+    def blend_legs(values: Doubles) -> Doubles:
+        return np.asarray(leading_weight * values[:step_samples] + (1 - leading_weight) * values[step_samples:])
+
+    forward_speed = blend_legs(np.gradient(hip_positions[:, 0]) * _CYCLE_SAMPLES)
     stride = float(forward_speed.mean())
     sway = _SWAY_DAMPING * np.cumsum(forward_speed - stride) / _CYCLE_SAMPLES
-    height = weight * hip_positions[:half, 1] + (1 - weight) * hip_positions[half:, 1]
-    unconstrained = _Pelvis(stride, _fit_harmonics(sway), _fit_harmonics(height), 0.0)
-    stance_samples = int(STANCE * _CYCLE_SAMPLES)
-    progress = _locate_hip(unconstrained.place(phase), phase)[:stance_samples, 0]
-    foothold = float((progress - hip_positions[:stance_samples, 0]).mean())
-    # Limit the height of the hips to what both legs can reach.
-    ahead = progress - foothold - _compute_stance_ankle(tilt)[:stance_samples, 0]
-    max_height = _compute_stance_ankle(tilt)[:stance_samples, 1] + np.sqrt(
-        (_MAX_LEG_STRETCH * (THIGH + SHANK)) ** 2 - ahead**2
-    )
-    limit = max_height[:half].copy()
-    limit[: stance_samples - half] = np.minimum(limit[: stance_samples - half], max_height[half:])
-    heights = _fit_harmonics(np.minimum(height, limit))
-    pelvis = _Pelvis(stride, unconstrained.sway, heights, foothold)
-    heights[0] -= max(0.0, float((pelvis.place(phase[:half])[:, 1] - limit).max()))
+    height = blend_legs(hip_positions[:, 1])
+    unconstrained = _Pelvis(stride, _fit_harmonics(sway), _fit_harmonics(height), foothold=0.0)
+
+    # Put the foothold where it fits the path of the hip best, on average over the stance.
+    stance = slice(int(STANCE * _CYCLE_SAMPLES))
+    hip_x = _locate_hip(unconstrained.place(phase), phase)[stance, 0]
+    foothold = float((hip_x - hip_positions[stance, 0]).mean())
+
+    # Limit the height of the hips to what both legs can reach. The fitted curve may overshoot, so lower its mean too.
+    max_height = _compute_max_hip_height(hip_x - foothold, stance_ankle[stance])
+    height_terms = _fit_harmonics(np.minimum(height, max_height))
+    pelvis = _Pelvis(stride, unconstrained.sway, height_terms, foothold)
+    overshoot = float((pelvis.place(phase[:step_samples])[:, 1] - max_height).max())
+    height_terms[0] -= max(0.0, overshoot)
     return pelvis
+
+
+def _compute_max_hip_height(hip_x: Doubles, ankle: Doubles) -> Doubles:
+    """Return how high the hips can be during one step, given hip and ankle of a leg throughout its stance."""
+    hip_ahead = hip_x - ankle[:, 0]
+    one_leg_limit = ankle[:, 1] + np.sqrt((_MAX_LEG_STRETCH * (THIGH + SHANK)) ** 2 - hip_ahead**2)
+    step_samples = _CYCLE_SAMPLES // 2
+    max_height: Doubles = one_leg_limit[:step_samples].copy()
+    trailing_leg_limit = one_leg_limit[step_samples:]  # during double support, at the start of the step
+    double_support = slice(len(trailing_leg_limit))
+    max_height[double_support] = np.minimum(max_height[double_support], trailing_leg_limit)
+    return max_height
 
 
 def _locate_hip(middle: Doubles, phase: Doubles) -> Doubles:
@@ -179,9 +204,9 @@ def _locate_hip(middle: Doubles, phase: Doubles) -> Doubles:
     return np.asarray(middle + _PELVIC_ROTATION * np.stack([np.cos(2 * np.pi * phase), np.zeros_like(phase)], -1))
 
 
-def _fit_harmonics(values: Doubles, count: int = 6) -> npt.NDArray[np.complex128]:
+def _fit_harmonics(values: Doubles, num_harmonics: int = 6) -> npt.NDArray[np.complex128]:
     """Mean and first harmonics of a signal that repeats with each step."""
-    terms = np.fft.rfft(values)[: count + 1] / len(values)
+    terms = np.fft.rfft(values)[: num_harmonics + 1] / len(values)
     terms[1:] *= 2
     return np.asarray(terms)
 
@@ -192,27 +217,20 @@ def _compute_leg(phase: Doubles, reach: float, hips: Doubles, phase_offset: floa
     cycle = np.floor(phase)
     cycle_phase = phase - cycle
     free_ankle, tilt = _compute_free_leg(cycle_phase, reach)
-    foothold = np.stack([pelvis.foothold + pelvis.stride * (cycle + phase_offset), np.zeros_like(cycle)], -1)
-    planted = foothold + _compute_stance_ankle(tilt)
-    # Correct the free leg's path, so that the swing begins and ends exactly at the footholds.
-    toe_off = np.array([STANCE])
-    heel_strike = np.array([1.0])
-    errors = []
-    for moment, ahead in ((toe_off, 0.0), (heel_strike, pelvis.stride)):
-        free_position, foot_tilt = _compute_free_leg(moment % 1.0, reach)
-        stance_position = _compute_stance_ankle(foot_tilt)[0] + [pelvis.foothold + ahead, 0.0]
-        errors.append(stance_position - _locate_hip(pelvis.place(moment), moment)[0] - free_position[0])
-    swing_progress = smoothstep((cycle_phase - STANCE) / (1.0 - STANCE))[:, None]
-    swinging = hips + free_ankle + errors[0] * (1.0 - swing_progress) + errors[1] * swing_progress
-    swinging[:, 1] += _CLEARANCE * np.sin(np.pi * np.clip((cycle_phase - STANCE) / (1.0 - STANCE), 0.0, 1.0))
     in_swing = cycle_phase >= STANCE
-    toes = np.where(in_swing, tilt * smoothstep((cycle_phase - STANCE) / 0.12), np.maximum(tilt, 0.0))
-    ball = _rotate_foot_point(BALL, -ANKLE, tilt)
-    tip = ball + TOE * np.stack([np.cos(toes), np.sin(toes)], -1)
+
+    # The foot, relative to the ankle. During stance, the toes stay on the ground while the heel rises.
+    toe_tilt = np.where(in_swing, tilt * smoothstep((cycle_phase - STANCE) / 0.12), np.maximum(tilt, 0.0))
     heel = _rotate_foot_point(-HEEL_BACK, -ANKLE, tilt)
-    lowest = np.minimum(np.minimum(heel[:, 1], ball[:, 1]), tip[:, 1])
-    swinging[:, 1] = np.maximum(swinging[:, 1], -lowest)
-    ankle = np.where(in_swing[:, None], swinging, planted)
+    ball = _rotate_foot_point(BALL, -ANKLE, tilt)
+    tip = ball + TOE * np.stack([np.cos(toe_tilt), np.sin(toe_tilt)], -1)
+
+    foothold = np.stack([pelvis.foothold + pelvis.stride * (cycle + phase_offset), np.zeros_like(cycle)], -1)
+    stance_ankle = foothold + _compute_stance_ankle(tilt)
+    swing_ankle = _compute_swing_ankle(hips + free_ankle, cycle_phase, reach)
+    lowest_foot_y = np.minimum(np.minimum(heel[:, 1], ball[:, 1]), tip[:, 1])
+    swing_ankle[:, 1] = np.maximum(swing_ankle[:, 1], -lowest_foot_y)  # keep the whole foot above the ground
+    ankle = np.where(in_swing[:, None], swing_ankle, stance_ankle)
     return {
         "knee": _solve_knee(hips, ankle),
         "ankle": ankle,
@@ -222,15 +240,37 @@ def _compute_leg(phase: Doubles, reach: float, hips: Doubles, phase_offset: floa
     }
 
 
+def _compute_swing_ankle(uncorrected_ankle: Doubles, cycle_phase: Doubles, reach: float) -> Doubles:
+    """Correct the ankle's path from the angle curves [T, 2], so that the swing begins and ends at the footholds."""
+    toe_off_correction = _compute_ankle_correction(STANCE, reach, foothold_shift=0.0)
+    heel_strike_correction = _compute_ankle_correction(1.0, reach, foothold_shift=_compute_pelvis(reach).stride)
+    swing_fraction = (cycle_phase - STANCE) / (1.0 - STANCE)
+    weight = smoothstep(swing_fraction)[:, None]
+    ankle: Doubles = uncorrected_ankle + toe_off_correction * (1.0 - weight) + heel_strike_correction * weight
+    ankle[:, 1] += _CLEARANCE * np.sin(np.pi * np.clip(swing_fraction, 0.0, 1.0))
+    return ankle
+
+
+def _compute_ankle_correction(phase: float, reach: float, foothold_shift: float) -> Doubles:
+    """Return the vector [2] from the ankle according to the angle curves to that of the foot on its foothold."""
+    pelvis = _compute_pelvis(reach)
+    phases = np.array([phase])
+    free_ankle, tilt = _compute_free_leg(phases % 1.0, reach)
+    stance_ankle = _compute_stance_ankle(tilt)[0] + [pelvis.foothold + foothold_shift, 0.0]
+    return np.asarray(stance_ankle - _locate_hip(pelvis.place(phases), phases)[0] - free_ankle[0])
+
+
 def _solve_knee(hips: Doubles, ankle: Doubles) -> Doubles:
     """Where thigh and shank meet, in front of the line from hip to ankle."""
-    line = ankle - hips
-    length = np.hypot(line[:, 0], line[:, 1])
+    hip_to_ankle = ankle - hips
+    length = np.hypot(hip_to_ankle[:, 0], hip_to_ankle[:, 1])
     stretch = np.maximum(length / (0.9999 * (THIGH + SHANK)), 1.0)
     thigh = THIGH * stretch
     shank = SHANK * stretch
-    inner = np.arccos((thigh**2 + length**2 - shank**2) / (2 * thigh * length))
-    return np.asarray(hips + thigh[:, None] * _point_down(np.arctan2(line[:, 0], -line[:, 1]) + inner))
+    hip_angle = np.arccos((thigh**2 + length**2 - shank**2) / (2 * thigh * length))
+    return np.asarray(
+        hips + thigh[:, None] * _point_down(np.arctan2(hip_to_ankle[:, 0], -hip_to_ankle[:, 1]) + hip_angle)
+    )
 
 
 def joints(phase: Doubles, style: GaitStyle) -> Joints:
@@ -240,56 +280,69 @@ def joints(phase: Doubles, style: GaitStyle) -> Joints:
     elbow, wrist, fingers, hip, knee, ankle, heel, ball, toe.
     """
     hips = _compute_pelvis(style.reach).place(phase)
-    sway = np.deg2rad(style.lean_deg + 1.2 * np.cos(4 * np.pi * (phase - 0.05)))
-    up = -_point_down(-sway)
+    trunk_angle = np.deg2rad(style.lean_deg + 1.2 * np.cos(4 * np.pi * (phase - 0.05)))
+    positions = _compute_trunk_and_head(hips, trunk_angle, style)
+    for side, phase_offset in (("right", 0.0), ("left", 0.5)):
+        side_phase = phase - phase_offset
+        hip = _locate_hip(hips, side_phase)
+        shoulder = _locate_shoulder(positions["shoulders"], trunk_angle, side_phase, style)
+        if style.arms_held:
+            arm_angles = _compute_held_arm_angles(trunk_angle)
+        else:
+            arm_angles = _compute_swinging_arm_angles(side_phase, style)
+        side_joints = {
+            "shoulder": shoulder,
+            "hip": hip,
+            **_compute_leg(side_phase, style.reach, hip, phase_offset),
+            **_compute_arm(shoulder, *arm_angles),
+        }
+        positions |= {f"{side}_{name}": position for name, position in side_joints.items()}
+    return positions
+
+
+def _point_up(angle: Doubles) -> Doubles:
+    """Unit vector [..., 2] pointing up, inclined forward by an angle."""
+    return -_point_down(-angle)
+
+
+def _compute_trunk_and_head(hips: Doubles, trunk_angle: Doubles, style: GaitStyle) -> Joints:
+    """Return the joints from the hips up to the crown. ``trunk_angle`` [T] is the forward inclination in radians."""
+    up = _point_up(trunk_angle)
     back = np.stack([-up[:, 1], up[:, 0]], -1)
     shoulders = hips + TRUNK * up
-    neck_angle = sway + np.deg2rad(10.0 + style.slump_deg)
     neck = shoulders + 0.012 * up + 0.3 * style.kyphosis * back
-    chin = neck + NECK * -_point_down(-neck_angle)
-    head_angle = np.deg2rad(2.0 + 0.35 * style.lean_deg + 0.6 * style.slump_deg) + 0.3 * (
-        sway - np.deg2rad(style.lean_deg)
-    )
-    crown = chin + HEAD * -_point_down(-head_angle)
-    positions = {
+    neck_angle = trunk_angle + np.deg2rad(10.0 + style.slump_deg)
+    chin = neck + NECK * _point_up(neck_angle)
+    mean_head_angle = np.deg2rad(2.0 + 0.35 * style.lean_deg + 0.6 * style.slump_deg)
+    head_angle = mean_head_angle + 0.3 * (trunk_angle - np.deg2rad(style.lean_deg))
+    return {
         "hips": hips,
         "waist": hips + 0.3 * TRUNK * up - 0.35 * style.kyphosis * back,
         "thorax": hips + 0.72 * TRUNK * up + style.kyphosis * back,
         "shoulders": shoulders,
         "neck": neck,
         "chin": chin,
-        "crown": crown,
+        "crown": chin + HEAD * _point_up(head_angle),
     }
-    for side, phase_offset in (("right", 0.0), ("left", 0.5)):
-        # the pelvis rotates with the legs, the shoulders against them
-        rotation = np.cos(2 * np.pi * (phase - phase_offset))[:, None] * np.array([1.0, 0.0])
-        shoulder = shoulders - 0.018 * up - (0.0 if style.arms_held else 0.02 * style.arm_swing) * rotation
-        hip = _locate_hip(hips, phase - phase_offset)
-        side_joints = {
-            "shoulder": shoulder,
-            "hip": hip,
-            **_compute_leg(phase - phase_offset, style.reach, hip, phase_offset),
-        }
-        arm_angles = (
-            _compute_held_arm_angles(sway)
-            if style.arms_held
-            else _compute_swinging_arm_angles(phase - phase_offset, style)
-        )
-        side_joints |= _compute_arm(shoulder, *arm_angles)
-        positions |= {f"{side}_{name}": position for name, position in side_joints.items()}
-    return positions
+
+
+def _locate_shoulder(shoulders: Doubles, trunk_angle: Doubles, phase: Doubles, style: GaitStyle) -> Doubles:
+    """Shoulder joint on the side whose heel strikes at whole phases: the shoulders rotate against the pelvis."""
+    rotation = np.cos(2 * np.pi * phase)[:, None] * np.array([1.0, 0.0])
+    amplitude = 0.0 if style.arms_held else 0.02 * style.arm_swing
+    return np.asarray(shoulders - 0.018 * _point_up(trunk_angle) - amplitude * rotation)
 
 
 def _compute_swinging_arm_angles(phase: Doubles, style: GaitStyle) -> tuple[Doubles, Doubles]:
     """Angles of upper arm and forearm from the vertical; an arm swings opposite to the leg on its side."""
-    upper = np.deg2rad(_SHOULDER.mean + 0.25 * style.lean_deg + style.arm_swing * _SHOULDER.swing(phase))
-    return upper, upper + np.deg2rad(0.7 * _ELBOW.mean + style.arm_swing * _ELBOW.swing(phase))
+    upper = np.deg2rad(_SHOULDER.mean + 0.25 * style.lean_deg + style.arm_swing * _SHOULDER.deviation(phase))
+    return upper, upper + np.deg2rad(0.7 * _ELBOW.mean + style.arm_swing * _ELBOW.deviation(phase))
 
 
-def _compute_held_arm_angles(sway: Doubles) -> tuple[Doubles, Doubles]:
-    """The same angles for an arm held against the trunk, which is inclined by ``sway``."""
-    upper = np.deg2rad(_HELD_DEG[0]) - sway
-    return upper, upper + np.deg2rad(_HELD_DEG[1])
+def _compute_held_arm_angles(trunk_angle: Doubles) -> tuple[Doubles, Doubles]:
+    """The same angles for an arm held against the trunk, which is inclined by ``trunk_angle``."""
+    upper = np.deg2rad(_HELD_UPPER_ARM_DEG) - trunk_angle
+    return upper, upper + np.deg2rad(_HELD_FOREARM_DEG)
 
 
 def _compute_arm(shoulder: Doubles, upper_arm_angle: Doubles, forearm_angle: Doubles) -> Joints:

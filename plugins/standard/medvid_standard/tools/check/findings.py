@@ -1,6 +1,6 @@
 """Inspect every video and mask of a data set, and list what would stop a training or bias its result.
 
-`check_data` does the work of ``medvid-run data check``, and `medvid_standard.tools.check.page` presents its `DataCheckFindings`.
+`check_data` implements ``medvid-run data check``, and `medvid_standard.tools.check.page` presents its findings.
 They have three levels: *problems* stop a training or cost it cases, *warnings* name shortcuts that a model could learn,
 and *remarks* are for information. Each ``_describe_`` function returns the remarks on one topic, often none.
 """

@@ -27,7 +27,7 @@ from medvid_standard.tables import read_lines
 from medvid_standard.tools.checklist.records import RESAMPLES, Evaluation, RunEvidence
 
 Facts = Iterator[tuple[str, str]]
-RUN = StoredRun.RECORD
+RECORD_FILE = StoredRun.RECORD
 CONFIG_FILE = StoredRun.CONFIG
 SUMMARY_FILE = StoredRun.SUMMARY
 SITE_COLUMNS = ("site", "centre", "center", "hospital", "institution")
@@ -62,7 +62,7 @@ def describe_sources(evidence: RunEvidence) -> Facts:
             continue
         data = evaluation.tables.data
         kind = "synthetic videos from" if data.get("synthetic") else "files in the layout"
-        file = SUMMARY_FILE if evaluation.is_external else RUN
+        file = SUMMARY_FILE if evaluation.is_external else RECORD_FILE
         yield f"{evaluation.name}: {kind} {data['name']}, fingerprint {data['fingerprint'][:8]}", file
 
 
@@ -94,9 +94,9 @@ def _is_export_table(table: Path) -> bool:
 
 def describe_skipped(evidence: RunEvidence) -> Facts:
     """Cases that could not be used."""
-    yield f"{counted(len(evidence.run.data['skipped']), 'listed video')} could not be used", RUN
+    yield f"{counted(len(evidence.run.data['skipped']), 'listed video')} could not be used", RECORD_FILE
     if damaged := evidence.run.record.get("damaged"):
-        yield f"{counted(len(damaged), 'video')} turned out to be damaged during the run", RUN
+        yield f"{counted(len(damaged), 'video')} turned out to be damaged during the run", RECORD_FILE
 
 
 def describe_missing(evidence: RunEvidence) -> Facts:
@@ -165,7 +165,7 @@ def describe_model(evidence: RunEvidence) -> Facts:
     """The network."""
     model_record = evidence.run.record["model"]
     size = f"{model_record['parameters']:,} parameters, {model_record['trained_parameters']:,} of them trained"
-    yield f"{model_record['name']} {model_record['version']}: {size}", RUN
+    yield f"{model_record['name']} {model_record['version']}: {size}", RECORD_FILE
     yield _format_settings(evidence, "model."), CONFIG_FILE
     yield from describe_outputs(evidence)
 
@@ -173,7 +173,7 @@ def describe_model(evidence: RunEvidence) -> Facts:
 def describe_outputs(evidence: RunEvidence) -> Facts:
     """What is predicted."""
     for output in evidence.run.info.outputs:
-        yield f"Output {output.name} ({output.task}): {', '.join(output.classes)}", RUN
+        yield f"Output {output.name} ({output.task}): {', '.join(output.classes)}", RECORD_FILE
 
 
 def describe_windows(evidence: RunEvidence) -> Facts:
@@ -191,17 +191,17 @@ def describe_pooling(evidence: RunEvidence) -> Facts:
 def describe_software(evidence: RunEvidence) -> Facts:
     """Versions and hardware."""
     for key in ("versions", "plugins", "hardware"):
-        yield ", ".join(f"{name} {value}" for name, value in evidence.run.record[key].items()), RUN
+        yield ", ".join(f"{name} {value}" for name, value in evidence.run.record[key].items()), RECORD_FILE
 
 
 def describe_initial_weights(evidence: RunEvidence) -> Facts:
     """The weights before training."""
     if weights := evidence.run.info.weights:
-        yield _format_values({key: weights.get(key) for key in ("name", "trained_on", "datasets")}), RUN
+        yield _format_values({key: weights.get(key) for key in ("name", "trained_on", "datasets")}), RECORD_FILE
     if weights_record := evidence.run.record.get("begun_from"):
-        yield f"A file of weights with SHA-256 {weights_record['sha256']}", RUN
+        yield f"A file of weights with SHA-256 {weights_record['sha256']}", RECORD_FILE
     elif not weights:
-        yield f"No --weights: the model's own initialisation, seed {evidence.run.seed}", RUN
+        yield f"No --weights: the model's own initialisation, seed {evidence.run.seed}", RECORD_FILE
 
 
 def describe_training(evidence: RunEvidence) -> Facts:
@@ -209,7 +209,7 @@ def describe_training(evidence: RunEvidence) -> Facts:
     keys = ("epochs", "max_steps", "batch_size", "precision", "ema", "patience", "trainable")
     yield _format_settings(evidence, *(f"train.{key}" for key in keys)), CONFIG_FILE
     if evidence.run.settings.get("train.batch_size") == "auto":
-        yield f"The batch size that was chosen: {evidence.run.record['batch_size']}", RUN
+        yield f"The batch size that was chosen: {evidence.run.record['batch_size']}", RECORD_FILE
     for section in ("loss.", "optimizer.", "schedule."):
         yield _format_settings(evidence, section), CONFIG_FILE
     defaults = {key: value for key, value in list_default_settings({}).items() if key.startswith("augment.")}
@@ -225,17 +225,17 @@ def describe_selection(evidence: RunEvidence) -> Facts:
     """The choice of the final weights."""
     best = evidence.run.record.get("best") or {}
     if not evidence.run.splits.get("val"):
-        yield "The last weights: there were no validation cases", RUN
+        yield "The last weights: there were no validation cases", RECORD_FILE
     elif evidence.run.record.get("keeps_last"):
-        yield "The last weights: the validation cases were used to score them, not to select them", RUN
+        yield "The last weights: the validation cases were used to score them, not to select them", RECORD_FILE
     elif math.isfinite(as_float(best.get("value"))):
         metric = metric_name(read_validation_metric(evidence.run.record))
-        yield f"Those of step {best['step']}, which had the best {metric} on the validation cases", RUN
+        yield f"Those of step {best['step']}, which had the best {metric} on the validation cases", RECORD_FILE
 
 
 def describe_ensemble(evidence: RunEvidence) -> Facts:
     """That no ensemble was used: a run has one model."""
-    yield "All results here are those of one model", RUN
+    yield "All results here are those of one model", RECORD_FILE
 
 
 def describe_imbalance(evidence: RunEvidence) -> Facts:
@@ -249,7 +249,7 @@ def describe_imbalance(evidence: RunEvidence) -> Facts:
 def describe_metrics(evidence: RunEvidence) -> Facts:
     """The names of the metrics."""
     names = [metric_name(name) for evaluation in evidence.evaluations for name in evaluation.values]
-    yield ", ".join(dict.fromkeys(names)), RUN
+    yield ", ".join(dict.fromkeys(names)), RECORD_FILE
 
 
 def describe_uncertainty(evidence: RunEvidence) -> Facts:

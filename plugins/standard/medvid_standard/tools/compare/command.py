@@ -87,10 +87,11 @@ def _separate_runs_and_settings(arguments: list[str], takes_settings: bool) -> t
     settings = []
     for argument in arguments:
         name, _, location = argument.partition("=")
-        is_setting = "." in name or name == "metrics"
+        is_setting_name = "." in name or name == "metrics"
+        may_name_row = bool(name and location) and not takes_settings
         if "=" not in argument or Path(argument).is_dir():
             runs.setdefault("", []).extend(_expand_pattern(argument))
-        elif name and location and not takes_settings and (_expand_pattern(location)[0].is_dir() or not is_setting):
+        elif may_name_row and (_expand_pattern(location)[0].is_dir() or not is_setting_name):
             runs.setdefault(name, []).extend(_expand_pattern(location))
         else:
             settings.append(argument)

@@ -174,13 +174,13 @@ class Attribution:
         maps: by stream, how much every pixel supports the target, float [T,H,W], on the CPU.
         attributed: the sum of all maps; None for Grad-CAM, whose sum has no meaning.
         difference: what that sum should be: the score of the clip minus that of the baseline.
-        sizes: by stream, frames, height and width of the original maps; empty: those of the clip.
+        map_sizes: by stream, frames, height and width of the original maps; empty: those of the clip.
     """
 
     maps: Mapping[str, Tensor]
     attributed: float | None = None
     difference: float | None = None
-    sizes: Mapping[str, tuple[int, int, int]] = field(default_factory=dict)
+    map_sizes: Mapping[str, tuple[int, int, int]] = field(default_factory=dict)
 
 
 def read_streams(batch: Mapping[str, Any], info: ModelInfo) -> dict[str, Tensor]:
@@ -251,7 +251,7 @@ class GradCam:
             map_frames, map_height, map_width = maps.shape
             sizes[stream] = (map_frames, map_height, map_width)
             maps_by_stream[stream] = upsample_to_clip(maps, (num_frames, height, width)).cpu()
-        return Attribution(maps_by_stream, sizes=sizes)
+        return Attribution(maps_by_stream, map_sizes=sizes)
 
     def _compute_maps(self, batch: Batch, name: str) -> Tensor:
         """Return the maps of a layer for one clip, [T',h,w], at the layer's own size."""

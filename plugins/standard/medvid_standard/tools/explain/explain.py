@@ -70,7 +70,7 @@ class Explanation:
     Attributes:
         target: the value that is explained.
         prediction: its probability, or the regressed number; NaN if it is withheld.
-        predicted: whether the target is the model's prediction, rather than a class that the user named.
+        is_predicted_target: whether the target is the model's prediction, rather than a class that the user named.
         maps: by stream, float [T,h,w] in model pixels, or fewer for a long recording.
         affine: [3,3], from the pixels of the source to those of the maps.
         source_size: height and width of the video in pixels.
@@ -87,7 +87,7 @@ class Explanation:
 
     target: AttributionTarget
     prediction: float
-    predicted: bool
+    is_predicted_target: bool
     maps: Mapping[str, Tensor]
     affine: Tensor
     source_size: tuple[int, int]
@@ -344,12 +344,12 @@ def explain_case(
     explanation = Explanation(
         target=scorer.target,
         prediction=scorer.target.select_prediction(predicted),
-        predicted=is_predicted_target,
+        is_predicted_target=is_predicted_target,
         maps=video_maps,
         affine=make_resize_affine(windows.clip.size, size) @ sample["affine"],
         source_size=(height, width),
         windows=len(starts),
-        map_sizes=attribution.sizes,
+        map_sizes=attribution.map_sizes,
         adaptation=windows.adaptation or Adaptation(),
     )
     return _add_completeness(explanation, window_sums) if window_sums else explanation
@@ -404,7 +404,7 @@ def describe_prediction(explanation: Explanation) -> str:
     target = explanation.target
     if explanation.withheld:
         return f"{target.output.name}: {target.label} is withheld, because {explanation.withheld}"
-    suffix = " (predicted)" if explanation.predicted else ""
+    suffix = " (predicted)" if explanation.is_predicted_target else ""
     if target.output.task == "regression":
         needs_label = len(target.output.classes) > 1 or target.negated
         name = f"{target.output.name}: {target.label}" if needs_label else target.output.name
@@ -541,7 +541,7 @@ def _make_record(
         "output": target.output.name,
         "task": target.output.task,
         "class": target.label,
-        "is_predicted": explanation.predicted,
+        "is_predicted": explanation.is_predicted_target,
         **value,
         "explains": _get_unit(target),
         "method": method,
