@@ -269,7 +269,7 @@ class Figure:
         near, far = ("right", "left") if direction > 0 else ("left", "right")
         neck, trunk, head = _make_trunk(looks, bulge)
         # Each segment with its brightness, from far to near: far limbs are in the shadow of the body.
-        self.parts = (
+        self.segments = (
             *((segment, 0.70) for segment in _make_arm(looks, far)),
             *((segment, 0.74) for segment in reversed(_make_leg(looks, far))),
             (neck, 0.9),
@@ -284,7 +284,7 @@ class Figure:
 
         ``joints_px``: joints in pixels (column, row) [T, 2].
         """
-        for segment, brightness in self.parts:
+        for segment, brightness in self.segments:
             self._paint_segment(
                 canvas, coverage, segment, brightness, joints_px[segment.start][frame], joints_px[segment.end][frame]
             )

@@ -145,7 +145,7 @@ class _Pelvis:
     height: npt.NDArray[np.complex128]
     foothold: float
 
-    def place(self, phase: Doubles) -> Doubles:
+    def locate(self, phase: Doubles) -> Doubles:
         """Return the midpoint between the hip joints [..., 2]."""
         waves = np.exp(4j * np.pi * phase[..., None] * np.arange(len(self.sway)))
         x, y = ((waves * terms).real.sum(-1) for terms in (self.sway, self.height))
@@ -175,14 +175,14 @@ def _compute_pelvis(reach: float) -> _Pelvis:
 
     # Put the foothold where it fits the path of the hip best, on average over the stance.
     stance = slice(int(STANCE * _CYCLE_SAMPLES))
-    hip_x = _locate_hip(unconstrained.place(phase), phase)[stance, 0]
+    hip_x = _locate_hip(unconstrained.locate(phase), phase)[stance, 0]
     foothold = float((hip_x - hip_positions[stance, 0]).mean())
 
     # Limit the height of the hips to what both legs can reach. The fitted curve may overshoot, so lower its mean too.
     max_height = _compute_max_hip_height(hip_x - foothold, stance_ankle[stance])
     height_terms = _fit_harmonics(np.minimum(height, max_height))
     pelvis = _Pelvis(stride, unconstrained.sway, height_terms, foothold)
-    overshoot = float((pelvis.place(phase[:step_samples])[:, 1] - max_height).max())
+    overshoot = float((pelvis.locate(phase[:step_samples])[:, 1] - max_height).max())
     height_terms[0] -= max(0.0, overshoot)
     return pelvis
 
@@ -257,7 +257,7 @@ def _compute_ankle_correction(phase: float, reach: float, foothold_shift: float)
     phases = np.array([phase])
     free_ankle, tilt = _compute_free_leg(phases % 1.0, reach)
     stance_ankle = _compute_stance_ankle(tilt)[0] + [pelvis.foothold + foothold_shift, 0.0]
-    return np.asarray(stance_ankle - _locate_hip(pelvis.place(phases), phases)[0] - free_ankle[0])
+    return np.asarray(stance_ankle - _locate_hip(pelvis.locate(phases), phases)[0] - free_ankle[0])
 
 
 def _solve_knee(hips: Doubles, ankle: Doubles) -> Doubles:
@@ -279,7 +279,7 @@ def joints(phase: Doubles, style: GaitStyle) -> Joints:
     Names: hips, waist, thorax, shoulders, neck, chin, crown; and prefixed with ``right_`` or ``left_``: shoulder,
     elbow, wrist, fingers, hip, knee, ankle, heel, ball, toe.
     """
-    hips = _compute_pelvis(style.reach).place(phase)
+    hips = _compute_pelvis(style.reach).locate(phase)
     trunk_angle = np.deg2rad(style.lean_deg + 1.2 * np.cos(4 * np.pi * (phase - 0.05)))
     positions = _compute_trunk_and_head(hips, trunk_angle, style)
     for side, phase_offset in (("right", 0.0), ("left", 0.5)):

@@ -182,7 +182,7 @@ def _train_models(
             raise
         except Exception as error:  # whatever a plugin raises
             failures[model] = _summarise_error(error)
-            log(f"left out {model}: {failures[model]}")
+            log(f"excluded {model}: {failures[model]}")
     return runs, failures
 
 

@@ -226,8 +226,7 @@ def _describe_unused_masks(cases: Sequence[Case]) -> list[str]:
     if not names:
         return []
     return [
-        f"further masks seem to be left out: {join_truncated(names)}. To use them, "
-        "write a pattern such as NAME_mask*.png"
+        f"further masks seem to be unused: {join_truncated(names)}. To use them, write a pattern such as NAME_mask*.png"
     ]
 
 

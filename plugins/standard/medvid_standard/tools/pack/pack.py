@@ -173,7 +173,7 @@ def pack(data: str, settings: Sequence[str], out: str, cases_per_shard: int) -> 
     skipped = {**index.skipped, **failures}
     all_failed = len(failures) == len(cases)
     for line in describe_failures(skipped, max_cases=_MAX_FAILURES_SHOWN if all_failed else None):
-        progress.say(f"left out {line}")
+        progress.say(f"excluded {line}")
     if all_failed:
         raise DataError("Nothing was packed: no case can be read. Mend files or settings, and repeat the command.")
 

@@ -149,10 +149,11 @@ def _print_outcome(prepared: PreparedCases, skipped: Mapping[str, str], progress
         num_unprepared = len(prepared.skipped)
         num_unreadable = len(skipped) - num_unprepared
         progress.say(
-            f"left out {len(skipped)} case(s): {num_unreadable} could not be read, {num_unprepared} not be prepared"
+            f"excluded {len(skipped)} case(s): {num_unreadable} could not be read, "
+            f"{num_unprepared} could not be prepared"
         )
     for line in describe_failures(skipped):
-        progress.say(f"left out {line}")
+        progress.say(f"excluded {line}")
     progress.say(f"kept in  {prepared.record['cache']}")
 
 
