@@ -35,7 +35,7 @@ def list_caption_sentences(comparison: Comparison) -> Iterator[str]:
     """Yield the sentences that make the table self-contained: data, statistics, deviations and hardware."""
     run = comparison.first_run
     num_folds = comparison.folds
-    test_set = f"pooled over {counted(num_folds, 'fold')}" if num_folds else f"{run.record.get('split')} part"
+    test_set = f"pooled over {counted(num_folds, 'fold')}" if num_folds else f"{run.record.get('split')} split"
     seed_counts = sorted({len(row.runs) for row in comparison.rows})
     if seed_counts == [1]:
         repetitions = "one seed"

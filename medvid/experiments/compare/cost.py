@@ -81,7 +81,7 @@ class Memory:
 
 @dataclass(frozen=True)
 class Estimate:
-    """The cost on hardware that benefits from spikes: a number from an energy model, not a measurement.
+    """The energy of a clip on neuromorphic hardware, estimated from counts of operations. It is not a measurement.
 
     `medvid.experiments.compare.operations.ENERGY_CAVEAT` must be shown with it.
 
@@ -121,26 +121,29 @@ class VideoCost:
 class Cost:
     """What a model costs, and under which conditions that was measured.
 
+    The fields are the keys of ``cost`` in ``comparison.json``: first the size of the model, then its speed, memory and
+    energy on one clip, then the conditions of the measurement, and last the cost of a whole video.
+
     Attributes:
         parameters: total number of parameters.
         trained_parameters: number of parameters that were not frozen in training.
-        gflop_per_clip: operations for one clip in 10⁹; a multiplication with an addition counts as two.
-        gflop_per_frame: the operations of a whole video, with all its windows and networks, for each of its frames.
+        gflop_per_clip: floating-point operations for one clip, in billions; a multiply-accumulate counts as two.
+        gflop_per_frame: those for a whole video, with all its windows and networks, divided by its frames.
         latency_s: median seconds for a single clip.
-        latency_p95_s: 95th percentile.
+        latency_p95_s: 95th percentile of these times.
         latency_min_s: the fastest call: the value least disturbed by a busy machine.
         timed_calls: number of timed calls.
         clips_per_s: throughput at the best batch size.
         best_batch: that batch size.
         memory: peak memory for a single clip and for a whole video.
-        energy: measured for a single clip.
-        estimate: from published energies of single operations; separate from all measurements.
-        frames: frames of a clip.
+        energy: measured energy of a single clip.
+        estimate: energy of a single clip, estimated from published energies of single operations.
+        frames: number of frames in a clip.
         size: height and width of a frame in pixels.
         device: description of the device used.
-        threads: PyTorch's threads.
+        threads: number of PyTorch's CPU threads.
         precision: the dtypes of the parameters.
-        scan: the backend of the selective scans; empty if there are none.
+        scan: the backend of the selective scans in Mamba layers; empty if there are none.
         versions: the versions of Python and PyTorch.
         load_average: the system's one-minute load average before medvid started; None if unknown.
         video: the cost of a whole video.
@@ -194,18 +197,25 @@ def measure_cost(directory: Path, device: torch.device, settings: CostSettings, 
     batch = to_device(collate([sample]), device)
     run_clip = make_inference_call(model, batch, device)
     run_video = VideoBenchmark(predictor, directory)
+
     clip_operations = count_operations(model, lambda: model(batch))
     video_operations = count_operations(model, run_video)
-    memory = Memory(measure_memory_mib(model, run_clip, device), measure_memory_mib(model, run_video, device))
-    time_calls(run_clip, 1, settings.seconds)  # to warm up
+    memory = Memory(
+        model_and_clip=measure_memory_mib(model, run_clip, device),
+        whole_video=measure_memory_mib(model, run_video, device),
+    )
+    time_calls(run_clip, calls=1, seconds=settings.seconds)  # to warm up
     times = time_calls(run_clip, settings.runs, settings.seconds)
     latency_s = statistics.median(times)
     best_batch_size, clips_per_s = measure_throughput(model, sample, device, settings, memory.model_and_clip, latency_s)
-    parameters = sum(parameter.numel() for parameter in model.parameters())
-    record = StoredRun(directory).training_record
+    clip_energy = measure_energy(run_clip, device, settings.seconds, settings.idle_seconds)
+    video_cost = _measure_video(run_video, video_operations, device, settings)
+
+    num_parameters = sum(parameter.numel() for parameter in model.parameters())
+    model_record = StoredRun(directory).training_record.get("model", {})
     return Cost(
-        parameters=parameters,
-        trained_parameters=record.get("model", {}).get("trained_parameters", parameters),
+        parameters=num_parameters,
+        trained_parameters=model_record.get("trained_parameters", num_parameters),
         gflop_per_clip=clip_operations.executed / 1e9,
         gflop_per_frame=video_operations.executed / 1e9 / run_video.frames,
         latency_s=latency_s,
@@ -215,23 +225,33 @@ def measure_cost(directory: Path, device: torch.device, settings: CostSettings, 
         clips_per_s=clips_per_s,
         best_batch=best_batch_size,
         memory=memory,
-        energy=measure_energy(run_clip, device, settings.seconds, settings.idle_seconds),
-        estimate=Estimate(
-            clip_operations.macs,
-            clip_operations.acs,
-            dict(clip_operations.spike_rates),
-            clip_operations.estimated_joules,
-        ),
+        energy=clip_energy,
+        estimate=_estimate_spiking_energy(clip_operations),
         frames=predictor.info.frames,
         size=predictor.info.size,
         device=describe_device(device),
         threads=torch.get_num_threads(),
-        precision=", ".join(sorted({str(parameter.dtype).removeprefix("torch.") for parameter in model.parameters()})),
+        precision=_describe_dtypes(model),
         scan=predictor.scan["backend"] if predictor.scan else "",
         versions={"python": platform.python_version(), "torch": torch.__version__},
         load_average=load_average,
-        video=_measure_video(run_video, video_operations, device, settings),
+        video=video_cost,
     )
+
+
+def _estimate_spiking_energy(operations: Operations) -> Estimate:
+    return Estimate(
+        macs=operations.macs,
+        acs=operations.acs,
+        spike_rates=dict(operations.spike_rates),
+        energy_j=operations.estimated_joules,
+    )
+
+
+def _describe_dtypes(model: nn.Module) -> str:
+    """Return the dtypes of a model's parameters, such as ``float16, float32``."""
+    dtypes = {str(parameter.dtype).removeprefix("torch.") for parameter in model.parameters()}
+    return ", ".join(sorted(dtypes))
 
 
 def _measure_video(
@@ -258,24 +278,21 @@ def load_first_test_clip(directory: Path, accelerator: Accelerator | None = None
         MedvidError: the run's data are missing or cannot be read.
     """
     resolved, case = load_first_test_case(directory)
-    clip = resolved.config.clip
-    spec = resolved.input_spec
-    evaluate = resolved.config.evaluate
-    preparation = plan_preparation(registry(), resolved.config.preprocess, spec.streams)
-    steps = plan_clip_steps(registry(), spec.streams, preparation, [case])
+    config = resolved.config
+    streams = resolved.input_spec.streams
+    preparation = plan_preparation(registry(), config.preprocess, streams)
+    clip_steps = plan_clip_steps(registry(), streams, preparation, [case])
     if preparation is not None:
-        config = resolved.config
-        prepared = preparation.prepare(
-            [drop_masks(case)], config.cache, accelerator or create_accelerator(), Progress(enabled=False)
-        )
+        accelerator = accelerator or create_accelerator()
+        prepared = preparation.prepare([drop_masks(case)], config.cache, accelerator, Progress(enabled=False))
         case = prepared.cases[case.case_id]
-    clips = ClipPlan(clip, spec, steps, find_crop=find_crop)
-    sample = clips.read(case, *clips.window(case), masks=False)
-    if pointing := load_prompt_module(resolved.model, evaluate):
-        annotated: Any = pointing.annotated(case, evaluate.prompt)
-        # Every prompt is placed on the first frame, since its frame does not affect the cost.
+    clip_plan = ClipPlan(config.clip, resolved.input_spec, clip_steps, find_crop=find_crop)
+    sample = clip_plan.read(case, *clip_plan.window(case), masks=False)
+    if prompt_module := load_prompt_module(resolved.model, config.evaluate):  # the model needs clicks or boxes
+        annotated: Any = prompt_module.annotated(case, config.evaluate.prompt)
         prompts = () if annotated is None else annotated.prompts
-        sample["prompts"] = [prompt.to_model(0, sample["affine"], clip.size) for prompt in prompts]
+        first_frame = 0  # the frame of a prompt does not affect the cost
+        sample["prompts"] = [prompt.to_model(first_frame, sample["affine"], config.clip.size) for prompt in prompts]
     return sample
 
 
@@ -299,12 +316,14 @@ def time_calls(run: Callable[[], None], calls: int, seconds: float) -> list[floa
     """
     times: list[float] = []
     elapsed_s = 0.0
-    while not times or (elapsed_s < seconds and (len(times) < calls or elapsed_s < _MIN_TIMING_S)):
+    while True:
         start_time = time.perf_counter()
         run()
         times.append(time.perf_counter() - start_time)
         elapsed_s += times[-1]
-    return times
+        has_enough_calls = len(times) >= calls and elapsed_s >= _MIN_TIMING_S
+        if has_enough_calls or elapsed_s >= seconds:
+            return times
 
 
 def measure_throughput(
@@ -330,9 +349,8 @@ def measure_throughput(
     budget_mib = _get_free_mib(device) / 2
     deadline = time.perf_counter() + 2 * settings.seconds
     for size in sorted(set(settings.batch_sizes) - {1}):
-        if size * clip_mib > budget_mib:
-            break
-        if time.perf_counter() + 2 * size / best_rate > deadline:  # one call warms up, and one is timed
+        expected_s = 2 * size / best_rate  # one call warms up, and one is timed
+        if size * clip_mib > budget_mib or time.perf_counter() + expected_s > deadline:
             break
         try:
             run = make_inference_call(model, to_device(collate([sample] * size), device), device)
@@ -346,7 +364,7 @@ def measure_throughput(
         if rate > best_rate:
             best_size = size
             best_rate = rate
-        elif size > 2 * best_size:  # a single slow timing may be noise
+        elif size > 2 * best_size:  # stop only at the second size that is slower: the first may be noise
             break
     return best_size, best_rate
 
@@ -354,7 +372,8 @@ def measure_throughput(
 def _get_free_mib(device: torch.device) -> float:
     """Return the free memory of a GPU, or the host memory available to this process, in MiB."""
     if device.type == "cuda":
-        return torch.cuda.mem_get_info(device)[0] / MIB
+        free_bytes, _total_bytes = torch.cuda.mem_get_info(device)
+        return free_bytes / MIB
     return HostResources.detect().memory / MIB
 
 

@@ -11,14 +11,19 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from medvid_core.errors import DataError
 
 POWERCAP = Path("/sys/class/powercap")
-"""Where Linux exposes RAPL (kernel documentation, power/powercap)."""
+"""Where Linux exposes RAPL (kernel documentation, power/powercap). Each zone is a folder::
+
+    intel-rapl:0/name                  package-0
+    intel-rapl:0/energy_uj             the counter, in microjoules
+    intel-rapl:0/max_energy_range_uj   the value at which it wraps around
+"""
 
 
 @dataclass(frozen=True)
@@ -46,17 +51,25 @@ class Energy:
 
 @dataclass(frozen=True)
 class _Counter:
-    """An energy counter in joules that wraps around at ``limit``.
+    """A cumulative energy counter in joules, which wraps around to 0 at ``wraparound_joules``.
 
     A wrap takes minutes and a measurement seconds, so there is at most one wrap between two readings.
     """
 
     read: Callable[[], float]
-    limit: float = 0.0
+    wraparound_joules: float = 0.0
 
     def count_since(self, start_reading: float) -> float:
         joules = self.read() - start_reading
-        return joules + self.limit if joules < 0 else joules
+        return joules + self.wraparound_joules if joules < 0 else joules
+
+
+class _Measurement(NamedTuple):
+    """The energy that a device used while some work was repeated."""
+
+    joules: float
+    seconds: float
+    num_calls: int
 
 
 @dataclass(frozen=True)
@@ -67,16 +80,17 @@ class _Meter:
     source: str
     note: str = ""
 
-    def measure(self, work: Callable[[], object], seconds: float) -> tuple[float, float, int]:
-        """Repeat ``work`` for at least ``seconds``; return the joules, the elapsed seconds and the number of calls."""
+    def measure(self, work: Callable[[], object], seconds: float) -> _Measurement:
+        """Repeat ``work`` for at least ``seconds``, and at least once."""
         start_time = time.perf_counter()
         readings = [counter.read() for counter in self.counters]
         num_calls = 0
         while num_calls == 0 or time.perf_counter() - start_time < seconds:
             work()
             num_calls += 1
-        elapsed = time.perf_counter() - start_time
-        return sum(map(_Counter.count_since, self.counters, readings, strict=True)), elapsed, num_calls
+        elapsed_s = time.perf_counter() - start_time
+        joules = sum(counter.count_since(reading) for counter, reading in zip(self.counters, readings, strict=True))
+        return _Measurement(joules, elapsed_s, num_calls)
 
 
 def measure_energy(call: Callable[[], object], device: torch.device, seconds: float, idle_seconds: float) -> Energy:
@@ -90,15 +104,23 @@ def measure_energy(call: Callable[[], object], device: torch.device, seconds: fl
     """
     try:
         meter = _open_meter(device)
-        idle_joules, idle_s, _ = meter.measure(lambda: time.sleep(idle_seconds), 0.0)
-        joules, window_s, calls = meter.measure(call, seconds)
-        if joules <= 0:
-            raise DataError(f"{meter.source}: it did not move in {window_s:.1f} s")
+        idle = meter.measure(lambda: time.sleep(idle_seconds), seconds=0.0)
+        busy = meter.measure(call, seconds)
+        if busy.joules <= 0:
+            raise DataError(f"{meter.source}: it did not move in {busy.seconds:.1f} s")
     except DataError as error:
-        return Energy(None, None, f"n/a on this machine: {error}")
-    idle_w = idle_joules / idle_s if idle_s > 0 else 0.0
-    above_idle = joules - idle_w * window_s
-    return Energy(joules / calls, above_idle / calls, meter.source, window_s, calls, idle_w, meter.note)
+        return Energy(joules_per_call=None, joules_per_call_minus_idle=None, source=f"n/a on this machine: {error}")
+    idle_w = idle.joules / idle.seconds if idle.seconds > 0 else 0.0
+    joules_above_idle = busy.joules - idle_w * busy.seconds
+    return Energy(
+        joules_per_call=busy.joules / busy.num_calls,
+        joules_per_call_minus_idle=joules_above_idle / busy.num_calls,
+        source=meter.source,
+        window_s=busy.seconds,
+        calls=busy.num_calls,
+        idle_w=idle_w,
+        note=meter.note,
+    )
 
 
 def _open_meter(device: torch.device) -> _Meter:
@@ -113,7 +135,8 @@ def _open_meter(device: torch.device) -> _Meter:
 def _open_rapl() -> _Meter:
     """Open the counters of whole CPU packages, without subzones (``intel-rapl:0:0``) and the enclosing ``psys``."""
     zones = [zone for zone in sorted(POWERCAP.glob("intel-rapl:*")) if zone.name.count(":") == 1]
-    packages = {zone: name for zone in zones if (name := _read_rapl(zone / "name")).startswith("package")}
+    zone_names = {zone: _read_rapl(zone / "name") for zone in zones}
+    packages = {zone: name for zone, name in zone_names.items() if name.startswith("package")}
     if not packages:
         raise DataError(f"the processor shows no RAPL counter (no intel-rapl:* in {POWERCAP})")
     counters = [
@@ -121,7 +144,7 @@ def _open_rapl() -> _Meter:
         for zone in packages
     ]
     source = f"RAPL counter of the whole processor ({', '.join(packages.values())})"
-    return _Meter(counters, source, "memory is not included")
+    return _Meter(counters, source, note="memory is not included")
 
 
 def _read_rapl(file: Path) -> str:
@@ -141,6 +164,7 @@ def _read_joules(file: Path) -> float:
 
 
 def _open_nvml(device: torch.device) -> _Meter:
+    """Open the energy counter of an NVIDIA GPU, which NVML reports in millijoules."""
     try:
         nvml = importlib.import_module("pynvml")
     except ImportError as error:
@@ -156,7 +180,8 @@ def _open_nvml(device: torch.device) -> _Meter:
     uuid = f"GPU-{torch.cuda.get_device_properties(device).uuid}"  # NVML may number the GPUs differently
     gpu = call_nvml(nvml.nvmlDeviceGetHandleByUUID, uuid)
     with contextlib.suppress(nvml.NVMLError):  # raised by a GPU that does not support MIG
-        if nvml.nvmlDeviceGetMigMode(gpu)[0]:
-            raise DataError("the card is divided (MIG), and its parts have no energy counter of their own")
+        is_mig_enabled, _pending_mode = nvml.nvmlDeviceGetMigMode(gpu)
+        if is_mig_enabled:
+            raise DataError("the GPU is partitioned (MIG), and its instances have no energy counter of their own")
     counter = _Counter(lambda: call_nvml(nvml.nvmlDeviceGetTotalEnergyConsumption, gpu) / 1e3)
     return _Meter([counter], "NVML energy counter of the whole card")

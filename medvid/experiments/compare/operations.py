@@ -27,9 +27,9 @@ AC_J = 0.9e-12
 """Joules per addition, from the same source."""
 
 ENERGY_CAVEAT = (
-    "Estimated, not measured: 4.6 pJ for each multiplication with addition and 0.9 pJ for each addition "
-    "caused by a spike (45 nm, 32-bit float; Horowitz, ISSCC 2014). Memory traffic, control, updates of "
-    "membranes, normalisations and activations are left out, and memory alone may cost more than everything "
+    "Estimated, not measured: 4.6 pJ for each multiply-accumulate operation and 0.9 pJ for each addition "
+    "caused by a spike (45 nm, 32-bit float; Horowitz, ISSCC 2014). Memory traffic, control, membrane "
+    "updates, normalisations and activations are excluded, and memory alone may cost more than everything "
     "counted here. With data movement included, a spiking network of 5 to 10 steps needs spike rates below "
     "about 6 % to beat an equally accurate quantised network (Yan et al., arXiv 2409.08290). On CPUs and GPUs "
     "spikes save nothing."
@@ -70,27 +70,37 @@ def count_operations(model: nn.Module, work: Callable[[], object]) -> Operations
     operations for each element of u and state). Not counted: element-wise operations such as activations,
     normalisations, pooling and membrane updates.
     """
-    operation_counter = _OperationCounter()
+    hooks = _OperationCounter()
     with ExitStack() as stack:
         _prepare_for_counting(model, stack)
         for module in model.modules():
-            if isinstance(module, _WEIGHTED_LAYERS | nn.RNNBase) or hasattr(module, "count_scan_flops"):
-                stack.enter_context(module.register_forward_pre_hook(operation_counter.begin_call))
-                stack.enter_context(module.register_forward_hook(operation_counter.end_call, with_kwargs=True))
-        with operation_counter.counter:
+            if isinstance(module, _WEIGHTED_LAYERS | nn.RNNBase) or _is_mamba_mixer(module):
+                stack.enter_context(module.register_forward_pre_hook(hooks.begin_call))
+                stack.enter_context(module.register_forward_hook(hooks.end_call, with_kwargs=True))
+        with hooks.counter:
             work()
-    layers = {
-        name: operation_counter.layers[module]
-        for name, module in model.named_modules()
-        if module in operation_counter.layers
-    }
-    rates = {name: layer.spike_rate for name, layer in layers.items() if layer.spikes}
-    spiking = [layers[name] for name, rate in rates.items() if rate]
-    if not spiking and not any(hasattr(module, "v_threshold") for module in model.modules()):
-        rates = {}  # an ordinary network in which a layer receives nothing: no neuron could fire
-    executed = operation_counter.counter.get_total_flops() + operation_counter.missed_flops
-    macs = (executed - sum(layer.flops for layer in spiking)) // 2
-    return Operations(macs, sum(layer.count_additions() for layer in spiking), rates, executed)
+    total_flops = hooks.counter.get_total_flops() + hooks.missed_flops
+    return _separate_spiking_operations(model, hooks.layers, total_flops)
+
+
+def _separate_spiking_operations(
+    model: nn.Module, layers: Mapping[nn.Module, _LayerStatistics], total_flops: int
+) -> Operations:
+    """Divide a model's floating-point operations into the accumulates of its spiking layers, and MACs for the rest."""
+    layers_by_name = {name: layers[module] for name, module in model.named_modules() if module in layers}
+    spike_rates = {name: layer.spike_rate for name, layer in layers_by_name.items() if layer.binary_inputs}
+    spiking_layers = [layers_by_name[name] for name, rate in spike_rates.items() if rate > 0]
+    has_spiking_neurons = any(hasattr(module, "v_threshold") for module in model.modules())
+    if not spiking_layers and not has_spiking_neurons:
+        spike_rates = {}  # in an ordinary network, an input of only zeros is not a spike train
+    macs = (total_flops - sum(layer.flops for layer in spiking_layers)) // 2
+    acs = sum(layer.count_additions() for layer in spiking_layers)
+    return Operations(macs, acs, spike_rates, total_flops)
+
+
+def _is_mamba_mixer(module: nn.Module) -> bool:
+    """Return whether a module runs a selective scan, whose operations it can count itself."""
+    return hasattr(module, "count_scan_flops")
 
 
 def _prepare_for_counting(model: nn.Module, stack: ExitStack) -> None:
@@ -112,17 +122,23 @@ class _LayerStatistics:
     module: nn.Module
     flops: int = 0
     is_analog: bool = False
-    spikes: list[Tensor] = field(default_factory=list)
+    binary_inputs: list[Tensor] = field(default_factory=list)
 
     def add_call(self, x: Tensor, flops: int) -> None:
         self.flops += flops
-        self.is_analog = self.is_analog or not bool(((x == 0) | (x == 1)).all())
-        self.spikes = [] if self.is_analog else [*self.spikes, x.bool()]
+        if self.is_analog:
+            return
+        is_binary = bool(((x == 0) | (x == 1)).all())
+        if is_binary:
+            self.binary_inputs.append(x.bool())
+        else:
+            self.is_analog = True
+            self.binary_inputs = []
 
     @property
     def spike_rate(self) -> float:
         """The fraction of the layer's inputs that are 1."""
-        return sum(int(x.sum()) for x in self.spikes) / sum(x.numel() for x in self.spikes)
+        return sum(int(x.sum()) for x in self.binary_inputs) / sum(x.numel() for x in self.binary_inputs)
 
     def count_additions(self) -> int:
         """Return the additions of weights: the summed output of the layer if every weight were 1."""
@@ -132,12 +148,18 @@ class _LayerStatistics:
             for name, parameter in self.module.named_parameters()
         }
         with torch.no_grad():
-            counts = (functional_call(self.module, ones, (x.to(dtype),)) for x in self.spikes)
+            counts = (functional_call(self.module, ones, (x.to(dtype),)) for x in self.binary_inputs)
             return sum(int(count.cpu().sum(dtype=torch.float64)) for count in counts)
 
 
 class _OperationCounter:
-    """PyTorch's FLOP counter, plus forward hooks that record layer inputs and the operations that it misses."""
+    """PyTorch's FLOP counter, plus forward hooks that record layer inputs and the operations that it misses.
+
+    Attributes:
+        counter: PyTorch's counter, which counts while it is entered as a context.
+        layers: the statistics of each linear or convolutional layer that was called.
+        missed_flops: the operations of recurrent layers and selective scans that ``counter`` did not see.
+    """
 
     def __init__(self) -> None:
         self.counter = FlopCounterMode(display=False)
@@ -147,7 +169,7 @@ class _OperationCounter:
 
     def _read_counter(self, module: nn.Module) -> int:
         """Return the operations so far; for a Mamba mixer, only those of scans."""
-        if not hasattr(module, "count_scan_flops"):
+        if not _is_mamba_mixer(module):
             return self.counter.get_total_flops()
         counts = self.counter.get_flop_counts().get("Global", {})
         return sum(flops for operator, flops in counts.items() if str(operator).endswith("_scan"))
@@ -158,15 +180,17 @@ class _OperationCounter:
     def end_call(self, module: nn.Module, inputs: tuple[Any, ...], options: Mapping[str, Any], output: Any) -> None:
         first_input = inputs[0] if inputs else next(iter(options.values()))
         x = first_input.data if isinstance(first_input, PackedSequence) else first_input
-        flops = self._read_counter(module) - self._flops_before_call[module]
+        counted_flops = self._read_counter(module) - self._flops_before_call[module]
         if isinstance(module, _WEIGHTED_LAYERS):
-            self.layers.setdefault(module, _LayerStatistics(module)).add_call(x, flops)
-        elif isinstance(module, nn.RNNBase):  # what the counter sees of it depends on the device
-            num_weights = sum(
-                parameter.numel() for name, parameter in module.named_parameters() if name.startswith("weight")
-            )
-            self.missed_flops += (
-                2 * x.numel() // module.input_size * num_weights - flops
-            )  # each step uses each weight once
-        elif flops == 0:  # some backends of the scan are plain tensor operations
+            self.layers.setdefault(module, _LayerStatistics(module)).add_call(x, counted_flops)
+        elif isinstance(module, nn.RNNBase):  # how much of it the counter sees depends on the device
+            self.missed_flops += _count_rnn_flops(module, x) - counted_flops
+        elif counted_flops == 0:  # a Mamba mixer whose scan ran as plain tensor operations, which are not counted
             self.missed_flops += cast(Any, module).count_scan_flops(x)
+
+
+def _count_rnn_flops(rnn: nn.RNNBase, x: Tensor) -> int:
+    """Return the operations of a recurrent layer on an input: one multiply-accumulate per weight and time step."""
+    num_weights = sum(parameter.numel() for name, parameter in rnn.named_parameters() if name.startswith("weight"))
+    num_steps = x.numel() // rnn.input_size
+    return 2 * num_steps * num_weights

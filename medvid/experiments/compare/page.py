@@ -3,7 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
+from medvid.evaluation.results import Value
 from medvid.experiments.compare.compare import Comparison
 from medvid.experiments.compare.differing import summarise_settings
 from medvid.experiments.compare.figures import PaperFigure
@@ -27,15 +29,17 @@ def write_comparison(comparison: Comparison, out: Path, figures: Sequence[PaperF
     title = f"{counted(len(comparison.rows), 'model')} on {comparison.first_run.data_name}"
     notes = list(map(str, comparison.notes))
     tables = list_tables(comparison)
-    colours = [to_hex(colour) for colour in palette(len(comparison.rows) + 1)[1:]]  # the first is the background's
+    paper_table, *detail_tables = tables
+    _background, *row_colours = palette(len(comparison.rows) + 1)
+    colours = [to_hex(colour) for colour in row_colours]
+    variants_by_row = {row.name: [row.trained.variant] if row.trained.variant else [] for row in comparison.rows}
+    variants = merge_row_notes(variants_by_row, "All rows")
     page = render(
         "medvid/experiments/templates/comparison.html",
-        found=comparison,
+        comparison=comparison,
         title=title,
         cases=describe_cases(comparison),
-        variants=merge_row_notes(
-            {row.name: filter(None, [row.trained.variant]) for row in comparison.rows}, "All rows"
-        ),
+        variants=variants,
         has_seeds=any(len(row.runs) > 1 for row in comparison.rows),
         notes=notes,
         tables=tables,
@@ -47,8 +51,8 @@ def write_comparison(comparison: Comparison, out: Path, figures: Sequence[PaperF
     write_json(out / "comparison.json", serialise_comparison(comparison))
     write_rows(out / "comparison.csv", list_csv_lines(comparison))
     write_text(out / "comparison.md", as_markdown(title, notes, tables))
-    write_text(out / "comparison.tex", as_latex([_add_warnings(tables[0], comparison)]))
-    write_text(out / "comparison-details.tex", as_latex(tables[1:]))
+    write_text(out / "comparison.tex", as_latex([_add_warnings(paper_table, comparison)]))
+    write_text(out / "comparison-details.tex", as_latex(detail_tables))
     write_text(out / "comparison.html", page)
 
 
@@ -69,20 +73,34 @@ def log_comparison(progress: Progress, comparison: Comparison, out: Path) -> Non
     progress.say(f"wrote    {out / 'comparison.html'}")
 
 
+class _TimePoint(NamedTuple):
+    """One model in the plot of the headline metric against the time per frame."""
+
+    label: str
+    time_ms: float
+    score: Value
+    colour: str
+
+
 def _plot_against_time(comparison: Comparison, colours: Sequence[str]) -> str:
     """Return an SVG plot of the headline metric against the time per frame; empty if no time was measured."""
     name = metric_name(comparison.headline)
-    points = [
-        (row.name, row.cost.video.seconds * 1e3, row[comparison.headline], colour)
+    coloured_rows = [
+        (row, colour)
         for row, colour in zip(comparison.rows, colours, strict=True)
-        if row.cost and row.cost.video.frames and not row.unbeaten_baseline and row[comparison.headline].is_defined
+        if not row.unbeaten_baseline and row[comparison.headline].is_defined
+    ]
+    points = [
+        _TimePoint(row.name, row.cost.video.seconds * 1e3, row[comparison.headline], colour)
+        for row, colour in coloured_rows
+        if row.cost and row.cost.video.frames  # a whole video was timed
     ]
 
     def draw(axes: Axes) -> None:
-        for label, time_ms, value, colour in points:
-            axes.plot([time_ms, time_ms], [value.low, value.high], color=colour)
-            axes.plot([time_ms], [value.value], "o", ms=8, color=colour)
-            axes.annotate(label, (time_ms, value.value), textcoords="offset points", xytext=(7, 5), color=INK)
+        for label, time_ms, score, colour in points:
+            axes.plot([time_ms, time_ms], [score.low, score.high], color=colour)
+            axes.plot([time_ms], [score.value], "o", ms=8, color=colour)
+            axes.annotate(label, (time_ms, score.value), textcoords="offset points", xytext=(7, 5), color=INK)
         axes.set_xscale("log")
         axes.xaxis.set_major_formatter(lambda x, _: f"{x:g}")
         # Label only the minor ticks at 2 and 5 times a power of ten.

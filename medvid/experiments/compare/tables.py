@@ -110,7 +110,7 @@ def list_tables(comparison: Comparison) -> list[Table]:
 
 def _tabulate_results(comparison: Comparison) -> Table:
     run = comparison.first_run
-    test_set = "pooled test folds" if comparison.folds else f"{run.record.get('split')} part"
+    test_set = "pooled test folds" if comparison.folds else f"{run.record.get('split')} split"
     lead = f"{describe_cases(comparison)}, {test_set} of {run.data_name}. In brackets the 95 % interval over patients."
     if any(len(row.runs) > 1 for row in comparison.rows):
         lead += (
@@ -261,9 +261,9 @@ def _tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[Table]:
         return _drop_empty_columns(Table(title, ["model", *columns], rows, lead, after), absent)
 
     lead = (
-        "One test video as prediction takes it, with empty caches: decoding, preprocessing, frozen encoders, every "
+        "One test video is predicted end to end, with empty caches: decoding, preprocessing, frozen encoders, every "
         "window, and any temporal stage or decoder. Operations are counted only in PyTorch's networks, "
-        "and so leave out decoding and classical methods, such as DIS flow. Time includes these. Memory is that of "
+        "and so exclude decoding and classical methods, such as DIS flow. Time includes these. Memory is that of "
         "the weights and of the tensors that are computed."
     )
     yield tabulate("Cost of a video", VIDEO_COLUMNS, lead, "")
@@ -283,7 +283,7 @@ def _tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[Table]:
     yield tabulate("Energy, estimated", ESTIMATED_COLUMNS, "", " ".join([*notes, ENERGY_CAVEAT]), UNDEFINED)
     for label, rates in spike_rates.items():
         rows = [[layer, format_quantity(100 * rate)] for layer, rate in rates.items()]
-        lead = "For every layer that receives spikes, the share of its inputs that are 1, on one clip."
+        lead = "For every layer that receives spikes, the fraction of its inputs that are 1, on one clip."
         yield Table(f"Spike rates of {label}", ["layer", "spike rate, %"], rows, lead)
 
 

@@ -33,15 +33,26 @@ def write_cv(result: CrossValidation) -> None:
     out = result.joined.directory
     write_rows(out / "cv.csv", tables.list_csv_lines(result))
     write_rows(out / StoredRun.CASES, list(result.joined.rows.values()))
+    _write_patients(result)
+    write_measurements(out, result.measurements)
+    _write_confusions(result)
+    _write_pages(result)
+    write_json(out / StoredRun.CV, tables.serialise_cv(result))  # last: it marks the cross-validation as complete
+
+
+def _write_patients(result: CrossValidation) -> None:
+    """Write ``patients.csv``, if any output is predicted per patient."""
     patients = result.patient_predictions
     outputs = [output for output in result.outputs if patients and output.name in patients[0].predicted]
     if outputs:
         patient_rows = [{"group_id": patient.group_id, **make_case_columns(patient, outputs)} for patient in patients]
-        write_rows(out / "patients.csv", patient_rows)
-    write_measurements(out, result.measurements)
-    _write_confusions(result)
+        write_rows(result.joined.directory / "patients.csv", patient_rows)
 
+
+def _write_pages(result: CrossValidation) -> None:
+    """Write ``cv.md`` and ``cv.html``."""
     joined = result.joined
+    out = joined.directory
     title = f"{joined.model_name} on {joined.data_name}: {len(result.division.test)}-fold cross-validation"
     weights = f"weights: {tables.name_weights(result)}"
     notes = [*tables.list_warnings(result), *map(str, result.notes)]
@@ -53,7 +64,7 @@ def write_cv(result: CrossValidation) -> None:
     predictions = list(joined.scored.values())
     page = render(
         "medvid/experiments/templates/cv.html",
-        found=result,
+        result=result,
         title=title,
         cases=describe_cases(result),
         weights=weights,
@@ -65,7 +76,6 @@ def write_cv(result: CrossValidation) -> None:
         runs=_list_runs(result),
     )
     write_text(out / "cv.html", page)
-    write_json(out / StoredRun.CV, tables.serialise_cv(result))  # last: it marks the cross-validation as complete
 
 
 def _write_confusions(result: CrossValidation) -> None:
@@ -83,6 +93,7 @@ def _write_confusions(result: CrossValidation) -> None:
 
 
 def _list_runs(result: CrossValidation) -> list[tuple[str, str]]:
+    """Return the labels and values of the page's section "Runs"."""
     return [
         *((fold.label, tables.locate_run(result, fold.run)) for fold in result.folds.rows),
         ("final", result.final.run if result.final else ""),
@@ -94,20 +105,22 @@ def _list_runs(result: CrossValidation) -> list[tuple[str, str]]:
 def log_cv_result(progress: Progress, result: CrossValidation, models: Path) -> None:
     """Log the headline metric with its per-class values, the warnings, and the command to predict with ``models``."""
     headline = result.headline
-    class_metrics = next(filter(None, map(result.list_class_values, (headline, *PER_CLASS_METRICS))), {})
+    # Per-class values of the headline metric or, if it has none, of the first metric that has.
+    candidates = map(result.list_class_values, (headline, *PER_CLASS_METRICS))
+    class_metrics = next(filter(None, candidates), {})
     names = [headline, *list(class_metrics.values())[:MAX_CLASS_ROWS]]
     log_table(progress, tabulate_overview(result, {name: metric_name(name) for name in names}))
-    strongest = result.strongest_baseline
+
+    strongest_baseline = result.strongest_baseline
+    rows_in_table = (result.pooled, result.over_folds, strongest_baseline)
     for row in result.rows_and_baselines:
-        if (
-            all(row is not shown for shown in (result.pooled, result.over_folds, strongest))
-            and row[headline].is_defined
-        ):
+        is_in_table = any(row is shown for shown in rows_in_table)
+        if not is_in_table and row[headline].is_defined:
             progress.say(f"also     {row.label}: {metric_name(headline)} {number(row[headline].value)}")
-    weak_lead = strongest and result.describe_weak_lead(result.pooled, strongest)
+
+    weak_lead = strongest_baseline and result.describe_weak_lead(result.pooled, strongest_baseline)
     warnings = [f"the model {weak_lead} this baseline"] if weak_lead else []
     warnings += [result.pooled[headline].note, *tables.list_warnings(result), tables.describe_unbeaten_rivals(result)]
     log_warnings(progress, [*result.notes, *make_remarks("caution", warnings)])
-    out = result.joined.directory
-    progress.say(f"wrote    {out / 'cv.html'}")
+    progress.say(f"wrote    {result.joined.directory / 'cv.html'}")
     progress.say(f"predict  medvid-run predict {shell_quote(models)} VIDEO")

@@ -51,9 +51,8 @@ PROBE_CANDIDATES = (
     _LORA_PROBE,
     *_at_full_and_half_size(_TEMPORAL_PROBE),
     *_at_full_and_half_size(_LINEAR_PROBE),
-    *_at_full_and_half_size(
-        replace(_TEMPORAL_PROBE, least_patients=0)
-    ),  # for labels of frames, where every frame is an example
+    # For labels of frames, where every frame is an example, there is no minimum number of patients.
+    *_at_full_and_half_size(replace(_TEMPORAL_PROBE, least_patients=0)),
     Candidate(
         summary="a small VideoMAE, from random weights",
         settings={

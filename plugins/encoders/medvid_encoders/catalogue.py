@@ -41,9 +41,17 @@ class Design:
     padding: str = "repeat"
     one_vector: bool = False
 
+    @property
+    def is_image_encoder(self) -> bool:
+        """Whether it processes each frame alone."""
+        return self.window == 1
+
+
+ViTSize = tuple[int, int, int]
+"""Width, depth and number of attention heads of a Vision Transformer."""
 
 VIT_SIZES = {"s": (384, 12, 6), "b": (768, 12, 12), "l": (1024, 24, 16), "h": (1280, 32, 16)}
-"""Width, depth and attention heads of the usual Vision Transformers."""
+"""The `ViTSize` of the usual Vision Transformers: small, base, large and huge."""
 
 GENERIC_TIMM_BACKBONE = "images:TimmNetwork"
 """`Design.backbone` of the networks that the catalogue does not list."""
@@ -52,27 +60,44 @@ ENCODERS_WITHOUT_WEIGHTS = ("videomae-mini", "videomae-tiny")
 """Sizes without published weights: for a CPU, and for tests."""
 
 _DECODER_SIZES = {"s": (192, 4, 3), "b": (384, 4, 6), "l": (512, 12, 8), "h": (640, 12, 8)}
+"""The `ViTSize` of the decoder with which each VideoMAE was pretrained."""
 _TIMM_SIZE_NAMES = {"s": "small", "b": "base", "l": "large"}
+_MLP_RATIO = 4
 
 
-def _make_vit_config(width: int, depth: int, heads: int, prefix: str = "") -> dict[str, Any]:
+def _make_vit_config(vit: ViTSize, prefix: str = "") -> dict[str, Any]:
     """Return a Vision Transformer's sizes as arguments of a transformers configuration."""
+    width, depth, heads = vit
     return {f"{prefix}hidden_size": width, f"{prefix}num_hidden_layers": depth, f"{prefix}num_attention_heads": heads}
 
 
-def make_vjepa2_design(vit: tuple[int, int, int], size: int = 256, stride: int = 4, **options: Any) -> Design:
-    """Return a V-JEPA 2 of a width, depth and number of heads."""
-    return Design("video:VJEPA2", _make_vit_config(*vit) | options, 16, stride, size, "short-side", margin=256 / 224)
+def make_vjepa2_design(vit: ViTSize, size: int = 256, stride: int = 4, **options: Any) -> Design:
+    """Return the design of a V-JEPA 2. ``options`` are further arguments of its transformers configuration."""
+    sizes = _make_vit_config(vit) | options
+    return Design("video:VJEPA2", sizes, window=16, stride=stride, size=size, resize="short-side", margin=256 / 224)
 
 
-def make_videomae_design(
-    vit: tuple[int, int, int], decoder: tuple[int, int, int] | None = None, **options: Any
-) -> Design:
-    """Return a VideoMAE as pretrained, with the sizes of its decoder, or without them as fine-tuned."""
-    sizes = _make_vit_config(*vit) | {"intermediate_size": 4 * vit[0], "use_mean_pooling": decoder is None} | options
+def make_videomae_design(vit: ViTSize, decoder: ViTSize | None = None, **options: Any) -> Design:
+    """Return the design of a VideoMAE: as pretrained if it has a ``decoder``, and otherwise as fine-tuned."""
+    sizes = _make_vit_config(vit)
+    sizes["intermediate_size"] = _MLP_RATIO * sizes["hidden_size"]
+    sizes["use_mean_pooling"] = decoder is None
+    sizes |= options
     if decoder is not None:
-        sizes |= _make_vit_config(*decoder, "decoder_") | {"decoder_intermediate_size": 4 * decoder[0]}
+        sizes |= _make_vit_config(decoder, prefix="decoder_")
+        sizes["decoder_intermediate_size"] = _MLP_RATIO * sizes["decoder_hidden_size"]
     return Design("video:VideoMAE", sizes, window=16, stride=4, resize="short-side")
+
+
+def _make_dino_designs() -> dict[str, Design]:
+    """Return the designs of DINOv2, DINOv2 with registers and DINOv3 in each size, by name."""
+    designs = {}
+    for size, timm_size in _TIMM_SIZE_NAMES.items():
+        designs[f"dinov2-{size}"] = Design("images:DINOv2", {"model_name": f"vit_{timm_size}_patch14_dinov2"})
+        designs[f"dinov2-{size}-reg"] = Design("images:DINOv2", {"model_name": f"vit_{timm_size}_patch14_reg4_dinov2"})
+        # The variant without "_qkvb" drops two biases.
+        designs[f"dinov3-{size}"] = Design("images:DINOv3", {"model_name": f"vit_{timm_size}_patch16_dinov3_qkvb"})
+    return designs
 
 
 _PANECHO = Design("echo:PanEcho", window=16, resize="area", margin=256 / 224, bgr=True, one_vector=True)
@@ -93,7 +118,9 @@ ENCODERS: Mapping[str, Design] = {
     "panecho": _PANECHO,
     "panecho-frames": replace(_PANECHO, backbone="echo:PanEchoFrames", window=1, one_vector=False),
     # The checkpoint holds no mean and standard deviation: these are from the logs of the authors' runs.
-    "echonet": Design("echo:EchoNet", {}, 32, 2, 112, mean=(0.1294,), std=(0.1966,), padding="zero", one_vector=True),
+    "echonet": Design(
+        "echo:EchoNet", window=32, stride=2, size=112, mean=(0.1294,), std=(0.1966,), padding="zero", one_vector=True
+    ),
     "echoclip": Design(
         "images:EchoCLIP",
         {"model_name": "convnext_base", "num_classes": 512},
@@ -112,15 +139,7 @@ ENCODERS: Mapping[str, Design] = {
     "videomae-g-finetuned": make_videomae_design((1408, 40, 16), patch_size=14, intermediate_size=6144),
     "videomae-mini": replace(make_videomae_design((96, 4, 3), (64, 2, 2), patch_size=8), window=8, stride=1, size=64),
     "videomae-tiny": replace(make_videomae_design((16, 1, 2), (16, 1, 2), patch_size=8), window=2, stride=1, size=32),
-    **{
-        name: Design(backbone, {"model_name": f"vit_{size_name}_{variant}"})
-        for size, size_name in _TIMM_SIZE_NAMES.items()
-        for name, backbone, variant in (
-            (f"dinov2-{size}", "images:DINOv2", "patch14_dinov2"),
-            (f"dinov2-{size}-reg", "images:DINOv2", "patch14_reg4_dinov2"),
-            (f"dinov3-{size}", "images:DINOv3", "patch16_dinov3_qkvb"),  # the plain variant drops two biases
-        )
-    },
+    **_make_dino_designs(),
     "surgenet-xl": Design("images:CAFormer", {"depths": (3, 3, 9, 3), "dims": (64, 128, 320, 512)}),
     "surgenet-convnextv2": Design("images:Pyramid", {"model_name": "convnextv2_tiny"}),
     "surgenet-pvtv2": Design("images:Pyramid", {"model_name": "pvt_v2_b2"}),

@@ -12,8 +12,6 @@ from medvid_encoders.catalogue import ENCODERS, ENCODERS_WITHOUT_WEIGHTS, Design
 IMAGE_ENCODER_CLIP_FRAMES = 16
 """Frames in a clip of an image encoder, by default."""
 
-_FOR_LINEAR_PROBE = "frozen with model.linear_probe=true"
-
 
 @dataclass(frozen=True, kw_only=True)
 class EncoderConfig:
@@ -49,7 +47,8 @@ class EncoderConfig:
         require_choice("model.cache", self.cache, ("float32", "float16", "none"))
         check_setting(self.rank >= 1, "model.rank", self.rank, "at least 1")
         check_setting(self.window == 0 or self.window > 1, "model.window", self.window, "0, or at least 2")
-        check_setting(self.design.window > 1 or not self.window, "model.window", self.window, "0 for an image encoder")
+        if self.design.is_image_encoder:
+            check_setting(self.window == 0, "model.window", self.window, "0 for an image encoder")
 
     @property
     def design(self) -> Design:
@@ -61,7 +60,9 @@ class EncoderConfig:
     @property
     def frames(self) -> int:
         """Frames in a clip, by default."""
-        return self.window or (self.design.window if self.design.window > 1 else IMAGE_ENCODER_CLIP_FRAMES)
+        if self.design.is_image_encoder:
+            return IMAGE_ENCODER_CLIP_FRAMES
+        return self.window or self.design.window
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,11 +107,15 @@ class ProbeConfig(EncoderConfig):
         require_choice("model.head", self.head, ("linear", "attentive", "mamba", "tcn"))
         require_choice("model.features", self.features, ("auto", "tokens", "pooled"))
         require_choice("model.crop", self.crop, ("published", "whole"))
-        for name, minimum in (("grid", 0), ("width", 0), ("layers", 1), ("heads", 1), ("clips", 1), ("view_stride", 0)):
-            check_setting(getattr(self, name) >= minimum, f"model.{name}", getattr(self, name), f"at least {minimum}")
+        minimums = {"grid": 0, "width": 0, "layers": 1, "heads": 1, "clips": 1, "view_stride": 0}
+        for name, minimum in minimums.items():
+            value = getattr(self, name)
+            check_setting(value >= minimum, f"model.{name}", value, f"at least {minimum}")
         check_setting(0 <= self.view_dropout < 1, "model.view_dropout", self.view_dropout, "from 0 to below 1")
-        check_setting(self.head == "attentive" or not self.views, "model.head", self.head, "attentive with model.views")
-        check_setting(self.tuning == "frozen" or not self.linear_probe, "model.tuning", self.tuning, _FOR_LINEAR_PROBE)
+        if self.views:
+            check_setting(self.head == "attentive", "model.head", self.head, "attentive with model.views")
+        if self.linear_probe:
+            check_setting(self.tuning == "frozen", "model.tuning", self.tuning, "frozen with model.linear_probe=true")
 
     @property
     def layout(self) -> dict[str, Any]:
@@ -185,14 +190,14 @@ def _build_config(config_class: type, settings: Settings) -> Any:
 def _get_clip_settings(config: EncoderConfig) -> dict[str, Any]:
     """Return the clip settings that an encoder was trained with. Clips stay RGB until they enter the encoder."""
     design = config.design
-    order = -1 if design.bgr else 1
+    channel_order = slice(None, None, -1 if design.bgr else 1)
     return {
         "clip.frames": config.frames,
         "clip.size": (design.size, design.size),
         "clip.stride": design.stride,
         "clip.padding": design.padding,
-        "clip.mean": design.mean[::order],
-        "clip.std": design.std[::order],
+        "clip.mean": design.mean[channel_order],
+        "clip.std": design.std[channel_order],
     }
 
 
@@ -202,15 +207,18 @@ def encoder_implies(settings: Settings) -> dict[str, Any]:
     These are its clip settings and, if it is frozen, a fixed sampling, so that every epoch can use cached features.
     """
     config = _build_config(EncoderConfig, settings)
-    weights = settings.get("weights")
-    if config.encoder in ENCODERS_WITHOUT_WEIGHTS and not weights and "model.tuning" not in settings:
-        return _get_clip_settings(config) | {"model.tuning": "full"}
+    clip_settings = _get_clip_settings(config)
+    loads_weights = bool(settings.get("weights"))
+    has_published_weights = config.encoder not in ENCODERS_WITHOUT_WEIGHTS
+    starts_from_scratch = not has_published_weights and not loads_weights
+    if starts_from_scratch and "model.tuning" not in settings:
+        return clip_settings | {"model.tuning": "full"}
     if config.tuning == "frozen":
-        return _get_clip_settings(config) | {"augment.preset": "none", "clip.sampling": "all"}
-    if config.tuning == "full" and weights and config.encoder not in ENCODERS_WITHOUT_WEIGHTS:
+        return clip_settings | {"augment.preset": "none", "clip.sampling": "all"}
+    if config.tuning == "full" and loads_weights and has_published_weights:
         # The head's learning rate would destroy the pretrained features.
-        return _get_clip_settings(config) | {"optimizer.lr_scale": {"encoder": 0.05}}
-    return _get_clip_settings(config)
+        return clip_settings | {"optimizer.lr_scale": {"encoder": 0.05}}
+    return clip_settings
 
 
 def probe_implies(settings: Settings) -> Settings:

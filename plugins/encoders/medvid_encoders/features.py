@@ -13,7 +13,7 @@ from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError
 from medvid_core.specs import ClipSpec
 from medvid_encoders.backbones import Encoder, build_encoder, import_library
-from medvid_encoders.config import EncoderConfig
+from medvid_encoders.config import EncoderConfig, ProbeConfig
 from medvid_standard import prepare
 
 
@@ -44,7 +44,7 @@ class EncoderModel(nn.Module):
         requirement = f"a multiple of the encoder's window, {encoder.window} (model.window)"
         check_setting(clip.frames % encoder.window == 0, "clip.frames", clip.frames, requirement)
         if not pooled and not encoder.patch:
-            raise ConfigError("PanEcho's tokens belong to no frame and no place. Use encoder=panecho-frames.")
+            raise ConfigError("PanEcho's tokens do not correspond to frames or positions. Use encoder=panecho-frames.")
         self.step = encoder.window if pooled else encoder.time_stride
         rows, columns = (min(grid or side, side) for side in encoder.grid)
         self.grid = (1, 1) if pooled else (rows, columns)
@@ -66,11 +66,19 @@ class EncoderModel(nn.Module):
         windows = video.reshape(-1, encoder.window, *video.shape[2:])
         tokens, pooled = encoder(windows.flip(2) if encoder.design.bgr else windows)
         if not self.pooled and self.grid != encoder.grid:
-            # Adaptive pooling as a matrix product: Apple's GPU lacks the operation for sizes that do not divide.
-            one_hot_maps = torch.eye(tokens.shape[2]).view(-1, *encoder.grid)
-            tokens = F.adaptive_avg_pool2d(one_hot_maps, self.grid).flatten(1).T.to(tokens) @ tokens
+            tokens = self._pool_to_grid(tokens)
         features: Tensor = pooled if self.pooled else tokens
         return features.reshape(video.shape[0], video.shape[1] // self.step, -1, self.width)
+
+    def _pool_to_grid(self, tokens: Tensor) -> Tensor:
+        """Average tokens [B,T',N,D] from the encoder's grid down to `grid`.
+
+        This is adaptive average pooling as a matrix product: Apple's GPU lacks the operation for sizes that do not
+        divide.
+        """
+        one_hot_maps = torch.eye(tokens.shape[2]).view(-1, *self.encoder.grid)
+        pooling_matrix = F.adaptive_avg_pool2d(one_hot_maps, self.grid).flatten(1).T  # [rows·columns,N]
+        return pooling_matrix.to(tokens) @ tokens
 
     def features(self, batch: Mapping[str, Any]) -> tuple[Tensor, Tensor]:
         """Return the features of a batch, 0 for padding, and a mask of the time steps that are real [B,T/step]."""
@@ -84,7 +92,7 @@ class EncoderModel(nn.Module):
         """Take features from the cache if the encoder is frozen; see `ClipPlan.adapt_to`."""
         if self.config.tuning != "frozen" or self.config.cache == "none":
             return clips
-        return CachedFeatures(self, clips).plan(self.reads_pixels)
+        return EncoderFeatureCache(self, clips).plan(self.reads_pixels)
 
 
 def _add_adapters(encoder: Encoder, rank: int) -> None:
@@ -99,7 +107,7 @@ def _add_adapters(encoder: Encoder, rank: int) -> None:
     peft.inject_adapter_in_model(peft.LoraConfig(r=rank, lora_alpha=rank, target_modules=name_pattern), encoder.network)
 
 
-class CachedFeatures(prepare.CachedFeatures):
+class EncoderFeatureCache(prepare.CachedFeatures):
     """The cached features of a model's frozen encoder."""
 
     def __init__(self, model: EncoderModel, clips: ClipPlan) -> None:
@@ -107,12 +115,14 @@ class CachedFeatures(prepare.CachedFeatures):
         encoder = model.encoder
         config = model.config
         # The layout is part of the cache key, so that a study with another layout is read again, and then rejected.
-        study = (getattr(config, "layout", None), clips.config.frames, clips.config.stride)
+        study_key: tuple[object, ...] = ()
+        if isinstance(config, ProbeConfig) and config.views:
+            study_key = (config.layout, clips.config.frames, clips.config.stride)
         settings = {
             "encoder": dataclasses.asdict(encoder.design) | {"backbone": config.encoder},
             "features": (model.pooled, model.grid, config.cache),
-            "crop": getattr(config, "crop", "whole"),
-            "study": study if getattr(config, "views", ()) else (),
+            "crop": config.crop if isinstance(config, ProbeConfig) else "whole",
+            "study": study_key,
         }
         super().__init__(encoder, model.encode, clips, settings, encoder.window, config.cache)
 

@@ -1,7 +1,7 @@
 """Each encoder's published preprocessing: crops and resizes with the same library and rounding, on 8-bit frames."""
 
 import functools
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 import cv2
@@ -25,11 +25,15 @@ Size = tuple[int, int]
 
 _SECTOR_CHUNK_FRAMES = 32
 """Number of frames decoded at a time while looking for the sector."""
+_BLINKING_MARK_PIXELS = 20
+"""Some ultrasound machines show a blinking mark within a square of this side in the top left corner."""
+_ZOOM_BORDER = 0.1
+"""The fraction of the central square that EchoPrime cuts off on each side."""
 
 
 @dataclass(frozen=True)
 class Framing:
-    """Reads the frames of a clip for an encoder; see `medvid_core.data.loader.Framing`."""
+    """Reads the frames of a clip and preprocesses them for an encoder; see `medvid_core.data.loader.Framing`."""
 
     design: Design
     by_frame = True
@@ -45,10 +49,10 @@ class Framing:
             if has_sector:
                 images = images * _find_video_sector(source, case.frames, files)[..., None]
             fan_box = find_crop(case, clip) or Box(0, 0, *images.shape[1:3])
-            images, box = crop_and_resize(_crop(images, fan_box), clip.size, self.design)
+            images, box_in_fan = crop_and_resize(_crop(images, fan_box), clip.size, self.design)
             chunks.append(images)
-        images = np.concatenate(chunks)
-        return images, real, box._replace(top=fan_box.top + box.top, left=fan_box.left + box.left)
+        source_box = box_in_fan._replace(top=fan_box.top + box_in_fan.top, left=fan_box.left + box_in_fan.left)
+        return np.concatenate(chunks), real, source_box
 
 
 @dataclass(frozen=True)
@@ -64,25 +68,32 @@ class StudyFraming:
         Raises:
             ConfigError: the case is not a study with the model's layout.
         """
+        study = self._require_matching_study(case, clip)
+        images = np.zeros((len(indices), *clip.size, 3), np.uint8)
+        is_present = np.zeros_like(real)
+        for slot, in_slot, video_indices in study.locate_frames(indices):
+            source = replace(slot.source, as_recorded=not clip.black_out)
+            video = replace(case, frames=slot.length, streams={"video": source})
+            images[in_slot], is_present[in_slot], _ = self.framing(video, video_indices, real[in_slot], clip)
+        return images, is_present, Box(0, 0, PREVIEW_SIZE, PREVIEW_SIZE)
+
+    def _require_matching_study(self, case: Case, clip: ClipConfig) -> Study:
+        """Return the case's study, after checking that it has the model's layout and is read as a single clip."""
         study = case.streams["video"].options
         if not isinstance(study, Study):
             raise ConfigError("This model reads a table of studies: give a folder with studies.csv, not single videos.")
-        layout = (study.views, len(study.slots) // len(study.views), study.frames, study.stride)
-        if layout != tuple(self.config.layout.values()):
+        clips_per_view = len(study.slots) // len(study.views)
+        layout = {"views": study.views, "clips": clips_per_view, "frames": study.frames, "stride": study.stride}
+        if layout != self.config.layout:
             raise ConfigError(
-                "The model decides how a study is cut. Instead of dataset.views, clips, frames and stride, train with "
-                "model.views, clips, window and view_stride."
+                "The model decides how a study is cut into clips. Instead of dataset.views, clips, frames and stride, "
+                "train with model.views, clips, window and view_stride."
             )
-        is_single_clip = (clip.frames, clip.stride, clip.blend) == (case.frames, 1, "mean") and clip.sampling != "dense"
+        covers_every_frame = clip.frames == case.frames and clip.stride == 1
+        is_single_clip = covers_every_frame and clip.blend == "mean" and clip.sampling != "dense"
         if not is_single_clip:
             raise ConfigError("A study is one clip: leave out clip.frames, clip.stride, clip.blend and clip.sampling.")
-        images = np.zeros((len(indices), *clip.size, 3), np.uint8)
-        is_present = np.zeros_like(real)
-        for slot, in_slot, frames in study.locate_frames(indices):
-            source = replace(slot.source, as_recorded=not clip.black_out)
-            video = replace(case, frames=slot.length, streams={"video": source})
-            images[in_slot], is_present[in_slot], _ = self.framing(video, frames, real[in_slot], clip)
-        return images, is_present, Box(0, 0, PREVIEW_SIZE, PREVIEW_SIZE)
+        return study
 
 
 def of_probe(config: ProbeConfig) -> Framing | StudyFraming:
@@ -94,35 +105,58 @@ def of_probe(config: ProbeConfig) -> Framing | StudyFraming:
 def crop_and_resize(images: Array, size: Size, design: Design, crop_position: float = 0.5) -> tuple[Array, Box]:
     """Crop and resize frames, uint8 [T,H,W,3], to ``size``. Return them with the box that they cover in the source.
 
-    ``design.resize`` selects how. ``whole``: the whole frame, bilinear with antialiasing. ``zoom``: the central square
-    less a tenth on every side, bicubic (EchoPrime). ``area``: the whole frame with a margin, by area, then a crop
-    (PanEcho). ``short-side``: the same, but bilinear and without distortion (V-JEPA 2, VideoMAE).
+    ``design.resize`` selects how:
+
+    - ``whole``: resize the whole frame, bilinearly with antialiasing.
+    - ``zoom``: crop the central square less a tenth on every side, then resize it bicubically (EchoPrime).
+    - ``area``: resize the whole frame to ``design.margin`` times the size, by area, then crop it (PanEcho).
+    - ``short-side``: like ``area``, but bilinearly and keeping the aspect ratio (V-JEPA 2, VideoMAE).
 
     Args:
         images: the frames.
         size: height and width in pixels.
         design: the encoder.
-        crop_position: position of that crop, from 0 (top left) to 1 (bottom right).
+        crop_position: position of the crop of ``area`` and ``short-side``, from 0 (top left) to 1 (bottom right).
     """
     height, width = images.shape[1:3]
     if design.resize == "whole":
         video = resize_frames(images, size)
         return video.permute(0, 2, 3, 1).numpy(), Box(0, 0, height, width)
     if design.resize == "zoom":
-        top, left = (round((side - min(height, width)) / 2) for side in (height, width))
-        top += int(0.1 * (height - 2 * top))
-        left += int(0.1 * (width - 2 * left))
-        box = Box(top, left, height - 2 * top, width - 2 * left)
+        box = _find_zoom_box(height, width)
         return _resize(_crop(images, box), size, cv2.INTER_CUBIC), box
-    rows, columns = (int(side * design.margin) for side in size)
-    if design.resize == "short-side":
+    return _resize_then_crop(images, size, design, crop_position)
+
+
+def _find_zoom_box(height: int, width: int) -> Box:
+    """Return the central square of a frame, without its border."""
+    side = min(height, width)
+    top = round((height - side) / 2)
+    left = round((width - side) / 2)
+    top += int(_ZOOM_BORDER * (height - 2 * top))
+    left += int(_ZOOM_BORDER * (width - 2 * left))
+    return Box(top, left, height - 2 * top, width - 2 * left)
+
+
+def _resize_then_crop(images: Array, size: Size, design: Design, crop_position: float) -> tuple[Array, Box]:
+    """Resize frames to at least ``design.margin`` times ``size``, then crop them; see `crop_and_resize`."""
+    height, width = images.shape[1:3]
+    rows = int(size[0] * design.margin)
+    columns = int(size[1] * design.margin)
+    if design.resize == "short-side":  # lengthen one side until the aspect ratio is that of the source
         rows, columns = max(rows, columns * height // width), max(columns, rows * width // height)
     interpolation = cv2.INTER_AREA if design.resize == "area" else cv2.INTER_LINEAR
     resized = _resize(images, (rows, columns), interpolation)
-    crop = Box(round(crop_position * (rows - size[0])), round(crop_position * (columns - size[1])), *size)
-    scales = (height / rows, width / columns) * 2  # for top, left, height and width
-    source_box = Box(*(int(value * scale + 1e-6) for value, scale in zip(crop, scales, strict=True)))
-    return _crop(resized, crop), source_box
+    top = round(crop_position * (rows - size[0]))
+    left = round(crop_position * (columns - size[1]))
+    crop = Box(top, left, *size)
+    return _crop(resized, crop), _scale_box(crop, height / rows, width / columns)
+
+
+def _scale_box(box: Box, row_scale: float, column_scale: float) -> Box:
+    """Scale a box and round it down. The small offset keeps a result such as 223.9999999 from becoming 223."""
+    scales = (row_scale, column_scale, row_scale, column_scale)  # for top, left, height and width
+    return Box(*(int(value * scale + 1e-6) for value, scale in zip(box, scales, strict=True)))
 
 
 def _crop(images: Array, box: Box) -> Array:
@@ -165,13 +199,18 @@ def find_sector(images: Iterable[Array]) -> Array:
     for last in greys:
         ever_bright |= last > 0
     changed = first != last
-    changed[:20, :20] = False  # some machines show a blinking mark there
+    changed[:_BLINKING_MARK_PIXELS, :_BLINKING_MARK_PIXELS] = False
     kernel = np.ones((3, 3), np.uint8)
     wide_regions = cv2.erode(ever_bright.astype(np.uint8), kernel, iterations=10)
-    moving = wide_regions * changed  # nothing, if a loop ends on its first frame
-    inside = cv2.dilate(moving if moving.any() else wide_regions, kernel, iterations=10)
-    for outline in cv2.findContours(inside, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)[0]:
-        cv2.drawContours(inside, [cv2.convexHull(outline)], -1, (1,), 3)
-    # filling outlines, unlike a flood from the corner, also works if the sector touches the border
-    outlines = cv2.findContours(inside, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)[0]
-    return cv2.drawContours(inside, outlines, -1, (1,), cv2.FILLED) > 0
+    moving = wide_regions * changed  # empty if a loop ends on its first frame
+    sector = cv2.dilate(moving if moving.any() else wide_regions, kernel, iterations=10)
+    for outline in _find_outlines(sector):
+        cv2.drawContours(sector, [cv2.convexHull(outline)], contourIdx=-1, color=(1,), thickness=3)
+    # Filling the outlines, unlike a flood fill from the corner, also works if the sector touches the border.
+    return cv2.drawContours(sector, _find_outlines(sector), contourIdx=-1, color=(1,), thickness=cv2.FILLED) > 0
+
+
+def _find_outlines(mask: Array) -> Sequence[Array]:
+    """Return the outer contours of the connected components of a mask, uint8 [H,W]."""
+    contours, _hierarchy = cv2.findContours(mask, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)
+    return contours

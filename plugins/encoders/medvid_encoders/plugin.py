@@ -61,16 +61,23 @@ def _make_card(summary: str) -> Card:
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """Register two heads for any encoder, and VideoMAE's pretraining."""
-    from medvid_encoders.candidates import PROBE_CANDIDATES, SEGMENTER_CANDIDATES
     from medvid_encoders.weights import WEIGHTS
 
-    card = Card(
+    shared_card = Card(
         code_license="Apache-2.0",
         weights_license="none included; each has its own terms: medvid-run plugins weights",
         reproduced="the features and preprocessing of the original code, on test inputs; no published score",
         weights=WEIGHTS,
     )
-    probe = ModelSpec(
+    probe = _declare_probe(shared_card)
+    return [probe, _declare_segmenter(probe), _declare_autoencoder(probe)]
+
+
+def _declare_probe(card: Card) -> ModelSpec:
+    """Declare ``probe``: an encoder with a head for the labels of clips, frames or studies."""
+    from medvid_encoders.candidates import PROBE_CANDIDATES
+
+    return ModelSpec(
         name="probe",
         tasks=(*_CLIP_TASKS, "frame_classification", "instants", "anomaly"),
         build="medvid_encoders.probe:Probe",
@@ -91,9 +98,15 @@ def medvid_models() -> list[ModelSpec]:
         recognises="medvid_encoders.importer:recognise",
         shard_units=_BLOCK_CLASSES,
         unused_parameters=(*(f"encoder.network.{layer}.*" for layer in _POOLING_LAYERS), "encoder.fc_norm.*"),
-        card=replace(card, summary="A published encoder with a small head: answers about clips, frames or studies."),
+        card=replace(card, summary="A published encoder with a small head: predictions for clips, frames or studies."),
     )
-    segmenter = replace(
+
+
+def _declare_segmenter(probe: ModelSpec) -> ModelSpec:
+    """Declare ``segmenter``, which shares its encoders, clips and loading of weights with ``probe``."""
+    from medvid_encoders.candidates import SEGMENTER_CANDIDATES
+
+    return replace(
         probe,
         name="segmenter",
         tasks=("segmentation", "points"),
@@ -105,9 +118,16 @@ def medvid_models() -> list[ModelSpec]:
         recipe={**_RECIPE, "optimizer.lr": 3e-3, "train.batch_size": 2},
         candidates=SEGMENTER_CANDIDATES,
         embedded={},
-        card=replace(card, summary="A published encoder with a decoder over its tokens: masks and points."),
+        card=replace(probe.card, summary="A published encoder with a decoder over its tokens: masks and points."),
     )
-    autoencoder = ModelSpec(
+
+
+def _declare_autoencoder(probe: ModelSpec) -> ModelSpec:
+    """Declare ``masked-autoencoder``, which can start only from checkpoints that include VideoMAE's decoder."""
+    weights_with_decoder = tuple(
+        weights for weights in probe.card.weights if any("encoder_to_decoder" in key for key in weights.keys)
+    )
+    return ModelSpec(
         name="masked-autoencoder",
         tasks=_RECONSTRUCTION,
         build="medvid_encoders.pretrain.network:MaskedAutoencoder",
@@ -137,13 +157,12 @@ def medvid_models() -> list[ModelSpec]:
         importers=probe.importers,
         shard_units=_BLOCK_CLASSES,
         card=replace(
-            card,
+            probe.card,
             summary="VideoMAE's pretraining, which needs no labels: see medvid-run pretrain.",
             paper="Tong et al., VideoMAE, NeurIPS 2022",
-            weights=tuple(weights for weights in WEIGHTS if any("encoder_to_decoder" in key for key in weights.keys)),
+            weights=weights_with_decoder,
         ),
     )
-    return [probe, segmenter, autoencoder]
 
 
 @hookimpl
@@ -177,7 +196,7 @@ def medvid_datasets() -> list[DatasetSpec]:
 @hookimpl
 def medvid_tasks() -> list[TaskSpec]:
     """Register the task of pretraining."""
-    card = _make_card("Fill in hidden parts of a clip; needs no labels.")
+    card = _make_card("Reconstruct the masked patches of a clip; needs no labels.")
     return [TaskSpec(name="reconstruction", task="medvid_encoders.pretrain.task:Reconstruction", card=card)]
 
 
@@ -185,7 +204,7 @@ def medvid_tasks() -> list[TaskSpec]:
 def medvid_losses() -> list[LossSpec]:
     """Register the loss of pretraining."""
     build = "medvid_encoders.pretrain.task:ReconstructionLoss"
-    card = _make_card("The network's error in reconstructing hidden patches.")
+    card = _make_card("The network's error in reconstructing masked patches.")
     return [LossSpec(name="reconstruction", tasks=_RECONSTRUCTION, build=build, card=card)]
 
 
@@ -193,7 +212,7 @@ def medvid_losses() -> list[LossSpec]:
 def medvid_metrics() -> list[MetricSpec]:
     """Register the metric of pretraining."""
     build = "medvid_encoders.pretrain.task:ReconstructionError"
-    card = _make_card("Mean squared error of hidden patches.")
+    card = _make_card("Mean squared error of masked patches.")
     return [
         MetricSpec(name="reconstruction-error", tasks=_RECONSTRUCTION, build=build, higher_is_better=False, card=card)
     ]

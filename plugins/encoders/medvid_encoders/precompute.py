@@ -14,6 +14,7 @@ from medvid.faults import raise_if_cases_failed
 from medvid.fitting.session import Session
 from medvid.prediction.pipeline import subsample_and_normalise
 from medvid.prediction.position_dependence import depends_on_position
+from medvid.prediction.windows import Windows
 from medvid.settings.composition import resolve_config
 from medvid.training.epoch import plan_batches
 from medvid.training.request import TrainingRequest
@@ -54,48 +55,59 @@ def fill_cache(session: Session) -> None:
     """
     accelerator = session.accelerator
     progress = session.progress
-    config = session.config
     network = session.network.to(accelerator.device).eval()
     windows = replace(session.scorer.windows, clips=session.scorer.clips.adapt_to(network))
     features = windows.clips.features
     if not isinstance(features, CachedFeatures):
         raise ConfigError(
-            f"{config.model.name} caches no features with these settings. That takes probe or segmenter, with "
+            f"{session.config.model.name} caches no features with these settings. That takes probe or segmenter, with "
             "model.tuning=frozen and a model.cache other than none."
         )
     require_shared(accelerator, features.cache.root, "cache=DIR")
     if session.training_clip_plan.features is None:
-        progress.note("training clips are left out: they are augmented, unless augment.preset=none")
-    clips = session.build_dataset()
-    evaluation_cases = [
-        case for split in dict.fromkeys(("val", session.reported_split)) for case in session.data.list_used(split)
-    ]
-    rank = accelerator.process_index
-    num_processes = accelerator.num_processes
-    whole_clip_modes = {
-        config.clip.windows > 0 and task_of(output).belongs_to == "clip" for output in session.info.outputs
-    }
-    failures: dict[str, str] = {}
-    group = create_waiting_group(num_processes)
+        progress.note("training clips are not cached: they are augmented, unless augment.preset=none")
+    group = create_waiting_group(accelerator.num_processes)
     with progress:  # reading a clip or a window fills the cache as a side effect
-        for keys in progress.track(_list_clip_keys_of_process(session), "training cases"):
-            for key in keys:
-                sample = clips[key]
-                if sample["problem"]:
-                    failures[sample["case_id"]] = sample["problem"]
-        for case in progress.track(evaluation_cases[rank::num_processes], "scored cases"):
-            try:
-                prepared = subsample_and_normalise(session.info, case, windows)
-                for whole_clip in whole_clip_modes:
-                    for _chunk in replace(prepared.windows, whole_clip=whole_clip).batches(prepared.video):
-                        pass
-            except DataError as error:
-                failures[case.case_id] = str(error)
+        failures = _read_training_clips(session)
+        failures |= _read_evaluation_windows(session, windows)
         if accelerator.is_main_process:  # the run ends with this check, which reads a few shifted windows
             depends_on_position(session.network, session.list_cases_to_score(session.reported_split), windows)
-    failures = gather_results(failures, num_processes, group)
+    failures = gather_results(failures, accelerator.num_processes, group)
     progress.say(f"kept in  {features.cache.root}")
     raise_if_cases_failed(failures)
+
+
+def _read_training_clips(session: Session) -> dict[str, str]:
+    """Read every training clip of this process's shard. Return the error message of each case that fails."""
+    dataset = session.build_dataset()
+    failures = {}
+    for keys in session.progress.track(_list_clip_keys_of_process(session), "training cases"):
+        for key in keys:
+            sample = dataset[key]
+            if sample["problem"]:
+                failures[sample["case_id"]] = sample["problem"]
+    return failures
+
+
+def _read_evaluation_windows(session: Session, windows: Windows) -> dict[str, str]:
+    """Read every window of this process's evaluation cases. Return the error message of each case that fails."""
+    splits = dict.fromkeys(("val", session.reported_split))  # each split once
+    cases = [case for split in splits for case in session.data.list_used(split)]
+    shard = cases[session.accelerator.process_index :: session.accelerator.num_processes]
+    # With ``clip.windows``, outputs for a whole clip read other windows than outputs for frames do.
+    whole_clip_modes = {
+        session.config.clip.windows > 0 and task_of(output).belongs_to == "clip" for output in session.info.outputs
+    }
+    failures = {}
+    for case in session.progress.track(shard, "scored cases"):
+        try:
+            prepared = subsample_and_normalise(session.info, case, windows)
+            for whole_clip in whole_clip_modes:
+                for _batch in replace(prepared.windows, whole_clip=whole_clip).batches(prepared.video):
+                    pass
+        except DataError as error:
+            failures[case.case_id] = str(error)
+    return failures
 
 
 def _list_clip_keys_of_process(session: Session) -> list[list[ClipKey]]:

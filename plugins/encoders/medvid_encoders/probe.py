@@ -59,7 +59,7 @@ class AttentivePooling(nn.Module):
     def __init__(self, config: ProbeConfig, width: int, by_step: bool) -> None:
         super().__init__()
         check_setting(width % config.heads == 0, "model.heads", config.heads, f"a divisor of the width, {width}")
-        self.adds_time_encoding = config.design.window == 1
+        self.adds_time_encoding = config.design.is_image_encoder
         self.by_step = by_step
         self.slots = (
             ViewClipEmbedding(width, len(config.views), config.clips, config.view_dropout) if config.views else None
@@ -90,13 +90,7 @@ class Probe(EncoderModel):
         super().__init__(config, clip, _uses_pooled_vector(config, by_frame), config.grid)
         is_projected = config.width > 0 and config.head != "linear"
         width = config.width if is_projected else self.width
-        pool: nn.Module
-        if config.head == "linear":
-            pool = MeanPooling(width)
-        elif config.head == "attentive":
-            pool = AttentivePooling(config, width, by_frame)
-        else:
-            pool = TemporalPooling(config, width, math.prod(self.grid))
+        pool = _build_pooling(config, width, math.prod(self.grid), by_frame)
         input_projection: nn.Module = nn.Identity()
         if is_projected:
             input_projection = nn.Sequential(nn.LayerNorm(self.width), nn.Linear(self.width, width))
@@ -114,8 +108,12 @@ class Probe(EncoderModel):
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return every output of a batch with ``video`` [B,T,3,H,W] or cached ``features``."""
         features, real = self.features(batch)
-        steps, pooled = self.head["pool"](self.head["enter"](features), real)
-        frames = None if steps is None else self.head["unfold"](steps).reshape(steps.shape[0], -1, steps.shape[2])
+        projected = self.head["enter"](features)
+        steps, pooled = self.head["pool"](projected, real)
+        frames = None
+        if steps is not None:
+            num_clips, _, width = steps.shape
+            frames = self.head["unfold"](steps).reshape(num_clips, -1, width)  # [B,S,W] -> [B,T,W]
         predictions: dict[str, Tensor] = self.head["outputs"](frames, pooled)
         if self.linear_probe:
             linear = cast(LinearProbe, self.head["linear"])
@@ -123,9 +121,18 @@ class Probe(EncoderModel):
         return predictions
 
 
+def _build_pooling(config: ProbeConfig, width: int, tokens_per_step: int, by_frame: bool) -> nn.Module:
+    """Build the module that pools the encoder's tokens, as ``model.head`` selects it."""
+    if config.head == "linear":
+        return MeanPooling(width)
+    if config.head == "attentive":
+        return AttentivePooling(config, width, by_step=by_frame)
+    return TemporalPooling(config, width, tokens_per_step)
+
+
 def _uses_pooled_vector(config: ProbeConfig, by_frame: bool) -> bool:
     """Return whether the head reads the encoder's pooled vector instead of its tokens."""
-    can_use_pooled = not by_frame or config.design.window == 1
+    can_use_pooled = not by_frame or config.design.is_image_encoder
     if config.features == "auto":
         return can_use_pooled and (config.head == "linear" or config.design.one_vector)
     check_setting(

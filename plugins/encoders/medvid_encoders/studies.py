@@ -1,6 +1,11 @@
 """The data set ``studies``: all videos of a multi-view study (such as an echocardiogram) as a single case.
 
-A study is presented as one long virtual video, with a fixed slot for each clip of each view.
+A study is presented as one long virtual video, with a fixed slot for each clip of each view. The table ``studies.csv``
+is a manifest with the extra columns ``study_id`` and ``view``. With ``views=[A4C,A2C]``, ``clips=2`` and ``frames=16``,
+the virtual video of every study has 64 frames::
+
+    frames    0-15        16-31       32-47       48-63
+    slot      A4C clip 1  A4C clip 2  A2C clip 1  A2C clip 2
 """
 
 from collections import Counter
@@ -97,89 +102,107 @@ def _find_table(root: Path | None) -> Path | None:
 
 
 def _group_into_studies(videos: Index, config: StudiesConfig, table: Path | None) -> Index:
-    """Turn an index of single videos into an index of studies, after validating the requested views."""
+    """Turn an index of single videos into an index of studies. A study that has none of the views is skipped."""
+    _require_study_ids(videos)
+    view_counts = Counter(case.view for case in videos.cases)
+    views = _select_views(config, view_counts, table)
+    check_setting(config.stride >= 1, "dataset.stride", config.stride, "at least 1")
+    videos = _assign_split_groups(videos)
+
+    videos_by_study: dict[str, list[Case]] = {}
+    for video in videos.cases:
+        videos_by_study.setdefault(video.study_id, []).append(video)
+    study_cases = []
+    skipped = dict(videos.skipped)
+    for study_id, study_videos in videos_by_study.items():
+        if any(video.view in views for video in study_videos):
+            study_cases.append(_build_study_case(study_id, study_videos, views, config))
+        else:
+            skipped[study_id] = "none of the views"
+
+    clip_outputs = tuple(output for output in videos.outputs if task_of(output).belongs_to == "clip")
+    video_paths = [path for video in videos.cases for source in video.streams.values() for path in source.paths]
+    return Index(
+        cases=tuple(study_cases),
+        outputs=clip_outputs,
+        skipped=skipped,
+        left_out=dict.fromkeys(video_paths, ""),
+        notes=(*videos.notes, *_describe_view_usage(study_cases, views, view_counts)),
+    )
+
+
+def _require_study_ids(videos: Index) -> None:
+    """Raise a `DataError` if a video belongs to no study."""
     without_study = [case.case_id for case in videos.cases if not case.study_id]
     if without_study:
         raise DataError(
             f"The column study_id is empty for {join_truncated(without_study)}. Name the study of every video."
         )
-    counts = Counter(case.view for case in videos.cases)
-    requirement = f"a list of views in the table's column view: {', '.join(filter(None, counts)) or 'it has none'}"
-    views = tuple(counts if config.views is None else config.views)
-    if not views and any(counts):
-        all_views = shell_quote(f"model.views=[{','.join(filter(None, counts))}]")
+
+
+def _select_views(config: StudiesConfig, view_counts: Counter[str], table: Path | None) -> tuple[str, ...]:
+    """Return the views to use, in order. ``view_counts`` holds the number of videos of each view in the table.
+
+    Raises:
+        ConfigError: no view is requested, none of them is in the table, or one is misspelt.
+    """
+    views = tuple(view_counts if config.views is None else config.views)
+    table_views = [view for view in view_counts if view]
+    if table_views and not views:
+        all_views = shell_quote(f"model.views=[{','.join(table_views)}]")
         raise ConfigError(
             f"No views of the studies are named. To read a study as one case, give --model probe {all_views}. Any "
             f"model can read each video as a case: dataset=manifest {shell_quote(f'dataset.root={table}')}"
         )
-    check_setting(any(view in counts for view in views), "model.views", list(views), requirement)
-    absent_views = [view for view in views if view not in counts]
+    has_known_view = any(view in view_counts for view in views)
     # External data may lack a view, but a name that differs only in case or spaces is a mistake.
-    normalised_views = {view.casefold().strip() for view in counts}
-    check_setting(
-        not any(view.casefold().strip() in normalised_views for view in absent_views),
-        "model.views",
-        list(views),
-        requirement,
-    )
-    check_setting(config.stride >= 1, "dataset.stride", config.stride, "at least 1")
-    # Without a patient id, the study is the unit of splitting. Studies that share a recording are grouped together.
-    grouped = (
-        replace(case, group_id=case.study_id) if case.group_id == case.case_id else case for case in videos.cases
-    )
-    videos = identify_patients(replace(videos, cases=tuple(grouped)))
-    by_study: dict[str, list[Case]] = {}
-    for case in videos.cases:
-        by_study.setdefault(case.study_id, []).append(case)
-    empty_studies = {}
+    absent_views = [view for view in views if view not in view_counts]
+    normalised_views = {view.casefold().strip() for view in view_counts}
+    has_misspelt_view = any(view.casefold().strip() in normalised_views for view in absent_views)
+    requirement = f"a list of views in the table's column view: {', '.join(table_views) or 'it has none'}"
+    check_setting(has_known_view and not has_misspelt_view, "model.views", list(views), requirement)
+    return views
+
+
+def _assign_split_groups(videos: Index) -> Index:
+    """Set each video's ``group_id``, the unit of splitting: its patient or, without a patient id, its study.
+
+    Studies that share a recording are put into one group.
+    """
     cases = []
-    for study_id, study_videos in by_study.items():
-        if any(video.view in views for video in study_videos):
-            cases.append(_build_study_case(study_id, study_videos, views, config))
-        else:
-            empty_studies[study_id] = "none of the views"
-    num_used = sum(len({slot.source for slot in case.streams["video"].options.slots if slot}) for case in cases)
-    view_counts = ", ".join(f"{view}: {counts[view]}" for view in views)
-    note = f"{num_used} of {len(videos.cases)} videos are used; {view_counts}"
-    absent_view_notes = [
-        f"no study has the view {view!r}.{did_you_mean(view, set(counts) - set(views))}" for view in absent_views
-    ]
-    outputs = tuple(output for output in videos.outputs if task_of(output).belongs_to == "clip")
-    video_paths = {path: "" for case in videos.cases for source in case.streams.values() for path in source.paths}
-    skipped = {**videos.skipped, **empty_studies}
-    study_index = Index(cases=tuple(cases), outputs=outputs, skipped=skipped, left_out=video_paths)
-    return replace(study_index, notes=(*videos.notes, note, *absent_view_notes))
+    for video in videos.cases:
+        has_patient_id = video.group_id != video.case_id
+        cases.append(video if has_patient_id else replace(video, group_id=video.study_id))
+    return identify_patients(replace(videos, cases=tuple(cases)))
 
 
-def _build_study_case(name: str, videos: Sequence[Case], views: tuple[str, ...], config: StudiesConfig) -> Case:
+def _describe_view_usage(study_cases: Sequence[Case], views: tuple[str, ...], view_counts: Counter[str]) -> list[str]:
+    """Return notes on how many videos are used, and on each requested view that the table lacks."""
+    studies: list[Study] = [case.streams["video"].options for case in study_cases]
+    num_used = sum(len({slot.source for slot in study.slots if slot}) for study in studies)
+    videos_per_view = ", ".join(f"{view}: {view_counts[view]}" for view in views)
+    notes = [f"{num_used} of {view_counts.total()} videos are used; {videos_per_view}"]
+    unused_views = set(view_counts) - set(views)
+    for view in views:
+        if view not in view_counts:
+            notes.append(f"no study has the view {view!r}.{did_you_mean(view, unused_views)}")
+    return notes
+
+
+def _build_study_case(study_id: str, videos: Sequence[Case], views: tuple[str, ...], config: StudiesConfig) -> Case:
     """Combine the videos of a study into one case. A label needs to be in only one of its rows."""
     targets = {key: value for video in videos for key, value in video.targets.items()}
-    values_by_column = {
-        "patient": {video.group_id for video in videos},
-        "split": {str(video.split) for video in videos},
-    }
-    values_by_column |= {key: {str(video.targets[key]) for video in videos if key in video.targets} for key in targets}
-    conflicting = [key for key, values in values_by_column.items() if len(values) > 1]
-    if conflicting:
-        raise DataError(
-            f"The rows of study {name} differ in {join_truncated(conflicting)}. "
-            "Give all rows of a study the same value."
-        )
-    slots: list[Slot | None] = []
-    for view in views:
-        view_videos = [video for video in videos if video.view == view][: config.clips]
-        if not view_videos:
-            slots += [None] * config.clips
-        for video_index, video in enumerate(view_videos):
-            num_clips = len(range(video_index, config.clips, len(view_videos)))  # clips are dealt out in turn
-            for frames in spread_clip_indices(video.frames, config.frames, config.stride, num_clips).tolist():
-                slots.append(Slot(video.streams["video"], video.frames, tuple(frames)))
+    _require_consistent_rows(study_id, videos, list(targets))
+    slots = tuple(slot for view in views for slot in _fill_view_slots(videos, view, config))
     paths = tuple(dict.fromkeys(path for slot in slots if slot for path in slot.source.paths))
-    study = Study(views, config.frames, config.stride, tuple(slots))
+    study = Study(views, config.frames, config.stride, slots)
     first = videos[0]
+    shared_metadata = {
+        key: value for key, value in first.metadata.items() if all(video.metadata.get(key) == value for video in videos)
+    }
     return Case(
-        case_id=name,
-        study_id=name,
+        case_id=study_id,
+        study_id=study_id,
         group_id=first.group_id,
         split=first.split,
         stratum=first.stratum,
@@ -187,28 +210,64 @@ def _build_study_case(name: str, videos: Sequence[Case], views: tuple[str, ...],
         frames=len(slots) * config.frames,
         streams={"video": Source(reader=f"{__name__}:read_study", paths=paths, options=study)},
         targets=targets,
-        metadata={
-            key: value for key, value in first.metadata.items() if all(v.metadata.get(key) == value for v in videos)
-        },
+        metadata=shared_metadata,
     )
+
+
+def _require_consistent_rows(study_id: str, videos: Sequence[Case], target_names: Sequence[str]) -> None:
+    """Raise a `DataError` if the videos of a study differ in their patient, their split or a label."""
+    values_by_column = {
+        "patient": {video.group_id for video in videos},
+        "split": {str(video.split) for video in videos},
+    }
+    for name in target_names:
+        values_by_column[name] = {str(video.targets[name]) for video in videos if name in video.targets}
+    conflicting = [column for column, values in values_by_column.items() if len(values) > 1]
+    if conflicting:
+        raise DataError(
+            f"The rows of study {study_id} differ in {join_truncated(conflicting)}. "
+            "Give all rows of a study the same value."
+        )
+
+
+def _fill_view_slots(videos: Sequence[Case], view: str, config: StudiesConfig) -> list[Slot | None]:
+    """Return the ``config.clips`` slots of one view, divided evenly among its videos; all None if it has no video."""
+    view_videos = [video for video in videos if video.view == view][: config.clips]
+    if not view_videos:
+        return [None] * config.clips
+    clips_per_video, remainder = divmod(config.clips, len(view_videos))
+    slots: list[Slot | None] = []
+    for video_index, video in enumerate(view_videos):
+        num_clips = clips_per_video + 1 if video_index < remainder else clips_per_video
+        for frame_indices in spread_clip_indices(video.frames, config.frames, config.stride, num_clips).tolist():
+            slots.append(Slot(video.streams["video"], video.frames, tuple(frame_indices)))
+    return slots
 
 
 def spread_clip_indices(length: int, frames: int, stride: int, clips: int) -> Array:
     """Return the frame indices [clips,frames] of clips spread over a video, as in V-JEPA 2's deterministic sampling.
 
     Clips overlap if the video is short, and repeat its last frame but one if it is shorter than a clip.
+
+    Args:
+        length: number of frames in the video.
+        frames: number of frames in a clip.
+        stride: a clip takes about every n-th frame.
+        clips: number of clips.
     """
-    span = frames * stride
+    clip_span = frames * stride
     segment_length = length // clips
-    if segment_length > span:
-        offsets = np.linspace(0, span, frames).clip(max=span - 1)
-        shift = segment_length
+    if segment_length > clip_span:  # each clip starts its own segment of the video
+        offsets = np.linspace(0, clip_span, frames).clip(max=clip_span - 1)
+        clip_spacing = segment_length
     else:
-        end = min(span, length) - 1
-        offsets = np.concatenate([np.linspace(0, end, end // stride), np.full(frames - end // stride, end)])
-        offsets = offsets.clip(max=max(0, end - 1))
-        shift = max(0, length - span) // max(1, clips - 1)
-    return offsets.astype(np.int64) + shift * np.arange(clips)[:, None]
+        last_frame = min(clip_span, length) - 1
+        num_sampled = last_frame // stride
+        padding = np.full(frames - num_sampled, last_frame)
+        offsets = np.concatenate([np.linspace(0, last_frame, num_sampled), padding])
+        offsets = offsets.clip(max=max(0, last_frame - 1))
+        clip_spacing = max(0, length - clip_span) // max(1, clips - 1)
+    return offsets.astype(np.int64) + clip_spacing * np.arange(clips)[:, None]
 
 
 def read_study(source: Source, frames: Sequence[int]) -> Array:

@@ -1,5 +1,8 @@
 """The encoders' published checkpoints: location, licence, and the keys that identify each. Does not import torch.
 
+A file is identified by ``keys``: each maps a regular expression for the name of a tensor to the leading dimensions of
+its shape. ``{"head.1.weight": (512, 768)}`` requires that tensor in that shape; ``()`` accepts any shape.
+
 A checksum is listed only where we have computed it from the file.
 """
 
@@ -8,7 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from medvid_core.specs import Weights
-from medvid_encoders.catalogue import ENCODERS, VIT_SIZES
+from medvid_encoders.catalogue import ENCODERS, ENCODERS_WITHOUT_WEIGHTS, VIT_SIZES
 from medvid_standard.pretrained import BACKBONES, Backbone
 
 _HUB = "https://huggingface.co"
@@ -19,11 +22,15 @@ _SHARE_ALIKE = "CC BY-NC-SA: no commercial use; name the authors; share under th
 _NON_COMMERCIAL = "CC BY-NC 4.0: no commercial use; name the authors"
 _NO_LICENCE = "no licence found: ask the authors"
 _PERMISSIVE_LICENCES = ("Apache-2.0", "MIT")
+_VIDEOMAE_PAGE = f"{_GITHUB}/MCG-NJU/VideoMAE"
+_WRAPPER_PREFIXES = "(_orig_mod.|module.)*"
+"""A regular expression for the prefixes that torch.compile and DistributedDataParallel add to keys."""
 
 
-def _describe_weights(name: str, terms: str, trained_on: str, encoder: str = "", **options: Any) -> Weights:
-    """Return the weights of an encoder, by default of the one with the same name."""
-    options.setdefault("file", options.get("url", "").rpartition("/")[2] or f"{name}.pth")
+def _describe_weights(name: str, terms: str, trained_on: str, encoder: str = "", **weights_fields: Any) -> Weights:
+    """Describe a checkpoint. Its ``encoder`` has the same name by default, and its file is named as in the URL."""
+    file_in_url = weights_fields.get("url", "").rpartition("/")[2]
+    weights_fields.setdefault("file", file_in_url or f"{name}.pth")
     return Weights(
         name=name,
         source="encoder",
@@ -31,7 +38,7 @@ def _describe_weights(name: str, terms: str, trained_on: str, encoder: str = "",
         restricted=not terms.startswith(_PERMISSIVE_LICENCES),
         trained_on=trained_on,
         settings={"model.encoder": encoder or name},
-        **options,
+        **weights_fields,
     )
 
 
@@ -99,40 +106,64 @@ def _list_vjepa2_weights() -> Iterator[Weights]:
 
 
 def _list_videomae_weights() -> Iterator[Weights]:
-    terms = _NON_COMMERCIAL
-    page = f"{_GITHUB}/MCG-NJU/VideoMAE"
-    patch_embedding_key = (
-        "(_orig_mod.|module.)*(patch_embed.proj|videomae.embeddings.patch_embeddings.projection).weight"
-    )
-    for size in ("s", "b", "l", "h", "mini", "tiny"):
-        name = f"videomae-{size}"
-        sizes = ENCODERS[name].sizes
-        width = sizes["hidden_size"]
-        keys = {"(_orig_mod.|module.)*encoder_to_decoder.weight": (sizes["decoder_hidden_size"], width)}
-        if size not in VIT_SIZES:
+    """Yield VideoMAE's checkpoints in every size, those of VideoMAE V2, and those that users pretrain themselves."""
+    for size in VIT_SIZES:
+        yield _describe_pretrained_videomae(size)
+        finetuned_name = f"videomae-{size}-finetuned"
+        finetuned_keys = _make_finetuned_keys(finetuned_name)
+        yield _describe_weights(
+            finetuned_name, _NON_COMMERCIAL, "videos of human actions", page=_VIDEOMAE_PAGE, keys=finetuned_keys
+        )
+        if size in ("s", "b"):  # V2 distilled its giant model into these two sizes
             yield _describe_weights(
-                name, "your own", "your videos", page="medvid-run pretrain", file=f"{name}.safetensors", keys=keys
+                f"videomae2-{size}",
+                terms="MIT",
+                trained_on="Kinetics-710",
+                encoder=finetuned_name,
+                url=f"{_HUB}/OpenGVLab/VideoMAE2/resolve/main/distill/vit_{size}_k710_dl_from_giant.pth",
+                keys={**finetuned_keys, ".*head.weight": (710,)},
             )
-            continue
-        url = f"{_HUB}/MCG-NJU/videomae-base/resolve/main/model.safetensors" if size == "b" else ""
-        file = f"{name}.safetensors" if url else f"{name}.pth"
-        yield _describe_weights(name, terms, "videos without labels", url=url, page=page, file=file, keys=keys)
-        finetuned_keys = {patch_embedding_key: (width, 3, 2), ".*fc_norm.weight": ()}
-        yield _describe_weights(f"{name}-finetuned", terms, "videos of human actions", page=page, keys=finetuned_keys)
-        if size in ("s", "b"):
-            url = f"{_HUB}/OpenGVLab/VideoMAE2/resolve/main/distill/vit_{size}_k710_dl_from_giant.pth"
-            distilled_keys = {**finetuned_keys, ".*head.weight": (710,)}
-            yield _describe_weights(
-                f"videomae2-{size}", "MIT", "Kinetics-710", f"{name}-finetuned", url=url, keys=distilled_keys
-            )
+    for name in ENCODERS_WITHOUT_WEIGHTS:
+        yield _describe_weights(
+            name,
+            terms="your own",
+            trained_on="your videos",
+            page="medvid-run pretrain",
+            file=f"{name}.safetensors",
+            keys=_make_pretrained_keys(name),
+        )
     yield _describe_weights(
         "videomae2-g",
-        "on request: see the authors' form",
-        "videos of human actions",
-        "videomae-g-finetuned",
+        terms="on request: see the authors' form",
+        trained_on="videos of human actions",
+        encoder="videomae-g-finetuned",
         page=f"{_GITHUB}/OpenGVLab/VideoMAEv2",
-        keys={patch_embedding_key: (1408, 3, 2), ".*fc_norm.weight": ()},
+        keys=_make_finetuned_keys("videomae-g-finetuned"),
     )
+
+
+def _describe_pretrained_videomae(size: str) -> Weights:
+    """Describe a VideoMAE as it was pretrained, with its decoder. Only the base size has a download URL."""
+    name = f"videomae-{size}"
+    url = f"{_HUB}/MCG-NJU/videomae-base/resolve/main/model.safetensors" if size == "b" else ""
+    file = f"{name}.safetensors" if url else f"{name}.pth"
+    keys = _make_pretrained_keys(name)
+    return _describe_weights(
+        name, _NON_COMMERCIAL, "videos without labels", url=url, page=_VIDEOMAE_PAGE, file=file, keys=keys
+    )
+
+
+def _make_pretrained_keys(encoder: str) -> dict[str, tuple[int, ...]]:
+    """Return the key that identifies a pretrained VideoMAE: the projection from its encoder to its decoder."""
+    sizes = ENCODERS[encoder].sizes
+    return {f"{_WRAPPER_PREFIXES}encoder_to_decoder.weight": (sizes["decoder_hidden_size"], sizes["hidden_size"])}
+
+
+def _make_finetuned_keys(encoder: str) -> dict[str, tuple[int, ...]]:
+    """Return the keys that identify a fine-tuned VideoMAE: its patch embedding, and the norm after its pooling."""
+    patch_embedding = f"{_WRAPPER_PREFIXES}(patch_embed.proj|videomae.embeddings.patch_embeddings.projection).weight"
+    width = ENCODERS[encoder].sizes["hidden_size"]
+    return {patch_embedding: (width, 3, 2), ".*fc_norm.weight": ()}
 
 
 def adapt_backbone(backbone: Backbone) -> Backbone:

@@ -16,7 +16,7 @@ from medvid_encoders.catalogue import Design
 StateDict = dict[str, Tensor]
 
 
-class Features(NamedTuple):
+class EncoderOutput(NamedTuple):
     """An encoder's output for B windows of frames.
 
     Attributes:
@@ -29,7 +29,7 @@ class Features(NamedTuple):
 
 
 class Encoder(nn.Module):
-    """Maps normalised frames [B,window,3,H,W], with channels in the design's order, to `Features`.
+    """Maps normalised frames [B,window,3,H,W], with channels in the design's order, to `EncoderOutput`.
 
     Attributes:
         design: its entry in the catalogue.
@@ -38,7 +38,7 @@ class Encoder(nn.Module):
         network: the library's module.
         width: features D of a token.
         pooled_width: features P of the pooled vector.
-        patch: pixels per token along each side; 0 if tokens correspond to no position and no frame.
+        patch: pixels per token along each side; 0 if a token does not stand for a region of a frame, as in PanEcho.
         time_stride: frames per time step.
         weights_hash: a hash of the weights, which the feature cache stores here until other weights are loaded.
         unused: glob patterns of keys in published files that it does not need, with the reason.
@@ -88,7 +88,9 @@ def build_encoder(design: Design, window: int = 0, size: tuple[int, int] | None 
     """
     module, name = design.backbone.split(":")
     encoder_class = getattr(import_library(f"{__name__}.{module}"), name)
-    encoder: Encoder = encoder_class(design, window or design.window, size or (design.size, design.size))
+    window = window or design.window
+    size = size or (design.size, design.size)
+    encoder: Encoder = encoder_class(design, window, size)
     return encoder
 
 

@@ -1,4 +1,7 @@
-"""Encoders of single frames, from timm: DINOv2, DINOv3, EndoViT, SurgeNet, EchoCLIP, and any other by its name."""
+"""Encoders of single frames, from timm: DINOv2, DINOv3, EndoViT, SurgeNet, EchoCLIP, and any other by its name.
+
+Their window is one frame, so ``video`` is [B,1,3,H,W]. `Encoder` explains the attributes that they set.
+"""
 
 import sys
 from collections.abc import Mapping
@@ -10,8 +13,13 @@ import torch.nn.functional as F
 from timm.models.metaformer import Attention, LayerNorm2dNoBias, LayerNormNoBias, MetaFormer, SepConv
 from torch import Tensor, nn
 
-from medvid_encoders.backbones import Encoder, Features, StateDict
+from medvid_encoders.backbones import Encoder, EncoderOutput, StateDict
 from medvid_standard.layers import compute_last_maps, create_backbone, dinov2_for_timm
+
+
+def _flatten_to_tokens(maps: Tensor) -> Tensor:
+    """Turn the feature maps of single frames into the tokens of one time step: [B,D,rows,columns] -> [B,1,N,D]."""
+    return maps.flatten(2).mT[:, None]
 
 
 class TimmNetwork(Encoder):
@@ -34,10 +42,10 @@ class TimmNetwork(Encoder):
         """Rows and columns of its last feature map."""
         return self._grid
 
-    def forward(self, video: Tensor) -> Features:
+    def forward(self, video: Tensor) -> EncoderOutput:
         """Return the last feature map as tokens, and the network's pooled vector."""
         maps, features = compute_last_maps(self.network, video[:, 0])
-        return Features(maps.flatten(2).mT[:, None], self.network.forward_head(features))
+        return EncoderOutput(_flatten_to_tokens(maps), self.network.forward_head(features))
 
 
 class Pyramid(Encoder):
@@ -53,13 +61,13 @@ class Pyramid(Encoder):
 
     def convert(self, state: StateDict) -> StateDict:
         """Rename the original's keys with the checkpoint filter of the network's module in timm."""
-        translate = sys.modules[type(self.network).__module__].checkpoint_filter_fn
-        return super().convert(translate(dict(state), self.network))
+        timm_module = sys.modules[type(self.network).__module__]
+        return super().convert(timm_module.checkpoint_filter_fn(dict(state), self.network))
 
-    def forward(self, video: Tensor) -> Features:
+    def forward(self, video: Tensor) -> EncoderOutput:
         """Return the last feature map as tokens, and the network's pooled vector."""
         maps = self.network.forward_features(video[:, 0])
-        return Features(maps.flatten(2).mT[:, None], self.network.forward_head(maps))
+        return EncoderOutput(_flatten_to_tokens(maps), self.network.forward_head(maps))
 
 
 class CAFormer(Pyramid):
@@ -83,10 +91,10 @@ class EchoCLIP(Pyramid):
 
     unused: ClassVar[Mapping[str, str]] = {"[!v]*": "the text network"}
 
-    def forward(self, video: Tensor) -> Features:
+    def forward(self, video: Tensor) -> EncoderOutput:
         """Return the last feature map as tokens, and the frame's L2-normalised embedding."""
         tokens, pooled = super().forward(video)
-        return Features(tokens, F.normalize(pooled, dim=1))
+        return EncoderOutput(tokens, F.normalize(pooled, dim=1))
 
 
 class ViT(Pyramid):
@@ -99,10 +107,12 @@ class ViT(Pyramid):
         super().build(img_size=self.size, global_pool="token", **options)
         self.patch = self.network.patch_embed.patch_size[0]
 
-    def forward(self, video: Tensor) -> Features:
+    def forward(self, video: Tensor) -> EncoderOutput:
         """Return the patch tokens and the class token, after the last norm."""
         tokens = self.network.forward_features(video[:, 0])
-        return Features(tokens[:, None, self.network.num_prefix_tokens :], tokens[:, 0])
+        patch_tokens = tokens[:, None, self.network.num_prefix_tokens :]
+        class_token = tokens[:, 0]
+        return EncoderOutput(patch_tokens, class_token)
 
 
 class DINOv2(ViT):

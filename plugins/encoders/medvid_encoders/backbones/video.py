@@ -1,4 +1,11 @@
-"""V-JEPA 2 and VideoMAE, from transformers."""
+"""The video encoders V-JEPA 2 and VideoMAE, wrapped from the transformers library.
+
+Both are Vision Transformers in which a token covers a square patch of two successive frames (a tubelet). Their
+checkpoints come in two layouts, the authors' and transformers'; ``convert`` accepts both::
+
+    blocks.0.attn.qkv.weight            V-JEPA 2, as its authors name it
+    layer.0.attention.query.weight      the first third of that tensor in transformers
+"""
 
 import math
 from collections.abc import Mapping
@@ -11,18 +18,22 @@ from transformers import VideoMAEConfig, VideoMAEForPreTraining, VideoMAEModel, 
 
 from medvid_encoders.backbones import (
     Encoder,
-    Features,
+    EncoderOutput,
     StateDict,
     add_key_prefix,
     compute_sinusoidal_table,
     rename_keys,
 )
 
+_VIDEOMAE_NORM_EPS = 1e-6
+"""The epsilon of the layer norms in the original VideoMAE, which differs from transformers' default."""
+
 
 def _split_qkv(state: StateDict) -> StateDict:
     """Split the fused qkv projections of attention layers into query, key and value."""
+    fused_keys = sorted(key for key in state if ".qkv." in key)
     split_state = {key: value for key, value in state.items() if ".qkv." not in key}
-    for key in sorted(state.keys() - split_state.keys()):
+    for key in fused_keys:
         for name, projection in zip(("query", "key", "value"), state[key].chunk(3), strict=True):
             split_state[key.replace(".qkv.", f".{name}.")] = projection
     return split_state
@@ -36,7 +47,7 @@ class VJEPA2(Encoder):
     unused: ClassVar[Mapping[str, str]] = {"predictor.*": "the predictor", "pos_embed": "positions are rotary"}
 
     def build(self) -> None:
-        """Set ``crop_size``: the library takes the rotary positions from it, not from the frames."""
+        """Build the encoder. transformers derives the rotary positions from ``crop_size``, not from its input."""
         config = VJEPA2Config(crop_size=max(self.size), pred_num_hidden_layers=0, **self.design.sizes)
         self.network = VJEPA2Model(config).encoder
         self.width = self.pooled_width = config.hidden_size
@@ -52,19 +63,28 @@ class VJEPA2(Encoder):
         }
         return super().convert(_split_qkv(rename_keys(state, rules)))
 
-    def forward(self, video: Tensor) -> Features:
+    def forward(self, video: Tensor) -> EncoderOutput:
         """Return the tokens after the last norm, and their mean."""
-        rows, columns = self.grid
-        side = max(self.grid)
-        position_ids = None
-        if rows != columns:  # transformers supports only square grids, so use the positions in a corner of one
-            square = torch.arange(self.window // 2 * side**2, device=video.device).view(-1, side, side)
-            position_ids = square[:, :rows, :columns].reshape(1, -1)
+        position_ids = self._compute_position_ids(video.device)
         tokens = self.network.embeddings(video)
         for layer in self.network.layer:
             tokens = layer(tokens, position_ids)[0]
         tokens = self.network.layernorm(tokens)
-        return Features(self.split_time_steps(tokens), tokens.mean(1))
+        return EncoderOutput(self.split_time_steps(tokens), tokens.mean(1))
+
+    def _compute_position_ids(self, device: torch.device) -> Tensor | None:
+        """Return the tokens' position ids [1,tokens] for a rectangular grid; None for a square one.
+
+        transformers assumes a square grid. A rectangular grid therefore gets the ids of the top left corner of the
+        smallest square that contains it.
+        """
+        rows, columns = self.grid
+        if rows == columns:
+            return None
+        side = max(rows, columns)
+        num_time_steps = self.window // self.time_stride
+        square_ids = torch.arange(num_time_steps * side**2, device=device).view(num_time_steps, side, side)
+        return square_ids[:, :rows, :columns].reshape(1, -1)
 
 
 _VIDEOMAE_RENAME_RULES = {
@@ -81,7 +101,7 @@ _VIDEOMAE_RENAME_RULES = {
     r"\.mlp\.fc1\.": ".intermediate.dense.",
     r"\.mlp\.fc2\.": ".output.dense.",
 }
-"""From the names of the original to those of transformers."""
+"""Regular expressions that rename the keys of the authors' checkpoints to those of transformers, applied in order."""
 
 
 class VideoMAE(Encoder):
@@ -89,46 +109,56 @@ class VideoMAE(Encoder):
 
     time_stride = 2
     unused: ClassVar[Mapping[str, str]] = {
-        **dict.fromkeys(("decoder.*", "encoder_to_decoder.*", "mask_token"), "the decoder"),
-        **dict.fromkeys(("head.*", "classifier.*"), "the classifier"),
+        "decoder.*": "the decoder",
+        "encoder_to_decoder.*": "the decoder",
+        "mask_token": "the decoder",
+        "head.*": "the classifier",
+        "classifier.*": "the classifier",
     }
 
     def create_config(self) -> Any:
-        """Return transformers' configuration, with the original's epsilon, and set the size attributes from it."""
-        config: Any = VideoMAEConfig(
-            image_size=self.size, num_frames=self.window, layer_norm_eps=1e-6, **self.design.sizes
+        """Return transformers' configuration for this design, window and frame size."""
+        return VideoMAEConfig(
+            image_size=self.size, num_frames=self.window, layer_norm_eps=_VIDEOMAE_NORM_EPS, **self.design.sizes
         )
+
+    def _set_token_sizes(self, config: Any) -> None:
+        """Set the width of a token, and the pixels that it covers, from transformers' configuration."""
         self.width = self.pooled_width = config.hidden_size
         self.patch = config.patch_size
-        return config
 
     def build(self) -> None:
         """Build the network. Fine-tuned checkpoints normalise after mean pooling, not after the last layer."""
         config = self.create_config()
+        self._set_token_sizes(config)
         self.network = VideoMAEModel(config)
-        self.fc_norm = nn.LayerNorm(self.width, eps=1e-6) if config.use_mean_pooling else nn.Identity()
+        self.fc_norm = nn.LayerNorm(self.width, eps=_VIDEOMAE_NORM_EPS) if config.use_mean_pooling else nn.Identity()
         self.resample_positions(self.network.embeddings, self.width)
 
-    def resample_positions(self, owner: Any, width: int) -> None:
-        """Interpolate the published position encoding to our grid.
+    def resample_positions(self, module: Any, width: int) -> None:
+        """Replace ``module.position_embeddings`` with the pretraining's embeddings, interpolated to this token grid.
 
-        It encodes a token's flat index, which on a grid of another shape would refer to another position.
+        VideoMAE's fixed sinusoidal embedding encodes a token's index in the flattened (time, row, column) grid. On a
+        grid of another shape, the same index would mean another position.
         """
-        side = self.design.size // self.patch
-        published_grid = (self.design.window // 2, side, side)
-        target_grid = (self.window // 2, *self.grid)
-        if target_grid != published_grid:
-            table = compute_sinusoidal_table(math.prod(published_grid), width).T.reshape(1, width, *published_grid)
-            owner.position_embeddings = F.interpolate(table, target_grid, mode="trilinear").flatten(2).mT
+        published_side = self.design.size // self.patch
+        published_grid = (self.design.window // self.time_stride, published_side, published_side)
+        target_grid = (self.window // self.time_stride, *self.grid)
+        if target_grid == published_grid:
+            return
+        table = compute_sinusoidal_table(math.prod(published_grid), width)  # [tokens,width]
+        volume = table.T.reshape(1, width, *published_grid)
+        resampled = F.interpolate(volume, target_grid, mode="trilinear")
+        module.position_embeddings = resampled.flatten(2).mT  # [1,tokens,width]
 
     def convert(self, state: StateDict) -> StateDict:
         """Convert keys from the original's or transformers' layout."""
         return _split_qkv(rename_keys(state, {**_VIDEOMAE_RENAME_RULES, r"^videomae\.": "network."}))
 
-    def forward(self, video: Tensor) -> Features:
+    def forward(self, video: Tensor) -> EncoderOutput:
         """Return the tokens, and their mean."""
         tokens = self.network(video).last_hidden_state
-        return Features(self.split_time_steps(tokens), self.fc_norm(tokens.mean(1)))
+        return EncoderOutput(self.split_time_steps(tokens), self.fc_norm(tokens.mean(1)))
 
 
 class VideoMAEWithDecoder(VideoMAE):
@@ -139,8 +169,9 @@ class VideoMAEWithDecoder(VideoMAE):
     def build(self) -> None:
         """Make encoder and decoder."""
         config = self.create_config()
+        self._set_token_sizes(config)
         self.network = VideoMAEForPreTraining(config)
-        self.network.decoder.norm.eps = 1e-6
+        self.network.decoder.norm.eps = _VIDEOMAE_NORM_EPS
         self.resample_positions(self.network.videomae.embeddings, self.width)
         self.resample_positions(self.network, config.decoder_hidden_size)
 

@@ -100,11 +100,9 @@ def index(root: Path | str | None, config: UnlabelledConfig) -> Index:
     unlabelled_cases = tuple(
         replace(case, split=None, targets={}, frame_targets={}, points={}) for case in training_cases
     )
-    notes = (
-        (f"{len(held_out_patients)} patient(s) of the data's validation and test parts are left out",)
-        if held_out_patients
-        else ()
-    )
+    notes: tuple[str, ...] = ()
+    if held_out_patients:
+        notes = (f"{len(held_out_patients)} patient(s) of the data's validation and test splits are excluded",)
     return Index(
         cases=unlabelled_cases,
         outputs=(OUTPUT,),
