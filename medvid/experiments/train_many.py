@@ -303,22 +303,21 @@ def _check_stored_runs(
 def _check_same_outputs(outputs: Mapping[str, Sequence[OutputSpec]]) -> None:
     """Raise a `ConfigError` unless all rows have the same outputs."""
     first_row, *other_rows = outputs
-    first_descriptions = [describe_output_specs([output]) for output in outputs[first_row]]
+    first_description = describe_output_specs(outputs[first_row])
     for other_row in other_rows:
-        if describe_output_specs(outputs[other_row]) != describe_output_specs(outputs[first_row]):
-            common_outputs = [
-                output.name for output in outputs[other_row] if describe_output_specs([output]) in first_descriptions
-            ]
-            advice = (
-                f"For both, set {quote_setting('outputs', common_outputs)}."
-                if common_outputs
-                else "Compare models of one task."
-            )
+        other_description = describe_output_specs(outputs[other_row])
+        if other_description != first_description:
             raise ConfigError(
-                f"{first_row} and {other_row} cannot be compared: "
-                f"{first_row} predicts {describe_output_specs(outputs[first_row])}; "
-                f"{other_row} {describe_output_specs(outputs[other_row])}. {advice}"
+                f"{first_row} and {other_row} cannot be compared: {first_row} predicts {first_description}; "
+                f"{other_row} {other_description}. {_advise_on_outputs(outputs[first_row], outputs[other_row])}"
             )
+
+
+def _advise_on_outputs(first: Sequence[OutputSpec], second: Sequence[OutputSpec]) -> str:
+    """Return advice for two rows with different outputs: to keep only those that both have, if there are any."""
+    first_descriptions = [describe_output_specs([output]) for output in first]
+    common_names = [output.name for output in second if describe_output_specs([output]) in first_descriptions]
+    return f"For both, set {quote_setting('outputs', common_names)}." if common_names else "Compare models of one task."
 
 
 def describe_output_specs(outputs: Sequence[OutputSpec]) -> str:

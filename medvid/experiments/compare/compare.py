@@ -251,11 +251,11 @@ def _list_training_cases(run: FinishedRun) -> frozenset[str]:
 def _list_notes(runs: Sequence[FinishedRun], metrics: Metrics) -> Iterator[str]:
     """Yield notes on excluded metrics and cases, and on differences in data or software between the runs."""
     if excluded_metrics := sorted({name for run in runs for name in run.metrics} - {metric.name for metric in metrics}):
-        yield f"Left out, because not every run was scored with it: {', '.join(excluded_metrics)}."
+        yield f"These metrics are excluded, as not every run was scored with them: {', '.join(excluded_metrics)}."
     if num_seen_cases := max(run.record.get("dataset", {}).get("left_out_as_learnt", 0) for run in runs):
-        yield f"{num_seen_cases} case(s) are not scored, as the models have learnt from them or from their patients."
+        yield f"{num_seen_cases} case(s) are not scored, as the models were trained on them or on their patients."
     if num_studies := sum((training.record.get("studies") or {}).get("studies", 0) for training in runs[0].trainings):
-        yield f"A case is a study: {len(runs[0].rows)} of {num_studies} were answered and scored."
+        yield f"A case is a study: {len(runs[0].rows)} of {num_studies} were predicted and scored."
     training_sets = {tuple(map(_list_training_cases, run.trainings)) for run in runs}
     if len(training_sets) > 1:
         yield "The runs were not trained on the same cases."

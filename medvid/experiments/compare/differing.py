@@ -76,22 +76,20 @@ def tabulate_settings(differing: Mapping[str, Mapping[str, str]]) -> Table:
 def summarise_settings(differing: Mapping[str, Mapping[str, str]]) -> str:
     """Return the names of the first few of these settings, for the console."""
     if len(differing) > _MAX_KEYS_ON_CONSOLE:
-        return (
-            f"in {', '.join(list(differing)[:_MAX_KEYS_ON_CONSOLE])} and {len(differing) - _MAX_KEYS_ON_CONSOLE} more"
-        )
+        shown_keys = list(differing)[:_MAX_KEYS_ON_CONSOLE]
+        return f"in {', '.join(shown_keys)} and {len(differing) - len(shown_keys)} more"
     return f"only in {joined(list(differing))}" if differing else "in no setting"
 
 
 def _describe_row(seed_runs: Sequence[FinishedRun]) -> dict[str, str]:
     """Return the model, initial weights, steps and seeds of a row, and then its other settings."""
     first_run = seed_runs[0]
-    initial_weights = first_run.record.get("begun_from")
+    weights = first_run.record.get("begun_from")
+    weights_name = f"{weights['file']} ({weights['sha256'][:8]})" if weights else "random"
     steps = [training.steps for run in seed_runs for training in run.trainings if training.steps is not None]
     main_settings = {
         "model": first_run.model_name,
-        "initial weights": f"{initial_weights['file']} ({initial_weights['sha256'][:8]})"
-        if initial_weights
-        else "random",
+        "initial weights": weights_name,
         "steps": _format_range(steps),
         "seeds": ", ".join(map(str, sorted(run.seed for run in seed_runs))),
     }

@@ -58,6 +58,14 @@ class _ExampleFrame(NamedTuple):
     truth_overlay: Bytes
 
 
+class _CaseBand(NamedTuple):
+    """The horizontal band of the figure for one case: a title, and for each column an image with a score below it."""
+
+    title: str
+    images: list[Bytes]
+    scores: list[str]
+
+
 def choose_examples(gains: Mapping[str, float]) -> dict[str, str]:
     """Choose the median, best and worst case by their gain over the reference, and return a caption by case id."""
     ranked_ids = sorted(gains, key=gains.__getitem__)
@@ -78,10 +86,8 @@ def draw_examples(
     comparison: Comparison, device: torch.device, external_data: ExternalTestData | None, pdf: Path
 ) -> None:
     """Draw the cases with the median, best and worst difference of the second row from the first, to a PDF."""
-    from matplotlib.patches import Patch
-
     if not all(run.settings["evaluate.overlays"] for row in comparison.rows for run in row.runs):
-        raise DataError("evaluate.overlays=0 allows no pictures of patients.")
+        raise DataError("evaluate.overlays=0 allows no images of patients.")
     if len(comparison.rows) < 2:
         raise DataError("There is only one row.")
 
@@ -96,44 +102,52 @@ def draw_examples(
     with cache_indexing():
         overlays_by_row = {row.name: renderer.render_row(row, list(captions)) for row in prompted_rows_first}
 
-    # Lay the figure out, in inches: a header, one horizontal band per case, and the legend.
-    headings = ["Frame", "Truth", *(row.label for row in comparison.rows)]
-    column_width = _FIGURE_WIDTH / len(headings)
-    headings = [wrap(heading, column_width) for heading in headings]
-    frame_images = [renderer.example_frames[case_id].image for case_id in captions]
-    aspect_ratios = [min(_MAX_ASPECT_RATIO, image.shape[0] / image.shape[1]) for image in frame_images]
-    classes = name_foreground_classes(renderer.classes)
-    legend_columns = max(1, 90 // (max(map(len, classes.values())) + 8))  # 90 characters a line, 8 for a colour patch
-    header_height = 0.18 * max(len(heading.splitlines()) for heading in headings)  # per line of text
-    band_heights = [column_width * ratio + 0.5 for ratio in aspect_ratios]  # with room for the title and the scores
-    legend_height = 0.25 * math.ceil(len(classes) / legend_columns)  # per line of the legend
-    heights = [header_height, *band_heights, legend_height]
+    bands = []
+    for case_id, caption in captions.items():
+        frame = renderer.example_frames[case_id]
+        plus = "+" if differences[case_id] > 0 else ""
+        difference_text = f"{plus}{number(differences[case_id])}"
+        band_title = f"{caption}: {metric_name(metric)} {difference_text} in {case_id}, frame {frame.frame_index}"
+        overlays = [overlays_by_row[row.name][case_id] for row in comparison.rows]
+        scores = [number(row.runs[0].number(case_id, metric)) for row in comparison.rows]
+        bands.append(_CaseBand(band_title, [frame.image, frame.truth_overlay, *overlays], ["", "", *scores]))
 
     data_name = comparison.first_run.data_name
     title = f"Cases of {data_name}, by {metric_name(metric)}: {second_row.name} minus {comparison.reference}"
     has_several_seeds = any(len(row.runs) > 1 for row in comparison.rows)
     note = "Each case shows its scored frame with the largest true mask; dashes outline the truth. Scores are those of "
     note += "the whole case" + (", with the first seed." if has_several_seeds else ".")
+    headings = ["Frame", "Truth", *(row.label for row in comparison.rows)]
+    _write_figure(pdf, title, note, headings, bands, renderer.classes)
+
+
+def _write_figure(
+    pdf: Path, title: str, note: str, headings: Sequence[str], bands: Sequence[_CaseBand], class_names: Sequence[str]
+) -> None:
+    """Write the figure: a header with the column headings, one band per case, and the legend. Sizes are in inches."""
+    from matplotlib.patches import Patch
+
+    column_width = _FIGURE_WIDTH / len(headings)
+    headings = [wrap(heading, column_width) for heading in headings]
+    frame_images = [band.images[0] for band in bands]
+    aspect_ratios = [min(_MAX_ASPECT_RATIO, image.shape[0] / image.shape[1]) for image in frame_images]
+    classes = name_foreground_classes(class_names)
+    legend_columns = max(1, 90 // (max(map(len, classes.values())) + 8))  # 90 characters a line, 8 for a colour patch
+    header_height = 0.18 * max(len(heading.splitlines()) for heading in headings)  # per line of text
+    band_heights = [column_width * ratio + 0.5 for ratio in aspect_ratios]  # with room for the title and the scores
+    legend_height = 0.25 * math.ceil(len(classes) / legend_columns)  # per line of the legend
+    heights = [header_height, *band_heights, legend_height]
+
     with open_paper_figure(pdf, title, note, _FIGURE_WIDTH, sum(heights)) as figure:
-        header, *bands, legend = figure.subfigures(len(heights), height_ratios=heights)
+        header, *subfigures, legend = figure.subfigures(len(heights), height_ratios=heights)
         for column, heading in enumerate(headings):
             header.text((column + 0.5) / len(headings), 0, heading, ha="center", va="bottom", size=10)
-        for band, (case_id, caption) in zip(bands, captions.items(), strict=True):
-            frame = renderer.example_frames[case_id]
-            plus = "+" if differences[case_id] > 0 else ""
-            difference_text = f"{plus}{number(differences[case_id])}"
-            band_title = f"{caption}: {metric_name(metric)} {difference_text} in {case_id}, frame {frame.frame_index}"
-            band.suptitle(wrap(band_title, _FIGURE_WIDTH), x=0.005, ha="left", size=10.5, weight="bold")
-            images = [
-                frame.image,
-                frame.truth_overlay,
-                *(overlays_by_row[row.name][case_id] for row in comparison.rows),
-            ]
-            scores = ["", "", *(number(row.runs[0].number(case_id, metric)) for row in comparison.rows)]
-            for axes, image, score in zip(band.subplots(1, len(headings)), images, scores, strict=True):
+        for subfigure, band in zip(subfigures, bands, strict=True):
+            subfigure.suptitle(wrap(band.title, _FIGURE_WIDTH), x=0.005, ha="left", size=10.5, weight="bold")
+            for axes, image, score in zip(subfigure.subplots(1, len(headings)), band.images, band.scores, strict=True):
                 axes.imshow(image, interpolation="none")
                 axes.set(xticks=[], yticks=[], xlabel=score, frame_on=False)
-        colours = palette(len(renderer.classes)) / 255
+        colours = palette(len(class_names)) / 255
         patches = [Patch(color=colours[value], label=escape_legend_label(label)) for value, label in classes.items()]
         legend.legend(handles=patches, loc="center", ncols=legend_columns, borderpad=0)
 
@@ -201,7 +215,7 @@ class _OverlayRenderer:
         plan = replace(plan, cases=[case for case in plan.cases if case.case_id in case_ids])
         scorer, cases, _ = prepare_scoring(plan, predictor)
         if len(cases) < len(case_ids):
-            raise DataError("The data have lost some of the cases that were scored.")
+            raise DataError("Some of the cases that were scored are no longer in the data set.")
         assert scorer.masks is not None
         self.classes = scorer.masks.classes
         for case in cases:

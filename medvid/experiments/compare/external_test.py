@@ -61,26 +61,22 @@ class ExternalTestData:
 
     def _score(self, run: FinishedRun, out: Path) -> tuple[Path, bool]:
         """Return the folder of a run's evaluation, and whether it was there before."""
-        directory = run.directory
         consistency_metrics = ["temporal-consistency"] if _segments_left_ventricle(run.info) else []
-        settings = [
-            format_override("metrics", list(dict.fromkeys([*run.record["metrics"], *consistency_metrics]))),
-            *self.settings,
-        ]
+        default_metrics = list(dict.fromkeys([*run.record["metrics"], *consistency_metrics]))
+        settings = [format_override("metrics", default_metrics), *self.settings]  # the user's metrics take precedence
         folder_name = name_evaluation(run, settings)
         index = self.check(run.info)
         data = CurrentData(index, list_non_mask_outputs(index.outputs))  # masks are compared by their files
         metric_setting = parse_overrides(settings)["metrics"]
-        metrics = resolve_metric_names(
-            [metric_setting] if isinstance(metric_setting, str) else metric_setting, run.info.outputs, index.cases
-        )
+        metric_names = [metric_setting] if isinstance(metric_setting, str) else metric_setting
+        metrics = resolve_metric_names(metric_names, run.info.outputs, index.cases)
         inputs = ResultInputs(data=data, metrics=metrics, outputs=run.info.outputs)
         folder, is_reused = broadcast_from_main(
             create_accelerator(), lambda: choose_evaluation_folder(out / FOLDER / folder_name, inputs)
         )
         if not is_reused:
             with _suggest_test_setting():
-                score_model(directory, self.location, None, folder, settings, show_scored)
+                score_model(run.directory, self.location, split=None, out=folder, settings=settings, show=show_scored)
         return folder, is_reused
 
 

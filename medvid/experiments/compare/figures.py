@@ -35,6 +35,10 @@ _THREE_COLUMN_SCALE = 0.82
 """Three plots side by side are scaled by this factor, so that their text stays legible at the width of a page."""
 _FIGURE_WIDTH = 9.2
 """In inches."""
+_ROW_LABEL_WIDTH = 2.2
+_MIN_ROW_HEIGHT = 0.6
+_LINE_HEIGHT = 0.2
+"""The height of one line of a label."""
 
 
 @dataclass(frozen=True)
@@ -73,7 +77,7 @@ def write_figures(
         try:
             draw(pdf)
         except Exception as error:  # plugin code may draw it, and a failed figure must not prevent the tables
-            log(f"note     {pdf.name} is left out. {error}")
+            log(f"note     {pdf.name} could not be drawn. {error}")
             return PaperFigure(heading, pdf, str(error))
         return PaperFigure(heading, pdf)
 
@@ -149,13 +153,14 @@ def _draw_differences(comparison: Comparison, pdf: Path) -> None:
         note += f" {metric_name(comparison.headline)} has no value for one patient."
     sign = 1 if comparison.is_higher_better(patient_metric) else -1
     labels = [
-        wrap(row.label, 2.2) + _format_gain_counts(sign * np.array(differences))
+        wrap(row.label, _ROW_LABEL_WIDTH) + _format_gain_counts(sign * np.array(differences))
         for row, differences in zip(rows, differences_by_row, strict=True)
     ]
-    row_height = max(0.6, *(0.2 * len(label.splitlines()) for label in labels))  # grows with the lines of the labels
+    row_height = max(_MIN_ROW_HEIGHT, _LINE_HEIGHT * _count_most_lines(labels))
     data_name = comparison.first_run.data_name
     title = f"Paired difference from {comparison.reference} on {data_name}, {describe_cases(comparison)}"
-    height = 0.5 + 0.3 * len(plotted_metrics) + row_height * len(rows)
+    x_axis_height = 0.5 + 0.3 * len(plotted_metrics)  # the label of narrower axes wraps into more lines
+    height = x_axis_height + row_height * len(rows)
 
     with open_paper_figure(pdf, title, note, _FIGURE_WIDTH, height) as figure:
         all_axes = figure.subplots(1, len(plotted_metrics), sharey=True, squeeze=False)[0]
@@ -169,6 +174,10 @@ def _draw_differences(comparison: Comparison, pdf: Path) -> None:
             axes.set_xlabel(wrap(_name_axis(comparison, metric), 5.6 / len(plotted_metrics)))
             if all(metric in row.differences for row in rows):
                 _draw_intervals(axes, [row.differences[metric] for row in rows])
+
+
+def _count_most_lines(labels: Sequence[str]) -> int:
+    return max(len(label.splitlines()) for label in labels)
 
 
 def _draw_patient_dots(axes: Axes, differences_by_row: Sequence[Sequence[float]]) -> None:
@@ -223,9 +232,9 @@ def _draw_predictions(comparison: Comparison, output: OutputSpec, pdf: Path) -> 
     width = scale * max(plot.width for plot in layout_plots)
     labels = [wrap(row.label, 0.65 * width, 13) for row in comparison.rows]
     heights = [scale * plot.height for plot in layout_plots]
-    label_lines = max(len(label.splitlines()) for label in labels)
+    label_lines = _count_most_lines(labels)
     labels = ["\n" * (label_lines - len(label.splitlines())) + label for label in labels]  # so the plots are level
-    heights[0] += 0.2 * label_lines  # the first plot has the label above it
+    heights[0] += _LINE_HEIGHT * label_lines  # the first plot has the label above it
     num_blocks = math.ceil(len(plots_by_row) / num_columns)
     heights *= num_blocks  # repeats the list
     title = f"Predictions of {output.name} on {comparison.first_run.data_name}, {describe_cases(comparison)}"

@@ -167,7 +167,7 @@ def _describe_setup_mismatch(first: FinishedRun, second: FinishedRun) -> str:
             "what they predict": describe_output_specs(run.info.outputs),
             "the format of their records": run.record.get("format"),
             f"the fingerprint of their data{cause}": str(run.data.get(fingerprint_key))[:16],
-            "the part of the data they were scored on": run.record.get("split"),
+            "the split they were scored on": run.record.get("split"),
             "what they count (study.pool)": "studies" if run.info.pooling else "videos",
             "evaluate.at": run.settings.get("evaluate.at"),
             "train.partial_classes": sorted(run.settings.get("train.partial_classes") or ()),

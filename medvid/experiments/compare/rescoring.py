@@ -60,15 +60,12 @@ class Rescoring:
         """Evaluate one training run again, unless it has the requested scores or an earlier evaluation has them."""
         overrides = parse_overrides(self.settings)
         metric_setting = overrides.pop("metrics", ())
-        requested_metrics = resolve_metric_names(
-            metric_setting if isinstance(metric_setting, list | tuple) else [metric_setting], run.info.outputs
-        )
+        metric_names = metric_setting if isinstance(metric_setting, list | tuple) else [metric_setting]
+        requested_metrics = resolve_metric_names(metric_names, run.info.outputs)
         changed_settings = {
             key: value for key, value in overrides.items() if format_value(value) != format_value(run.settings[key])
         }
-        missing_metrics = [
-            name for name in requested_metrics if not find_directions([name]).keys() <= run.metrics.keys()
-        ]
+        missing_metrics = [name for name in requested_metrics if not _has_metric(run, name)]
         if not missing_metrics and not changed_settings:
             return run
         available_metrics = [
@@ -77,15 +74,7 @@ class Rescoring:
         metrics = [*available_metrics, *missing_metrics] or ["auto"]
         arguments = [format_override(key, value) for key, value in {"metrics": metrics, **changed_settings}.items()]
         split = str(run.record.get("split"))
-        resolved = _load_run_config(run)
-        index = index_data(resolved)
-        _require_same_annotations(run, index, resolved.outputs(index.outputs))
-        test_ids = set(run.splits[split])
-        index = replace(index, cases=tuple(case for case in index.cases if case.case_id in test_ids))
-        data = CurrentData(index, list_non_mask_outputs(index.outputs))  # masks are compared by their files
-        inputs = ResultInputs(
-            data=data, metrics=resolve_metric_names(metrics, run.info.outputs), outputs=run.info.outputs
-        )
+        inputs = _list_evaluation_inputs(run, split, metrics)
         default_folder = self.out / FOLDER / name_evaluation(run, arguments)
         folder, is_reused = broadcast_from_main(
             create_accelerator(), lambda: choose_evaluation_folder(default_folder, inputs)
@@ -94,21 +83,35 @@ class Rescoring:
             self.log(f"kept     the scores of {run.directory}: {folder}")
         else:
             self.log(f"scoring  {run.directory} again, for {', '.join([*missing_metrics, *changed_settings])}")
-            score_model(run.directory, None, split, folder, arguments, show_scored)
+            score_model(run.directory, data=None, split=split, out=folder, settings=arguments, show=show_scored)
             create_accelerator().wait_for_everyone()  # the main process writes the tables
         return run.with_scores(folder)
+
+
+def _has_metric(run: FinishedRun, name: str) -> bool:
+    """Return whether a run was scored with a metric. `find_directions` gives the name under which it is stored."""
+    return all(stored_name in run.metrics for stored_name in find_directions([name]))
+
+
+def _list_evaluation_inputs(run: FinishedRun, split: str, metrics: Sequence[str]) -> ResultInputs:
+    """Return the current cases of a run's split, its metrics and its outputs, which a stored evaluation must match."""
+    resolved = _load_run_config(run)
+    index = index_data(resolved)
+    _require_same_annotations(run, index, resolved.outputs(index.outputs))
+    case_ids = set(run.splits[split])
+    index = replace(index, cases=tuple(case for case in index.cases if case.case_id in case_ids))
+    data = CurrentData(index, list_non_mask_outputs(index.outputs))  # masks are compared by their files
+    return ResultInputs(data=data, metrics=resolve_metric_names(metrics, run.info.outputs), outputs=run.info.outputs)
 
 
 def _require_same_annotations(run: FinishedRun, index: Index, outputs: Sequence[OutputSpec]) -> None:
     """Raise a `DataError` if the test annotations have changed, since other runs keep their scores on the old ones."""
     stored_fingerprint = run.data.get("test_annotations")
     test_ids = set(run.splits.get("test", ()))
-    is_complete = test_ids <= {case.case_id for case in index.cases}
-    if (
-        stored_fingerprint
-        and is_complete
-        and stored_fingerprint != fingerprint_test_annotations(index, outputs, test_ids)
-    ):
+    has_all_test_cases = test_ids <= {case.case_id for case in index.cases}
+    if not stored_fingerprint or not has_all_test_cases:
+        return
+    if stored_fingerprint != fingerprint_test_annotations(index, outputs, test_ids):
         raise DataError(
             f"The annotations of the test cases of {run.directory} have changed, so its new scores cannot be compared "
             "with stored ones. Restore them, or score each run on its own with medvid-run evaluate."

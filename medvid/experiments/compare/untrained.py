@@ -93,7 +93,7 @@ def _measure(row: TrainingRow, data: str | None, file: Path) -> None:
     write_json(file, measurements)
     network.train()
     step = TrialStep(session)
-    measurements["training, MiB"] = (
-        step.held_bytes + measure_peak_bytes(lambda: step.compute_gradients(batch), device)
-    ) / MIB
+    persistent_bytes = step.held_bytes
+    allocated_bytes = measure_peak_bytes(lambda: step.compute_gradients(batch), device)
+    measurements["training, MiB"] = (persistent_bytes + allocated_bytes) / MIB
     write_json(file, measurements)

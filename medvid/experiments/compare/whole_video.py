@@ -43,11 +43,11 @@ class VideoBenchmark:
 
     def __init__(self, predictor: Predictor, directory: Path) -> None:
         resolved, case = load_first_test_case(directory)
-        pointing = load_prompt_module(resolved.model, resolved.config.evaluate)
+        prompt_module = load_prompt_module(resolved.model, resolved.config.evaluate)
         self.frames = case.frames
         self.preparing_s = 0.0
         self._cache = resolved.config.cache
-        self._prompts = pointing.annotated(case, resolved.config.evaluate.prompt) if pointing else None
+        self._prompts = prompt_module.annotated(case, resolved.config.evaluate.prompt) if prompt_module else None
         self._videos = predictor.open([drop_masks(case)], batch_size=resolved.config.evaluate.batch_size)
 
     def __call__(self) -> None:

@@ -176,7 +176,7 @@ def check_split(resolved: ResolvedConfig) -> None:
     """Raise a `ConfigError` for split settings that a cross-validation would ignore."""
     if resolved.origins.get("split.test") == COMMAND_LINE:
         raise ConfigError(
-            "split.test has no meaning here: every fold is the test part once. Say how many with --folds."
+            "split.test has no meaning here: every fold is the test split once. Say how many with --folds."
         )
     if resolved.config.split.fold is not None:
         raise ConfigError("split.fold has no meaning here: every fold is tested once. Leave it out.")
@@ -304,7 +304,7 @@ def _train_final(trainer: _FoldTrainer, point: GridPoint, fold_runs: Sequence[Fi
     except MedvidError as error:
         if is_requested:
             raise
-        trainer.log(f"note     the final model is left out of the report: {error}")
+        trainer.log(f"note     the final model is excluded from the report: {error}")
         return None
 
     max_steps = resolved.config.train.max_steps
@@ -345,12 +345,12 @@ def _list_fitted_overrides(fold_runs: Sequence[FinishedRun]) -> list[str]:
     The final model has no validation cases, so it cannot fit these values itself.
     """
     overrides = []
-    motion_shares = [share for run in fold_runs for share in run.record.get("motion_shares", ())]
-    if motion_shares:
-        overrides.append(f"train.motion_share={statistics.fmean(motion_shares):.2f}")
-    video_shares = [run.record.get("video_shares", ()) for run in fold_runs]
-    if all(video_shares):
-        means = (f"{statistics.fmean(fold_values):.2f}" for fold_values in zip(*video_shares, strict=True))
+    motion_weights = [share for run in fold_runs for share in run.record.get("motion_shares", ())]
+    if motion_weights:
+        overrides.append(f"train.motion_share={statistics.fmean(motion_weights):.2f}")
+    video_weights = [run.record.get("video_shares", ()) for run in fold_runs]
+    if all(video_weights):
+        means = (f"{statistics.fmean(fold_values):.2f}" for fold_values in zip(*video_weights, strict=True))
         overrides.append(f"train.video_shares=[{','.join(means)}]")
     for name in ("threshold", "level"):
         fitted_values = [run.info.lesions[name] for run in fold_runs if run.info.lesions.get(name)]

@@ -11,7 +11,7 @@ from pathlib import Path
 from medvid.cohort.folds import Folds
 from medvid.evaluation.analysis.breakdown import Breakdown, analyse_subgroups
 from medvid.evaluation.analysis.finished import FinishedRun, read_finished
-from medvid.evaluation.cache import FOLDER as UNFINISHED
+from medvid.evaluation.cache import FOLDER as ROW_CACHE_FOLDER
 from medvid.evaluation.cache import remove_row_cache
 from medvid.evaluation.evaluator import find_free_folder, require_free, score_model
 from medvid.evaluation.metric_choice import build_metrics
@@ -38,7 +38,18 @@ from medvid_core.runs.stored import StoredRun
 
 @dataclass(frozen=True)
 class EvaluationRequest:
-    """The options of ``evaluate``. The fields are the arguments of `score_model`."""
+    """The options of ``evaluate``. The fields are the arguments of `score_model`.
+
+    Attributes:
+        run_or_file: the folder of a run or cross-validation, or a model file.
+        data: the name or path of a data set; None for the data of the run.
+        split: the split to score; None for the default.
+        out: the folder of the result; None for a folder inside the run.
+        settings: ``key=value`` overrides of the evaluation settings.
+        by: metadata columns by whose values the result is broken down into subgroups.
+        numbered: whether the default folder gets a number if it is taken.
+        precision: ``float32`` or ``bf16``.
+    """
 
     run_or_file: Path
     data: str | None
@@ -85,13 +96,10 @@ def _evaluate_folds(cv: StoredRun, request: EvaluationRequest) -> Path:
     runs = [read_finished(run.path) for run in cv.runs]
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
-    default_folder = cv / ("evaluation-folds-bf16" if request.precision == "bf16" else "evaluation-folds")
-    if request.out:
-        folder = request.out
-    elif request.numbered:
+    folder = request.out or cv / ("evaluation-folds-bf16" if request.precision == "bf16" else "evaluation-folds")
+    if request.numbered and not request.out:
+        default_folder = folder
         folder = broadcast_from_main(accelerator, lambda: find_free_folder(default_folder))
-    else:
-        folder = default_folder
     with reserve_folder(accelerator, folder, check=require_free) as out, cache_indexing():
         broadcast_from_main(accelerator, lambda: _mark_unfinished(out))
         folds = []
@@ -111,25 +119,34 @@ def _evaluate_folds(cv: StoredRun, request: EvaluationRequest) -> Path:
 
 
 def _mark_unfinished(out: Path) -> None:
-    """Mark the folder as unfinished. Of a stopped evaluation, keep only the rows, which are checked when reused."""
-    (out / UNFINISHED).mkdir(exist_ok=True)
+    """Mark the evaluation as unfinished, by creating its row caches and deleting the summaries of the folds.
+
+    A row cache holds the results of single cases. Those of a stopped evaluation are checked and reused.
+    """
+    (out / ROW_CACHE_FOLDER).mkdir(exist_ok=True)
     for fold in out.glob("fold*/"):
-        (fold / UNFINISHED).mkdir(exist_ok=True)
+        (fold / ROW_CACHE_FOLDER).mkdir(exist_ok=True)
         for summary in list(fold.rglob(StoredRun.SUMMARY)):
             summary.unlink()
 
 
 def _score_fold(run: FinishedRun, out: Path, request: EvaluationRequest) -> _ScoredFold:
+    """Score the model of one fold on its own test cases, and write that evaluation to ``out``."""
     fold_request = replace(request, run_or_file=run.directory, split="test", out=out)
     scored = score_model(**vars(fold_request), show=show_scored, is_step=True)
     create_accelerator().wait_for_everyone()  # the main process writes the tables
     evaluated_run = run.with_scores(out)
-    evaluated_run = replace(
-        evaluated_run, info=replace(evaluated_run.info, pooling=get_model_info(scored.model).pooling)
-    )
+    info = replace(evaluated_run.info, pooling=get_model_info(scored.model).pooling)
     assert scored.index is not None
-    mapping_notes = scored.scorer.matching.record()["said"] if scored.scorer.matching else []
-    return _ScoredFold(evaluated_run, scored.index, scored.cases, scored.rows, dict(scored.columns), mapping_notes)
+    class_mapping = scored.scorer.matching
+    return _ScoredFold(
+        run=replace(evaluated_run, info=info),
+        index=scored.index,
+        cases=scored.cases,
+        rows=scored.rows,
+        columns=dict(scored.columns),
+        mapping_notes=class_mapping.record()["said"] if class_mapping else [],
+    )
 
 
 def _write_pooled(cv: StoredRun, folds: Sequence[_ScoredFold], out: Path, progress: Progress) -> None:
@@ -155,8 +172,8 @@ def _write_pooled(cv: StoredRun, folds: Sequence[_ScoredFold], out: Path, progre
 
 
 def _break_down_folds(column: str, folds: Sequence[_ScoredFold], joined: FinishedRun) -> Breakdown:
+    """Return the pooled result for each subgroup of cases that share a value in a metadata column."""
     values = [value for fold in folds for value in fold.columns[column]]
     rows = [row for fold in folds for row in fold.rows]
-    return analyse_subgroups(
-        column, values, rows, build_metrics(list(joined.metrics), joined.info.outputs), joined.metrics
-    )
+    metrics = build_metrics(list(joined.metrics), joined.info.outputs)
+    return analyse_subgroups(column, values, rows, metrics, joined.metrics)

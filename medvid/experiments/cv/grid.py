@@ -79,14 +79,7 @@ def expand_grid(settings: Sequence[str]) -> tuple[list[str], list[GridPoint]]:
         if len(values) == 1:
             shared_overrides.append(override)
             continue
-        section = key.split(".")[0]
-        reason = FIXED_KEYS.get(key) or (FIXED_KEYS[section] if section in _FIXED_SECTIONS else "")
-        if reason:
-            raise ConfigError(
-                f"{override!r} cannot be searched over: {reason}. Give {key} one value, a list in brackets."
-            )
-        if "" in values or len(set(values)) < len(values):
-            raise ConfigError(f"{override!r}: the values to search over must be different, and none empty.")
+        _check_searchable(override, key, values)
         if key in values_by_key:
             raise ConfigError(f"{key} is given twice; give all its values at once, separated by commas.")
         values_by_key[key] = values
@@ -95,15 +88,28 @@ def expand_grid(settings: Sequence[str]) -> tuple[list[str], list[GridPoint]]:
     num_points = math.prod(map(len, values_by_key.values()))
     if num_points > GRID_POINTS:
         raise ConfigError(f"The grid has {num_points:,} points; the limit is {GRID_POINTS:,}. Give fewer values.")
-    points = [
-        tuple(zip(values_by_key, combination, strict=True))
-        for combination in itertools.product(*values_by_key.values())
-    ]
-    names = make_safe_names(
-        ["_".join(f"{_shorten_key(key, values_by_key)}={value}" for key, value in pairs) for pairs in points]
-    )
-    overrides = [tuple(f"{key}={value}" for key, value in pairs) for pairs in points]
-    return shared_overrides, list(map(GridPoint, names, overrides, strict=True))
+    return shared_overrides, _list_points(values_by_key)
+
+
+def _check_searchable(override: str, key: str, values: Sequence[str]) -> None:
+    """Raise a `ConfigError` if a setting must be the same at every point, or if a value is empty or repeated."""
+    section = key.split(".")[0]
+    reason = FIXED_KEYS.get(key) or (FIXED_KEYS[section] if section in _FIXED_SECTIONS else "")
+    if reason:
+        raise ConfigError(f"{override!r} cannot be searched over: {reason}. Give {key} one value, a list in brackets.")
+    if "" in values or len(set(values)) < len(values):
+        raise ConfigError(f"{override!r}: the values to search over must be different, and none empty.")
+
+
+def _list_points(values_by_key: Mapping[str, Sequence[str]]) -> list[GridPoint]:
+    """Return every combination of the values, each with a name such as ``lr=1e-3_frames=8``."""
+    names = []
+    overrides = []
+    for combination in itertools.product(*values_by_key.values()):
+        settings = dict(zip(values_by_key, combination, strict=True))
+        names.append("_".join(f"{_shorten_key(key, values_by_key)}={value}" for key, value in settings.items()))
+        overrides.append(tuple(f"{key}={value}" for key, value in settings.items()))
+    return list(map(GridPoint, make_safe_names(names), overrides, strict=True))
 
 
 def check_points_comparable(points: Sequence[GridPoint], configs: Sequence[ResolvedConfig]) -> None:
@@ -121,9 +127,8 @@ def check_points_comparable(points: Sequence[GridPoint], configs: Sequence[Resol
     patterns = [*_EVALUATION_KEYS, *(_MODEL_INPUT_KEYS if first_settings["evaluate.at"] == "model" else ())]
     for point, other_settings in zip(points[1:], settings[1:], strict=True):
         for key in sorted({*first_settings, *other_settings}):
-            if first_settings.get(key) != other_settings.get(key) and any(
-                fnmatch.fnmatchcase(key, pattern) for pattern in patterns
-            ):
+            must_be_equal = any(fnmatch.fnmatchcase(key, pattern) for pattern in patterns)
+            if must_be_equal and first_settings.get(key) != other_settings.get(key):
                 hint = " (evaluate.at=model scores the pixels the model sees)" if key in _MODEL_INPUT_KEYS else ""
                 raise ConfigError(
                     f"The points {points[0].name} and {point.name} cannot be compared: {key} is "

@@ -63,8 +63,15 @@ def join_folds(folds: Sequence[FinishedRun], out: Path) -> JoinedFolds:
     rows = {case_id: {"fold": str(fold), **row} for fold, run in enumerate(folds) for case_id, row in run.rows.items()}
     for case_id, scores in _score_at_one_threshold(folds).items():
         rows[case_id] |= {name: "" if np.isnan(score) else repr(score) for name, score in scores.items()}
-    info = replace(first.info, outputs=outputs)
-    return JoinedFolds(out, _join_records(folds), first.settings, {}, info, rows, folds)
+    return JoinedFolds(
+        directory=out,
+        record=_join_records(folds),
+        settings=first.settings,
+        splits={},
+        info=replace(first.info, outputs=outputs),
+        rows=rows,
+        folds=folds,
+    )
 
 
 def _join_records(folds: Sequence[FinishedRun]) -> Mapping[str, Any]:

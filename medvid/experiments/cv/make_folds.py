@@ -21,7 +21,7 @@ from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.specs import OutputSpec
 
 _ANNOTATION_ADVICE = (
-    "Draw or correct a frame in more videos, or score model-labelled masks too (evaluate.model_labelled=true)."
+    "Annotate or correct a frame in more videos, or score model-labelled masks too (evaluate.model_labelled=true)."
 )
 
 
@@ -52,20 +52,33 @@ def stratified_folds(
     fold_counts = np.zeros((num_folds, len(classes)))
     fold_of_group = np.zeros(len(group_names), np.int64)
     for group in order:
-        spreads = []  # for each candidate fold: how much the class fractions would vary over the folds
-        sizes = fold_counts.sum(1)
-        for fold in range(num_folds):
-            fold_counts[fold] += group_counts[group]
-            spreads.append(float(np.mean(np.std(fold_counts / class_totals, axis=0))))
-            fold_counts[fold] -= group_counts[group]
-        best = 0
-        for fold in range(1, num_folds):
-            wins_tie = np.isclose(spreads[fold], spreads[best]) and sizes[fold] < sizes[best]
-            if spreads[fold] < spreads[best] or wins_tie:
-                best = fold
-        fold_counts[best] += group_counts[group]
-        fold_of_group[group] = best
+        fold = _choose_fold(group_counts[group], fold_counts, class_totals)
+        fold_counts[fold] += group_counts[group]
+        fold_of_group[group] = fold
     return fold_of_group[group_indices]
+
+
+def _choose_fold(group_counts: Floats, fold_counts: Floats, class_totals: Floats) -> int:
+    """Return the fold in which a group makes the class fractions vary least over the folds; the smaller wins a tie.
+
+    Args:
+        group_counts: the group's number of rows of each class, [K].
+        fold_counts: those of each fold so far, [folds,K]. The group is added to each fold on trial, and removed again.
+        class_totals: those of all groups, [K].
+    """
+    num_folds = len(fold_counts)
+    sizes = fold_counts.sum(1)
+    spreads = []
+    for fold in range(num_folds):
+        fold_counts[fold] += group_counts
+        spreads.append(float(np.mean(np.std(fold_counts / class_totals, axis=0))))
+        fold_counts[fold] -= group_counts
+    best = 0
+    for fold in range(1, num_folds):
+        wins_tie = np.isclose(spreads[fold], spreads[best]) and sizes[fold] < sizes[best]
+        if spreads[fold] < spreads[best] or wins_tie:
+            best = fold
+    return best
 
 
 def make_folds(
@@ -100,29 +113,15 @@ def make_folds(
     """
     if num_folds < 2:
         raise ConfigError(f"--folds {num_folds} cannot be used: it must be at least 2.")
-    is_training_only = PatientPool.find_training_only(cases, config) & (not model_labelled)
-    is_untestable = is_training_only | np.array([case.case_id in seen_ids for case in cases], bool)
-    if seen_ids and len(set(compress(list_group_ids(cases, config), ~is_untestable))) >= num_folds:
-        is_training_only = is_untestable
-    elif seen_ids and not config.allows_shared_patients:
-        raise DataError(
-            f"Fewer than {num_folds} patients can be tested: --weights, or the model that made the masks, has learnt "
-            "from the others. Add new patients, choose fewer --folds, or test on all anyway (split.keep_shared=true), "
-            "which makes the result optimistic."
-        )
+    is_training_only = _find_training_only(cases, num_folds, config, model_labelled, seen_ids)
     training_only = tuple(case.case_id for case in compress(cases, is_training_only))
     cases = list(compress(cases, ~is_training_only))
     contents = list(compress(contents, ~is_training_only))
     if not cases and training_only:
-        raise DataError(f"Only cases that are held out have drawn masks. {_ANNOTATION_ADVICE}")
+        raise DataError(f"Only cases that are held out have annotated masks. {_ANNOTATION_ADVICE}")
     pool = PatientPool.from_cases(cases, outputs, contents, config)
     require_groups(pool.groups, num_folds, config, _ANNOTATION_ADVICE if training_only else "")
-    seeds: list[int | None] = [config.seed + attempt for attempt in range(config.attempts)]
-    candidates = [stratified_folds(pool.groups, pool.labels, num_folds, seed, pool.weights) for seed in seeds or [None]]
-    assignment = min(
-        candidates,
-        key=lambda candidate: (*_count_missing_classes(candidate, pool.has_class), pool.imbalance(candidate)),
-    )
+    assignment = _find_best_assignment(pool, num_folds, config)
     ids = np.array([case.case_id for case in cases])
     test_masks = [assignment == fold for fold in range(num_folds)]
     return Folds(
@@ -132,6 +131,40 @@ def make_folds(
         imbalance=pool.imbalance(assignment),
         training_only=training_only,
     )
+
+
+def _find_training_only(
+    cases: Sequence[Case], num_folds: int, config: SplitConfig, model_labelled: bool, seen_ids: Collection[str]
+) -> Bools:
+    """Return which cases no fold may test, [N]. `make_folds` explains the arguments."""
+    has_only_pseudo_labels = PatientPool.find_training_only(cases, config)
+    is_unscorable: Bools = has_only_pseudo_labels & (not model_labelled)
+    if not seen_ids:
+        return is_unscorable
+    is_seen = np.array([case.case_id in seen_ids for case in cases], bool)
+    is_untestable: Bools = is_unscorable | is_seen
+    testable_groups = set(compress(list_group_ids(cases, config), ~is_untestable))
+    if len(testable_groups) >= num_folds:
+        return is_untestable
+    if config.allows_shared_patients:
+        return is_unscorable
+    raise DataError(
+        f"Fewer than {num_folds} patients can be tested: --weights, or the model that made the masks, was trained on "
+        "the others. Add new patients, choose fewer --folds, or test on all anyway (split.keep_shared=true), "
+        "which makes the result optimistic."
+    )
+
+
+def _find_best_assignment(pool: PatientPool, num_folds: int, config: SplitConfig) -> Integers:
+    """Return the fold of each case [N], from the best of ``config.attempts`` shuffles."""
+
+    def compute_cost(assignment: Integers) -> tuple[int, int, float]:
+        missing_from_train, missing_from_test = _count_missing_classes(assignment, pool.has_class)
+        return missing_from_train, missing_from_test, pool.imbalance(assignment)
+
+    seeds: list[int | None] = [config.seed + attempt for attempt in range(config.attempts)]
+    candidates = [stratified_folds(pool.groups, pool.labels, num_folds, seed, pool.weights) for seed in seeds or [None]]
+    return min(candidates, key=compute_cost)
 
 
 def get_fold_settings(config: SplitConfig) -> dict[str, Any]:

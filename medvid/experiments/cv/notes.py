@@ -17,6 +17,8 @@ from medvid_core.tasks import task_of
 
 _LEAKS = (Flaw.STRADDLING, Flaw.LEARNT_BEFORE, Flaw.MODEL_LABELLED)
 """The kinds of data leakage that a run may have recorded."""
+_MIN_EVENT_SENSITIVITY = 0.5
+"""A fold gets a warning if its alarm threshold finds a smaller fraction of the events."""
 
 
 def list_notes(
@@ -60,7 +62,8 @@ def _list_fold_warnings(run: FinishedRun, metrics: Metrics) -> Iterator[str]:
     thresholds = run.record.get("alarm_thresholds") or {}
     if threshold_warning := describe_in_sample_thresholds(metrics, run.info.outputs, thresholds, "test"):
         yield threshold_warning
-    if as_float((run.record.get("results") or {}).get("events-found")) < 0.5:
+    test_results = run.record.get("results") or {}
+    if as_float(test_results.get("events-found")) < _MIN_EVENT_SENSITIVITY:
         yield "its threshold finds fewer than half of the events. See its report"
     if unscored := [case_id for case_id in run.tested if case_id not in run.rows]:
         yield f"{len(unscored)} test case(s) were not scored, e.g. {unscored[0]!r}"
@@ -82,20 +85,23 @@ def _describe_untested(runs: Sequence[FinishedRun], cv_data: FoldedData) -> Iter
         yield f"{len(folds.held_out)} case(s) are held out: they are in no fold."
     if folds.training_only:
         yield (
-            f"{len(folds.training_only)} case(s) have no drawn mask, or the initial weights have learnt from their "
+            f"{len(folds.training_only)} case(s) have no annotated mask, or the initial weights were trained on their "
             "patients: all folds train on them, none tests them."
         )
-    if skipped := {name: str(reason) for run in runs for name, reason in (run.data.get("skipped") or {}).items()}:
-        skipped_counts = Counter(label for name in skipped for label in cv_data.skipped_classes.get(name, ()))
-        classes = (
-            f" ({', '.join(f'{count} × {label}' for label, count in sorted(skipped_counts.items()))})"
-            if skipped_counts
-            else ""
-        )
-        name, reason = next(iter(skipped.items()))
-        yield f"{len(skipped)} case(s) are left out{classes}: they cannot be used, e.g. {name!r}: {reason.rstrip('.')}."
+    skip_reasons = {case_id: str(reason) for run in runs for case_id, reason in (run.data.get("skipped") or {}).items()}
+    if skip_reasons:
+        yield _describe_skipped(skip_reasons, cv_data.skipped_classes)
     if num_studies := sum((run.record.get("studies") or {}).get("studies", 0) for run in runs):
-        yield f"{sum(len(run.rows) for run in runs)} of {num_studies} studies were answered and scored."
+        yield f"{sum(len(run.rows) for run in runs)} of {num_studies} studies were predicted and scored."
+
+
+def _describe_skipped(reasons: Mapping[str, str], classes_by_case: Mapping[str, frozenset[str]]) -> str:
+    """Return a note on the unusable cases, with their classes and one example. ``reasons`` is by case id."""
+    class_counts = Counter(label for case_id in reasons for label in classes_by_case.get(case_id, ()))
+    counts_text = ", ".join(f"{count} × {label}" for label, count in sorted(class_counts.items()))
+    classes = f" ({counts_text})" if counts_text else ""
+    case_id, reason = next(iter(reasons.items()))
+    return f"{len(reasons)} case(s) are excluded{classes}: they cannot be used, e.g. {case_id!r}: {reason.rstrip('.')}."
 
 
 def _list_common_notes(runs: Sequence[FinishedRun]) -> list[str]:

@@ -76,7 +76,9 @@ def resolve_grid_search(request: TrainingRequest, options: CvOptions) -> GridSea
     request = _complete_request(request)
     shared_overrides, points = expand_grid(request.settings)
     if any("preset=auto" in point.overrides for point in points):
-        raise ConfigError("preset=auto brings weights of its own, so it cannot be one of several. Run it by itself.")
+        raise ConfigError(
+            "preset=auto chooses its own initial weights, so it cannot be part of a grid search. Run it by itself."
+        )
     overrides = [*shared_overrides, *points[0].overrides]
     out = request.out
     if out is None and request.data:
@@ -84,12 +86,11 @@ def resolve_grid_search(request: TrainingRequest, options: CvOptions) -> GridSea
         out = get_default_cv_folder(model.name, resolve_dataset_config(registry(), request.data, overrides)[0].name)
     started_run = next((run.path for run in find_fold_runs(out)), None) if out else None
     planner = Planner(replace(request, settings=overrides, out=out), started_run, options.folds or DEFAULT_FOLDS)
-    plan_and_weights = planner.resolve(len(points) > 1)
+    plan_and_weights = planner.resolve(searches=len(points) > 1)
 
     def compose_with(*extra_overrides: str) -> ResolvedConfig:
-        return replace(request, settings=[*shared_overrides, *extra_overrides]).compose(
-            plan_and_weights.listed, plan_and_weights.plan
-        )
+        point_request = replace(request, settings=[*shared_overrides, *extra_overrides])
+        return point_request.compose(plan_and_weights.listed, plan_and_weights.plan)
 
     search = GridSearch(compose_with, points, plan_and_weights)
     check_points_comparable(points, [search.compose(point) for point in points])
@@ -108,12 +109,20 @@ def _complete_request(request: TrainingRequest) -> TrainingRequest:
     names_data = request.data or request.config or _has_override(request, "dataset")
     if request.weights and not names_data and StoredRun(request.weights).is_run:
         raise ConfigError("cv does not take the data of the run in --weights, which has trained on them. Add --data.")
-    if request.out and request.data and not _has_override(request, "dataset=", "dataset.name="):
-        for fold in find_fold_runs(request.out)[:1]:
-            stored = read_config_file(fold.config_file) if fold.config_file else {}
-            if stored.get("dataset.root") == os.path.realpath(request.data):
-                return replace(request, settings=[f"dataset={stored['dataset.name']}", *request.settings])
+    if data_set_name := _find_stored_data_set(request):
+        return replace(request, settings=[f"dataset={data_set_name}", *request.settings])
     return request
+
+
+def _find_stored_data_set(request: TrainingRequest) -> str:
+    """Return the name of the data set that read ``--data`` for the folds in ``--out``, unless the user names one."""
+    if not request.out or not request.data or _has_override(request, "dataset=", "dataset.name="):
+        return ""
+    fold_runs = find_fold_runs(request.out)
+    config_file = fold_runs[0].config_file if fold_runs else None
+    stored = read_config_file(config_file) if config_file else {}
+    has_same_data = stored.get("dataset.root") == os.path.realpath(request.data)
+    return str(stored["dataset.name"]) if has_same_data else ""
 
 
 def _has_override(request: TrainingRequest, *prefixes: str) -> bool:

@@ -14,7 +14,7 @@ import numpy as np
 
 from medvid.cohort.folds import Folds
 from medvid.evaluation.analysis.breakdown import Breakdown
-from medvid.evaluation.analysis.contrast import Scores, build_common_metrics, collect_case_results
+from medvid.evaluation.analysis.contrast import CaseResults, Metrics, Scores, build_common_metrics, collect_case_results
 from medvid.evaluation.analysis.finished import FinishedRun, read_pixels
 from medvid.evaluation.analysis.measurements import Measurement, analyse_measurements
 from medvid.evaluation.analysis.shortcuts.baselines import ShortcutComparison, compare_with_shortcuts
@@ -153,7 +153,12 @@ def pool_folds(
     metrics = build_common_metrics([joined, *runs])
     directions = {metric.name: joined.metrics[metric.name] for metric in metrics}
     cases = collect_case_results([joined], metrics)
-    pooled = Row("pooled", Scores(cases, metrics, directions, resamples).estimate_values())
+
+    def estimate_row(label: str, results: Sequence[CaseResults], row_metrics: Metrics) -> Row:
+        """Return the metrics of some cases, with bootstrap intervals."""
+        return Row(label, Scores(results, row_metrics, directions, resamples).estimate_values())
+
+    pooled = estimate_row("pooled", cases, metrics)
 
     has_repeated_patients = joined.patients < len(cases)
     patient_predictions: list[ScoredCase] = []
@@ -163,18 +168,14 @@ def pool_folds(
         patient_predictions, excluded_outputs = average_by_patient(list(joined.scored.values()), outputs)
         if patient_metrics := select_patient_metrics(metrics, list(excluded_outputs)):
             patients = join_cases(cases, patient_predictions, patient_metrics)
-            per_patient = Row("per patient", Scores(patients, patient_metrics, directions, resamples).estimate_values())
+            per_patient = estimate_row("per patient", patients, patient_metrics)
 
-    folds = [  # a metric that chooses a threshold does so on the cases of this fold alone
-        FoldResult(
-            f"fold {number}",
-            Scores(collect_case_results([run], metrics), metrics, directions, resamples).estimate_values(),
-            run=run,
-        )
-        for number, run in enumerate(runs)
-    ]
-    over_folds = average_rows("mean ± SD over folds", [read_row("", run.record.get("results") or {}) for run in runs])
-    live = _average_scores("live", [read_row("", run.record.get("live") or {}) for run in runs])
+    folds = []
+    for number, run in enumerate(runs):  # a metric that chooses a threshold does so on the cases of this fold alone
+        fold_row = estimate_row(f"fold {number}", collect_case_results([run], metrics), metrics)
+        folds.append(FoldResult(fold_row.label, fold_row.values, run=run))
+    over_folds = average_rows("mean ± SD over folds", _read_recorded_scores(runs, "results"))
+    live = _average_scores("live", _read_recorded_scores(runs, "live"))
 
     # Look for metadata columns that predict the label without the video.
     held_out_ids = set(cv_data.folds.held_out)
@@ -205,6 +206,11 @@ def pool_folds(
     )
 
 
+def _read_recorded_scores(runs: Sequence[FinishedRun], key: str) -> list[Row]:
+    """Return the scores that each run has stored under a key of its ``run.json``."""
+    return [read_row("", run.record.get(key) or {}) for run in runs]
+
+
 def _average_scores(label: str, folds: Sequence[Row]) -> Row:
     """Return the mean of some scores over the folds, without its deviation; no values unless every fold has some."""
     means = average_rows(label, folds).numbers if all(row.values for row in folds) else {}
@@ -212,6 +218,7 @@ def _average_scores(label: str, folds: Sequence[Row]) -> Row:
 
 
 def _average_baselines(runs: Sequence[FinishedRun]) -> dict[str, Row]:
+    """Return, by name, the mean over folds of each of the `FOLD_BASELINES` that all folds have."""
     folds = [read_baselines(run.record) for run in runs]
     common = [name for name in FOLD_BASELINES if all(name in fold for fold in folds)]
     return {name: _average_scores(BASELINES[name], [fold[name] for fold in folds]) for name in common}
@@ -239,6 +246,7 @@ def count_confusions(joined: FinishedRun, patient_predictions: Sequence[ScoredCa
 
 
 def _count_clips(output: OutputSpec, unit: str, cases: Sequence[ScoredCase]) -> Confusion:
+    """Return the confusion matrix and per-class results of an output with one label per case or patient."""
     counts = count_class_confusions(output, cases) if task_of(output).exclusive else None
     # Ordinal grades have no probability per class, so they get no AUROC.
     if counts is not None and task_of(output).labels(output) != output.classes:

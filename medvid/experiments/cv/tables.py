@@ -88,10 +88,12 @@ def list_detail_tables(result: CrossValidation) -> list[Table]:
             "own."
         )
         row = [final.run, str(final.epochs), final.reason]
-        tables.append(Table("Final model", ["run", "epochs", "why so many"], [row], lead))
+        tables.append(Table("Final model", ["run", "epochs", "reason for this number"], [row], lead))
     if detail_metrics := [name for name in result.names if name not in result.main and not result.is_redundant(name)]:
         tables.append(
-            tabulate_metrics(result, detail_metrics, "Parts of the metrics", "By class, number or threshold.")
+            tabulate_metrics(
+                result, detail_metrics, "Parts of the metrics", "The metrics by class, number or threshold."
+            )
         )
     return tables
 

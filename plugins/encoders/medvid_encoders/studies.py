@@ -49,7 +49,13 @@ class StudiesConfig(ManifestConfig):
 
 @dataclass(frozen=True)
 class Slot:
-    """One clip of a study: its source video, that video's length in frames, and the indices of the frames taken."""
+    """One clip of a study.
+
+    Attributes:
+        source: the video that it is taken from.
+        length: the number of frames in that video.
+        frames: the indices of the clip's frames in that video.
+    """
 
     source: Source
     length: int
