@@ -205,13 +205,14 @@ class _OverlayRenderer:
         """Yield the id and the overlay of each case, predicted by the model in ``directory``."""
         predictor = Predictor.load(directory, device=self.device)
         if self.external_data:
-            plan = plan_evaluation(predictor.stored, self.external_data.location, None, self.external_data.settings, ())
+            data = self.external_data
+            plan = plan_evaluation(predictor.stored, data=data.location, split=None, settings=data.settings, by=())
         else:
             is_rescored = scored_run.trainings[0].evaluation is not None
-            settings = (
-                [format_override(key, scored_run.settings[key]) for key in VALIDATION_KEYS] if is_rescored else []
-            )
-            plan = plan_evaluation(predictor.stored, None, str(scored_run.record.get("split")), settings, ())
+            overridden_keys = VALIDATION_KEYS if is_rescored else ()
+            settings = [format_override(key, scored_run.settings[key]) for key in overridden_keys]
+            split = str(scored_run.record.get("split"))
+            plan = plan_evaluation(predictor.stored, data=None, split=split, settings=settings, by=())
         plan = replace(plan, cases=[case for case in plan.cases if case.case_id in case_ids])
         scorer, cases, _ = prepare_scoring(plan, predictor)
         if len(cases) < len(case_ids):

@@ -1,4 +1,4 @@
-"""Learn from videos without labels: continue VideoMAE's own training, in which it fills in hidden patches.
+"""Pretrain on videos without labels: continue VideoMAE's self-supervised training, which reconstructs masked patches.
 
 --data is any folder of videos. --weights names the VideoMAE to start from; without it, training starts from random
 weights. The run writes encoder.safetensors, which --weights of probe and segmenter takes. All options are those of

@@ -50,17 +50,22 @@ class MaskedAutoencoder(nn.Module):
         """Render a normalised clip [T,3,H,W] as original, masked and reconstruction side by side: uint8 [T,H,3·W,3]."""
         rows, columns = self.encoder.grid
         patch = self.encoder.patch
+        pixels_per_tubelet = 2 * patch**2  # a token covers one patch in two successive frames
         is_masked = self.sample_mask(video[None])
-        predicted = self.encoder.network(video[None], is_masked).logits.view(-1, 2 * patch**2, 3)
+        predicted = self.encoder.network(video[None], is_masked).logits.view(-1, pixels_per_tubelet, 3)
         frames = video.movedim(1, 3) * video.new_tensor(ClipSpec.std) + video.new_tensor(ClipSpec.mean)
-        cubes = frames.view(-1, 2, rows, patch, columns, patch, 3).permute(0, 2, 4, 1, 3, 5, 6)
-        patches = cubes.reshape(-1, 2 * patch**2, 3).repeat(3, 1, 1, 1)  # a copy for each of the three panels
+        # [T,H,W,3] -> [T/2,rows,columns,2,patch,patch,3]
+        tubelets = frames.view(-1, 2, rows, patch, columns, patch, 3).permute(0, 2, 4, 1, 3, 5, 6)
+        panels = tubelets.reshape(-1, pixels_per_tubelet, 3).repeat(3, 1, 1, 1)
+        original = panels[0]  # these three are views of ``panels``
+        masked = panels[1]
+        reconstructed = panels[2]
         if self.config.normalise_targets:  # then the network predicts neither brightness nor contrast
-            targets = patches[0, is_masked[0]]
+            targets = original[is_masked[0]]
             predicted = predicted * targets.std(1, keepdim=True) + targets.mean(1, keepdim=True)
-        patches[1, is_masked[0]] = 0.5  # grey
-        patches[2, is_masked[0]] = predicted
-        side_by_side = (
-            patches.view(3, *cubes.shape).permute(1, 4, 2, 5, 0, 3, 6, 7).reshape(len(video), rows * patch, -1, 3)
-        )
+        masked[is_masked[0]] = 0.5  # grey
+        reconstructed[is_masked[0]] = predicted
+        # [panel,T/2,rows,columns,2,patch,patch,3] -> [T/2,2,rows,patch,panel,columns,patch,3] -> [T,H,3·W,3]
+        interleaved = panels.view(3, *tubelets.shape).permute(1, 4, 2, 5, 0, 3, 6, 7)
+        side_by_side = interleaved.reshape(len(video), rows * patch, -1, 3)
         return (255 * side_by_side.clamp(0, 1)).round().byte().cpu()

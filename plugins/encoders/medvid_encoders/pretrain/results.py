@@ -18,7 +18,7 @@ MAX_PREVIEW_VIDEOS = 3
 def write_results(scored: Scored) -> None:
     """Write ``encoder.safetensors``, with transformers' parameter names, and ``reconstruction.webp``."""
     model = scored.model
-    clips = scored.scorer.clips
+    clip_plan = scored.scorer.clips
     if not isinstance(model, MaskedAutoencoder):
         return
     weights_path = scored.folder / "encoder.safetensors"
@@ -27,11 +27,11 @@ def write_results(scored: Scored) -> None:
     checkpoint.write(weights_path, model.encoder.network.state_dict(), header)
     unreadable_ids = {row["case_id"] for row in scored.rows if "problem" in row}
     cases = [case for case in scored.cases if case.case_id not in unreadable_ids][:MAX_PREVIEW_VIDEOS]
-    videos = [clips.read(hide_text(case), *clips.window(case))["video"] for case in cases]
+    videos = [clip_plan.read(hide_text(case), *clip_plan.window(case))["video"] for case in cases]
     with torch.no_grad():
         frames = torch.cat([model.render_reconstruction(video.to(scored.scorer.device)) for video in videos], 1)
     first_image, *other_images = (Image.fromarray(frame) for frame in frames.numpy())
     with atomic_write(preview_path) as temporary:
         first_image.save(temporary, "webp", save_all=True, append_images=other_images, duration=150, loop=0, quality=90)
-    scored.progress.say(f"picture  {preview_path}")
+    scored.progress.say(f"preview  {preview_path}")
     scored.progress.say(f"next     medvid-run --model probe --weights {shell_quote(weights_path)} --data LABELLED")
