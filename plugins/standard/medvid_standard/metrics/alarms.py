@@ -32,27 +32,31 @@ def _count_ratio_terms(case: ScoredCase, output: OutputSpec, rule: AlarmRule | N
         return np.zeros((4, 2))
     if np.isnan(case.predicted[output.name]).any():
         return np.full((4, 2), np.nan)
-    is_normal, borders_s = find_normal_time(case, output.name)
-    is_alarm_on, _ = rule.apply(case.predicted[output.name], borders_s[:-1])
-    _, onsets, _ = find_segments(is_alarm_on.astype(np.int64), excluded_class=0)
-    _, starts, ends = find_segments((case.label_anomalies(output.name) > 0).astype(np.int64), excluded_class=0)
-    is_detected = [is_alarm_on[start:end].any() for start, end in zip(starts, ends, strict=True)]
+    is_normal, frame_edges_s = find_normal_time(case, output.name)
+    is_alarm_on, _ = rule.apply(case.predicted[output.name], frame_edges_s[:-1])
+    _, alarm_onsets, _ = find_segments(is_alarm_on.astype(np.int64), excluded_class=0)
+    _, event_starts, event_ends = find_segments(
+        (case.label_anomalies(output.name) > 0).astype(np.int64), excluded_class=0
+    )
+    is_detected = [is_alarm_on[start:end].any() for start, end in zip(event_starts, event_ends, strict=True)]
     delays_s = [
-        borders_s[start + is_alarm_on[start:end].argmax() if was_detected else end] - borders_s[start]
-        for start, end, was_detected in zip(starts, ends, is_detected, strict=True)
+        frame_edges_s[start + is_alarm_on[start:end].argmax() if was_detected else end] - frame_edges_s[start]
+        for start, end, was_detected in zip(event_starts, event_ends, is_detected, strict=True)
     ]
     # An abnormal video without frame labels counts as a single event.
-    is_one_event = not len(starts) and find_video_label(case, output) > 0
-    normal_durations_s = np.diff(borders_s) * is_normal
-    fractions: dict[str, tuple[float, float]] = {
-        "events-found": (float(is_alarm_on.any()), 1) if is_one_event else (int(np.sum(is_detected)), len(starts)),
-        "false-alarms": (int(is_normal[onsets].sum()), normal_durations_s.sum() / 3600),
+    is_one_event = not len(event_starts) and find_video_label(case, output) > 0
+    normal_durations_s = np.diff(frame_edges_s) * is_normal
+    ratio_terms: dict[str, tuple[float, float]] = {
+        "events-found": (float(is_alarm_on.any()), 1)
+        if is_one_event
+        else (int(np.sum(is_detected)), len(event_starts)),
+        "false-alarms": (int(is_normal[alarm_onsets].sum()), normal_durations_s.sum() / 3600),
         "false-alarm-time": (normal_durations_s[is_alarm_on].sum(), normal_durations_s.sum()),
         "alarm-delay": (sum(delays_s), len(delays_s)),
     }
     if FrameClock(case, len(is_alarm_on)).seconds is None:
-        fractions |= {"false-alarms": (0, 0), "alarm-delay": (0, 0)}
-    return np.array([fractions[ratio] for ratio in _RATIOS])
+        ratio_terms |= {"false-alarms": (0, 0), "alarm-delay": (0, 0)}
+    return np.array([ratio_terms[ratio] for ratio in _RATIOS])
 
 
 def compute_alarm_curve(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats:
@@ -62,16 +66,18 @@ def compute_alarm_curve(cases: Sequence[ScoredCase], output: OutputSpec) -> Floa
     with an alarm.
     """
     scores = np.concatenate([case.predicted[output.name] for case in cases])
-    points = list[Floats]()
-    for threshold in np.quantile(scores, 1 - np.geomspace(1 / len(scores), 0.9, 60)):
-        rule = AlarmRule(float(f"{threshold:.4g}"), np.nan, np.nan)  # as a user would type it
-        counts = np.sum([_count_ratio_terms(case, output, rule) for case in cases], axis=0)[:3]
-        ratios = counts[:, 0] / np.where(counts[:, 1], counts[:, 1], np.nan)
-        has_normal_time = counts[2, 1] != 0
-        best_sensitivity = points[-1][1] if points else 0
-        if has_normal_time and ratios[0] > best_sensitivity:
-            points.append(np.append(rule.threshold, ratios))
-    return np.reshape(points, (-1, 4))
+    fractions_above = np.geomspace(1 / len(scores), 0.9, 60)  # of the frames, for each threshold that is tried
+    operating_points = []
+    best_sensitivity = 0.0
+    for threshold in np.quantile(scores, 1 - fractions_above):
+        rule = AlarmRule(float(f"{threshold:.4g}"), np.nan, np.nan)  # rounded as a user would type it
+        numerators, denominators = np.sum([_count_ratio_terms(case, output, rule) for case in cases], axis=0).T
+        sensitivity, false_alarm_rate, false_alarm_time, _ = numerators / np.where(denominators, denominators, np.nan)
+        has_normal_time = denominators[_RATIOS.index("false-alarm-time")] != 0
+        if has_normal_time and sensitivity > best_sensitivity:
+            operating_points.append([rule.threshold, sensitivity, false_alarm_rate, false_alarm_time])
+            best_sensitivity = sensitivity
+    return np.reshape(operating_points, (-1, 4))
 
 
 class AlarmRatio(OutputMetric):

@@ -6,7 +6,7 @@ Conventions:
 - A frame is scored if its label is known: it is annotated, or it lies in a video that is labelled normal.
 - A video is abnormal if it is labelled so. Without a label, it is abnormal if any frame is, and normal if all are.
 - The score of a video is the mean of its highest sixteenth of frame scores, as in training
-  (`medvid_standard.losses.classes.top_k_mean`). The part ``max`` uses its highest frame score instead.
+  (`medvid_standard.losses.classes.top_k_mean`). The sub-metric ``max`` uses its highest frame score instead.
 - AUROC looks good if anomalies are rare. Read it together with average precision and ``prevalence``, the average
   precision of random scores.
 - Metrics that need both normal and abnormal items are NaN if either is missing.
@@ -20,6 +20,7 @@ cases.
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 
@@ -34,20 +35,35 @@ ScoresAndLabels = tuple[Floats, Bools]
 """Anomaly scores [N], and whether each frame or video is truly abnormal [N]."""
 
 
+class LabelledVideos(NamedTuple):
+    """The N videos that are known to be normal or abnormal.
+
+    Attributes:
+        top_k_scores: the mean of the highest sixteenth of each video's frame scores, [N].
+        max_scores: each video's highest frame score, [N].
+        is_abnormal: the ground truth, [N].
+    """
+
+    top_k_scores: Floats
+    max_scores: Floats
+    is_abnormal: Bools
+
+
 def find_video_label(case: ScoredCase, output: OutputSpec) -> float:
     """Return 1 for an abnormal video, 0 for a normal one, NaN where unknown."""
     if output.name in case.true:
         return float(case.true[output.name])
-    true = case.label_anomalies(output.name)
-    if (true > 0).any():
+    frame_labels = case.label_anomalies(output.name)
+    if (frame_labels > 0).any():
         return 1.0
-    return 0.0 if len(true) and not np.isnan(true).any() else math.nan
+    are_all_labelled = len(frame_labels) > 0 and not np.isnan(frame_labels).any()
+    return 0.0 if are_all_labelled else math.nan
 
 
 def compute_video_scores(scores: Floats) -> tuple[float, float]:
     """Return the mean of the highest sixteenth (at least one) of the scores [T], and the highest score."""
-    count = math.ceil(len(scores) / 16)
-    highest = np.sort(scores)[-count:]
+    k = math.ceil(len(scores) / 16)
+    highest = np.sort(scores)[-k:]
     return float(highest.mean()), float(highest[-1])
 
 
@@ -56,8 +72,8 @@ def _select_labelled_frames(case: ScoredCase, output: OutputSpec) -> ScoresAndLa
 
     def compute() -> ScoresAndLabels:
         true = case.label_anomalies(output.name)
-        known = ~np.isnan(true)
-        return case.predicted[output.name][known], true[known] > 0
+        is_labelled = ~np.isnan(true)
+        return case.predicted[output.name][is_labelled], true[is_labelled] > 0
 
     return compute_cached(case, ("anomaly frames", output.name), compute)
 
@@ -69,22 +85,23 @@ def pool_labelled_frames(cases: Sequence[ScoredCase], output: OutputSpec) -> Sco
     frames_by_case = [_select_labelled_frames(case, output) for case in cases]
     if not frames_by_case:
         return np.zeros(0), np.zeros(0, dtype=bool)
-    return np.concatenate([scores for scores, _ in frames_by_case]), np.concatenate(
-        [truth for _, truth in frames_by_case]
-    )
+    scores = np.concatenate([scores for scores, _ in frames_by_case])
+    is_abnormal = np.concatenate([is_abnormal for _, is_abnormal in frames_by_case])
+    return scores, is_abnormal
 
 
 def _pool_resampled_frames(cases: ResampledCases, output: OutputSpec) -> ScoresAndLabels:
     """Return the frames of a bootstrap resample, by indexing those of all cases, which are concatenated only once."""
-    scores, abnormal = cases.compute_for_pool(
+    scores, is_abnormal = cases.compute_for_pool(
         ("pooled frames", output.name), partial(pool_labelled_frames, output=output)
     )
     counts = cases.compute_for_pool(("frame counts", output.name), partial(_count_labelled_frames, output=output))
     starts_in_pool = (counts.cumsum() - counts)[cases.indices]
     resampled_counts = counts[cases.indices]
     starts_in_resample = resampled_counts.cumsum() - resampled_counts
+    # Each case is a run of consecutive frames: shift the run from its position in the resample to that in the pool.
     indices = np.arange(resampled_counts.sum()) + np.repeat(starts_in_pool - starts_in_resample, resampled_counts)
-    return scores[indices], abnormal[indices]
+    return scores[indices], is_abnormal[indices]
 
 
 def _count_labelled_frames(cases: Sequence[ScoredCase], output: OutputSpec) -> Integers:
@@ -94,15 +111,15 @@ def _count_labelled_frames(cases: Sequence[ScoredCase], output: OutputSpec) -> I
     ).astype(np.int64)
 
 
-def list_labelled_videos(cases: Sequence[ScoredCase], output: OutputSpec) -> tuple[Floats, Floats, Bools]:
-    """Return top-sixteenth and highest scores, and ground truth, [N] each, of videos known to be normal or abnormal."""
-    scores, highest, true = _stack_video_rows(cases, output).T
-    known = ~np.isnan(true)
-    return scores[known], highest[known], true[known] > 0
+def list_labelled_videos(cases: Sequence[ScoredCase], output: OutputSpec) -> LabelledVideos:
+    """Return the scores and the ground truth of the videos that are known to be normal or abnormal."""
+    top_k_scores, max_scores, labels = _stack_video_rows(cases, output).T
+    is_labelled = ~np.isnan(labels)
+    return LabelledVideos(top_k_scores[is_labelled], max_scores[is_labelled], labels[is_labelled] > 0)
 
 
 def _stack_video_rows(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats:
-    """Return both scores and the ground truth (NaN if unknown) of every video, [N,3]."""
+    """Return a row for every video, [N,3]: its top-k score, its highest score, and its label (NaN if unknown)."""
 
     def describe(case: ScoredCase) -> tuple[float, float, float]:
         return *compute_video_scores(case.predicted[output.name]), find_video_label(case, output)
@@ -111,28 +128,32 @@ def _stack_video_rows(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats
 
 
 class _FrameCurveMetric(OutputMetric):
-    """A summary of a ROC or precision-recall curve over all frames; ``per-video``: its mean over mixed videos."""
+    """The area under a ROC or precision-recall curve of frames: pooled over all videos, and the mean ``per-video``."""
 
     curve: Callable[[Floats, Bools], float]
 
-    def _average(self, cases: Sequence[ScoredCase], output: OutputSpec) -> float:
-        return mean(
-            stack_case_values(
-                cases, (self.name, output.name), lambda case: type(self).curve(*_select_labelled_frames(case, output))
-            )
-        )
+    def _average_over_videos(self, cases: Sequence[ScoredCase], output: OutputSpec) -> float:
+        """Return the mean area of the videos that have both normal and abnormal frames."""
+
+        def score_video(case: ScoredCase) -> float:
+            return type(self).curve(*_select_labelled_frames(case, output))
+
+        return mean(stack_case_values(cases, (self.name, output.name), score_video))
 
     def per_case(self, case: ScoredCase) -> dict[str, float]:
         """Return the value of the video's own frames."""
-        return {self.column(output, "per-video"): self._average([case], output) for output in self.outputs}
+        return {self.column(output, "per-video"): self._average_over_videos([case], output) for output in self.outputs}
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the pooled value and the mean over videos."""
-        return {"": type(self).curve(*pool_labelled_frames(cases, output)), "per-video": self._average(cases, output)}
+        return {
+            "": type(self).curve(*pool_labelled_frames(cases, output)),
+            "per-video": self._average_over_videos(cases, output),
+        }
 
 
 class FrameAUROC(_FrameCurveMetric):
-    """Area under the ROC curve of all frames of all videos; part ``per-video``: mean over videos with both kinds.
+    """AUROC of all frames of all videos; sub-metric ``per-video``: the mean over videos with both kinds of frames.
 
     The pooled value also depends on whether scores of different videos are comparable; the value per video only on
     whether abnormal frames stand out within their video.
@@ -142,35 +163,35 @@ class FrameAUROC(_FrameCurveMetric):
 
 
 class FrameAP(_FrameCurveMetric):
-    """Average precision of all frames of all videos; parts ``per-video``, as in `FrameAUROC`, and ``prevalence``."""
+    """Average precision of all frames; sub-metrics ``per-video``, as in `FrameAUROC`, and ``prevalence``."""
 
     curve = staticmethod(average_precision)
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the pooled value, the mean over videos, and the fraction of abnormal frames."""
-        _, abnormal = pool_labelled_frames(cases, output)
-        return super().score(cases, output) | {"prevalence": mean(abnormal.astype(np.float64))}
+        _, is_abnormal = pool_labelled_frames(cases, output)
+        return super().score(cases, output) | {"prevalence": mean(is_abnormal.astype(np.float64))}
 
 
 class VideoAUROC(OutputMetric):
-    """Area under the ROC curve of the scores of videos; part ``max``: of their highest frame scores."""
+    """Area under the ROC curve of the scores of videos; sub-metric ``max``: of their highest frame scores."""
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the AUROC of both scores."""
-        scores, highest, true = list_labelled_videos(cases, output)
-        return {"": auroc(scores, true), "max": auroc(highest, true)}
+        videos = list_labelled_videos(cases, output)
+        return {"": auroc(videos.top_k_scores, videos.is_abnormal), "max": auroc(videos.max_scores, videos.is_abnormal)}
 
 
 class VideoAP(OutputMetric):
-    """Average precision of the scores of videos; parts ``max``, of their highest frame scores, and ``prevalence``."""
+    """Average precision of video scores; sub-metrics ``max``, of their highest frame scores, and ``prevalence``."""
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the average precision of both scores, and the fraction of abnormal videos."""
-        scores, highest, true = list_labelled_videos(cases, output)
+        videos = list_labelled_videos(cases, output)
         return {
-            "": average_precision(scores, true),
-            "max": average_precision(highest, true),
-            "prevalence": mean(true.astype(np.float64)),
+            "": average_precision(videos.top_k_scores, videos.is_abnormal),
+            "max": average_precision(videos.max_scores, videos.is_abnormal),
+            "prevalence": mean(videos.is_abnormal.astype(np.float64)),
         }
 
 
@@ -182,8 +203,8 @@ class AnomalyAUROC(OutputMetric):
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the area for frames, else for videos."""
-        value = auroc(*pool_labelled_frames(cases, output))
-        return {"": auroc(*_pool_scores(cases, output, "video")) if math.isnan(value) else value}
+        frame_auroc = auroc(*pool_labelled_frames(cases, output))
+        return {"": auroc(*_pool_scores(cases, output, "video")) if math.isnan(frame_auroc) else frame_auroc}
 
 
 def choose_alarm_thresholds(output: OutputSpec, cases: Sequence[ScoredCase]) -> dict[str, float]:
@@ -199,8 +220,8 @@ def _pool_scores(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> 
     """Return the scores and labels of each labelled ``frame`` or ``video``."""
     if kind == "frame":
         return pool_labelled_frames(cases, output)
-    scores, _, is_abnormal = list_labelled_videos(cases, output)
-    return scores, is_abnormal
+    videos = list_labelled_videos(cases, output)
+    return videos.top_k_scores, videos.is_abnormal
 
 
 def _choose_threshold(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> float:
@@ -215,36 +236,47 @@ def _find_thresholds(cases: Sequence[ScoredCase], output: OutputSpec, kind: str)
 
 
 class Sensitivity(OutputMetric):
-    """Fraction of abnormal frames that raise an alarm; part ``video``: the same for abnormal videos.
+    """Fraction of abnormal frames that raise an alarm; sub-metric ``video``: the same for abnormal videos.
 
-    An alarm is a score above those of 95 % of normal frames (videos). Parts ``specificity`` and ``video-specificity``:
-    the fraction of scored normal ones that raise no alarm, 95 % if the threshold fits them.
+    An alarm is a score above those of 95 % of normal frames (videos). The sub-metrics ``specificity`` and
+    ``video-specificity`` are the fraction of normal ones that raise no alarm: 95 % if the threshold suits these cases.
     """
 
     of_alarms = True
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the sensitivity of frames and of videos, and the specificity of both."""
-        scores, is_abnormal = pool_labelled_frames(cases, output)
-        thresholds = np.repeat(_find_thresholds(cases, output, "frame"), _count_labelled_frames(cases, output))
-        top_k_scores, is_abnormal_video = _pool_scores(cases, output, "video")
-        has_video_label = ~np.isnan(_stack_video_rows(cases, output)[:, 2])
-        video_thresholds = _find_thresholds(cases, output, "video")[has_video_label]
+        frame_scores, is_abnormal_frame = pool_labelled_frames(cases, output)
+        frame_thresholds = np.repeat(_find_thresholds(cases, output, "frame"), _count_labelled_frames(cases, output))
+        sensitivity, specificity = _compute_sensitivity_specificity(frame_scores, is_abnormal_frame, frame_thresholds)
+
+        videos = list_labelled_videos(cases, output)
+        _, _, video_labels = _stack_video_rows(cases, output).T
+        video_thresholds = _find_thresholds(cases, output, "video")[~np.isnan(video_labels)]
+        video_sensitivity, video_specificity = _compute_sensitivity_specificity(
+            videos.top_k_scores, videos.is_abnormal, video_thresholds
+        )
         return {
-            "": fraction_above(scores[is_abnormal], thresholds[is_abnormal]),
-            "video": fraction_above(top_k_scores[is_abnormal_video], video_thresholds[is_abnormal_video]),
-            "specificity": 1 - fraction_above(scores[~is_abnormal], thresholds[~is_abnormal]),
-            "video-specificity": 1
-            - fraction_above(top_k_scores[~is_abnormal_video], video_thresholds[~is_abnormal_video]),
+            "": sensitivity,
+            "video": video_sensitivity,
+            "specificity": specificity,
+            "video-specificity": video_specificity,
         }
+
+
+def _compute_sensitivity_specificity(scores: Floats, is_abnormal: Bools, thresholds: Floats) -> tuple[float, float]:
+    """Return the sensitivity and the specificity of scores [N], each of which has its own alarm threshold [N]."""
+    sensitivity = fraction_above(scores[is_abnormal], thresholds[is_abnormal])
+    specificity = 1 - fraction_above(scores[~is_abnormal], thresholds[~is_abnormal])
+    return sensitivity, specificity
 
 
 class DetectionDelay(OutputMetric):
     """Frames from the onset of an anomaly to the first alarm at or after it, or else to the end of the video.
 
     The onset is a video's first frame annotated as abnormal. An alarm is a score above those of 95 % of normal frames
-    (`find_alarm_threshold`). Parts: ``seconds``, for videos with a known frame rate, and ``missed``, the fraction of
-    videos with an onset but no alarm after it. Earlier alarms do not count.
+    (`find_alarm_threshold`). Sub-metrics: ``seconds``, for videos with a known frame rate, and ``missed``, the fraction
+    of videos with an onset but no alarm after it. Earlier alarms do not count.
     """
 
     of_alarms = True
@@ -254,30 +286,43 @@ class DetectionDelay(OutputMetric):
         thresholds = _find_thresholds(cases, output, "frame")
         onsets = stack_case_values(cases, ("onset", output.name), partial(_find_onset, output=output))
         is_scored = (onsets >= 0) & ~np.isnan(thresholds)
-        if (_stack_fixed_thresholds(cases, output, "frame") == thresholds).all():  # fixed: the same in every resample
-            delays = stack_case_values(
-                cases,
-                ("delay", output.name),
-                lambda case: _measure_delay(case, output, _get_fixed_threshold(case, output)),
-            )
-        else:
-            delays = np.full(len(thresholds), math.nan)
-            for index in np.flatnonzero(is_scored).tolist():
-                delays[index] = _measure_delay(cases[index], output, thresholds[index])
+        delays = _measure_delays(cases, output, thresholds, is_scored)
         is_missed = np.isnan(delays)
         lengths = stack_case_values(cases, ("length", output.name), lambda case: len(case.predicted[output.name]))
         delays = np.where(is_missed, lengths - onsets, delays)
-        seconds = delays / stack_case_values(cases, "fps", lambda case: case.fps)
-        has_timestamps = stack_case_values(cases, "uneven", lambda case: case.times_s is not None) > 0
-        for index in np.flatnonzero(has_timestamps & is_scored).tolist():
-            times = np.asarray(cases[index].times_s)
-            onset = int(onsets[index])
-            seconds[index] = times[min(onset + int(delays[index]), len(times) - 1)] - times[onset]
+        delays_s = _convert_delays_to_seconds(cases, onsets, delays, is_scored)
         return {
             "": mean(delays[is_scored]),
-            "seconds": mean(seconds[is_scored]),
-            "missed": mean(is_missed[is_scored] * 1.0),
+            "seconds": mean(delays_s[is_scored]),
+            "missed": mean(is_missed[is_scored].astype(np.float64)),
         }
+
+
+def _measure_delays(cases: Sequence[ScoredCase], output: OutputSpec, thresholds: Floats, is_scored: Bools) -> Floats:
+    """Return the delay of each case in frames, [N]; NaN without an onset or an alarm."""
+    are_thresholds_fixed = (_stack_fixed_thresholds(cases, output, "frame") == thresholds).all()
+    if are_thresholds_fixed:  # a delay is then the same in every bootstrap resample, and can be cached
+        return stack_case_values(
+            cases,
+            ("delay", output.name),
+            lambda case: _measure_delay(case, output, _get_fixed_threshold(case, output)),
+        )
+    delays = np.full(len(thresholds), math.nan)
+    for index in np.flatnonzero(is_scored).tolist():
+        delays[index] = _measure_delay(cases[index], output, thresholds[index])
+    return delays
+
+
+def _convert_delays_to_seconds(cases: Sequence[ScoredCase], onsets: Floats, delays: Floats, is_scored: Bools) -> Floats:
+    """Convert delays [N] from frames to seconds: by a video's timestamps if it has any, else by its frame rate."""
+    delays_s = delays / stack_case_values(cases, "fps", lambda case: case.fps)
+    has_timestamps = stack_case_values(cases, "uneven", lambda case: case.times_s is not None) > 0
+    for index in np.flatnonzero(has_timestamps & is_scored).tolist():
+        times_s = np.asarray(cases[index].times_s)
+        onset = int(onsets[index])
+        alarm_frame = min(onset + int(delays[index]), len(times_s) - 1)
+        delays_s[index] = times_s[alarm_frame] - times_s[onset]
+    return delays_s
 
 
 def _stack_fixed_thresholds(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> Floats:
@@ -293,12 +338,12 @@ def _get_fixed_threshold(case: ScoredCase, output: OutputSpec, kind: str = "fram
 
 def _find_onset(case: ScoredCase, output: OutputSpec) -> int:
     """Return the first abnormal frame; -1 if there is none."""
-    abnormal = np.flatnonzero(case.label_anomalies(output.name) > 0)
-    return int(abnormal[0]) if len(abnormal) else -1
+    abnormal_frames = np.flatnonzero(case.label_anomalies(output.name) > 0)
+    return int(abnormal_frames[0]) if len(abnormal_frames) else -1
 
 
 def _measure_delay(case: ScoredCase, output: OutputSpec, threshold: float) -> float:
     """Return the frames from the onset to the first alarm at or after it; NaN if either is missing."""
     onset = compute_cached(case, ("onset", output.name), partial(_find_onset, case, output))
-    alarms = case.predicted[output.name][onset:] > threshold
-    return float(alarms.argmax()) if onset >= 0 and alarms.any() else math.nan
+    is_alarm = case.predicted[output.name][onset:] > threshold
+    return float(is_alarm.argmax()) if onset >= 0 and is_alarm.any() else math.nan

@@ -9,6 +9,7 @@ Conventions:
   multilabel outputs it is the mean over labels.
 - A metric that needs cases with and without a class (AUROC) is NaN if either is missing. Means skip NaN.
 - A metric with values per case is their mean.
+- ``score`` returns the main value under ``""``, and sub-metrics, such as one per class, under their names.
 """
 
 import math
@@ -48,7 +49,7 @@ class Accuracy(OutputMetric):
 
 
 class MacroAverage(OutputMetric):
-    """The mean over classes, or labels, of a rate such as F1; parts: each class.
+    """The mean over classes, or labels, of a rate such as F1; sub-metrics: each class.
 
     Args:
         rate: takes a confusion matrix [K,K], and returns the value of each class [K].
@@ -61,7 +62,8 @@ class MacroAverage(OutputMetric):
 
     def score_label(self, counts: Integers) -> float:
         """Return the value of a label, given its confusion matrix [2,2]: by default, that of its presence."""
-        return float(self.rate(counts)[1])
+        _, rate_of_presence = self.rate(counts)
+        return float(rate_of_presence)
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean over classes, and each class."""
@@ -85,11 +87,15 @@ class RecallAbsentZero(MacroAverage):
 
     def score_label(self, counts: Integers) -> float:
         """Return 0 for a label that is never true, predicted or not."""
-        return 0.0 if counts[0].any() and not counts[1].any() else super().score_label(counts)
+        negative_counts, positive_counts = counts
+        is_never_true = negative_counts.any() and not positive_counts.any()
+        return 0.0 if is_never_true else super().score_label(counts)
 
 
 def _recall_or_zero(counts: Integers) -> Floats:
-    return np.where((counts.sum(0) > 0) & (counts.sum(1) == 0), 0.0, compute_recall(counts))
+    """Return the recall of each class [K], given a confusion matrix with true classes as rows."""
+    is_predicted_but_never_true = (counts.sum(0) > 0) & (counts.sum(1) == 0)
+    return np.where(is_predicted_but_never_true, 0.0, compute_recall(counts))
 
 
 build_f1 = partial(MacroAverage, compute_f1)
@@ -110,7 +116,7 @@ build_recall = partial(
 
 
 class AUROC(OutputMetric):
-    """Area under the ROC curve; with several classes, the mean over each against all others; parts: each class.
+    """Area under the ROC curve; with several classes, the one-vs-rest mean, and each class as a sub-metric.
 
     A class that all cases or no cases have is skipped; NaN if that holds for every class.
     """
@@ -122,23 +128,23 @@ class AUROC(OutputMetric):
 
 
 class AveragePrecision(OutputMetric):
-    """Average precision; with several classes, the mean over each against all others; parts: each class.
+    """Average precision; with several classes, the one-vs-rest mean, and each class as a sub-metric.
 
-    Further part ``prevalence``: what random scores would reach. Both means run over the classes that some cases have
-    and others lack; NaN if there is none.
+    The sub-metric ``prevalence`` is what random scores would reach. Both means run over the classes that some cases
+    have and others lack; NaN if there is none.
     """
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean over classes, each class, and the prevalence of each."""
         binary_tasks = list_binary_problems(output, *stack_predictions(cases, output))
-        values = {name: average_precision(scores, true) for name, scores, true in binary_tasks}
+        precisions = {name: average_precision(scores, true) for name, scores, true in binary_tasks}
         prevalences = {
-            name: math.nan if math.isnan(values[name]) else float(true.mean()) for name, _, true in binary_tasks
+            name: math.nan if math.isnan(precisions[name]) else float(true.mean()) for name, _, true in binary_tasks
         }
-        parts = {"": mean(list(values.values())), "prevalence": mean(list(prevalences.values()))}
+        metric_values = {"": mean(list(precisions.values())), "prevalence": mean(list(prevalences.values()))}
         if len(binary_tasks) > 1:
-            parts |= values | {f"prevalence/{name}": prevalence for name, prevalence in prevalences.items()}
-        return parts
+            metric_values |= precisions | {f"prevalence/{name}": prevalence for name, prevalence in prevalences.items()}
+        return metric_values
 
 
 class GradeMAE(OutputMetric):
@@ -165,5 +171,8 @@ class Kappa(OutputMetric):
         counts = compute_confusion_matrix(true, task_of(output).decide(predicted), len(output.classes))
         grades = np.arange(len(counts))
         weights = (grades[:, None] - grades) ** 2
-        expected = (weights * np.outer(counts.sum(1), counts.sum(0))).sum()
-        return {"": float(1 - (weights * counts).sum() * counts.sum() / expected) if expected else math.nan}
+        expected_disagreement = (weights * np.outer(counts.sum(1), counts.sum(0))).sum()  # times the number of cases
+        if not expected_disagreement:
+            return {"": math.nan}
+        observed_disagreement = (weights * counts).sum() * counts.sum()
+        return {"": float(1 - observed_disagreement / expected_disagreement)}

@@ -14,14 +14,19 @@ those with the largest and smallest annotated ventricle. The prediction is measu
 percent, 100 (EDV - ESV) / EDV. EF needs no pixel spacing if pixels are square; volumes and the biplane value do.
 
 Annotation and prediction both pass the plausibility checks of `medvid.measuring.gate`. A value that fails them is
-*withheld*: it is NaN, and the column ``withheld/<metric>`` gives the reason. In arrays, the axis ``side`` has the
-annotation at index 0 and the prediction at index 1.
+*withheld*: it is NaN, and the column ``withheld/<metric>`` gives the reason.
+
+The metric runs in four steps: `per_frame` cuts each outline into discs, `per_case` computes the volumes and the EF,
+`across` pairs the two views of a study, and `summarise` computes the agreement over all cases.
+
+Axes of arrays: ``source`` is annotation, then prediction; ``phase`` is end diastole, then end systole; ``disc`` is the
+20 diameters, then the length of the long axis.
 """
 
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -55,7 +60,12 @@ from medvid_core.metrics import Metric, ScoredFrames
 from medvid_core.specs import OutputSpec
 
 QUANTITIES = ("", "edv", "esv")
-"""The ejection fraction itself, and the volumes."""
+"""The column suffixes of the ejection fraction (none), the end-diastolic volume and the end-systolic volume."""
+
+# Indices on the axis ``source``.
+_ANNOTATION = 0
+_PREDICTION = 1
+_NUM_SOURCES = 2
 
 _BIPLANE_VIEWS = ["a2c", "a4c"]
 # The cardiac phase of a frame; 0 is neither end diastole nor end systole.
@@ -66,6 +76,20 @@ _MIN_UNTIMED_CLIP_FRAMES = 5
 """Fewer frames without timestamps are treated as stills that a person picked, and not as a clip."""
 _REASONS: tuple[str, ...] = ("", *Reason)
 """Why a value is withheld. A metric's steps pass on only numbers, so a reason is coded by its index here; 0 is none."""
+
+
+class EdEsFrames(NamedTuple):
+    """The end-diastolic and end-systolic frames of a case, and why they cannot be measured.
+
+    Attributes:
+        indices: the two frames; empty if the view is unsuitable or there are no two such frames.
+        true_reason: why the annotated value is withheld; empty if it is not.
+        predicted_reason: the same for the predicted value.
+    """
+
+    indices: list[int]
+    true_reason: str
+    predicted_reason: str
 
 
 class VentricleMetric(Metric):
@@ -80,75 +104,69 @@ class VentricleMetric(Metric):
         self.lv_label = find_left_ventricle_class(next(output for output in outputs if output.task == "segmentation"))
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        """Return the discs [T,2,DISCS+1] and reason codes [T,2] of both sides, and the other inputs of the checks."""
-        measurements = compute_cached(frames, ("ventricle", self.lv_label), lambda: self._outline_frames(frames))
-        return {f"{self.name}/{part}": torch.from_numpy(values) for part, values in measurements.items()}
+        """Return the arrays of `_measure_frames` as columns of this metric."""
+        measurements = compute_cached(frames, ("ventricle", self.lv_label), lambda: self._measure_frames(frames))
+        return {f"{self.name}/{key}": torch.from_numpy(values) for key, values in measurements.items()}
 
-    def _outline_frames(self, frames: ScoredFrames) -> dict[str, Floats]:
+    def _measure_frames(self, frames: ScoredFrames) -> dict[str, Floats]:
+        """Measure the ventricle in the frames that may be end diastole or end systole.
+
+        Returns:
+            ``discs`` [T,source,disc]: NaN for the other frames.
+            ``faults`` [T,source]: the code of the reason why an outline cannot be measured.
+            ``elongation`` [T]: of the annotated ventricle; measured only if the view is unknown.
+            ``phase`` [T]: see `label_cardiac_phases`.
+            ``mm`` [T]: 1 if the discs are in mm, 0 if they are in pixels.
+            ``clip`` [T,3]: `_describe_clip`, repeated for every frame.
+        """
         phases = label_cardiac_phases(frames)
-        case = frames.case
         num_frames = len(frames.mask)
-        window = frames.window or Box(0, 0, *frames.mask.shape[1:])
-        zoom = (window.height / frames.mask.shape[1], window.width / frames.mask.shape[2])
-        pixel = find_pixel_size(frames)
-        discs = np.full((num_frames, 2, NUM_DISCS + 1), math.nan)
-        faults = np.zeros((num_frames, 2))
+        pixel_size = find_pixel_size(frames)
+        discs = np.full((num_frames, _NUM_SOURCES, NUM_DISCS + 1), math.nan)
+        reason_codes = np.zeros((num_frames, _NUM_SOURCES))
         elongations = np.full(num_frames, math.nan)
         for index in np.flatnonzero(phases).tolist():
-            for side, (classes, surroundings) in enumerate(describe_true_and_predicted(frames, index, self.outputs[0])):
-                mask = classes == self.lv_label
-                discs[index, side], fault = measure_outline(mask, pixel, surroundings)
-                if case and case.regions and not fault:
-                    # Ultrasound regions can differ in scale: the ventricle must lie in one with the assumed spacing.
-                    region_spacing = case.spacing_at(np.argwhere(keep_largest_component(mask)) * zoom + window[:2])
-                    has_assumed_scale = (
-                        region_spacing
-                        and frames.spacing
-                        and is_same_scale((region_spacing[0] * zoom[0], region_spacing[1] * zoom[1]), frames.spacing)
-                    )
-                    fault = "" if has_assumed_scale else Reason.REGIONS
-                faults[index, side] = _REASONS.index(fault)
-            if case and not gate.get_view(case):
-                elongations[index] = measure_elongation(frames.mask_array[index] == self.lv_label, pixel)
-        # The reason code of the view, the number of frames and the duration in seconds.
-        clip = (
-            [_REASONS.index(gate.view_obstacle(case)), case.frames, get_duration_s(case) or math.nan]
-            if case
-            else [0] * 3
-        )
+            label_maps = describe_true_and_predicted(frames, index, self.outputs[0])
+            for source, (label_map, surroundings) in enumerate(label_maps):
+                ventricle = label_map == self.lv_label
+                discs[index, source], reason = measure_outline(ventricle, pixel_size, surroundings)
+                if not reason and not _has_assumed_spacing(ventricle, frames):
+                    reason = Reason.REGIONS
+                reason_codes[index, source] = _REASONS.index(reason)
+            if frames.case and not gate.get_view(frames.case):
+                elongations[index] = measure_elongation(frames.mask_array[index] == self.lv_label, pixel_size)
         return {
             "discs": discs,
-            "faults": faults,
+            "faults": reason_codes,
             "elongation": elongations,
             "phase": phases,
             "mm": np.full(num_frames, float(frames.spacing is not None)),
-            "clip": np.tile(np.array(clip, np.float64), (num_frames, 1)),
+            "clip": np.tile(_describe_clip(frames.case), (num_frames, 1)),
         }
 
-    def find_ed_and_es(self, values: Mapping[str, Floats]) -> tuple[list[int], list[str]]:
-        """Return the indices of end diastole and end systole, and why annotation and prediction are withheld.
+    def find_ed_and_es(self, values: Mapping[str, Floats]) -> EdEsFrames:
+        """Select end diastole and end systole from the columns of `per_frame`, and check that they can be measured."""
+        columns = _strip_metric_name(values)
+        view_reason_code, num_frames, duration_s = columns["clip"][0]
+        true_volumes = np.array([compute_volume_ml(discs, discs) for discs in columns["discs"][:, _ANNOTATION]])
+        indices = list(select_ed_and_es(columns["phase"], true_volumes) or ())
+        if view_reason_code or not indices:
+            reason = _REASONS[int(view_reason_code)] or Reason.ONE_FRAME
+            return EdEsFrames([], true_reason=reason, predicted_reason=reason)
 
-        There are no indices if the view is unsuitable or there are no two such frames. An empty reason means none.
-        """
-        columns = {name.rpartition("/")[2]: column for name, column in values.items()}
-        view_code, num_frames, seconds = columns["clip"][0]
-        true_volumes = np.array([compute_volume_ml(discs[0], discs[0]) for discs in columns["discs"]])
-        ends = list(select_ed_and_es(columns["phase"], true_volumes) or ())
-        if view_code or not ends:
-            return [], [_REASONS[int(view_code)] or Reason.ONE_FRAME] * 2
-        true_reason, predicted_reason = (
-            _REASONS[int(ed_code or es_code)] or explain_area_mismatch(columns["discs"][ends, side])
-            for side, (ed_code, es_code) in enumerate(columns["faults"][ends].T)
-        )
-        true_reason = true_reason or gate.shape_obstacle(columns["elongation"][ends])
+        true_reason = _check_outlines(columns, indices, _ANNOTATION)
+        predicted_reason = _check_outlines(columns, indices, _PREDICTION)
+        true_reason = true_reason or gate.shape_obstacle(columns["elongation"][indices])
+
         # A person chose the frames if only some are annotated. If all are, nothing guarantees a complete beat.
-        is_hand_picked = (
-            columns["phase"][0] != _UNKNOWN or len(true_volumes) < num_frames or np.isnan(true_volumes).any()
-        )
-        is_clip = num_frames > 2 and not (math.isnan(seconds) and num_frames < _MIN_UNTIMED_CLIP_FRAMES)
-        if not true_reason and not is_hand_picked and is_clip:
-            true_reason = beat_obstacle(true_volumes, None if math.isnan(seconds) else seconds)
-        return ends, [true_reason, true_reason or predicted_reason]
+        has_named_phases = columns["phase"][0] != _UNKNOWN
+        is_partly_annotated = len(true_volumes) < num_frames or np.isnan(true_volumes).any()
+        is_hand_picked = has_named_phases or is_partly_annotated
+        is_timed = not math.isnan(duration_s)
+        is_clip = num_frames > 2 and (is_timed or num_frames >= _MIN_UNTIMED_CLIP_FRAMES)
+        if not true_reason and is_clip and not is_hand_picked:
+            true_reason = beat_obstacle(true_volumes, duration_s if is_timed else None)
+        return EdEsFrames(indices, true_reason, predicted_reason=true_reason or predicted_reason)
 
     def criterion(self, summary: Mapping[str, float]) -> float:
         """Return the mean error, in which a case without a predicted value counts as wrong by 100."""
@@ -159,11 +177,17 @@ class VentricleMetric(Metric):
 class EjectionFraction(VentricleMetric):
     """Absolute error of the EF by summation of discs, in percentage points.
 
-    Columns of a case: the error, ``true`` and ``predicted``, also for ``edv`` and ``esv`` (ml); with the prefix
-    ``biplane/``, the same for the two views of a study together, in the row of its first case. Over cases: mean
-    absolute error, ``bias`` (mean of predicted - true), ``lower`` and ``upper`` limits of agreement (bias ∓ 1.96 SD,
-    n - 1), ``rmse``, ``correlation`` (Pearson's), ``slope`` of predicted on true, for each of these; ``undefined``:
-    fraction of the cases with a true but no predicted EF, because the ventricle is missing or the value is withheld.
+    Columns of a case:
+
+    - The error, ``true`` and ``predicted``; the same under ``edv/`` and ``esv/`` for the volumes, in ml.
+    - Under ``biplane/``, all of these for the two views of a study together, in the row of its first case.
+
+    Over all cases, for the EF and for each volume:
+
+    - The mean absolute error, ``rmse``, Pearson's ``correlation``, and the ``slope`` of predicted on true.
+    - ``bias`` (mean of predicted - true), and the ``lower`` and ``upper`` limits of agreement (bias ∓ 1.96 SD, n - 1).
+    - ``undefined``: the fraction of the cases with a true but no predicted value, because the ventricle is missing or
+      the value is withheld.
     """
 
     def compute_volume_ml(self, first_view: Floats, second_view: Floats) -> float:
@@ -171,89 +195,104 @@ class EjectionFraction(VentricleMetric):
         return compute_volume_ml(first_view, second_view)
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
-        """Return the columns of a case, and arrays for `across`.
+        """Return the columns of a case, and these arrays for `across`.
 
-        These are ``discs`` (end diastole and end systole, [2,2,DISCS+1]); ``reasons`` (annotation and prediction, each
-        for EF and volumes, [2,2]); ``elongation`` [2], which is NaN if the view is known; and ``swapped``, only if the
-        named frames were exchanged.
+        - ``discs`` [phase,source,disc]: only if they are in mm, and the annotation can be measured.
+        - ``reasons`` [source,2]: the reason codes of the EF and of the volumes.
+        - ``elongation`` [phase]: NaN if the view is known.
+        - ``swapped`` [phase]: the two frames, only if the data name them in the wrong order.
         """
         if not values:
             return {}
-        columns = {name.rpartition("/")[2]: column for name, column in values.items()}
-        ends, (true_reason, predicted_reason) = self.find_ed_and_es(values)
-        if not ends:
-            return self._make_columns_with_reasons([gate.withhold_function(true_reason)] * 2)
-        in_mm = bool(columns["mm"][0])
-        discs = columns["discs"][ends]
-        true, predicted = self._compute_ef_and_volumes(discs, discs, in_mm)
-        obstacle = true_reason or true.ef.reason
-        if obstacle:
-            true = predicted = gate.withhold_function(obstacle)
-        elif predicted_reason:
-            predicted = gate.withhold_function(predicted_reason)
-            discs[:, 1] = math.nan
+        columns = _strip_metric_name(values)
+        ed_es = self.find_ed_and_es(values)
+        if not ed_es.indices:
+            return self._make_columns_with_reasons(_withhold_both(ed_es.true_reason))
+
+        is_in_mm = bool(columns["mm"][0])
+        discs = columns["discs"][ed_es.indices]
+        true, predicted = self._compute_ef_and_volumes(discs, discs, is_in_mm)
+        true_reason = ed_es.true_reason or true.ef.reason
+        if true_reason:
+            true, predicted = _withhold_both(true_reason)
+        elif ed_es.predicted_reason:
+            predicted = gate.withhold_function(ed_es.predicted_reason)
+            discs[:, _PREDICTION] = math.nan
+
         row = self._make_columns_with_reasons([true, predicted])
-        if in_mm and not obstacle:
+        if is_in_mm and not true_reason:
             row[f"{self.name}/discs"] = discs
-        if columns["phase"][ends[0]] == _ES and not obstacle:
-            row[f"{self.name}/swapped"] = np.array(ends, np.float64)
-        row[f"{self.name}/elongation"] = columns["elongation"][ends]
+        are_phases_swapped = columns["phase"][ed_es.indices[0]] == _ES
+        if are_phases_swapped and not true_reason:
+            row[f"{self.name}/swapped"] = np.array(ed_es.indices, np.float64)
+        row[f"{self.name}/elongation"] = columns["elongation"][ed_es.indices]
         return row
 
     def _compute_ef_and_volumes(
         self, first_view: Floats, second_view: Floats, in_mm: bool
     ) -> list[gate.VentricularFunction]:
-        """Return EF and volumes of both sides from two views' discs [2,2,DISCS+1]; a single view is given twice."""
-        volumes = [
-            [self.compute_volume_ml(first_view[phase, side], second_view[phase, side]) for phase in range(2)]
-            for side in range(2)
-        ]
-        return [gate.validate_volumes(edv, esv, in_mm) for edv, esv in volumes]
+        """Return the true and the predicted EF and volumes, from two views [phase,source,disc] or one given twice."""
+        results = []
+        for source in (_ANNOTATION, _PREDICTION):
+            edv, esv = map(self.compute_volume_ml, first_view[:, source], second_view[:, source], strict=True)
+            results.append(gate.validate_volumes(edv, esv, in_mm))
+        return results
 
     def _make_columns_with_reasons(self, results: Sequence[gate.VentricularFunction]) -> dict[str, float | Floats]:
-        codes = [[_REASONS.index(measurement.reason) for measurement in result[:2]] for result in results]
-        reasons = np.array(codes, np.float64)
-        return {**self._make_columns("", results), f"{self.name}/reasons": reasons}
+        """Return the single-view columns of the true and the predicted result, and their reason codes [source,2]."""
+        codes = [[_REASONS.index(result.ef.reason), _REASONS.index(result.edv.reason)] for result in results]
+        return {**self._make_columns("", results), f"{self.name}/reasons": np.array(codes, np.float64)}
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
-        """Record what was withheld, and add the biplane columns if a study has one two- and one four-chamber view.
+        """Complete the rows, in place, with what can be decided only from all cases together."""
+        self._withhold_if_mostly_short_axis(rows)
+        self._add_explanations(rows)
+        self._add_biplane_columns(rows, cases)
 
-        A short-axis slice can be oblong: if most ventricles of unknown views are round, none of them is measured.
-        """
-        elongation_column = f"{self.name}/elongation"
-        unknown_views = [row for row in rows if elongation_column in row and not np.isnan(row[elongation_column]).any()]
-        oblong_views = [row for row in unknown_views if not gate.shape_obstacle(row[elongation_column])]
-        if 2 * len(oblong_views) < len(unknown_views):
-            for row in oblong_views:
-                row |= self._make_columns_with_reasons([gate.withhold_function(Reason.MOSTLY_ROUND)] * 2)
+    def _withhold_if_mostly_short_axis(self, rows: Sequence[dict[str, Any]]) -> None:
+        """Withhold every case of unknown view if most have a round ventricle: a short-axis slice can be oblong too."""
+        column = f"{self.name}/elongation"
+        unknown_view_rows = [row for row in rows if column in row and not np.isnan(row[column]).any()]
+        oblong_rows = [row for row in unknown_view_rows if not gate.shape_obstacle(row[column])]
+        are_mostly_round = 2 * len(oblong_rows) < len(unknown_view_rows)
+        if are_mostly_round:
+            for row in oblong_rows:
+                row |= self._make_columns_with_reasons(_withhold_both(Reason.MOSTLY_ROUND))
+
+    def _add_explanations(self, rows: Sequence[dict[str, Any]]) -> None:
+        """Add text columns that say why a value was withheld, and that two named frames were swapped."""
         for row in rows:
-            explanation = _format_reasons(row.get(f"{self.name}/reasons", np.zeros((2, 2))))
+            explanation = _format_reasons(row.get(f"{self.name}/reasons", np.zeros((_NUM_SOURCES, 2))))
             if explanation:
                 row[WITHHELD + self.name] = explanation
             if f"{self.name}/swapped" in row:
                 row[SWAPPED + self.name] = "ed_frame and es_frame"
-        biplane_results = dict(self._measure_biplane(rows, cases))
-        if not biplane_results:
+
+    def _add_biplane_columns(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
+        """Add the biplane columns if any study has one two- and one four-chamber view; they are NaN in other rows."""
+        results_by_row = dict(self._measure_biplane(rows, cases))
+        if not results_by_row:
             return
         for index, row in enumerate(rows):
             if self.name in row:
-                row |= self._make_columns("biplane", biplane_results.get(index, [gate.withhold_function("")] * 2))
+                row |= self._make_columns("biplane", results_by_row.get(index, _withhold_both(reason="")))
 
     def _measure_biplane(
         self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]
     ) -> Iterator[tuple[int, list[gate.VentricularFunction]]]:
         """Yield the index of a study's first row, with the biplane values of annotation and prediction."""
-        studies: dict[tuple[str, str], list[int]] = {}
+        row_indices_by_study: dict[tuple[str, str], list[int]] = {}
         for index, (row, case) in enumerate(zip(rows, cases, strict=True)):
             if case.study_id and gate.get_view(case) in _BIPLANE_VIEWS and f"{self.name}/discs" in row:
-                studies.setdefault((case.group_id, case.study_id), []).append(index)
-        for pair in studies.values():
-            if sorted(gate.get_view(cases[index]) for index in pair) == _BIPLANE_VIEWS:
-                first_view, second_view = (rows[index][f"{self.name}/discs"] for index in pair)
-                yield pair[0], self._compute_ef_and_volumes(first_view, second_view, True)
+                row_indices_by_study.setdefault((case.group_id, case.study_id), []).append(index)
+        for row_indices in row_indices_by_study.values():
+            views = sorted(gate.get_view(cases[index]) for index in row_indices)
+            if views == _BIPLANE_VIEWS:
+                first_view, second_view = (rows[index][f"{self.name}/discs"] for index in row_indices)
+                yield row_indices[0], self._compute_ef_and_volumes(first_view, second_view, in_mm=True)
 
     def _make_columns(self, views: str, results: Sequence[gate.VentricularFunction]) -> dict[str, float]:
-        """Return the columns of a case from what is measured in annotation and prediction."""
+        """Return the columns of the true and the predicted result; ``views`` is ``biplane``, or empty for one view."""
         columns = {}
         for quantity, true_measurement, predicted_measurement in zip(QUANTITIES, *results, strict=True):
             true = true_measurement.value
@@ -279,9 +318,9 @@ class AreaLengthEjectionFraction(EjectionFraction):
     def compute_volume_ml(self, first_view: Floats, second_view: Floats) -> float:
         """Return the volume from the discs [DISCS+1] of two views in mm; without a unit if measured in pixels."""
         areas = [discs[:NUM_DISCS].sum() * discs[NUM_DISCS] / NUM_DISCS for discs in (first_view, second_view)]
-        return (
-            float(8 * areas[0] * areas[1] / (3 * math.pi * min(first_view[NUM_DISCS], second_view[NUM_DISCS]))) / 1000
-        )
+        shorter_long_axis = min(first_view[NUM_DISCS], second_view[NUM_DISCS])
+        volume_mm3 = float(8 * areas[0] * areas[1] / (3 * math.pi * shorter_long_axis))
+        return volume_mm3 / 1000
 
 
 class CamusEjectionFraction(EjectionFraction):
@@ -293,8 +332,9 @@ class CamusEjectionFraction(EjectionFraction):
     def _compute_ef_and_volumes(
         self, first_view: Floats, second_view: Floats, in_mm: bool
     ) -> list[gate.VentricularFunction]:
-        views = np.array([first_view, second_view])
-        views[..., NUM_DISCS] = views[..., NUM_DISCS].max((0, 1))
+        views = np.array([first_view, second_view])  # [view,phase,source,disc]
+        long_axes = views[..., NUM_DISCS]
+        views[..., NUM_DISCS] = long_axes.max(axis=(0, 1))
         return super()._compute_ef_and_volumes(views[0], views[1], in_mm)
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
@@ -304,6 +344,46 @@ class CamusEjectionFraction(EjectionFraction):
             stated = case.targets.get("ejection_fraction")
             if self.name in row and isinstance(stated, float):
                 row[f"{self.name}/stated"] = stated
+
+
+def _strip_metric_name(values: Mapping[str, Floats]) -> dict[str, Floats]:
+    """Return columns under their last component: ``<metric>/discs`` becomes ``discs``."""
+    return {name.rpartition("/")[2]: column for name, column in values.items()}
+
+
+def _withhold_both(reason: str) -> list[gate.VentricularFunction]:
+    """Return a withheld result for both the annotation and the prediction."""
+    return [gate.withhold_function(reason)] * _NUM_SOURCES
+
+
+def _describe_clip(case: Case | None) -> Floats:
+    """Return the reason code of an unsuitable view, the number of frames, and the duration in seconds or NaN."""
+    if not case:
+        return np.zeros(3)
+    view_reason_code = _REASONS.index(gate.view_obstacle(case))
+    return np.array([view_reason_code, case.frames, get_duration_s(case) or math.nan], np.float64)
+
+
+def _has_assumed_spacing(ventricle: Array, frames: ScoredFrames) -> bool:
+    """Whether ``frames.spacing`` holds where a mask [H,W] lies: the regions of an ultrasound image differ in scale."""
+    case = frames.case
+    if not case or not case.regions:
+        return True
+    height, width = frames.mask.shape[1:]
+    window = frames.window or Box(0, 0, height, width)
+    row_zoom = window.height / height
+    column_zoom = window.width / width
+    source_pixels = np.argwhere(keep_largest_component(ventricle)) * (row_zoom, column_zoom) + window[:2]
+    region_spacing = case.spacing_at(source_pixels)
+    if not region_spacing or not frames.spacing:
+        return False
+    return is_same_scale((region_spacing[0] * row_zoom, region_spacing[1] * column_zoom), frames.spacing)
+
+
+def _check_outlines(columns: Mapping[str, Floats], indices: list[int], source: int) -> str:
+    """Return why the outlines of one source at end diastole and end systole cannot be measured; empty if they can."""
+    ed_code, es_code = columns["faults"][indices, source]
+    return _REASONS[int(ed_code or es_code)] or explain_area_mismatch(columns["discs"][indices, source])
 
 
 def find_pixel_size(frames: ScoredFrames) -> tuple[float, float]:
@@ -317,7 +397,7 @@ def find_pixel_size(frames: ScoredFrames) -> tuple[float, float]:
 def describe_true_and_predicted(
     frames: ScoredFrames, index: int, output: OutputSpec
 ) -> list[tuple[Array, Surroundings]]:
-    """Return the classes [H,W] of a frame with their surroundings, in annotation and prediction."""
+    """Return a frame's annotated and predicted label map [H,W], each with what surrounds the ventricle; cached."""
     return compute_cached(frames, ("surroundings", index), lambda: _describe_true_and_predicted(frames, index, output))
 
 
@@ -335,7 +415,7 @@ def _describe_true_and_predicted(
 
 
 def _find_sector(frames: ScoredFrames) -> Sector | None:
-    """Return the sector, if these arrays show the whole frames of a video."""
+    """Return the ultrasound sector (the fan); None if the view is unsuitable or the frames are cropped."""
     case = frames.case
     if case is None or "video" not in case.streams or gate.view_obstacle(case):
         return None
@@ -343,12 +423,12 @@ def _find_sector(frames: ScoredFrames) -> Sector | None:
     return find_sector(case, frames.mask_array.shape[1:]) if is_whole else None
 
 
-def _format_reasons(reasons: Floats) -> str:
-    """Return what was withheld and why, given the reasons [annotation and prediction, EF and volumes]."""
+def _format_reasons(reason_codes: Floats) -> str:
+    """Return the first withheld value and its reason, given the codes [source,2] of the EF and of the volumes."""
     for column, quantity in enumerate(("EF", "volumes")):
-        for side, side_name in enumerate(("true", "predicted")):
-            if reasons[side, column]:
-                return f"{side_name} {quantity}: {_REASONS[int(reasons[side, column])]}"
+        for source, source_name in enumerate(("true", "predicted")):
+            if reason_codes[source, column]:
+                return f"{source_name} {quantity}: {_REASONS[int(reason_codes[source, column])]}"
     return ""
 
 
@@ -360,10 +440,11 @@ def _join_column_name(*parts: str) -> str:
 def label_cardiac_phases(frames: ScoredFrames) -> Floats:
     """Return each frame's phase [T]: `_ED`, `_ES` or 0; all `_UNKNOWN` unless the data name and annotate both."""
     case = frames.case
-    named = get_annotated_ed_es_frames(case) if case else ()
-    if case is None or not named or not all(map(case.is_labelled, named)):
+    ed_es_frames = get_annotated_ed_es_frames(case) if case else ()
+    if case is None or not ed_es_frames or not all(map(case.is_labelled, ed_es_frames)):
         return np.full(len(frames.mask), float(_UNKNOWN))
-    return np.array([{named[0]: _ED, named[1]: _ES}.get(index, 0) for index in frames.indices], np.float64)
+    phase_by_frame = {ed_es_frames[0]: _ED, ed_es_frames[1]: _ES}
+    return np.array([phase_by_frame.get(index, 0) for index in frames.indices], np.float64)
 
 
 def select_ed_and_es(phases: Floats, true_volumes: Floats) -> tuple[int, int] | None:
@@ -372,13 +453,14 @@ def select_ed_and_es(phases: Floats, true_volumes: Floats) -> tuple[int, int] | 
     Of two named frames, end diastole is the one with the larger annotated ventricle: tables mix them up.
     """
     if not (phases == _UNKNOWN).any():
-        ed = np.flatnonzero(phases == _ED)
-        es = np.flatnonzero(phases == _ES)
-        if not len(ed) or not len(es):
+        ed_indices = np.flatnonzero(phases == _ED)
+        es_indices = np.flatnonzero(phases == _ES)
+        if not len(ed_indices) or not len(es_indices):
             return None
-        first = int(ed[0])
-        second = int(es[0])
-        return (second, first) if true_volumes[second] > true_volumes[first] else (first, second)
+        ed = int(ed_indices[0])
+        es = int(es_indices[0])
+        are_swapped = true_volumes[es] > true_volumes[ed]
+        return (es, ed) if are_swapped else (ed, es)
     if (~np.isnan(true_volumes)).sum() < 2:
         return None
     return int(np.nanargmax(true_volumes)), int(np.nanargmin(true_volumes))

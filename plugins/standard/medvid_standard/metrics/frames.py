@@ -25,42 +25,44 @@ from medvid_core.metrics import ScoredCase, compute_confusion_matrix, mean
 from medvid_core.specs import OutputSpec
 from medvid_standard.metrics.base import MetricValues, OutputMetric, average_classes
 
-OVERLAPS = {"10": 0.1, "25": 0.25, "": 0.5}
-"""The overlap at which a segment counts as found, for each part of ``segmental-f1``."""
+IOU_THRESHOLDS = {"10": 0.1, "25": 0.25, "": 0.5}
+"""The IoU at which a segment counts as detected: for each sub-metric of ``segmental-f1``, and its main value."""
 
 BACKGROUND = "background"
 """The class whose segments ``…-foreground`` ignores, as MS-TCN's evaluation does (Farha & Gall, CVPR 2019)."""
 
 
-def count_segment_matches(true: Integers, predicted: Integers, overlap: float, left_out: int = -1) -> Integers:
+def count_segment_matches(true: Integers, predicted: Integers, min_iou: float, excluded_class: int = -1) -> Integers:
     """Return the number of true positive, false positive and false negative segments, [3].
 
     As in Lea et al., CVPR 2017: a predicted segment is right if its intersection over union with the true segment of
-    its class that it overlaps most is at least ``overlap`` and no earlier segment was matched to that one; each true
-    segment is found at most once. Segments of the class ``left_out`` do not count.
+    its class that it overlaps most is at least ``min_iou`` and no earlier segment was matched to that one; each true
+    segment is found at most once. Segments of the class ``excluded_class`` do not count.
     """
-    true_classes, true_starts, true_ends = find_segments(true, left_out)
-    classes, starts, ends = find_segments(predicted, left_out)
-    best_iou = np.full(len(classes), -math.inf)
-    best_match = np.zeros(len(classes), np.int64)
+    true_classes, true_starts, true_ends = find_segments(true, excluded_class)
+    predicted_classes, predicted_starts, predicted_ends = find_segments(predicted, excluded_class)
+    best_iou = np.full(len(predicted_classes), -math.inf)
+    best_match = np.zeros(len(predicted_classes), np.int64)
     # Loop over the true segments, which are usually fewer than the predicted ones.
-    for index, (true_class, start, end) in enumerate(zip(true_classes, true_starts, true_ends, strict=True)):
-        intersection = np.minimum(end, ends) - np.maximum(start, starts)
-        union = np.maximum(end, ends) - np.minimum(start, starts)
-        iou = intersection / union * (classes == true_class)
+    for index, (true_class, true_start, true_end) in enumerate(zip(true_classes, true_starts, true_ends, strict=True)):
+        intersection = np.minimum(true_end, predicted_ends) - np.maximum(true_start, predicted_starts)
+        union = np.maximum(true_end, predicted_ends) - np.minimum(true_start, predicted_starts)
+        iou = intersection / union * (predicted_classes == true_class)
         best_match[iou > best_iou] = index
         best_iou = np.maximum(best_iou, iou)
-    true_positives = len(np.unique(best_match[best_iou >= overlap]))
-    return np.array([true_positives, len(classes) - true_positives, len(true_classes) - true_positives])
+    true_positives = len(np.unique(best_match[best_iou >= min_iou]))
+    return np.array([true_positives, len(predicted_classes) - true_positives, len(true_classes) - true_positives])
 
 
-def edit_score(true: Integers, predicted: Integers, left_out: int = -1) -> float:
+def edit_score(true: Integers, predicted: Integers, excluded_class: int = -1) -> float:
     """Return 1 - Levenshtein distance of the two segment sequences / length of the longer one.
 
     (Lea et al., ECCV 2016.) It depends on the order and number of segments, not on their length. Segments of the class
-    ``left_out`` do not count; NaN if there are no others.
+    ``excluded_class`` do not count; NaN if there are no others.
     """
-    shorter, longer = sorted((find_segments(true, left_out)[0], find_segments(predicted, left_out)[0]), key=len)
+    shorter, longer = sorted(
+        (find_segments(true, excluded_class)[0], find_segments(predicted, excluded_class)[0]), key=len
+    )
     if not len(longer):
         return math.nan
     positions = np.arange(len(longer) + 1)
@@ -77,7 +79,7 @@ def _compute_frame_confusion(case: ScoredCase, output: OutputSpec) -> Integers:
 
 
 class _MeanOverVideos(OutputMetric):
-    """A metric that is a mean over videos. Its parts exist only for all of them together."""
+    """A metric whose main value is a mean over videos. Its sub-metrics are computed only over all videos together."""
 
     def score_video(self, case: ScoredCase, output: OutputSpec) -> float:
         """Return the value of one video; NaN where undefined."""
@@ -96,7 +98,7 @@ class _MeanOverVideos(OutputMetric):
 class FrameAccuracy(_MeanOverVideos):
     """Fraction of a video's frames whose class is correct, then the mean over videos, whatever their length.
 
-    Part ``pooled``: the fraction over all frames of all videos, as reported in action segmentation.
+    Sub-metric ``pooled``: the fraction over all frames of all videos, as reported in action segmentation.
     """
 
     def score_video(self, case: ScoredCase, output: OutputSpec) -> float:
@@ -109,7 +111,7 @@ class FrameAccuracy(_MeanOverVideos):
 
 
 class FrameF1(OutputMetric):
-    """Macro F1 of frames, pooled over all videos: mean over classes of 2 TP / (2 TP + FP + FN); parts: each class.
+    """Macro F1 of frames, pooled over all videos: the mean of 2 TP / (2 TP + FP + FN), and the value of each class.
 
     Pooled, because most videos lack some class. Classes that are neither true nor predicted anywhere are skipped.
     """
@@ -141,7 +143,7 @@ class _SegmentMetric(OutputMetric):
 
 
 class SegmentalF1(_SegmentMetric):
-    """F1 of segments that overlap a true one by at least 50 % (intersection over union); parts ``10`` and ``25``.
+    """F1 of segments that overlap a true one with an IoU of at least 50 %; sub-metrics ``10`` and ``25`` for less.
 
     As in Lea et al., CVPR 2017 (`count_segment_matches`). The counts are summed over all videos, and then
     F1 = 2 TP / (2 TP + FP + FN).
@@ -150,23 +152,25 @@ class SegmentalF1(_SegmentMetric):
     def _count_matches(self, case: ScoredCase, output: OutputSpec) -> Integers:
         """Return the counts of a case for every overlap, [3,3]."""
         classes = select_annotated_frames(case, output)
-        left_out = self.left_out[output.name]
-        return np.stack([count_segment_matches(*classes, overlap, left_out) for overlap in OVERLAPS.values()])
+        excluded_class = self.left_out[output.name]
+        return np.stack(
+            [count_segment_matches(*classes, overlap, excluded_class) for overlap in IOU_THRESHOLDS.values()]
+        )
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return segmental F1 at 10, 25 and 50 % overlap."""
         counts = stack_case_values(cases, (self.name, output.name), partial(self._count_matches, output=output))
-        totals = counts.reshape(-1, len(OVERLAPS), 3).sum(0).tolist()
+        totals = counts.reshape(-1, len(IOU_THRESHOLDS), 3).sum(0).tolist()
         return {
-            part: 2 * tp / (2 * tp + fp + fn) if tp + fp + fn else math.nan
-            for part, (tp, fp, fn) in zip(OVERLAPS, totals, strict=True)
+            name: 2 * tp / (2 * tp + fp + fn) if tp + fp + fn else math.nan
+            for name, (tp, fp, fn) in zip(IOU_THRESHOLDS, totals, strict=True)
         }
 
 
 class EditScore(_SegmentMetric, _MeanOverVideos):
     """Segmental edit score (Lea et al., ECCV 2016) of each video: `edit_score`; then the mean over videos.
 
-    Part ``segment-ratio``, if every class counts: a video's predicted segments for each true one, averaged likewise.
+    Sub-metric ``segment-ratio``, unless the background is excluded: predicted segments per true one, averaged likewise.
     """
 
     def score_video(self, case: ScoredCase, output: OutputSpec) -> float:
@@ -175,16 +179,16 @@ class EditScore(_SegmentMetric, _MeanOverVideos):
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the means over videos."""
-        parts = {"": self.average(cases, output)}
+        values = {"": self.average(cases, output)}
         if self.left_out[output.name] < 0:
             ratios = stack_case_values(
-                cases, ("segment ratio", output.name), partial(_compare_segment_counts, output=output)
+                cases, ("segment ratio", output.name), partial(_compute_segment_ratio, output=output)
             )
-            parts["segment-ratio"] = mean(ratios)
-        return parts
+            values["segment-ratio"] = mean(ratios)
+        return values
 
 
-def _compare_segment_counts(case: ScoredCase, output: OutputSpec) -> float:
+def _compute_segment_ratio(case: ScoredCase, output: OutputSpec) -> float:
     true, predicted = (len(find_segments(classes)[0]) for classes in select_annotated_frames(case, output))
     return predicted / true if true else math.nan
 

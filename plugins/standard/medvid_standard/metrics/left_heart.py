@@ -47,10 +47,10 @@ class _EdEsMetric(VentricleMetric):
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Return the error, and the ``true`` and the ``predicted`` number. They need a beat that can be measured."""
         true = predicted = math.nan
-        ends, faults = self.find_ed_and_es(values) if values else ([], [])
-        if ends:
-            is_withheld = [bool(fault) for fault in faults]
-            combined = self.combine(*values[self.name][ends])
+        ed_es = self.find_ed_and_es(values) if values else None
+        if ed_es and ed_es.indices:
+            is_withheld = [bool(ed_es.true_reason), bool(ed_es.predicted_reason)]
+            combined = self.combine(*values[self.name][ed_es.indices])
             true, predicted = np.where(is_withheld, math.nan, combined).tolist()
         return {self.name: abs(predicted - true), f"{self.name}/true": true, f"{self.name}/predicted": predicted}
 

@@ -15,10 +15,11 @@ from medvid_standard.metrics.point_distances import compute_line_lengths, comput
 
 
 class PointError(CaseMetric):
-    """Mean distance between predicted and true points (mean radial error) per video, then over all; parts: each point.
+    """Mean distance between predicted and true points (mean radial error): per video, then over all videos.
 
-    It is in mm if the size of a pixel is known, else in pixels of the recording, and the part ``mm`` or ``pixels``
-    repeats it under its unit. The two are never averaged: if both occur, it covers only the cases in mm.
+    Each point is a sub-metric. The distance is in mm if the size of a pixel is known, else in pixels of the recording,
+    and the sub-metric ``mm`` or ``pixels`` repeats it under its unit. The two are never averaged: if both occur, the
+    main value covers only the cases in mm.
     """
 
     def per_case(self, case: ScoredCase) -> dict[str, float]:
@@ -39,9 +40,8 @@ class PointError(CaseMetric):
 
     def summarise(self, cases: Sequence[ScoredCase]) -> dict[str, float]:
         """Return the mean over cases."""
-        return super().summarise(_select_cases_of_one_unit(cases)) or {
-            self.column(output): mean([]) for output in self.outputs
-        }
+        summary = super().summarise(_select_cases_of_one_unit(cases))
+        return summary or {self.column(output): math.nan for output in self.outputs}
 
 
 class MedianPointError(OutputMetric):
@@ -54,17 +54,18 @@ class MedianPointError(OutputMetric):
 
 
 class PCK(OutputMetric):
-    """Percentage of correct keypoints, as a fraction: within 5 mm or pixels; parts ``within-2`` and ``within-10``."""
+    """Percentage of correct keypoints, as a fraction: within 5 mm or pixels; also ``within-2`` and ``within-10``."""
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the fraction for each distance."""
         pooled = _pool_distances(cases, output)
-        return {
-            part: mean((pooled <= limit).astype(float)) for part, limit in (("", 5), ("within-2", 2), ("within-10", 10))
-        }
+        max_distances = {"": 5, "within-2": 2, "within-10": 10}
+        return {name: mean((pooled <= limit).astype(float)) for name, limit in max_distances.items()}
 
 
 def _pool_distances(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats:
+    """Return the distances of all known points in all frames of the cases, [N]."""
+
     def measure(case: ScoredCase) -> Floats:
         errors = compute_point_distances(output, case)
         return errors[~np.isnan(errors)]
@@ -76,7 +77,7 @@ def _pool_distances(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats:
 
 
 class LengthError(CaseMetric):
-    """Mean absolute error of the length of each line, from ``NAME_start`` to ``NAME_end``; parts: each line.
+    """Mean absolute error of the length of each line, from ``NAME_start`` to ``NAME_end``; sub-metrics: each line.
 
     Lengths are compared in the frames in which both ends are known. Units as in `PointError`; nothing without lines.
     """

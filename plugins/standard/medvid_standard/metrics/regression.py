@@ -29,14 +29,14 @@ REDUCED_EF_THRESHOLDS = (35.0, 40.0, 45.0, 50.0)
 """Below these an ejection fraction, in percent, counts as reduced (those of EchoNet-Dynamic)."""
 
 MIN_WORSENING = 10.0
-"""A number has worsened if it fell by at least this much since it was last measured: percentage points of an EF."""
+"""A target has worsened if it fell by at least this much since it was last measured: percentage points of an EF."""
 
 _MAX_THRESHOLD_Z_SCORE = 3.0
 """A threshold is used if it lies within this many standard deviations of the mean of the training cases."""
 
 
 def select_ef_thresholds(output: OutputSpec, index: int) -> tuple[float, ...]:
-    """Return those of `REDUCED_EF_THRESHOLDS` that are likely to have values of this number on both sides.
+    """Return those of `REDUCED_EF_THRESHOLDS` that are likely to have values of the target ``index`` on both sides.
 
     They are meaningless for, say, a volume in litres. The choice depends only on the training cases, so it is the same
     for every set of cases; all are returned if the output does not give the spread of its values.
@@ -54,24 +54,29 @@ class _PerTargetMetric(OutputMetric):
     """A metric that scores each target (each regressed number) of an output separately."""
 
     def score_target(self, predicted: Floats, true: Floats, output: OutputSpec, index: int) -> MetricValues:
-        """Return the metric of one number over the N cases where it is known, [N] each."""
+        """Return the metric of the target ``index`` over the N cases where it is known, [N] each."""
         raise NotImplementedError
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
-        """Return the metric of the only number, or the mean over the numbers and the metric of each."""
+        """Return the metric of the only target, or the mean over the targets and the metric of each."""
         predicted, true = stack_predictions(cases, output)
-        known = ~np.isnan(true)
-        per_target = [self.score_target(predicted[rows, k], true[rows, k], output, k) for k, rows in enumerate(known.T)]
+        is_known = ~np.isnan(true)
+        per_target = [
+            self.score_target(predicted[has_target, k], true[has_target, k], output, k)
+            for k, has_target in enumerate(is_known.T)
+        ]
         if len(per_target) == 1:
             return per_target[0]
         values = {"": mean([parts[""] for parts in per_target])}
-        for name, parts in zip(output.classes, per_target, strict=True):
-            values |= {f"{name}/{part}" if part else name: value for part, value in parts.items()}
+        for name, target_values in zip(output.classes, per_target, strict=True):
+            values |= {
+                f"{name}/{sub_metric}" if sub_metric else name: value for sub_metric, value in target_values.items()
+            }
         return values
 
 
 class Agreement(_PerTargetMetric):
-    """A formula of `medvid.statistics.agreement`, which has no parts."""
+    """A metric that is one formula of `medvid.statistics.agreement`, such as MAE or R², without sub-metrics."""
 
     def __init__(self, formula: Callable[[Floats, Floats], float], outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__(outputs)
@@ -93,9 +98,11 @@ build_squared_correlation = partial(Agreement, agreement.squared_correlation)
 class LowRangeError(_PerTargetMetric):
     """Mean absolute error on cases with a low true value, which a model that predicts the mean gets wrong.
 
-    Low: more than one standard deviation below the mean, both of the training cases (43 for the ejection fractions of
-    EchoNet-Dynamic), so that the limit does not depend on the scored cases. NaN if the output does not give mean and
-    standard deviation. Part ``below-40``: for ejection fractions below 40, if `select_ef_thresholds` expects any.
+    A value is low if it is more than one standard deviation below the mean (43 for the ejection fractions of
+    EchoNet-Dynamic). Both statistics are those of the training cases, so that the limit does not depend on the scored
+    cases; without them the metric is NaN.
+
+    Sub-metric ``below-40``: the error on ejection fractions below 40, if `select_ef_thresholds` expects any.
     """
 
     is_mean = True
@@ -103,8 +110,8 @@ class LowRangeError(_PerTargetMetric):
     def score_target(self, predicted: Floats, true: Floats, output: OutputSpec, index: int) -> MetricValues:
         """Return the error more than one standard deviation below the mean, and that below 40."""
         error = np.abs(predicted - true)
-        low = output.center[index] - output.scale[index] if output.scale else -math.inf
-        values = {"": mean(error[true < low])}
+        low_limit = output.center[index] - output.scale[index] if output.scale else -math.inf
+        values = {"": mean(error[true < low_limit])}
         is_ejection_fraction = any(map(is_ejection_fraction_name, (output.name, output.classes[index])))
         if is_ejection_fraction and 40.0 in select_ef_thresholds(output, index):
             values["below-40"] = mean(error[true < 40.0])
@@ -114,8 +121,8 @@ class LowRangeError(_PerTargetMetric):
 class BlandAltman(_PerTargetMetric):
     """Limits of agreement (Bland & Altman, Lancet 1986): its value is their half width, 1.96 SD of the differences.
 
-    Parts: ``bias``, the mean of predicted - true, and ``lower`` and ``upper``, bias ∓ 1.96 SD (n - 1). With fewer than
-    two cases, all but the bias are NaN.
+    Sub-metrics: ``bias``, the mean of predicted - true, and ``lower`` and ``upper``, bias ∓ 1.96 SD (n - 1). With fewer
+    than two cases, all but the bias are NaN.
     """
 
     def score_target(self, predicted: Floats, true: Floats, output: OutputSpec, index: int) -> MetricValues:
@@ -125,9 +132,9 @@ class BlandAltman(_PerTargetMetric):
 
 
 class AUROCBelow(_PerTargetMetric):
-    """How well the predicted number detects cases whose true number lies below a threshold: AUROC of its negative.
+    """AUROC for detecting the cases whose true value lies below a threshold, by the negated prediction.
 
-    Parts: each threshold of `select_ef_thresholds`; the main value is their mean.
+    Sub-metrics: each threshold of `select_ef_thresholds`; the main value is their mean.
 
     A true value equal to the threshold does not lie below it (EchoNet-Dynamic's code tests value > threshold and does
     count it as below). NaN if all cases lie on one side.
@@ -135,32 +142,34 @@ class AUROCBelow(_PerTargetMetric):
 
     def score_target(self, predicted: Floats, true: Floats, output: OutputSpec, index: int) -> MetricValues:
         """Return the mean over thresholds, and each."""
-        parts = {
+        auroc_by_threshold = {
             f"{threshold:g}": auroc(-predicted, true < threshold) for threshold in select_ef_thresholds(output, index)
         }
-        return {"": mean(list(parts.values()))} | parts
+        return {"": mean(list(auroc_by_threshold.values()))} | auroc_by_threshold
 
 
 class _ChangeMetric(OutputMetric):
-    """A metric of the change since the last measurement of the number; no column if no case has one."""
+    """A metric of the change since a target was last measured; it has no column if no case has an earlier value."""
 
     def score_change(self, predicted: Floats, true: Floats) -> float:
         """Return the value from the changes [N], later minus earlier, of cases for which both are known."""
         raise NotImplementedError
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
-        """Return the mean over the numbers, and each number."""
-        last = _stack_numbers(cases, output, "last")
+        """Return the mean over the targets, and the value of each."""
+        last = _stack_targets(cases, output, "last")
         if np.isnan(last).all():
             return {}
-        predicted = _stack_numbers(cases, output, "predicted") - last
-        true = _stack_numbers(cases, output, "true") - last
-        known = ~np.isnan(true)
-        values = [self.score_change(predicted[rows, k], true[rows, k]) for k, rows in enumerate(known.T)]
+        predicted = _stack_targets(cases, output, "predicted") - last
+        true = _stack_targets(cases, output, "true") - last
+        is_known = ~np.isnan(true)
+        values = [
+            self.score_change(predicted[has_target, k], true[has_target, k]) for k, has_target in enumerate(is_known.T)
+        ]
         return average_classes(output.classes, values)
 
 
-def _stack_numbers(cases: Sequence[ScoredCase], output: OutputSpec, field: str) -> Floats:
+def _stack_targets(cases: Sequence[ScoredCase], output: OutputSpec, field: str) -> Floats:
     """Return the ``last``, ``true`` or ``predicted`` numbers [N,D]; NaN if unknown."""
     unknown = np.full(len(output.classes), math.nan)
     numbers = stack_case_values(

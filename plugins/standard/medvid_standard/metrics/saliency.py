@@ -1,6 +1,6 @@
 """Salient object detection metrics of a soft map against a mask: S-measure, E-measure, weighted F-measure and MAE.
 
-Each predicted frame ``p`` is first *stretched*: min-max normalised to 0..1, as is usual for these measures
+Each predicted frame ``p`` is first min-max normalised to 0..1, as is usual for these measures
 (`medvid_standard.metrics.thresholds.min_max_normalise`). Unlabelled pixels count as correctly predicted background.
 Formulas follow the cited papers and, where these leave a choice, the code of their authors and PySODMetrics.
 """
@@ -20,7 +20,7 @@ from medvid_core.metrics import Metric, ScoredFrames
 from medvid_core.specs import OutputSpec
 from medvid_standard.metrics.thresholds import get_foreground_maps, min_max_normalise
 
-LEVELS = 256
+NUM_LEVELS = 256
 _EPS = float(np.spacing(1))
 
 
@@ -34,9 +34,9 @@ def structure_measure(p: Floats, annotated: Floats) -> float:
     if foreground_fraction in (0, 1):
         return float(1 - p.mean() if foreground_fraction == 0 else p.mean())
     inside = annotated > 0
-    object_score = foreground_fraction * _score_object(p[inside]) + (1 - foreground_fraction) * _score_object(
-        1 - p[~inside]
-    )
+    foreground_score = _score_object(p[inside])
+    background_score = _score_object(1 - p[~inside])
+    object_score = foreground_fraction * foreground_score + (1 - foreground_fraction) * background_score
     return max(0.0, float(0.5 * object_score + 0.5 * _score_quadrants(p, annotated)))
 
 
@@ -74,7 +74,7 @@ def _compute_ssim(x: Floats, y: Floats) -> float:
 
 
 def alignment_curve(p: Floats, annotated: Floats) -> Floats:
-    """Return the E-measure of a map [H,W] cut at each of 256 levels, from the highest to the lowest.
+    """Return the E-measure of a map [H,W] thresholded at each of 256 levels, from the highest to the lowest.
 
     (Fan et al., IJCAI 2018.) Divided by the number of pixels minus one, as in their code: a perfect map of N pixels
     reaches N / (N - 1). If nothing is annotated it is the fraction predicted as background, and if everything is, the
@@ -83,13 +83,14 @@ def alignment_curve(p: Floats, annotated: Floats) -> Floats:
     levels = np.floor(255 * p).astype(int)
     inside = annotated > 0
     tp, fp = (
-        np.bincount(levels[region], minlength=LEVELS)[::-1].cumsum().astype(np.float64) for region in (inside, ~inside)
+        np.bincount(levels[region], minlength=NUM_LEVELS)[::-1].cumsum().astype(np.float64)
+        for region in (inside, ~inside)
     )
     return _compute_e_measure(tp, fp, inside)
 
 
 def adaptive_alignment(p: Floats, annotated: Floats) -> float:
-    """Return the E-measure of a map [H,W] cut at twice its mean, at most 1."""
+    """Return the E-measure of a map [H,W] thresholded at twice its mean, at most 1."""
     is_predicted = p >= min(1.0, 2 * p.mean())
     inside = annotated > 0
     tp, fp = (np.array([float((is_predicted & region).sum())]) for region in (inside, ~inside))
@@ -98,20 +99,23 @@ def adaptive_alignment(p: Floats, annotated: Floats) -> float:
 
 def _compute_e_measure(tp: Floats, fp: Floats, inside: np.ndarray) -> Floats:
     """Return the E-measure from the numbers of predicted pixels inside and outside the annotation, [N]."""
-    size = float(inside.size)
-    true = float(inside.sum())
-    if true in (0, size):
-        total = tp if true else size - fp
-        return np.asarray(total / (size - 1 + _EPS))
-    counts = (tp, fp, true - tp, size - true - fp)
-    predicted = (tp + fp) / size
-    annotated = true / size
+    num_pixels = float(inside.size)
+    num_annotated = float(inside.sum())
+    if num_annotated in (0, num_pixels):
+        num_correct = tp if num_annotated else num_pixels - fp
+        return np.asarray(num_correct / (num_pixels - 1 + _EPS))
+    fn = num_annotated - tp
+    tn = num_pixels - num_annotated - fp
+    predicted_mean = (tp + fp) / num_pixels
+    true_mean = num_annotated / num_pixels
     total = np.zeros_like(tp)
-    for count, (predicted_value, true_value) in zip(counts, ((1, 1), (1, 0), (0, 1), (0, 0)), strict=True):
-        x = predicted_value - predicted
-        y = true_value - annotated
-        total += count * (2 * x * y / (x**2 + y**2 + _EPS) + 1) ** 2 / 4
-    return np.asarray(total / (size - 1 + _EPS))
+    # A pixel's alignment depends only on its predicted and its true value, so the four combinations are summed.
+    for count, predicted_value, true_value in ((tp, 1, 1), (fp, 1, 0), (fn, 0, 1), (tn, 0, 0)):
+        x = predicted_value - predicted_mean
+        y = true_value - true_mean
+        alignment = 2 * x * y / (x**2 + y**2 + _EPS)
+        total += count * (alignment + 1) ** 2 / 4
+    return np.asarray(total / (num_pixels - 1 + _EPS))
 
 
 @cache
@@ -157,7 +161,7 @@ def _measure_frames(frames: ScoredFrames, measure: Measure) -> Tensor:
     return torch.from_numpy(np.array(values, np.float64))
 
 
-class OfStretchedMap(Metric):
+class SaliencyMetric(Metric):
     """A metric that applies a function to each min-max normalised map and its mask."""
 
     def __init__(self, measure: Measure, outputs: tuple[OutputSpec, ...]) -> None:
@@ -182,8 +186,8 @@ def mean_alignment(p: Floats, annotated: Floats) -> float:
     return float(alignment_curve(p, annotated).mean())
 
 
-build_structure_measure = partial(OfStretchedMap, structure_measure)
-build_mean_alignment = partial(OfStretchedMap, mean_alignment)
-build_adaptive_alignment = partial(OfStretchedMap, adaptive_alignment)
-build_weighted_f = partial(OfStretchedMap, weighted_f)
-build_stretched_error = partial(OfStretchedMap, stretched_error)
+build_structure_measure = partial(SaliencyMetric, structure_measure)
+build_mean_alignment = partial(SaliencyMetric, mean_alignment)
+build_adaptive_alignment = partial(SaliencyMetric, adaptive_alignment)
+build_weighted_f = partial(SaliencyMetric, weighted_f)
+build_stretched_error = partial(SaliencyMetric, stretched_error)

@@ -6,7 +6,7 @@ centre.
 
 Conventions. Class 0 is the background and is not scored; predictions at unlabelled pixels (255) count as none. If only
 one of prediction and annotation is empty, the distance is the image's diagonal, as in BraTS. If both are, the value
-is NaN and counted in the part ``undefined``.
+is NaN and counted in the sub-metric ``undefined``.
 
 A value is in mm if the spacing of the case is known, else in pixels of the scored size.
 """
@@ -41,9 +41,9 @@ def surface_distances(predicted: Bools, annotated: Bools, spacing: tuple[float, 
     """
     predicted_outline = list_rim(predicted).astype(np.float64) * spacing
     annotated_outline = list_rim(annotated).astype(np.float64) * spacing
-    return _measure_nearest_distances(predicted_outline, annotated_outline), _measure_nearest_distances(
-        annotated_outline, predicted_outline
-    )
+    to_annotated = _measure_nearest_distances(predicted_outline, annotated_outline)
+    to_predicted = _measure_nearest_distances(annotated_outline, predicted_outline)
+    return to_annotated, to_predicted
 
 
 def _measure_nearest_distances(points: Floats, others: Floats) -> Floats:

@@ -20,9 +20,9 @@ NUM_THRESHOLDS = 256
 
 def get_foreground_maps(frames: ScoredFrames) -> tuple[Tensor, Tensor]:
     """Return the probability of each foreground class, and its annotation (bool), both [T,classes,H,W]."""
-    first = 0 if frames.probabilities.shape[1] == 1 else 1
+    first_foreground = 0 if frames.probabilities.shape[1] == 1 else 1
     annotated = np.stack([frames.mask_array == label for label in frames.foreground], 1)
-    return frames.probabilities[:, first:], torch.from_numpy(annotated).to(frames.probabilities.device)
+    return frames.probabilities[:, first_foreground:], torch.from_numpy(annotated).to(frames.probabilities.device)
 
 
 def min_max_normalise(frames: ScoredFrames) -> Tensor:
@@ -61,21 +61,21 @@ def count_confusion_at_thresholds(
     flat_indices = ((map_indices * 2 + annotated) * num_bins + pixel_bins)[is_valid]
     histogram = torch.bincount(flat_indices, minlength=num_frames * num_classes * 2 * num_bins)
     histogram = histogram.view(num_frames, num_classes, 2, num_bins).double()
-    passed = histogram.flip(3).cumsum(3).flip(3)  # pixels that pass at least this many thresholds
-    totals = passed[..., :1]
-    fp, tp = passed[..., 1:].unbind(2)
-    tn, fn = (totals - passed[..., 1:]).unbind(2)
+    num_passing = histogram.flip(3).cumsum(3).flip(3)  # pixels that pass at least this many thresholds
+    totals = num_passing[..., :1]
+    fp, tp = num_passing[..., 1:].unbind(2)
+    tn, fn = (totals - num_passing[..., 1:]).unbind(2)
     return tp, fp, fn, tn
 
 
-def _mean_confusion(frames: ScoredFrames) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+def _count_for_mean(frames: ScoredFrames) -> tuple[Tensor, Tensor, Tensor, Tensor]:
     """Return the counts as in Vivim's evaluation: p > t, t from 0 to 1 in float32."""
     thresholds = torch.linspace(1, 0, NUM_THRESHOLDS).flip(0)
     p, annotated = get_foreground_maps(frames)
     return count_confusion_at_thresholds(p, annotated, frames.valid, thresholds)
 
 
-def _max_confusion(frames: ScoredFrames) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+def _count_for_max(frames: ScoredFrames) -> tuple[Tensor, Tensor, Tensor, Tensor]:
     """Return the counts as in the polyp protocol: min-max normalised predictions, p >= t."""
     thresholds = torch.from_numpy(np.linspace(1, 0, NUM_THRESHOLDS)[::-1].copy())
     return count_confusion_at_thresholds(
@@ -91,19 +91,19 @@ class MeanOverThresholds(Overlap):
 
     def score(self, frames: ScoredFrames) -> Tensor:
         """Return the mean of each frame and class."""
-        return self.formula(*compute_cached(frames, "thresholds", partial(_mean_confusion, frames))).mean(2)
+        return self.formula(*compute_cached(frames, "thresholds", partial(_count_for_mean, frames))).mean(2)
 
 
 class MaxOverThresholds(BestOfCurve, Overlap):
-    """Maximum over 256 thresholds of an overlap of stretched predictions, p >= t (Ji et al., PNS-Net, MICCAI 2021).
+    """Maximum over 256 thresholds of an overlap of min-max normalised predictions, p >= t (PNS-Net, Ji et al., 2021).
 
-    0 if prediction and annotation share no pixel, even for specificity. A stretched prediction is never empty, so
+    0 if prediction and annotation share no pixel, even for specificity. A normalised prediction is never empty, so
     frames without annotation are undefined; the original counts them as 0.
     """
 
     def curve(self, frames: ScoredFrames) -> Tensor:
         """Return the overlap at each threshold."""
-        tp, fp, fn, tn = compute_cached(frames, "stretched thresholds", partial(_max_confusion, frames))
+        tp, fp, fn, tn = compute_cached(frames, "stretched thresholds", partial(_count_for_max, frames))
         value = torch.where(tp > 0, self.formula(tp, fp, fn, tn), 0)
         return torch.where(tp + fn > 0, value, torch.nan)
 
