@@ -28,6 +28,9 @@ from medvid_core.tasks import Task, list_non_mask_outputs, task_of
 MAX_CASES_READ = 10_000
 """The most training cases, evenly spread, that are read for a constant prediction: a million would take hours."""
 
+_MAX_FRAMES_PER_CASE = 8
+"""The most labelled frames of a case, evenly spread, that are read for a constant mask."""
+
 
 class Constant(nn.Module):
     """Predicts the same for every video, regardless of its content.
@@ -46,16 +49,16 @@ class Constant(nn.Module):
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the same outputs for every clip."""
-        clips, frames = batch["video"].shape[:2]
+        num_clips, num_frames = batch["video"].shape[:2]
         outputs = {}
-        for number, name in enumerate(self.names):
-            value = self.get_buffer(f"value{number}")
-            repeats = (clips, frames) if name in self.per_frame else (clips,)
+        for index, name in enumerate(self.names):
+            value = self.get_buffer(f"value{index}")
+            repeats = (num_clips, num_frames) if name in self.per_frame else (num_clips,)
             outputs[name] = value.expand(*repeats, *value.shape)
         return outputs
 
 
-class ConstantAnswers(Constant, Answers):
+class VideoFreeConstant(Constant, Answers):
     """A constant prediction without masks or points. As an `Answers`, it predicts without decoding the video."""
 
     def __init__(self, values: Mapping[str, Tensor], per_frame: Sequence[str], outputs: Sequence[OutputSpec]) -> None:
@@ -76,7 +79,8 @@ def constant(
     Masks: see `fit_constant_mask`. Classes: the log-frequency of each. Labels and grades: the log-odds of each.
     Numbers and points: the mean. Anomalies: the same score for all. None if a task has no constant prediction.
     """
-    if any(task.belongs_to != "pixel" and type(task).constant is Task.constant for task in map(task_of, outputs)):
+    tasks = [task_of(output) for output in outputs]
+    if not all(map(_has_constant_prediction, tasks)):
         return None
     values: dict[str, Tensor] = {}
     stride = max(1, math.ceil(len(training) / MAX_CASES_READ))
@@ -90,9 +94,15 @@ def constant(
         known = collect_point_positions(subsample, output, clip) if has_points else task.known_values(training, output)
         values[output.name] = torch.from_numpy(task.constant(output, known)).float()
     per_frame_outputs = [output.name for output in outputs if task_of(output).belongs_to != "clip"]
-    if any(task.belongs_to == "pixel" or task.located for task in map(task_of, outputs)):
+    needs_frame_size = any(task.belongs_to == "pixel" or task.located for task in tasks)  # masks and points
+    if needs_frame_size:
         return Constant(values, per_frame_outputs)
-    return ConstantAnswers(values, per_frame_outputs, outputs)
+    return VideoFreeConstant(values, per_frame_outputs, outputs)
+
+
+def _has_constant_prediction(task: Task) -> bool:
+    """Whether a task predicts masks, or overrides `Task.constant`."""
+    return task.belongs_to == "pixel" or type(task).constant is not Task.constant
 
 
 def collect_point_positions(cases: Sequence[Case], output: OutputSpec, clip: ClipConfig) -> Floats:
@@ -104,9 +114,8 @@ def collect_point_positions(cases: Sequence[Case], output: OutputSpec, clip: Cli
         with contextlib.suppress(DataError):  # damaged since training read it
             source_points = case.positions(output.name)[list(case.points[output.name])]
             box = find_visible_box(case, clip, image_size(case.streams["video"]))
-            point_arrays.append(
-                to_unit_coordinates(to_centred_pixels(source_points, box, clip.size), clip.size).numpy()
-            )
+            clip_pixels = to_centred_pixels(source_points, box, clip.size)
+            point_arrays.append(to_unit_coordinates(clip_pixels, clip.size).numpy())
     return np.concatenate(point_arrays)
 
 
@@ -127,31 +136,34 @@ def find_best_threshold(frequency: Tensor) -> float:
     return float(sorted_frequencies[dice.argmax()])
 
 
+def _count_class_pixels(cases: Sequence[Case], num_classes: int, clip: ClipConfig) -> Tensor:
+    """Return how often each class occurs at each pixel of a clip, [K,H,W], in a few labelled frames of each case."""
+    counts = torch.zeros(num_classes, *clip.size)
+    for case in cases:
+        labelled_frames = [frame for frame in range(case.frames) if case.is_labelled(frame)]
+        if not labelled_frames:
+            continue
+        num_read = min(_MAX_FRAMES_PER_CASE, len(labelled_frames))
+        indices = np.linspace(0, len(labelled_frames) - 1, num_read).astype(int)
+        try:
+            size = frame_size(case)
+            masks, _ = read_case_masks(case, [labelled_frames[index] for index in indices], size)
+        except DataError:  # damaged since training read it
+            continue
+        cropped = find_visible_box(case, clip, size).cut(torch.from_numpy(masks))
+        resized = F.interpolate(cropped[:, None], size=tuple(clip.size), mode="nearest-exact")[:, 0]
+        counts += torch.stack([(resized == label).float().sum(0) for label in range(num_classes)])
+    return counts
+
+
 def fit_constant_mask(cases: Sequence[Case], output: OutputSpec, clip: ClipConfig) -> Tensor:
     """Return the logits [K,H,W] of the best constant mask, from up to eight labelled frames of each training case.
 
     A pixel belongs to a class if that occurred there often enough for the largest expected Dice; if two classes claim
     it, to the one that exceeds its threshold the most.
     """
-    num_classes = max(2, len(output.classes))
-    total = torch.zeros(num_classes, *clip.size)
-    for case in cases:
-        labelled_frames = [frame for frame in range(case.frames) if case.is_labelled(frame)]
-        frames = [
-            labelled_frames[i]
-            for i in np.linspace(0, len(labelled_frames) - 1, min(8, len(labelled_frames))).astype(int)
-        ]
-        if not frames:
-            continue
-        try:
-            size = frame_size(case)
-            masks, _ = read_case_masks(case, frames, size)
-        except DataError:  # damaged since training read it
-            continue
-        cropped = find_visible_box(case, clip, size).cut(torch.from_numpy(masks))
-        resized = F.interpolate(cropped[:, None], size=tuple(clip.size), mode="nearest-exact")[:, 0]
-        total += torch.stack([(resized == label).float().sum(0) for label in range(num_classes)])
-    frequencies = (total / total.sum(0).clamp(min=1))[1:]
+    counts = _count_class_pixels(cases, num_classes=max(2, len(output.classes)), clip=clip)
+    frequencies = (counts / counts.sum(0).clamp(min=1))[1:]  # without the background
     thresholds = torch.tensor([max(find_best_threshold(frequency), 1e-6) for frequency in frequencies])
     excess = frequencies / thresholds[:, None, None]
     labels = torch.where((excess >= 1).any(0), excess.argmax(0) + 1, 0)
@@ -193,7 +205,12 @@ def carry_forward(
     training: Sequence[Case], scored: Sequence[Case], outputs: Sequence[OutputSpec], clip: ClipConfig
 ) -> HistoryForecast | None:
     """Build the predictor that repeats the last value."""
-    return _build_forecast(scored, outputs, lambda case, name: case.history[name][-1][1])
+
+    def get_last_value(case: Case, name: str) -> float:
+        _, value = case.history[name][-1]
+        return value
+
+    return _build_forecast(scored, outputs, get_last_value)
 
 
 def trend(
@@ -210,13 +227,13 @@ def mixed_model(
 ) -> HistoryForecast | None:
     """Build the forecast of a linear mixed model; None if too few training patients have several measurements."""
     names = [output.name for output in list_non_mask_outputs(outputs)]
-    fitted = {}
+    model_by_output = {}
     for name in names:
         model = fit_mixed_model(list_courses(training, name))
         if model:
-            fitted[name] = model
+            model_by_output[name] = model
 
     def forecast(case: Case, name: str) -> float:
-        return fitted[name].forecast(case.history[name], float(case.visit_time))
+        return model_by_output[name].forecast(case.history[name], float(case.visit_time))
 
-    return _build_forecast(scored, outputs, forecast) if len(fitted) == len(names) else None
+    return _build_forecast(scored, outputs, forecast) if len(model_by_output) == len(names) else None

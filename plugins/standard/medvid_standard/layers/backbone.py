@@ -59,11 +59,16 @@ def prune_backbone(net: Any, indices: list[int] | int = 1, prune_norm: bool = Fa
 def get_fixed_input_size(net: Any) -> tuple[int, int] | None:
     """Return the height and width of the frames that a network is built for; None if it takes any."""
     embedding = getattr(net, "patch_embed", None)
-    is_flexible = getattr(net, "dynamic_img_size", False) or not getattr(embedding, "strict_img_size", True)
-    if is_flexible or not getattr(net, "pretrained_cfg", {}).get("fixed_input_size"):
+    if _accepts_any_size(net) or not getattr(net, "pretrained_cfg", {}).get("fixed_input_size"):
         return None
     height, width = getattr(embedding, "img_size", None) or net.pretrained_cfg["input_size"][1:]
     return height, width
+
+
+def _accepts_any_size(net: Any) -> bool:
+    """Whether a network that is made for one input size was built to take others too."""
+    embedding = getattr(net, "patch_embed", None)
+    return bool(getattr(net, "dynamic_img_size", False)) or not getattr(embedding, "strict_img_size", True)
 
 
 def fit_frames(net: Any, frames: Tensor) -> Tensor:
@@ -84,8 +89,7 @@ def _find_patch_size(net: Any) -> tuple[int, int] | None:
     if hasattr(body, "pooling_kernel_size"):  # Gemma's ViT may pool squares of patches
         pooling_factor = body.pooling_kernel_size if body.global_pool == "soft" else 1
         return pooling_factor * embedding.patch_size[0], pooling_factor * embedding.patch_size[1]
-    is_flexible = getattr(net, "dynamic_img_size", False) or not getattr(embedding, "strict_img_size", True)
-    if not is_flexible or not hasattr(embedding, "feat_ratio"):
+    if not _accepts_any_size(net) or not hasattr(embedding, "feat_ratio"):
         return None
     height, width = embedding.feat_ratio(as_scalar=False)
     return height, width
@@ -97,7 +101,7 @@ def explain_wrong_size(net: Any, frames: Tensor) -> Iterator[None]:
     try:
         yield
     except _SIZE_ERRORS as error:
-        if "memory" in str(error):
+        if "memory" in str(error):  # out of memory, and not a wrong size
             raise
         size = get_fixed_input_size(net) or _suggest_size(net, frames)
         if size is None or size == frames.shape[2:]:
@@ -112,13 +116,13 @@ def explain_wrong_size(net: Any, frames: Tensor) -> Iterator[None]:
 def _suggest_size(net: Any, frames: Tensor) -> tuple[int, int] | None:
     """Return a network's default height and width, if it accepts that size but not that of the frames [M,C,H,W]."""
     timm_config = getattr(net, "pretrained_cfg", {})
-    if "architecture" not in timm_config or _accepts_size(timm_config["architecture"], frames.shape[2:]):
+    if "architecture" not in timm_config or _runs_at_size(timm_config["architecture"], frames.shape[2:]):
         return None
     _, height, width = timm_config["input_size"]
-    return (height, width) if _accepts_size(timm_config["architecture"], (height, width)) else None
+    return (height, width) if _runs_at_size(timm_config["architecture"], (height, width)) else None
 
 
-def _accepts_size(name: str, size: Sequence[int]) -> bool:
+def _runs_at_size(name: str, size: Sequence[int]) -> bool:
     """Whether timm's network, without any changes of a user, runs on frames of this height and width."""
     try:
         with torch.device("meta"), torch.no_grad():
@@ -153,12 +157,15 @@ def compute_last_maps(net: Any, frames: Tensor) -> tuple[Tensor, Tensor]:
     return torch.unflatten(patches.mT, 2, grid), features
 
 
-def _find_grid(tokens: int, frames: Tensor) -> tuple[int, int] | None:
-    """Return the rows and columns of the finest grid of square patches that has at most ``tokens`` cells."""
+def _find_grid(num_tokens: int, frames: Tensor) -> tuple[int, int] | None:
+    """Return the rows and columns of the finest grid of square patches that has at most ``num_tokens`` cells."""
     height, width = frames.shape[2:]
     for patch in range(1, min(height, width) + 1):
-        if height % patch == width % patch == 0 and (height // patch) * (width // patch) <= tokens:
-            return height // patch, width // patch
+        rows = height // patch
+        columns = width // patch
+        divides_frame = height % patch == 0 and width % patch == 0
+        if divides_frame and rows * columns <= num_tokens:
+            return rows, columns
     return None
 
 

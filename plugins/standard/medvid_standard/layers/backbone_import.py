@@ -1,4 +1,11 @@
-"""Import a timm backbone from any checkpoint, by matching keys and shapes under every plausible key prefix."""
+"""Import a timm backbone from any checkpoint, by matching keys and shapes under every plausible key prefix.
+
+For example, all of these keys load into ``layer1.0.conv1.weight`` of a ResNet::
+
+    layer1.0.conv1.weight                   timm's own file
+    module.backbone.layer1.0.conv1.weight   a larger model, saved from DistributedDataParallel
+    encoder.4.0.conv1.weight                the network as nn.Sequential(*net.children())
+"""
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -49,18 +56,19 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
         CheckpointError: the model has no such network, or the file holds none or several; the model is unchanged.
     """
     hint = "Set model.encoder to timm's name for the network in the file, e.g. model.encoder=resnet18."
-    networks = ((name, module) for name, module in model.named_modules() if hasattr(module, "pretrained_cfg"))
-    name, net = next(networks, ("", None))
+    timm_networks = ((name, module) for name, module in model.named_modules() if hasattr(module, "pretrained_cfg"))
+    name, net = next(timm_networks, ("", None))
     if net is None:
         raise CheckpointError(f"This model has no timm encoder to load. {hint}")
     match = match_backbone(state, net)
     encoder_prefix = f"{name}."
+    non_encoder_keys = [key for key in model.state_dict() if not key.startswith(encoder_prefix)]
     report = load_strictly(
         model,
         {encoder_prefix + key: tensor for key, tensor in match.tensors.items()},
         source="timm",
         dead={},
-        fresh=[*(key for key in model.state_dict() if not key.startswith(encoder_prefix)), f"*.{BATCH_COUNTER_KEY}"],
+        fresh=[*non_encoder_keys, f"*.{BATCH_COUNTER_KEY}"],
         hint=f"The model's encoder is {_get_config(net)['architecture']}. {hint}",
     )
     adopt_normalisation(model, net)
@@ -70,7 +78,8 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
 def adopt_normalisation(model: nn.Module, net: nn.Module) -> None:
     """Set a model's input normalisation to its backbone's default, unless catalogued weights have set their own."""
     weights_info = getattr(getattr(model, "medvid", None), "weights", {})
-    if not weights_info.get("terms"):
+    is_from_catalogue = bool(weights_info.get("terms"))  # only catalogued weights have terms of use
+    if not is_from_catalogue:
         config = _get_config(net)
         record_normalisation(model, tuple(config["mean"]), tuple(config["std"]))
 
@@ -95,21 +104,32 @@ def match_backbone(
     """
     translations = translations or (dict, _translate_published(net), _translate_sequential(net))
     prefixes = list_prefixes(state, min_keys=len(net.state_dict()) // 3)
-    matches = [min(_try_translations(state, prefix, net, translations), key=_count_faults) for prefix in prefixes]
+    matches = [min(_try_translations(state, prefix, net, translations), key=_count_mismatches) for prefix in prefixes]
+    exact_matches = _list_distinct_exact_matches(matches)
+    if len(exact_matches) > 1:
+        raise CheckpointError(_describe_ambiguity(exact_matches, source))
+    return exact_matches[0] if exact_matches else min(matches, key=_count_mismatches)
+
+
+def _list_distinct_exact_matches(matches: Sequence[BackboneMatch]) -> list[BackboneMatch]:
+    """Return the matches that fit exactly. Of several with equal tensors, keep the one with the innermost prefix."""
     distinct: list[BackboneMatch] = []
-    for match in reversed(matches):  # the innermost prefix names a network best
+    for match in reversed(matches):
         if not match.faults and not any(_are_equal(match.tensors, other.tensors) for other in distinct):
             distinct.append(match)
-    if len(distinct) > 1:
-        names = sorted(match.prefix.removesuffix(".") for match in distinct if match.prefix)
-        has_top_level_match = len(names) < len(distinct)
-        listed = " and ".join(["at its top level", *names] if has_top_level_match else names)
-        options = " or ".join(f"--source {source}:{name}" for name in names)
-        raise CheckpointError(f"The file holds {len(distinct)} encoders that fit: {listed}. Choose one with {options}")
-    return distinct[0] if distinct else min(matches, key=_count_faults)
+    return distinct
 
 
-def _count_faults(match: BackboneMatch) -> int:
+def _describe_ambiguity(matches: Sequence[BackboneMatch], source: str) -> str:
+    """Return the error message for a file in which several different encoders fit."""
+    names = sorted(match.prefix.removesuffix(".") for match in matches if match.prefix)
+    has_top_level_match = len(names) < len(matches)
+    locations = " and ".join(["at its top level", *names] if has_top_level_match else names)
+    options = " or ".join(f"--source {source}:{name}" for name in names)
+    return f"The file holds {len(matches)} encoders that fit: {locations}. Choose one with {options}"
+
+
+def _count_mismatches(match: BackboneMatch) -> int:
     return match.faults
 
 
@@ -134,23 +154,24 @@ def _try_translations(
     state: Mapping[str, Tensor], prefix: str, net: nn.Module, translations: Sequence[Translation]
 ) -> Iterator[BackboneMatch]:
     """Yield how the keys under a prefix fit with each translation, up to the first that fits."""
-    inside = {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
-    unwrapped = {_remove_wrappers(key): tensor for key, tensor in inside.items()}
-    if len(unwrapped) == len(inside):  # an averaged model keeps its copy under "module"
-        inside = unwrapped
-    outside = {key: "not part of the encoder" for key in state if not key.startswith(prefix)}
+    tensors = {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
+    unwrapped = {_remove_wrappers(key): tensor for key, tensor in tensors.items()}
+    are_keys_still_unique = len(unwrapped) == len(tensors)  # not so if an averaged copy is kept under "module"
+    if are_keys_still_unique:
+        tensors = unwrapped
+    dropped = {key: "not part of the encoder" for key in state if not key.startswith(prefix)}
     for translate in translations:
         try:
-            match = _assign_tensors(translate(dict(inside)), net, prefix)
+            match = _assign_tensors(translate(dict(tensors)), net, prefix)
         except LookupError, RuntimeError, ValueError, AttributeError, TypeError, AssertionError:
             continue  # a translation fails in many ways on keys for which it is not made
-        yield replace(match, dropped=outside | match.dropped)
+        yield replace(match, dropped=dropped | match.dropped)
         if not match.faults:
             return
-    yield BackboneMatch(prefix, {}, outside, faults=sys.maxsize)
+    yield BackboneMatch(prefix, {}, dropped, faults=sys.maxsize)
 
 
-def _flatten(key: str) -> str:
+def _normalise_key(key: str) -> str:
     """Return a key without the difference that timm's ``features_only`` makes: ``stages_0`` for ``stages.0``."""
     return key.replace("_", ".")
 
@@ -158,23 +179,23 @@ def _flatten(key: str) -> str:
 def _assign_tensors(tensors: State, net: nn.Module, prefix: str) -> BackboneMatch:
     """Match each tensor to a key of the network, or record why it is dropped."""
     net_state = net.state_dict()
-    names = {_flatten(key): key for key in net_state}
-    pruned = {_flatten(key) for key in getattr(net, "pruned_keys", ())}
+    net_key_by_normalised = {_normalise_key(key): key for key in net_state}
+    pruned_keys = {_normalise_key(key) for key in getattr(net, "pruned_keys", ())}
     classifiers = _get_config(net).get("classifier") or ()
-    heads = {name.partition(".")[0] for name in _as_sequence(classifiers)}
-    stems = list_stems(net)
+    head_modules = {name.partition(".")[0] for name in _as_sequence(classifiers)}
+    stem_keys = list_stems(net)
     assigned: State = {}
     dropped = {}
     for key, tensor in tensors.items():
-        module = key.partition(".")[0]
-        name = key if key in net_state else names.get(_flatten(key))
-        if name:
-            assigned[name] = _adapt_channels(tensor, net_state[name]) if name in stems else tensor
-        elif _flatten(key) in pruned:
+        top_module = key.partition(".")[0]
+        net_key = key if key in net_state else net_key_by_normalised.get(_normalise_key(key))
+        if net_key:
+            assigned[net_key] = _adapt_channels(tensor, net_state[net_key]) if net_key in stem_keys else tensor
+        elif _normalise_key(key) in pruned_keys:
             dropped[prefix + key] = "beyond the encoder's last level"
-        elif module in heads:
+        elif top_module in head_modules:
             dropped[prefix + key] = "timm's classifier"
-        elif hasattr(net, module):  # further layers within the network, as those of a deeper one
+        elif hasattr(net, top_module):  # further layers within the network, as those of a deeper one
             assigned[key] = tensor
         else:
             dropped[prefix + key] = "not part of the encoder"
@@ -207,7 +228,7 @@ def _translate_published(net: Any) -> Translation:
     architecture = _get_config(net).get("architecture", "")
 
     def translate(state: State) -> State:
-        sizes = {tensor.numel() for tensor in state.values()}
+        original_sizes = {tensor.numel() for tensor in state.values()}
         if "dinov2" in architecture and "reg_token" not in state:
             state = dinov2_for_timm(state, net.patch_embed.grid_size)
             state.pop("mask_token", None)
@@ -215,10 +236,10 @@ def _translate_published(net: Any) -> Translation:
         if getattr(net, "pruned_keys", ()):  # timm looks up the shapes of all layers
             with torch.device("meta"):
                 unpruned_net = create_backbone(architecture)
-        converted: dict[str, Tensor] = sys.modules[type(unpruned_net).__module__].checkpoint_filter_fn(
-            state, unpruned_net
-        )
-        if any(converted[key].numel() not in sizes for key in list_stems(unpruned_net)):
+        convert_checkpoint = sys.modules[type(unpruned_net).__module__].checkpoint_filter_fn  # one per family in timm
+        converted: dict[str, Tensor] = convert_checkpoint(state, unpruned_net)
+        was_stem_resized = any(converted[key].numel() not in original_sizes for key in list_stems(unpruned_net))
+        if was_stem_resized:
             raise ValueError("timm has resampled the patches of another network")
         return converted
 
@@ -227,10 +248,13 @@ def _translate_published(net: Any) -> Translation:
 
 def _translate_sequential(net: nn.Module) -> Translation:
     """Return the function that renames the keys of ``nn.Sequential(*net.children())``."""
-    layers = {str(index): name for index, (name, _) in enumerate(net.named_children())}
+    name_by_index = {str(index): name for index, (name, _) in enumerate(net.named_children())}
+
+    def rename(key: str) -> str:
+        index, dot, rest = key.partition(".")
+        return name_by_index.get(index, index) + dot + rest
 
     def translate(state: State) -> State:
-        paths = (key.partition(".") for key in state)
-        return {layers.get(first, first) + dot + rest: state[first + dot + rest] for first, dot, rest in paths}
+        return {rename(key): tensor for key, tensor in state.items()}
 
     return translate

@@ -3,6 +3,10 @@
 A study is a *bag* of videos. Both methods are fitted after training, on the predictions and features of the frozen
 model for the validation studies, as in stacking (Wolpert, Neural Networks 1992). A network memorises its training
 videos, even the uninformative ones, so these cannot show which videos to trust.
+
+Each method has a ``fit_…`` function, which returns its parameters as text for the model file, and a function of the
+method's name, which pools one study with them. Axes: S studies, N videos of a study, D features, K predicted values,
+and H weight heads (see `_count_heads`).
 """
 
 from __future__ import annotations
@@ -36,6 +40,11 @@ if TYPE_CHECKING:
 State = dict[str, Tensor]
 LabelledStudy = tuple[Bag, Case]
 
+_VIEW_STEPS = 200
+_VIEW_LEARNING_RATE = 0.1
+_VIEW_PENALTY = 0.05
+"""The factor of the L2 penalty on the log-weights of the views, before it is divided by the number of studies."""
+
 ATTENTION_WIDTH = 128
 """Hidden units of the attention."""
 NUM_STEPS = 300
@@ -57,41 +66,40 @@ class StudyBatch:
 
     Attributes:
         inputs: what the weights are computed from, [S,N,D].
-        present: which videos count, bool [S,N].
-        answers: the predictions for each video, by output, [S,N,K].
-        true: the targets, by output, encoded like a prediction, [S,K]; NaN where unknown.
+        is_present: true for a video and false for padding, bool [S,N].
+        predictions: the predictions for each video, by output, [S,N,K].
+        targets: the ground truth, by output, encoded like a prediction, [S,K]; NaN where unknown.
     """
 
     inputs: Tensor
-    present: Tensor
-    answers: Mapping[OutputSpec, Tensor]
-    true: Mapping[OutputSpec, Tensor]
+    is_present: Tensor
+    predictions: Mapping[OutputSpec, Tensor]
+    targets: Mapping[OutputSpec, Tensor]
 
     @classmethod
     def from_studies(
-        cls, studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec], inputs: Callable[[Bag], Tensor]
+        cls, studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec], get_inputs: Callable[[Bag], Tensor]
     ) -> StudyBatch:
-        """Stack studies into a batch; ``inputs`` returns the features [videos,D] of a bag."""
+        """Stack studies into a batch; ``get_inputs`` returns the features [videos,D] of a bag."""
 
         def pad(tensors: list[Tensor]) -> Tensor:
             return pad_sequence(tensors, batch_first=True)
 
         bags = [bag for bag, _ in studies]
-        return cls(
-            pad([inputs(bag) for bag in bags]),
-            pad([bag.readable[bag.readable] for bag in bags]),
-            {output: pad([bag.answers[output.name] for bag in bags]) for output in outputs},
-            {output: torch.stack([_encode_target(study, output) for _, study in studies]) for output in outputs},
-        )
+        get_inputs = pad([get_inputs(bag) for bag in bags])
+        is_present = pad([bag.readable[bag.readable] for bag in bags])  # one True for each video that could be read
+        predictions = {output: pad([bag.answers[output.name] for bag in bags]) for output in outputs}
+        targets = {output: torch.stack([_encode_target(study, output) for _, study in studies]) for output in outputs}
+        return cls(get_inputs, is_present, predictions, targets)
 
     def loss(self, scores: Tensor) -> Tensor:
         """Return the loss of pooling with the softmax of scores [S,N,H]: log loss, or squared standardised error."""
         total = scores.new_zeros(())
-        weights = scores.masked_fill(~self.present[..., None], -torch.inf).softmax(1)
-        for output, output_weights in _split_by_output(weights, list(self.answers)).items():
-            prediction = (output_weights * self.answers[output]).sum(1)
-            is_known = ~self.true[output].isnan()
-            true = self.true[output].nan_to_num()
+        weights = scores.masked_fill(~self.is_present[..., None], -torch.inf).softmax(1)
+        for output, output_weights in _split_by_output(weights, list(self.predictions)).items():
+            prediction = (output_weights * self.predictions[output]).sum(1)
+            is_known = ~self.targets[output].isnan()
+            true = self.targets[output].nan_to_num()
             if task_of(output).numeric:
                 errors = ((prediction - true) / torch.tensor(output.scale or 1.0)) ** 2
             else:
@@ -128,16 +136,17 @@ def _predict_validation_studies(session: Session, layer: str | None = None) -> l
     """
     accelerator = session.accelerator
     outputs = session.info.outputs
-    bags = {}
+    bags_by_study = {}
     studies = [study for study in session.list_cases_to_score("val") if has_target(study, *outputs)]
     group = create_waiting_group(accelerator.num_processes)
-    for study in session.progress.track(studies[accelerator.process_index :: accelerator.num_processes], "pooling"):
+    shard = studies[accelerator.process_index :: accelerator.num_processes]
+    for study in session.progress.track(shard, "pooling"):
         with suppress(DataError):  # validation has already reported it
-            bags[study.case_id] = read_bag(session.network, outputs, study, session.scorer.windows, layer)
-    bags = gather_results(bags, accelerator.num_processes, group)
-    if not bags:
+            bags_by_study[study.case_id] = read_bag(session.network, outputs, study, session.scorer.windows, layer)
+    bags_by_study = gather_results(bags_by_study, accelerator.num_processes, group)
+    if not bags_by_study:
         raise DataError("No validation study can be read, so the pooling cannot be fitted. See: medvid-run data check")
-    return [(bags[study.case_id], study) for study in studies if study.case_id in bags]
+    return [(bags_by_study[study.case_id], study) for study in studies if study.case_id in bags_by_study]
 
 
 def _encode_state(state: State) -> str:
@@ -149,45 +158,51 @@ def _load_fitted_state(model: nn.Module) -> State:
 
 
 def _pool_with_scores(model: nn.Module, bag: Bag, outputs: Sequence[OutputSpec], scores: Tensor) -> dict[str, Tensor]:
+    """Return the mean of a bag's predictions, weighted by the softmax over its videos of the scores [N,H]."""
     weights_by_output = _split_by_output(scores.softmax(0), get_model_info(model).outputs)
     weights = {output.name: output_weights for output, output_weights in weights_by_output.items()}
     return pooled(bag, outputs, lambda output: weights[output.name])
 
 
 def fit_views(session: Session) -> str:
-    """Fit the weights of the views."""
+    """Fit the weights of the views on the validation studies, and return them encoded as text."""
     state = fit_view_scores(_predict_validation_studies(session), session.info.outputs)
     if len(state) == 1:
-        session.note("the videos do not differ in their view (column view): study.pool=views gives the mean")
+        session.note("all videos have the same view (column view), so study.pool=views gives the mean")
     return _encode_state(state)
 
 
 def fit_view_scores(studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec]) -> State:
     """Return the logarithm of each view's weights [H]; a penalty keeps them near 0 if there are few studies."""
-    names = sorted({view for bag, _ in studies for view in bag.views})
-    bags = StudyBatch.from_studies(
-        studies, outputs, lambda bag: torch.eye(len(names))[[names.index(view) for view in bag.views]]
-    )
-    scores = torch.zeros(len(names), sum(_count_heads(outputs)), requires_grad=True)
-    optimizer = torch.optim.Adam([scores], lr=0.1)
-    for _ in range(200):
+    view_names = sorted({view for bag, _ in studies for view in bag.views})
+
+    def encode_views(bag: Bag) -> Tensor:
+        """Return the one-hot view of each video."""
+        return torch.eye(len(view_names))[[view_names.index(view) for view in bag.views]]
+
+    batch = StudyBatch.from_studies(studies, outputs, encode_views)
+    scores = torch.zeros(len(view_names), sum(_count_heads(outputs)), requires_grad=True)
+    optimizer = torch.optim.Adam([scores], lr=_VIEW_LEARNING_RATE)
+    for _ in range(_VIEW_STEPS):
         optimizer.zero_grad()
-        data_loss = bags.loss(bags.inputs @ scores)
-        penalty = 0.05 * scores.square().mean(1).sum() / len(studies)
+        data_loss = batch.loss(batch.inputs @ scores)
+        penalty = _VIEW_PENALTY * scores.square().mean(1).sum() / len(studies)
         torch.autograd.backward(data_loss + penalty)
         optimizer.step()
-    return dict(zip(names, scores.detach(), strict=True))
+    return dict(zip(view_names, scores.detach(), strict=True))
 
 
 def views(model: nn.Module, outputs: Sequence[OutputSpec], study: Case, windows: Windows) -> dict[str, Tensor]:
     """Pool a study by view: Σ w[view] p / Σ w[view]. An unseen view gets the geometric mean of the weights."""
     bag = read_bag(model, outputs, study, windows)
-    state = _load_fitted_state(model)
-    unseen = torch.stack(list(state.values())).mean(0)
-    return _pool_with_scores(model, bag, outputs, torch.stack([state.get(view, unseen) for view in bag.views]))
+    scores_by_view = _load_fitted_state(model)
+    unseen_view_scores = torch.stack(list(scores_by_view.values())).mean(0)
+    scores = torch.stack([scores_by_view.get(view, unseen_view_scores) for view in bag.views])
+    return _pool_with_scores(model, bag, outputs, scores)
 
 
 def _make_attention_inputs(bag: Bag) -> Tensor:
+    """Return each video's features, followed by its predictions, [N,D]."""
     return torch.cat([bag.features, *bag.answers.values()], 1)
 
 
@@ -198,11 +213,9 @@ def compute_gated_attention(state: State, inputs: Tensor) -> Tensor:
 
 
 def fit_attention(session: Session) -> str:
-    """Fit the attention."""
-    config = session.config
-    state = fit_attention_state(
-        _predict_validation_studies(session, config.study.features), session.info.outputs, config.seed
-    )
+    """Fit the attention on the validation studies, and return its parameters encoded as text."""
+    studies = _predict_validation_studies(session, layer=session.config.study.features)
+    state = fit_attention_state(studies, session.info.outputs, session.config.seed)
     if not state["w"].any():
         session.note(
             "attention did not beat the mean, so all videos get the same weight. It may need a larger split.val"
@@ -211,23 +224,26 @@ def fit_attention(session: Session) -> str:
 
 
 def fit_attention_state(studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec], seed: int) -> State:
-    """Return the parameters of `compute_gated_attention`. Cross-validation over patients chooses how long they are
-    fitted, if at all.
-    """
+    """Return the parameters of `compute_gated_attention`, stopped early at the snapshot that cross-validates best."""
+    best_snapshot = int(_cross_validate_snapshots(studies, outputs, seed).argmin())
+    snapshots = _train_attention(studies, outputs, seed)
+    return next(itertools.islice(snapshots, best_snapshot, None))
+
+
+def _cross_validate_snapshots(studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec], seed: int) -> Tensor:
+    """Return the held-out loss of each snapshot, summed over folds of patients; zeros if there is only one patient."""
     patients = dict.fromkeys(study.group_id for _, study in studies)
     fold_of_patient = {patient: index % NUM_FOLDS for index, patient in enumerate(patients)}
     losses = torch.zeros(NUM_STEPS // SNAPSHOT_INTERVAL + 1)
-    if len(patients) > 1:
-        for fold in set(fold_of_patient.values()):
-            held_out_studies = [(bag, study) for bag, study in studies if fold_of_patient[study.group_id] == fold]
-            training_studies = [(bag, study) for bag, study in studies if fold_of_patient[study.group_id] != fold]
-            held_out = StudyBatch.from_studies(held_out_studies, outputs, _make_attention_inputs)
-            snapshots = _train_attention(training_studies, outputs, seed)
-            losses += torch.stack(
-                [held_out.loss(compute_gated_attention(state, held_out.inputs)) for state in snapshots]
-            )
-    best_snapshot = int(losses.argmin())
-    return next(itertools.islice(_train_attention(studies, outputs, seed), best_snapshot, None))
+    if len(patients) < 2:
+        return losses
+    for fold in set(fold_of_patient.values()):
+        held_out_studies = [(bag, study) for bag, study in studies if fold_of_patient[study.group_id] == fold]
+        training_studies = [(bag, study) for bag, study in studies if fold_of_patient[study.group_id] != fold]
+        held_out = StudyBatch.from_studies(held_out_studies, outputs, _make_attention_inputs)
+        snapshots = _train_attention(training_studies, outputs, seed)
+        losses += torch.stack([held_out.loss(compute_gated_attention(state, held_out.inputs)) for state in snapshots])
+    return losses
 
 
 def _train_attention(studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec], seed: int) -> Iterator[State]:
@@ -246,29 +262,26 @@ def _train_attention(studies: Sequence[LabelledStudy], outputs: Sequence[OutputS
         if step % SNAPSHOT_INTERVAL == 0:
             yield {key: value.detach().clone() for key, value in state.items()}
         study_indices = torch.randperm(len(studies), generator=generator)[:STUDIES_PER_STEP].tolist()
-        bags = StudyBatch.from_studies([studies[index] for index in study_indices], outputs, _make_attention_inputs)
-        is_sampled = _sample_videos(bags.present, generator)
-        scores = compute_gated_attention(state, bags.inputs).masked_fill(~is_sampled[..., None], -torch.inf)
+        batch = StudyBatch.from_studies([studies[index] for index in study_indices], outputs, _make_attention_inputs)
+        is_sampled = _sample_videos(batch.is_present, generator)
+        scores = compute_gated_attention(state, batch.inputs).masked_fill(~is_sampled[..., None], -torch.inf)
         optimizer.zero_grad()
-        torch.autograd.backward(bags.loss(scores))
+        torch.autograd.backward(batch.loss(scores))
         optimizer.step()
 
 
-def _sample_videos(present: Tensor, generator: torch.Generator) -> Tensor:
+def _sample_videos(is_present: Tensor, generator: torch.Generator) -> Tensor:
     """Sample the videos of a step, bool [S,N]; at least one of each study."""
     # A random order in which the videos that are present come before the padding.
-    ranks = (torch.rand(present.shape, generator=generator) - present.float()).argsort(1).argsort(1)
-    drops_one = torch.rand(len(present), generator=generator) < DROP_PROBABILITY
-    counts = present.sum(1).clamp(max=MAX_VIDEOS_PER_STUDY) - drops_one.long()
-    return ranks < counts.clamp(min=1)[:, None]
+    ranks = (torch.rand(is_present.shape, generator=generator) - is_present.float()).argsort(1).argsort(1)
+    drops_one = torch.rand(len(is_present), generator=generator) < DROP_PROBABILITY
+    num_sampled = is_present.sum(1).clamp(max=MAX_VIDEOS_PER_STUDY) - drops_one.long()
+    return ranks < num_sampled.clamp(min=1)[:, None]
 
 
 def attention(model: nn.Module, outputs: Sequence[OutputSpec], study: Case, windows: Windows) -> dict[str, Tensor]:
-    """Pool a study by attention: Σ a p, where a is the softmax of `compute_gated_attention` over the videos' features
-    and predictions.
-    """
+    """Pool a study by attention: Σ a p, where a is the softmax of `compute_gated_attention` over its videos."""
     info = get_model_info(model)
     bag = read_bag(model, info.outputs, study, windows, info.pooling["features"])
-    return _pool_with_scores(
-        model, bag, outputs, compute_gated_attention(_load_fitted_state(model), _make_attention_inputs(bag))
-    )
+    scores = compute_gated_attention(_load_fitted_state(model), _make_attention_inputs(bag))
+    return _pool_with_scores(model, bag, outputs, scores)

@@ -71,7 +71,7 @@ class Ordinal(nn.Module):
         return cast(Tensor, self.direction(x)) + self.thresholds
 
 
-class Regression(nn.Module):
+class RegressionHead(nn.Module):
     """One linear layer, in a separate module to match the model files of earlier versions."""
 
     def __init__(self, width: int, numbers: int) -> None:
@@ -85,7 +85,7 @@ class Regression(nn.Module):
 
 def _build_head(width: int, output: OutputSpec) -> nn.Module:
     if output.task == "regression":
-        return Regression(width, len(output.classes))
+        return RegressionHead(width, len(output.classes))
     if output.task == "ordinal":
         return Ordinal(width, len(output.classes))
     return nn.Linear(width, 1 if output.task == "anomaly" else len(output.classes))

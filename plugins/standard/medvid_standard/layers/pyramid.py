@@ -1,4 +1,8 @@
-"""A timm image network as a feature pyramid encoder, and a U-Net decoder for its levels."""
+"""A timm image network as a feature pyramid encoder, and a U-Net decoder for its levels.
+
+A *level* is a feature map of one size, and its *reduction* is the factor by which it downsamples the frame. M is the
+number of frames.
+"""
 
 import math
 from collections.abc import Sequence
@@ -22,7 +26,7 @@ MIN_LEVELS = 3
 """A network with fewer feature map sizes gets extra fine levels from convolutions of the frame, as a ViT does."""
 
 VIT_REDUCTIONS = (8, 16, 32)
-"""The levels that are made of a ViT's maps. Finer ones come from convolutions of the frame."""
+"""The reductions to which a ViT's maps are resized. Finer levels come from convolutions of the frame."""
 
 STANDARDISE_EPS = 1e-3
 """Added to the variance of a normalised frame, so that the noise of a blank one is not amplified: two grey levels."""
@@ -76,37 +80,37 @@ class Pyramid(nn.Module):
                 f"model.encoder={name!r} gives no feature maps. Choose another network, such as resnet18, "
                 "convnext_tiny or vit_small_patch14_dinov2."
             )
-        maps = _list_maps(self.net, channels)
-        maps_by_reduction = {level.reduction: level for level in maps}  # the last map of each size
-        levels = [level for reduction, level in maps_by_reduction.items() if reduction <= coarsest]
-        self.is_vit = len(maps_by_reduction) == 1 or not levels
-        if self.is_vit:
-            levels = _select_vit_blocks(_list_maps(self.net, channels, norm=True), coarsest)  # SAM's norm narrows them
-        self.indices = [level.number for level in levels]
+        self.is_vit, levels = _select_levels(self.net, channels, coarsest)
+        self.indices = [level.timm_index for level in levels]
         prune_backbone(self.net, self.indices, prune_norm=not self.is_vit)
         self.reductions = [level.reduction for level in levels]
         self.widths = [_choose_width(width, level.reduction) for level in levels]
-        self.narrow = nn.ModuleList(
-            _make_conv_block(level.channels, outputs, 1) for level, outputs in zip(levels, self.widths, strict=True)
+        self.narrow = nn.ModuleList(  # 1x1 projections of timm's maps to ``widths``
+            _make_conv_block(level.channels, level_width, kernel_size=1)
+            for level, level_width in zip(levels, self.widths, strict=True)
         )
-        self.details = nn.ModuleList()
+        self.details = nn.ModuleList()  # strided convolutions of the frame, for fine levels that the network lacks
         if self.is_vit or len(levels) < MIN_LEVELS:
-            finer = [reduction for reduction in (2, 4, 8, 16) if reduction < self.reductions[0]]
-            self.reductions = [*finer, *self.reductions]
-            self.widths = [_choose_width(width, reduction) for reduction in self.reductions]
-            for inputs, outputs in pairwise([channels, *self.widths[: len(finer)]]):
-                self.details.append(
-                    nn.Sequential(_make_conv_block(inputs, outputs, 3, 2), _make_conv_block(outputs, outputs, 3))
-                )
-        self.finest = None
+            self._prepend_fine_levels(channels, width)
+        self.finest: nn.Sequential | None = None
         if full_resolution:
-            self.reductions.insert(0, 1)
-            finest_width = max(1, 3 * width // 8)
-            self.widths.insert(0, finest_width)
-            self.finest = nn.Sequential(
-                _make_conv_block(channels, finest_width, 3), _make_conv_block(finest_width, finest_width, 3)
-            )
+            self._prepend_full_resolution_level(channels, width)
         self.to(memory_format=torch.channels_last)  # a third less time on a CPU
+
+    def _prepend_fine_levels(self, channels: int, width: int) -> None:
+        """Add a level for each reduction that is finer than the network's first."""
+        fine_reductions = [reduction for reduction in (2, 4, 8, 16) if reduction < self.reductions[0]]
+        fine_widths = [_choose_width(width, reduction) for reduction in fine_reductions]
+        self.reductions = [*fine_reductions, *self.reductions]
+        self.widths = [*fine_widths, *self.widths]
+        for in_channels, out_channels in pairwise([channels, *fine_widths]):
+            self.details.append(_make_double_conv(in_channels, out_channels, stride=2))
+
+    def _prepend_full_resolution_level(self, channels: int, width: int) -> None:
+        finest_width = max(1, 3 * width // 8)
+        self.reductions.insert(0, 1)
+        self.widths.insert(0, finest_width)
+        self.finest = _make_double_conv(channels, finest_width)
 
     def forward(self, frames: Tensor) -> list[Tensor]:
         """[M,C,H,W] -> [M,C_i,h_i,w_i] of each level."""
@@ -141,16 +145,30 @@ class LocalContrast(nn.Module):
 
     def forward(self, frames: Tensor) -> Tensor:
         """[M,C,H,W] -> [M,C,H,W]."""
-        rows = F.avg_pool2d(frames, (CONTRAST_WINDOW, 1), 1, (CONTRAST_WINDOW // 2, 0), count_include_pad=False)
-        return frames - F.avg_pool2d(rows, (1, CONTRAST_WINDOW), 1, (0, CONTRAST_WINDOW // 2), count_include_pad=False)
+        radius = CONTRAST_WINDOW // 2
+        # A box filter is separable: first down the columns, then along the rows.
+        means = F.avg_pool2d(frames, (CONTRAST_WINDOW, 1), stride=1, padding=(radius, 0), count_include_pad=False)
+        means = F.avg_pool2d(means, (1, CONTRAST_WINDOW), stride=1, padding=(0, radius), count_include_pad=False)
+        return frames - means
 
 
 class _Level(NamedTuple):
     """A feature map: its index in timm, its channels, and the factor by which it downsamples the frame."""
 
-    number: int
+    timm_index: int
     channels: int
     reduction: int
+
+
+def _select_levels(net: Any, channels: int, coarsest: int) -> tuple[bool, list[_Level]]:
+    """Return whether a network is treated as a plain ViT, and those of its feature maps that become levels."""
+    last_map_by_reduction = {level.reduction: level for level in _list_maps(net, channels)}
+    levels = [level for reduction, level in last_map_by_reduction.items() if reduction <= coarsest]
+    is_vit = len(last_map_by_reduction) == 1 or not levels
+    if is_vit:
+        # A ViT's maps are taken after its last norm, which in SAM changes their number of channels.
+        levels = _select_vit_blocks(_list_maps(net, channels, norm=True), coarsest)
+    return is_vit, levels
 
 
 def _list_maps(net: Any, channels: int, norm: bool = False) -> list[_Level]:
@@ -183,8 +201,7 @@ class UpPath(nn.Module):
     def __init__(self, widths: Sequence[int]) -> None:
         super().__init__()
         self.steps = nn.ModuleList(
-            nn.Sequential(_make_conv_block(coarse + fine, fine, 3), _make_conv_block(fine, fine, 3))
-            for coarse, fine in pairwise(reversed(widths))
+            _make_double_conv(coarse + fine, fine) for coarse, fine in pairwise(reversed(widths))
         )
         self.to(memory_format=torch.channels_last)
 
@@ -199,6 +216,14 @@ class UpPath(nn.Module):
 def resized(maps: Tensor, like: Tensor) -> Tensor:
     """Return maps [M,C,h,w] at the height and width of another tensor."""
     return F.interpolate(maps, size=like.shape[-2:], mode="bilinear", align_corners=False)
+
+
+def _make_double_conv(in_channels: int, out_channels: int, stride: int = 1) -> nn.Sequential:
+    """Return two 3x3 convolution blocks, the first with this stride."""
+    return nn.Sequential(
+        _make_conv_block(in_channels, out_channels, kernel_size=3, stride=stride),
+        _make_conv_block(out_channels, out_channels, kernel_size=3),
+    )
 
 
 def _make_conv_block(in_channels: int, out_channels: int, kernel_size: int, stride: int = 1) -> nn.Module:

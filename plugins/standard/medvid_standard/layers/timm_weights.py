@@ -106,11 +106,10 @@ def _describe(architecture: str, timm_config: dict[str, Any]) -> Backbone:
             net = create_backbone(architecture)
     except RuntimeError, NotImplementedError:  # a few cannot be built without memory
         return backbone
-    size = get_fixed_input_size(net)
+    fixed_size = get_fixed_input_size(net)
+    if fixed_size:
+        clip = clip | {"clip.size": fixed_size}
     stages = getattr(net, "feature_info", None)
-    return replace(
-        backbone,
-        megabytes=math.ceil(sum(tensor.nbytes for tensor in net.state_dict().values()) / 1e6),
-        is_vit=isinstance(stages, list) and len({stage["reduction"] for stage in stages}) == 1,
-        clip=clip | {"clip.size": size} if size else clip,
-    )
+    has_one_resolution = isinstance(stages, list) and len({stage["reduction"] for stage in stages}) == 1
+    num_bytes = sum(tensor.nbytes for tensor in net.state_dict().values())
+    return replace(backbone, megabytes=math.ceil(num_bytes / 1e6), is_vit=has_one_resolution, clip=clip)

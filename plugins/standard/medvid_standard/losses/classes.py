@@ -40,10 +40,10 @@ class Criterion:
         if not self.gamma:
             return F.cross_entropy(logits, target, weights, reduction="none", label_smoothing=self.label_smoothing)
         log_probabilities = logits.log_softmax(1)
-        focused = (1 - log_probabilities.exp()) ** self.gamma * log_probabilities
+        focal_log_probabilities = (1 - log_probabilities.exp()) ** self.gamma * log_probabilities
         if not target.is_floating_point():
-            return F.nll_loss(focused, target, weights, reduction="none")
-        by_class = (target * focused).movedim(1, -1)
+            return F.nll_loss(focal_log_probabilities, target, weights, reduction="none")
+        by_class = (target * focal_log_probabilities).movedim(1, -1)
         return -(by_class if weights is None else by_class * weights).sum(-1)
 
     def compute_binary(self, logits: Tensor, target: Tensor) -> Tensor:
@@ -72,7 +72,7 @@ class ClassLoss:
         self.video_term_name = f"{output.name}/video/{term}"
 
     def check_training(self, model: nn.Module, cases: Sequence[Case]) -> list[str]:
-        """See `check_anomaly_labels`."""
+        """Check that the output can be trained from its labels; see `check_anomaly_labels`."""
         return check_anomaly_labels(self.output, model, cases)
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
@@ -166,8 +166,8 @@ def top_k_mean(scores: Tensor, is_real: Tensor) -> Tensor:
     The video score of multiple-instance learning (Sultani et al., CVPR 2018; k = max(1, ceil(T/16)) as in Tian et al.,
     RTFM, ICCV 2021).
     """
-    count = is_real.sum(1)
-    k = ((count + 15) // 16).clamp(min=1)
+    num_real_frames = is_real.sum(1)
+    k = ((num_real_frames + 15) // 16).clamp(min=1)  # a sixteenth, rounded up
     sorted_scores = scores.masked_fill(~is_real, -torch.inf).sort(1, descending=True).values
     is_top_k = torch.arange(scores.shape[1], device=scores.device) < k[:, None]
     return torch.where(is_top_k & sorted_scores.isfinite(), sorted_scores, 0).sum(1) / k
@@ -195,8 +195,9 @@ def check_anomaly_labels(output: OutputSpec, model: nn.Module, cases: Sequence[C
         return []
     if detect_capabilities(model).scores_error:
         raise ConfigError(
-            f"This loss learns {output.name!r} from labels, and the score of this network is an error, which it learns "
-            "to make small on normal videos. Set loss=normal-only, or model.anomaly=head where the model has it."
+            f"This loss trains {output.name!r} on labels, but this network's score is a reconstruction or forecast "
+            "error, which is trained on normal videos. Set loss=normal-only, or model.anomaly=head where the model "
+            "has it."
         )
     longest_video = max((case.frames for case in cases if _is_abnormal_as_a_whole(case, output)), default=0)
     clip_span = _count_clip_frames(model)
@@ -204,7 +205,7 @@ def check_anomaly_labels(output: OutputSpec, model: nn.Module, cases: Sequence[C
         return []
     return [
         f"{output.name}: videos of up to {longest_video} frames are labelled as a whole, and each clip of {clip_span} "
-        "is taught their label, whatever it shows. Let clip.frames times clip.stride cover a video."
+        "frames is trained on its video's label, whatever it shows. Let clip.frames times clip.stride cover a video."
     ]
 
 

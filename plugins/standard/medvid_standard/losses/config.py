@@ -161,7 +161,7 @@ class ByTaskConfig:
     def __post_init__(self) -> None:
         check_setting(self.regression in ("mse", "huber"), "loss.regression", self.regression, "mse or huber")
         if not 0 <= self.label_smoothing < 1:
-            raise ConfigError(f"loss.label_smoothing={self.label_smoothing} cannot be used: from 0 to below 1.")
+            raise ConfigError(f"loss.label_smoothing={self.label_smoothing} must be at least 0 and below 1.")
 
 
 @dataclass

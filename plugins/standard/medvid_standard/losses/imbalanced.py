@@ -34,12 +34,12 @@ class LabelledFrames:
     Attributes:
         logits: of every class, the background first, [M,K,H,W].
         mask: class of every pixel, long [M,H,W].
-        clip: the clip in the batch to which each frame belongs, long [M].
+        clip_indices: the clip in the batch to which each frame belongs, long [M].
     """
 
     logits: Tensor
     mask: Tensor
-    clip: Tensor
+    clip_indices: Tensor
 
     @cached_property
     def valid(self) -> Tensor:
@@ -86,7 +86,7 @@ def count_labelled_pixels(batch: Batch) -> Tensor:
 
 def sum_per_clip(frames: LabelledFrames, counts: Tensor, num_clips: int) -> Tensor:
     """Sum counts of frames [M,K] over each clip of a batch; return the sums of its clip for every frame, [M,K]."""
-    return counts.new_zeros(num_clips, counts.shape[1]).index_add(0, frames.clip, counts)[frames.clip]
+    return counts.new_zeros(num_clips, counts.shape[1]).index_add(0, frames.clip_indices, counts)[frames.clip_indices]
 
 
 class Focal:

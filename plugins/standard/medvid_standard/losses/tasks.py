@@ -1,6 +1,8 @@
 """The usual loss of every task but segmentation, and their sum over the outputs of a model.
 
-Only known targets count: a missing one is skipped, never treated as zero.
+Only known targets count: a missing one is skipped, never treated as zero. A loss returns the sum of each term, and its
+``counts`` gives the number of clips or frames by which the training loop divides that sum. Frames are *real* unless
+they are padding.
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,6 +32,9 @@ from medvid_standard.tasks.heatmaps import compute_heatmap_loss
 TRUNCATION = 4.0
 """Jumps of a log-probability from frame to frame are penalised up to this size (Farha & Gall, CVPR 2019)."""
 
+_WEAK_TERMS = ("video", "smoothness", "sparsity")
+"""The loss terms of videos that have only a video-level (weak) anomaly label."""
+
 
 def standardise(values: Tensor, output: OutputSpec) -> Tensor:
     """Return regression values [B,D] standardised by the mean and standard deviation of the training cases."""
@@ -49,11 +54,11 @@ class ByTask:
     | multilabel | binary cross-entropy, mean over labels |
     | frame_classification | cross-entropy of each frame, plus truncated smoothing (Farha & Gall, CVPR 2019, eq. 8) |
     | instants | cross-entropy of each frame; a quarter of an event counts for either neighbour of its frame |
-    | points | see `compute_heatmap_loss`; of networks without maps, the mean distance of x and of y as fractions of the
-    clip | | regression | squared or Huber error, in standard deviations of the training cases |
+    | points | `compute_heatmap_loss`; without heatmaps, the mean error of x and y, as fractions of the clip's size |
+    | regression | squared or Huber error, in standard deviations of the training cases |
     | ordinal | binary cross-entropy of every threshold (CORAL, Cao et al., 2020) |
-    | anomaly | binary cross-entropy of frames where they are labelled; else of the video's score (`top_k_mean`), with |
-    | | smoothness and, in abnormal videos, sparsity (Sultani et al., CVPR 2018) |
+    | anomaly, frame labels | binary cross-entropy of each frame |
+    | anomaly, video label | that of `top_k_mean`, plus smoothness and sparsity (Sultani et al., CVPR 2018) |
 
     A multi-stage network returns the predictions of its earlier stages as ``<output>/stage<k>``, and their losses are
     added (Farha & Gall, CVPR 2019, section 3.3). A network that forecasts a number from a patient's visits may return
@@ -75,19 +80,7 @@ class ByTask:
         """Return the number of clips, or of frames, over which each term is averaged."""
         counts: dict[str, Tensor] = {}
         for output in self.outputs:
-            if output.task == "frame_classification":
-                counts[output.name] = frame_target(batch, output.name)[1].sum()
-                counts[f"{output.name}/smoothing"] = _find_real_pairs(batch["frame_real"]).sum()
-            elif output.task in ("points", "instants"):
-                counts[output.name] = frame_target(batch, output.name)[1].sum()
-            elif output.task == "anomaly":
-                _, labelled = frame_target(batch, output.name)
-                counts[output.name] = labelled.sum()
-                counts |= {f"{output.name}/{term}": weak_target(batch, output.name)[1].sum() for term in _WEAK_TERMS}
-            else:
-                counts[output.name] = clip_target(batch, output.name)[1].sum()
-                if output.name in batch.get("history", {}):
-                    counts[f"{output.name}/visits"] = batch["history"][output.name][..., 0].isfinite().sum()
+            counts |= _count_targets(output, batch)
         return counts
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
@@ -104,34 +97,33 @@ class ByTask:
 
     def _sum_visit_errors(self, output: OutputSpec, estimates: Tensor, batch: Batch) -> Tensor:
         """Return the summed error of the estimates [B,8]; a visit without an estimate gets its clip's mean error."""
-        measured = batch["history"][output.name][..., 0]
-        is_valid = measured.isfinite() & estimates.isfinite()
-        target = standardise(measured[..., None], output)[..., 0]
+        visit_values = _get_visit_values(batch, output.name)
+        is_valid = visit_values.isfinite() & estimates.isfinite()
+        target = standardise(visit_values[..., None], output)[..., 0]
         errors = self._compute_regression_errors(torch.where(is_valid, estimates, 0), torch.where(is_valid, target, 0))
-        return (mean_of_known(errors, is_valid) * measured.isfinite().sum(1)).sum()
+        num_visits = visit_values.isfinite().sum(1)
+        return (mean_of_known(errors, is_valid) * num_visits).sum()
 
     def _compute_terms(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> dict[str, Tensor]:
         """Return the summed loss terms of one output, for the prediction of one stage."""
         if output.task == "points":
-            positions, is_annotated = frame_target(batch, output.name)
-            is_heatmap = predicted.ndim > positions.ndim
-            errors = (
-                compute_heatmap_loss(predicted, positions)[..., None] if is_heatmap else (predicted - positions).abs()
-            )
-            return {output.name: torch.where(is_annotated, errors, 0).sum()}
+            return {output.name: _sum_point_errors(output, predicted, batch)}
         if output.task == "regression":
-            target, clip_has_target = clip_target(batch, output.name)
-            values, is_known = split_known(target, predicted)
-            errors = self._compute_regression_errors(standardise(predicted, output), standardise(values, output))
-            return {output.name: torch.where(clip_has_target, mean_of_known(errors, is_known), 0).sum()}
+            return {output.name: self._sum_regression_errors(output, predicted, batch)}
         terms = {output.name: sum_class_losses(self._choose_criterion(output), output, predicted, batch)}
         if output.task == "frame_classification":
-            terms[f"{output.name}/smoothing"] = self.config.smoothing * _sum_truncated_smoothing(
-                predicted, batch["frame_real"]
-            )
+            smoothing = _sum_truncated_smoothing(predicted, batch["frame_real"])
+            terms[f"{output.name}/smoothing"] = self.config.smoothing * smoothing
         if output.task == "anomaly":
             terms |= self._sum_weak_terms(output, predicted, batch)
         return terms
+
+    def _sum_regression_errors(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> Tensor:
+        """Return the sum over clips of the mean error of their known targets."""
+        target, clip_has_target = clip_target(batch, output.name)
+        values, is_known = split_known(target, predicted)
+        errors = self._compute_regression_errors(standardise(predicted, output), standardise(values, output))
+        return torch.where(clip_has_target, mean_of_known(errors, is_known), 0).sum()
 
     def _choose_criterion(self, output: OutputSpec) -> Criterion:
         return Criterion(
@@ -148,32 +140,60 @@ class ByTask:
     def _sum_weak_terms(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> dict[str, Tensor]:
         """Return the multiple-instance learning terms of the videos that have only a video-level anomaly label."""
         label, is_weak = weak_target(batch, output.name)
-        real: Tensor = batch["frame_real"]
-        video = sum_video_losses(Criterion(), output, predicted, batch)
-        scores = predicted.sigmoid() * real
-        smoothness = ((scores[:, 1:] - scores[:, :-1]).square() * _find_real_pairs(real)).sum(1)
+        is_real: Tensor = batch["frame_real"]
+        video_loss = sum_video_losses(Criterion(), output, predicted, batch)
+        scores = predicted.sigmoid() * is_real
+        smoothness = ((scores[:, 1:] - scores[:, :-1]).square() * _find_real_pairs(is_real)).sum(1)
         sparsity = scores.sum(1) * label
         return {
-            f"{output.name}/video": video,
+            f"{output.name}/video": video_loss,
             f"{output.name}/smoothness": self.config.mil_smoothness * torch.where(is_weak, smoothness, 0).sum(),
             f"{output.name}/sparsity": self.config.mil_sparsity * torch.where(is_weak, sparsity, 0).sum(),
         }
 
 
-_WEAK_TERMS = ("video", "smoothness", "sparsity")
+def _count_targets(output: OutputSpec, batch: Batch) -> dict[str, Tensor]:
+    """Return the number of clips, frames or visits over which each loss term of one output is averaged."""
+    name = output.name
+    has_frame_targets = output.task in ("frame_classification", "points", "instants", "anomaly")
+    _, is_known = frame_target(batch, name) if has_frame_targets else clip_target(batch, name)
+    counts = {name: is_known.sum()}
+    if output.task == "frame_classification":
+        counts[f"{name}/smoothing"] = _find_real_pairs(batch["frame_real"]).sum()
+    elif output.task == "anomaly":
+        _, is_weak = weak_target(batch, name)
+        counts |= {f"{name}/{term}": is_weak.sum() for term in _WEAK_TERMS}
+    elif not has_frame_targets and name in batch.get("history", {}):
+        counts[f"{name}/visits"] = _get_visit_values(batch, name).isfinite().sum()
+    return counts
 
 
-def _sum_truncated_smoothing(logits: Tensor, real: Tensor) -> Tensor:
+def _get_visit_values(batch: Batch, name: str) -> Tensor:
+    """Return the values that were measured at each patient's earlier visits, [B,8]; NaN where there is no visit."""
+    values: Tensor = batch["history"][name][..., 0]
+    return values
+
+
+def _sum_point_errors(output: OutputSpec, predicted: Tensor, batch: Batch) -> Tensor:
+    """Return the summed loss of the annotated points, from heatmaps [B,T,K,H,W] or coordinates [B,T,K,2]."""
+    positions, is_annotated = frame_target(batch, output.name)
+    is_heatmap = predicted.ndim > positions.ndim
+    errors = compute_heatmap_loss(predicted, positions)[..., None] if is_heatmap else (predicted - positions).abs()
+    return torch.where(is_annotated, errors, 0).sum()
+
+
+def _sum_truncated_smoothing(logits: Tensor, is_real: Tensor) -> Tensor:
     """Return the sum of the truncated, squared changes of the log-probabilities from frame to frame."""
     log_probabilities = logits.log_softmax(2)
     # the earlier of two frames is held fixed, as in the original paper
-    jumps = (log_probabilities[:, 1:] - log_probabilities[:, :-1].detach()).abs().clamp(max=TRUNCATION).square().mean(2)
-    return (jumps * _find_real_pairs(real)).sum()
+    jumps = log_probabilities[:, 1:] - log_probabilities[:, :-1].detach()
+    penalties = jumps.abs().clamp(max=TRUNCATION).square().mean(2)
+    return (penalties * _find_real_pairs(is_real)).sum()
 
 
-def _find_real_pairs(real: Tensor) -> Tensor:
+def _find_real_pairs(is_real: Tensor) -> Tensor:
     """Return where a frame and the one before it are both real, bool [B,T-1]."""
-    return real[:, 1:] & real[:, :-1]
+    return is_real[:, 1:] & is_real[:, :-1]
 
 
 class NormalOnly:
@@ -194,8 +214,8 @@ class NormalOnly:
         """
         if not detect_capabilities(model).scores_error:
             raise ConfigError(
-                "The loss 'normal-only' is for networks whose anomaly score is an error, small where all is normal; "
-                "that of this one is not. Set model.anomaly=forecast where the model has it, as --model cnn-mamba "
+                "The loss 'normal-only' is for networks whose anomaly score is a reconstruction or forecast error, "
+                "and this network's is not. Set model.anomaly=forecast where the model has it, as --model cnn-mamba "
                 "does, or learn from the labels with loss=by-task."
             )
         if not any(self._may_be_normal(case) for case in cases):
@@ -212,11 +232,13 @@ class NormalOnly:
         return label == 0 or (label is None and any(value == 0 for value in frame_labels))
 
     def _find_normal_frames(self, batch: Batch) -> Tensor:
-        label, known = clip_target(batch, self.name)
-        frames, frames_known = frame_target(batch, self.name)
-        abnormal = (known & (label > 0)) | (frames_known & (frames > 0)).any(1)
-        real: Tensor = batch["frame_real"]
-        return real & ~abnormal[:, None]
+        """Return the real frames of the clips that are not known to be abnormal, bool [B,T]."""
+        video_labels, has_video_label = clip_target(batch, self.name)
+        frame_labels, has_frame_label = frame_target(batch, self.name)
+        is_abnormal_video = has_video_label & (video_labels > 0)
+        has_abnormal_frame = (has_frame_label & (frame_labels > 0)).any(1)
+        is_real: Tensor = batch["frame_real"]
+        return is_real & ~(is_abnormal_video | has_abnormal_frame)[:, None]
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the number of normal frames."""

@@ -134,8 +134,10 @@ class _SegmentMetric(OutputMetric):
 
     def __init__(self, outputs: tuple[OutputSpec, ...], foreground: bool = False) -> None:
         super().__init__(outputs)
-        self.left_out = {output.name: find_background(output.classes) if foreground else -1 for output in outputs}
-        if foreground and max(self.left_out.values()) < 0:
+        self.excluded_class_by_output = {
+            output.name: find_background(output.classes) if foreground else -1 for output in outputs
+        }
+        if foreground and max(self.excluded_class_by_output.values()) < 0:
             raise ConfigError(
                 f"No class is called {BACKGROUND}: {', '.join(outputs[0].classes)}. Name it so in the data, or set "
                 '"metrics=[segmental-f1,edit-score]", which count every class.'
@@ -152,7 +154,7 @@ class SegmentalF1(_SegmentMetric):
     def _count_matches(self, case: ScoredCase, output: OutputSpec) -> Integers:
         """Return the counts of a case for every overlap, [3,3]."""
         classes = select_annotated_frames(case, output)
-        excluded_class = self.left_out[output.name]
+        excluded_class = self.excluded_class_by_output[output.name]
         return np.stack(
             [count_segment_matches(*classes, overlap, excluded_class) for overlap in IOU_THRESHOLDS.values()]
         )
@@ -175,12 +177,12 @@ class EditScore(_SegmentMetric, _MeanOverVideos):
 
     def score_video(self, case: ScoredCase, output: OutputSpec) -> float:
         """Return the edit score."""
-        return edit_score(*select_annotated_frames(case, output), self.left_out[output.name])
+        return edit_score(*select_annotated_frames(case, output), self.excluded_class_by_output[output.name])
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the means over videos."""
         values = {"": self.average(cases, output)}
-        if self.left_out[output.name] < 0:
+        if self.excluded_class_by_output[output.name] < 0:
             ratios = stack_case_values(
                 cases, ("segment ratio", output.name), partial(_compute_segment_ratio, output=output)
             )

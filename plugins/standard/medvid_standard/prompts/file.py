@@ -25,22 +25,7 @@ def read_prompt_entries(path: Path) -> list[Any]:
     Raises:
         DataError: the file is missing, past a limit, or not JSON with such a list.
     """
-    too_many = f"{path} holds more than {limits.PROMPTS:,} prompts, which is the limit. Divide it among the videos."
-    try:
-        if path.stat().st_size > _MAX_BYTES_PER_PROMPT * (limits.PROMPTS + 1):
-            raise DataError(too_many)
-        data = path.read_bytes()
-    except OSError as error:
-        raise DataError(f"The prompts {path} cannot be read: {error.strerror}.") from error
-    num_delimiters = data.count(b",") + data.count(b"[")
-    if data.count(b"{") > limits.PROMPTS + 1 or num_delimiters > _MAX_DELIMITERS_PER_PROMPT * limits.PROMPTS:
-        raise DataError(too_many)
-    try:
-        content = parse_json(data, unique=True)
-    except UnicodeDecodeError as error:
-        raise DataError(f"{path} is not valid JSON: it is in another encoding. Save it as UTF-8.") from error
-    except ValueError as error:
-        raise DataError(f"{path} is not valid JSON: {error}.{_explain_json_error(data, str(error))}") from error
+    content = _parse_content(_read_within_limits(path), path)
     entries = content.get("prompts") if isinstance(content, Mapping) else None
     if not isinstance(entries, list) or not entries:
         raise DataError(f'{path} holds no prompts. Expected: {{"prompts": [{{"frame": 0, "points": [[x, y]]}}, …]}}.')
@@ -50,8 +35,38 @@ def read_prompt_entries(path: Path) -> list[Any]:
                 f"{path}: unknown key {key!r} beside 'prompts'. Everything belongs into the list of prompts."
             )
     if sum(_count_prompts(entry) for entry in entries if isinstance(entry, dict)) > limits.PROMPTS:
-        raise DataError(too_many)
+        raise _make_limit_error(path)
     return entries
+
+
+def _read_within_limits(path: Path) -> bytes:
+    """Return the bytes of a file, unless its size or its punctuation shows that it has too many prompts."""
+    try:
+        if path.stat().st_size > _MAX_BYTES_PER_PROMPT * (limits.PROMPTS + 1):
+            raise _make_limit_error(path)
+        data = path.read_bytes()
+    except OSError as error:
+        raise DataError(f"The prompts {path} cannot be read: {error.strerror}.") from error
+    num_entries = data.count(b"{") - 1
+    num_delimiters = data.count(b",") + data.count(b"[")
+    if num_entries > limits.PROMPTS or num_delimiters > _MAX_DELIMITERS_PER_PROMPT * limits.PROMPTS:
+        raise _make_limit_error(path)
+    return data
+
+
+def _make_limit_error(path: Path) -> DataError:
+    return DataError(
+        f"{path} holds more than {limits.PROMPTS:,} prompts, which is the limit. Divide it among the videos."
+    )
+
+
+def _parse_content(data: bytes, path: Path) -> Any:
+    try:
+        return parse_json(data, unique=True)
+    except UnicodeDecodeError as error:
+        raise DataError(f"{path} is not valid JSON: it is in another encoding. Save it as UTF-8.") from error
+    except ValueError as error:
+        raise DataError(f"{path} is not valid JSON: {error}.{_explain_json_error(data, str(error))}") from error
 
 
 def _count_prompts(entry: dict[str, Any]) -> int:
@@ -65,9 +80,11 @@ def _explain_json_error(data: bytes, error_text: str) -> str:
     """Return a likely cause of a JSON syntax error, as a sentence after a space; empty if none is apparent."""
     if "escape" in error_text:
         return " A backslash starts an escape: write the path with /."
-    if re.search(rb"(?m),\s*[]}]|^[ \t]*(//|/\*|#|```)", data):
+    has_trailing_comma_or_comment = re.search(rb"(?m),\s*[]}]|^[ \t]*(//|/\*|#|```)", data)
+    if has_trailing_comma_or_comment:
         return " JSON allows no comments, and no comma before a closing bracket."
-    if error_text.startswith("Expecting") and re.search("['\u2018-\u201e«»]", data.decode(errors="replace")):
+    has_other_quotes = re.search("['\u2018-\u201e«»]", data.decode(errors="replace"))
+    if error_text.startswith("Expecting") and has_other_quotes:
         return ' Use straight double quotes (").'
     return ""
 

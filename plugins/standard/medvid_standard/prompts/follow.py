@@ -49,48 +49,53 @@ class Prompted:
             for index, start in enumerate(starts)
             if first_prompted_frame in _list_window_frames(start, case, windows.clips)
         )
-        prompts_by_frame: dict[int, list[tuple[int, Prompt]]] = {}
-        for order, prompt in enumerate(self.prompts):
-            prompts_by_frame.setdefault(prompt.frame, []).append((order, prompt))
-        labels: set[int] = set()  # the classes prompted so far
+        backward_indices = range(anchor, -1, -1)
+        forward_indices = range(anchor + 1, len(starts))
+
+        positions_by_frame = self._index_by_frame()
+        prompted_labels: set[int] = set()
         logits_by_window: dict[int, Tensor] = {}
-        for index in (*range(anchor, -1, -1), *range(anchor + 1, len(starts))):
+        for index in (*backward_indices, *forward_indices):
             start = starts[index]
             windows.watch(start, case.frames)
             sample = windows.read(case, start)
             frames = _list_window_frames(start, case, windows.clips)
-            size = sample["video"].shape[-2:]
             if index == anchor:
                 for prompt in self.prompts:
                     prompt.check(*sample["source_size"].tolist())
 
-            user_prompts = sorted(pair for frame in set(frames) for pair in prompts_by_frame.get(frame, ()))
-            model_prompts = [
-                prompt.to_model(frames.index(prompt.frame), sample["affine"], size) for _, prompt in user_prompts
-            ]
+            model_prompts = self._convert_for_window(sample, frames, positions_by_frame)
             if index != anchor:
                 neighbour = index + 1 if index < anchor else index - 1
                 neighbour_frames = _list_window_frames(starts[neighbour], case, windows.clips)
-                carried = _make_carried_prompts(logits_by_window[neighbour], output, neighbour_frames, frames, labels)
-                prompted = {(prompt["class"], prompt["frame"]) for prompt in model_prompts}
-                model_prompts += [prompt for prompt in carried if (prompt["class"], prompt["frame"]) not in prompted]
-            labels |= {prompt["class"] for prompt in model_prompts}
+                carried_prompts = _make_carried_prompts(
+                    logits_by_window[neighbour], output, neighbour_frames, frames, prompted_labels
+                )
+                model_prompts = _merge_prompts(model_prompts, carried_prompts)
+            prompted_labels |= {prompt["class"] for prompt in model_prompts}
 
             with torch.inference_mode():
                 outputs = model(to_device(collate([{**sample, "prompts": model_prompts}]), windows.device))
             logits_by_window[index] = outputs[output.name][0].float()
-            if index != anchor:  # only these two can still be a neighbour
-                logits_by_window = {key: logits for key, logits in logits_by_window.items() if key in (anchor, index)}
+            # Only the anchor and this window can still be the neighbour of a later one.
+            logits_by_window = {key: logits for key, logits in logits_by_window.items() if key in (anchor, index)}
+            yield WindowBatch([start], [sample], outputs, _find_first_pending_frame(starts, index, anchor, case.frames))
 
-            # The earliest frame that a later window can still cover.
-            next_forward_index = max(index, anchor) + 1
-            if 0 < index <= anchor:  # still on the way back to the beginning
-                next_start = 0
-            elif next_forward_index < len(starts):
-                next_start = starts[next_forward_index]
-            else:
-                next_start = case.frames
-            yield WindowBatch([start], [sample], outputs, next_start)
+    def _index_by_frame(self) -> dict[int, list[int]]:
+        """Return the positions in `prompts` of each frame's prompts."""
+        positions_by_frame: dict[int, list[int]] = {}
+        for position, prompt in enumerate(self.prompts):
+            positions_by_frame.setdefault(prompt.frame, []).append(position)
+        return positions_by_frame
+
+    def _convert_for_window(
+        self, sample: Sample, frames: list[int], positions_by_frame: dict[int, list[int]]
+    ) -> list[ModelPrompt]:
+        """Return the prompts on a window's ``frames``, in their given order and in the pixels of its sample."""
+        positions = sorted(position for frame in set(frames) for position in positions_by_frame.get(frame, ()))
+        prompts = [self.prompts[position] for position in positions]
+        size = sample["video"].shape[-2:]
+        return [prompt.to_model(frames.index(prompt.frame), sample["affine"], size) for prompt in prompts]
 
     def for_video(self, sample: Sample) -> list[ModelPrompt]:
         """Return all prompts in the pixels of a sample, for a network that follows the whole video.
@@ -101,9 +106,10 @@ class Prompted:
         model_prompts = []
         for prompt in self.prompts:
             prompt.check(*sample["source_size"].tolist())
-            model_prompts.append(prompt.to_model(prompt.frame, sample["affine"], sample["video"].shape[-2:]))
+            model_prompt = prompt.to_model(prompt.frame, sample["affine"], sample["video"].shape[-2:])
             if prompt.mask is not None:
-                model_prompts[-1]["mask"] = model_prompts[-1]["mask"].bool()  # all are held at once
+                model_prompt["mask"] = model_prompt["mask"].bool()  # saves memory: all masks are held at once
+            model_prompts.append(model_prompt)
         return model_prompts
 
 
@@ -133,16 +139,32 @@ def annotated(case: Case, kind: str) -> Prompted | None:
     for chunk in batched(frames, _MASK_CHUNK_SIZE, strict=False):
         for frame, mask in zip(chunk, read_case_masks(case, chunk, size)[0], strict=True):
             labels_in_frame = set(np.bincount(mask.ravel()).nonzero()[0].tolist())
-            if labels_in_frame - {0, UNLABELLED, *prompt_by_label}:
+            new_labels = labels_in_frame - {0, UNLABELLED, *prompt_by_label}
+            if new_labels:
                 for prompt in simulate_prompts(mask, frame, kind):
                     prompt_by_label.setdefault(prompt.label, prompt)
     return Prompted(tuple(prompt_by_label.values()))
 
 
-def _list_window_frames(start: int, case: Case, clips: ClipPlan) -> list[int]:
+def _list_window_frames(start: int, case: Case, clip_plan: ClipPlan) -> list[int]:
     """Return the source frames of a window, with -1 for padding."""
-    indices, real = clips.window(case, start)
-    return [int(index) if is_real else -1 for index, is_real in zip(indices, real, strict=True)]
+    indices, are_real = clip_plan.window(case, start)
+    return [int(index) if is_real else -1 for index, is_real in zip(indices, are_real, strict=True)]
+
+
+def _merge_prompts(user_prompts: list[ModelPrompt], carried_prompts: list[ModelPrompt]) -> list[ModelPrompt]:
+    """Return the user's prompts, then the carried ones for each class and frame that the user has not prompted."""
+    taken = {(prompt["class"], prompt["frame"]) for prompt in user_prompts}
+    return user_prompts + [prompt for prompt in carried_prompts if (prompt["class"], prompt["frame"]) not in taken]
+
+
+def _find_first_pending_frame(starts: Sequence[int], index: int, anchor: int, num_frames: int) -> int:
+    """Return the earliest frame that a window can still cover after the window ``index`` has run."""
+    is_going_backward = 0 < index <= anchor
+    if is_going_backward:
+        return 0
+    next_forward_index = max(index, anchor) + 1
+    return starts[next_forward_index] if next_forward_index < len(starts) else num_frames
 
 
 def _make_carried_prompts(
@@ -170,7 +192,12 @@ def _make_carried_prompts(
         for neighbour_index, neighbour_frame in enumerate(neighbour_frames)
         if window_frame >= 0 and neighbour_frame >= 0
     ]
-    distance, frame, nearest = min(pairs)
-    classes = to_classes(task_of(output).activate(neighbour_logits[None, nearest : nearest + 1])[0])[0].cpu()
-    hint = {"neighbour": neighbour_logits[nearest].cpu()} if distance else {}
-    return [{"class": label, "frame": frame, "mask": (classes == label).float(), **hint} for label in sorted(labels)]
+    distance, window_index, neighbour_index = min(pairs)
+    logits = neighbour_logits[neighbour_index]
+    probabilities = task_of(output).activate(logits[None, None])[0]
+    label_map = to_classes(probabilities)[0].cpu()
+    neighbour_entry = {"neighbour": logits.cpu()} if distance else {}
+    return [
+        {"class": label, "frame": window_index, "mask": (label_map == label).float(), **neighbour_entry}
+        for label in sorted(labels)
+    ]

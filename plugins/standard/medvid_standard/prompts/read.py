@@ -29,7 +29,7 @@ from torch.nn import functional as F
 
 from medvid.measuring.names import respell
 from medvid_core.arrays import Array
-from medvid_core.data.cases import Case, Point, Source
+from medvid_core.data.cases import UNLABELLED, Case, Point, Source
 from medvid_core.data.geometry import make_grid, recover_crop_box
 from medvid_core.data.readers import image_size, read_masks
 from medvid_core.errors import DataError, did_you_mean
@@ -105,7 +105,7 @@ class Prompt:
         if self.mask is not None:
             mask = torch.from_numpy(self.mask.astype(np.float32))[None, None]
             crop = recover_crop_box(affine, size, (self.mask.shape[0], self.mask.shape[1]))
-            if crop is None:  # the video was turned or padded for the network
+            if crop is None:  # the video was rotated or padded for the network
                 grid = make_grid(affine.inverse(), size, self.mask.shape)[None]
                 model_prompt["mask"] = F.grid_sample(mask, grid, "nearest", align_corners=False)[0, 0]
             else:
@@ -137,32 +137,41 @@ def read_prompts(
         DataError: the file is missing or not such JSON, or a prompt names a case, class or frame that does not exist,
             or does not fit the frame.
     """
-    videos = CaseLookup(cases)
-    masks_by_path: dict[str, Array] = {}
-    builders_by_case: dict[str, dict[tuple[int, int], _PromptBuilder]] = {}
-    for index, content in enumerate(read_prompt_entries(path)):
-        entry = _Entry(content, f"{path}, prompt {index}")
-        case = videos.find_case(entry.content.get("case"), entry.where)
-        frame_and_label = (entry.parse_frame(case), entry.parse_label(output))
-        builder = builders_by_case.setdefault(case.case_id, {}).setdefault(frame_and_label, _PromptBuilder())
-        builder.add(entry.parse_points(), entry.parse_box(), entry.read_mask(path.parent, masks_by_path), entry.where)
-    prompts_by_case = {
-        name: tuple(builder.build(frame, label) for (frame, label), builder in builders.items())
-        for name, builders in builders_by_case.items()
-    }
-    for name, prompts in prompts_by_case.items():
+    case_lookup = CaseLookup(cases)
+    prompts_by_case = _parse_prompts(path, case_lookup, output)
+    for case_id, prompts in prompts_by_case.items():
         try:
-            size = image_size(videos.cases[name].streams["video"])
+            size = image_size(case_lookup.cases[case_id].streams["video"])
         except DataError:  # prediction reports the damaged video, and goes on with the others
             continue
         try:
             for prompt in prompts:
                 prompt.check(*size)
         except DataError as error:
-            raise DataError(f"{path}, case {name}: {error}") from None
+            raise DataError(f"{path}, case {case_id}: {error}") from None
         if notes is not None and may_be_percent([point for prompt in prompts for point in prompt.coordinates], size):
-            notes[name] = "no prompt has an x or y above 100: they must be pixels, not percent of width and height"
+            notes[case_id] = "no prompt has an x or y above 100: they must be pixels, not percent of width and height"
     return prompts_by_case
+
+
+def _parse_prompts(path: Path, case_lookup: CaseLookup, output: OutputSpec) -> dict[str, tuple[Prompt, ...]]:
+    """Return the prompts in a file by case id, with the entries for one frame and class merged into one prompt."""
+    masks_by_path: dict[str, Array] = {}
+    builders_by_case: dict[str, dict[tuple[int, int], _PromptBuilder]] = {}
+    for index, content in enumerate(read_prompt_entries(path)):
+        entry = _Entry(content, where=f"{path}, prompt {index}")
+        case = case_lookup.find_case(entry.content.get("case"), entry.where)
+        frame_and_label = (entry.parse_frame(case), entry.parse_label(output))
+        points = entry.parse_points()
+        box = entry.parse_box()
+        mask = entry.read_mask(path.parent, masks_by_path)
+        case_builders = builders_by_case.setdefault(case.case_id, {})
+        builder = case_builders.setdefault(frame_and_label, _PromptBuilder())
+        builder.add(points, box, mask, entry.where)
+    return {
+        case_id: tuple(builder.build(frame, label) for (frame, label), builder in builders.items())
+        for case_id, builders in builders_by_case.items()
+    }
 
 
 _Box = tuple[float, float, float, float]
@@ -179,18 +188,19 @@ class _PromptBuilder:
     mask: Array | None = None
 
     def add(self, points: Sequence[tuple[Point, bool]], box: _Box | None, mask: Array | None, where: str) -> None:
+        """Add one entry; ``where`` locates it in error messages. DataError: it is empty, or contradicts another."""
         if not points and box is None and mask is None:
             raise DataError(f"{where} holds neither points nor box nor mask.")
-        for (x, y), inside in points:
-            if self.points.setdefault((x, y), inside) != inside:
+        for (x, y), is_inside_object in points:
+            if self.points.setdefault((x, y), is_inside_object) != is_inside_object:
                 raise DataError(f"{where}: the point ({x:g}, {y:g}) is both inside and outside. Leave one out.")
         if len(self.points) > limits.PROMPT_POINTS:
             raise DataError(
                 f"{where}: its class has more than {limits.PROMPT_POINTS:,} points in this frame, which is the limit. "
                 "Give a mask instead."
             )
-        for kind, first, second in (("box", self.box, box), ("mask", self.mask, mask)):
-            if first is not None and second is not None:
+        for kind, existing, added in (("box", self.box, box), ("mask", self.mask, mask)):
+            if existing is not None and added is not None:
                 raise DataError(f"{where} gives a second {kind} for its class and frame. Leave one out.")
         self.box = self.box or box
         if mask is not None:
@@ -230,63 +240,72 @@ class _Entry:
         return int(frame)
 
     def parse_label(self, output: OutputSpec) -> int:
-        names = output.classes if len(output.classes) == 1 else output.classes[1:]
-        name = self.content.get("class", names[0] if len(names) == 1 else None)
-        class_name = None if name is None else respell(str(name), names)
-        if class_name is None or class_name not in names:
-            hint = did_you_mean(str(name)[:200], names)
-            raise DataError(f"{self._format_value('class')} must be one of {', '.join(names)}.{hint}")
-        return names.index(class_name) + 1
+        """Return the entry's class as its value in masks, from 1. The class may be omitted if there is only one."""
+        foreground_classes = output.classes if len(output.classes) == 1 else output.classes[1:]
+        name = self.content.get("class", foreground_classes[0] if len(foreground_classes) == 1 else None)
+        class_name = None if name is None else respell(str(name), foreground_classes)
+        if class_name is None or class_name not in foreground_classes:
+            hint = did_you_mean(str(name)[:200], foreground_classes)
+            raise DataError(f"{self._format_value('class')} must be one of {', '.join(foreground_classes)}.{hint}")
+        return foreground_classes.index(class_name) + 1
 
     def parse_points(self) -> list[tuple[Point, bool]]:
         """Return each point, and whether it lies inside."""
+        points = self._parse_coordinates()
+        return list(zip(points, self._parse_point_labels(len(points)), strict=True))
+
+    def _parse_coordinates(self) -> list[Point]:
         rows = self.content.get("points", [])
-        pairs = [parse_numbers(row, 2) for row in rows] if isinstance(rows, list) else None
+        pairs = [parse_numbers(row, count=2) for row in rows] if isinstance(rows, list) else None
         if pairs is None or not all(pairs):
             raise DataError(f"{self.where}: points must be a list of [x, y]: finite numbers, decimals with a point.")
         points = [(pair[0], pair[1]) for pair in pairs if pair]
         if any(map(is_fraction, points)):
             raise DataError(f"{self._format_value('points')} has a point inside the first pixel. {_PIXELS_ADVICE}")
-        labels = self.content.get("labels", [1] * len(points))
-        flags = None
-        if type(labels) is list:
-            flags = [label if isinstance(label, bool) else parse_number(label) for label in labels]
-        if flags is None or len(flags) != len(points) or any(flag not in (0, 1) for flag in flags):
-            raise DataError(f"{self.where}: labels must be 1 (inside) or 0 (outside) for each of the points.")
-        return list(zip(points, map(bool, flags), strict=True))
+        return points
+
+    def _parse_point_labels(self, num_points: int) -> list[bool]:
+        labels = self.content.get("labels", [1] * num_points)
+        if isinstance(labels, list) and len(labels) == num_points:
+            values = [label if isinstance(label, bool) else parse_number(label) for label in labels]
+            if all(value in (0, 1) for value in values):
+                return [bool(value) for value in values]
+        raise DataError(f"{self.where}: labels must be 1 (inside) or 0 (outside) for each of the points.")
 
     def parse_box(self) -> _Box | None:
         if self.content.get("box") is None:
             return None
-        box = parse_numbers(self.content["box"], 4)
+        box = parse_numbers(self.content["box"], count=4)
         if box is None:
             raise DataError(f"{self._format_value('box')} must be left, top, right, bottom: four finite numbers.")
         left, top, right, bottom = box
-        if max(box) <= 1 or (max(box) < 2 and max(right - left, bottom - top) < 1):
+        longer_side = max(right - left, bottom - top)
+        looks_like_fractions = max(box) <= 1 or (max(box) < 2 and longer_side < 1)
+        if looks_like_fractions:
             raise DataError(f"{self._format_value('box')} lies inside the first pixel. {_PIXELS_ADVICE}")
-        if left >= right or top >= bottom:
-            if min(right, bottom) <= 0:
-                raise DataError(
-                    f"{self._format_value('box')} is empty. If the object is absent, leave this prompt out."
-                )
-            raise DataError(
-                f"{self._format_value('box')} must be left, top, right, bottom. If its corners are swapped, put the "
-                f"upper left first; if it is x, y, width, height, write [{left:g}, {top:g}, {left + right:g}, "
-                f"{top + bottom:g}]."
-            )
-        return left, top, right, bottom
+        if left < right and top < bottom:
+            return left, top, right, bottom
+        if min(right, bottom) <= 0:
+            raise DataError(f"{self._format_value('box')} is empty. If the object is absent, leave this prompt out.")
+        raise DataError(
+            f"{self._format_value('box')} must be left, top, right, bottom. If its corners are swapped, put the "
+            f"upper left first; if it is x, y, width, height, write [{left:g}, {top:g}, {left + right:g}, "
+            f"{top + bottom:g}]."
+        )
 
     def read_mask(self, folder: Path, masks_by_path: dict[str, Array]) -> Array | None:
         """Return the entry's mask, if it has one; ``masks_by_path`` caches those that have been read."""
         name = self.content.get("mask")
         if name is None:
             return None
-        if not isinstance(name, str) or min(name, default="") < " ":  # empty, or with a control character
+        is_path = isinstance(name, str) and name != "" and not any(character < " " for character in name)
+        if not is_path:  # characters before the space are control characters
             raise DataError(f"{self._format_value('mask')} must be the path of an image, with / between folders.")
         path = os.path.realpath(folder / respell_path(folder, name))
         if path not in masks_by_path:
+            source = Source(reader="frames", paths=(path,), nonzero=True)
             try:
-                masks_by_path[path] = read_masks(Source(reader="frames", paths=(path,), nonzero=True), [0])[0] == 1
+                masks_by_path[path] = read_masks(source, [0])[0] == 1
             except DataError as error:
                 raise DataError(f"{self.where}: the mask {name} cannot be read: {error}") from error
             if not masks_by_path[path].any():
@@ -304,7 +323,8 @@ def simulate_prompts(mask: Array, frame: int, kind: str) -> tuple[Prompt, ...]:
             the edge of the class.
     """
     prompts = []
-    for label in (int(value) for value in np.unique(mask) if 0 < value < 255):
+    labels = [int(value) for value in np.unique(mask) if 0 < value < UNLABELLED]
+    for label in labels:
         inside = mask == label
         rows, columns = np.nonzero(inside)
         if kind == "mask":
@@ -313,7 +333,7 @@ def simulate_prompts(mask: Array, frame: int, kind: str) -> tuple[Prompt, ...]:
             box = (float(columns.min()), float(rows.min()), float(columns.max()), float(rows.max()))
             prompts.append(Prompt(frame=frame, label=label, box=box))
         else:
-            depth = ndimage.distance_transform_edt(np.pad(inside, 1))[1:-1, 1:-1]
-            y, x = np.unravel_index(int(depth.argmax()), depth.shape)
+            edge_distance = ndimage.distance_transform_edt(np.pad(inside, 1))[1:-1, 1:-1]
+            y, x = np.unravel_index(int(edge_distance.argmax()), edge_distance.shape)
             prompts.append(Prompt(frame=frame, label=label, points=((float(x), float(y)),), positive=(True,)))
     return tuple(prompts)

@@ -1,7 +1,13 @@
 """Video-level tasks: classification, ordinal grading, multilabel classification and regression.
 
-Each class implements `medvid_core.tasks.Task`, which documents the methods: how a task's targets are validated, how raw
-network outputs become predictions, and how these appear in ``cases.csv`` and in the report.
+Each class implements `medvid_core.tasks.Task`. Its main methods, by purpose:
+
+- Targets: ``wrong_values`` validates them; ``classes_in`` and ``stratum`` serve stratified splitting.
+- Predictions: ``activate`` turns raw network outputs into probabilities, ``logits`` inverts it, and ``decide`` picks
+  the class. ``constant`` is the raw output of the best constant baseline, given the ``known`` training targets.
+- ``cases.csv``: ``columns`` writes a case's row, and ``read`` parses prediction and ground truth from it.
+- The report: ``heads`` and ``cells`` give the table's headers (which end in the suffix ``of``) and one row, ``words``
+  the caption of a video, and ``pictures`` the figures. ``_fit`` ranks the cases, higher being better.
 """
 
 import math
@@ -50,9 +56,11 @@ class Classification(Task):
     def list_findings(self, output: OutputSpec) -> tuple[str, ...]:
         """Return the classes to report. Of two, omit the healthy one, if their names show which that is."""
         labels = self.labels(output)
-        if labels != output.classes or len(labels) != 2 or rate_health(labels[0]) == rate_health(labels[1]):
+        is_binary = labels == output.classes and len(labels) == 2
+        if not is_binary or rate_health(labels[0]) == rate_health(labels[1]):
             return labels
-        return (labels[1 - find_normal(labels)],)
+        diseased_index = 1 - find_normal(labels)
+        return (labels[diseased_index],)
 
     def activate(self, raw: Tensor) -> Tensor:
         """Return probabilities that add up to 1."""
@@ -65,8 +73,8 @@ class Classification(Task):
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
         """Return the logits of the best constant prediction: the log-frequency of each class."""
         counts = np.bincount(known.astype(int), minlength=len(output.classes)) + 1e-6
-        logarithms: Floats = np.log(counts / counts.sum())
-        return logarithms
+        log_frequencies: Floats = np.log(counts / counts.sum())
+        return log_frequencies
 
     def _fit(self, predicted: Floats, true: Floats) -> float:
         return float(predicted[int(true)])
@@ -81,7 +89,7 @@ class Classification(Task):
             f"true/{name}": "" if true is None else output.classes[int(true)],
             f"predicted/{name}": "" if np.isnan(predicted).all() else output.classes[predicted_class],
             **{f"p/{name}/{label}": float(p) for label, p in zip(self.labels(output), predicted, strict=True)},
-            **_list_weighted(output, case),
+            **_make_weighted_columns(output, case),
         }
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
@@ -150,8 +158,8 @@ class Ordinal(Classification):
 
     def decide(self, predicted: npt.NDArray[Any]) -> npt.NDArray[np.int64]:
         """Return how many grades a case probably exceeds."""
-        above: npt.NDArray[np.int64] = (predicted > 0.5).sum(-1)
-        return above
+        num_exceeded: npt.NDArray[np.int64] = (predicted > 0.5).sum(-1)
+        return num_exceeded
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
         """Return the log odds of exceeding each grade."""
@@ -216,10 +224,10 @@ class Multilabel(Task):
         name = output.name
         true = case.true.get(name)
         row = {}
-        for index_of_label, label in enumerate(output.classes):
-            row[f"true/{name}/{label}"] = math.nan if true is None else float(true[index_of_label])
-            row[f"p/{name}/{label}"] = float(case.predicted[name][index_of_label])
-        return row | _list_weighted(output, case)
+        for label_index, label in enumerate(output.classes):
+            row[f"true/{name}/{label}"] = math.nan if true is None else float(true[label_index])
+            row[f"p/{name}/{label}"] = float(case.predicted[name][label_index])
+        return row | _make_weighted_columns(output, case)
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
         """Read probability and ground truth of each label."""
@@ -231,9 +239,11 @@ class Multilabel(Task):
         """Return all labels with their probabilities, and the true ones."""
         predicted = case.predicted[output.name]
         true = case.true.get(output.name, np.zeros(0))
-        pairs = zip(output.classes, predicted, strict=True)
-        labels = [f"{label} {UNDEFINED if math.isnan(p) else format(p, '.2f')}" for label, p in pairs]
-        text = f"{output.name}: {', '.join(labels)}"
+        label_texts = [
+            f"{label} {UNDEFINED if math.isnan(probability) else format(probability, '.2f')}"
+            for label, probability in zip(output.classes, predicted, strict=True)
+        ]
+        text = f"{output.name}: {', '.join(label_texts)}"
         if len(true) and not np.isnan(true).all():
             true_labels = [label for label, value in zip(output.classes, true, strict=False) if value > 0]
             text += f"; truly {', '.join(true_labels) or 'none'}"
@@ -245,10 +255,11 @@ class Multilabel(Task):
 
     def cells(self, output: OutputSpec, row: Mapping[str, Any]) -> list[str]:
         """Return the true labels, and the predicted ones."""
-        decision_prefix = "weighted" if f"weighted/{output.name}/{output.classes[0]}" in row else "p"
-        return [
-            _format_present_labels(row, f"{kind}/{output.name}", output.classes) for kind in ("true", decision_prefix)
-        ]
+        has_weighted_columns = f"weighted/{output.name}/{output.classes[0]}" in row
+        decision_prefix = "weighted" if has_weighted_columns else "p"
+        true_labels = _format_present_labels(row, f"true/{output.name}", output.classes)
+        predicted_labels = _format_present_labels(row, f"{decision_prefix}/{output.name}", output.classes)
+        return [true_labels, predicted_labels]
 
     def pictures(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
         """Return ROC curves."""
@@ -296,10 +307,10 @@ class Regression(Task):
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
         """Return the mean of each number."""
-        count = len(output.classes)
+        num_targets = len(output.classes)
         values = known.reshape(len(known), -1)
-        means = np.nanmean(values, 0) if len(values) else np.zeros(count)
-        return np.broadcast_to(means, (count,)).copy()
+        means = np.nanmean(values, 0) if len(values) else np.zeros(num_targets)
+        return np.broadcast_to(means, (num_targets,)).copy()
 
     def _fit(self, predicted: Floats, true: Floats) -> float:
         return -float(np.abs(predicted - true).mean())
@@ -340,7 +351,7 @@ class Regression(Task):
             true = row[f"true/{suffix}"]
             predicted = row[f"predicted/{suffix}"]
             truth_text = "" if math.isnan(true) else f", truly {format_short(true)}"
-            prediction_text = "no answer" if math.isnan(predicted) else format_short(predicted)
+            prediction_text = "no prediction" if math.isnan(predicted) else format_short(predicted)
             lines.append(f"{suffix}: {prediction_text}{_format_warning_suffix(row, suffix)}{truth_text}")
         return lines
 
@@ -372,7 +383,7 @@ def format_short(value: float) -> str:
     return f"{value:.1f}" if abs(value) >= 10 else f"{value:.3g}"
 
 
-def _list_weighted(output: OutputSpec, case: ScoredCase) -> dict[str, float]:
+def _make_weighted_columns(output: OutputSpec, case: ScoredCase) -> dict[str, float]:
     """Return the columns ``weighted/<output>/<class>``, if decisions use re-weighted probabilities."""
     weighted = case.predicted.get(output.name + WEIGHTED_SUFFIX, ())
     return {f"weighted/{output.name}/{name}": float(p) for name, p in zip(output.classes, weighted, strict=False)}
@@ -392,8 +403,8 @@ def compute_log_odds(known: Floats, thresholds: npt.NDArray[Any]) -> Floats:
     num_above = (values > thresholds).sum(0)
     num_known = (~np.isnan(values)).sum(0)
     fraction = np.where(num_known > 0, num_above / np.maximum(num_known, 1), 0.5).clip(1e-6, 1 - 1e-6)
-    odds: Floats = np.log(fraction / (1 - fraction))
-    return odds
+    log_odds: Floats = np.log(fraction / (1 - fraction))
+    return log_odds
 
 
 def _format_warning_suffix(row: Mapping[str, Any], suffix: str) -> str:

@@ -39,12 +39,15 @@ def render_point_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Mar
         return render_figures([f"No frame with known {output.name}."])
     unit = get_distance_unit(measured_cases[0])
     caption = (
-        f"Each line shows the share of frames in which a point lies within a given distance, in {unit}, of its "
+        f"Each line shows the fraction of frames in which a point lies within a given distance, in {unit}, of its "
         "true position."
     )
     title = "Distance to the true points"
-    alt = f"Share of frames within a distance, for {', '.join(output.classes)}"
-    curves = dict(zip(output.classes, zip(distances.T, _list_colours(output), strict=False), strict=True))
+    alt = f"Fraction of frames within a distance, for {', '.join(output.classes)}"
+    curves = {
+        name: (point_distances, colour)
+        for name, point_distances, colour in zip(output.classes, distances.T, _list_colours(output), strict=False)
+    }
     return render_figures([caption], figures.distance_plot(curves, unit, title, alt))
 
 
@@ -59,12 +62,11 @@ def render_class_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Mar
         return render_figures([f"No case with a known {output.name}."])
     curves = _make_roc_curves(output, predicted, true)
     name = output.name
-    caption = "Rows are true, columns predicted: cases, and their share of the true class."
+    caption = "Rows are true classes and columns predicted ones. A cell gives the cases and their fraction of the row."
+    counts = count_class_confusions(output, cases)
     return render_figures(
         [caption, _describe_positive_class(output, curves), _describe_missing_curves(curves)],
-        figures.confusion_plot(
-            count_class_confusions(output, cases), output.classes, "Confusion", f"Confusion matrix of {name}"
-        ),
+        figures.confusion_plot(counts, output.classes, "Confusion", f"Confusion matrix of {name}"),
         figures.roc_plot(curves, "ROC", f"ROC curves of {name}"),
     )
 
@@ -116,9 +118,9 @@ def render_regression_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -
     predicted, true = stack_predictions(cases, output)
     sections = []
     for column, label in enumerate(output.classes):
-        known = np.isfinite(true[:, column]) & np.isfinite(predicted[:, column])
+        is_known = np.isfinite(true[:, column]) & np.isfinite(predicted[:, column])
         name = f"{output.name}, {label}" if len(output.classes) > 1 else output.name
-        sections.append(render_agreement(name, true[known, column], predicted[known, column]))
+        sections.append(render_agreement(name, true[is_known, column], predicted[is_known, column]))
     return Markup().join(sections)
 
 
@@ -151,26 +153,35 @@ def _render_alarm_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Ma
     """Return the events found against the false alarms, as a curve and as a table from which to choose a threshold."""
     if not AlarmRule.find(cases[0].alarms, output.name):
         return Markup()
-    points = compute_alarm_curve(cases, output)
-    if not len(points):
+    operating_points = compute_alarm_curve(cases, output)
+    if not len(operating_points):
         return Markup()
-    ratios = compute_alarm_ratios(cases, output)
-    false_alarm_rate = ratios["false-alarms"]
-    sensitivity = ratios["events-found"]
-    rates = np.maximum.accumulate(points[:, 2])  # at low thresholds, false alarms merge and so seem fewer
-    units = ("false alarms an hour", "share of events found")
-    curve = (
-        figures.plot_froc(rates, points[:, 1], (false_alarm_rate, sensitivity), units)
-        if np.isfinite(false_alarm_rate)
-        else ""
-    )
-    rows = [
-        [f"{threshold:g}", f"{detected:.0%}", number(rate, 1), f"{time:.1%}"]
-        for threshold, detected, rate, time in points[figures.subsample_indices(len(points), 10)]
-    ]
-    table = Table("Thresholds", ["threshold", "events found", "false alarms an hour", "normal time under alarm"], rows)
+    plot = _plot_alarm_curve(operating_points, compute_alarm_ratios(cases, output))
     advice = "A lower threshold finds more events. To choose another: medvid-run calibrate RUN --threshold SCORE."
-    return render_figures([advice, "These cases then no longer test it fairly."], curve, table)
+    warning = "If you choose it from these cases, they are no longer an independent test."
+    return render_figures([advice, warning], plot, _tabulate_thresholds(operating_points))
+
+
+def _plot_alarm_curve(operating_points: Floats, ratios: dict[str, float]) -> str:
+    """Plot the FROC curve of `compute_alarm_curve`, and the model's own operating point; empty without a frame rate."""
+    if not np.isfinite(ratios["false-alarms"]):
+        return ""
+    _, sensitivities, false_alarm_rates, _ = operating_points.T
+    # At low thresholds, false alarms merge and so seem fewer.
+    rising_rates = np.maximum.accumulate(false_alarm_rates)
+    model_point = (ratios["false-alarms"], ratios["events-found"])
+    axis_labels = ("false alarms an hour", "fraction of events found")
+    return figures.plot_froc(rising_rates, sensitivities, model_point, axis_labels)
+
+
+def _tabulate_thresholds(operating_points: Floats) -> Table:
+    """Return a table of up to ten operating points of `compute_alarm_curve`."""
+    shown_points = operating_points[figures.subsample_indices(len(operating_points), 10)]
+    rows = [
+        [f"{threshold:g}", f"{sensitivity:.0%}", number(false_alarm_rate, 1), f"{false_alarm_time:.1%}"]
+        for threshold, sensitivity, false_alarm_rate, false_alarm_time in shown_points
+    ]
+    return Table("Thresholds", ["threshold", "events found", "false alarms an hour", "normal time under alarm"], rows)
 
 
 def render_frame_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
@@ -182,24 +193,25 @@ def render_frame_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Mar
     order = find_order(output.classes, (case.true_frames.get(output.name, ()) for case in cases))
     orders = {output.name: ClassOrder(order.classes)}  # only the training labels can say what is unusual
     timelines = [make_timelines(case, [output], orders)[0] for case in shown_cases]
-    names = list(timelines[0].classes)
-    indices = list(timelines[0].classes.values())
-    counts = counts[np.ix_(indices, indices)]
     selection_text = (
         "all cases" if len(shown_cases) == len(cases) else f"{len(shown_cases)} cases from the worst to the best"
     )
-    timelines_html = render_legend(timelines[0]) + Markup().join(
-        Markup("<h3>{}</h3>").format(escape_control_characters(case.case_id))
-        + render_timeline(timeline, has_lanes=False)
-        for case, timeline in zip(shown_cases, timelines, strict=True)
-    )
+    timelines_html = render_legend(timelines[0])
+    for case, timeline in zip(shown_cases, timelines, strict=True):
+        heading = Markup("<h3>{}</h3>").format(escape_control_characters(case.case_id))
+        timelines_html += heading + render_timeline(timeline, has_lanes=False)
     if timelines[0].is_instant:  # a confusion matrix would count a neighbouring frame as wrong
         return render_figures([f"The labelled and the predicted instants of {selection_text}."]) + timelines_html
+
+    # The confusion matrix lists the classes in the order of the timelines.
+    class_names = list(timelines[0].classes)
+    class_indices = list(timelines[0].classes.values())
+    ordered_counts = counts[np.ix_(class_indices, class_indices)]
+    confusion = figures.confusion_plot(ordered_counts, class_names, "Confusion", f"Confusion matrix of {output.name}")
     sentences = [
-        "Rows are true, columns predicted: frames, and their share of the true class.",
-        f"Frame by frame: {selection_text}, by the share of correct frames; blank where the ground truth is unknown.",
+        "Rows are true classes and columns predicted ones. A cell gives the frames and their fraction of the row.",
+        f"The timelines show {selection_text}, sorted by frame accuracy; blank where the ground truth is unknown.",
     ]
-    confusion = figures.confusion_plot(counts, names, "Confusion", f"Confusion matrix of {output.name}")
     return render_figures(sentences, confusion) + timelines_html
 
 

@@ -1,6 +1,7 @@
 """Frame-level tasks: frame classification (actions, phases) and anomaly detection.
 
-Each class implements `medvid_core.tasks.Task`, which documents the methods.
+Each class implements `medvid_core.tasks.Task`; `medvid_standard.tasks.clips` has an overview of the methods. Here,
+``frame_columns`` also writes a row for each frame, and ``track`` gives the timeline that is shown under a video.
 """
 
 import math
@@ -49,10 +50,10 @@ class FrameClassification(Classification):
     def fit(self, output: OutputSpec, case: ScoredCase) -> float:
         """Return the mean probability of the true classes."""
         true = case.true_frames.get(output.name, np.full(1, math.nan))
-        known = ~np.isnan(true)
-        if not known.any():
+        is_labelled = ~np.isnan(true)
+        if not is_labelled.any():
             return math.nan
-        return float(case.predicted[output.name][known, true[known].astype(int)].mean())
+        return float(case.predicted[output.name][is_labelled, true[is_labelled].astype(int)].mean())
 
     def columns(self, output: OutputSpec, case: ScoredCase) -> dict[str, Any]:
         """Return nothing: a video as a whole has no class."""
@@ -76,11 +77,11 @@ class FrameClassification(Classification):
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
         """Return a line with the accuracy on the frames that have ground truth."""
         true = case.true_frames.get(output.name, np.full(1, math.nan))
-        known = ~np.isnan(true)
-        if not known.any():
+        is_labelled = ~np.isnan(true)
+        if not is_labelled.any():
             return []
-        is_correct = self.decide(case.get_weighted(output.name)[known]) == true[known]
-        return [f"{output.name}: {is_correct.mean():.0%} of {known.sum()} frames right"]
+        is_correct = self.decide(case.get_weighted(output.name)[is_labelled]) == true[is_labelled]
+        return [f"{output.name}: {is_correct.mean():.0%} of {is_labelled.sum()} frames right"]
 
     def track(self, output: OutputSpec, case: ScoredCase) -> Track | None:
         """Return the timeline of predicted and true classes."""
@@ -122,7 +123,7 @@ class Anomaly(Task):
         return known[(known != 0) & (known != 1)], "0 or 1"
 
     def classes(self, output: OutputSpec) -> tuple[str, ...]:
-        """Return the names of the two kinds."""
+        """Return the names of the two classes."""
         return ("normal", "abnormal")
 
     def classes_in(self, case: Case, output: OutputSpec) -> Collection[str]:

@@ -19,6 +19,7 @@ from medvid_standard.tasks.clips import format_short
 
 if TYPE_CHECKING:
     from PIL import Image
+    from PIL.ImageDraw import ImageDraw
     from torch import Tensor
 
     from medvid_core.models.info import ModelInfo
@@ -29,6 +30,9 @@ _HEATMAP_NDIM = 5
 
 _MAX_LABELLED_POINTS = 6
 """Maximum number of points whose names are written into a frame."""
+
+_BLACK = (0, 0, 0)
+_WHITE = (255, 255, 255)
 
 
 class Points(Task):
@@ -55,7 +59,9 @@ class Points(Task):
     def may_mirror(self, output: OutputSpec) -> bool:
         """Whether flipping is safe: no name implies a side, as ``left_knee`` does, or ``pawLH`` beside ``pawRH``."""
         names = {re.sub(r"\d", "", name.lower()) for name in output.classes}
-        return not has_laterality([output]) and len({name.replace("l", "r") for name in names}) == len(names)
+        names_without_side = {name.replace("l", "r") for name in names}
+        has_left_right_pair = len(names_without_side) < len(names)
+        return not has_laterality([output]) and not has_left_right_pair
 
     def is_known(self, case: Case, output: OutputSpec) -> bool:
         """Whether any frame has a point."""
@@ -82,7 +88,7 @@ class Points(Task):
         return (*super().shape(output, video), 2)
 
     def fits(self, found: tuple[int, ...], wanted: tuple[int, ...]) -> bool:
-        """Allow maps of any resolution."""
+        """Whether a network's output has the expected shape, or is a heatmap of any resolution."""
         return found == wanted or (len(found) == _HEATMAP_NDIM and found[:3] == wanted[:3])
 
     def activate(self, raw: Tensor) -> Tensor:
@@ -157,45 +163,51 @@ class Points(Task):
 
     def mark(self, output: OutputSpec, case: ScoredCase, frame: int, picture: Image.Image, scale: float) -> None:
         """Draw predicted points as discs, or as rings if their confidence is low, and true ones as crosses."""
-        from PIL import ImageDraw
+        from PIL.ImageDraw import Draw
 
-        from medvid.prediction.cautions import MIN_POINT_CONFIDENCE
-        from medvid.prediction.colours import palette
-        from medvid.reports.render.draw import font
-        from medvid_core.inference.running import CONFIDENCE_SUFFIX
-
-        black = (0, 0, 0)
-        white = (255, 255, 255)
-        pen = ImageDraw.Draw(picture)
-        points = case.predicted[output.name][frame]
-        confidence = case.predicted.get(output.name + CONFIDENCE_SUFFIX)
-        are_confident = (
-            np.full(len(points), True) if confidence is None else confidence[frame, :, 0] >= MIN_POINT_CONFIDENCE
-        )
-        colours = palette(len(output.classes) + 1)[1:]
-        for name, position, colour, is_confident in zip(output.classes, points, colours, are_confident, strict=True):
-            x, y = ((position + 0.5) * scale).tolist()
-            rgb = tuple(colour.tolist())
-            bounds = (x - 4, y - 4, x + 4, y + 4)
-            if is_confident:
-                pen.ellipse(bounds, fill=rgb, outline=black)
-            else:
-                pen.ellipse(bounds, outline=rgb)
-            if len(output.classes) <= _MAX_LABELLED_POINTS:
-                pen.text((x + 7, y), name, fill=rgb, font=font(11), anchor="lm", stroke_width=1, stroke_fill=black)
-
-        true = case.true_frames.get(output.name)
-        if true is None:
-            return
-        for x, y in ((true[frame] + 0.5) * scale).tolist():
-            if math.isnan(x):
-                continue
-            for line_colour, width in ((black, 3), (white, 1)):
-                pen.line((x - 5, y, x + 5, y), fill=line_colour, width=width)
-                pen.line((x, y - 5, x, y + 5), fill=line_colour, width=width)
+        pen = Draw(picture)
+        _draw_predicted_points(pen, output, case, frame, scale)
+        true_points = case.true_frames.get(output.name)
+        if true_points is not None:
+            _draw_crosses(pen, true_points[frame], scale)
 
     def pictures(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
         """Return the plot of the fraction of frames in which each point lies within a distance."""
         from medvid_standard.tasks import figures
 
         return figures.render_point_figures(output, cases)
+
+
+def _draw_predicted_points(pen: ImageDraw, output: OutputSpec, case: ScoredCase, frame: int, scale: float) -> None:
+    """Draw the predicted points of a frame, with their names if there are few."""
+    from medvid.prediction.cautions import MIN_POINT_CONFIDENCE
+    from medvid.prediction.colours import palette
+    from medvid.reports.render.draw import font
+    from medvid_core.inference.running import CONFIDENCE_SUFFIX
+
+    points = case.predicted[output.name][frame]
+    confidence = case.predicted.get(output.name + CONFIDENCE_SUFFIX)
+    are_confident = (
+        np.full(len(points), True) if confidence is None else confidence[frame, :, 0] >= MIN_POINT_CONFIDENCE
+    )
+    colours = palette(len(output.classes) + 1)[1:]  # the first is the background's
+    for name, position, colour, is_confident in zip(output.classes, points, colours, are_confident, strict=True):
+        x, y = ((position + 0.5) * scale).tolist()
+        rgb = tuple(colour.tolist())
+        bounds = (x - 4, y - 4, x + 4, y + 4)
+        if is_confident:
+            pen.ellipse(bounds, fill=rgb, outline=_BLACK)
+        else:
+            pen.ellipse(bounds, outline=rgb)
+        if len(output.classes) <= _MAX_LABELLED_POINTS:
+            pen.text((x + 7, y), name, fill=rgb, font=font(11), anchor="lm", stroke_width=1, stroke_fill=_BLACK)
+
+
+def _draw_crosses(pen: ImageDraw, points: Floats, scale: float) -> None:
+    """Draw a white cross with a black outline at each of the points [K,2] that is known."""
+    for x, y in ((points + 0.5) * scale).tolist():
+        if math.isnan(x):
+            continue
+        for colour, width in ((_BLACK, 3), (_WHITE, 1)):
+            pen.line((x - 5, y, x + 5, y), fill=colour, width=width)
+            pen.line((x, y - 5, x, y + 5), fill=colour, width=width)

@@ -2,6 +2,9 @@
 
 Each `Candidate` gives the settings of one network, the input sizes that it suits, and estimates of its cost, from which
 the planner picks one for the data and the machine. This module imports no torch.
+
+``sides`` are the frame sizes to choose from, and ``patches`` the patch sizes, in pixels. ``least_steps`` and
+``least_patients`` are the training steps and patients that a network needs. `Candidate` documents all fields.
 """
 
 from dataclasses import replace

@@ -42,70 +42,79 @@ class UNetBuilder:
     """A builder of the layers of a residual U-Net.
 
     Attributes:
-        spans_time: whether they are 3D and take clips [B,C,T,H,W], whose length they keep, or frames [B,C,H,W].
+        is_3d: whether they are 3D and take clips [B,C,T,H,W], whose length they keep, or frames [B,C,H,W].
         units: convolutions in each residual unit of the encoder; 0 for plain convolutions.
         dropout: the probability, after each normalisation.
     """
 
-    spans_time: bool
+    is_3d: bool
     units: int
     dropout: float
 
-    def build_network(self, inputs: int, channels: Sequence[int]) -> nn.Module:
+    def build_network(self, in_channels: int, channels: Sequence[int]) -> nn.Module:
         """Return a U-Net with these channels at each level. Its output has those of the first."""
         if len(channels) < 2:
             raise ValueError("model.channels needs at least two values.")
-        return nn.Sequential(OrderedDict(model=self._build_level(inputs, channels[0], channels, is_top=True)))
+        return nn.Sequential(OrderedDict(model=self._build_level(in_channels, channels[0], channels, is_top=True)))
 
-    def _build_level(self, inputs: int, outputs: int, channels: Sequence[int], is_top: bool = False) -> nn.Module:
+    def _build_level(
+        self, in_channels: int, out_channels: int, channels: Sequence[int], is_top: bool = False
+    ) -> nn.Module:
         """Build one level recursively: downsample, run the deeper levels with a skip connection, and upsample."""
         width, *deeper_channels = channels
         if len(deeper_channels) == 1:  # the bottleneck
-            deeper = self._build_down(width, deeper_channels[0], halves=False)
+            deeper = self._build_down(width, deeper_channels[0], downsamples=False)
             deeper_width = deeper_channels[0]
         else:
             deeper = self._build_level(width, width, deeper_channels)
             deeper_width = width
-        down = self._build_down(inputs, width, halves=True)
-        up = self._build_up(width + deeper_width, outputs, is_top)
+        down = self._build_down(in_channels, width, downsamples=True)
+        up = self._build_up(width + deeper_width, out_channels, is_top)
         return nn.Sequential(down, _SkipConnection(deeper), up)
 
-    def _build_down(self, inputs: int, outputs: int, halves: bool) -> nn.Module:
-        first = self._add_norm_and_activation(self._make_convolution(inputs, outputs, halves))
+    def _build_down(self, in_channels: int, out_channels: int, downsamples: bool) -> nn.Module:
+        first = self._add_norm_and_activation(self._make_convolution(in_channels, out_channels, downsamples))
         if self.units <= 0:
             return first
-        others = [
-            self._add_norm_and_activation(self._make_convolution(outputs, outputs)) for _ in range(self.units - 1)
+        further_convolutions = [
+            self._add_norm_and_activation(self._make_convolution(out_channels, out_channels))
+            for _ in range(self.units - 1)
         ]
         shortcut: nn.Module
-        if not halves and inputs == outputs:
+        if not downsamples and in_channels == out_channels:
             shortcut = nn.Identity()
         else:
-            shortcut = self._make_convolution(inputs, outputs, halves, kernel_size=3 if halves else 1)
-        return ResidualUnit([first, *others], shortcut)
+            shortcut = self._make_convolution(
+                in_channels, out_channels, downsamples, kernel_size=3 if downsamples else 1
+            )
+        return ResidualUnit([first, *further_convolutions], shortcut)
 
-    def _build_up(self, inputs: int, outputs: int, is_top: bool) -> nn.Module:
+    def _build_up(self, in_channels: int, out_channels: int, is_top: bool) -> nn.Module:
         upsampling: nn.Module
-        if self.spans_time:
-            upsampling = nn.ConvTranspose3d(inputs, outputs, 3, (1, 2, 2), padding=1, output_padding=(0, 1, 1))
+        if self.is_3d:
+            upsampling = nn.ConvTranspose3d(
+                in_channels, out_channels, 3, (1, 2, 2), padding=1, output_padding=(0, 1, 1)
+            )
         else:
-            upsampling = nn.ConvTranspose2d(inputs, outputs, 3, 2, padding=1, output_padding=1)
+            upsampling = nn.ConvTranspose2d(in_channels, out_channels, 3, 2, padding=1, output_padding=1)
         if self.units <= 0:
             return self._add_norm_and_activation(upsampling, is_output=is_top)
-        refining = self._add_norm_and_activation(self._make_convolution(outputs, outputs), is_output=is_top)
+        refining = self._add_norm_and_activation(self._make_convolution(out_channels, out_channels), is_output=is_top)
         return nn.Sequential(self._add_norm_and_activation(upsampling), ResidualUnit([refining], nn.Identity()))
 
-    def _make_convolution(self, inputs: int, outputs: int, halves: bool = False, kernel_size: int = 3) -> nn.Module:
-        stride = 2 if halves else 1
-        if self.spans_time:
-            return nn.Conv3d(inputs, outputs, kernel_size, (1, stride, stride), kernel_size // 2)
-        return nn.Conv2d(inputs, outputs, kernel_size, stride, kernel_size // 2)
+    def _make_convolution(
+        self, in_channels: int, out_channels: int, downsamples: bool = False, kernel_size: int = 3
+    ) -> nn.Module:
+        stride = 2 if downsamples else 1
+        if self.is_3d:
+            return nn.Conv3d(in_channels, out_channels, kernel_size, (1, stride, stride), kernel_size // 2)
+        return nn.Conv2d(in_channels, out_channels, kernel_size, stride, kernel_size // 2)
 
     def _add_norm_and_activation(self, convolution: nn.Module, is_output: bool = False) -> nn.Module:
         """Follow a convolution with normalisation, dropout and PReLU, unless it gives the network's output."""
         block = nn.Sequential(OrderedDict(conv=convolution))
         if not is_output:
-            norm_class = nn.InstanceNorm3d if self.spans_time else nn.InstanceNorm2d
+            norm_class = nn.InstanceNorm3d if self.is_3d else nn.InstanceNorm2d
             norm = norm_class(len(convolution.get_parameter("bias")))
             block.add_module("adn", nn.Sequential(OrderedDict(N=norm, D=nn.Dropout(self.dropout), A=nn.PReLU())))
         return block

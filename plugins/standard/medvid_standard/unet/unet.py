@@ -40,11 +40,11 @@ class FrameUNet(_StreamingUNet):
     def __init__(self, config: UNetConfig, output: OutputSpec) -> None:
         super().__init__()
         self.output_name = output.name
-        self.spans = config.time == "convolutions"  # a 3D U-Net
+        self.spans = config.time == "convolutions"
         self.neighbours = config.neighbours if config.time == "channels" else 0
         self.sees_other_frames = self.spans or self.neighbours > 0
-        layers = UNetBuilder(spans_time=self.spans, units=config.residual_units, dropout=config.dropout)
-        self.net = layers.build_network(config.in_channels * (1 + 2 * self.neighbours), config.channels)
+        builder = UNetBuilder(is_3d=self.spans, units=config.residual_units, dropout=config.dropout)
+        self.net = builder.build_network(config.in_channels * (1 + 2 * self.neighbours), config.channels)
         self.head = nn.Conv2d(config.channels[0], len(output.classes), 1)
 
     def forward(self, batch: Batch) -> dict[str, Tensor]:
@@ -66,11 +66,11 @@ class PyramidUNet(_StreamingUNet):
         self.encoder = Pyramid(
             config.encoder,
             config.in_channels,
-            config.channels[0],
-            config.coarsest,
-            config.standardise,
-            config.full_resolution,
-            config.local_contrast,
+            width=config.channels[0],
+            coarsest=config.coarsest,
+            standardise=config.standardise,
+            full_resolution=config.full_resolution,
+            local_contrast=config.local_contrast,
         )
         self.decoder = UpPath(self.encoder.widths)
         self.head = nn.Conv2d(self.encoder.widths[0], len(output.classes), 1)
