@@ -86,11 +86,11 @@ class StudyBatch:
             return pad_sequence(tensors, batch_first=True)
 
         bags = [bag for bag, _ in studies]
-        get_inputs = pad([get_inputs(bag) for bag in bags])
+        inputs = pad([get_inputs(bag) for bag in bags])
         is_present = pad([bag.readable[bag.readable] for bag in bags])  # one True for each video that could be read
         predictions = {output: pad([bag.answers[output.name] for bag in bags]) for output in outputs}
         targets = {output: torch.stack([_encode_target(study, output) for _, study in studies]) for output in outputs}
-        return cls(get_inputs, is_present, predictions, targets)
+        return cls(inputs, is_present, predictions, targets)
 
     def loss(self, scores: Tensor) -> Tensor:
         """Return the loss of pooling with the softmax of scores [S,N,H]: log loss, or squared standardised error."""

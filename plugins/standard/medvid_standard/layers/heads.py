@@ -106,7 +106,7 @@ class Heads(nn.Module):
         self.dropout = nn.Dropout(dropout)
         # a list and not a dict, because not every output name is a valid module name
         self.heads = nn.ModuleList(_build_head(width, output) for output in outputs)
-        self.of_frames = {output.name for output in outputs if task_of(output).belongs_to == "frame"}
+        self.frame_output_names = {output.name for output in outputs if task_of(output).belongs_to == "frame"}
 
     def forward(self, frames: Tensor | None, pooled: Tensor) -> dict[str, Tensor]:
         """Return every output.
@@ -117,7 +117,7 @@ class Heads(nn.Module):
         """
         predictions = {}
         for output, head in zip(self.outputs, self.heads, strict=True):
-            if output.name in self.of_frames:
+            if output.name in self.frame_output_names:
                 assert frames is not None
                 value = head(self.dropout(frames))
                 predictions[output.name] = value[..., 0] if output.task == "anomaly" else value

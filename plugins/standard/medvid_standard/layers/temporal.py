@@ -24,7 +24,7 @@ class RMSNorm(nn.RMSNorm):
         return super().forward(x if self.weight is None else x.to(self.weight.dtype))
 
 
-class ResidualMambaLayer(nn.Module):
+class MambaLayer(nn.Module):
     """``x + mixer(RMSNorm(x))`` (Gu & Dao, 2023), causal or in both directions."""
 
     def __init__(self, width: int, state: int, bidirectional: bool, dropout: float, scan_backend: str) -> None:
@@ -78,7 +78,7 @@ class MambaStack(nn.Module):
     ) -> None:
         super().__init__()
         self.layers = nn.ModuleList(
-            ResidualMambaLayer(width, state, bidirectional, dropout, scan_backend) for _ in range(layers)
+            MambaLayer(width, state, bidirectional, dropout, scan_backend) for _ in range(layers)
         )
         self.norm = RMSNorm(width, eps=1e-5)
         self.bidirectional = bidirectional
@@ -91,13 +91,13 @@ class MambaStack(nn.Module):
 
     def initial_state(self, batch: int) -> State:
         """Return the state before the first frame."""
-        return tuple(cast(ResidualMambaLayer, layer).initial_state(batch) for layer in self.layers)
+        return tuple(cast(MambaLayer, layer).initial_state(batch) for layer in self.layers)
 
     def step(self, x: Tensor, state: State) -> tuple[Tensor, State]:
         """Process the next frames [B,T,D] of a stream; return their output and the new state."""
         next_states = []
         for layer, layer_state in zip(self.layers, state, strict=True):
-            x, next_state = cast(ResidualMambaLayer, layer).step(x, layer_state)
+            x, next_state = cast(MambaLayer, layer).step(x, layer_state)
             next_states.append(next_state)
         return cast(Tensor, self.norm(x)), tuple(next_states)
 

@@ -35,9 +35,8 @@ def _count_ratio_terms(case: ScoredCase, output: OutputSpec, rule: AlarmRule | N
     is_normal, frame_edges_s = find_normal_time(case, output.name)
     is_alarm_on, _ = rule.apply(case.predicted[output.name], frame_edges_s[:-1])
     _, alarm_onsets, _ = find_segments(is_alarm_on.astype(np.int64), excluded_class=0)
-    _, event_starts, event_ends = find_segments(
-        (case.label_anomalies(output.name) > 0).astype(np.int64), excluded_class=0
-    )
+    is_abnormal = case.label_anomalies(output.name) > 0
+    _, event_starts, event_ends = find_segments(is_abnormal.astype(np.int64), excluded_class=0)
     is_detected = [is_alarm_on[start:end].any() for start, end in zip(event_starts, event_ends, strict=True)]
     delays_s = [
         frame_edges_s[start + is_alarm_on[start:end].argmax() if was_detected else end] - frame_edges_s[start]
@@ -45,11 +44,11 @@ def _count_ratio_terms(case: ScoredCase, output: OutputSpec, rule: AlarmRule | N
     ]
     # An abnormal video without frame labels counts as a single event.
     is_one_event = not len(event_starts) and find_video_label(case, output) > 0
+    num_events = 1 if is_one_event else len(event_starts)
+    num_detected = float(is_alarm_on.any()) if is_one_event else int(np.sum(is_detected))
     normal_durations_s = np.diff(frame_edges_s) * is_normal
     ratio_terms: dict[str, tuple[float, float]] = {
-        "events-found": (float(is_alarm_on.any()), 1)
-        if is_one_event
-        else (int(np.sum(is_detected)), len(event_starts)),
+        "events-found": (num_detected, num_events),
         "false-alarms": (int(is_normal[alarm_onsets].sum()), normal_durations_s.sum() / 3600),
         "false-alarm-time": (normal_durations_s[is_alarm_on].sum(), normal_durations_s.sum()),
         "alarm-delay": (sum(delays_s), len(delays_s)),

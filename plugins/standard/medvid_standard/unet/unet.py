@@ -40,17 +40,17 @@ class FrameUNet(_StreamingUNet):
     def __init__(self, config: UNetConfig, output: OutputSpec) -> None:
         super().__init__()
         self.output_name = output.name
-        self.spans = config.time == "convolutions"
+        self.is_3d = config.time == "convolutions"
         self.neighbours = config.neighbours if config.time == "channels" else 0
-        self.sees_other_frames = self.spans or self.neighbours > 0
-        builder = UNetBuilder(is_3d=self.spans, units=config.residual_units, dropout=config.dropout)
+        self.sees_other_frames = self.is_3d or self.neighbours > 0
+        builder = UNetBuilder(is_3d=self.is_3d, units=config.residual_units, dropout=config.dropout)
         self.net = builder.build_network(config.in_channels * (1 + 2 * self.neighbours), config.channels)
         self.head = nn.Conv2d(config.channels[0], len(output.classes), 1)
 
     def forward(self, batch: Batch) -> dict[str, Tensor]:
         """Segment every frame."""
         video = batch["video"]
-        if self.spans:
+        if self.is_3d:
             features = self.net(video.transpose(1, 2)).transpose(1, 2).flatten(0, 1)
         else:
             features = self.net(stack_neighbours(video, self.neighbours).flatten(0, 1))
