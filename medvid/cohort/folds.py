@@ -163,8 +163,8 @@ class Folds:
         ordered = [cases[index] for index in order_cases(cases)]
         pool = PatientPool.from_cases(ordered, outputs, list_contents(ordered, outputs, contents), config)
         ids = np.array([case.case_id for case in ordered])
-        scored = [np.isin(ids, [*test, *self.held_out]) for test in self.test]
-        return replace(self, val=sample_validation_ids(pool, ordered, scored), lacks_validation=False)
+        scored_by_fold = [np.isin(ids, [*test, *self.held_out]) for test in self.test]
+        return replace(self, val=sample_validation_ids(pool, ordered, scored_by_fold), lacks_validation=False)
 
     def check(self, cases: Sequence[Case], file_name: str) -> None:
         """Check that the folds partition these cases. Those in `unused` are ignored.
@@ -179,7 +179,7 @@ class Folds:
         unused = self.unused
         known_ids = dict.fromkeys(case.case_id for case in cases if case.case_id not in unused)
         location_by_id: dict[str, str] = {}
-        id_lists = [(f"the test part of fold {fold_index}", names) for fold_index, names in enumerate(self.test)]
+        id_lists = [(f"the test split of fold {fold_index}", names) for fold_index, names in enumerate(self.test)]
         id_lists += [("held_out", self.held_out), ("training_only", self.training_only)]
         for location, names in id_lists:
             for name in names:
@@ -193,7 +193,7 @@ class Folds:
         if missing := [name for name in known_ids if name not in location_by_id]:
             raise DataError(
                 f"{file_name}: case {missing[0]!r} of the data is in no fold ({len(missing)} such). Put it into the "
-                "test part of one fold, or into held_out; or have new folds made (medvid-run cv with another --out)."
+                "test split of one fold, or into held_out; or have new folds made (medvid-run cv with another --out)."
             )
         for fold_index, (test, val) in enumerate(zip(self.test, self.val, strict=True)):
             if not test:
@@ -204,18 +204,18 @@ class Folds:
 
 
 def sample_validation_ids(
-    pool: PatientPool, cases: Sequence[Case], scored: Sequence[Bools]
+    pool: PatientPool, cases: Sequence[Case], scored_by_fold: Sequence[Bools]
 ) -> tuple[tuple[str, ...], ...]:
     """Return the ids of each fold's validation cases, sampled from the patients who have no scored case in that fold.
 
     Args:
         pool: the `PatientPool` of the cases.
         cases: the N cases.
-        scored: for each fold, the cases that it tests or that are held out, [N].
+        scored_by_fold: for each fold, the cases that it tests or that are held out, [N].
     """
     ids = np.array([case.case_id for case in cases])
     validation = []
-    for fold_index, is_scored in enumerate(scored):
+    for fold_index, is_scored in enumerate(scored_by_fold):
         is_eligible = ~np.isin(pool.groups, pool.groups[is_scored])
         is_sampled = pool.sample_split(is_eligible, pool.config.val, fold_index)
         validation.append(tuple(ids[is_sampled].tolist()))
@@ -231,14 +231,15 @@ def _convert_nnunet_folds(folds: list[Any], path: Path) -> dict[str, Any]:
     for fold_index, fold in enumerate(folds):
         if not isinstance(fold, dict) or not _is_id_list(fold.get("train")) or not _is_id_list(fold.get("val")):
             raise DataError(f"{path}: fold {fold_index} needs the lists 'train' and 'val' of case ids, as in nnU-Net.")
-    named = {name for fold in folds for name in (*fold["train"], *fold["val"])}
+    listed_ids = {name for fold in folds for name in (*fold["train"], *fold["val"])}
     for fold_index, fold in enumerate(folds):
-        if misplaced := sorted(named - (set(fold["train"]) ^ set(fold["val"]))):
+        in_exactly_one_list = set(fold["train"]) ^ set(fold["val"])
+        if misplaced := sorted(listed_ids - in_exactly_one_list):
             raise DataError(
                 f"{path}: fold {fold_index} has {join_truncated(misplaced)} in both or in neither of 'train' and "
                 "'val'. Put each case into one of the two."
             )
-    never_scored = named.difference(*(fold["val"] for fold in folds))
+    never_scored = listed_ids.difference(*(fold["val"] for fold in folds))
     return {"folds": [{"test": fold["val"], "val": []} for fold in folds], "training_only": sorted(never_scored)}
 
 
@@ -254,7 +255,7 @@ def _check_file_structure(data: Any, path: Path) -> None:
         for split in ("test", "val"):
             if not isinstance(fold, dict) or not _is_id_list(fold.get(split)):
                 raise DataError(
-                    f"{path}: fold {fold_index} needs a list {split!r} of case ids (of val it may be empty)."
+                    f"{path}: fold {fold_index} needs a list {split!r} of case ids (the list 'val' may be empty)."
                 )
     held_out = data.get("held_out", [])
     left_out = data.get("left_out", [])
@@ -274,10 +275,10 @@ def _check_validation(
 ) -> None:
     """Check that a fold's validation cases exist, are neither tested nor held out, and leave a case for training."""
     for name in sorted(val):
-        _check_known(name, known_ids, f"the validation part of fold {fold_index}", file_name)
+        _check_known(name, known_ids, f"the validation split of fold {fold_index}", file_name)
         if name in test or name in held_out:
             raise DataError(
-                f"{file_name}: case {name!r} is in the validation part of fold {fold_index} and is tested there."
+                f"{file_name}: case {name!r} is in the validation split of fold {fold_index} and is tested there."
             )
     if (val | test | held_out).issuperset(known_ids):
         raise DataError(f"{file_name}: fold {fold_index} has no case left to train on.")
@@ -286,7 +287,7 @@ def _check_validation(
 def _check_known(name: str, known_ids: Collection[str], location: str, file_name: str) -> None:
     if name not in known_ids:
         raise DataError(
-            f"{file_name}: {location} names case {name!r}, which the data do not hold.{did_you_mean(name, known_ids)}"
+            f"{file_name}: {location} names case {name!r}, which is not in the data.{did_you_mean(name, known_ids)}"
         )
 
 
@@ -322,6 +323,6 @@ def require_groups(groups: Iterable[object], num_folds: int, config: SplitConfig
         unit = "cases" if config.group == "none" else "patients"
         remedy = "Choose fewer with --folds." if num_groups > 1 else "Add others."
         if annotation_advice:
-            unit += " with drawn masks"
+            unit += " with manual masks"
             remedy += f" {annotation_advice}"
         raise DataError(f"{num_groups} {unit} cannot be divided into {num_folds} folds. {remedy}")

@@ -26,8 +26,17 @@ _IDENTIFYING_COLUMN = re.compile(
     r"|(medicalrecord|hospital|nhs|chart|accession|socialsecurity|insurance)(number|num|no|nr)"
 )
 _MAX_PHRASE_WORDS = 32  # as many as a UID can have
-_MIN_RECORD_NUMBER_DIGITS = 5  # digits
+_MIN_RECORD_NUMBER_DIGITS = 5
 _MAX_INSPECTED_FILES = 1000
+_DICOM_MAGIC = b"DICM"
+_DICOM_MAGIC_OFFSET = 128
+
+# Lengths of names are in UTF-8 bytes, because a single Chinese character (3 bytes) can be a whole name.
+_MIN_NAME_LENGTH = 2
+_MIN_NAME_LENGTH_BESIDE_NUMBERS = 4
+_MIN_DISTINCTIVE_NAME_LENGTH = 3
+_MIN_DISTINCTIVE_CODE_LENGTH = 4
+_MIN_LONG_NAME_LENGTH = 6
 
 
 @functools.cache
@@ -54,9 +63,10 @@ def contains_dicom(folder: Path) -> bool:
     for path in itertools.islice(files, _MAX_INSPECTED_FILES):
         if path.suffix.lower() in (".dcm", ".dicom", ".ima"):
             return True
-        if not path.suffix[1:2].isalpha() and path.is_file():
+        has_extension = path.suffix[1:2].isalpha()  # a UID as a file name ends in digits
+        if not has_extension and path.is_file():
             with suppress(OSError), open(path, "rb") as file:
-                if file.read(132)[128:] == b"DICM":
+                if file.read(_DICOM_MAGIC_OFFSET + len(_DICOM_MAGIC))[_DICOM_MAGIC_OFFSET:] == _DICOM_MAGIC:
                     return True
     return False
 
@@ -89,19 +99,23 @@ def _find_spellings(identifiers: Iterable[str], texts: Sequence[str]) -> set[str
 def select_repeated(spellings: set[str], text: str) -> set[str]:
     """Return the spellings that occur in a text as whole words. A long name may also occur within a word."""
     letters = "".join(split_words(text))
-    within_words = {name for name in spellings if name.isalpha() and len(name.encode()) > 5 and name in letters}
+    long_names = (name for name in spellings if name.isalpha() and len(name.encode()) >= _MIN_LONG_NAME_LENGTH)
+    within_words = {name for name in long_names if name in letters}
     return within_words | (spellings & list_phrases(text))
 
 
 def is_distinctive(spelling: str) -> bool:
     """Whether a spelling is long enough not to occur by chance in the text of another case."""
-    return len(spelling.encode()) >= (3 if spelling.isalpha() else 4)  # one Chinese character is a whole name
+    min_length = _MIN_DISTINCTIVE_NAME_LENGTH if spelling.isalpha() else _MIN_DISTINCTIVE_CODE_LENGTH
+    return len(spelling.encode()) >= min_length
 
 
 def list_naming_words(text: str) -> set[str]:
     """Return the words of a text that could be a name or a record number: all but single letters and counters."""
     return {
-        word for word in split_words(text) if len(word.encode()) >= (_MIN_RECORD_NUMBER_DIGITS if word.isdigit() else 2)
+        word
+        for word in split_words(text)
+        if len(word.encode()) >= (_MIN_RECORD_NUMBER_DIGITS if word.isdigit() else _MIN_NAME_LENGTH)
     }
 
 
@@ -125,7 +139,8 @@ def list_phrases(text: str) -> frozenset[str]:
         (start, stop) for stop in range(len(words) + 1) for start in range(max(0, stop - _MAX_PHRASE_WORDS), stop)
     )
     runs = {"".join(words[start:stop]).lstrip("0") for start, stop in bounds}
-    trimmed = {part for word in words if word.isalpha() and len(word) > 5 for part in (word[1:], word[:-1])}
+    long_words = (word for word in words if word.isalpha() and len(word) >= _MIN_LONG_NAME_LENGTH)
+    trimmed = {variant for word in long_words for variant in (word[1:], word[:-1])}
     return frozenset(runs | trimmed)
 
 
@@ -139,7 +154,8 @@ def list_spellings(identifier: str) -> set[str]:
         numbers = [word.lstrip("0") for word in words if word.isdigit()]
         spellings.add("".join(words).lstrip("0"))
         spellings.update(number for number in numbers if len(number) >= _MIN_RECORD_NUMBER_DIGITS)
-        spellings.update(name for name in names if len(name.encode()) >= (4 if numbers else 2))
+        min_name_length = _MIN_NAME_LENGTH_BESIDE_NUMBERS if numbers else _MIN_NAME_LENGTH
+        spellings.update(name for name in names if len(name.encode()) >= min_name_length)
         if not numbers:
-            spellings.add("".join(names[1::-1]))  # with the given name first
+            spellings.add("".join(reversed(names[:2])))  # with the given name first
     return spellings - {""}

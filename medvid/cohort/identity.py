@@ -121,7 +121,8 @@ def _assign_recordings(index: Index, fingerprints: Sequence[str]) -> tuple[Index
     counts = Counter(fingerprints)
     repeated_fingerprints = {fingerprint for fingerprint, count in counts.items() if count > 1}
     commonest, commonest_count = counts.most_common(1)[0] if fingerprints else ("", 0)
-    are_nearly_all_alike = 2 * commonest_count > len(fingerprints) > 2 and len(counts) <= 2
+    is_majority = 2 * commonest_count > len(fingerprints)
+    are_nearly_all_alike = is_majority and len(fingerprints) > 2 and len(counts) <= 2
     ignored_fingerprint = None
     notes = index.notes
     if commonest and are_nearly_all_alike and all(case.split is None for case in index.cases):
@@ -163,10 +164,10 @@ def may_depend_on_key(cases: Sequence[Case]) -> bool:
 
     In data without DICOM headers or identifying columns, an id that looks like a pseudonym is an ordinary id.
     """
+    if not any(is_pseudonym(case.case_id) or is_pseudonym(case.group_id) for case in cases):
+        return False
     videos = (video for case in cases for video in (case, *case.clips))
-    return any(is_pseudonym(case.case_id) or is_pseudonym(case.group_id) for case in cases) and any(
-        video.study_uid or has_dicom_header(video) or list_identifying_cells(video) for video in videos
-    )
+    return any(video.study_uid or has_dicom_header(video) or list_identifying_cells(video) for video in videos)
 
 
 def name_cases_stably(cases: Sequence[Case]) -> list[str]:
@@ -206,9 +207,8 @@ def _drop_placeholder_studies(index: Index) -> Index:
     cases = tuple(
         replace_fields(case, study_uid="") if case.study_uid in placeholder_studies else case for case in index.cases
     )
-    message = (
-        f"{max(placeholder_studies.values())} patients have the same StudyInstanceUID, which is not taken for one study"
-    )
+    num_patients = max(placeholder_studies.values())
+    message = f"{num_patients} patients have the same StudyInstanceUID, so it is ignored as a placeholder"
     return dataclasses.replace(index, cases=cases, notes=(*index.notes, Remark("note", message)))
 
 
@@ -245,31 +245,40 @@ def _add_aliases(index: Index) -> Index:
     columns = sorted(filter(names_patients, set[str]().union(*(case.metadata for case in index.cases))))
     has_patient_ids = any(case.group_id != case.case_id for case in index.cases)
     aliases = [_list_aliases(case, columns, has_patient_ids) for case in index.cases]
-    groups_by_alias: dict[str, set[str]] = {}
-    for case, case_aliases in zip(index.cases, aliases, strict=True):
-        for alias in case_aliases:
-            if has_patient_ids or alias in case.aliases:
-                groups_by_alias.setdefault(alias, set()).add(case.group_id)
-    num_patients = len({case.group_id for case in index.cases})
-    # An alias is a placeholder if all groups have it, or more than half of them and more than a few.
-    max_plausible_groups = max(MAX_PATIENT_IDS_PER_STUDY, num_patients // 2)
-    max_groups = max(1, min(num_patients - 1, max_plausible_groups))
-    # For a trait (a name or birth date), more than a few are enough.
-    max_groups_per_trait = min(max_groups, MAX_PATIENT_IDS_PER_STUDY)
-    placeholders = {
-        alias
-        for alias, groups in groups_by_alias.items()
-        if len(groups) > (max_groups_per_trait if alias.startswith(TRAIT) else max_groups)
-    }
+    placeholders = _find_placeholder_aliases(index.cases, aliases, has_patient_ids)
     cases = tuple(
         replace_fields(case, aliases=tuple(sorted(case_aliases - placeholders))) if case_aliases else case
         for case, case_aliases in zip(index.cases, aliases, strict=True)
     )
-    note = Remark(
-        "note", "most patients have the same identifier in a header or column, which is not taken for one patient"
-    )
-    has_false_ids = not all(alias.startswith(TRAIT) for alias in placeholders)
-    return dataclasses.replace(index, cases=cases, notes=(*index.notes, note) if has_false_ids else index.notes)
+    notes = index.notes
+    has_placeholder_ids = not all(alias.startswith(TRAIT) for alias in placeholders)
+    if has_placeholder_ids:
+        message = "most patients have the same identifier in a header or column, so it is ignored as a placeholder"
+        notes = (*notes, Remark("note", message))
+    return dataclasses.replace(index, cases=cases, notes=notes)
+
+
+def _find_placeholder_aliases(cases: Sequence[Case], aliases: Sequence[set[str]], has_patient_ids: bool) -> set[str]:
+    """Return the aliases that too many groups share to be one patient's. ``aliases`` has a set for each case.
+
+    An id is a placeholder if all groups have it, or more than half of them and more than a few. For a name or a birth
+    date (an alias that begins with `TRAIT`), more than a few are enough.
+    """
+    groups_by_alias: dict[str, set[str]] = {}
+    for case, case_aliases in zip(cases, aliases, strict=True):
+        for alias in case_aliases:
+            # Without patient ids each case is its own group, so many groups may rightly share the cell of a column.
+            if has_patient_ids or alias in case.aliases:
+                groups_by_alias.setdefault(alias, set()).add(case.group_id)
+    num_patients = len({case.group_id for case in cases})
+    max_plausible_groups = max(MAX_PATIENT_IDS_PER_STUDY, num_patients // 2)
+    max_groups_per_id = max(1, min(num_patients - 1, max_plausible_groups))
+    max_groups_per_trait = min(max_groups_per_id, MAX_PATIENT_IDS_PER_STUDY)
+    return {
+        alias
+        for alias, groups in groups_by_alias.items()
+        if len(groups) > (max_groups_per_trait if alias.startswith(TRAIT) else max_groups_per_id)
+    }
 
 
 def _list_aliases(case: Case, columns: Sequence[str], has_patient_ids: bool) -> set[str]:
@@ -280,11 +289,17 @@ def _list_aliases(case: Case, columns: Sequence[str], has_patient_ids: bool) -> 
     for column in columns:
         cell = case.metadata.get(column, "")
         if not is_placeholder_id(cell):
-            words = re.findall(r"\d+|[^\W\d_]+", re.sub(r"\.0+$", "", cell.casefold()))
-            aliases.add(f"{keep_alphanumeric(column)}:{' '.join(word.lstrip('0') for word in words)}")
+            aliases.add(f"{keep_alphanumeric(column)}:{_normalise_id(cell)}")
             if not has_patient_ids and column == columns[0]:
                 aliases.add(f"patient={cell}")
     return aliases
+
+
+def _normalise_id(cell: str) -> str:
+    """Return an id as its lower-case words and numbers, without leading zeros: ``P-01`` becomes ``p 1``."""
+    without_decimal_zeros = re.sub(r"\.0+$", "", cell.casefold())
+    words = re.findall(r"\d+|[^\W\d_]+", without_decimal_zeros)
+    return " ".join(word.lstrip("0") for word in words)
 
 
 def _merge_near_copies(index: Index) -> Index:
@@ -306,7 +321,9 @@ def _merge_near_copies(index: Index) -> Index:
     leaves_too_few = patients_after < min(_MIN_PATIENTS, patients_before)
     loses_most = 2 * patients_after < patients_before
     if leaves_too_few and loses_most:  # typical of toy data, whose videos all look alike
-        note = "nearly all cases look the same, so copies cannot be told: the result says nothing about other videos"
+        note = (
+            "nearly all cases look the same, so copies cannot be detected: the result says nothing about other videos"
+        )
         return dataclasses.replace(index, notes=(*index.notes, Flaw.UNKNOWN_PATIENTS.make_warning(note)))
     return joined
 

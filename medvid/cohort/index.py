@@ -89,21 +89,24 @@ def index_data(resolved: ResolvedConfig, resumed: Path | None = None) -> Index:
     root = parse_location(config.data_root) if config.data_root else None
     arguments = resolved.dataset, root, config.dataset.config, resolved.loss.unlabelled, config.split.keep_ids
     build_index = partial(index_dataset, *arguments, user_path=resolved.given_data)
-    build_index_with_settings = keep_folders(config.split.keep_folders)(build_index)
+    apply_folder_setting = keep_folders(config.split.keep_folders)  # a decorator: the setting holds during the call
+    build_index_with_settings = apply_folder_setting(build_index)
     cache_key = (*arguments, config.split.keep_folders)
     index = get_or_compute(cache_key, build_index_with_settings)
 
     # If earlier runs have stored some ids without pseudonyms, index again and leave those ids unchanged.
-    experiment_folder = get_experiment_folder()
-    earlier_runs: Sequence[StoredRun] = []
-    if resumed:
-        earlier_runs = [StoredRun(resumed)]
-    elif experiment_folder:
-        earlier_runs = StoredRun.find(experiment_folder)
-    shown_ids = find_shown_ids(index, earlier_runs)
+    shown_ids = find_shown_ids(index, _find_earlier_runs(resumed))
     if not shown_ids:
         return index
-    return get_or_compute((cache_key, shown_ids), lambda: build_index_with_settings(shown=shown_ids))
+    return get_or_compute((cache_key, shown_ids), lambda: build_index_with_settings(shown_ids=shown_ids))
+
+
+def _find_earlier_runs(resumed: Path | None) -> Sequence[StoredRun]:
+    """Return the runs whose case ids must be kept: the resumed run, or else those of the current experiment."""
+    if resumed:
+        return [StoredRun(resumed)]
+    experiment_folder = get_experiment_folder()
+    return StoredRun.find(experiment_folder) if experiment_folder else []
 
 
 @pause_gc()
@@ -114,7 +117,7 @@ def index_dataset(
     unlabelled: bool = False,
     keep_ids: bool = False,
     user_path: Path | None = None,
-    shown: Set[str] = frozenset(),
+    shown_ids: Set[str] = frozenset(),
 ) -> Index:
     """List and check the cases of a data set, and give the clips of one recording the same patient.
 
@@ -125,7 +128,7 @@ def index_dataset(
         unlabelled: whether to also list the videos without annotation, if the data set can.
         keep_ids: whether to skip the pseudonymisation of ids that identify a patient.
         user_path: the path that the user gave. If ``root`` was found below it, files outside ``root`` are reported.
-        shown: the pseudonyms of ids that must stay unchanged; see `pseudonymise_index`.
+        shown_ids: the pseudonyms of ids that must stay unchanged; see `pseudonymise_index`.
 
     Raises:
         DataError: there is no usable case, a case id occurs twice, a target is invalid, or the files are ambiguous.
@@ -135,7 +138,7 @@ def index_dataset(
         if isinstance(root, Path):
             unread = describe_unread_files(index, root, spec.name, user_path)
             index = replace(index, notes=(*index.notes, *unread))
-        return reveal_paths(index) if keep_ids else pseudonymise_index(index, root, shown)
+        return reveal_paths(index) if keep_ids else pseudonymise_index(index, root, shown_ids)
 
 
 def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlabelled: bool) -> Index:
@@ -144,14 +147,9 @@ def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlab
     needs_labels = new_data is None or bool(new_data.outputs)  # videos that are only predicted on need none
     if needs_labels and isinstance(root, Path):
         reject_dataset_subfolder(registry(), root, [spec])
-    function = f"The data set {spec.name!r} ({spec.index})"
-    expected = "medvid_core.Index(cases=…, outputs=…)"
-    index = Index(cases=(), outputs=())
+    index = Index(cases=(), outputs=())  # what the error handler sees if the plugin fails
     try:
-        listed: Index = require_type(
-            call_reference(spec.index, "root, config", root, settings), Index, function, expected
-        )
-        index = convert_fields(listed)
+        index = _call_index_function(spec, root, settings)
         if not index.cases:
             reasons = summarise_failures(index.skipped)
             raise DataError(f"Data set {spec.name!r} at {root or '(generated)'} holds no usable case. {reasons}")
@@ -166,6 +164,14 @@ def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlab
     if unlabelled and spec.unlabelled:
         return _identify_with_unlabelled(index, all_videos=convert_fields(resolve(spec.unlabelled)(root, settings)))
     return identify_patients(index)
+
+
+def _call_index_function(spec: DatasetSpec, root: Path | str | None, settings: Any) -> Index:
+    """Return the index that the data set's plugin builds, with its fields converted to their declared types."""
+    returned = call_reference(spec.index, "root, config", root, settings)
+    function = f"The data set {spec.name!r} ({spec.index})"
+    index: Index = require_type(returned, Index, function, "medvid_core.Index(cases=…, outputs=…)")
+    return convert_fields(index)
 
 
 def _identify_with_unlabelled(index: Index, all_videos: Index) -> Index:
@@ -223,15 +229,15 @@ def check_processes_have_same_data(accelerator: Accelerator, cases: Sequence[Cas
     num_processes = accelerator.num_processes
     if num_processes == 1:
         return
-    key = key_fingerprint() if may_depend_on_key(cases) else ""
+    key_id = key_fingerprint() if may_depend_on_key(cases) else ""
     data_hash = hash_json_items(
         f"{case.case_id!a} {case.frames} {case.recording} {sorted(case.targets.items())!a}" for case in cases
     )
-    variants = gather_results({data_hash + key: key}, num_processes, create_waiting_group(num_processes))
-    # Equal entries coincide, so there is one for each distinct combination of data and key.
-    if len(set(variants.values())) > 1:
+    # The dicts of all processes are merged, which leaves one entry for each distinct combination of data and key.
+    key_by_variant = gather_results({data_hash + key_id: key_id}, num_processes, create_waiting_group(num_processes))
+    if len(set(key_by_variant.values())) > 1:
         raise ConfigError(f"The processes have different pseudonym keys. Set {KEY_FILE} to a file that all share.")
-    if len(variants) > 1:
+    if len(key_by_variant) > 1:
         raise ConfigError("The processes find different data under the same path. Give every host the same copy.")
 
 
@@ -274,16 +280,15 @@ def open_data(
     overlap_ids: tuple[str, ...] = ()
     if not recorded_splits:
         splits = drop_seen_test_patients(splits, resolved, index.cases)
-        overlap_ids = find_overlap_ids(
-            [case for case in index.cases if case.case_id not in index.skipped], splits, config.split
-        )
+        unskipped_cases = [case for case in index.cases if case.case_id not in index.skipped]
+        overlap_ids = find_overlap_ids(unskipped_cases, splits, config.split)
     usable_cases = [case for cases in splits.values() for case in cases]
     scores_manual_only = scores_manual_masks_only(usable_cases, config.evaluate.model_labelled)
     if scores_manual_only:
         splits = _drop_held_out_model_labels(splits)
 
     # 3. Reject useless splits, and note what the others lack.
-    check_splits(splits, outputs, contents, learns=config.train.max_steps != 0)
+    check_splits(splits, outputs, contents, is_trained=config.train.max_steps != 0)
     notes = describe_missing_classes(splits, outputs, contents, random_split) if contents else []
     notes += describe_overlap_ids(overlap_ids)
     if predicts_masks:
@@ -322,8 +327,8 @@ def _drop_held_out_model_labels(splits: Splits) -> Splits:
     for split in ("test", "val"):
         if splits[split] and all(case.only_model_labelled for case in splits[split]):
             raise DataError(
-                f"None of the {len(splits[split])} {split} case(s) has a drawn mask. Draw or correct a frame in some, "
-                f"divide the cases differently, or {SCORE_MODEL_LABELS_ADVICE}."
+                f"None of the {len(splits[split])} {split} case(s) has a manual mask. Annotate or correct a frame in "
+                f"some, divide the cases differently, or {SCORE_MODEL_LABELS_ADVICE}."
             )
     return {
         split: cases if split == "train" else [case.drop_model_labels() for case in cases]
@@ -332,45 +337,52 @@ def _drop_held_out_model_labels(splits: Splits) -> Splits:
 
 
 def check_splits(
-    splits: Splits, outputs: Sequence[OutputSpec], contents: Mapping[str, CaseContent], learns: bool = True
+    splits: Splits, outputs: Sequence[OutputSpec], contents: Mapping[str, CaseContent], is_trained: bool = True
 ) -> None:
-    """Check that every split is annotated and, if the model ``learns``, that it has two classes or a non-empty mask.
+    """Check that every split is annotated and, if the model ``is_trained``, that training has something to learn.
 
     Raises:
         DataError: the message names the split and the remedy.
     """
     for split, cases in splits.items():
-        if cases and not any(has_target(case, *outputs) for case in cases):
-            output_names = ", ".join(output.name for output in outputs)
-            other_targets = sorted(
-                {name for case in cases for name in (*case.targets, *case.frame_targets, *case.points)}
-            )
-            other_targets = [name for name in other_targets if name not in {output.name for output in outputs}]
-            hint = f" (only for {join_truncated(other_targets)})" if other_targets else ""
-            raise DataError(
-                f"None of the {len(cases)} {split} case(s) is annotated for {output_names}"
-                f"{hint}. Annotate some, or divide the cases differently: "
-                "change their split or, if they have none, split.seed, split.val or split.test."
-            )
-    if not (learns and contents and splits["train"]):
+        _require_annotated_case(split, cases, outputs)
+    if not (is_trained and contents and splits["train"]):
         return
     require_two_classes(splits, outputs)
-    if find_mask_output(outputs) is None:
+    if find_mask_output(outputs) is not None:
+        _require_foreground(splits["train"], contents)
+
+
+def _require_annotated_case(split: str, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
+    """Raise a `DataError` if a split has cases, but none with a target for the outputs."""
+    if not cases or any(has_target(case, *outputs) for case in cases):
         return
-    training_contents = (contents[case.case_id] for case in splits["train"])
-    # Of a long video only some masks are scanned, so the others may have foreground.
-    may_have_foreground = any(
-        any(content.presence) or content.annotated > MAX_SCANNED_MASKS for content in training_contents
+    output_names = [output.name for output in outputs]
+    target_names = {name for case in cases for name in (*case.targets, *case.frame_targets, *case.points)}
+    other_targets = sorted(target_names.difference(output_names))
+    hint = f" (only for {join_truncated(other_targets)})" if other_targets else ""
+    raise DataError(
+        f"None of the {len(cases)} {split} case(s) is annotated for {', '.join(output_names)}"
+        f"{hint}. Annotate some, or divide the cases differently: "
+        "change their split or, if they have none, split.seed, split.val or split.test."
     )
-    if not may_have_foreground:
-        raise DataError(
-            f"The masks of all {len(splits['train'])} training cases are empty: a model would learn to find nothing. "
-            "Train on some that contain what it should find."
-        )
+
+
+def _require_foreground(training_cases: Sequence[Case], contents: Mapping[str, CaseContent]) -> None:
+    """Raise a `DataError` if the masks of all training cases are known to be empty."""
+    for case in training_cases:
+        content = contents[case.case_id]
+        has_unscanned_masks = content.annotated > MAX_SCANNED_MASKS
+        if any(content.presence) or has_unscanned_masks:
+            return
+    raise DataError(
+        f"The masks of all {len(training_cases)} training cases are empty: a model would learn to find nothing. "
+        "Train on some that contain what it should find."
+    )
 
 
 def require_readable(training: Sequence[Case]) -> None:
-    """Raise a `DataError` unless some training video can be opened. Training itself leaves out single damaged ones."""
+    """Raise a `DataError` unless some training video can be opened. Training itself skips single damaged ones."""
     for case in training:
         try:
             frame_size(case)
@@ -382,26 +394,28 @@ def require_readable(training: Sequence[Case]) -> None:
 
 
 def try_splitting(
-    cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Mapping[str, CaseContent], sampled: bool = False
+    cases: Sequence[Case],
+    outputs: Sequence[OutputSpec],
+    contents: Mapping[str, CaseContent],
+    is_subsampled: bool = False,
 ) -> list[Note]:
     """Split cases as training does by default, and return notes on what the splits and the masks lack.
 
-    If the contents were only ``sampled`` from a few masks, missing classes are not reported.
+    ``is_subsampled`` says that the contents come from only a few masks. Missing classes are then not reported.
 
     Raises:
         DataError: they cannot be split, or see `check_splits`.
     """
     splits = split_cases(cases, SplitConfig(), outputs=outputs, contents=contents)
     scores_manual_only = scores_manual_masks_only(cases, model_labelled=False)
-    check_splits(
-        _drop_held_out_model_labels(splits) if scores_manual_only else splits, outputs, contents, learns=not sampled
-    )
+    scored_splits = _drop_held_out_model_labels(splits) if scores_manual_only else splits
+    check_splits(scored_splits, outputs, contents, is_trained=not is_subsampled)
     notes: list[Note] = [
         *describe_overlap_ids(find_overlap_ids(cases, splits, SplitConfig())),
         *describe_model_labelled_masks(cases, scores_manual_only),
     ]
-    if not sampled:
-        notes += describe_missing_classes(splits, outputs, contents, not has_predefined_splits(cases))
+    if not is_subsampled:
+        notes += describe_missing_classes(splits, outputs, contents, random_split=not has_predefined_splits(cases))
         notes += warn_of_partial_classes(cases, contents, outputs)
         notes += [*warn_of_scribbles(splits["test"]), *warn_of_missing_background(splits["train"])]
     return notes
@@ -410,7 +424,7 @@ def try_splitting(
 def _select_unlabelled(
     index: Index, splits: Splits, prepared: Mapping[str, Case] | None, recorded_splits: Mapping[str, Sequence[str]]
 ) -> list[Case]:
-    """Return the videos without annotation to train on. Those of validation and test patients are left out."""
+    """Return the videos without annotation to train on. Those of validation and test patients are excluded."""
     training_ids = set(recorded_splits.get("train", ()))
     selected = []
     for case in exclude_held_out(index.unlabelled, [*splits["val"], *splits["test"]]):
@@ -460,13 +474,13 @@ def scan_contents_cached(
     CaseContent.add_to_cache(cached.values())
     contents = scan_contents(cases, outputs)
     # the classes of a case's labels may change without its masks, and are added again by the scan
-    intact = {
+    undamaged_contents = {
         content.key: replace(content, classes=frozenset())
         for content in contents.values()
         if content.key and not content.problem
     }
-    if intact.keys() - cached.keys():
-        store_file_cache(root, "masks", intact)
+    if undamaged_contents.keys() - cached.keys():
+        store_file_cache(root, "masks", undamaged_contents)
     return contents
 
 

@@ -54,6 +54,7 @@ _FILE_NAME = re.compile(r"""(?<![^\s,:;()'"])[^\s,:;()'"<>]*\w[./\\_^]\w[^\s,:;(
 """A token of a message that may be a file name: its words are joined by a dot, a slash, ``_`` or ``^``."""
 _SETTING_OR_COLUMN = re.compile(r"(dataset|split|train)\.\w+(=|\.?$)|[a-z]+_id\.?$")
 """Tokens such as ``split.seed`` and ``group_id``, which match `_FILE_NAME` but are never hidden."""
+_NON_DICOM_EXTENSION = re.compile(r"\.(?!dcm|dicom|ima)[a-z]\w*$")
 _NAMED_IMAGES = Remark(
     "note", "the names of its images identify the patient, so predicted masks are named by number", code="named_images"
 )
@@ -146,28 +147,34 @@ def pseudonymise_consistently(listing: Index, index: Index, root: Path | str | N
     return pseudonymise_index(listing, root, always_shown=pseudonyms_of_shown_ids, always_hidden=hidden_ids)
 
 
-def pseudonymise_message(text: str, cases: Mapping[str, Case], root: Path) -> str:
+def pseudonymise_message(text: str, cases_by_label: Mapping[str, Case], root: Path) -> str:
     """Remove patient identifiers from the error message of a data set that cannot be opened.
 
-    No ``paths.csv`` will exist to look pseudonyms up in, so each case is labelled by its key in ``cases``, such as
+    No ``paths.csv`` will exist to look pseudonyms up in, so each case is labelled by its key in ``cases_by_label``, such as
     ``row 3``.
     """
-    videos = list(cases.values())
+    videos = list(cases_by_label.values())
     if not has_identifiers(Index(cases=tuple(videos), outputs=())):
         return text
     search = _IdentifierSearch.run(videos, _find_data_folder(videos, root))
-    ids = dict[str, str]()
-    cells = dict[str, str]()
-    files = dict[str, str]()
-    has_named_ids = not search.ids.isdisjoint(search.case_ids)
-    for key, case in cases.items():
-        ids |= {name: f"<{key}>" for name in _list_ids(case) if name in search.ids and name not in ids}
-        cells |= {cell: f"<{key}>" for cell in case.metadata.values() if cell in search.cells and cell not in cells}
-        if has_named_ids:  # the header of this case may be unreadable, so all are treated alike
-            ids[case.case_id] = f"<{key}>"
+    has_identifying_case_ids = search.has_identifying_case_ids()
+    id_labels = dict[str, str]()
+    cell_labels = dict[str, str]()
+    file_labels = dict[str, str]()
+    for key, case in cases_by_label.items():
+        label = f"<{key}>"
+        for case_or_group_id in _list_ids(case):
+            if case_or_group_id in search.ids:
+                id_labels.setdefault(case_or_group_id, label)
+        for cell in case.metadata.values():
+            if cell in search.cells:
+                cell_labels.setdefault(cell, label)
+        if has_identifying_case_ids:  # the header of this case may be unreadable, so all are treated alike
+            id_labels[case.case_id] = label
         if search.cases_with_identifying_paths:
-            files |= {os.path.abspath(path): label for path, label in _label_files(case, key, search).items()}
-    return _Pseudonymiser(search, ids, cells, search.case_ids).pseudonymise_text(hide_paths(text, files))
+            file_labels |= {os.path.abspath(path): name for path, name in _label_files(case, key, search).items()}
+    pseudonymiser = _Pseudonymiser(search, id_labels, cell_labels, search.case_ids)
+    return pseudonymiser.pseudonymise_text(hide_paths(text, file_labels))
 
 
 def reveal_paths(index: Index) -> Index:
@@ -194,18 +201,23 @@ def may_name_files(videos: Sequence[Case], files: Iterable[str]) -> bool:
     It may if the case ids already show file names, and there is no sign of identifiers: no DICOM file, study UID or
     identifying column.
     """
-    return (
-        all(re.search(r"\.(?!dcm|dicom|ima)[a-z]\w*$", file.lower()) for file in files)
-        and all(video.case_id.split("/")[0] in "".join(video.streams["video"].paths[:1]) for video in videos)
-        and not any(video.study_uid or list_identifying_cells(video) for video in videos)
-    )
+    are_all_non_dicom = all(_NON_DICOM_EXTENSION.search(file.lower()) for file in files)
+    return are_all_non_dicom and all(map(_is_openly_named_after_file, videos))
+
+
+def _is_openly_named_after_file(video: Case) -> bool:
+    """Whether a case's id is taken from its path, and it has neither a study UID nor an identifying column."""
+    first_path = "".join(video.streams["video"].paths[:1])
+    is_named_after_file = video.case_id.split("/")[0] in first_path
+    return is_named_after_file and not (video.study_uid or list_identifying_cells(video))
 
 
 @dataclass
 class _IdentifierSearch:
     """The ids, table cells and paths of a data set that contain a patient identifier.
 
-    A spelling is a normalised form of an identifier; see `list_spellings`.
+    A *spelling* is an identifier without case, accents and separators, or one of its words: ``Doe, Jane`` has the
+    spellings ``doejane``, ``janedoe``, ``doe`` and ``jane``. It is *distinctive* if it is too long to occur by chance.
 
     Attributes:
         folder: the absolute path of the data. Only path components below it are searched.
@@ -241,13 +253,21 @@ class _IdentifierSearch:
         search.cells.update(cell for _, cell in search.repeating_cells)
         search._add_related_ids(videos)
         for video in videos:
-            files = search._list_files(video)
-            if video.case_id in search.ids or any(map(search.contains_identifier, files)):
-                search.cases_with_identifying_paths.add(video.case_id)
-            elif video.case_id not in search.cases_with_identifying_paths and not is_pseudonym(video.case_id):
-                search.harmless_words |= list_naming_words(" ".join([video.case_id, *files]))
-            search.folder_counts.update(os.path.dirname(path) for path in _list_first_paths(video))
+            search._classify_paths(video)
         return search
+
+    def _classify_paths(self, case: Case) -> None:
+        """Record whether a case's paths identify a patient, or else that their words are harmless."""
+        files = self._list_files(case)
+        if case.case_id in self.ids or any(map(self.contains_identifier, files)):
+            self.cases_with_identifying_paths.add(case.case_id)
+        elif case.case_id not in self.cases_with_identifying_paths and not is_pseudonym(case.case_id):
+            self.harmless_words |= list_naming_words(" ".join([case.case_id, *files]))
+        self.folder_counts.update(os.path.dirname(path) for path in _list_first_paths(case))
+
+    def has_identifying_case_ids(self) -> bool:
+        """Whether any case id gets a pseudonym."""
+        return not self.ids.isdisjoint(self.case_ids)
 
     def contains_identifier(self, text: str) -> bool:
         """Whether a text contains an identifier that was found in any case."""
@@ -280,7 +300,8 @@ class _IdentifierSearch:
         # The identifiers to search for: those of the table, and those of the DICOM header that a text repeats.
         spellings = set[str]().union(*map(list_spellings, identifying_cells))
         self.spellings.update(filter(is_distinctive, spellings))
-        if has_dicom_header(case) and (ids or any(map(str.isdigit, all_ids))):
+        may_repeat_header = has_dicom_header(case) and (ids or any(map(str.isdigit, all_ids)))
+        if may_repeat_header:
             spellings |= find_header_spellings(case, [*all_ids, *texts])
             # A record number of 16 digits looks like a pseudonym, and so is not yet among the ids.
             ids += [name for name in all_ids if name.lstrip("0") in spellings]
@@ -289,6 +310,7 @@ class _IdentifierSearch:
         if not spellings:
             return other_cells
 
+        # The texts that repeat one of these identifiers.
         repeating_ids = {name for name in ids if select_repeated(spellings, name)}
         self.ids |= repeating_ids
         if any(select_repeated(spellings, file) for file in files):
@@ -304,14 +326,15 @@ class _IdentifierSearch:
     def _add_related_ids(self, videos: Sequence[Case]) -> None:
         """Add the ids whose own identifiers are unknown, or that spell an identifier in an unrecognised way."""
         for id_field in ID_FIELDS:
-            names = {getattr(video, id_field) for video in videos} - {""}
-            names = {name for name in names if name in self.ids or not is_pseudonym(name)}
-            self.ids.update(filter(self.contains_identifier, names - self.ids))
-            if id_field != "case_id":
-                names -= self.case_ids
-            if 2 * len(names & self.ids) > len(names):  # most ids of this field identify patients, so assume all do
-                self.ids |= names
-        if not self.ids.isdisjoint(self.case_ids):
+            field_ids = {getattr(video, id_field) for video in videos} - {""}
+            original_ids = {name for name in field_ids if name in self.ids or not is_pseudonym(name)}
+            self.ids.update(filter(self.contains_identifier, original_ids - self.ids))
+            if id_field != "case_id":  # a case without a known patient or study has its own id there
+                original_ids -= self.case_ids
+            are_most_identifying = 2 * len(original_ids & self.ids) > len(original_ids)
+            if are_most_identifying:  # assume that the others are too
+                self.ids |= original_ids
+        if self.has_identifying_case_ids():
             ids_with_blank_cells = (video.case_id for video in videos if "" in list_identifying_cells(video))
             self.ids.update(name for name in ids_with_blank_cells if not is_pseudonym(name))
 
@@ -346,13 +369,12 @@ class _Pseudonymiser:
 
     def pseudonymise_case(self, case: Case) -> Case:
         """Replace a case's ids and cells, and note if the name of one of its images identifies a patient."""
-        return replace_fields(
-            case,
-            notes=(*case.notes, _NAMED_IMAGES) if self._has_named_images(case) else case.notes,
-            **{name: self.ids.get(getattr(case, name), getattr(case, name)) for name in ID_FIELDS},
-            metadata={column: self._pseudonymise_cell(case, column, cell) for column, cell in case.metadata.items()},
-            clips=tuple(map(self.pseudonymise_case, case.clips)),
-        )
+        notes = (*case.notes, _NAMED_IMAGES) if self._has_named_images(case) else case.notes
+        old_ids = {id_field: getattr(case, id_field) for id_field in ID_FIELDS}
+        new_ids = {id_field: self.ids.get(old_id, old_id) for id_field, old_id in old_ids.items()}
+        metadata = {column: self._pseudonymise_cell(case, column, cell) for column, cell in case.metadata.items()}
+        clips = tuple(map(self.pseudonymise_case, case.clips))
+        return replace_fields(case, notes=notes, **new_ids, metadata=metadata, clips=clips)
 
     def pseudonymise_note(self, note: Note) -> Note:
         """Replace the paths, ids and cells that a note quotes."""
@@ -370,14 +392,19 @@ class _Pseudonymiser:
         """Return the replacement of an id or cell value; None if it could also be a count or an ordinary word."""
         replacement = self.ids.get(phrase) or self.cells.get(phrase)
         if is_quoted:
-            is_respelt = "".join(split_words(phrase)).lstrip("0") in self.search.spellings
-            return replacement or ("..." if is_respelt else None)
-        if replacement:
-            is_count = re.fullmatch(r"[1-9]\d{0,2}|0", phrase)
-            is_word = re.fullmatch("[A-Za-z]" if phrase in self.case_ids else "[A-Za-z]+", phrase)
-            if is_count or is_word or not any(map(str.isalnum, phrase)):
-                return None
+            normalised_phrase = "".join(split_words(phrase)).lstrip("0")
+            is_identifier_variant = normalised_phrase in self.search.spellings
+            return replacement or ("..." if is_identifier_variant else None)
+        if replacement and self._may_be_ordinary_text(phrase):
+            return None
         return replacement
+
+    def _may_be_ordinary_text(self, phrase: str) -> bool:
+        """Whether a phrase is a count below 1000, punctuation, or a word. A case id must be one letter to count."""
+        is_count = re.fullmatch(r"[1-9]\d{0,2}|0", phrase)
+        is_word = re.fullmatch("[A-Za-z]" if phrase in self.case_ids else "[A-Za-z]+", phrase)
+        is_punctuation = not any(map(str.isalnum, phrase))
+        return bool(is_count or is_word or is_punctuation)
 
     def _hide_file_name(self, match: re.Match[str]) -> str:
         """Return ``...`` for a match of `_FILE_NAME` that contains an identifier, and otherwise the match."""
@@ -409,16 +436,18 @@ class _Pseudonymiser:
         return any(image == name or words & list_naming_words(image) for image in images)
 
 
-def _repeats_in_cell(spellings: set[str], cell: str) -> bool:
+def _repeats_in_cell(identifier_spellings: set[str], cell: str) -> bool:
     """Whether a cell repeats an identifier. A number may be a measurement, so only a long one counts."""
-    return any(not spelling.isdigit() or list_naming_words(spelling) for spelling in select_repeated(spellings, cell))
+    return any(
+        not spelling.isdigit() or list_naming_words(spelling)
+        for spelling in select_repeated(identifier_spellings, cell)
+    )
 
 
 def _select_skipped_ids(skipped: Iterable[str], search: _IdentifierSearch) -> set[str]:
     """Return the ids of the unreadable cases that get pseudonyms. Their patients' identifiers could not be read."""
     names = {name for name in skipped if name not in search.case_ids and not is_pseudonym(name)}
-    has_identifying_case_ids = not search.ids.isdisjoint(search.case_ids)
-    return names if has_identifying_case_ids else set(filter(search.has_unknown_word, names))
+    return names if search.has_identifying_case_ids() else set(filter(search.has_unknown_word, names))
 
 
 def _make_pseudonyms(names: set[str]) -> dict[str, str]:
@@ -436,7 +465,8 @@ def _label_files(case: Case, case_id: str, search: _IdentifierSearch) -> dict[st
             if path:
                 labels.setdefault(path, f"<{case_id}/{stream}/{frame}>")
         folder = os.path.dirname(next(filter(None, source.paths), ""))
-        if search.folder_counts[folder] <= len(case.streams) and search.may_name_patient(folder, is_pseudonymised=True):
+        is_own_folder = search.folder_counts[folder] <= len(case.streams)
+        if is_own_folder and search.may_name_patient(folder, is_pseudonymised=True):
             labels[folder] = f"<{case_id}/{stream}>"
     return labels
 

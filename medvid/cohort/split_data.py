@@ -70,14 +70,14 @@ def require_two_classes(splits: Splits, outputs: Sequence[OutputSpec]) -> None:
             other_outputs = [other.name for other in outputs if other != output]
             advice = "Add videos with another class"
             if other_outputs:
-                advice += f", or leave this output out with {quote_setting('outputs', other_outputs)}"
+                advice += f", or exclude this output with {quote_setting('outputs', other_outputs)}"
             raise DataError(
-                f"Only one answer occurs for {output.name}, {label!r}, so there is nothing to tell apart. {advice}."
+                f"Only one label occurs for {output.name}, {label!r}, so there is nothing to tell apart. {advice}."
             )
     only_labels = [_find_only_label(splits["train"], output) for output in outputs]
     if only_labels and all(only_labels):
         raise DataError(
-            f"Only one answer occurs for {outputs[0].name} in the training cases, {only_labels[0]!r}. Add videos with "
+            f"Only one label occurs for {outputs[0].name} in the training cases, {only_labels[0]!r}. Add videos with "
             "another class, or change their split or, if they have none, split.seed, split.val or split.test."
         )
 
@@ -86,7 +86,11 @@ def require_abnormal_cases(training: Sequence[Case], outputs: Sequence[OutputSpe
     """Raise a `DataError` if all outputs are anomaly outputs, and all labelled training cases are normal."""
     for output in outputs:
         task = task_of(output)
-        if not task.alarms or {task.stratum(case, output) for case in training} - {"unknown"} != {"normal"}:
+        is_anomaly_output = task.alarms
+        if not is_anomaly_output:
+            return
+        known_labels = {task.stratum(case, output) for case in training} - {"unknown"}
+        if known_labels != {"normal"}:
             return
     raise DataError(
         f"All training videos are normal, so labels cannot teach {outputs[0].name!r}. Add abnormal ones, or use "
@@ -97,7 +101,8 @@ def require_abnormal_cases(training: Sequence[Case], outputs: Sequence[OutputSpe
 def _find_only_label(cases: Iterable[Case], output: OutputSpec) -> str:
     """Return the label that all annotated cases share; empty if there are several, or the task has no classes."""
     task = task_of(output)
-    if task.numeric or not (task.exclusive or task.several or task.optional):
+    has_class_labels = not task.numeric and (task.exclusive or task.several or task.optional)
+    if not has_class_labels:
         return ""
     labels: set[str] = set()
     for case in cases:

@@ -10,7 +10,10 @@ if the initial weights, or the model that made the masks, were trained on them (
 
 import itertools
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -25,7 +28,7 @@ from medvid.runs.flaws import Flaw
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import NO_PREPROCESSOR
 from medvid.settings.split import SplitConfig
-from medvid_core.arrays import Bools
+from medvid_core.arrays import Bools, Integers
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note
@@ -81,30 +84,12 @@ def split_cases(
 
     # Each case's split, as an index into `SPLIT_NAMES`. A case without a predefined split starts in training.
     assignment = np.array([SPLIT_NAMES.index(case.split or "train") for case in ordered], np.int8)
-    # The splits that remain to be sampled, each as a fraction of the groups that are still in training at its turn.
-    fractions = {"test": config.test, "val": config.val / (1 - config.test)}
-    if is_predefined:
-        has_validation = SPLIT_NAMES.index("val") in assignment
-        fractions = {} if has_validation else {"val": config.val}
-    pool = PatientPool.from_cases(ordered, outputs, case_contents, config) if any(fractions.values()) else None
+    fractions = _choose_sampling_fractions(config, is_predefined, has_validation=SPLIT_NAMES.index("val") in assignment)
+    if any(fractions.values()):
+        pool = PatientPool.from_cases(ordered, outputs, case_contents, config)
+        constraints = _find_constraints(ordered, config, model_labelled, seen_ids, earlier_test_ids)
+        assignment = _sample_splits(pool, assignment, fractions, constraints)
 
-    # Boolean arrays over `ordered`, which restrict the sampling.
-    must_train = PatientPool.find_training_only(ordered, config) & scores_manual_masks_only(cases, model_labelled)
-    is_untestable = must_train
-    if seen_ids:
-        is_untestable = must_train | np.array([case.case_id in seen_ids for case in ordered], bool)
-    stays_in_test = np.array([case.case_id in earlier_test_ids for case in ordered], bool) & ~is_untestable
-
-    if pool is not None:
-        for seed_offset, (split, fraction) in enumerate(fractions.items()):
-            is_training = assignment == SPLIT_NAMES.index("train")
-            if split != "test":
-                is_in_split = pool.sample_split(is_training, fraction, seed_offset, must_train)
-            elif stays_in_test.any():
-                is_in_split = np.isin(pool.groups, pool.groups[stays_in_test])
-            else:
-                is_in_split = _sample_test(pool, is_training, fraction, seed_offset, must_train, is_untestable)
-            assignment[is_in_split] = SPLIT_NAMES.index(split)
     needs_sampled_test = training and config.test and not is_predefined and len(cases) > 1
     if needs_sampled_test and SPLIT_NAMES.index("test") not in assignment:
         raise _explain_missing_test(ordered, case_contents, config)
@@ -127,15 +112,70 @@ def _drop_overlapping_cases(cases: Sequence[Case], config: SplitConfig) -> list[
     return [case for case in cases if case.case_id in remaining_ids]
 
 
+def _choose_sampling_fractions(config: SplitConfig, is_predefined: bool, has_validation: bool) -> dict[str, float]:
+    """Return the splits to sample, in order, each as a fraction of the groups that are in training at its turn."""
+    if not is_predefined:
+        return {"test": config.test, "val": config.val / (1 - config.test)}
+    return {} if has_validation else {"val": config.val}
+
+
+class _SamplingConstraints(NamedTuple):
+    """Restrictions on sampling, as boolean arrays over the N cases.
+
+    Attributes:
+        must_train: the case has to stay in training, because its group has no annotation that is scored.
+        is_untestable: the case has to stay in training, or its patient is seen.
+        stays_in_test: an earlier run tested the case, and it can be tested again.
+    """
+
+    must_train: Bools
+    is_untestable: Bools
+    stays_in_test: Bools
+
+
+def _find_constraints(
+    cases: Sequence[Case],
+    config: SplitConfig,
+    model_labelled: bool,
+    seen_ids: Collection[str],
+    earlier_test_ids: Collection[str],
+) -> _SamplingConstraints:
+    """Return the restrictions on sampling these cases. The arguments are those of `split_cases`."""
+    must_train = PatientPool.find_training_only(cases, config) & scores_manual_masks_only(cases, model_labelled)
+    is_untestable = must_train
+    if seen_ids:
+        is_untestable = must_train | np.array([case.case_id in seen_ids for case in cases], bool)
+    stays_in_test = np.array([case.case_id in earlier_test_ids for case in cases], bool) & ~is_untestable
+    return _SamplingConstraints(must_train, is_untestable, stays_in_test)
+
+
+def _sample_splits(
+    pool: PatientPool, assignment: Integers, fractions: Mapping[str, float], constraints: _SamplingConstraints
+) -> Integers:
+    """Return the split index of each case, [N], after each split in ``fractions`` is sampled from training."""
+    assignment = assignment.copy()
+    for seed_offset, (split, fraction) in enumerate(fractions.items()):
+        is_training = assignment == SPLIT_NAMES.index("train")
+        if split != "test":
+            is_in_split = pool.sample_split(is_training, fraction, seed_offset, constraints.must_train)
+        elif constraints.stays_in_test.any():
+            is_in_split = np.isin(pool.groups, pool.groups[constraints.stays_in_test])
+        else:
+            is_in_split = _sample_test(pool, is_training, fraction, seed_offset, constraints)
+        assignment[is_in_split] = SPLIT_NAMES.index(split)
+    return assignment
+
+
 def _sample_test(
-    pool: PatientPool, is_training: Bools, fraction: float, seed_offset: int, must_train: Bools, is_untestable: Bools
+    pool: PatientPool, is_training: Bools, fraction: float, seed_offset: int, constraints: _SamplingConstraints
 ) -> Bools:
     """Return which of the pool's N cases are sampled for the test, [N]; see `PatientPool.sample_split`.
 
     If the first sample contains an untestable case, the same number of groups is sampled again, from the testable ones
     only. The first sample is kept if that gives none.
     """
-    is_sampled = pool.sample_split(is_training, fraction, seed_offset, must_train)
+    is_untestable = constraints.is_untestable
+    is_sampled = pool.sample_split(is_training, fraction, seed_offset, constraints.must_train)
     if is_untestable[is_sampled].any() and not is_untestable.all():
         testable_fraction = len(set(pool.groups[is_sampled])) / len(set(pool.groups[~is_untestable]))
         is_resampled = pool.sample_split(is_training, testable_fraction, seed_offset, is_untestable)
@@ -167,21 +207,20 @@ def split_usable_cases(
     """
     config = resolved.config.split
     cases = index.cases
-    model_labelled = resolved.config.evaluate.model_labelled
     if recorded_splits:
-        remaining_cases = cases if prepared is None else [prepared[c.case_id] for c in cases if c.case_id in prepared]
-        return restore_splits(remaining_cases, recorded_splits), ()
-    lineage = Lineage.from_run_inputs(resolved.weights_file, resolved.config.data_root)
-    if config.test and not config.file and not has_predefined_splits(cases):  # any patient may be sampled for the test
-        lineage.reject_namesakes(cases, cases, resolved.config)
-    seen_ids = lineage.find_untestable(cases, resolved.config)
-    earlier_test_ids = find_earlier_test(resolved, cases)
+        if prepared is not None:
+            cases = tuple(prepared[case.case_id] for case in cases if case.case_id in prepared)
+        return restore_splits(cases, recorded_splits), ()
 
-    def split_subset(subset: Sequence[Case], training: bool = True) -> Splits:
-        return split_cases(
-            subset, config, training, index.outputs, contents, model_labelled, seen_ids, earlier_test_ids
-        )
-
+    split_subset = partial(
+        split_cases,
+        config=config,
+        outputs=index.outputs,
+        contents=contents,
+        model_labelled=resolved.config.evaluate.model_labelled,
+        seen_ids=_find_seen_ids(resolved, cases),
+        earlier_test_ids=find_earlier_test(resolved, cases),
+    )
     has_skipped_cases = bool(index.skipped) and any(case.case_id in index.skipped for case in cases)
     if prepared is None and not config.file and not has_skipped_cases:
         return split_subset(cases), ()
@@ -191,40 +230,80 @@ def split_usable_cases(
     unusable_cases = [case for case in cases if case.case_id not in usable_by_id]
 
     # 1. Plan the splits with the unusable cases in them, to find out later what their loss takes away.
-    ids_in_folds: set[str] = set()
     if config.file:
-        folds = Folds.read(Path(config.file), cases)
-        ids_in_folds = set[str]().union(*folds.test, *folds.val, folds.held_out, folds.training_only)
+        ids_in_folds = _read_ids_in_folds(Path(config.file), cases)
         # The file does not name cases that were unusable when it was made. Before preprocessing, they may look usable.
         is_preprocessed_later = prepared is None and resolved.config.preprocess.name != NO_PREPROCESSOR
         known_ids = ids_in_folds if is_preprocessed_later else {*ids_in_folds, *usable_by_id}
-        known_cases = [case for case in cases if case.case_id in known_ids]
-        planned_splits = split_cases(known_cases, config, True, index.outputs, contents, model_labelled)
+        plan = _PlannedSplits(split_subset([case for case in cases if case.case_id in known_ids]), ids_in_folds)
     else:
-        planned_splits = split_subset(cases)
+        plan = _PlannedSplits(split_subset(cases), ids_in_folds=set())
 
     # 2. Remove the unusable cases. A fold is kept without them; otherwise the remaining cases are split anew.
-    chosen_splits = planned_splits
-    if unusable_cases and not ids_in_folds:
-        chosen_splits = split_subset([case for case in cases if case.case_id in usable_by_id], training=False)
-    splits = {
-        split: [usable_by_id[case.case_id] for case in members if case.case_id in usable_by_id]
-        for split, members in chosen_splits.items()
-    }
+    splits = plan.splits
+    if unusable_cases and not plan.ids_in_folds:
+        splits = split_subset([case for case in cases if case.case_id in usable_by_id], training=False)
+    splits = _keep_usable_cases(splits, usable_by_id)
 
     # 3. Check that this has not emptied a split, or taken a class out of training.
-    _check_splits_left(planned_splits, splits, unusable_cases, index)
-    planned_training_ids = {case.case_id for case in planned_splits["train"]}
+    _check_splits_left(plan.splits, splits, unusable_cases, index)
+    check_classes_left(plan.select_potential_training_cases(unusable_cases), splits["train"], outputs, index.skipped)
+    return splits, plan.list_unusable_fold_ids(usable_by_id)
 
-    def may_have_been_trained_on(case: Case) -> bool:
-        is_unassigned_or_training = case.case_id not in ids_in_folds and case.split in (None, "train")
-        return case.case_id in planned_training_ids or is_unassigned_or_training
 
-    lost_training_cases = list(filter(may_have_been_trained_on, unusable_cases))
-    check_classes_left(lost_training_cases, splits["train"], outputs, index.skipped)
-    planned_ids = {case.case_id for members in planned_splits.values() for case in members}
-    unusable_fold_ids = ids_in_folds & (planned_ids - set(usable_by_id))
-    return splits, tuple(sorted(unusable_fold_ids))
+@dataclass(frozen=True)
+class _PlannedSplits:
+    """The splits that a run would have if all its cases were usable.
+
+    Attributes:
+        splits: the cases of each split.
+        ids_in_folds: the case ids that the file of folds assigns; empty without such a file.
+    """
+
+    splits: Splits
+    ids_in_folds: set[str]
+
+    def select_potential_training_cases(self, cases: Sequence[Case]) -> list[Case]:
+        """Return the cases that are planned for training, or that nothing reserves for another split."""
+        training_ids = {case.case_id for case in self.splits["train"]}
+
+        def is_unreserved(case: Case) -> bool:
+            return case.case_id not in self.ids_in_folds and case.split in (None, "train")
+
+        return [case for case in cases if case.case_id in training_ids or is_unreserved(case)]
+
+    def list_unusable_fold_ids(self, usable_ids: Collection[str]) -> tuple[str, ...]:
+        """Return the sorted ids of the planned cases that the file of folds lists, but that are not usable."""
+        planned_ids = {case.case_id for members in self.splits.values() for case in members}
+        return tuple(sorted(self.ids_in_folds & (planned_ids - set(usable_ids))))
+
+
+def _find_seen_ids(resolved: ResolvedConfig, cases: Sequence[Case]) -> set[str]:
+    """Return the ids of the cases that must not be tested, because their patients are seen.
+
+    Raises:
+        NamesakesError: the test split is sampled, and some cases match a seen patient by their id alone.
+    """
+    config = resolved.config
+    lineage = Lineage.from_run_inputs(resolved.weights_file, config.data_root)
+    is_test_sampled = config.split.test and not config.split.file and not has_predefined_splits(cases)
+    if is_test_sampled:
+        lineage.reject_namesakes(cases, tested=cases, config=config)
+    return lineage.find_untestable(cases, config)
+
+
+def _read_ids_in_folds(path: Path, cases: Sequence[Case]) -> set[str]:
+    """Return the ids of all cases that a file of folds assigns to a split."""
+    folds = Folds.read(path, cases)
+    return set[str]().union(*folds.test, *folds.val, folds.held_out, folds.training_only)
+
+
+def _keep_usable_cases(splits: Splits, usable_by_id: Mapping[str, Case]) -> Splits:
+    """Return the splits with only the usable cases, each in its preprocessed version if it has one."""
+    return {
+        split: [usable_by_id[case.case_id] for case in members if case.case_id in usable_by_id]
+        for split, members in splits.items()
+    }
 
 
 def _check_splits_left(planned_splits: Splits, splits: Splits, unusable_cases: Sequence[Case], index: Index) -> None:
@@ -245,11 +324,11 @@ def _explain_missing_test(cases: Sequence[Case], contents: Sequence[CaseContent]
     if len(groups := set(list_group_ids(cases, config))) == 1:
         first = cases[0]
         last = cases[-1]
-        shared = "of the same study" if first.study_uid and first.study_uid == last.study_uid else "of one patient"
+        relation = "of the same study" if first.study_uid and first.study_uid == last.study_uid else "of one patient"
         if first.recording and first.recording == last.recording:
-            shared = "the same recording"
+            relation = "the same recording"
         return DataError(
-            f"All {len(cases)} cases are {shared} (group {first.group_id!r}), so that none can "
+            f"All {len(cases)} cases are {relation} (group {first.group_id!r}), so that none can "
             "be held out for the test. Add other patients, hold none out (split.test=0), or divide the clips of this "
             "one (split.group=none), knowing that the result says nothing about other patients."
         )
@@ -305,7 +384,7 @@ def drop_seen_test_patients(splits: Splits, resolved: ResolvedConfig, cases: Seq
     if unseen_cases := [case for case in splits["test"] if case.case_id not in seen_ids]:
         return {**splits, "test": unseen_cases}
     raise DataError(
-        f"Nobody can be tested: --weights, or the model that made the masks, has learnt from the patients of all "
+        f"No patient can be tested: --weights, or the model that made the masks, was trained on the patients of all "
         f"{len(splits['test'])} test case(s). Add new patients, hold none out "
         "(split.test=0), or test on these anyway (split.keep_shared=true), which makes the result optimistic."
     )
@@ -324,18 +403,31 @@ def find_overlap_ids(cases: Sequence[Case], splits: Splits, config: SplitConfig)
 def describe_overlap_ids(ids: Sequence[str]) -> list[str]:
     """Return a note that counts the cases of `find_overlap_ids`, if there are any."""
     note = (
-        f"{len(ids)} case(s) are left out, so that no patient is both learnt from and scored: "
+        f"{len(ids)} case(s) are excluded, so that no patient is both trained on and scored: "
         f"{join_truncated(ids)}. To repeat a published split as it is, set split.keep_shared=true"
     )
     return [note] if ids else []
 
 
-_MISSING_CLASS_CONSEQUENCES = {
-    "train": ("training", "the model cannot know it"),
-    "test": ("test", "the result says nothing about it"),
-    "val": ("validation", "the best weights are chosen without it"),
+class _MissingClassRule(NamedTuple):
+    """How a class that is missing from one split is reported.
+
+    Attributes:
+        title: the split's name in messages.
+        consequence: what it means that the split lacks the class.
+        min_patients: how many patients must have the class for sampling to put one of them into this split.
+    """
+
+    title: str
+    consequence: str
+    min_patients: int
+
+
+_MISSING_CLASS_RULES = {
+    "train": _MissingClassRule("training", "the model cannot learn it", min_patients=1),
+    "test": _MissingClassRule("test", "the result says nothing about it", min_patients=2),
+    "val": _MissingClassRule("validation", "the best weights are chosen without it", min_patients=3),
 }
-"""Each split's display name, and the consequence if it lacks a class. Patients with a class fill them in this order."""
 
 
 def describe_missing_classes(
@@ -354,33 +446,39 @@ def describe_missing_classes(
         return []
     patients_by_split = {split: _find_patients_by_class(cases, contents) for split, cases in splits.items()}
     is_subsampled = any(content.annotated > MAX_SCANNED_MASKS for content in contents.values())
-    qualifier = f" in the {MAX_SCANNED_MASKS} masks of each video that were looked at" if is_subsampled else ""
-    names = list_classes(outputs)
-    exempt = CaseContent.list_optional_classes(outputs)
+    qualifier = f" in the {MAX_SCANNED_MASKS} masks of each video that were scanned" if is_subsampled else ""
+    unreported_classes = list_classes(outputs)
+    optional_classes = CaseContent.list_optional_classes(outputs)
     notes = []
-    # A class needs one patient to be in training, two to be in the test as well, and three for validation too.
-    for min_patients, (split, (title, consequence)) in enumerate(_MISSING_CLASS_CONSEQUENCES.items(), 1):
-        missing = [
-            name for name in names if name not in patients_by_split[split] and not (split == "train" and name in exempt)
-        ]
+    for split, rule in _MISSING_CLASS_RULES.items():
+        missing = [name for name in unreported_classes if name not in patients_by_split[split]]
+        if split == "train":
+            missing = [name for name in missing if name not in optional_classes]
         if not splits[split] or not missing:
             continue
-        names = [name for name in names if name not in missing]  # report each once
-        num_patients = min(
-            len(set[str]().union(*(patients.get(name, ()) for patients in patients_by_split.values())))
-            for name in missing
-        )
-        if num_patients < min_patients:
-            remedy = "Add patients who have it"
-        elif not random_split:
-            remedy = f"Put some who have it into the {title} part"
-        elif split == "train":
-            remedy = "Add patients who have it, or hold nobody out (split.test=0 split.val=0)"
-        else:
-            remedy = f"Hold out more patients (split.{split})"
-        note = f"no {title} case holds {join_truncated(missing)}{qualifier}: {consequence}. {remedy}"
+        unreported_classes = [name for name in unreported_classes if name not in missing]
+        num_patients = min(_count_patients_with_class(name, patients_by_split) for name in missing)
+        remedy = _advise_on_missing_class(split, num_patients, random_split)
+        note = f"no {rule.title} case holds {join_truncated(missing)}{qualifier}: {rule.consequence}. {remedy}"
         notes.append(Flaw.UNTESTED_CLASSES.make_warning(note) if split == "test" else note)
     return notes
+
+
+def _count_patients_with_class(class_name: str, patients_by_split: Mapping[str, Mapping[str, set[str]]]) -> int:
+    """Count the patients who have a class, given split → class → patients."""
+    return len(set[str]().union(*(patients.get(class_name, ()) for patients in patients_by_split.values())))
+
+
+def _advise_on_missing_class(split: str, num_patients: int, random_split: bool) -> str:
+    """Return the remedy for a split that lacks a class which ``num_patients`` patients of the data set have."""
+    rule = _MISSING_CLASS_RULES[split]
+    if num_patients < rule.min_patients:
+        return "Add patients who have it"
+    if not random_split:
+        return f"Put some who have it into the {rule.title} split"
+    if split == "train":
+        return "Add patients who have it, or hold nobody out (split.test=0 split.val=0)"
+    return f"Hold out more patients (split.{split})"
 
 
 def _contains_all_classes(cases: Sequence[Case], contents: Mapping[str, CaseContent], classes: set[str]) -> bool:
@@ -424,7 +522,7 @@ def check_classes_left(
             if ids and name not in trained_classes:
                 raise DataError(
                     f"No training case is left that holds {output.name}: {name}, as {len(ids)} cannot be used: "
-                    f"{summarise_reasons(reasons, ids)} Repair or replace some, or leave the class out."
+                    f"{summarise_reasons(reasons, ids)} Repair or replace some, or exclude the class."
                 )
 
 

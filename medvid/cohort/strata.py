@@ -89,7 +89,7 @@ class PatientPool:
         return np.array([group in model_labelled_groups for group in groups], bool)
 
     def sample_split(
-        self, is_training: Bools, fraction: float, seed_offset: int, must_stay: Bools | None = None
+        self, is_training: Bools, fraction: float, seed_offset: int, must_train: Bools | None = None
     ) -> Bools:
         """Sample a split of whole groups from the training cases, and return which cases are in it, [N].
 
@@ -101,52 +101,85 @@ class PatientPool:
             is_training: the training cases, [N].
             fraction: the fraction of their groups to sample. If above 0, at least one is sampled, but one is left.
             seed_offset: the index of the split or fold. Together with ``split.seed``, it seeds the sampling.
-            must_stay: training cases that are never sampled, and do not count towards the fraction, [N].
+            must_train: training cases that are never sampled, and do not count towards the fraction, [N].
         """
-        must_stay = np.zeros(len(is_training), bool) if must_stay is None else must_stay & is_training
-        is_eligible = is_training & ~must_stay
-        case_has_class = self.has_class[is_eligible]
-        features = self.balance_features[is_eligible]
-        weights = self.weights[is_eligible]
-        distinct_groups, group_indices = np.unique(self.groups[is_eligible], return_inverse=True)
-        num_groups = len(distinct_groups)
-        group_has_class = np.zeros((num_groups, case_has_class.shape[1]), bool)
-        case_indices, class_indices = np.nonzero(case_has_class)
-        group_has_class[group_indices[case_indices], class_indices] = True
-
-        max_sampled = num_groups if must_stay.any() else num_groups - 1
+        must_train = np.zeros(len(is_training), bool) if must_train is None else must_train & is_training
+        is_eligible = is_training & ~must_train
+        groups = self._collect_groups(is_eligible)
+        num_groups = len(groups.has_class)
+        max_sampled = num_groups if must_train.any() else num_groups - 1
         num_sampled = min(max(round(fraction * num_groups), 1), max_sampled) if fraction > 0 else 0
-        num_attempts = max(1, self.config.attempts) if num_sampled > 0 else 0
-        best_sample = np.zeros(num_groups, bool)
-        best_cost = (np.inf, np.inf, np.inf)
         rng = np.random.default_rng([self.config.seed, seed_offset])
-        for _ in range(num_attempts):
-            order = _order_for_class_coverage(rng.permutation(num_groups), group_has_class)
-            is_sampled = np.zeros(num_groups, bool)
-            is_sampled[order[:num_sampled]] = True
-            # A product of booleans, [G] @ [G,K], tells for each class whether any of the selected groups has it.
-            is_class_in_train = ~is_sampled @ group_has_class
-            is_class_in_split = is_sampled @ group_has_class
-            classes_missing_from_train = (~is_class_in_train).sum()
-            classes_missing_from_split = (~is_class_in_split).sum()
-            imbalance = compute_imbalance(is_sampled[group_indices].astype(np.int64), features, weights)
-            # rounded, so that differences in the last bit do not change the choice on another machine
-            cost = (classes_missing_from_train, classes_missing_from_split, round(imbalance, 9))
-            if cost < best_cost:
-                best_sample = is_sampled
-                best_cost = cost
+        is_sampled = groups.sample_best(num_sampled, self.config.attempts, rng)
 
-        is_class_trained = group_has_class[~best_sample].any(0) | self.has_class[must_stay].any(0)
-        has_trained_class = (group_has_class & is_class_trained).any(1)
-        has_no_class = ~group_has_class.any(1)
-        best_sample &= has_trained_class | has_no_class
+        # Return the groups to training of which no class would be trained on.
+        is_class_trained = groups.has_class[~is_sampled].any(0) | self.has_class[must_train].any(0)
+        has_trained_class = (groups.has_class & is_class_trained).any(1)
+        has_no_class = ~groups.has_class.any(1)
+        is_sampled &= has_trained_class | has_no_class
+
         is_in_split = np.zeros(len(is_eligible), bool)
-        is_in_split[is_eligible] = best_sample[group_indices]
+        is_in_split[is_eligible] = is_sampled[groups.group_of_case]
         return is_in_split
+
+    def _collect_groups(self, is_eligible: Bools) -> _EligibleGroups:
+        """Return the groups of the eligible cases, [N], numbered from 0."""
+        distinct_groups, group_of_case = np.unique(self.groups[is_eligible], return_inverse=True)
+        group_has_class = np.zeros((len(distinct_groups), self.has_class.shape[1]), bool)
+        case_indices, class_indices = np.nonzero(self.has_class[is_eligible])
+        group_has_class[group_of_case[case_indices], class_indices] = True
+        return _EligibleGroups(
+            group_has_class, group_of_case, self.balance_features[is_eligible], self.weights[is_eligible]
+        )
 
     def imbalance(self, fold: Integers) -> float:
         """Return the imbalance of an assignment of cases to folds, [N]; see `compute_imbalance`."""
         return compute_imbalance(fold, self.balance_features, self.weights)
+
+
+@dataclass(frozen=True)
+class _EligibleGroups:
+    """The G groups from which one split is sampled, with their M cases.
+
+    Attributes:
+        has_class: which of K classes occur in each group, [G,K].
+        group_of_case: the index of each case's group, [M].
+        case_features: the features to balance, [M,J].
+        case_weights: the weight of each case, [M].
+    """
+
+    has_class: Bools
+    group_of_case: Integers
+    case_features: Floats
+    case_weights: Floats
+
+    def sample_best(self, num_sampled: int, attempts: int, rng: np.random.Generator) -> Bools:
+        """Sample ``num_sampled`` groups several times, and return the sample with the lowest cost, [G]."""
+        num_groups = len(self.has_class)
+        num_attempts = max(1, attempts) if num_sampled > 0 else 0
+        best_sample = np.zeros(num_groups, bool)
+        best_cost = (np.inf, np.inf, np.inf)
+        for _ in range(num_attempts):
+            order = _order_for_class_coverage(rng.permutation(num_groups), self.has_class)
+            is_sampled = np.zeros(num_groups, bool)
+            is_sampled[order[:num_sampled]] = True
+            cost = self._compute_cost(is_sampled)
+            if cost < best_cost:
+                best_sample = is_sampled
+                best_cost = cost
+        return best_sample
+
+    def _compute_cost(self, is_sampled: Bools) -> tuple[float, float, float]:
+        """Return the three criteria by which samples [G] are ranked, the most important first."""
+        # A product of booleans, [G] @ [G,K], tells for each class whether any of the selected groups has it.
+        is_class_in_train = ~is_sampled @ self.has_class
+        is_class_in_split = is_sampled @ self.has_class
+        classes_missing_from_train = int((~is_class_in_train).sum())
+        classes_missing_from_split = int((~is_class_in_split).sum())
+        is_case_sampled = is_sampled[self.group_of_case]
+        imbalance = compute_imbalance(is_case_sampled.astype(np.int64), self.case_features, self.case_weights)
+        # rounded, so that differences in the last bit do not change the choice on another machine
+        return classes_missing_from_train, classes_missing_from_split, round(imbalance, 9)
 
 
 def order_cases(cases: Sequence[Case]) -> list[int]:
@@ -227,19 +260,26 @@ def compute_strata(
     """
     if stratify == "none":
         return [() for _ in cases]
-    output = next((output for output in outputs if task_of(output).of_cases and _has_target(cases, output)), None)
-    targets = [] if output is None else [_stratify_by_target(cases, output)]
-    if output is not None and stratify == "auto":
-        return list(zip(*targets, strict=True))
-    columns = [*targets, [case.stratum for case in cases]]
+    case_level_outputs = (output for output in outputs if task_of(output).of_cases and _has_target(cases, output))
+    output = next(case_level_outputs, None)
+    criteria = [] if output is None else [_stratify_by_target(cases, output)]  # each has one label per case
+    if output is None or stratify != "auto":
+        criteria += _list_compound_criteria(cases, contents)
+    return list(zip(*criteria, strict=True))
+
+
+def _list_compound_criteria(cases: Sequence[Case], contents: Sequence[CaseContent]) -> list[list[str]]:
+    """Return the criteria that ``compound`` adds to the target, each as a list with one label per case."""
     has_masks = bool(contents and contents[0].shares)
     pairs = zip(cases, contents, strict=True)
-    columns.append(_label_quartiles([content.annotated if has_masks else case.frames for case, content in pairs]))
+    frame_counts = [content.annotated if has_masks else case.frames for case, content in pairs]
+    criteria = [[case.stratum for case in cases], _label_quartiles(frame_counts)]
     if has_masks:
-        for class_fractions in np.array([content.shares for content in contents]).T:
+        pixel_fractions = np.array([content.shares for content in contents])  # [cases, classes]
+        for class_fractions in pixel_fractions.T:
             is_high = class_fractions > np.median(class_fractions)
-            columns.append(["high" if above else "low" for above in is_high.tolist()])
-    return list(zip(*columns, strict=True))
+            criteria.append(["high" if above else "low" for above in is_high.tolist()])
+    return criteria
 
 
 def _has_target(cases: Sequence[Case], output: OutputSpec) -> bool:
@@ -302,7 +342,7 @@ def separate_patients(splits: Splits, config: SplitConfig, held_out: Sequence[Ca
         _reject_shared_recording(splits["train"], {"test": [*splits["test"], *held_out], "validation": splits["val"]})
         raise DataError(
             f"The patients of all {len(splits['train'])} training cases are also validated or tested on. Give each "
-            "patient one part, or keep the split as it is (split.keep_shared=true), which makes the result optimistic."
+            "patient one split, or keep the split as it is (split.keep_shared=true), which makes the result optimistic."
         )
     return separated
 
@@ -312,9 +352,9 @@ def _reject_shared_recording(training: Sequence[Case], other_splits: Mapping[str
     by_recording = {case.recording: case for case in training if case.recording}
     for split, cases in other_splits.items():
         for case in cases:
-            if twin := by_recording.get(case.recording):
+            if training_case := by_recording.get(case.recording):
                 raise DataError(
-                    f"The training case {twin.case_id!r} and the {split} case {case.case_id!r} are the same recording, "
+                    f"The training case {training_case.case_id!r} and the {split} case {case.case_id!r} are the same recording, "
                     "and no training case has a patient of its own. List each recording in only one split."
                 )
 
