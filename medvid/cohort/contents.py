@@ -6,7 +6,8 @@ class they contain. The result is a `CaseContent`, which is cached for as long a
 For example, a case has ten masks of an output ``mask``, and in five of them a lesion covers 4% of the pixels. Then its
 ``classes`` are ``{"mask: lesion"}``, its ``presence`` is ``(0.5,)``, and its ``shares`` are ``(0.02,)``.
 
-*Packed* masks are those inside a shard. They have a URL instead of files, and their statistics are stored with them.
+*Packed* masks are those inside a shard (an archive of many cases). They have a URL instead of files, and their
+statistics are stored with them.
 """
 
 import functools
@@ -107,17 +108,8 @@ class CaseContent:
         files = [*(masks.paths if masks else ()), *video.paths[:1]]  # the first frame gives the size
         versions = [FileVersion.of(path).stamp for path in files]
         output_without_lesions = replace(output, lesions=())
-        return hash_value(
-            [
-                output_without_lesions,
-                case.frames,
-                case.labelled,
-                masks,
-                get_stable_reader_name(video.reader),
-                files,
-                versions,
-            ]
-        )
+        reader_name = get_stable_reader_name(video.reader)
+        return hash_value([output_without_lesions, case.frames, case.labelled, masks, reader_name, files, versions])
 
     @staticmethod
     def add_to_cache(contents: Iterable[CaseContent]) -> None:
@@ -135,10 +127,10 @@ class CaseContent:
         no_classes = frozenset[str]()
 
         def import_content(case: Case, data: Mapping[str, Any]) -> None:
-            shares = tuple(data["shares"])
+            pixel_fractions = tuple(data["shares"])
             presence = tuple(data["presence"])
             classes = add_classes(no_classes, *map(bool, presence))
-            content = CaseContent(classes, shares, presence, data["annotated"], data["digest"])
+            content = CaseContent(classes, pixel_fractions, presence, data["annotated"], data["digest"])
             _SCAN_CACHE[_compute_key(case, output)] = content
 
         return import_content
@@ -164,9 +156,9 @@ def _compute_key(case: Case, output: OutputSpec) -> Hashable:
     return CaseContent.compute_cache_key(case, output)
 
 
-def _build_class_adder(masks: OutputSpec) -> Callable[..., frozenset[str]]:
+def _build_class_adder(mask_output: OutputSpec) -> Callable[..., frozenset[str]]:
     """Return a cached function ``(classes, *is_present)`` that adds the mask classes that are present to a set."""
-    labels = list_classes([masks])
+    labels = list_classes([mask_output])
 
     @functools.cache
     def add_classes(classes: frozenset[str], *is_present: bool) -> frozenset[str]:
@@ -179,29 +171,32 @@ class MaskScanner:
     """Finds the content of cases, and reads only the masks that have not been scanned before.
 
     Attributes:
-        unread: the cases whose masks have to be read, by `CaseContent.compute_cache_key`.
+        unread_cases: the cases whose masks have to be read, by `CaseContent.compute_cache_key`.
     """
 
     def __init__(self, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
         self.cases = cases
         self.outputs = outputs
         self.masks = find_mask_output(outputs)
-        self.unread: dict[str, Case] = {}
+        self.unread_cases: dict[str, Case] = {}
         # For each case: its content if that is cached, else the key under which `scan` will cache it.
         self._contents_or_keys: list[CaseContent | str] = []
         if self.masks is None:
             return
         for case in cases:
-            key = _compute_key(case, self.masks)
-            content = _SCAN_CACHE.get(key)
-            # A failed scan is repeated, as the file may have been unavailable only briefly.
-            if content is not None and not content.problem:
-                self._contents_or_keys.append(content)
-                continue
-            key = key if isinstance(key, str) else CaseContent.compute_cache_key(case, self.masks)
-            if key not in _SCAN_CACHE or _SCAN_CACHE[key].problem:
-                self.unread.setdefault(key, case)
-            self._contents_or_keys.append(key)
+            self._contents_or_keys.append(self._look_up_or_queue(case, self.masks))
+
+    def _look_up_or_queue(self, case: Case, output: OutputSpec) -> CaseContent | str:
+        """Return a case's cached content. Otherwise return its cache key, and queue its masks for reading."""
+        key = _compute_key(case, output)
+        content = _SCAN_CACHE.get(key)
+        # A failed scan is repeated, as the file may have been unavailable only briefly.
+        if content is not None and not content.problem:
+            return content
+        hashed_key = key if isinstance(key, str) else CaseContent.compute_cache_key(case, output)
+        if hashed_key not in _SCAN_CACHE or _SCAN_CACHE[hashed_key].problem:
+            self.unread_cases.setdefault(hashed_key, case)
+        return hashed_key
 
     def scan(self) -> Iterator[CaseContent]:
         """Yield the content of each case, in order."""
@@ -211,9 +206,9 @@ class MaskScanner:
             return
         class_names = task_of(self.masks).classes(self.masks)
         add_classes = _build_class_adder(self.masks)
-        unread_keys = set(self.unread)
+        unread_keys = set(self.unread_cases)
         map_cases = read_in_parallel if len(unread_keys) > 1 else map
-        scans = map_cases(lambda case: _scan_masks(case, class_names), list(self.unread.values()))
+        scans = map_cases(lambda case: _scan_masks(case, class_names), list(self.unread_cases.values()))
         # The scans arrive in the order in which their keys first occur below.
         for entry, target_classes in zip(self._contents_or_keys, classes_by_case, strict=True):
             if isinstance(entry, str) and entry in unread_keys:
@@ -221,18 +216,21 @@ class MaskScanner:
                 _SCAN_CACHE[entry] = replace(next(scans), key=entry)
             content = _SCAN_CACHE[entry] if isinstance(entry, str) else entry
             classes = add_classes(target_classes, *map(bool, content.presence))
-            if classes != content.classes:
-                content = CaseContent(  # faster than dataclasses.replace
-                    classes,
-                    content.shares,
-                    content.presence,
-                    content.annotated,
-                    content.digest,
-                    content.key,
-                    content.problem,
-                    content.filled,
-                )
-            yield content
+            yield content if classes == content.classes else _replace_classes(content, classes)
+
+
+def _replace_classes(content: CaseContent, classes: frozenset[str]) -> CaseContent:
+    """Return a content with other classes. This is faster than `dataclasses.replace`."""
+    return CaseContent(
+        classes,
+        content.shares,
+        content.presence,
+        content.annotated,
+        content.digest,
+        content.key,
+        content.problem,
+        content.filled,
+    )
 
 
 def read_in_parallel[T](read: Callable[[Case], T], cases: Sequence[Case]) -> Iterator[T]:
@@ -244,7 +242,7 @@ def read_in_parallel[T](read: Callable[[Case], T], cases: Sequence[Case]) -> Ite
 
 def has_third_party_reader(source: Source) -> bool:
     """Whether the code that reads a source comes from a user or a third party."""
-    return ":" in get_stable_reader_name(source.reader)
+    return ":" in get_stable_reader_name(source.reader)  # only their names keep the form ``module:function``
 
 
 def _allows_threads(source: Source) -> bool:
@@ -258,38 +256,45 @@ def _allows_threads(source: Source) -> bool:
 
 def _scan_masks(case: Case, class_names: Sequence[str]) -> CaseContent:
     """Read up to `MAX_SCANNED_MASKS` masks of a case, and count the pixels and frames of each foreground class."""
-    annotated = range(case.frames) if case.labelled is None else case.labelled
-    if "mask" not in case.streams:
-        annotated = ()
-    positions = np.linspace(0, len(annotated) - 1, min(len(annotated), MAX_SCANNED_MASKS)).astype(int)
-    frames = [annotated[position] for position in positions]
+    annotated_frames = _list_annotated_frames(case)
+    num_scanned = min(len(annotated_frames), MAX_SCANNED_MASKS)
+    positions = np.linspace(0, len(annotated_frames) - 1, num_scanned).astype(int)
+    frames = [annotated_frames[position] for position in positions]
     class_pixels = np.zeros(len(class_names))
     class_frames = np.zeros(len(class_names))
     num_labelled_pixels = 0
     num_foreground_frames = 0
     digest = hashlib.sha256()
-    if len(frames) < len(annotated):  # the masks that are not read enter the hash by their file sizes
+    if num_scanned < len(annotated_frames):  # the masks that are not read enter the hash by their file sizes
         digest.update(repr([FileVersion.of(path).size for path in case.streams["mask"].paths]).encode())
     try:
         size = frame_size(case) if frames else (1, 1)
         for start in range(0, len(frames), _FRAMES_PER_CHUNK):
             masks, _ = read_case_masks(case, frames[start : start + _FRAMES_PER_CHUNK], size)
-            counts = np.stack([np.count_nonzero(masks == number, (1, 2)) for number in range(1, len(class_names) + 1)])
+            foreground_labels = range(1, len(class_names) + 1)
+            counts = np.stack([np.count_nonzero(masks == label, (1, 2)) for label in foreground_labels])  # [K,T]
             class_pixels += counts.sum(1)
             class_frames += (counts > 0).sum(1)
             num_foreground_frames += int(counts.any(0).sum())
             num_labelled_pixels += masks.size - int(np.count_nonzero(masks == UNLABELLED))
             digest.update(masks.tobytes())
     except DataError as error:  # a corrupt file makes only its own case unusable
-        return CaseContent(frozenset(), (0.0,) * len(class_names), (0.0,) * len(class_names), 0, problem=str(error))
+        zeros = (0.0,) * len(class_names)
+        return CaseContent(classes=frozenset(), shares=zeros, presence=zeros, annotated=0, problem=str(error))
     return CaseContent(
         classes=frozenset(),
         shares=tuple((class_pixels / max(1, num_labelled_pixels)).tolist()),
         presence=tuple((class_frames / max(1, len(frames))).tolist()),
-        annotated=len(annotated),
+        annotated=len(annotated_frames),
         digest=digest.hexdigest(),
         filled=num_foreground_frames / max(1, len(frames)),
     )
+
+
+def _list_annotated_frames(case: Case) -> Sequence[int]:
+    if "mask" not in case.streams:
+        return ()
+    return range(case.frames) if case.labelled is None else case.labelled
 
 
 def _estimate_empty_fraction(content: CaseContent) -> float:
@@ -304,11 +309,13 @@ def warn_of_empty_masks(cases: Sequence[Case], contents: Mapping[str, CaseConten
     num_empty = round(
         sum(content.annotated * _estimate_empty_fraction(content) for content in scanned if content.presence)
     )
-    if 2 * num_empty <= num_masks or getattr(settings, "mask_empty", "") == "absent":
+    are_most_empty = 2 * num_empty > num_masks
+    is_intended = getattr(settings, "mask_empty", "") == "absent"
+    if not are_most_empty or is_intended:
         return []
     is_sparse = getattr(settings, "mask_sparse", False) or any(case.labelled is not None for case in cases)
     setting = "mask_empty=unlabelled" if is_sparse else "mask_sparse=true"
-    remedy = f". If those frames were not drawn, set dataset.{setting}; if it is absent, dataset.mask_empty=absent"
+    remedy = f". If those frames were not annotated, set dataset.{setting}; if it is absent, dataset.mask_empty=absent"
     message = f"{num_empty:,} of {num_masks:,} masks are empty, which means that the object is absent"
     return [message + remedy if hasattr(settings, "mask_empty") else message]
 

@@ -1,7 +1,12 @@
 """Validate the fields of a plugin's cases, and convert them to their declared types.
 
 Tables and NumPy often give a closely related type: a number for a patient id, a name for a class, a list for a tuple.
-Such values are converted. Any other value raises an error that names its field, instead of failing later elsewhere.
+Such values are converted. Any other value raises an error that names its field, instead of failing later elsewhere::
+
+    field      given         becomes
+    group_id   7.0           "7"
+    labelled   [0, 5]        (0, 5)
+    frames     2.5           an error: it must be a whole number
 """
 
 import math
@@ -56,13 +61,13 @@ def convert_fields(index: Index) -> Index:
     return replace(index, cases=cases, outputs=outputs, skipped=skipped, unannotated=unannotated)
 
 
-def _convert(rule: _TypeRule, value: Any, subject: str) -> Any:
+def _convert(rule: _TypeRule, value: Any, field_label: str) -> Any:
     if rule.accepts([value]):
         return value
     try:
         return rule.convert(value)
     except (TypeError, ValueError) as error:
-        raise PluginError(f"{subject} must be {rule.description}, but {error}.") from None
+        raise PluginError(f"{field_label} must be {rule.description}, but {error}.") from None
 
 
 def _convert_output(output: OutputSpec) -> OutputSpec:
@@ -197,7 +202,9 @@ def _optional(rule: _TypeRule) -> _TypeRule:
 
 def _tuple_of(rule: _TypeRule, length: int | None = None) -> _TypeRule:
     def accepts(values: Collection[Any]) -> bool:
-        if not _build_type_check(tuple, TimeStamps)(values) or (length and set(map(len, values)) - {length}):
+        if not _build_type_check(tuple, TimeStamps)(values):
+            return False
+        if length and not set(map(len, values)) <= {length}:
             return False
         return rule.accepts(list(chain.from_iterable(values)))
 
@@ -289,7 +296,8 @@ def _build_label_rule(output: OutputSpec) -> _TypeRule:
             return _to_number(value)
         if value in names:
             return names.index(value)
-        if not any(name.isdigit() for name in names):  # else "0" might be a wrong name as well as an index
+        has_numeric_class_names = any(name.isdigit() for name in names)
+        if not has_numeric_class_names:  # otherwise "0" might be a wrong name as well as an index
             with suppress(ValueError):
                 return int(value) if names else float(value)
         raise _build_error(value)
@@ -320,7 +328,7 @@ def _build_target_rule(output: OutputSpec) -> _TypeRule:
 
 
 def _build_label_dict_rule(rules: Mapping[str, _TypeRule]) -> _TypeRule:
-    """Return the rule for a dict of labels. A label that is None is unknown, and is left out."""
+    """Return the rule for a dict of labels. A label that is None is unknown, and is dropped."""
 
     def accepts(mappings: Collection[Any]) -> bool:
         return _are_mappings(mappings) and all(

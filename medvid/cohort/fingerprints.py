@@ -62,9 +62,9 @@ def fingerprint_test(data: SplitData, outputs: Sequence[OutputSpec]) -> str:
     cases = [case.drop_model_labels() for case in cases] if data.scores_manual_only else cases
     mask_digests = [content.digest for content in CaseContent.scan_cases(cases, outputs)]
     test_index = Index(cases=tuple(map(drop_masks, cases)), outputs=())
-    return (
-        hash_json_items([fingerprint(test_index), fingerprint_recordings(test_index), *mask_digests]) if cases else ""
-    )
+    if not cases:
+        return ""
+    return hash_json_items([fingerprint(test_index), fingerprint_recordings(test_index), *mask_digests])
 
 
 def fingerprint_for_training(index: Index, training_ids: Set[str]) -> str:
@@ -93,15 +93,15 @@ def salt_annotation_hashes(hashes: Mapping[str, str], cases: Iterable[Case], sal
     for case in cases:
         if case.case_id in hashes:
             key = f"{salt} {case.recording}"
-            kinds = hashes[case.case_id].split(",")
-            salted_hashes[case.case_id] = ",".join(kind and _compute_short_hash(f"{key} {kind}") for kind in kinds)
+            kind_hashes = hashes[case.case_id].split(",")
+            salted_hashes[case.case_id] = _salt_hashes(kind_hashes, key)
     return salted_hashes
 
 
 def fingerprint_files(cases: Sequence[Case], fan_crop: str, root: Path | str | None) -> dict[str, tuple[str, ...]]:
     """Return, by case id, a hash of every byte of each of the `FILE_KINDS`; empty if a file cannot be read.
 
-    Fan masks count if ``fan_crop`` uses them. Cases without files are left out. For ``root``, see `hash_files`.
+    Fan masks count if ``fan_crop`` uses them. Cases without files are omitted. For ``root``, see `hash_files`.
     """
     paths = {}
     for case in cases:
@@ -119,10 +119,12 @@ def fingerprint_files(cases: Sequence[Case], fan_crop: str, root: Path | str | N
 
 def salt_file_hashes(hashes: Mapping[str, Sequence[str]], salt: str) -> dict[str, str]:
     """Return `fingerprint_files` in the salted form that a run stores, so that two runs' hashes cannot be matched."""
-    return {
-        case_id: ",".join(kind and _compute_short_hash(f"{salt} {kind}") for kind in kinds)
-        for case_id, kinds in hashes.items()
-    }
+    return {case_id: _salt_hashes(kind_hashes, salt) for case_id, kind_hashes in hashes.items()}
+
+
+def _salt_hashes(hashes: Iterable[str], salt: str) -> str:
+    """Hash each hash again with a salt, and join the results by commas. An empty hash stays empty."""
+    return ",".join(_compute_short_hash(f"{salt} {digest}") if digest else "" for digest in hashes)
 
 
 def fingerprint_annotations(index: Index, outputs: Sequence[OutputSpec]) -> dict[str, str]:
@@ -140,18 +142,21 @@ def fingerprint_annotations(index: Index, outputs: Sequence[OutputSpec]) -> dict
     ):
         spacing = [float(size) for size in case.spacing or ()]
         study = studies.setdefault(case.study_id, case.case_id) if case.study_id else ""  # its id may depend on the key
-        details = f"{spacing} {float(case.stated_timing[0] or 0)} {case.view} {study}"
+        stated_fps, _ = case.stated_timing
+        details = f"{spacing} {float(stated_fps or 0)} {case.view} {study}"
         hashes[case.case_id] = (
             f"{_compute_short_hash(label_text)},{_hash_masks(case, content)},{_compute_short_hash(details)}"
         )
     return hashes
 
 
-def _serialise_labels(cases: Sequence[Case], unused: Set[str]) -> Iterator[str]:
+def _serialise_labels(cases: Sequence[Case], unused_outputs: Set[str]) -> Iterator[str]:
     """Yield a text with all labels of each case, except those of the unused outputs."""
 
     def select[T](labels: Mapping[str, T]) -> Mapping[str, T]:
-        return {name: value for name, value in labels.items() if name not in unused} if unused else labels
+        return (
+            {name: value for name, value in labels.items() if name not in unused_outputs} if unused_outputs else labels
+        )
 
     columns = (
         _serialise_mappings([select(case.targets) for case in cases], _serialise_arrays),
@@ -175,17 +180,20 @@ def _compute_short_hash(text: str) -> str:
     return hashlib.blake2b(text.encode(), digest_size=6).hexdigest()
 
 
-def _serialise_cases(cases: Sequence[Case], patients: Mapping[str, str]) -> Iterator[str]:
-    """Yield each case's JSON, as `to_canonical_json` writes it. Numbers are hashed as arrays, since text would take
-    seconds.
+def _serialise_cases(cases: Sequence[Case], first_case_id_by_group: Mapping[str, str]) -> Iterator[str]:
+    """Yield each case's JSON, as `to_canonical_json` writes it.
+
+    Numbers are hashed as arrays, since formatting them as text would take seconds.
     """
     streams = [
         {name: source for name, source in case.streams.items() if name != "video" or not source.paths} for case in cases
     ]
+    identities = [
+        (case.case_id, first_case_id_by_group.get(case.group_id, case.group_id), case.frames, case.labelled)
+        for case in cases
+    ]
     columns = (
-        to_canonical_json_items(
-            [(c.case_id, patients.get(c.group_id, c.group_id), c.frames, c.labelled) for c in cases]
-        ),
+        to_canonical_json_items(identities),
         _serialise_mappings([case.frame_targets for case in cases], _serialise_arrays),
         _serialise_mappings([case.history for case in cases], _serialise_arrays),
         _serialise_mappings(streams, _serialise_file_sizes),
@@ -193,11 +201,13 @@ def _serialise_cases(cases: Sequence[Case], patients: Mapping[str, str]) -> Iter
         _serialise_mappings([case.targets for case in cases], _serialise_arrays),
     )
     for case, names, frame_targets, history, sizes, sources, targets in zip(cases, *columns, strict=True):
-        points = f'"points": {to_canonical_json(case.points)}, ' if case.points else ""
-        times_s = case.stated_timing[1]
-        by_model = f'"model_labelled": {to_canonical_json(case.model_labelled)}, ' if case.model_labelled else ""
+        points_entry = f'"points": {to_canonical_json(case.points)}, ' if case.points else ""
+        _, times_s = case.stated_timing
+        model_labelled_entry = (
+            f'"model_labelled": {to_canonical_json(case.model_labelled)}, ' if case.model_labelled else ""
+        )
         yield (
-            f'{{"case": {names}, "frame_targets": {{{frame_targets}}}, "history": {{{history}}}, {by_model}{points}'
+            f'{{"case": {names}, "frame_targets": {{{frame_targets}}}, "history": {{{history}}}, {model_labelled_entry}{points_entry}'
             f'"sizes": {{{sizes}}}, "streams": {{{sources}}}, "targets": {{{targets}}}, '
             f'"times_s": {_serialise_array(times_s) if len(times_s) else _EMPTY_ARRAY_JSON}}}'
         )
@@ -227,7 +237,7 @@ def _serialise_arrays(values: Iterable[Any]) -> Iterable[str]:
 
 
 def _serialise_array(value: Any) -> str:
-    """Return the `to_canonical_json` a value as an array of float64."""
+    """Return what `to_canonical_json` gives for a value as an array of float64."""
     if type(value) is float:
         return f'["float64", [], "{hashlib.sha256(_pack_float64(value)).hexdigest()}"]'
     if type(value) is int:

@@ -452,7 +452,7 @@ def scan_contents(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> dict[
     scanner = MaskScanner(shard, outputs)
     with Progress(enabled=rank == 0) as progress:
         ids: Iterable[str] = [case.case_id for case in shard]
-        if scanner.unread:
+        if scanner.unread_cases:
             progress.say(f"looking  at the masks of {counted(len(cases), 'case')}", "once")
             ids = (case.case_id for case in progress.track(shard, "masks"))
         contents = dict(zip(ids, scanner.scan(), strict=True))

@@ -55,22 +55,20 @@ class InheritedDatasetSettings:
             format_override(key, run_config[key]) for key in SAFETY_OPT_OUTS if run_config.get(key) is not None
         ]
         self.layout = str(run_config.get("dataset.name", ""))
+        self._run_settings = self._select_inheritable_settings(run_config)
+        self._data_path = str(data or self._user_settings.get("dataset.root") or "")
+        self._is_training_path = _is_same_path(self._data_path, run_config.get("dataset.root"))
+        self.is_elsewhere = not self._is_training_path and (os.path.exists(self._data_path) or "://" in self._data_path)
+
+    def _select_inheritable_settings(self, run_config: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the run's non-default ``dataset.…`` settings that the user has not set now, without the prefix."""
         defaults = list_default_settings({"dataset.name": self.layout})
-        self._run_settings = {
+        excluded_keys = (*self._user_settings, *SAFETY_OPT_OUTS)
+        return {
             key.removeprefix("dataset."): tuple(value) if isinstance(value, list) else value
             for key, value in run_config.items()
-            if key.startswith("dataset.")
-            and key not in (*self._user_settings, *SAFETY_OPT_OUTS)
-            and value != defaults.get(key, value)
+            if key.startswith("dataset.") and key not in excluded_keys and value != defaults.get(key, value)
         }
-        self._data_path = str(data or self._user_settings.get("dataset.root") or "")
-        training_path = run_config.get("dataset.root")
-        self._is_training_path = bool(
-            self._data_path
-            and training_path
-            and os.path.realpath(self._data_path) == os.path.realpath(str(training_path))
-        )
-        self.is_elsewhere = not self._is_training_path and (os.path.exists(self._data_path) or "://" in self._data_path)
 
     def list_overrides(self) -> Sequence[str]:
         """Return the user's overrides, plus the run's layout if it can read the data and the user chose no other."""
@@ -137,7 +135,8 @@ class InheritedDatasetSettings:
         inherited_settings = context.inherited_settings
         if inherited_settings:
             note = (
-                f"taken from the model or its run, since the files do not say: {_format_settings(inherited_settings)}"
+                "these settings are taken from the model or its run, since the files do not determine them: "
+                f"{_format_settings(inherited_settings)}"
             )
             index = replace(index, notes=(*index.notes, note))
         return _replace_settings(resolved, inherited_settings), index
@@ -149,6 +148,11 @@ class InheritedDatasetSettings:
         context.inherit(*(name for name in self._run_settings if name not in folder_settings))
         defaults = read_defaults(type(config))
         return _replace_settings(resolved, {name: defaults[name] for name in folder_settings & defaults.keys()})
+
+
+def _is_same_path(path: str, other_path: object) -> bool:
+    """Whether both paths are given, and lead to the same file or folder."""
+    return bool(path and other_path and os.path.realpath(path) == os.path.realpath(str(other_path)))
 
 
 def _count_known_cases(index: Index, runs: Sequence[StoredRun], memories: Sequence[CaseMemory]) -> int:

@@ -127,7 +127,7 @@ class Lineage:
     def _read(cls, run: StoredRun) -> Lineage:
         record = read_json(run / run.INHERITED)
         if not record:
-            return cls._trace(run)
+            return cls._trace_initial_weights(run)
         try:
             ancestors = tuple(map(_parse_ancestor, record["ancestors"]))
             unlabelled = tuple(map(_parse_ancestor, record.get("unlabelled", ())))
@@ -136,19 +136,12 @@ class Lineage:
             raise DataError(f"{run / run.INHERITED} is damaged. Restore it from a copy, or remove it.") from error
 
     @classmethod
-    def _trace(cls, run: StoredRun) -> Lineage:
+    def _trace_initial_weights(cls, run: StoredRun) -> Lineage:
         """Find the lineage of a run that stored none, as in earlier releases, by locating its initial weights."""
         if not (initial_weights := run.training_record.get("begun_from")):
             return cls()
-        arguments = [token for argument in run.training_record.get("command", ()) for token in argument.split("=", 1)]
-        has_option = "--weights" in arguments[:-1]
-        weights_path = Path(arguments[arguments.index("--weights") + 1] if has_option else initial_weights["file"])
-        run_folder = run.path.resolve()
-        for folder in (Path(), *run_folder.parents):  # the command's working directory is unknown
-            path = folder / weights_path
-            for file in filter(os.path.isfile, (path, path / initial_weights["file"], path / run.BEST)):
-                if StoredRun.of_model(file.resolve()).path != run_folder and sha256(file) == initial_weights["sha256"]:
-                    return cls.from_weights(file)
+        if weights_file := _locate_initial_weights(run, initial_weights):
+            return cls.from_weights(weights_file)
         # The weights were not found. That is a gap only if they were made by a run, as opposed to published.
         is_named_like_run_file = initial_weights["file"] in _MODEL_FILES
         has_other_source = initial_weights.get("source") not in (None, "encoder")
@@ -160,7 +153,7 @@ class Lineage:
         Masks are often shared with others, so the thumbnails of the training videos are stored only in a run.
         """
         memories = {
-            name: [{**memory.to_dict(with_sketches), "place": location} for memory, location in entries]
+            name: [{**memory.to_dict(with_sketches), "place": location_hash} for memory, location_hash in entries]
             for name, entries in (("ancestors", self.ancestors), ("unlabelled", self.unlabelled))
         }
         with atomic_write(run / run.INHERITED, private=True) as temporary:
@@ -169,8 +162,8 @@ class Lineage:
     def recognise(self, cases: Sequence[Case], config: RunConfig) -> Recognition:
         """Find this lineage's patients among ``cases``, which are all cases of the configured data set."""
         recognitions = []
-        for memory, location in self.ancestors:
-            is_same_location = bool(location) and location == _hash_location(memory, config.data_root)
+        for memory, location_hash in self.ancestors:
+            is_same_location = bool(location_hash) and location_hash == _hash_location(memory, config.data_root)
             recognitions.append(
                 recognise_patients(memory, cases, memory.cases, is_same_location, config.split.same_ids)
             )
@@ -184,9 +177,9 @@ class Lineage:
         """Raise a `NamesakesError` if some ``tested`` cases match a patient of this lineage by their id alone."""
         if tested and config.split.same_ids is None and not config.split.allows_shared_patients:
             has_model_labels = bool(Lineage.from_masks(config.data_root).ancestors)
-            learner = "--weights or the model that made the masks" if has_model_labels else "--weights"
+            model_source = "--weights or the model that made the masks" if has_model_labels else "--weights"
             recognition = Lineage((*self.ancestors, *self.unlabelled)).recognise(cases, config)
-            recognition.reject_namesakes(tested, f"{learner} has learnt from")
+            recognition.reject_namesakes(tested, f"{model_source} was trained on")
 
     def find_untestable(self, cases: Sequence[Case], config: RunConfig, min_patients: int = 1) -> set[str]:
         """Return the ids of the cases that must not be tested.
@@ -235,6 +228,21 @@ def find_earlier_test(resolved: ResolvedConfig, cases: Sequence[Case]) -> frozen
         return test_ids | matched_ids
     has_all_test_recordings = test_ids.issubset(earlier_id_by_id.values())
     return matched_ids if has_all_test_recordings else frozenset()
+
+
+def _locate_initial_weights(run: StoredRun, initial_weights: Any) -> Path | None:
+    """Search for the file that a run started from, given its record's ``begun_from``: a ``file`` and its ``sha256``."""
+    arguments = [token for argument in run.training_record.get("command", ()) for token in argument.split("=", 1)]
+    has_option = "--weights" in arguments[:-1]
+    weights_path = Path(arguments[arguments.index("--weights") + 1] if has_option else initial_weights["file"])
+    run_folder = run.path.resolve()
+    for folder in (Path(), *run_folder.parents):  # the command's working directory is unknown
+        path = folder / weights_path
+        for file in filter(os.path.isfile, (path, path / initial_weights["file"], path / run.BEST)):
+            is_of_another_run = StoredRun.of_model(file.resolve()).path != run_folder
+            if is_of_another_run and sha256(file) == initial_weights["sha256"]:
+                return file
+    return None
 
 
 def _parse_ancestor(entry: Any) -> Ancestor:

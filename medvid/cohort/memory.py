@@ -87,38 +87,42 @@ class CaseMemory:
     def stream_json(
         cls,
         cases: Sequence[Case],
-        clips: Mapping[str, int],
+        clip_counts: Mapping[str, int],
         synthetic: bool = False,
         describe_contents: Callable[[CaseMemory], Mapping[str, Any]] | None = None,
     ) -> Iterator[str]:
-        """Yield the JSON of a new memory in chunks, as there may be millions of cases. ``clips`` is by case id.
+        """Yield the JSON of a new memory in chunks, as there may be millions of cases. ``clip_counts`` is by case id.
 
         The entries that ``describe_contents`` returns are written to the same JSON object. They are not fields of the
         memory, so other runs do not inherit them.
         """
         memory = cls(secrets.token_hex(32), {}, SYNTHETIC if synthetic else key_fingerprint())
-        separator = ""
-        patient_numbers: dict[str, int] = {}  # without a key, only which cases share a patient is kept
         yield f'{{"salt": "{memory.salt}", "cases": {{'
-        for batch in itertools.batched(cases, _CASES_PER_BATCH, strict=False):
-            patients = memory.hash_ids("patient", [case.group_id for case in batch])
-            studies = memory.hash_ids("study", [case.study_uid for case in batch])
-            alias_hashes = memory._hash_aliases(batch)
-            for (case, recording), patient_hash, study in zip(
-                memory._pair_with_recording_hashes(batch), patients, studies, strict=True
-            ):
-                patient = patient_hash or f"#{patient_numbers.setdefault(case.group_id, len(patient_numbers))}"
-                aliases = " ".join(map(alias_hashes.__getitem__, case.aliases))
-                yield (
-                    f'{separator}{quote(str(case.case_id))}: {{"recording": "{recording}", "patient": "{patient}", '
-                    f'"study": "{study}", "clips": {clips.get(case.case_id, 0)}, '
-                    f'"public_name": {quote(case.public_name or "")}, '
-                    f'"aliases": "{aliases}", "sketch": "{keep_probes(case.sketch)}"}}'
-                )
-                separator = ", "
+        separator = ""
+        for entry in memory._format_cases(cases, clip_counts):
+            yield separator + entry
+            separator = ", "
         entries = describe_contents(memory) if describe_contents else {}
         extra_json = "".join(f", {quote(name)}: {json.dumps(entry)}" for name, entry in entries.items())
         yield f'}}, "key": {json.dumps(memory.key)}{extra_json}}}'
+
+    def _format_cases(self, cases: Sequence[Case], clip_counts: Mapping[str, int]) -> Iterator[str]:
+        """Yield ``"case id": {…}`` for each case, with the fields of `HashedCase` as JSON."""
+        patient_numbers: dict[str, int] = {}  # without a key, only which cases share a patient is kept
+        for batch in itertools.batched(cases, _CASES_PER_BATCH, strict=False):
+            patients = self.hash_ids("patient", [case.group_id for case in batch])
+            studies = self.hash_ids("study", [case.study_uid for case in batch])
+            alias_hashes = self._hash_aliases(batch)
+            recordings = self.hash_texts([case.recording for case in batch])
+            for case, recording, patient_hash, study in zip(batch, recordings, patients, studies, strict=True):
+                patient = patient_hash or f"#{patient_numbers.setdefault(case.group_id, len(patient_numbers))}"
+                aliases = " ".join(map(alias_hashes.__getitem__, case.aliases))
+                yield (
+                    f'{quote(str(case.case_id))}: {{"recording": "{recording}", "patient": "{patient}", '
+                    f'"study": "{study}", "clips": {clip_counts.get(case.case_id, 0)}, '
+                    f'"public_name": {quote(case.public_name or "")}, '
+                    f'"aliases": "{aliases}", "sketch": "{keep_probes(case.sketch)}"}}'
+                )
 
     def _hash_aliases(self, cases: Sequence[Case]) -> dict[str, str]:
         """Return the hash of each alias of some cases."""
@@ -153,13 +157,14 @@ class CaseMemory:
         return zip(cases, self.hash_texts([case.recording for case in cases]), strict=True)
 
     @property
-    def is_locked(self) -> bool:
+    def lacks_matching_key(self) -> bool:
         """Whether ids cannot be compared, since the run had another key, or none."""
         return self.key == "" or (self.key not in (None, SYNTHETIC) and self.key != key_fingerprint())
 
     def describe_key_mismatch(self, cases: Sequence[Case]) -> list[str]:
         """Return a note if the run's patients cannot be recognised among these cases."""
-        if not self.is_locked and not (self.key is None and any(case.study_uid for case in cases)):
+        predates_pseudonyms = self.key is None and any(case.study_uid for case in cases)
+        if not self.lacks_matching_key and not predates_pseudonyms:
             return []
         consequence = "only recordings are compared, so other recordings of its patients may go unnoticed"
         if not self.key:
@@ -190,14 +195,13 @@ class CaseMemory:
 
     def find_changed_ids(self, cases: Iterable[Case]) -> list[str]:
         """Return the ids of the run's own cases whose recording has changed since it began, except damaged ones."""
-        return [
-            case.case_id
-            for case, recording in self._pair_with_recording_hashes(cases)
-            if recording
-            and case.case_id in self.cases
-            and self.cases[case.case_id].recording not in ("", recording)
-            and read_sample_frames(case) is not None
-        ]
+        changed_ids = []
+        for case, recording in self._pair_with_recording_hashes(cases):
+            stored_recording = self.cases[case.case_id].recording if case.case_id in self.cases else ""
+            has_changed = recording and stored_recording and recording != stored_recording
+            if has_changed and read_sample_frames(case) is not None:
+                changed_ids.append(case.case_id)
+        return changed_ids
 
     def select_unchanged(self, cases: Iterable[Case]) -> list[Case]:
         """Return those of the run's own cases that have the recording which they had when it began."""
@@ -227,11 +231,12 @@ class CaseMemory:
         for run_id, hashed_case in self.cases.items():
             if hashed_case.recording and run_id not in present:
                 missing.setdefault(hashed_case.recording, []).append(run_id)
-        return {
-            case.case_id: names.pop(0)
-            for case, recording in self._pair_with_recording_hashes(cases)
-            if case.case_id not in self.cases and (names := missing.get(recording))
-        }
+        former_ids = {}
+        for case, recording in self._pair_with_recording_hashes(cases):
+            candidates = missing.get(recording)
+            if candidates and case.case_id not in self.cases:
+                former_ids[case.case_id] = candidates.pop(0)
+        return former_ids
 
     def restore_groups(self, cases: Sequence[Case]) -> tuple[Case, ...]:
         """Return the run's own cases with the patient groups, and the group names, that they had when it began."""

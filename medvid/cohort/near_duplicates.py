@@ -123,9 +123,9 @@ def find_common_scenes(sketches: Sequence[str]) -> dict[int, float]:
     return common
 
 
-def choose_probes(frames: int) -> list[int]:
+def choose_probes(num_frames: int) -> list[int]:
     """Return the frames at the quarters of a video, since its ends may be black or show a title."""
-    return sorted({frames // 4, frames // 2, 3 * frames // 4})
+    return sorted({num_frames // 4, num_frames // 2, 3 * num_frames // 4})
 
 
 def _compute_sketch(case: Case, is_small_dataset: bool) -> str:
@@ -160,8 +160,10 @@ def _standardise(frames: Array) -> Array:
 
 def _compute_descriptors(frames: Array, saturation: float = _DETAIL_SATURATION) -> Array:
     """Return descriptors [T,D] of standardised thumbnails' details. Their dot product measures similarity."""
-    details = np.tanh(np.diff(np.diff(frames, axis=1), axis=2) / saturation).reshape(-1, (_THUMBNAIL_SIZE - 1) ** 2)
-    return np.asarray(details / np.linalg.norm(details, axis=1, keepdims=True).clip(min=math.sqrt(_MIN_STRONG_DETAILS)))
+    mixed_differences = np.diff(np.diff(frames, axis=1), axis=2)  # [T,15,15]
+    details = np.tanh(mixed_differences / saturation).reshape(-1, (_THUMBNAIL_SIZE - 1) ** 2)
+    norms = np.linalg.norm(details, axis=1, keepdims=True)
+    return np.asarray(details / norms.clip(min=math.sqrt(_MIN_STRONG_DETAILS)))
 
 
 def _are_close(thumbnails: Array, other_thumbnails: Array) -> Array:
@@ -182,7 +184,8 @@ def _list_blocks(descriptors: Array) -> Iterator[Array]:
     rng = np.random.default_rng(0)
     for _ in range(_HASH_ROUNDS if num_blocks > 1 else 1):
         planes = rng.standard_normal((len(mean_descriptor), _HASH_BITS), np.float32)
-        hashes = (descriptors @ planes > mean_descriptor @ planes) @ 2 ** np.arange(_HASH_BITS)
+        hash_bits = descriptors @ planes > mean_descriptor @ planes  # on which side of each random plane, [T,bits]
+        hashes = hash_bits @ 2 ** np.arange(_HASH_BITS)
         yield from np.array_split(np.argsort(hashes, kind="stable"), num_blocks)
 
 
@@ -213,33 +216,44 @@ def _find_copied_stills(thumbnails: Array) -> Iterator[tuple[int, int]]:
     background = np.median(stills, axis=0)  # a sector, captions, or the background of a fixed camera
     descriptors = _compute_descriptors(stills - background, _STILL_DETAIL_SATURATION)
     centre_crops = [_standardise(_crop(thumbnails, margin)) for margin in _CROP_MARGINS]
-    for variants in (stills, stills[:, :, ::-1], stills[:, ::-1], *centre_crops):
+    mirror_images = [stills[:, :, ::-1], stills[:, ::-1]]
+    for variants in (stills, *mirror_images, *centre_crops):
         variant_descriptors = _compute_descriptors(variants - background, _STILL_DETAIL_SATURATION)
         for block in _list_blocks(np.concatenate([descriptors, variant_descriptors])):
             original_indices = block[block < len(stills)]
             variant_indices = block[block >= len(stills)] - len(stills)
             similarity = descriptors[original_indices] @ variant_descriptors[variant_indices].T
-            for is_compared in (
-                original_indices[:, None] < variant_indices,
-                original_indices[:, None] > variant_indices,
-            ):
-                compared = similarity * is_compared
-                is_alike = compared.max(1, initial=0) >= _MIN_SIMILARITY
-                for first, row in zip(original_indices[is_alike].tolist(), compared[is_alike], strict=True):
-                    second = int(variant_indices[row.argmax()])
-                    difference = stills[first] - variants[second]
-                    if np.abs(difference).max() <= _MAX_STILL_DIFFERENCE and difference.var() <= _MAX_STILL_VARIANCE:
-                        yield min(first, second), max(first, second)
+            for first, second in _find_best_matches(similarity, original_indices, variant_indices):
+                difference = stills[first] - variants[second]
+                if np.abs(difference).max() <= _MAX_STILL_DIFFERENCE and difference.var() <= _MAX_STILL_VARIANCE:
+                    yield min(first, second), max(first, second)
+
+
+def _find_best_matches(similarity: Array, row_indices: Array, column_indices: Array) -> Iterator[tuple[int, int]]:
+    """Pair each still with the most similar later one, and with the most similar earlier one, if similar enough.
+
+    Args:
+        similarity: the similarity of R stills to C stills, [R,C].
+        row_indices: the index of the still in each row, [R].
+        column_indices: the index of the still in each column, [C].
+    """
+    is_later = row_indices[:, None] < column_indices
+    is_earlier = row_indices[:, None] > column_indices
+    for is_compared in (is_later, is_earlier):
+        masked_similarity = similarity * is_compared
+        has_match = masked_similarity.max(1, initial=0) >= _MIN_SIMILARITY
+        for index, row in zip(row_indices[has_match].tolist(), masked_similarity[has_match], strict=True):
+            yield index, int(column_indices[row.argmax()])
 
 
 def _crop(thumbnails: Array, margin: float) -> Array:
     """Return thumbnails with the fraction ``margin`` cropped from each side, resized to the original size."""
     start = margin * _THUMBNAIL_SIZE
-    middle = (start, start, _THUMBNAIL_SIZE - start, _THUMBNAIL_SIZE - start)
+    crop_box = (start, start, _THUMBNAIL_SIZE - start, _THUMBNAIL_SIZE - start)
     images = map(Image.fromarray, thumbnails)
     return np.stack(
         [
-            np.asarray(image.resize((_THUMBNAIL_SIZE, _THUMBNAIL_SIZE), Image.Resampling.LANCZOS, middle))
+            np.asarray(image.resize((_THUMBNAIL_SIZE, _THUMBNAIL_SIZE), Image.Resampling.LANCZOS, crop_box))
             for image in images
         ]
     )

@@ -55,24 +55,28 @@ def _sample_masks(cases: Sequence[Case]) -> Iterator[Array]:
             yield read_case_masks(case, [frames[len(frames) // 2]], frame_size(case))[0]
 
 
-def mark_unknown_classes(cases: Sequence[Case], outputs: Sequence[OutputSpec], partial: Sequence[str]) -> list[Case]:
-    """Return the cases, with each of the ``partial`` classes that their masks lack among their ``unknown_classes``.
+def mark_unknown_classes(
+    cases: Sequence[Case], outputs: Sequence[OutputSpec], partial_classes: Sequence[str]
+) -> list[Case]:
+    """Return the cases, with each of the ``partial_classes`` classes that their masks lack among their ``unknown_classes``.
 
     Raises:
         ConfigError: the masks have no such class, or no other.
     """
     output = find_mask_output(outputs)
     names = [] if output is None else list(task_of(output).classes(output))
-    for name in partial:
+    for name in partial_classes:
         require_choice("train.partial_classes", name, names)
     if len(names) < 2:
         raise ConfigError("train.partial_classes needs masks of several classes. Remove the empty masks instead.")
     marked = []
     for case, content in zip(cases, CaseContent.scan_cases(cases, outputs), strict=True):
-        lacking = [
-            index + 1 for index, fraction in enumerate(content.presence) if not fraction and names[index] in partial
+        missing_labels = [
+            index + 1
+            for index, fraction in enumerate(content.presence)
+            if not fraction and names[index] in partial_classes
         ]
-        unknown = tuple(sorted({*case.unknown_classes, *lacking}))
+        unknown = tuple(sorted({*case.unknown_classes, *missing_labels}))
         marked.append(replace(case, unknown_classes=unknown) if case.mask_count else case)
     return marked
 
@@ -98,11 +102,14 @@ def warn_of_partial_classes(
     warnings = []
     for class_index, name in enumerate(names):
         has_class = fractions[:, class_index] > 0
-        if name in declared or class_index in unknown_indices or not 0 < has_class.sum() < len(fractions) / 2:
+        is_declared = name in declared or class_index in unknown_indices
+        is_in_minority = 0 < has_class.sum() < len(fractions) / 2
+        if is_declared or not is_in_minority:
             continue
         is_steady = statistics.median(fractions[has_class, class_index]) >= _MIN_STEADY_PRESENCE
         occurs_in_other_videos = fractions[~has_class].any(0)
-        if is_steady and fractions[has_class][:, occurs_in_other_videos].all():
+        has_all_other_classes = fractions[has_class][:, occurs_in_other_videos].all()
+        if is_steady and has_all_other_classes:
             lacking = [case_id for case_id, is_present in zip(presence, has_class, strict=True) if not is_present]
             warnings.append(
                 f"{name} is outlined in only {has_class.sum()} of {len(fractions)} videos. If the others show it too, "

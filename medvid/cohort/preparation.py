@@ -42,8 +42,8 @@ class PreparedCases:
 
     def check_classes(self, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
         """Raise a `DataError` if all cases of some class have failed preprocessing."""
-        lost = [case for case in cases if case.case_id in self.skipped and case.split != "test"]
-        check_classes_left(lost, list(self.cases.values()), outputs, self.skipped)
+        failed_cases = [case for case in cases if case.case_id in self.skipped and case.split != "test"]
+        check_classes_left(failed_cases, list(self.cases.values()), outputs, self.skipped)
 
 
 class Preparation(Protocol):

@@ -130,20 +130,23 @@ def _select_ends(text: str, start: int, ends: Sequence[int], max_length: int) ->
 
 
 def _replace_longest(
-    text: str, start: re.Pattern[str], list_ends: Callable[[int], Iterable[int]], find: Callable[[int, int], str | None]
+    text: str,
+    start_pattern: re.Pattern[str],
+    list_ends: Callable[[int], Iterable[int]],
+    find_substitute: Callable[[int, int], str | None],
 ) -> str:
-    """Replace spans of a text from left to right, always taking the longest for which ``find`` returns a substitute.
+    """Replace spans of a text from left to right, always taking the longest for which ``find_substitute`` returns a substitute.
 
-    A span begins at a match of ``start``, and ends at one of the positions that ``list_ends`` returns for it.
+    A span begins at a match of ``start_pattern``, and ends at one of the positions that ``list_ends`` returns for it.
     """
     chunks = []
     position = 0
-    for first in _list_match_positions(start, text):
+    for first in _list_match_positions(start_pattern, text):
         if first < position:
             continue
-        for last in sorted(list_ends(first), reverse=True):
-            if (substitute := find(first, last)) is not None:
+        for end in sorted(list_ends(first), reverse=True):
+            if (substitute := find_substitute(first, end)) is not None:
                 chunks += [text[position:first], substitute]
-                position = last
+                position = end
                 break
     return "".join([*chunks, text[position:]])

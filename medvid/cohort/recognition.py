@@ -57,10 +57,12 @@ class Recognition:
         return cls(known, namesakes - known, any(recognition.is_replaced for recognition in recognitions))
 
     def reject_namesakes(self, tested: Iterable[Case], learner_clause: str) -> None:
-        """Raise a `NamesakesError` if namesakes may be tested. ``learner_clause`` is like "RUN has learnt from"."""
+        """Raise a `NamesakesError` if namesakes may be tested. ``learner_clause`` is like "RUN was trained on"."""
         if namesakes := [case for case in tested if case.case_id in self.namesakes]:
             situation = f"of these data have the same ids as patients whom {learner_clause}"
-            raise explain_namesakes(namesakes, situation, "let them be tested", "keep them out of the test")
+            raise explain_namesakes(
+                namesakes, situation, if_others="let them be tested", if_same="keep them out of the test"
+            )
 
 
 def explain_namesakes(namesakes: Sequence[Case], situation: str, if_others: str, if_same: str) -> NamesakesError:
@@ -132,14 +134,14 @@ def _group_links(links: Iterable[_Link]) -> dict[str, set[str]]:
 def _link_by_files(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[_Link]:
     """Yield each case with the stored cases that its files confirm to be of the same patient."""
     recordings = memory.match_recordings(cases)
-    published = {stored.public_name: stored for stored in memory.cases.values() if stored.public_name}
+    stored_by_public_name = {stored.public_name: stored for stored in memory.cases.values() if stored.public_name}
     for case in cases:
         if case.case_id in recordings:
             yield case, memory.cases[recordings[case.case_id]]
-        if case.public_name in published:
-            yield case, published[case.public_name]
+        if case.public_name in stored_by_public_name:
+            yield case, stored_by_public_name[case.public_name]
     yield from _link_near_copies(memory, cases)
-    if memory.is_locked:
+    if memory.lacks_matching_key:
         return
     yield from _link_by_studies(memory, cases)
     yield from _link_by_headers(memory, cases)
@@ -151,8 +153,10 @@ def _link_by_studies(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[_Lin
     for stored in memory.cases.values():
         if stored.study:
             patients_by_study[stored.study][stored.patient] = stored
-    examples = list({(case.group_id, case.study_uid): case for case in cases if case.study_uid}.values())
-    for case, study in zip(examples, memory.hash_ids("study", [case.study_uid for case in examples]), strict=True):
+    representative_cases = list({(case.group_id, case.study_uid): case for case in cases if case.study_uid}.values())
+    for case, study in zip(
+        representative_cases, memory.hash_ids("study", [case.study_uid for case in representative_cases]), strict=True
+    ):
         yield from ((case, stored) for stored in patients_by_study.get(study, {}).values())
 
 
@@ -169,8 +173,8 @@ def _link_near_copies(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[_Li
 
 def _link_by_headers(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[_Link]:
     """Yield the links of cases whose DICOM id is stored with the same issuer, name or birth date."""
-    described = [case for case in cases if list_traits(case) or list_unissued_ids(case)]
-    for case, stored, alias in _match_aliases(memory, described):
+    cases_with_header_ids = [case for case in cases if list_traits(case) or list_unissued_ids(case)]
+    for case, stored, alias in _match_aliases(memory, cases_with_header_ids):
         has_same_issuer = is_pseudonym(alias) and alias in case.aliases and bool(list_unissued_ids(case))
         traits = set(memory.hash_ids("patient", list_traits(case)))
         if has_same_issuer or traits.intersection(stored.aliases.split()):
@@ -179,23 +183,25 @@ def _link_by_headers(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[_Lin
 
 def _link_by_ids(memory: CaseMemory, cases: Sequence[Case], uses_case_names: bool) -> Iterator[_Link]:
     """Yield each case with the stored cases whose patient has the same id, in a column, a folder or a header."""
-    if memory.is_locked:
+    if memory.lacks_matching_key:
         return
     yield from ((case, stored) for case, stored, _ in _match_aliases(memory, cases))
     patients = {stored.patient: stored for stored in memory.cases.values()}
     case_ids = {case.case_id for case in cases}
     groups = [case.group_id for case in cases]
-    # Either data set may have replaced the id by its pseudonym: see `pseudonymise_id`.
+    # Either data set may have replaced the id by its pseudonym (`pseudonymise_id`), so there are three hashes to try.
     group_pseudonyms = pseudonyms("patient", groups) if memory.key not in (None, SYNTHETIC) else groups
-    hashes = memory.hash_ids("patient", groups), memory.hash_texts(groups), memory.hash_ids("patient", group_pseudonyms)
-    for case, unchanged_hash, hash_if_pseudonymised_here, hash_if_pseudonymised_in_run in zip(
-        cases, *hashes, strict=True
-    ):
+    hashes_if_unchanged = memory.hash_ids("patient", groups)
+    hashes_if_pseudonymised_here = memory.hash_texts(groups)
+    hashes_if_pseudonymised_in_run = memory.hash_ids("patient", group_pseudonyms)
+    for index, case in enumerate(cases):
         has_files = case.streams["video"].paths or case.streams["video"].url  # generated cases have none
         has_given_id = has_files and case.group_id not in case_ids and has_patient_id(case)
-        candidate_hashes = [unchanged_hash, hash_if_pseudonymised_in_run] if uses_case_names or has_given_id else []
+        candidate_hashes = []
+        if uses_case_names or has_given_id:
+            candidate_hashes += [hashes_if_unchanged[index], hashes_if_pseudonymised_in_run[index]]
         if is_pseudonym(case.group_id) and has_patient_id(case):
-            candidate_hashes.append(hash_if_pseudonymised_here)
+            candidate_hashes.append(hashes_if_pseudonymised_here[index])
         yield from ((case, patients[hashed]) for hashed in candidate_hashes if hashed in patients)
 
 

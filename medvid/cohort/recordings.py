@@ -87,9 +87,9 @@ def read_sample_frames(case: Case) -> Array | None:
 class CaseFiles:
     """All files of a case's streams (or of a study's videos), plus any ``others``, with hashes that detect changes."""
 
-    def __init__(self, case: Case, *others: str) -> None:
+    def __init__(self, case: Case, *extra_paths: str) -> None:
         paths = (path for video in case.videos for source in video.streams.values() for path in source.paths)
-        self.paths = list(dict.fromkeys(filter(None, (*paths, *others))))
+        self.paths = list(dict.fromkeys(filter(None, (*paths, *extra_paths))))
 
     def hash_times(self) -> str:
         """Return a hash of their sizes and modification times."""

@@ -36,11 +36,15 @@ def _are_targets_valid(cases: Sequence[Case], output: OutputSpec) -> bool:
     if not (targets := [case.targets[name] for case in cases if name in case.targets]):
         return True
     try:
-        values = np.array(targets, np.float64).reshape(len(targets), len(output.classes) if task.several else 1)
+        values_per_case = len(output.classes) if task.several else 1
+        values = np.array(targets, np.float64).reshape(len(targets), values_per_case)
     except TypeError, ValueError:
         return False
     is_known = ~np.isnan(values)
-    return bool(is_known.any(1).all()) and not len(task.wrong_values(output, values[is_known])[0])
+    if not is_known.any(1).all():
+        return False
+    wrong_values, _ = task.wrong_values(output, values[is_known])
+    return len(wrong_values) == 0
 
 
 def _check_cases(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
@@ -75,12 +79,12 @@ def check_targets(case: Case, outputs: Sequence[OutputSpec]) -> None:
     """
     for output in outputs:
         name = output.name
-        several = task_of(output).several
-        count = len(output.classes)
+        has_value_per_class = task_of(output).several
+        num_classes = len(output.classes)
         if name in case.targets:
             values = np.asarray(case.targets[name], np.float64).reshape(-1)
-            if len(values) != (count if several else 1) or np.isnan(values).all():
-                expected = f"{count} numbers" if several and count > 1 else "a number"
+            if len(values) != (num_classes if has_value_per_class else 1) or np.isnan(values).all():
+                expected = f"{num_classes} numbers" if has_value_per_class and num_classes > 1 else "a number"
                 raise _build_error(case, output, case.targets[name], f"{expected}; leave it out where it is unknown")
             _check_values(case, output, values)
         if name in case.frame_targets:
@@ -89,8 +93,8 @@ def check_targets(case: Case, outputs: Sequence[OutputSpec]) -> None:
                 raise _build_error(case, output, f"{len(values)} values", f"one for each of its {case.frames} frames")
             _check_values(case, output, values)
         for frame, points in case.points.get(name, {}).items():
-            if len(points) != count or not 0 <= frame < case.frames:
-                expected = f"{count} points in frames 0 to {case.frames - 1}"
+            if len(points) != num_classes or not 0 <= frame < case.frames:
+                expected = f"{num_classes} points in frames 0 to {case.frames - 1}"
                 raise _build_error(case, output, f"{len(points)} points in frame {frame}", expected)
 
 

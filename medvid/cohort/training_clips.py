@@ -24,7 +24,7 @@ from medvid_core.tasks import task_of
 def build_training_clips(
     cases: Sequence[Case],
     items: Sequence[ClipItem],
-    clips: ClipPlan,
+    clip_plan: ClipPlan,
     augment: AugmentConfig,
     seed: int,
     transform: SeededTransform | None = None,
@@ -34,26 +34,26 @@ def build_training_clips(
     Raises:
         ConfigError: the ``transform`` would not reach the network.
     """
-    if transform is not None and (not clips.pixels or (clips.features and not clips.augmented_features)):
+    if transform is not None and (not clip_plan.pixels or (clip_plan.features and not clip_plan.augmented_features)):
         raise ConfigError(
             "With these settings, the network learns from cached features of the unchanged frames, which your "
             "transform cannot reach. Leave it out, or train the whole network."
         )
-    augmentation = build_augmentation(augment, clips.config.patch, transform)
+    augmentation = build_augmentation(augment, clip_plan.config.patch, transform)
     return TrainingClips(
-        SharedList(cases), SharedList(items), clips, seed, augmentation, augment.variants, augment.skip_encoder
+        SharedList(cases), SharedList(items), clip_plan, seed, augmentation, augment.variants, augment.skip_encoder
     )
 
 
-def plan_training_clips(clips: ClipPlan, network: nn.Module, augment: AugmentConfig) -> ClipPlan:
+def plan_training_clips(clip_plan: ClipPlan, network: nn.Module, augment: AugmentConfig) -> ClipPlan:
     """Return the plan for loading training clips: the network's own, or else cached features if the clips repeat."""
     training_clips = find_optional_methods(network).training_clips
-    custom_plan = None if training_clips is None else training_clips(clips)
-    if custom_plan or not has_augmentation(augment, clips.config.patch):
-        return custom_plan or clips.adapt_to(network)
-    cached = clips.adapt_to(network) if augment.variants or augment.skip_encoder else clips
+    custom_plan = None if training_clips is None else training_clips(clip_plan)
+    if custom_plan or not has_augmentation(augment, clip_plan.config.patch):
+        return custom_plan or clip_plan.adapt_to(network)
+    cached = clip_plan.adapt_to(network) if augment.variants or augment.skip_encoder else clip_plan
     read_augmented = getattr(cached.features, "read_augmented", None)
-    return replace(cached, pixels=True, augmented_features=read_augmented) if read_augmented else clips
+    return replace(cached, pixels=True, augmented_features=read_augmented) if read_augmented else clip_plan
 
 
 def restrict_mirroring(augment: AugmentConfig, outputs: Sequence[OutputSpec]) -> AugmentConfig:
@@ -70,8 +70,6 @@ def choose_worker_count(device: torch.device, batch_pixels: int = 0, batches: fl
         batch_pixels: the number of pixels in a micro-batch, which tells how much memory a worker needs.
         batches: the number of micro-batches that are still to be loaded.
     """
-    return (
-        0
-        if device.type == "cpu"
-        else HostResources.detect().choose_num_workers(HostResources.BYTES_PER_PIXEL * batch_pixels, batches)
-    )
+    if device.type == "cpu":
+        return 0
+    return HostResources.detect().choose_num_workers(HostResources.BYTES_PER_PIXEL * batch_pixels, batches)

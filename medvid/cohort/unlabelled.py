@@ -41,18 +41,18 @@ _EXTRA_PREFIX = "unlabelled/"
 """The ids of the cases in ``train.unlabelled_data`` begin with this, since the data set may have the same ids."""
 
 
-class _Listing(NamedTuple):
+class _MatchedVideos(NamedTuple):
     """An index of videos, with the extra videos that match the data set only by an id or a name.
 
     Attributes:
         videos: the index.
-        namesakes: ids of the extra videos whose patient id occurs in the data set.
-        same_names: ids of the extra videos that have no patient id, and the name of a patient or video of the data set.
+        namesake_ids: ids of the extra videos whose patient id occurs in the data set.
+        same_name_ids: ids of the extra videos that have no patient id, and the name of a patient or video of the data set.
     """
 
     videos: Index
-    namesakes: Set[str] = frozenset()
-    same_names: Set[str] = frozenset()
+    namesake_ids: Set[str] = frozenset()
+    same_name_ids: Set[str] = frozenset()
 
 
 def index_unlabelled(resolved: ResolvedConfig, index: Index) -> Index:
@@ -66,7 +66,7 @@ def index_unlabelled(resolved: ResolvedConfig, index: Index) -> Index:
     return _get_cached_listing(resolved, index).videos
 
 
-def _get_cached_listing(resolved: ResolvedConfig, index: Index) -> _Listing:
+def _get_cached_listing(resolved: ResolvedConfig, index: Index) -> _MatchedVideos:
     config = resolved.config
     extra_settings = config.train.unlabelled_data, config.split.same_ids, config.split.keep_folders
     key = resolved.dataset, config.data_root, config.dataset.config, "unlabelled", extra_settings
@@ -74,7 +74,7 @@ def _get_cached_listing(resolved: ResolvedConfig, index: Index) -> _Listing:
         return get_or_compute(key, lambda: _join_listings(resolved, index))
 
 
-def _join_listings(resolved: ResolvedConfig, index: Index) -> _Listing:
+def _join_listings(resolved: ResolvedConfig, index: Index) -> _MatchedVideos:
     """List the unlabelled videos of the data set and of the extra folder, and identify patients across all videos."""
     config = resolved.config
     root = parse_location(config.data_root) if config.data_root else None
@@ -95,7 +95,9 @@ def _join_listings(resolved: ResolvedConfig, index: Index) -> _Listing:
         skipped={**dataset_videos.skipped, **extra.videos.skipped},
         notes=dataset_videos.notes,
     )
-    return _Listing(joined, extra.namesakes, extra.same_names) if config.split.same_ids is None else _Listing(joined)
+    if config.split.same_ids is not None:  # the user has decided what equal ids mean
+        return _MatchedVideos(joined)
+    return _MatchedVideos(joined, extra.namesake_ids, extra.same_name_ids)
 
 
 def _list_dataset_videos(resolved: ResolvedConfig, index: Index, root: Path | str | None) -> Index:
@@ -115,12 +117,12 @@ def _list_dataset_videos(resolved: ResolvedConfig, index: Index, root: Path | st
     return Index(cases=cases, outputs=(), skipped=skipped)
 
 
-def _match_extra_videos(resolved: ResolvedConfig, index: Index, dataset_videos: Sequence[Case]) -> _Listing:
+def _match_extra_videos(resolved: ResolvedConfig, index: Index, dataset_videos: Sequence[Case]) -> _MatchedVideos:
     """Return the videos of ``train.unlabelled_data`` with prefixed ids, and which match the data set only by a name."""
     config = resolved.config
     extra_path = config.train.unlabelled_data
     if not extra_path:
-        return _Listing(Index(cases=(), outputs=()))
+        return _MatchedVideos(Index(cases=(), outputs=()))
     extra_videos = _list_extra_videos(extra_path)
     if not config.split.keep_ids:
         extra_videos = pseudonymise_consistently(extra_videos, index, parse_location(extra_path))
@@ -135,7 +137,7 @@ def _match_extra_videos(resolved: ResolvedConfig, index: Index, dataset_videos: 
         is_other_patient = config.split.same_ids is False and (case_id in namesakes or case_id in same_names)
         cases.append(replace(_unlink_patient(case) if is_other_patient else case, case_id=case_id))
     skipped = {_EXTRA_PREFIX + case_id: reason for case_id, reason in extra_videos.skipped.items()}
-    return _Listing(Index(cases=tuple(cases), outputs=(), skipped=skipped), namesakes, same_names)
+    return _MatchedVideos(Index(cases=tuple(cases), outputs=(), skipped=skipped), namesakes, same_names)
 
 
 def _find_namesakes(dataset_cases: Sequence[Case], extra_cases: Sequence[Case]) -> tuple[set[str], set[str]]:
@@ -184,7 +186,7 @@ def add_unlabelled(resolved: ResolvedConfig, data: SplitData) -> SplitData:
     """
     outputs = resolved.outputs(data.index.outputs)
     if find_mask_output(outputs) is None:
-        raise ConfigError("Only models of masks learn from unlabelled videos. Set train.unlabelled=false.")
+        raise ConfigError("Only segmentation models can be trained on unlabelled videos. Set train.unlabelled=false.")
     listing = _get_cached_listing(resolved, data.index)
     training_ids = {case.case_id for case in data.splits["train"]}
     all_videos = listing.videos
@@ -193,16 +195,27 @@ def add_unlabelled(resolved: ResolvedConfig, data: SplitData) -> SplitData:
     videos = [case for case in all_videos.cases if case.case_id in training_ids and not has_target(case, *outputs)]
     videos = exclude_held_out([*videos, *all_videos.unlabelled], held_out)
     videos = list(map(_drop_labels, videos))
-    notes = [*data.notes, *all_videos.notes, *_warn_of_hidden_patients(videos, held_out)]
-    excluded_ids = {case.case_id for case in _list_excluded(all_videos, held_out)}
-    if dropped := sorted(listing.same_names & excluded_ids):
-        notes.append(
-            f"{counted(len(dropped), 'unlabelled video')} left out for having the name of a validation or test case: "
-            f"{join_truncated(dropped)}. If these show other patients, set {SAME_IDS}=false to learn from them too"
-        )
+    notes = (
+        *data.notes,
+        *all_videos.notes,
+        *_warn_of_hidden_patients(videos, held_out),
+        *_describe_exclusions_by_name(listing, held_out),
+    )
     if not videos:
-        notes.append("no unlabelled video is learnt from: none was found, apart from any of held-out patients")
-    return replace(data, index=_revise_skipped(data.index, all_videos), notes=tuple(notes), unlabelled=videos)
+        notes += ("no unlabelled video is trained on: none was found, apart from any of held-out patients",)
+    return replace(data, index=_revise_skipped(data.index, all_videos), notes=notes, unlabelled=videos)
+
+
+def _describe_exclusions_by_name(listing: _MatchedVideos, held_out: Sequence[Case]) -> list[str]:
+    """Return a note on the extra videos that are excluded only because a held-out case has the same name."""
+    excluded_ids = {case.case_id for case in _list_excluded(listing.videos, held_out)}
+    ids = sorted(listing.same_name_ids & excluded_ids)
+    if not ids:
+        return []
+    return [
+        f"{counted(len(ids), 'unlabelled video')} excluded for having the name of a validation or test case: "
+        f"{join_truncated(ids)}. If these show other patients, set {SAME_IDS}=false to train on them too"
+    ]
 
 
 def reject_unlabelled_namesakes(resolved: ResolvedConfig, data: SplitData) -> None:
@@ -211,9 +224,9 @@ def reject_unlabelled_namesakes(resolved: ResolvedConfig, data: SplitData) -> No
         return
     listing = _get_cached_listing(resolved, data.index)
     excluded = _list_excluded(listing.videos, _list_held_out(listing.videos, data))
-    if namesakes := [case for case in excluded if case.case_id in listing.namesakes]:
+    if namesakes := [case for case in excluded if case.case_id in listing.namesake_ids]:
         situation = "in train.unlabelled_data have the same ids as validation or test patients"
-        raise explain_namesakes(namesakes, situation, "learn from them", "keep them out of training")
+        raise explain_namesakes(namesakes, situation, if_others="train on them", if_same="keep them out of training")
 
 
 def _list_held_out(all_videos: Index, data: SplitData) -> list[Case]:
@@ -261,11 +274,11 @@ def _warn_of_hidden_patients(videos: Sequence[Case], held_out: Sequence[Case]) -
     def is_unmatchable(case: Case) -> bool:
         return held_out_lack_ids or lacks_patient_id(case) or (held_out_lack_headers and may_have_other_name(case))
 
-    count = sum(map(is_unmatchable, videos))
-    if not count or not held_out:
+    num_unmatchable = sum(map(is_unmatchable, videos))
+    if not num_unmatchable or not held_out:
         return []
     return [
-        f"{counted(count, 'unlabelled video')} cannot be matched with the validation and test patients: if any shows "
+        f"{counted(num_unmatchable, 'unlabelled video')} cannot be matched with the validation and test patients: if any shows "
         "one of these, the result is too optimistic. Name all patients in the column group_id of a manifest"
     ]
 
@@ -273,8 +286,8 @@ def _warn_of_hidden_patients(videos: Sequence[Case], held_out: Sequence[Case]) -
 def count_patients(data: SplitData) -> dict[str, int]:
     """Return, for a run's record, how many training patients have masks, and how many others it learns from."""
     labelled = {case.group_id for case in data.splits["train"] if case.mask_count}
-    others = {case.group_id for case in data.unlabelled} - labelled
-    return {"labelled_patients": len(labelled), "patients": len(others), "videos": len(data.unlabelled)}
+    unlabelled_only = {case.group_id for case in data.unlabelled} - labelled
+    return {"labelled_patients": len(labelled), "patients": len(unlabelled_only), "videos": len(data.unlabelled)}
 
 
 def exclude_held_out(videos: Sequence[Case], held_out: Sequence[Case]) -> list[Case]:

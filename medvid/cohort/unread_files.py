@@ -53,7 +53,7 @@ def describe_unread_files(
             examples = join_truncated(example_names, _MAX_EXAMPLES)
             qualifier = "" if media.is_complete else "at least "
             count = f"{qualifier}{counted(len(unread_files), 'file')}"
-            text = f"{count} with videos, pictures or masks not read, as {reason}: {examples}"
+            text = f"{count} with videos, images or masks not read, as {reason}: {examples}"
             remarks.append(Remark("finding", text))
     return remarks
 

@@ -94,9 +94,9 @@ def _make_truth(output: OutputSpec, case_index: int) -> Truth:
         return np.array([28.0 + 4.0 * ((case_index + k) % NUM_CASES) for k in range(num_classes)])
     frames = np.arange(NUM_FRAMES)
     if output.task == "points":
-        return np.stack(
-            [[20.0 + frames + 5 * k, 30.0 + case_index + 0 * frames] for k in range(num_classes)]
-        ).transpose(2, 0, 1)
+        x = [20.0 + frames + 5 * point for point in range(num_classes)]  # [K,T]
+        y = np.full((num_classes, NUM_FRAMES), 30.0 + case_index)
+        return np.stack([x, y], axis=1).transpose(2, 0, 1)
     if output.task == "frame_classification":
         return ((frames // 6 + case_index) % num_classes).astype(np.float64)
     if output.task == "instants":

@@ -30,6 +30,8 @@ from medvid_core.tasks import task_of
 
 TINY_OVERRIDES = ("preset=tiny",)
 
+_NUM_JOINTS = 17
+
 
 @dataclass(frozen=True)
 class DiscScene:
@@ -39,14 +41,17 @@ class DiscScene:
     size: tuple[int, int]
     classes: int
 
+    def locate_centre(self, frame: int) -> tuple[float, float]:
+        """Return the disc's centre (x, y) in a frame, as fractions of the image's width and height."""
+        return 0.6 - 0.08 * self.number - 0.02 * frame, 0.4 + 0.08 * self.number + 0.02 * frame
+
     def draw(self, frame: int) -> tuple[Array, Array]:
         """Render the image and the class mask of one frame, each uint8 [H,W]."""
         height, width = self.size
         rng = np.random.default_rng([self.number, frame])
         y, x = np.mgrid[:height, :width]
-        centre_y = height * (0.4 + 0.08 * self.number + 0.02 * frame)
-        centre_x = width * (0.6 - 0.08 * self.number - 0.02 * frame)
-        distance = np.hypot((y - centre_y) / height, (x - centre_x) / width)
+        centre_x, centre_y = self.locate_centre(frame)
+        distance = np.hypot((y - height * centre_y) / height, (x - width * centre_x) / width)
         mask = (distance < 0.3).astype(np.uint8)
         if self.classes > 2:
             mask += distance < 0.15
@@ -79,7 +84,8 @@ def read_flow(source: Source, frames: Sequence[int]) -> Array:
 
 def read_joints(source: Source, frames: Sequence[int]) -> Array:
     """Return points around the disc, float32 [T,17,2], in pixels."""
-    output = OutputSpec(name="joints", task="points", classes=tuple(f"joint {number}" for number in range(17)))
+    joint_names = tuple(f"joint {index}" for index in range(_NUM_JOINTS))
+    output = OutputSpec(name="joints", task="points", classes=joint_names)
     points = make_points(output, source.options, max(frames) + 1)
     return np.array([points[frame] for frame in frames], np.float32)
 
@@ -99,8 +105,9 @@ def read_walk(source: Source, frames: Sequence[int]) -> Array:
 
 def read_walking_joints(source: Source, frames: Sequence[int]) -> Array:
     """Return 17 points on the figure of `read_walk`, from top to bottom, float32 [T,17,2], in pixels."""
-    y = np.linspace(26, 82, 17)
-    return np.stack([np.stack([np.full(17, 18.0 + 2 * frame), y], -1) for frame in frames]).astype(np.float32)
+    y = np.linspace(26, 82, _NUM_JOINTS)
+    joints = [np.stack([np.full(_NUM_JOINTS, 18.0 + 2 * frame), y], -1) for frame in frames]
+    return np.stack(joints).astype(np.float32)
 
 
 def make_walk() -> Case:
@@ -112,69 +119,69 @@ def make_walk() -> Case:
     return Case(case_id="walk", group_id="walk", frames=48, fps=30.0, streams=streams)
 
 
-def make_case(number: int, frames: int, size: tuple[int, int], output: OutputSpec) -> Case:
-    """Return a synthetic case of a moving disc, with targets for this output. ``number`` varies the content."""
-    classes = max(2, len(output.classes)) if output.task == "segmentation" else 2
-    scene = DiscScene(number, size, classes)
-    targets, frame_targets = make_targets(output, number, frames)
+def make_case(case_index: int, num_frames: int, size: tuple[int, int], output: OutputSpec) -> Case:
+    """Return a synthetic case of a moving disc, with targets for this output. ``case_index`` varies the content."""
+    num_classes = max(2, len(output.classes)) if output.task == "segmentation" else 2
+    scene = DiscScene(case_index, size, num_classes)
+    targets, frame_targets = make_targets(output, case_index, num_frames)
     return Case(
-        case_id=f"case {number}",
-        group_id=f"patient {number}",
-        frames=frames,
+        case_id=f"case {case_index}",
+        group_id=f"patient {case_index}",
+        frames=num_frames,
         fps=20.0,
         spacing=(0.5, 0.5),
         streams={
             "video": Source(reader=f"{__name__}:read_video", options=scene),
-            "mask": Source(reader=f"{__name__}:read_mask", options=scene, values=tuple(range(classes))),
+            "mask": Source(reader=f"{__name__}:read_mask", options=scene, values=tuple(range(num_classes))),
             "person_mask": Source(reader=f"{__name__}:read_person_mask", options=scene, kind="mask"),
             "flow": Source(reader=f"{__name__}:read_flow", options=scene, kind="vector"),
             "joints": Source(reader=f"{__name__}:read_joints", options=scene, kind="points"),
         },
         targets=targets,
         frame_targets=frame_targets,
-        points={output.name: make_points(output, scene, frames)} if output.task == "points" else {},
+        points={output.name: make_points(output, scene, num_frames)} if output.task == "points" else {},
     )
 
 
 def make_points(output: OutputSpec, scene: DiscScene, frames: int) -> dict[int, tuple[Point, ...]]:
     """Return points that move with the disc: its middle, and others to the right of it."""
     height, width = scene.size
-    return {
-        frame: tuple(
-            (
-                width * (0.6 - 0.08 * scene.number - 0.02 * frame + 0.1 * k),
-                height * (0.4 + 0.08 * scene.number + 0.02 * frame),
-            )
-            for k in range(len(output.classes))
-        )
-        for frame in range(frames)
-    }
+    points_by_frame = {}
+    for frame in range(frames):
+        centre_x, centre_y = scene.locate_centre(frame)
+        offsets = (0.1 * index for index in range(len(output.classes)))
+        points_by_frame[frame] = tuple((width * (centre_x + offset), height * centre_y) for offset in offsets)
+    return points_by_frame
 
 
 def make_targets(
-    output: OutputSpec, number: int, frames: int
+    output: OutputSpec, case_index: int, num_frames: int
 ) -> tuple[dict[str, Target], dict[str, tuple[float, ...]]]:
     """Return the targets of a case, and those of its frames.
 
     For anomalies, even cases have a label for every frame, abnormal in their second half; odd cases are normal and have
     one label for the whole video.
     """
-    classes = len(output.classes)
+    num_classes = len(output.classes)
     name = output.name
     if output.task in ("segmentation", "points"):
         return {}, {}
     if output.task == "multilabel":
-        return {name: tuple(float((number + k) % 2) for k in range(classes))}, {}
+        return {name: tuple(float((case_index + k) % 2) for k in range(num_classes))}, {}
     if output.task == "regression":
-        return {name: tuple(0.5 + number for _ in range(classes))}, {}
+        return {name: tuple(0.5 + case_index for _ in range(num_classes))}, {}
     if output.task == "frame_classification":
-        return {}, {name: tuple(float((2 * frame // frames + number) % classes) for frame in range(frames))}
+        return {}, {
+            name: tuple(float((2 * frame // num_frames + case_index) % num_classes) for frame in range(num_frames))
+        }
     if output.task == "instants":
-        return {}, {name: tuple(float(frame % 4 == 1) * (1 + number % (classes - 1)) for frame in range(frames))}
+        return {}, {
+            name: tuple(float(frame % 4 == 1) * (1 + case_index % (num_classes - 1)) for frame in range(num_frames))
+        }
     if output.task == "anomaly":
-        labels = tuple(float(2 * frame >= frames) for frame in range(frames))
-        return ({name: 0}, {}) if number % 2 else ({}, {name: labels})
-    return {name: number % classes}, {}
+        labels = tuple(float(2 * frame >= num_frames) for frame in range(num_frames))
+        return ({name: 0}, {}) if case_index % 2 else ({}, {name: labels})
+    return {name: case_index % num_classes}, {}
 
 
 def list_tabular_streams(registry: Registry, streams: Sequence[str]) -> list[str]:
@@ -294,7 +301,7 @@ class ModelUnderTest:
         clips: int = 2,
         frames: int | None = None,
         size: tuple[int, int] | None = None,
-        present: int | None = None,
+        num_real_frames: int | None = None,
     ) -> Batch:
         """Make a batch of different clips."""
         spec = resolve_clip_spec(self.spec, self.composed.config.model.config)
@@ -303,7 +310,9 @@ class ModelUnderTest:
         )
         frames = frames or self.frames
         size = size or self.size
-        return collate([make_sample(index, self.output, frames, size, spec, steps, present) for index in range(clips)])
+        return collate(
+            [make_sample(index, self.output, frames, size, spec, steps, num_real_frames) for index in range(clips)]
+        )
 
     def loss(self) -> Loss:
         """Build its recipe's loss."""

@@ -1,7 +1,7 @@
 """Conformance tests of a loss, with random predictions for the clips of `medvid.testing.samples`.
 
-A loss consists of named terms, which messages call parts. For each it returns a sum and a count; training divides the
-two after adding them up over micro-batches and processes.
+A loss consists of named terms. For each it returns a sum and a count; training divides the two after adding them up
+over micro-batches and processes.
 """
 
 import copy
@@ -64,12 +64,12 @@ class LossUnderTest:
             pytest.skip("it reads further outputs: to have it tried, name it in the recipe of a model that gives them")
         return loss
 
-    def batch(self, present: int = FRAMES) -> Batch:
-        """Make two clips. With ``present`` below `FRAMES`, their last frames are padding."""
+    def batch(self, num_real_frames: int = FRAMES) -> Batch:
+        """Make two clips. With ``num_real_frames`` below `FRAMES`, their last frames are padding."""
         if self.model is None:
-            return collate([make_sample(n, self.output, FRAMES, SIZE, present=present) for n in range(2)])
+            return collate([make_sample(n, self.output, FRAMES, SIZE, present=num_real_frames) for n in range(2)])
         frames = self.model.frames if self.model.spec.clip.fixed_frames else FRAMES
-        return self.model.batch(2, frames, present=max(1, frames - FRAMES + present))
+        return self.model.batch(2, frames, num_real_frames=max(1, frames - FRAMES + num_real_frames))
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -95,11 +95,11 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     metafunc.parametrize("under_test", losses, ids=ids)
 
 
-def _assert_close(left: dict[str, Tensor], right: dict[str, Tensor], what: str) -> None:
-    assert left.keys() == right.keys(), f"{what}: parts {sorted(left)} and {sorted(right)}"
+def _assert_close(left: dict[str, Tensor], right: dict[str, Tensor], context: str) -> None:
+    assert left.keys() == right.keys(), f"{context}: terms {sorted(left)} and {sorted(right)}"
     for name in left:
         torch.testing.assert_close(
-            left[name].float(), right[name].float(), rtol=1e-5, atol=1e-5, msg=lambda m: f"{what}: {m}"
+            left[name].float(), right[name].float(), rtol=1e-5, atol=1e-5, msg=lambda m: f"{context}: {m}"
         )
 
 
@@ -111,8 +111,8 @@ def test_parts_are_scalars_with_counts(under_test: LossUnderTest) -> None:
     sums = loss(make_random_outputs(under_test.output, batch), batch)
     assert counts.keys() >= sums.keys(), f"counts has {sorted(counts)}, the sums {sorted(sums)}"
     for name in sums:
-        assert sums[name].shape == counts[name].shape == (), f"part {name!r} is not a scalar"
-        assert not counts[name].requires_grad, f"the count of part {name!r} has a gradient"
+        assert sums[name].shape == counts[name].shape == (), f"term {name!r} is not a scalar"
+        assert not counts[name].requires_grad, f"the count of term {name!r} has a gradient"
     assert any(value.requires_grad for value in sums.values()), "the loss has lost its gradient"
     assert any(counts.values()), "the loss counts nothing in a batch where everything is annotated"
 
@@ -159,10 +159,10 @@ def test_sums_and_counts_add_up(under_test: LossUnderTest) -> None:
     doubled_batch = accumulate([0, 1, 0, 1])
     for term, value in one_batch.items():
         ratio = (doubled_batch[term] / value).item()
-        assert ratio != pytest.approx(0.5, 0.01), f"sums: part {term!r} is a mean, which its count would divide again"
-        assert ratio != pytest.approx(2, 0.01), f"counts: that of part {term!r} does not grow with the batch"
+        assert ratio != pytest.approx(0.5, 0.01), f"sums: term {term!r} is a mean, which its count would divide again"
+        assert ratio != pytest.approx(2, 0.01), f"counts: that of term {term!r} does not grow with the batch"
         if not torch.allclose(two_micro_batches.get(term, value), value, rtol=1e-4, atol=1e-5, equal_nan=True):
-            warnings.warn(f"part {term!r} depends on train.accumulate and on the number of processes", stacklevel=1)
+            warnings.warn(f"term {term!r} depends on train.accumulate and on the number of processes", stacklevel=1)
 
 
 def test_nothing_annotated_costs_nothing(under_test: LossUnderTest) -> None:
@@ -173,8 +173,8 @@ def test_nothing_annotated_costs_nothing(under_test: LossUnderTest) -> None:
     counts = loss.counts(batch)
     sums = loss(outputs, batch)
     for name, value in sums.items():
-        assert value.isfinite(), f"part {name!r} is {value.item()}"
-        assert counts[name] > 0 or value == 0, f"part {name!r} counts nothing and is {value.item()}"
+        assert value.isfinite(), f"term {name!r} is {value.item()}"
+        assert counts[name] > 0 or value == 0, f"term {name!r} has a count of zero, but its sum is {value.item()}"
     torch.autograd.backward(torch.stack(list(sums.values())).sum())
     gradient = outputs[under_test.output.name].grad
     assert gradient is None or gradient.isfinite().all(), "the gradient is not finite"
@@ -197,7 +197,7 @@ def test_gradients_are_finite(under_test: LossUnderTest, scale: float) -> None:
 def test_padding_does_not_count(under_test: LossUnderTest) -> None:
     """Image, mask and prediction of padding frames do not matter."""
     loss = under_test.loss
-    batch = with_all_frames_labelled(under_test.batch(present=FRAMES - 1))
+    batch = with_all_frames_labelled(under_test.batch(num_real_frames=FRAMES - 1))
     outputs = make_random_outputs(under_test.output, batch)
     other_batch = with_other_padding(batch)
     other_outputs = dict(outputs)
@@ -212,7 +212,7 @@ def test_padding_does_not_count(under_test: LossUnderTest) -> None:
 def test_frames_without_annotation_do_not_count(under_test: LossUnderTest) -> None:
     """In frames without annotation, the mask does not matter. Nor does the prediction, unless the loss says so."""
     if under_test.output.task != "segmentation":
-        pytest.skip("masks are of segmentation")
+        pytest.skip("this check applies only to segmentation")
     loss = under_test.loss
     batch = under_test.batch()
     name = under_test.output.name
@@ -233,7 +233,7 @@ def test_frames_without_annotation_do_not_count(under_test: LossUnderTest) -> No
 def test_unlabelled_pixels_do_not_count(under_test: LossUnderTest) -> None:
     """The prediction at pixels marked 255 does not matter."""
     if under_test.output.task != "segmentation":
-        pytest.skip("masks are of segmentation")
+        pytest.skip("this check applies only to segmentation")
     if under_test.spec.unlabelled:
         pytest.skip("the loss learns from unlabelled pixels")
     loss = under_test.loss
@@ -250,7 +250,7 @@ def test_unlabelled_pixels_do_not_count(under_test: LossUnderTest) -> None:
 def test_right_costs_less_than_wrong(under_test: LossUnderTest) -> None:
     """A prediction that is right everywhere costs less than one that is wrong everywhere."""
     if under_test.output.task != "segmentation":
-        pytest.skip("tried on segmentation")
+        pytest.skip("this check applies only to segmentation")
     loss = under_test.loss
     batch = under_test.batch()
     name = under_test.output.name

@@ -88,16 +88,16 @@ class MetricUnderTest:
 
 
 @dataclass(frozen=True)
-class MetricOfMasks(MetricUnderTest):
+class MaskMetricUnderTest(MetricUnderTest):
     """A metric for masks; a case is its probabilities [T,K,H,W] and its mask [T,H,W]."""
 
-    is_healthy: bool = False
+    has_empty_masks: bool = False
 
-    def mask(self, case: int = 0) -> Tensor:
-        """Render the ground truth of a case, long [T,H,W]. The masks of healthy cases are empty."""
-        if self.is_healthy:
+    def mask(self, case_index: int = 0) -> Tensor:
+        """Render the ground truth of a case, long [T,H,W]."""
+        if self.has_empty_masks:
             return torch.zeros(FRAMES, *SIZE, dtype=torch.long)
-        scene = DiscScene(case, SIZE, max(2, len(self.output.classes)))
+        scene = DiscScene(case_index, SIZE, max(2, len(self.output.classes)))
         return torch.from_numpy(np.stack([scene.draw(frame)[1] for frame in range(FRAMES)])).long()
 
     def to_one_hot(self, mask: Tensor) -> Tensor:
@@ -149,14 +149,16 @@ class MetricOfMasks(MetricUnderTest):
 
 
 @dataclass(frozen=True)
-class MetricOfCases(MetricUnderTest):
+class CaseMetricUnderTest(MetricUnderTest):
     """A metric for anything but masks; a case is a `ScoredCase`."""
 
     def build_for(self, outputs: tuple[OutputSpec, ...]) -> CaseMetric:
         """Build the metric, which must be one of cases."""
         metric = super().build_for(outputs)
         kind = type(metric).__name__
-        assert isinstance(metric, CaseMetric), f"{self.spec.name} builds a {kind}: for {self.output.task} a CaseMetric"
+        assert isinstance(metric, CaseMetric), (
+            f"{self.spec.name} builds a {kind}, but the task {self.output.task} needs a CaseMetric"
+        )
         return metric
 
     def score_case(self, case: ScoredCase) -> dict[str, float]:
@@ -193,14 +195,14 @@ class MetricOfCases(MetricUnderTest):
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Try every check on each metric, for each of its tasks: those for masks, for cases, or for all."""
-    kinds = {"of_masks": MetricOfMasks, "of_cases": MetricOfCases, "under_test": MetricUnderTest}
+    kinds = {"of_masks": MaskMetricUnderTest, "of_cases": CaseMetricUnderTest, "under_test": MetricUnderTest}
     (fixture_name,) = kinds.keys() & set(metafunc.fixturenames)
     metrics: list[MetricUnderTest] = []
     for entry in get_plugin_under_test(metafunc).of_kind("metric"):
         if not isinstance(entry.spec, MetricSpec):
             continue
         for task in entry.spec.tasks:
-            wrapper = MetricOfMasks if task == "segmentation" else MetricOfCases
+            wrapper = MaskMetricUnderTest if task == "segmentation" else CaseMetricUnderTest
             if issubclass(wrapper, kinds[fixture_name]):
                 metrics += [wrapper(entry.spec, with_target_statistics(output)) for output in make_test_outputs(task)]
     ids = [f"{metric.spec.name}-{metric.output.task}-{len(metric.output.classes)}" for metric in metrics]
@@ -209,14 +211,14 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def _list_differing_columns(left: dict[str, float], right: dict[str, float]) -> list[str]:
     """Return the columns that differ."""
-    return [
-        name
-        for name in left.keys() | right.keys()
-        if not (
-            math.isclose(left.get(name, math.inf), right.get(name, -math.inf), rel_tol=1e-9, abs_tol=1e-12)
-            or (math.isnan(left.get(name, math.inf)) and math.isnan(right.get(name, math.inf)))
-        )
-    ]
+    return [name for name in left.keys() | right.keys() if not _is_same_value(left.get(name), right.get(name))]
+
+
+def _is_same_value(left: float | None, right: float | None) -> bool:
+    """Whether two scores are both present, and either equal up to rounding or both NaN."""
+    if left is None or right is None:
+        return False
+    return math.isclose(left, right, rel_tol=1e-9, abs_tol=1e-12) or (math.isnan(left) and math.isnan(right))
 
 
 def test_names_are_its_own(under_test: MetricUnderTest) -> None:
@@ -228,13 +230,13 @@ def test_names_are_its_own(under_test: MetricUnderTest) -> None:
     assert metric.name in summary, f"there is no column {metric.name!r} among {sorted(summary)}"
     misnamed = [name for name in (*row, *summary) if name.split("/")[0] != metric.name]
     assert not misnamed, f"the columns {', '.join(misnamed)} are not called {metric.name}/…"
-    if isinstance(under_test, MetricOfCases):
+    if isinstance(under_test, CaseMetricUnderTest):
         two_output_metric = under_test.build_for((under_test.output, replace(under_test.output, name="other")))
         names = list(two_output_metric.summarise([_add_second_output(case) for case in cases]))
         without_output = [name for name in names if name.split("/")[1:2] not in ([under_test.output.name], ["other"])]
-        assert names, "of two outputs the summary is empty"
+        assert names, "with two outputs, the summary is empty"
         assert not without_output, (
-            f"of two outputs the columns {', '.join(without_output)} do not say which output they belong to"
+            f"with two outputs, the columns {', '.join(without_output)} do not say which output they belong to"
         )
 
 
@@ -253,7 +255,7 @@ def _add_second_output(case: ScoredCase) -> ScoredCase:
     )
 
 
-def test_per_frame_has_a_value_for_each_frame(of_masks: MetricOfMasks) -> None:
+def test_per_frame_has_a_value_for_each_frame(of_masks: MaskMetricUnderTest) -> None:
     """Every column of per_frame has a value, or several, for each frame."""
     probabilities, mask = of_masks.make_perfect_cases()[0]
     frames = ScoredFrames(probabilities, mask, torch.ones(FRAMES, dtype=torch.bool))
@@ -271,10 +273,10 @@ def _notices_other_errors(under_test: MetricUnderTest, best: float) -> bool:
 
 def test_perfect_prediction_is_best(under_test: MetricUnderTest) -> None:
     """No prediction scores better than the ground truth, and some wrong one scores worse, or is undefined."""
-    if isinstance(under_test, MetricOfMasks) and math.isnan(
+    if isinstance(under_test, MaskMetricUnderTest) and math.isnan(
         under_test.compute_main_value(under_test.make_perfect_cases())
     ):
-        under_test = replace(under_test, is_healthy=True)  # it may count only false alarms in empty frames
+        under_test = replace(under_test, has_empty_masks=True)  # it may count only false alarms in empty frames
     best = under_test.compute_main_value(under_test.make_perfect_cases())
     worst = under_test.compute_main_value(under_test.make_wrong_cases())
     assert not math.isnan(best), "a perfect prediction scores NaN"
@@ -298,7 +300,7 @@ def test_order_of_cases_does_not_matter(under_test: MetricUnderTest) -> None:
     )
 
 
-def test_empty_masks_spoil_nothing(of_masks: MetricOfMasks) -> None:
+def test_empty_masks_spoil_nothing(of_masks: MaskMetricUnderTest) -> None:
     """For empty masks the value is a number, or NaN for undefined, which the summary leaves out."""
     mask = of_masks.mask()
     empty = torch.zeros_like(mask)
@@ -309,7 +311,7 @@ def test_empty_masks_spoil_nothing(of_masks: MetricOfMasks) -> None:
         assert math.isfinite(value), f"one case with empty masks makes the summary {value}"
 
 
-def test_unlabelled_pixels_do_not_count(of_masks: MetricOfMasks) -> None:
+def test_unlabelled_pixels_do_not_count(of_masks: MaskMetricUnderTest) -> None:
     """The prediction at pixels marked 255 does not matter."""
     mask = of_masks.mask()
     mask[:, ::2, ::2] = UNLABELLED
@@ -322,7 +324,7 @@ def test_unlabelled_pixels_do_not_count(of_masks: MetricOfMasks) -> None:
         pytest.fail(f"{name} is {left[name]}, and {right[name]} with another prediction at unlabelled pixels")
 
 
-def test_unknown_targets_spoil_nothing(of_cases: MetricOfCases) -> None:
+def test_unknown_targets_spoil_nothing(of_cases: CaseMetricUnderTest) -> None:
     """For no case, one case or cases without target the value is a number or NaN; the latter change nothing."""
     cases = of_cases.make_varied_cases()
     unannotated = make_unannotated_cases(of_cases.output)

@@ -42,6 +42,9 @@ pytestmark = pytest.mark.usefixtures("single_thread")
 OVERFIT_STEPS = 60
 OVERFIT_LR = 1e-2
 """Learning rate for presets that name none."""
+OVERFIT_TARGET_FRACTION = 0.5
+OVERFIT_TARGET_FRACTION_FOR_INSTANTS = 0.6
+"""The soft target of an instant keeps the loss above zero, so it has to fall less."""
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -64,15 +67,15 @@ def _build_loss(model: ModelUnderTest) -> Loss:
     return model.loss()
 
 
-def _assert_equal(left: dict[str, Tensor], right: dict[str, Tensor], what: str) -> None:
-    assert left.keys() == right.keys(), f"{what}: {sorted(left)} and {sorted(right)}"
+def _assert_equal(left: dict[str, Tensor], right: dict[str, Tensor], context: str) -> None:
+    assert left.keys() == right.keys(), f"{context}: {sorted(left)} and {sorted(right)}"
     for name in left:
-        assert torch.equal(left[name], right[name]), f"{what}: {name} differs"
+        assert torch.equal(left[name], right[name]), f"{context}: {name} differs"
 
 
-def _assert_close(left: dict[str, Tensor], right: dict[str, Tensor], what: str) -> None:
+def _assert_close(left: dict[str, Tensor], right: dict[str, Tensor], context: str) -> None:
     for name in left:
-        torch.testing.assert_close(left[name], right[name], rtol=1e-5, atol=1e-5, msg=lambda m: f"{what}: {m}")
+        torch.testing.assert_close(left[name], right[name], rtol=1e-5, atol=1e-5, msg=lambda m: f"{context}: {m}")
 
 
 def _predict(network: nn.Module, batch: Batch) -> dict[str, Tensor]:
@@ -133,18 +136,14 @@ def test_gradients_arrive(model: ModelUnderTest) -> None:
     patterns = model.spec.unused_parameters
     declared_unused = {name for name in parameters if any(fnmatch.fnmatchcase(name, pattern) for pattern in patterns)}
     trained: set[str] = set()
-    for step in (
-        TOTAL_STEPS - 1,
-        0,
-        TOTAL_STEPS // 2,
-    ):  # training phases, dropped paths and layers differ between steps
+    # Training phases, dropped paths and layers differ between steps.
+    last_step = TOTAL_STEPS - 1
+    for step in (last_step, 0, TOTAL_STEPS // 2):
         find_optional_methods(network).call_before_step(step, TOTAL_STEPS)
         torch.manual_seed(step)
         trained |= {name for name, parameter in parameters.items() if parameter.requires_grad}
         outputs = [value for value in tree_leaves(network(batch)) if torch.is_tensor(value) and value.requires_grad]
-        assert outputs or step < TOTAL_STEPS - 1, (
-            "no output has a gradient at the end: leave out detach() and no_grad()"
-        )
+        assert outputs or step < last_step, "no output has a gradient at the end: leave out detach() and no_grad()"
         if outputs:
             torch.autograd.backward([(value * torch.rand_like(value)).sum() for value in outputs])
         without_gradient = sorted(name for name in trained - declared_unused if parameters[name].grad is None)
@@ -165,8 +164,7 @@ def test_frozen_parts_keep_their_mode(model: ModelUnderTest) -> None:
     network = create_model(model.provided.full_name, outputs=(model.output,), preset="tiny")
     frozen = {
         layer
-        for module in network.modules()
-        if {weight.requires_grad for weight in module.parameters()} == {False}
+        for module in filter(_is_frozen, network.modules())
         for layer in module.modules()
         if not layer.training and _depends_on_mode(layer)
     }
@@ -182,6 +180,11 @@ def test_frozen_parts_keep_their_mode(model: ModelUnderTest) -> None:
             f"training undoes the eval() of the frozen {join_truncated(switched)}: call eval() in every before_step"
         )
         warnings.warn(problem, stacklevel=1)  # some methods want a noisy teacher
+
+
+def _is_frozen(module: nn.Module) -> bool:
+    """Whether a module has parameters, and none of them is trained."""
+    return {weight.requires_grad for weight in module.parameters()} == {False}
 
 
 def _depends_on_mode(layer: nn.Module) -> bool:
@@ -274,7 +277,7 @@ def test_model_file_is_exact(model: ModelUnderTest, tmp_path: Path) -> None:
 def test_padding_does_not_change_the_loss(model: ModelUnderTest) -> None:
     """Padding frames change neither counts nor sums of the recipe's loss."""
     frames = max(2, model.frames)
-    batch = with_all_frames_labelled(model.batch(frames=frames, present=frames - 1))
+    batch = with_all_frames_labelled(model.batch(frames=frames, num_real_frames=frames - 1))
     outputs = make_random_outputs(model.output, batch)
     loss = make_repeatable(_build_loss(model), outputs, batch, model.build())
     other = with_other_padding(batch)
@@ -308,13 +311,12 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
     network = model.build().train()
     batch = model.batch(2)
     lr = float(get_preset_settings(model.spec, "tiny").get("optimizer.lr", OVERFIT_LR))
-    optimizer = torch.optim.Adam(
-        [*network.parameters(), *(loss.parameters() if isinstance(loss, nn.Module) else ())], lr
-    )
+    loss_parameters = loss.parameters() if isinstance(loss, nn.Module) else ()
+    optimizer = torch.optim.Adam([*network.parameters(), *loss_parameters], lr)
     losses: list[float] = []
     initial_terms: dict[str, float] = {}
-    # The soft target of an instant keeps the loss above zero.
-    target_fraction = 0.6 if model.output.task == "instants" else 0.5
+    is_instants = model.output.task == "instants"
+    target_fraction = OVERFIT_TARGET_FRACTION_FOR_INSTANTS if is_instants else OVERFIT_TARGET_FRACTION
     for step in range(OVERFIT_STEPS + 1):
         for component in (network, loss):
             find_optional_methods(component).call_before_step(step, OVERFIT_STEPS + 1)
@@ -326,9 +328,10 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
             initial_terms = {name: value.item() for name, value in select_supervised(loss, terms, batch).items()}
         total_loss = torch.stack(list(terms.values())).sum()
         losses.append(total_loss.item())
-        if any(
+        has_reached_target = any(
             initial_terms.get(name, 0) > 0 and terms[name] <= target_fraction * initial_terms[name] for name in terms
-        ):
+        )
+        if has_reached_target:
             _assert_logits(model.output, outputs)
             return
         optimizer.zero_grad()
