@@ -207,7 +207,8 @@ def _serialise_cases(cases: Sequence[Case], first_case_id_by_group: Mapping[str,
             f'"model_labelled": {to_canonical_json(case.model_labelled)}, ' if case.model_labelled else ""
         )
         yield (
-            f'{{"case": {names}, "frame_targets": {{{frame_targets}}}, "history": {{{history}}}, {model_labelled_entry}{points_entry}'
+            f'{{"case": {names}, "frame_targets": {{{frame_targets}}}, "history": {{{history}}}, '
+            f"{model_labelled_entry}{points_entry}"
             f'"sizes": {{{sizes}}}, "streams": {{{sources}}}, "targets": {{{targets}}}, '
             f'"times_s": {_serialise_array(times_s) if len(times_s) else _EMPTY_ARRAY_JSON}}}'
         )

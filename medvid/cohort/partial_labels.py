@@ -58,7 +58,7 @@ def _sample_masks(cases: Sequence[Case]) -> Iterator[Array]:
 def mark_unknown_classes(
     cases: Sequence[Case], outputs: Sequence[OutputSpec], partial_classes: Sequence[str]
 ) -> list[Case]:
-    """Return the cases, with each of the ``partial_classes`` classes that their masks lack among their ``unknown_classes``.
+    """Return the cases, with each of the ``partial_classes`` that their masks lack among their ``unknown_classes``.
 
     Raises:
         ConfigError: the masks have no such class, or no other.

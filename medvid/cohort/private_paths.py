@@ -135,7 +135,7 @@ def _replace_longest(
     list_ends: Callable[[int], Iterable[int]],
     find_substitute: Callable[[int, int], str | None],
 ) -> str:
-    """Replace spans of a text from left to right, always taking the longest for which ``find_substitute`` returns a substitute.
+    """Replace spans of a text from left to right, always taking the longest that has a substitute.
 
     A span begins at a match of ``start_pattern``, and ends at one of the positions that ``list_ends`` returns for it.
     """

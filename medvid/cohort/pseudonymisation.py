@@ -150,8 +150,8 @@ def pseudonymise_consistently(listing: Index, index: Index, root: Path | str | N
 def pseudonymise_message(text: str, cases_by_label: Mapping[str, Case], root: Path) -> str:
     """Remove patient identifiers from the error message of a data set that cannot be opened.
 
-    No ``paths.csv`` will exist to look pseudonyms up in, so each case is labelled by its key in ``cases_by_label``, such as
-    ``row 3``.
+    No ``paths.csv`` will exist to look pseudonyms up in, so each case is labelled by its key in ``cases_by_label``,
+    such as ``row 3``.
     """
     videos = list(cases_by_label.values())
     if not has_identifiers(Index(cases=tuple(videos), outputs=())):

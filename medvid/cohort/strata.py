@@ -354,8 +354,8 @@ def _reject_shared_recording(training: Sequence[Case], other_splits: Mapping[str
         for case in cases:
             if training_case := by_recording.get(case.recording):
                 raise DataError(
-                    f"The training case {training_case.case_id!r} and the {split} case {case.case_id!r} are the same recording, "
-                    "and no training case has a patient of its own. List each recording in only one split."
+                    f"The training case {training_case.case_id!r} and the {split} case {case.case_id!r} are the same "
+                    "recording, and no training case has a patient of its own. List each recording in only one split."
                 )
 
 

@@ -47,7 +47,7 @@ class _MatchedVideos(NamedTuple):
     Attributes:
         videos: the index.
         namesake_ids: ids of the extra videos whose patient id occurs in the data set.
-        same_name_ids: ids of the extra videos that have no patient id, and the name of a patient or video of the data set.
+        same_name_ids: ids of the extra videos without a patient id, named like a patient or video of the data set.
     """
 
     videos: Index
@@ -278,8 +278,9 @@ def _warn_of_hidden_patients(videos: Sequence[Case], held_out: Sequence[Case]) -
     if not num_unmatchable or not held_out:
         return []
     return [
-        f"{counted(num_unmatchable, 'unlabelled video')} cannot be matched with the validation and test patients: if any shows "
-        "one of these, the result is too optimistic. Name all patients in the column group_id of a manifest"
+        f"{counted(num_unmatchable, 'unlabelled video')} cannot be matched with the validation and test patients: "
+        "if any shows one of these, the result is too optimistic. Name all patients in the column group_id of a "
+        "manifest"
     ]
 
 
