@@ -177,14 +177,14 @@ class MaskScanner:
     def __init__(self, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
         self.cases = cases
         self.outputs = outputs
-        self.masks = find_mask_output(outputs)
+        self.mask_output = find_mask_output(outputs)
         self.unread_cases: dict[str, Case] = {}
         # For each case: its content if that is cached, else the key under which `scan` will cache it.
         self._contents_or_keys: list[CaseContent | str] = []
-        if self.masks is None:
+        if self.mask_output is None:
             return
         for case in cases:
-            self._contents_or_keys.append(self._look_up_or_queue(case, self.masks))
+            self._contents_or_keys.append(self._look_up_or_queue(case, self.mask_output))
 
     def _look_up_or_queue(self, case: Case, output: OutputSpec) -> CaseContent | str:
         """Return a case's cached content. Otherwise return its cache key, and queue its masks for reading."""
@@ -201,11 +201,11 @@ class MaskScanner:
     def scan(self) -> Iterator[CaseContent]:
         """Yield the content of each case, in order."""
         classes_by_case = _iterate_target_classes(self.cases, self.outputs)
-        if self.masks is None:
+        if self.mask_output is None:
             yield from map(functools.cache(CaseContent), classes_by_case)
             return
-        class_names = task_of(self.masks).classes(self.masks)
-        add_classes = _build_class_adder(self.masks)
+        class_names = task_of(self.mask_output).classes(self.mask_output)
+        add_classes = _build_class_adder(self.mask_output)
         unread_keys = set(self.unread_cases)
         map_cases = read_in_parallel if len(unread_keys) > 1 else map
         scans = map_cases(lambda case: _scan_masks(case, class_names), list(self.unread_cases.values()))

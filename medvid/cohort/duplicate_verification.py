@@ -18,7 +18,7 @@ override a listed patient id only if they are much closer to each other than to 
 
 import functools
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -86,11 +86,11 @@ class VerifiedCopies(NamedTuple):
 
     Attributes:
         pairs: indices of cases, the lower first, that connect all copies of a recording.
-        misleading: indices of the cases whose thumbnails cannot be told from those of another subject.
+        ambiguous_indices: indices of the cases whose thumbnails cannot be told from those of another subject.
     """
 
     pairs: list[tuple[int, int]]
-    misleading: set[int]
+    ambiguous_indices: set[int]
 
 
 def find_copied_cases(cases: Sequence[Case], has_given_ids: Sequence[bool]) -> VerifiedCopies:
@@ -109,32 +109,45 @@ def find_copied_cases(cases: Sequence[Case], has_given_ids: Sequence[bool]) -> V
         for pair in candidates
         if fixed_camera_indices.intersection(pair) or all(has_given_ids[index] for index in pair)
     ]
-    refuted: set[tuple[int, int]] = set()
-    misleading: set[int] = set()
-    refutations: Counter[int] = Counter()
+    refuted_pairs, ambiguous_indices = _refute_pairs(pairs_to_verify, cases, common_scenes)
+    return VerifiedCopies([pair for pair in candidates if pair not in refuted_pairs], ambiguous_indices)
+
+
+def _refute_pairs(
+    pairs: Sequence[tuple[int, int]], cases: Sequence[Case], common_scene_indices: Collection[int]
+) -> tuple[set[tuple[int, int]], set[int]]:
+    """Compare the frames of candidate pairs, the most similar first.
+
+    Returns:
+        The pairs that show two subjects, and the indices of the cases whose thumbnails alone would not reveal that.
+    """
+    refuted_pairs: set[tuple[int, int]] = set()
+    ambiguous_indices: set[int] = set()
+    refutation_counts: Counter[int] = Counter()
     distances = {
-        (first, second): _measure_distance(sketches[first], sketches[second]) for first, second in pairs_to_verify
+        (first, second): _measure_distance(cases[first].sketch, cases[second].sketch) for first, second in pairs
     }
-    for first, second in sorted(pairs_to_verify, key=distances.__getitem__):
-        if refutations[second] >= _MAX_REFUTATIONS:
-            refuted.add((first, second))
-        elif _files_show_two_subjects(cases[first], cases[second], first in common_scenes or second in common_scenes):
-            refuted.add((first, second))
-            refutations[second] += 1
-            if not _sketches_show_two_subjects(sketches[first], sketches[second]):
-                misleading.update((first, second))
-    return VerifiedCopies([pair for pair in candidates if pair not in refuted], misleading)
+    for first, second in sorted(pairs, key=distances.__getitem__):
+        is_common_scene = first in common_scene_indices or second in common_scene_indices
+        if refutation_counts[second] >= _MAX_REFUTATIONS:
+            refuted_pairs.add((first, second))
+        elif _files_show_two_subjects(cases[first], cases[second], is_common_scene):
+            refuted_pairs.add((first, second))
+            refutation_counts[second] += 1
+            if not _sketches_show_two_subjects(cases[first].sketch, cases[second].sketch):
+                ambiguous_indices.update((first, second))
+    return refuted_pairs, ambiguous_indices
 
 
 def find_copied_sketches(
-    earlier: Sequence[str], later: Sequence[Case], has_given_ids: Sequence[bool]
+    stored_sketches: Sequence[str], new_cases: Sequence[Case], has_given_ids: Sequence[bool]
 ) -> list[tuple[int, int]]:
-    """Return (index in ``earlier``, index in ``later``) for each copy, when only sketches of the earlier files exist.
+    """Return (index in ``stored_sketches``, index in ``new_cases``) for each copy, using only thumbnails.
 
-    ``has_given_ids`` marks the later cases whose group is a real patient id.
+    ``has_given_ids`` marks the new cases whose group is a real patient id.
     """
-    sketches = [*earlier, *(case.sketch for case in later)]
-    candidates = [(first, second) for first, second in find_copies(sketches) if first < len(earlier) <= second]
+    sketches = [*stored_sketches, *(case.sketch for case in new_cases)]
+    candidates = [(first, second) for first, second in find_copies(sketches) if first < len(stored_sketches) <= second]
     common_scenes = find_common_scenes(sketches) if candidates else {}
     fixed_camera_indices = [index for index, fraction in common_scenes.items() if fraction >= _FIXED_CAMERA_FRACTION]
     sampling_step = 1 + len(fixed_camera_indices) // _SCENE_SAMPLE_SIZE
@@ -142,17 +155,18 @@ def find_copied_sketches(
 
     def is_copy(first: int, second: int) -> bool:
         is_common_scene = first in common_scenes or second in common_scenes
-        has_given_id = has_given_ids[second - len(earlier)]
+        has_given_id = has_given_ids[second - len(stored_sketches)]
         if not is_common_scene and not has_given_id:
             return True
-        if _sketches_show_two_subjects(sketches[first], sketches[second], may_have_marks=not is_common_scene):
+        if _sketches_show_two_subjects(sketches[first], sketches[second], may_have_overlays=not is_common_scene):
             return False
         scenes = [probes[0] for index, probes in scene_probes.items() if index not in (first, second)]
-        if has_given_id and common_scenes.get(first, 0) >= _FIXED_CAMERA_FRACTION and scenes:
-            return _share_a_subject(sketches[first], sketches[second], np.stack(scenes))
+        is_fixed_camera = common_scenes.get(first, 0) >= _FIXED_CAMERA_FRACTION
+        if has_given_id and is_fixed_camera and scenes:
+            return _show_same_foreground(sketches[first], sketches[second], np.stack(scenes))
         return True
 
-    return [(first, second - len(earlier)) for first, second in candidates if is_copy(first, second)]
+    return [(first, second - len(stored_sketches)) for first, second in candidates if is_copy(first, second)]
 
 
 def _get_probes(sketch: str) -> Array:
@@ -163,32 +177,34 @@ def _get_probes(sketch: str) -> Array:
 def _measure_distance(sketch: str, other_sketch: str) -> float:
     """Return how far the probes of one sketch are from the frames of the other."""
     return min(
-        _measure_peak(_get_probes(first), decode_sketch(second))
+        _measure_peak_difference(_get_probes(first), decode_sketch(second))
         for first, second in ((sketch, other_sketch), (other_sketch, sketch))
     )
 
 
-def _measure_peak(probes: Array, frames: Array) -> float:
+def _measure_peak_difference(probes: Array, frames: Array) -> float:
     """Return the largest difference between some probes and the frames nearest to them."""
     probes, nearest = _match_probes(probes, frames)
     return float(np.abs(probes - nearest).max())
 
 
-def _share_a_subject(sketch: str, other_sketch: str, scenes: Array) -> bool:
+def _show_same_foreground(sketch: str, other_sketch: str, scenes: Array) -> bool:
     """Whether two sketches agree on something that is not in their scene, given thumbnails [N,H,W] of other cases."""
     probes = _get_probes(sketch)
     matched_scenes = np.concatenate([_match_probes(probes[:1], scene[None])[1] for scene in scenes])
     nearest = np.argsort(np.square(matched_scenes - probes[0]).sum((1, 2)))[:_SCENE_NEIGHBOURS]
     empty_scene = np.median(matched_scenes[nearest], axis=0, keepdims=True)
-    return _SCENE_DISTANCE_RATIO * _measure_distance(sketch, other_sketch) < _measure_peak(probes, empty_scene)
+    return _SCENE_DISTANCE_RATIO * _measure_distance(sketch, other_sketch) < _measure_peak_difference(
+        probes, empty_scene
+    )
 
 
-def _sketches_show_two_subjects(sketch: str, other_sketch: str, may_have_marks: bool = False) -> bool:
-    """Whether the thumbnails of a candidate pair show two subjects. ``may_have_marks`` tolerates overlays."""
+def _sketches_show_two_subjects(sketch: str, other_sketch: str, may_have_overlays: bool = False) -> bool:
+    """Whether the thumbnails of a candidate pair show two subjects. ``may_have_overlays`` tolerates overlays."""
 
     def differ(probes: Array, frames: Array) -> bool:
         differences = _find_differences(probes, frames, _THUMBNAIL_SCALE)
-        if may_have_marks:
+        if may_have_overlays:
             return differences.has_motion or bool(differences.brighter.any() and differences.darker.any())
         return differences.has_motion or bool(differences.brighter.any() or differences.darker.any())
 
@@ -206,7 +222,7 @@ def _files_show_two_subjects(first: Case, second: Case, is_common_scene: bool) -
         stroke = 0 if is_common_scene else round(_MAX_STROKE_FRACTION * max(height, width))
         probes, frames = _read_grey(first, height, width)
         other_probes, other_frames = _read_grey(second, height, width)
-        differ = functools.partial(_differ_in_a_spot, stroke=stroke)
+        differ = functools.partial(_differ_locally, stroke=stroke)
         return differ(probes, other_frames) and differ(other_probes, frames)  # either may be a part of the other
 
     query = (
@@ -242,7 +258,7 @@ def _match_probes(probes: Array, frames: Array) -> tuple[Array, Array]:
     return probes, np.stack(nearest)
 
 
-def _differ_in_a_spot(probes: Array, frames: Array, stroke: int) -> bool:
+def _differ_locally(probes: Array, frames: Array, stroke: int) -> bool:
     """Whether probes [T,H,W] show a subject that the nearest frames lack. Marks of ``stroke`` pixels may differ."""
     from scipy import ndimage
 

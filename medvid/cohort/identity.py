@@ -309,9 +309,9 @@ def _merge_near_copies(index: Index) -> Index:
     sketches = sketch_cases(index.cases)
     cases = tuple(replace_fields(case, sketch=sketch) for case, sketch in zip(index.cases, sketches, strict=True))
     copies = find_copied_cases(cases, list(map(has_patient_id, cases)))
-    if copies.misleading:  # these sketches would also match unrelated subjects in another data set
+    if copies.ambiguous_indices:  # these sketches would also match unrelated subjects in another data set
         cases = tuple(
-            replace_fields(case, sketch="") if position in copies.misleading else case
+            replace_fields(case, sketch="") if position in copies.ambiguous_indices else case
             for position, case in enumerate(cases)
         )
     pairs = ((cases[first], cases[second]) for first, second in copies.pairs)

@@ -141,12 +141,12 @@ def _replace_longest(
     """
     chunks = []
     position = 0
-    for first in _list_match_positions(start_pattern, text):
-        if first < position:
+    for start in _list_match_positions(start_pattern, text):
+        if start < position:
             continue
-        for end in sorted(list_ends(first), reverse=True):
-            if (substitute := find_substitute(first, end)) is not None:
-                chunks += [text[position:first], substitute]
+        for end in sorted(list_ends(start), reverse=True):
+            if (substitute := find_substitute(start, end)) is not None:
+                chunks += [text[position:start], substitute]
                 position = end
                 break
     return "".join([*chunks, text[position:]])

@@ -13,7 +13,7 @@ from medvid_core.tasks.scored_case import ScoredCase
 NUM_CASES = 12
 NUM_FRAMES = 32
 
-Truth = Floats
+GroundTruth = Floats
 """The ground truth of a case: a class or grade [], labels [K], numbers [D], frame labels [T], or points [T,K,2]."""
 
 
@@ -42,7 +42,7 @@ def make_random_cases(output: OutputSpec, seed: int) -> list[ScoredCase]:
     """Return the same cases, predicted at random."""
     rng = np.random.default_rng(seed)
 
-    def sample_prediction(truth: Truth, case_index: int) -> Floats:
+    def sample_prediction(truth: GroundTruth, case_index: int) -> Floats:
         shape = _make_certain_prediction(output, truth).shape
         if output.task in ("regression", "points"):
             return rng.uniform(20.0, 80.0, shape)
@@ -59,7 +59,7 @@ def make_unannotated_cases(output: OutputSpec) -> list[ScoredCase]:
     return [replace(case, true={}, true_frames={}) for case in make_random_cases(output, 99)[:2]]
 
 
-def _make_cases(output: OutputSpec, predict: Callable[[Truth, int], Floats]) -> list[ScoredCase]:
+def _make_cases(output: OutputSpec, predict: Callable[[GroundTruth, int], Floats]) -> list[ScoredCase]:
     cases = []
     for case_index in range(NUM_CASES):
         truth = _make_truth(output, case_index)
@@ -86,7 +86,7 @@ def _make_cases(output: OutputSpec, predict: Callable[[Truth, int], Floats]) -> 
     return cases
 
 
-def _make_truth(output: OutputSpec, case_index: int) -> Truth:
+def _make_truth(output: OutputSpec, case_index: int) -> GroundTruth:
     num_classes = len(output.classes)
     if output.task == "multilabel":
         return np.array([float((case_index // (k + 1)) % 2) for k in range(num_classes)])
@@ -106,7 +106,7 @@ def _make_truth(output: OutputSpec, case_index: int) -> Truth:
     return np.array(float(case_index % num_classes))
 
 
-def _make_wrong_labels(output: OutputSpec, truth: Truth, case_index: int) -> Truth:
+def _make_wrong_labels(output: OutputSpec, truth: GroundTruth, case_index: int) -> GroundTruth:
     if output.task == "regression":
         return _make_truth(output, case_index * 5 + 3)
     if output.task == "points":  # turned and stretched, so that distances and angles are wrong, too
@@ -120,7 +120,7 @@ def _make_wrong_labels(output: OutputSpec, truth: Truth, case_index: int) -> Tru
     return 1 - truth
 
 
-def _make_certain_prediction(output: OutputSpec, truth: Truth) -> Floats:
+def _make_certain_prediction(output: OutputSpec, truth: GroundTruth) -> Floats:
     """Return the prediction that gives this truth with certainty."""
     if output.task in ("classification", "frame_classification", "instants"):
         return np.asarray(truth[..., None] == np.arange(len(output.classes)), np.float64)

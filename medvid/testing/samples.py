@@ -277,19 +277,19 @@ class ModelUnderTest:
         return self.provided.spec
 
     @cached_property
-    def composed(self) -> ResolvedConfig:
+    def resolved(self) -> ResolvedConfig:
         """The configuration of a run on the tiny preset."""
         return resolve_config(self.registry, self.provided.full_name, overrides=TINY_OVERRIDES)
 
     @property
     def frames(self) -> int:
         """Clip length of the tiny preset."""
-        return self.composed.config.clip.frames
+        return self.resolved.config.clip.frames
 
     @property
     def size(self) -> tuple[int, int]:
         """Height and width of the tiny preset."""
-        return self.composed.config.clip.size
+        return self.resolved.config.clip.size
 
     def build(self, seed: int = 0) -> nn.Module:
         """Build the network from a seed, in evaluation mode."""
@@ -304,7 +304,7 @@ class ModelUnderTest:
         num_real_frames: int | None = None,
     ) -> Batch:
         """Make a batch of different clips."""
-        spec = resolve_clip_spec(self.spec, self.composed.config.model.config)
+        spec = resolve_clip_spec(self.spec, self.resolved.config.model.config)
         steps = plan_steps(
             self.registry, spec.streams, (*SYNTHETIC_STREAMS, *list_tabular_streams(self.registry, spec.streams))
         )
@@ -316,7 +316,7 @@ class ModelUnderTest:
 
     def loss(self) -> Loss:
         """Build its recipe's loss."""
-        loss: Loss = resolve(self.composed.loss.build)(self.composed.config.loss.config, (self.output,))
+        loss: Loss = resolve(self.resolved.loss.build)(self.resolved.config.loss.config, (self.output,))
         return loss
 
 

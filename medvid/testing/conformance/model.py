@@ -62,8 +62,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def _build_loss(model: ModelUnderTest) -> Loss:
-    if model.output.task not in model.composed.loss.tasks:
-        pytest.skip(f"the recipe's loss {model.composed.loss.name!r} is not made for {model.output.task}")
+    if model.output.task not in model.resolved.loss.tasks:
+        pytest.skip(f"the recipe's loss {model.resolved.loss.name!r} is not made for {model.output.task}")
     return model.loss()
 
 
