@@ -85,7 +85,7 @@ def split_cases(
     # Each case's split, as an index into `SPLIT_NAMES`. A case without a predefined split starts in training.
     assignment = np.array([SPLIT_NAMES.index(case.split or "train") for case in ordered], np.int8)
     fractions = _choose_sampling_fractions(config, is_predefined, has_validation=SPLIT_NAMES.index("val") in assignment)
-    if any(fractions.values()):
+    if ordered and any(fractions.values()):
         pool = PatientPool.from_cases(ordered, outputs, case_contents, config)
         constraints = _find_constraints(ordered, config, model_labelled, seen_ids, earlier_test_ids)
         assignment = _sample_splits(pool, assignment, fractions, constraints)

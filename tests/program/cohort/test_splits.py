@@ -8,12 +8,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from medvid.cohort.contents import CaseContent
+from medvid.cohort.index import index_data, open_data
 from medvid.cohort.split_data import find_classes
 from medvid.cohort.splits import describe_missing_classes, has_patient_overlap, restore_splits, split_cases
 from medvid.runs.flaws import collect_flaws
+from medvid.settings.composition import resolve_config
 from medvid.settings.split import SplitConfig
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
+from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec
 
 
@@ -300,3 +303,12 @@ def test_one_label_too_many_in_a_small_cohort_is_told():
         "or hold nobody out (split.test=0 split.val=0)"
     )
     assert told(cases, split_cases(cases, SplitConfig(val=0, test=0), outputs=(SIGNS,)), (SIGNS,)) == []
+
+
+def test_a_sampled_split_of_only_skipped_cases_is_refused_with_the_reason():
+    resolved = resolve_config(registry(), "unet", overrides=["preset=tiny"])
+    index = index_data(resolved)
+    cases = tuple(replace(indexed_case, split=None) for indexed_case in index.cases)
+    skipped = {skipped_case.case_id: "the file is damaged" for skipped_case in cases}
+    with pytest.raises(DataError, match="the file is damaged"):
+        open_data(resolved, replace(index, cases=cases, skipped=skipped))
