@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from medvid.cohort.contents import MAX_SCANNED_MASKS, CaseContent
 from medvid.cohort.folds import Folds, split_by_file
@@ -28,7 +29,7 @@ from medvid.runs.flaws import Flaw
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import NO_PREPROCESSOR
 from medvid.settings.split import SplitConfig
-from medvid_core.arrays import Bools, Integers
+from medvid_core.arrays import Bools
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note
@@ -150,8 +151,8 @@ def _find_constraints(
 
 
 def _sample_splits(
-    pool: PatientPool, assignment: Integers, fractions: Mapping[str, float], constraints: _SamplingConstraints
-) -> Integers:
+    pool: PatientPool, assignment: NDArray[np.int8], fractions: Mapping[str, float], constraints: _SamplingConstraints
+) -> NDArray[np.int8]:
     """Return the split index of each case, [N], after each split in ``fractions`` is sampled from training."""
     assignment = assignment.copy()
     for seed_offset, (split, fraction) in enumerate(fractions.items()):

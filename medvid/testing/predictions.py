@@ -96,7 +96,7 @@ def _make_truth(output: OutputSpec, case_index: int) -> GroundTruth:
     if output.task == "points":
         x = [20.0 + frames + 5 * point for point in range(num_classes)]  # [K,T]
         y = np.full((num_classes, NUM_FRAMES), 30.0 + case_index)
-        return np.stack([x, y], axis=1).transpose(2, 0, 1)
+        return np.array([x, y], np.float64).transpose(2, 1, 0)  # [2,K,T] → [T,K,2]
     if output.task == "frame_classification":
         return ((frames // 6 + case_index) % num_classes).astype(np.float64)
     if output.task == "instants":
