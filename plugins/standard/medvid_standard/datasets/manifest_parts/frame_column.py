@@ -24,7 +24,7 @@ from medvid_standard.datasets.manifest_parts.class_names import find_frame_class
 from medvid_standard.datasets.manifest_parts.events.files import is_table_path
 from medvid_standard.datasets.manifest_parts.events.marks import (
     BACKGROUND,
-    OVERRUN_S,
+    MAX_OVERRUN_S,
     UNKNOWN,
     Track,
     convert_track_to_marks,
@@ -157,7 +157,7 @@ class _CellReader:
             value for column in table.time_points for value in column.values() if isinstance(value, int | float)
         ]
         longest_s = max(video.clip.frames / (video.clip.fps or math.inf) for video in videos)
-        fits_as_seconds = positions and 0 < max(positions) <= longest_s + OVERRUN_S
+        fits_as_seconds = positions and 0 < max(positions) <= longest_s + MAX_OVERRUN_S
         if header and "frame" not in table.found and fits_as_seconds:
             # The type of a position is its unit: int for frames, float for seconds.
             self._tables_by_unit[header, type(positions[0])] = table.path

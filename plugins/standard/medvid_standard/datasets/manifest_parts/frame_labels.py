@@ -14,7 +14,12 @@ from medvid_core.data.cases import Case
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
-from medvid_standard.datasets.manifest_parts.events.marks import OVERRUN_S, Track, convert_track_to_marks, paint_frames
+from medvid_standard.datasets.manifest_parts.events.marks import (
+    MAX_OVERRUN_S,
+    Track,
+    convert_track_to_marks,
+    paint_frames,
+)
 from medvid_standard.datasets.manifest_parts.events.spans import parse_spans
 
 _DATE = re.compile(r"\d{4}-\d\d-\d\d|\d\d?[./]\d\d?[./]\d{2,4}|\d\d?[-. ]+[^\W\d]{3}|[^\W\d]{3}[- ]\d\d")
@@ -78,7 +83,8 @@ def check_label_units(cases: Sequence[Case]) -> tuple[Note, ...]:
             if labelled.size:
                 extents.append(_LabelExtent(int(labelled[0]), int(labelled[-1]), case.frames, case.fps or 1.0))
         fit_as_seconds = all(
-            extent.fps >= _MIN_FPS and extent.last <= extent.num_frames / extent.fps + OVERRUN_S for extent in extents
+            extent.fps >= _MIN_FPS and extent.last <= extent.num_frames / extent.fps + MAX_OVERRUN_S
+            for extent in extents
         )
         has_evidence = any(extent.last > 1 and extent.num_frames >= _MIN_DURATION_S * extent.fps for extent in extents)
         if fit_as_seconds and has_evidence:

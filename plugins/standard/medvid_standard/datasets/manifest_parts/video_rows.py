@@ -27,7 +27,7 @@ from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note
 from medvid_standard.datasets.manifest_parts.events.files import group_rows
-from medvid_standard.datasets.manifest_parts.events.marks import OVERRUN_S, UNKNOWN, Track, list_times
+from medvid_standard.datasets.manifest_parts.events.marks import MAX_OVERRUN_S, UNKNOWN, Track, list_times
 from medvid_standard.datasets.manifest_parts.events.spans import Span, is_image_name
 from medvid_standard.datasets.manifest_parts.events.table_formats import TimeTable, list_other_columns, read_tracks
 from medvid_standard.datasets.manifest_parts.labels import LabelConfig
@@ -261,7 +261,7 @@ def _compare_recordings(table: Table, video: Video) -> None:
     """Warn if the table gives another duration or frame rate than the video has."""
     if not (fps := video.clip.fps):
         return
-    for column, actual, margin in (("media duration", video.clip.frames / fps, OVERRUN_S), ("fps", fps, 0.0)):
+    for column, actual, margin in (("media duration", video.clip.frames / fps, MAX_OVERRUN_S), ("fps", fps, 0.0)):
         tolerance = margin + _RELATIVE_TOLERANCE * actual
         if any(abs(stated - actual) > tolerance for stated in _read_player_values(table, column)):
             video.notes.append(
@@ -288,7 +288,7 @@ def _lay_out_playlist(
             _, duration = list_times(videos_by_name[name][0].clip, location)
             durations.append(duration)
     excess_per_video = (sum(durations) - sum(stated_durations)) / len(names)  # BORIS may not count the last frame
-    if len(durations) < len(names) or abs(excess_per_video) > OVERRUN_S:
+    if len(durations) < len(names) or abs(excess_per_video) > MAX_OVERRUN_S:
         raise DataError(
             f"{location}: the times of this observation run through several videos, {sum(stated_durations):g} s in "
             f"all, but those with marks last {sum(durations):g} s. List all of them, or make an observation for each "

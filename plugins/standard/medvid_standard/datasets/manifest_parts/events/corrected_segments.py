@@ -14,19 +14,22 @@ from typing import NamedTuple
 import numpy as np
 
 from medvid.statistics.segments import find_segments
+from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
-from medvid_standard.datasets.manifest_parts.events.marks import OVERRUN_S, ROUNDING_S, Kind
+from medvid_standard.datasets.manifest_parts.events.marks import MAX_OVERRUN_S, ROUNDING_S, Kind
 from medvid_standard.tables import Table
 
 BORDERS = ("start_frame", "end_frame", "start_s", "end_s")
 _AS_PREDICTED = re.compile(r"frames (\d+) to (\d+)(?: at (\d+\.\d+) to (\d+\.\d+) s)?")
+_DURATION_TOLERANCE_S = 0.01
+_NO_ROW = -1
 
 Cells = Mapping[str, float]
 """The numbers in one row, by the name of their column."""
 
 
-class _Row(NamedTuple):
+class _Segment(NamedTuple):
     """A row's number, the frames that it has now, and those that it was predicted with."""
 
     number: int
@@ -49,90 +52,117 @@ def read_corrected_segments(
     Raises:
         DataError: corrections contradict each other, or do not fit the video.
     """
-    keys = {header: key for key, header in table.found.items()}
-    columns = {name: table.column(keys.get(name, name)) for name in (*BORDERS, "duration_s")}
-    values = {name: column.seconds() if name.endswith("_s") else column.numbers() for name, column in columns.items()}
     labels = table.column("label").texts
-    originals = table.column("as_predicted").texts
-    rows = []
-    for number in labels:
-        cells = {name: column[number] for name, column in values.items() if number in column}
-        try:
-            rows.append(_Row(number, *_read_row(cells, originals.get(number, ""), num_frames, get_times, kind)))
-        except DataError as error:
-            raise DataError(f"{table.path}, row {number}: {error}") from error
-    owners = np.full(num_frames, -1)  # the row that labels each frame; shorter rows are painted over longer ones
-    rows.sort(key=lambda row: -len(row.frames))
-    for number, frames, _ in rows:
-        owners[frames.start : frames.stop] = number
-    for number, frames, predicted in rows:  # a row takes the frames that it has gained from its neighbours
-        owners[frames.start : min(frames.stop, predicted.start)] = number
-        owners[max(frames.start, predicted.stop) : frames.stop] = number
-    # A first or last frame that the user has set must have kept its class; otherwise two corrections conflict.
-    for number, frames, predicted in rows:
-        for frame in (frames[end] for end in (0, -1) if not predicted or frames[end] != predicted[end]):
-            if labels[owners[frame]] != labels[number]:
-                raise DataError(
-                    f"{table.path}: rows {number} and {owners[frame]} overlap, so frame {frame} has two classes. Let "
-                    "one row end where the other starts."
-                )
+    segments = _read_segments(table, num_frames, get_times, kind)
+    segments.sort(key=lambda segment: -len(segment.frames))
+    row_by_frame = _assign_frames(segments, num_frames)
+    _check_corrected_borders(table, segments, row_by_frame)
+
     notes.append("the frame labels were predicted by a model: scores on them mean little unless all rows were checked")
-    if labels.keys() - set(np.unique(owners).tolist()):
-        notes.append("a row of the segments is left out, because corrected rows cover all of its frames")
-    if kind == "phase" and (owners < 0).any():
+    if labels.keys() - set(np.unique(row_by_frame).tolist()):
+        notes.append("a row of the segments is excluded, because corrected rows cover all of its frames")
+    if kind == "phase" and (row_by_frame == _NO_ROW).any():
         notes.append("the corrected segments leave gaps, whose frames are unlabelled")
-    return [
-        (int(number), int(first), int(after) - 1) for number, first, after in zip(*find_segments(owners), strict=True)
-    ]
+    rows, starts, stops = find_segments(row_by_frame)
+    return [(int(row), int(start), int(stop) - 1) for row, start, stop in zip(rows, starts, stops, strict=True)]
+
+
+def _read_segments(
+    table: Table, num_frames: int, get_times: Callable[[], Sequence[float]], kind: Kind
+) -> list[_Segment]:
+    """Return the segment of each row that has a label."""
+    key_by_header = {header: key for key, header in table.found.items()}
+    columns = {name: table.column(key_by_header.get(name, name)) for name in (*BORDERS, "duration_s")}
+    values = {name: column.seconds() if name.endswith("_s") else column.numbers() for name, column in columns.items()}
+    originals = table.column("as_predicted").texts
+    segments = []
+    for row in table.column("label").texts:
+        cells = {name: column[row] for name, column in values.items() if row in column}
+        try:
+            frames, predicted = _read_row(cells, originals.get(row, ""), num_frames, get_times, kind)
+        except DataError as error:
+            raise DataError(f"{table.path}, row {row}: {error}") from error
+        segments.append(_Segment(row, frames, predicted))
+    return segments
+
+
+def _assign_frames(segments: Sequence[_Segment], num_frames: int) -> Array:
+    """Return the row that labels each frame [T]. The segments come longest first, so that shorter ones prevail."""
+    row_by_frame = np.full(num_frames, _NO_ROW)
+    for row, frames, _ in segments:
+        row_by_frame[frames.start : frames.stop] = row
+    for row, frames, predicted in segments:  # a row takes the frames that it has gained from its neighbours
+        row_by_frame[frames.start : min(frames.stop, predicted.start)] = row
+        row_by_frame[max(frames.start, predicted.stop) : frames.stop] = row
+    return row_by_frame
+
+
+def _check_corrected_borders(table: Table, segments: Sequence[_Segment], row_by_frame: Array) -> None:
+    """Raise `DataError` if a first or last frame that the user has set got another class: two corrections conflict."""
+    labels = table.column("label").texts
+    for row, frames, predicted in segments:
+        corrected_borders = [frames[end] for end in (0, -1) if not predicted or frames[end] != predicted[end]]
+        for frame in corrected_borders:
+            if labels[row_by_frame[frame]] != labels[row]:
+                raise DataError(
+                    f"{table.path}: rows {row} and {row_by_frame[frame]} overlap, so frame {frame} has two classes. "
+                    "Let one row end where the other starts."
+                )
 
 
 def _read_row(
-    cells: Cells, text: str, num_frames: int, get_times: Callable[[], Sequence[float]], kind: Kind
+    cells: Cells, as_predicted: str, num_frames: int, get_times: Callable[[], Sequence[float]], kind: Kind
 ) -> tuple[range, range]:
     """Return the frames that a row has now, and those that it was predicted with.
 
-    ``text`` is its cell ``as_predicted``, such as ``frames 0 to 49 at 0.000 to 2.000 s``; empty in an added row.
+    ``as_predicted`` is a cell such as ``frames 0 to 49 at 0.000 to 2.000 s``; it is empty in an added row.
     """
-    match = _AS_PREDICTED.fullmatch(text)
-    if text and not match:
-        raise DataError("as_predicted was changed. Restore or empty this cell, and correct the other columns.")
-    original = {
-        name: float(value) for name, value in zip(BORDERS, match.groups() if match else (), strict=False) if value
-    }
-    predicted = range(int(match[1]), int(match[2]) + 1) if match else range(0)
-    if "end_s" in original:
-        original["duration_s"] = original["end_s"] - original["start_s"]
+    original = _parse_as_predicted(as_predicted)
+    predicted = range(int(original["start_frame"]), int(original["end_frame"]) + 1) if original else range(0)
     changed = {name: value for name, value in cells.items() if abs(value - original.get(name, np.inf)) > ROUNDING_S}
     if "start_s" in original and changed.keys() & {"start_s", "end_s"}:
         _check_frame_rate(original, get_times())
     cells = {**original, **cells}
     first = _find_border("start", cells, changed, get_times)
-    after = first + 1 if kind == "instant" else _find_border("end", cells, changed, get_times)
+    stop = first + 1 if kind == "instant" else _find_border("end", cells, changed, get_times)
     if kind == "instant" and changed and not changed.keys() & {"start_frame", "start_s"}:
         raise DataError("an instant has only one time. Correct start_s or start_frame.")
-    if not 0 <= first < after <= num_frames:
+    if not 0 <= first < stop <= num_frames:
         raise DataError(
-            f"the segment runs from frame {first} to {after - 1}, and the video has frames 0 to {num_frames - 1}. Let "
+            f"the segment runs from frame {first} to {stop - 1}, and the video has frames 0 to {num_frames - 1}. Let "
             "it start before it ends, and within the video."
         )
     if "duration_s" in changed and kind != "instant":
-        # A changed duration moves no border. It must agree with the row's seconds or with its frames, within 0.01 s.
-        stated_duration = cells.get("end_s", np.inf) - cells.get("start_s", 0)
-        if (
-            min(
-                abs(changed["duration_s"] - duration)
-                for duration in (stated_duration, get_times()[after] - get_times()[first])
-            )
-            > 0.01
-        ):
-            raise DataError("duration_s does not fit the start and the end. Correct end_s, and empty duration_s.")
-    return range(first, after), predicted
+        _check_duration(cells, range(first, stop), get_times())
+    return range(first, stop), predicted
+
+
+def _parse_as_predicted(text: str) -> dict[str, float]:
+    """Return the original value of each column that a cell ``as_predicted`` records; none for an empty cell."""
+    if not text:
+        return {}
+    match = _AS_PREDICTED.fullmatch(text)
+    if not match:
+        raise DataError("as_predicted was changed. Restore or empty this cell, and correct the other columns.")
+    original = {name: float(value) for name, value in zip(BORDERS, match.groups(), strict=True) if value}
+    if "end_s" in original:
+        original["duration_s"] = original["end_s"] - original["start_s"]
+    return original
+
+
+def _check_duration(cells: Cells, frames: range, times: Sequence[float]) -> None:
+    """Raise `DataError` unless a changed duration, which moves no border, agrees with the row's seconds or frames."""
+    duration_by_seconds = cells.get("end_s", np.inf) - cells.get("start_s", 0)
+    duration_by_frames = times[frames.stop] - times[frames.start]
+    deviation = min(abs(cells["duration_s"] - duration) for duration in (duration_by_seconds, duration_by_frames))
+    if deviation > _DURATION_TOLERANCE_S:
+        raise DataError("duration_s does not fit the start and the end. Correct end_s, and empty duration_s.")
 
 
 def _check_frame_rate(original: Cells, times: Sequence[float]) -> None:
     """Reject corrected seconds if the prediction was made at another frame rate than the video has now."""
     frame = min(int(original["end_frame"]) + 1, len(times) - 1)
-    if abs(times[frame] - original["end_s"]) > max(OVERRUN_S, times[frame] - times[frame - 1]):
+    if abs(times[frame] - original["end_s"]) > max(MAX_OVERRUN_S, times[frame] - times[frame - 1]):
         raise DataError(
             "its seconds were predicted at another frame rate than the video has now. Give that rate in the manifest's "
             "column fps, or correct the frames instead of the seconds."
@@ -149,7 +179,7 @@ def _find_border(side: str, cells: Cells, changed: Cells, get_times: Callable[[]
     if seconds_column in changed:
         times = get_times()
         time = changed[seconds_column]
-        if not 0 <= time <= times[-1] + OVERRUN_S:
+        if not 0 <= time <= times[-1] + MAX_OVERRUN_S:
             raise DataError(
                 f"{seconds_column} is {time:g} s, but the video lasts {times[-1]:.6g} s. Write seconds, or a time with "
                 "its hours, such as 0:01:30."

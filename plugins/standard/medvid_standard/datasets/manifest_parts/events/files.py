@@ -57,7 +57,7 @@ COLUMNS: dict[str, Sequence[str]] = {
     "fps": ("fps (frame/s)",),
 }
 _NO_HEADER_ERROR = (
-    "has no header, and its columns and their unit cannot be told. Add a first line with names such as frame and "
+    "has no header, so its columns and their unit are unknown. Add a first line with names such as frame and "
     "label, or start_frame, end_frame and label. For times, write start_s and end_s, or start_ms and end_ms."
 )
 _TIME_NAMES = [name for key in ("frame", "start", "time") for name in (key, *COLUMNS[key])]
@@ -131,21 +131,26 @@ def _open_without_header(path: Path) -> Table | None:
             if "".join(lines[-1][1]).count(separator) > 1:  # decimal commas were mistaken for separators
                 lines = split_lines(path, decode(path, path.read_bytes(), []), separator)
     # Rows of ELAN have at least three cells (begin, end and annotation), among them a time.
-    wide = [(number, cells) for number, cells in lines if sum(map(bool, cells)) > 2]
-    if wide and all(any(map(_TIME.fullmatch, cells)) for _, cells in wide):
-        return _read_headerless_elan(path, wide, notes)
-    return _read_label_lines(path, lines, notes) if lines and not any(any(cells[1:]) for _, cells in lines) else None
+    wide_lines = [(number, cells) for number, cells in lines if sum(map(bool, cells)) > 2]
+    if wide_lines and all(any(map(_TIME.fullmatch, cells)) for _, cells in wide_lines):
+        return _read_headerless_elan(path, wide_lines, notes)
+    has_one_column = lines and not any(any(cells[1:]) for _, cells in lines)
+    return _read_label_lines(path, lines, notes) if has_one_column else None
 
 
 def _read_label_lines(path: Path, lines: Sequence[Line], notes: list[Note]) -> Table:
     """Read one label on each line, as MS-TCN does. An empty line is a frame too."""
-    if len({cells[0] for _, cells in lines if re.match(r"[\d.:-]+ ", cells[0])}) == len(lines):
-        raise DataError(f"{path} {_NO_HEADER_ERROR}")  # spaces separate the labels from their frames
+    numbered_lines = {cells[0] for _, cells in lines if re.match(r"[\d.:-]+ ", cells[0])}  # such as "12 walk"
+    if len(numbered_lines) == len(lines):
+        raise DataError(f"{path} {_NO_HEADER_ERROR}")
     labels = {number: cells[0] for number, cells in lines if cells[0] not in UNKNOWN}
-    number, (first, *_) = lines[0]
-    is_header = Header([first]).matches(["label", *COLUMNS["label"]]) and list(labels.values()).count(first) == 1
-    numbers = range(number + 1 if is_header else 1, lines[-1][0] + 1)
-    return Table(path, ["label"], {"label": "label"}, [(row, {"label": labels.get(row, "")}) for row in numbers], notes)
+    first_number, (first_text, *_) = lines[0]
+    last_number, _ = lines[-1]
+    is_column_name = Header([first_text]).matches(["label", *COLUMNS["label"]])
+    has_header = is_column_name and list(labels.values()).count(first_text) == 1
+    first_row = first_number + 1 if has_header else 1
+    rows = [(row, {"label": labels.get(row, "")}) for row in range(first_row, last_number + 1)]
+    return Table(path, ["label"], {"label": "label"}, rows, notes)
 
 
 def _read_headerless_elan(path: Path, lines: Sequence[Line], notes: list[Note]) -> Table:
@@ -156,15 +161,17 @@ def _read_headerless_elan(path: Path, lines: Sequence[Line], notes: list[Note]) 
     columns = list(itertools.zip_longest(*(cells for _, cells in lines), fillvalue=""))
     # Positions of columns: the last before the file name (.eaf), those of times, and those of times such as 00:01:30.
     # ``borders`` are begin, end and perhaps duration, in one of the formats.
-    last = max(position for position, column in enumerate(columns) if not column[0].endswith(".eaf"))
-    times = [position for position, column in enumerate(columns[:last]) if all(map(_TIME.fullmatch, column))]
-    clocks = [position for position in times if columns[position][0].count(":") in (1, 2)]
-    borders = clocks or times
+    last_position = max(position for position, column in enumerate(columns) if not column[0].endswith(".eaf"))
+    time_positions = [
+        position for position, column in enumerate(columns[:last_position]) if all(map(_TIME.fullmatch, column))
+    ]
+    clock_positions = [position for position in time_positions if columns[position][0].count(":") in (1, 2)]
+    borders = clock_positions or time_positions
     if len(borders) not in (2, 3) or borders[0] > 2 or all(map(str.isdecimal, columns[borders[0]])):
         raise DataError(f"{path} {_NO_HEADER_ERROR}")
     positions = dict(zip(("tier", "subject"), range(borders[0]), strict=False))
     # Each time takes as many columns as it has formats, so the label lies that far after the last of ``borders``.
-    positions |= {"start": borders[0], "end": borders[1], "label": min(2 * borders[-1] - borders[-2], last)}
+    positions |= {"start": borders[0], "end": borders[1], "label": min(2 * borders[-1] - borders[-2], last_position)}
     if columns[-1][0].endswith(".eaf"):
         positions["video"] = len(columns) - 1
     rows = [

@@ -27,11 +27,16 @@ from medvid_standard.datasets.manifest_parts.events.spans import Span, Timecode
 
 BACKGROUND = "background"
 UNKNOWN = "?"
-OVERRUN_S = 1.0  # the end of a video is often rounded up to a whole second
+MAX_OVERRUN_S = 1.0  # the end of a video is often rounded up to a whole second
 SLACK_FRAMES = 2  # tools count and round differently
 ROUNDING_S = 0.0006  # times are written to the millisecond
 _SLIP_WARNING = (
     "ranges overlap in one frame or two, where one ends and the next starts: these frames get the next label"
+)
+_REPEATED_LABEL_NOTE = Remark("note", "ranges or rows overlap, so some frames are given the same label twice")
+_NESTED_WARNING = (
+    "ranges overlap where one lies inside another: its frames get the label of the inner one. If both happen at once, "
+    "set dataset.unmarked=background"
 )
 _FRAME_RATE_WARNING = Remark(
     "guess",
@@ -73,29 +78,41 @@ class Mark(NamedTuple):
 
 def convert_track_to_marks(track: Track, clip: CineInfo, location: str, notes: list[Note]) -> list[Mark]:
     """Return the sorted marks of a track. Raises `DataError` if they do not fit the clip."""
-    spans, kind, tier = track
-    if kind == "start":
+    spans = track.spans
+    if track.kind == "start":
         spans = _extend_starts(spans, clip, location)
-    if kind == "line":
-        if abs(len(spans) - clip.frames) > SLACK_FRAMES:
-            raise DataError(
-                f"{location}: there are {len(spans)} lines of labels, but the clip has {clip.frames} frames. If they "
-                "were made at another frame rate, give the table the columns time and label."
-            )
-        if len(spans) != clip.frames:
-            notes.append("the lines of labels are not quite as many as the frames: the first line is taken for frame 0")
-        spans = spans[: clip.frames]
+    if track.kind == "line":
+        spans = _fit_lines(spans, clip.frames, location, notes)
     time_spans = [span for span in spans if isinstance(span.start, float)]
-    marks = _convert_time_spans(time_spans, clip, location, notes, keep_brief=kind == "bout") if time_spans else []
-    frame_marks = [_convert_frame_span(span, clip, location) for span in spans if not isinstance(span.start, float)]
+    frame_spans = [span for span in spans if not isinstance(span.start, float)]
+    marks = []
+    if time_spans:
+        marks = _convert_time_spans(time_spans, clip, location, notes, keep_brief=track.kind == "bout")
+    frame_marks = [_convert_frame_span(span, clip, location) for span in frame_spans]
     marks += _fit_ranges(sorted(frame_marks), clip.frames, location, notes)
     notes += _compare_rates(spans, clip)
-    if kind == "flag":  # frames that have no row in a table of binary columns are unknown
+
+    if track.kind == "flag":  # frames that have no row in a table of binary columns are unknown
         marks += [Mark(gap[0], gap[-1], UNKNOWN) for gap in find_gaps(marks, clip.frames)]
     # Join touching marks of one label, but not if any marks overlap: `paint_frames` must then see how they are nested.
-    if kind == "flag" or all(earlier.last < later.first for earlier, later in itertools.pairwise(sorted(marks))):
+    are_disjoint = all(earlier.last < later.first for earlier, later in itertools.pairwise(sorted(marks)))
+    if track.kind == "flag" or are_disjoint:
         marks = join_marks(marks)
-    return sorted(mark._replace(kind=mark.kind if kind == "range" else kind, tier=tier) for mark in marks if mark.name)
+    if track.kind != "range":  # otherwise each mark keeps its own kind, "range" or "single"
+        marks = [mark._replace(kind=track.kind) for mark in marks]
+    return sorted(mark._replace(tier=track.tier) for mark in marks if mark.name)
+
+
+def _fit_lines(spans: list[Span], num_frames: int, location: str, notes: list[Note]) -> list[Span]:
+    """Check that there is about one line of labels for each frame, and drop the surplus."""
+    if abs(len(spans) - num_frames) > SLACK_FRAMES:
+        raise DataError(
+            f"{location}: there are {len(spans)} lines of labels, but the clip has {num_frames} frames. If they "
+            "were made at another frame rate, give the table the columns time and label."
+        )
+    if len(spans) != num_frames:
+        notes.append("the lines of labels are not quite as many as the frames: the first line is taken for frame 0")
+    return spans[:num_frames]
 
 
 def join_marks(marks: Iterable[Mark]) -> list[Mark]:
@@ -142,23 +159,16 @@ def paint_frames(
         enclosing = [outer for outer in enclosing if outer.last >= mark.first]
         while enclosing:
             outer = enclosing[-1]
-            is_inside = mark.last <= outer.last and mark[:2] != outer[:2]  # [:2] is the first and last frame
+            has_same_frames = (mark.first, mark.last) == (outer.first, outer.last)
+            is_inside = mark.last <= outer.last and not has_same_frames
             if values[mark.name] == values[outer.name]:
-                notes.append(Remark("note", "ranges or rows overlap, so some frames are given the same label twice"))
+                notes.append(_REPEATED_LABEL_NOTE)
             elif is_slip(outer, mark):
                 notes.append(_SLIP_WARNING)
             elif is_inside:
-                notes.append(
-                    "ranges overlap where one lies inside another: its frames get the label of the inner one. If both "
-                    "happen at once, set dataset.unmarked=background"
-                )
+                notes.append(_NESTED_WARNING)
             else:
-                raise SettingNeededError(
-                    f"{location}: {outer.shown} and {mark.shown} overlap, so frame {mark.first} has two labels, "
-                    f"{outer.name!r} and {mark.name!r}. Give each frame one label or, if these are actions that happen "
-                    "at once, set dataset.unmarked=background.",
-                    "dataset.unmarked",
-                )
+                raise _make_overlap_error(outer, mark, location)
             if is_inside:
                 break
             enclosing.pop()
@@ -166,6 +176,15 @@ def paint_frames(
         painted[mark.first : mark.last + 1] = [values[mark.name]] * (mark.last + 1 - mark.first)
     notes[:] = dict.fromkeys(notes)  # remove repeated notes from the caller's list
     return tuple(painted)
+
+
+def _make_overlap_error(earlier: Mark, later: Mark, location: str) -> SettingNeededError:
+    return SettingNeededError(
+        f"{location}: {earlier.shown} and {later.shown} overlap, so frame {later.first} has two labels, "
+        f"{earlier.name!r} and {later.name!r}. Give each frame one label or, if these are actions that happen "
+        "at once, set dataset.unmarked=background.",
+        "dataset.unmarked",
+    )
 
 
 def _extend_starts(spans: Sequence[Span], clip: CineInfo, location: str) -> list[Span]:
@@ -205,7 +224,8 @@ def _fit_ranges(spans: list[Mark], num_frames: int, location: str, notes: list[N
         notes.append(_SLIP_WARNING)
     # If every range ends where the next starts, and the last ends one frame past the clip, the annotator wrote
     # half-open ranges throughout. Not so if the first starts at 1: the frames were then probably counted from 1.
-    if len(spans) > 1 and all(shares_end[:-1]) and spans[0].first != 1 and spans[-1].last == num_frames:
+    are_half_open = len(spans) > 1 and all(shares_end[:-1]) and spans[-1].last == num_frames
+    if are_half_open and spans[0].first != 1:
         marks[-1] = marks[-1]._replace(last=num_frames - 1)
     last = max((mark.last for mark in marks), default=0)
     if marks and last >= num_frames:
@@ -248,15 +268,7 @@ def _convert_time_spans(
     for span in spans:
         assert isinstance(span.start, float)
         assert isinstance(span.end, float)
-        if span.end < span.start:
-            raise DataError(f"{location}: {span.shown} ends before it starts. Write the earlier time first.")
-        if not 0 <= span.start <= duration + ROUNDING_S or span.end > duration + OVERRUN_S:
-            fits_as_minutes = span.end % 60 == 0 and 0 < span.end / 60 <= duration + OVERRUN_S
-            advice = " A spreadsheet takes 1:30 for hours and minutes: enter 0:01:30." if fits_as_minutes else ""
-            raise DataError(
-                f"{location}: {span.shown} runs from {span.start:g} to {span.end:g} s, but the clip lasts "
-                f"{duration:.6g} s. Times count from its first frame.{advice}"
-            )
+        _check_times(span.start, span.end, duration, f"{location}: {span.shown}")
         first, after = (bisect.bisect_left(times, time - ROUNDING_S) for time in (span.start, span.end))
         if first < after:
             marks.append(Mark(first, after - 1, span.name, span.shown))
@@ -279,6 +291,19 @@ def _convert_time_spans(
     return marks
 
 
+def _check_times(start_s: float, end_s: float, duration_s: float, subject: str) -> None:
+    """Raise `DataError` if a range of times is reversed, or lies outside a clip of this duration."""
+    if end_s < start_s:
+        raise DataError(f"{subject} ends before it starts. Write the earlier time first.")
+    if not 0 <= start_s <= duration_s + ROUNDING_S or end_s > duration_s + MAX_OVERRUN_S:
+        fits_as_minutes = end_s % 60 == 0 and 0 < end_s / 60 <= duration_s + MAX_OVERRUN_S
+        advice = " A spreadsheet takes 1:30 for hours and minutes: enter 0:01:30." if fits_as_minutes else ""
+        raise DataError(
+            f"{subject} runs from {start_s:g} to {end_s:g} s, but the clip lasts {duration_s:.6g} s. Times count from "
+            f"its first frame.{advice}"
+        )
+
+
 def list_times(clip: CineInfo, subject: str) -> tuple[list[float], float]:
     """Return the seconds from the first frame to each frame, and to the end of the last."""
     if len(clip.times_s) > 1:
@@ -293,18 +318,23 @@ def list_times(clip: CineInfo, subject: str) -> tuple[list[float], float]:
 
 def _compare_rates(spans: Sequence[Span], clip: CineInfo) -> list[Note]:
     """Return a warning if a table's times, whatever their origin, advance faster or slower than the clip's frames."""
-    pairs = [(span.start, span.time) for span in spans if isinstance(span.start, int) and span.time is not None]
-    pairs = [pair for pair in pairs if pair[0] < clip.frames]
-    if not pairs or not (clip.fps or len(clip.times_s) > 1):
+    timed_frames = [(span.start, span.time) for span in spans if isinstance(span.start, int) and span.time is not None]
+    timed_frames = [pair for pair in timed_frames if pair[0] < clip.frames]
+    if not timed_frames or not (clip.fps or len(clip.times_s) > 1):
         return []
-    first, start = min(pairs)
-    last, end = max(pairs)
+    first_frame, first_time = min(timed_frames)
+    last_frame, last_time = max(timed_frames)
     times, duration = list_times(clip, "")
-    elapsed = times[last] - times[first]
+    elapsed_s = times[last_frame] - times[first_frame]
     # Allow for the precision with which the times were written, 2% of drift, and one and a half frames.
-    rounding = next((step for step in (1, 0.1) if all(round(time / step, 6).is_integer() for _, time in pairs)), 0.01)
-    tolerance = 0.02 * elapsed + 1.5 * duration / clip.frames
+    rounding = next(
+        (step for step in (1, 0.1) if all(round(time / step, 6).is_integer() for _, time in timed_frames)), 0.01
+    )
+    tolerance = 0.02 * elapsed_s + 1.5 * duration / clip.frames
     # The unit of the times may be unknown: try seconds, milliseconds, microseconds and nanoseconds.
-    if any(abs((end - start) * unit - elapsed) <= tolerance + rounding * unit for unit in (1, 1e-3, 1e-6, 1e-9)):
+    if any(
+        abs((last_time - first_time) * unit - elapsed_s) <= tolerance + rounding * unit
+        for unit in (1, 1e-3, 1e-6, 1e-9)
+    ):
         return []
     return [_FRAME_RATE_WARNING]

@@ -97,67 +97,93 @@ def _label_tier(
 ) -> list[OutputSpec]:
     """Label the frames for one tier, and return its outputs.
 
-    ``model_outputs`` are those of a trained model, if the videos are new data for one; they then decide what unmarked
+    ``model_outputs`` are those of a trained model, if the videos are new data for one. They then decide what unmarked
     frames mean, and are reused if they have a background and all of the classes. Otherwise the list is empty.
     """
-    kinds = {mark.kind for video in videos for mark in video.marks}
-    instants = {
-        mark.name for video in videos for mark in video.marks if mark.kind == "instant" and unmarked != "unknown"
-    }
-    # Are unmarked frames background? Binary actions always have one. Otherwise the setting decides, then the trained
-    # model, and last the pattern of the marks.
-    if kinds & {"flag", "action"}:
-        has_background = True
-    elif unmarked != "auto":
-        has_background = unmarked == BACKGROUND
-    elif model_outputs:
-        has_background = all(output.classes[0] == BACKGROUND for output in model_outputs)
-        has_background &= "bout" in kinds or not is_rest_marked(videos)
-    else:
-        has_background = infer_background(_select_marks(videos, {"", *classes} - instants))
-    for video in videos:
-        if has_background and all(mark.kind == "single" for mark in video.marks):
-            video.marks = join_marks(video.marks)  # only joined runs distinguish lasting states from instants
-    marks = [mark for video in videos for mark in video.marks]
-    # A class that is marked only on single frames is an instant. That cannot be concluded if a table of binary columns
-    # has many unknown frames, in which the action may have continued.
-    num_unknown_frames = sum(mark.last + 1 - mark.first for mark in marks if mark.kind == "flag" and not mark.name)
-    if has_background and num_unknown_frames <= SLACK_FRAMES * len(videos):
-        events = set(classes) - {BACKGROUND}
-        instants |= {name for name in events if are_single_frames([mark for mark in marks if mark.name == name])}
-
-    states = [name for name in classes if name not in instants]
-    outputs = [output for output in model_outputs if has_background and output.classes[0] == BACKGROUND]
-    # Build outputs from the marks, unless a trained model's outputs already cover all classes.
-    if not {*classes} <= {name for output in outputs for name in output.classes}:
-        state_output = OutputSpec(
-            name=name_output(tier) or FRAME_LABEL, task="frame_classification", classes=tuple(states)
-        )
-        if has_background:
-            outputs = _divide_output(state_output, videos, tier)
-        elif states:
-            outputs = [state_output]
-        else:
-            outputs = []
-        instant_classes = tuple(name for name in classes if name in instants)
-        instant_output = OutputSpec(name=name_output(INSTANT, tier), task="instants", classes=instant_classes)
-        outputs += _divide_output(instant_output, videos, instant_output.name)
-    for output in outputs:
-        is_instant = output.task == "instants"
+    instant_classes: set[str] = set()
+    if unmarked != "unknown":
+        instant_classes = {mark.name for video in videos for mark in video.marks if mark.kind == "instant"}
+    state_names = {"", *classes} - instant_classes  # a mark without a name denotes unknown frames
+    has_background = _decide_background(videos, state_names, unmarked, model_outputs)
+    if has_background:
         for video in videos:
-            if is_instant and video.is_blank and unmarked == "auto":
-                video.notes.append(Remark("note", "a video without marks is unlabelled for instants"))
-            elif video.marks or has_background or is_instant:
-                _paint_video(video, output, has_background or is_instant)
+            if all(mark.kind == "single" for mark in video.marks):
+                video.marks = join_marks(video.marks)  # only joined runs distinguish lasting states from instants
+        instant_classes |= _find_single_frame_classes(videos, classes)
+    states = tuple(name for name in classes if name not in instant_classes)
+    instants = tuple(name for name in classes if name in instant_classes)
+
+    outputs = [output for output in model_outputs if has_background and output.classes[0] == BACKGROUND]
+    model_has_all_classes = set(classes) <= {name for output in outputs for name in output.classes}
+    if not model_has_all_classes:
+        outputs = _make_state_outputs(videos, states, tier, has_background)
+        outputs += _make_instant_outputs(videos, instants, tier)
+    for output in outputs:
+        _fill_targets(videos, output, has_background, unmarked)
     notes += _describe_gaps(videos, outputs, has_background or not states, unmarked)
     return outputs
 
 
+def _decide_background(
+    videos: Sequence[MarkedVideo], state_names: Collection[str], unmarked: str, model_outputs: Sequence[OutputSpec]
+) -> bool:
+    """Return whether unmarked frames are background: by the setting, a trained model, or the marks of states."""
+    kinds = {mark.kind for video in videos for mark in video.marks}
+    if kinds & {"flag", "action"}:  # binary actions always have a background
+        return True
+    if unmarked != "auto":
+        return unmarked == BACKGROUND
+    if model_outputs:
+        model_has_background = all(output.classes[0] == BACKGROUND for output in model_outputs)
+        gaps_may_be_background = "bout" in kinds or not is_rest_marked(videos)
+        return model_has_background and gaps_may_be_background
+    return infer_background(_select_marks(videos, state_names))
+
+
+def _find_single_frame_classes(videos: Sequence[MarkedVideo], classes: Sequence[str]) -> set[str]:
+    """Return the classes that are marked only on single frames, and so are instants.
+
+    There are none if a table of binary columns has many unknown frames, in which an action may have continued.
+    """
+    marks = [mark for video in videos for mark in video.marks]
+    num_unknown_frames = sum(mark.last + 1 - mark.first for mark in marks if mark.kind == "flag" and not mark.name)
+    if num_unknown_frames > SLACK_FRAMES * len(videos):
+        return set()
+    events = set(classes) - {BACKGROUND}
+    return {name for name in events if are_single_frames([mark for mark in marks if mark.name == name])}
+
+
+def _make_state_outputs(
+    videos: Sequence[MarkedVideo], states: tuple[str, ...], tier: str, has_background: bool
+) -> list[OutputSpec]:
+    output = OutputSpec(name=name_output(tier) or FRAME_LABEL, task="frame_classification", classes=states)
+    if has_background:
+        return _add_background_class(output, videos, tier)
+    return [output] if states else []
+
+
+def _make_instant_outputs(videos: Sequence[MarkedVideo], instants: tuple[str, ...], tier: str) -> list[OutputSpec]:
+    output = OutputSpec(name=name_output(INSTANT, tier), task="instants", classes=instants)
+    return _add_background_class(output, videos, output.name)
+
+
+def _fill_targets(videos: Sequence[MarkedVideo], output: OutputSpec, has_background: bool, unmarked: str) -> None:
+    """Store the targets of one output in each video that counts as labelled for it."""
+    is_instant = output.task == "instants"
+    output_has_background = has_background or is_instant
+    for video in videos:
+        if is_instant and video.is_blank and unmarked == "auto":
+            video.notes.append(Remark("note", "a video without marks is unlabelled for instants"))
+        elif video.marks or output_has_background:
+            _paint_video(video, output, output_has_background)
+
+
 def _select_marks(videos: Sequence[MarkedVideo], names: Collection[str]) -> list[MarkedVideo]:
+    """Return copies of the videos that have only the marks with these names."""
     return [replace(video, marks=[mark for mark in video.marks if mark.name in names]) for video in videos]
 
 
-def _divide_output(output: OutputSpec, videos: Sequence[MarkedVideo], prefix: str) -> list[OutputSpec]:
+def _add_background_class(output: OutputSpec, videos: Sequence[MarkedVideo], prefix: str) -> list[OutputSpec]:
     """Put the background before the classes of an output. If they overlap, each gets an output of its own."""
     names = [name for name in output.classes if name.lower() != BACKGROUND]
     videos = _select_marks(videos, names)
@@ -170,7 +196,7 @@ def _paint_video(video: MarkedVideo, output: OutputSpec, has_background: bool) -
     """Store a video's per-frame targets for one output: class indices, or NaN for unlabelled frames."""
     if not video.marks:
         video.notes.append(
-            "a video without marks is background throughout: if nobody has labelled it, leave it out or write ? as its "
+            "a video without marks is background throughout: if nobody has labelled it, exclude it or write ? as its "
             "frame_labels"
         )
     # Class 0 is not painted if it is the background: it is the default, and must not conflict with other marks.

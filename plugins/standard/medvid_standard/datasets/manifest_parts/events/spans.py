@@ -47,6 +47,7 @@ _LABEL_END = re.compile(
     rf"[;\n]|$|[,|] ?(?=(?:{_TIME_POINT}) ?:)|[,| ] ?(?=(?:{_TIME_POINT}){_TO}(?:{_TIME_POINT}) ?:)"
 )
 _NO_SEPARATOR = re.compile(r"[^;,|\n ]")
+_REST_OF_TIME = re.compile(rf"(?:\d\d(?:[:.,]\d+)*{_TO})?\d+:\d\d(?:[-:]|$)")
 
 
 @dataclass(frozen=True)
@@ -60,8 +61,11 @@ class Timecode:
     @classmethod
     def parse(cls, text: str) -> Timecode | None:
         """Read ``01:02:03:04``; None for anything else."""
-        code = _TIMECODE.fullmatch(text)
-        return code and cls(3600 * int(code[1]) + 60 * int(code[2]) + int(code[3]), int(code[5]), code[4] == ";")
+        match = _TIMECODE.fullmatch(text)
+        if match is None:
+            return None
+        hours, minutes, seconds, separator, frame = match.groups()
+        return cls(3600 * int(hours) + 60 * int(minutes) + int(seconds), int(frame), drop=separator == ";")
 
 
 TimePoint = int | float | Timecode
@@ -97,26 +101,27 @@ def parse_spans(text: str, location: str, has_labels: bool) -> list[Span]:
     normalised = "".join(sign if len(sign := normalise_characters(char)) == 1 else char for char in text)
     spans = []
     stop = 0
-    while first := _NO_SEPARATOR.search(normalised, stop):
-        position = first.start()
+    while entry_start := _NO_SEPARATOR.search(normalised, stop):
+        position = entry_start.start()
         patterns = (_LABELLED_RANGE, _LABELLED_TIME_POINT) if has_labels else (_RANGE,)
         match = next(filter(None, (pattern.match(normalised, position) for pattern in patterns)), None)
         if match is None:
             excerpt = re.split("[;\n]", text[position : position + MAX_QUOTED_CHARACTERS])[0]
-            form = "frames and a label such as 10-20:systole" if has_labels else "0, 1, or frames such as 10-20"
+            expected = "frames and a label such as 10-20:systole" if has_labels else "0, 1, or frames such as 10-20"
             raise DataError(
-                f"{location}: {excerpt!r} is not {form}. Frames count from 0, times are written as 0:04-1:30 or "
+                f"{location}: {excerpt!r} is not {expected}. Frames count from 0, times are written as 0:04-1:30 or "
                 "4s-90s, and several are separated by ';'."
             )
-        following = _LABEL_END.search(normalised, match.end()) if has_labels else None
-        stop = following.start() if following else match.end()
-        shown = repr(text[position:stop].strip()[:MAX_QUOTED_CHARACTERS])
-        start, end = _parse_ends(match[1], match[2] or match[1], f"{location}: {shown}")
+        label_end = _LABEL_END.search(normalised, match.end()) if has_labels else None
+        stop = label_end.start() if label_end else match.end()
+        quoted_entry = repr(text[position:stop].strip()[:MAX_QUOTED_CHARACTERS])
+        start, end = _parse_ends(match[1], match[2] or match[1], f"{location}: {quoted_entry}")
         name = text[match.end() : stop].strip()
         # "0:04-1:30" also matches as frame 0 with the label "04-1:30". Reject a label that is the rest of a time.
-        if re.match(rf"(?:\d\d(?:[:.,]\d+)*{_TO})?\d+:\d\d(?:[-:]|$)", normalised[match.end() : stop]) and not match[2]:
-            raise DataError(f"{location}: {shown} looks like times without a label. Write 0:04-1:30:rest.")
-        spans.append(Span(start, end, name, shown))
+        is_rest_of_time = _REST_OF_TIME.match(normalised[match.end() : stop])
+        if is_rest_of_time and not match[2]:
+            raise DataError(f"{location}: {quoted_entry} looks like times without a label. Write 0:04-1:30:rest.")
+        spans.append(Span(start, end, name, quoted_entry))
     return spans
 
 

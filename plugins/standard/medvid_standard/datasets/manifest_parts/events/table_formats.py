@@ -9,7 +9,7 @@ one video. The columns decide the format:
 | label, with frame or time                 | each row labels one frame                    | `_read_spans`    |
 | label alone                               | row n labels frame n                         | `_read_spans`    |
 | label and start                           | a label lasts until the next one starts      | `_read_starts`   |
-| label and a status such as START or STOP  | bouts and instants, as BORIS exports them    | `_read_events`   |
+| label and a status such as START or STOP  | bouts and instants, as BORIS exports them    | `_read_status_rows`   |
 | ELAN's times and a column for each tier   | each filled cell is a range of that tier     | `_read_spans`    |
 | times alone                               | each row is an occurrence of "event"         | `_read_spans`    |
 | a column of 0 and 1 for each action       | the actions of each frame or range           | `_read_flags`    |
@@ -81,22 +81,37 @@ def read_time_table(path: Path) -> TimeTable:
     if _is_predicted(table):
         return table
     _label_by_tier(table)
-    keys = find_time_columns(table.found)
+    time_keys = find_time_columns(table.found)
     # Rows with an empty label are ignored, except in a table of starts, where such a row ends the previous label.
-    rows = [(row, cells) for row, cells in table.rows if cells.get("label") != "" or keys == ("start",)]
-    if keys:
-        table = replace(table, time_points=list(_read_time_points(replace(table, rows=rows), keys)))
+    used_rows = [(row, cells) for row, cells in table.rows if cells.get("label") != "" or time_keys == ("start",)]
+    if time_keys:
+        table = replace(table, time_points=list(_read_time_points(replace(table, rows=used_rows), time_keys)))
     if "label" not in table.found:
-        # A column is an action if all its filled cells are spellings of true or false; any other text gives None.
-        cells = {column.name: set(column.texts.values()) for column in list_other_columns(table)}
-        flags = {name: {_FLAGS.get(id_key(text)) for text in texts} for name, texts in cells.items()}
-        return replace(table, actions={name: False in values for name, values in flags.items() if None not in values})
-    # Find the column of statuses. One with a known name needs a single status; any other, one in most of the rows.
+        return replace(table, actions=_find_action_columns(table))
+    return replace(table, status=_find_status_column(table, len(used_rows)))
+
+
+def _find_action_columns(table: Table) -> dict[str, bool]:
+    """Return the columns whose filled cells all spell true or false, each with whether any of them is false."""
+    texts_by_column = {column.name: set(column.texts.values()) for column in list_other_columns(table)}
+    actions = {}
+    for name, texts in texts_by_column.items():
+        flags = {_FLAGS.get(id_key(text)) for text in texts}  # None for any other text
+        if None not in flags:
+            actions[name] = False in flags
+    return actions
+
+
+def _find_status_column(table: Table, num_rows: int) -> str:
+    """Return the column that holds START, STOP or the like; "" if there is none.
+
+    A column with a known name needs only one such cell, and any other needs them in most of the rows.
+    """
     for name in ("status", *(column.name for column in list_other_columns(table))):
-        count = sum(text.lower() in _STATUSES for text in table.column(name).texts.values())
-        if count > (0 if name == "status" else len(rows) / 2):
-            return replace(table, status=name)
-    return table
+        num_statuses = sum(text.lower() in _STATUSES for text in table.column(name).texts.values())
+        if num_statuses > (0 if name == "status" else num_rows / 2):
+            return name
+    return ""
 
 
 def list_other_columns(table: Table) -> list[TableColumn]:
@@ -123,7 +138,7 @@ def read_cell(text: str, location: str, notes: list[Note]) -> Track:
     """Return the ranges in a cell of ``frame_labels``. Raises `DataError` if it cannot be parsed."""
     spans = parse_spans(text, location, has_labels=True)
     if any(is_error(span.name) for span in spans):
-        notes.append("frames labelled with a spreadsheet error such as #REF! are taken for unlabelled")
+        notes.append("frames labelled with a spreadsheet error such as #REF! are treated as unlabelled")
     return Track([span for span in spans if not is_error(span.name)])
 
 
@@ -133,31 +148,45 @@ def read_tracks(table: TimeTable, clip: CineInfo, notes: list[Note]) -> list[Tra
         return []
     if _is_predicted(table):
         return list(_read_segments(table, clip, notes))
-    keys = find_time_columns(table.found)
-    others = list_other_columns(table)
-    if "label" not in table.found:
-        if ELAN_TIME.match(table.found.get("start", "")):
-            tiers = [column for column in others if not ELAN_TIME.match(column.name)]
-            notes += _describe_unlabelled(table, tiers)
-            return [Track(_read_spans(table, tier.texts), tier=tier.name) for tier in tiers]
-        if keys and not others and "status" not in table.found:
-            return [Track(_read_spans(table, {row: "event" for row, cells in table.rows if cells[keys[0]]}))]
-        return [_read_flags(table, others, clip)]
-    if len(keys) == 2:
+    if "label" in table.found:
+        return _read_with_label_column(table, notes)
+    return _read_without_label_column(table, clip, notes)
+
+
+def _read_with_label_column(table: TimeTable, notes: list[Note]) -> list[Track]:
+    """Read a table with a column ``label``: statuses, one label per line, starts, or ranges and single frames."""
+    time_keys = find_time_columns(table.found)
+    has_ranges = len(time_keys) == 2
+    if has_ranges:
         notes += _describe_unlabelled(table, [table.column("label")])
     if table.status:
-        return _read_events(table)
-    if len(keys) == 1 and table.found.keys() & {"end", "duration"}:
-        table.column(keys[0]).note("each row labels one frame. To use its end or duration, call this column start")
-    if not keys:
-        return [Track(_read_spans(table, {row: cells.get("label", "") for row, cells in table.rows}), "line")]
-    tracks = []
-    for tier, rows in group_rows(table, "tier").items():
-        if keys == ("start",):
-            tracks.append(_read_starts(rows, tier))
-        else:
-            tracks.append(Track(_read_spans(rows, rows.column("label").texts), tier=tier))
-    return tracks
+        return _read_status_rows(table)
+    if not time_keys:
+        labels = {row: cells.get("label", "") for row, cells in table.rows}
+        return [Track(_read_spans(table, labels), kind="line")]
+    has_unused_end = not has_ranges and table.found.keys() & {"end", "duration"}
+    if has_unused_end:
+        table.column(time_keys[0]).note("each row labels one frame. To use its end or duration, call this column start")
+    table_by_tier = group_rows(table, "tier")
+    if time_keys == ("start",):
+        return [_read_starts(rows, tier) for tier, rows in table_by_tier.items()]
+    return [Track(_read_spans(rows, rows.column("label").texts), tier=tier) for tier, rows in table_by_tier.items()]
+
+
+def _read_without_label_column(table: TimeTable, clip: CineInfo, notes: list[Note]) -> list[Track]:
+    """Read a table without a column ``label``: a column for each ELAN tier, times alone, or binary action columns."""
+    time_keys = find_time_columns(table.found)
+    other_columns = list_other_columns(table)
+    is_elan_export = ELAN_TIME.match(table.found.get("start", ""))
+    if is_elan_export:
+        tiers = [column for column in other_columns if not ELAN_TIME.match(column.name)]
+        notes += _describe_unlabelled(table, tiers)
+        return [Track(_read_spans(table, tier.texts), tier=tier.name) for tier in tiers]
+    has_only_times = time_keys and not other_columns and "status" not in table.found
+    if has_only_times:
+        labels = {row: "event" for row, cells in table.rows if cells[time_keys[0]]}
+        return [Track(_read_spans(table, labels))]
+    return [_read_flags(table, other_columns, clip)]
 
 
 def _describe_unlabelled(table: Table, labels: Sequence[TableColumn]) -> list[str]:
@@ -165,38 +194,51 @@ def _describe_unlabelled(table: Table, labels: Sequence[TableColumn]) -> list[st
     rows = set(table.column("start").texts).difference(*(column.texts for column in labels))
     tiers = {tier for row, tier in table.column("tier").texts.items() if row in rows}
     names = join_truncated(sorted(tiers or (column.name for column in labels)))
-    return [f"ranges without a text ({names}) are left out: fill {format_rows(rows)} of their table"] if rows else []
+    return [f"ranges without a text ({names}) are excluded: fill {format_rows(rows)} of their table"] if rows else []
 
 
 def _read_spans(table: TimeTable, labels: Mapping[int, str], are_instants: bool = False) -> list[Span]:
     """Return a span for each row in ``labels``. Without a column of time, the rows are the frames."""
-    keys = find_time_columns(table.found)
-    if not keys:
+    time_keys = find_time_columns(table.found)
+    if not time_keys:
         return [Span(frame, frame, name, f"row {row}") for frame, (row, name) in enumerate(labels.items())]
-    keys = keys[:1] if are_instants else keys
-    time_points = table.time_points[: len(keys)]
-    times: dict[int, float] = {}
-    # A time beside a frame number serves only to check the frame rate, so it is ignored if it is a date or a timecode.
-    with suppress(DataError):
-        times = replace(table.column("time" if keys == ("frame",) else "start_time"), notes=[]).seconds()
-    for key, by_row in zip(keys, time_points, strict=True):
+    if are_instants:
+        time_keys = time_keys[:1]
+    time_points = table.time_points[: len(time_keys)]
+    stated_times = _read_stated_times(table, time_keys)
+    for key, by_row in zip(time_keys, time_points, strict=True):
         if missing := [row for row in labels if row not in by_row]:
             raise DataError(f"{table.column(key).where(missing[0])}: the row has a label, so this cell must be filled.")
     spans = []
     for row, name in labels.items():
         start = time_points[0][row]
-        end = time_points[-1][row]
+        end = time_points[-1][row]  # the same as the start if there is only one time column
         if type(start) is not type(end):
             raise DataError(f"{table.path}, row {row}: start and end mix frames and times. Write both in one form.")
-        if "duration" in keys:
-            if isinstance(start, Timecode) or isinstance(end, Timecode):
-                raise DataError(f"{table.path}, row {row}: with timecodes, give the end in place of the duration.")
-            duration = end
-            end = start + duration
-            if isinstance(duration, int) and duration > 0:  # a range of frames includes its end
-                end -= 1
-        spans.append(Span(start, end, name, f"row {row}", times.get(row)))
+        if "duration" in time_keys:
+            end = _add_duration(start, duration=end, location=f"{table.path}, row {row}")
+        spans.append(Span(start, end, name, f"row {row}", stated_times.get(row)))
     return spans
+
+
+def _read_stated_times(table: Table, time_keys: tuple[str, ...]) -> dict[int, float]:
+    """Return the times that stand beside frame numbers, by row.
+
+    They serve only to check the frame rate, so they are ignored if they are dates or timecodes.
+    """
+    with suppress(DataError):
+        column = table.column("time" if time_keys == ("frame",) else "start_time")
+        return replace(column, notes=[]).seconds()
+    return {}
+
+
+def _add_duration(start: TimePoint, duration: TimePoint, location: str) -> TimePoint:
+    """Return the end of a range. Raises `DataError` for timecodes."""
+    if isinstance(start, Timecode) or isinstance(duration, Timecode):
+        raise DataError(f"{location}: with timecodes, give the end in place of the duration.")
+    if isinstance(duration, int) and duration > 0:  # a range of frames includes its end
+        return start + duration - 1
+    return start + duration
 
 
 def _read_starts(table: TimeTable, tier: str) -> Track:
@@ -209,7 +251,7 @@ def _read_starts(table: TimeTable, tier: str) -> Track:
     return Track(_read_spans(table, labels), "start", tier)
 
 
-def _read_events(table: TimeTable) -> list[Track]:
+def _read_status_rows(table: TimeTable) -> list[Track]:
     """Read rows with the status STATE, POINT, START or STOP. A STOP ends the bout of the same subject and behaviour."""
     labels = table.column("label").texts
     statuses = {row: text.lower() for row, text in table.column(table.status).texts.items()}
@@ -247,7 +289,7 @@ def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo
         )
     for column in columns:
         if column not in actions and len(set(column.texts.values())) > 1:
-            column.note("it holds other values than 0 and 1, and is not taken for an action")
+            column.note("it holds values other than 0 and 1, so it is not treated as an action")
     rows = dict.fromkeys(dict(table.rows), BACKGROUND)
     # Every row first gets a background span, which records that its frames were annotated even if no action is set.
     span_by_row = dict(zip(rows, _read_spans(table, rows), strict=True))
@@ -262,57 +304,80 @@ def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo
 
 def _read_segments(table: Table, clip: CineInfo, notes: list[Note]) -> Iterator[Track]:
     """Yield a track for each output of a corrected ``segments.csv``."""
-    outputs = {cells["label"]: cells["output"] for _, cells in table.rows if cells.get("output")}
-    # A row that the user added may lack its output. It gets that of the other rows with its label, or the only one.
-    names = set(table.column("output").texts.values())
-    for row, cells in table.rows:
-        if cells["label"] and not cells.get("output"):
-            if len(names) > 1 and cells["label"] not in outputs.keys() - {BACKGROUND}:
-                raise DataError(f"{table.path}, row {row}: the table has several outputs, so fill the column output.")
-            cells["output"] = outputs.get(cells["label"], min(names, default=""))
+    _fill_missing_outputs(table)
     # The times are computed only when needed, since corrections in frames work without a frame rate.
     get_times = functools.cache(lambda: np.append(*list_times(clip, "a corrected cell")).tolist())
     for output, rows in group_rows(table, "output").items():
         labels = rows.column("label").texts
-        # Recover the kind of annotation from the classes and from the name of the output (see `name_output`).
-        kind: Kind = "bout" if BACKGROUND in labels.values() else "phase"
-        if output.partition("_")[0] == INSTANT:
-            kind = "instant"
-        elif output in map(name_output, labels.values()):
-            kind = "action"
+        class_names = set(labels.values())
+        kind = _infer_kind(output, class_names)
         ranges = read_corrected_segments(rows, clip.frames, get_times, notes, kind)
-        is_tier = kind in ("bout", "phase") and output != FRAME_LABEL and {*labels.values()} != {BACKGROUND}
+        is_tier = kind in ("bout", "phase") and output != FRAME_LABEL and class_names != {BACKGROUND}
         spans = [Span(first, last, labels[row], f"row {row}") for row, first, last in ranges]
-        yield Track(spans, kind, output if is_tier else "")
+        yield Track(spans, kind, tier=output if is_tier else "")
+
+
+def _fill_missing_outputs(table: Table) -> None:
+    """Give each row that the user added the output of the other rows with its label, or the only one. In place."""
+    output_by_label = {cells["label"]: cells["output"] for _, cells in table.rows if cells.get("output")}
+    outputs = set(table.column("output").texts.values())
+    for row, cells in table.rows:
+        label = cells["label"]
+        if not label or cells.get("output"):
+            continue
+        label_identifies_output = label in output_by_label and label != BACKGROUND
+        if len(outputs) > 1 and not label_identifies_output:
+            raise DataError(f"{table.path}, row {row}: the table has several outputs, so fill the column output.")
+        cells["output"] = output_by_label.get(label, min(outputs, default=""))
+
+
+def _infer_kind(output: str, class_names: set[str]) -> Kind:
+    """Return the kind of annotation that a predicted output stands for, by its name (see `name_output`) and classes."""
+    if output.partition("_")[0] == INSTANT:
+        return "instant"
+    if output in map(name_output, class_names):
+        return "action"
+    return "bout" if BACKGROUND in class_names else "phase"
 
 
 def _read_time_points(table: Table, keys: Sequence[str]) -> Iterator[dict[int, TimePoint]]:
     """Yield the values of each time column by row: seconds if a header or a cell indicates so, else frames."""
     columns = [table.column(key) for key in keys]
+    are_times = _are_times(columns, keys)
+    for column in columns:
+        timecodes = {row: code for row, text in column.texts.items() if ":" in text and (code := Timecode.parse(text))}
+        plain_column = replace(column, texts={row: text for row, text in column.texts.items() if row not in timecodes})
+        if are_times:
+            yield {**_read_seconds(plain_column), **timecodes}
+        else:
+            yield dict(read_frame_numbers(plain_column))
+
+
+def _are_times(columns: Sequence[TableColumn], keys: Sequence[str]) -> bool:
+    """Return whether the time columns hold times, and not frame numbers. Warns if only their decimals indicate it."""
     texts = {text for column in columns for text in column.texts.values()}
     numbers = [number for text in texts if not text.isdecimal() and (number := parse_number_cell(text))]
     names = [column_key(column.name) for column in columns]
-    # The values are times if a cell has a colon or a unit, a header has a unit in brackets, or a name suggests time
-    # ("start_time", "start_s", "start_sec"; but not "frames").
-    is_timed = any(":" in text for text in texts) or any(number.unit for number in numbers)
-    is_timed |= any(split_header(column.name)[1] for column in columns)
-    is_timed |= "time" in keys or any(re.search("time|(?<!frame)s$|sec$", name) for name in names)
-    if not is_timed and "frame" not in names[0] and any(not number.value.is_integer() for number in numbers):
-        is_timed = True
+    cells_have_unit = any(":" in text for text in texts) or any(number.unit for number in numbers)
+    headers_have_unit = any(split_header(column.name)[1] for column in columns)  # in brackets
+    # Such as "start_time", "start_s" or "start_sec", but not "frames".
+    names_suggest_time = "time" in keys or any(re.search("time|(?<!frame)s$|sec$", name) for name in names)
+    if cells_have_unit or headers_have_unit or names_suggest_time:
+        return True
+    if "frame" not in names[0] and any(not number.value.is_integer() for number in numbers):
         columns[0].note("it has decimals, so start and end are taken for seconds: name them start_s and end_s")
-    for column, name in zip(columns, names, strict=True):
-        timecodes = {row: code for row, text in column.texts.items() if ":" in text and (code := Timecode.parse(text))}
-        plain_column = replace(column, texts={row: text for row, text in column.texts.items() if row not in timecodes})
-        if not is_timed:
-            yield dict(read_frame_numbers(plain_column))
-            continue
-        if "frame" in name and (unitless_rows := [row for row, text in plain_column.texts.items() if text.isdecimal()]):
-            raise DataError(
-                f"{column.where(unitless_rows[0])}: the table mixes frames and times. Write all in one form."
-            )
-        # A name that ends in "ms" gives the unit, unless that is part of a format such as ELAN's "ss.msec".
-        if re.search("(?<!ss)(ms|msec)$", name) and not split_header(column.name)[1]:
-            plain_column = replace(plain_column, name=f"{column.name} (ms)")
-        if split_header(plain_column.name)[1] != "ms" and all("," in text for text in plain_column.texts.values()):
-            plain_column = replace(plain_column, decimal=lambda: ",")  # seconds with three decimals, not thousands
-        yield {**plain_column.seconds(), **timecodes}
+        return True
+    return False
+
+
+def _read_seconds(column: TableColumn) -> dict[int, float]:
+    """Return the times in a column without timecodes, in seconds by row."""
+    name = column_key(column.name)
+    if "frame" in name and (unitless_rows := [row for row, text in column.texts.items() if text.isdecimal()]):
+        raise DataError(f"{column.where(unitless_rows[0])}: the table mixes frames and times. Write all in one form.")
+    # A name that ends in "ms" gives the unit, unless that is part of a format such as ELAN's "ss.msec".
+    if re.search("(?<!ss)(ms|msec)$", name) and not split_header(column.name)[1]:
+        column = replace(column, name=f"{column.name} (ms)")
+    if split_header(column.name)[1] != "ms" and all("," in text for text in column.texts.values()):
+        column = replace(column, decimal=lambda: ",")  # seconds with three decimals, not thousands
+    return column.seconds()

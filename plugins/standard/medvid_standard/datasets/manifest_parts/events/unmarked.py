@@ -25,6 +25,7 @@ from medvid_standard.datasets.manifest_parts.events.marks import (
 
 NEARLY_ALL = 0.9  # the fraction of the frames from which labels count as complete
 _REST_LABELS = {BACKGROUND, "rest", "none", "normal"}
+_GAPLESS_KINDS = ("phase", "start", "line")  # meant to cover a whole video, so their gaps are no evidence of background
 
 
 @dataclass
@@ -74,6 +75,32 @@ def is_rest_marked(videos: Sequence[MarkedVideo]) -> bool:
     return any(video.list_gaps() and any(mark.name.lower() in _REST_LABELS for mark in video.marks) for video in videos)
 
 
+@dataclass(frozen=True)
+class _Coverage:
+    """How many frames of some videos are marked. Slips count as marked.
+
+    Attributes:
+        num_frames: the number of all frames.
+        num_marked: the number of frames outside of gaps.
+        num_leading: the number of frames in gaps at the start of a video.
+        num_trailing: the number of frames in gaps at the end of a video.
+    """
+
+    num_frames: int
+    num_marked: int
+    num_leading: int
+    num_trailing: int
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether at most half of the frames are marked."""
+        return 2 * self.num_marked <= self.num_frames
+
+    def is_complete(self, num_ignored: int = 0) -> bool:
+        """Return whether nearly all frames are marked, if ``num_ignored`` unmarked frames are not counted."""
+        return self.num_marked >= NEARLY_ALL * (self.num_frames - num_ignored)
+
+
 def infer_background(videos: Sequence[MarkedVideo]) -> bool:
     """Return whether unmarked frames are background, judging by the pattern of the marks.
 
@@ -83,54 +110,91 @@ def infer_background(videos: Sequence[MarkedVideo]) -> bool:
     Raises:
         DataError: if the marks are inconclusive.
     """
-    # Phases, starts and lines of labels are meant to cover a video, so their gaps are no evidence of background.
-    videos = [
-        video
-        for video in videos
-        if any(mark.name and mark.kind not in ("phase", "start", "line") for mark in video.marks)
-    ]
+    videos = [video for video in videos if any(mark.name and mark.kind not in _GAPLESS_KINDS for mark in video.marks)]
     marks = [mark for video in videos for mark in video.marks if mark.name]
-    pairs = [pair for video in videos for pair in video.list_neighbours()]
-    gaps = [(gap, video) for video in videos for gap in video.list_gaps()]
-    # Bouts come from a complete record of events: whatever lies between them is background.
-    if any(mark.kind == "bout" for mark in marks):
-        return bool(gaps) or any(video.list_overlaps() for video in videos)
-    num_frames = sum(video.frames for video in videos)
-    num_marked = num_frames - sum(len(gap) for gap, _ in gaps)
-    num_leading = sum(len(gap) for gap, _ in gaps if gap.start == 0)
-    num_trailing = sum(len(gap) for gap, video in gaps if gap.stop == video.frames)
-    names = {mark.name for mark in marks}
+    class_names = {mark.name for mark in marks}
+    neighbours = [pair for video in videos for pair in video.list_neighbours()]
+    coverage = _measure_coverage(videos)
+
     # The rules are tried in order, and the first that applies decides.
-    if num_marked >= NEARLY_ALL * num_frames or is_rest_marked(videos):
-        return False  # there are hardly any gaps, or rest has a label of its own
-    if any(later.first + SLACK_FRAMES < earlier.last < later.last for earlier, later in pairs):
+    if any(mark.kind == "bout" for mark in marks):  # bouts come from a complete record of events
+        return any(video.list_gaps() or video.list_overlaps() for video in videos)
+    if coverage.is_complete() or is_rest_marked(videos):
+        return False
+    if any(later.first + SLACK_FRAMES < earlier.last < later.last for earlier, later in neighbours):
         return True  # actions overlap
-    if num_marked >= NEARLY_ALL * (num_frames - num_trailing):
+    if coverage.is_complete(num_ignored=coverage.num_trailing):
         return False  # the annotator stopped before the end
-    if len(names) == 1:
+    if len(class_names) == 1:
         return True  # a single class would be useless without a background
-    num_repeats = sum(earlier.name == later.name for earlier, later in pairs)  # successive runs of the same class
-    advice = ""
-    if are_single_frames(marks) or all(mark.first == mark.last for mark in marks):
-        steps = [{later.first - earlier.first for earlier, later in video.list_neighbours()} for video in videos]
-        if num_repeats and all(max(video_steps) - min(video_steps) <= 1 for video_steps in steps if video_steps):
-            return False  # frames were sampled at even steps
-        # With three or more classes and no more marks than classes in any video, each mark may be the start of a phase.
-        may_be_phases = len(names) > 2 and all(len(video.marks) <= len(names) for video in videos)
-        if num_leading and not may_be_phases and num_repeats < (1 - NEARLY_ALL) * len(pairs):
-            return True  # instants of different classes alternate
-        advice = " If each label lasts until the next one, give a table with the columns start and label."
-    elif 2 * sum(later.first - earlier.last - 1 > SLACK_FRAMES for earlier, later in pairs) >= len(pairs):
-        # At least half of the successive runs have a gap between them. They are bouts if they cover at most half of the
-        # frames, or if a class follows itself in more than a quarter of the pairs.
-        if 2 * num_marked <= num_frames or 4 * num_repeats > len(pairs):
-            return True
-    elif 2 * num_marked > num_frames and num_marked >= NEARLY_ALL * (num_frames - num_leading - num_trailing):
-        return False  # phases, of which the beginning and the end are missing
+
+    marks_are_single_frames = are_single_frames(marks) or all(mark.first == mark.last for mark in marks)
+    if marks_are_single_frames:
+        has_background = _infer_from_single_frames(videos, neighbours, coverage, len(class_names))
+    else:
+        has_background = _infer_from_ranges(neighbours, coverage)
+    if has_background is not None:
+        return has_background
     if any(video.list_neighbours() and not video.list_gaps() for video in videos):
         return False  # several classes fill a whole video, and leave no rest
-    raise DataError(
-        f"{1 - num_marked / num_frames:.0%} of the frames have no label, and the files do not show what that means. "
-        "Set dataset.unmarked=background if every event is marked and nothing happens in between, or "
-        f"dataset.unmarked=unknown if nobody has labelled these frames.{advice}"
+    raise _make_inconclusive_error(coverage, marks_are_single_frames)
+
+
+def _measure_coverage(videos: Sequence[MarkedVideo]) -> _Coverage:
+    gaps = [(gap, video) for video in videos for gap in video.list_gaps()]
+    num_frames = sum(video.frames for video in videos)
+    return _Coverage(
+        num_frames=num_frames,
+        num_marked=num_frames - sum(len(gap) for gap, _ in gaps),
+        num_leading=sum(len(gap) for gap, _ in gaps if gap.start == 0),
+        num_trailing=sum(len(gap) for gap, video in gaps if gap.stop == video.frames),
     )
+
+
+def _infer_from_single_frames(
+    videos: Sequence[MarkedVideo], neighbours: Sequence[tuple[Mark, Mark]], coverage: _Coverage, num_classes: int
+) -> bool | None:
+    """Return True for instants of alternating classes, False for regularly sampled frames, and None if unclear."""
+    num_repeats = _count_repeats(neighbours)
+    if num_repeats and all(map(_is_evenly_spaced, videos)):
+        return False
+    # With three or more classes and no more marks than classes in any video, each mark may be the start of a phase.
+    may_be_phase_starts = num_classes > 2 and all(len(video.marks) <= num_classes for video in videos)
+    classes_alternate = num_repeats < (1 - NEARLY_ALL) * len(neighbours)
+    if coverage.num_leading and classes_alternate and not may_be_phase_starts:
+        return True
+    return None
+
+
+def _infer_from_ranges(neighbours: Sequence[tuple[Mark, Mark]], coverage: _Coverage) -> bool | None:
+    """Return True for separate bouts, False for phases that lack only the start and the end, and None if unclear."""
+    num_separated = sum(later.first - earlier.last - 1 > SLACK_FRAMES for earlier, later in neighbours)
+    are_mostly_separated = 2 * num_separated >= len(neighbours)
+    if are_mostly_separated:
+        classes_often_repeat = 4 * _count_repeats(neighbours) > len(neighbours)
+        return True if coverage.is_sparse or classes_often_repeat else None
+    is_middle_complete = coverage.is_complete(num_ignored=coverage.num_leading + coverage.num_trailing)
+    return False if is_middle_complete and not coverage.is_sparse else None
+
+
+def _count_repeats(neighbours: Sequence[tuple[Mark, Mark]]) -> int:
+    """Return how often a run is followed by one of the same class."""
+    return sum(earlier.name == later.name for earlier, later in neighbours)
+
+
+def _is_evenly_spaced(video: MarkedVideo) -> bool:
+    """Return whether the runs of a video start at regular intervals, give or take one frame."""
+    steps = {later.first - earlier.first for earlier, later in video.list_neighbours()}
+    return not steps or max(steps) - min(steps) <= 1
+
+
+def _make_inconclusive_error(coverage: _Coverage, marks_are_single_frames: bool) -> DataError:
+    unmarked_fraction = 1 - coverage.num_marked / coverage.num_frames
+    message = (
+        f"{unmarked_fraction:.0%} of the frames have no label, and the files do not show what that means. "
+        "Set dataset.unmarked=background if every event is marked and nothing happens in between, or "
+        "dataset.unmarked=unknown if nobody has labelled these frames."
+    )
+    if marks_are_single_frames:
+        message += " If each label lasts until the next one, give a table with the columns start and label."
+    return DataError(message)
