@@ -160,7 +160,7 @@ def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[Row
         DataError: if a line has no valid video or class.
     """
     if len(set(lists.values())) < len(lists):
-        raise DataError(f"Of {', '.join(map(str, lists))}, several are of one split. Keep one for each.")
+        raise DataError(f"Several of {', '.join(map(str, lists))} list the same split. Keep one for each split.")
     table = Table(list(lists)[-1], [], {}, [])
     list_folder = Path(os.path.abspath(table.path.parent))
     lines = [line for path in lists for line in _split_lines(path, path.read_bytes(), table.notes)]
@@ -182,10 +182,9 @@ def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[Row
             rows[file] = Row(line.number, cells)
         elif label and label != earlier_label:
             raise line.make_error(f"another line gives {line.name!r} another class. Correct one of them.")
-    if repeats := len(lines) - len(rows):
-        table.notes.append(
-            Remark("note", f"{counted(repeats, 'repeated video')} used once: in the test, or else validation")
-        )
+    if num_repeats := len(lines) - len(rows):
+        text = f"each video is used once, preferably in the test split, then validation ({counted(repeats, 'repeat')})"
+        table.notes.append(Remark("note", text))
     return _name_classes(list(rows.values()), table, config)
 
 

@@ -30,7 +30,7 @@ from medvid_standard.tables.table import check_width
 from medvid_standard.tables.text import Line
 
 IMAGE_FOLDER = "labeled-data"
-_SCENE = "single"  # DeepLabCut's name of the pseudo-individual for keypoints that belong to no animal
+_NO_INDIVIDUAL = "single"  # DeepLabCut's name of the pseudo-individual for keypoints that belong to no animal
 _VISIBLE = 2  # COCO's flag for a visible point
 
 
@@ -83,15 +83,15 @@ def _find_columns(
     individuals = dict(enumerate(header.get("individuals", ())))
     filled_columns = {position for _, cells in body for position, cell in enumerate(cells) if cell not in UNKNOWN}
     filled_x_columns = [position for position, key in enumerate(coords) if key == "x" and position in filled_columns]
-    annotated_individuals = {individuals.get(position, _SCENE) for position in filled_x_columns}
-    if len(annotated_individuals - {_SCENE}) > 1:
+    annotated_individuals = {individuals.get(position, _NO_INDIVIDUAL) for position in filled_x_columns}
+    if len(annotated_individuals - {_NO_INDIVIDUAL}) > 1:
         raise DataError(
             f"{path} has points of several individuals, and medvid follows only one. Crop the videos to one each. If "
             "they look different, remove the row 'individuals', and give their body parts different names."
         )
     body_parts: dict[str, dict[str, int]] = {}
     for position, (name, key) in enumerate(zip(header.get("bodyparts", ()), coords, strict=False)):
-        is_ignored = annotated_individuals and individuals.get(position, _SCENE) not in annotated_individuals
+        is_ignored = annotated_individuals and individuals.get(position, _NO_INDIVIDUAL) not in annotated_individuals
         if key in ("", "coords") or is_ignored:
             continue
         first_position = body_parts.setdefault(name, {}).setdefault(key, position)
@@ -104,9 +104,9 @@ def _find_columns(
 
 def find_frames(images: Mapping[int, Path], video: Source, location: str) -> dict[int, int]:
     """Return the frame index of each row's image: by file name for a folder, by the number in the name for a video."""
-    advice = "Give the folder of the project to --data, which uses the pictures themselves."
+    advice = "Give the folder of the project to --data, which uses the images themselves."
     if len({image.parent for image in images.values()}) > 1 or len(set(images.values())) < len(images):
-        raise DataError(f"{location}: it lists the pictures of several videos, or one picture twice. {advice}")
+        raise DataError(f"{location}: it lists the images of several videos, or one image twice. {advice}")
     if video.reader == "frames":
         frames = {Path(path).stem: frame for frame, path in enumerate(video.paths)}
     else:

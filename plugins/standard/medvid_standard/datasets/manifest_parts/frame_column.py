@@ -69,7 +69,7 @@ def add_frame_labels(
     if config.unmarked != "unknown" and not config.frame_classes and not trained_model:
         classes = tuple(sorted(classes, key=lambda name: name != BACKGROUND))  # the background first
     for marked_video in marked_videos.values():
-        names = dict.fromkeys(mark.name for mark in marked_video.marks if mark.shown)
+        names = dict.fromkeys(mark.name for mark in marked_video.marks if mark.description)
         class_by_name = {name: match_frame_class(name, spellings, marked_video.notes) for name in names}
         marked_video.marks = [mark._replace(name=class_by_name.get(mark.name, "")) for mark in marked_video.marks]
     if not uses_seconds:
@@ -112,7 +112,7 @@ def _read_marks(
                     uses_seconds |= any(isinstance(span.start, float) for span in track.spans)
     reader.check_choices()
     if all(name == UNKNOWN for _, name in labels) and (config.subjects or config.observers):
-        raise DataError(f"{manifest_path}: no row is left by dataset.subjects and dataset.observers. Check the names.")
+        raise DataError(f"{manifest_path}: no row matches dataset.subjects and dataset.observers. Check the names.")
     return labels, uses_seconds
 
 
@@ -120,17 +120,17 @@ class _CellReader:
     """A reader for the cells of ``frame_labels``, which also checks that the tables they refer to are consistent."""
 
     def __init__(self, manifest: Path, config: LabelConfig) -> None:
-        self._manifest = manifest
+        self._manifest_path = manifest
         self._config = config
-        self._names: dict[str, set[str]] = {"observers": set(), "subjects": set()}
+        self._names_by_setting: dict[str, set[str]] = {"observers": set(), "subjects": set()}
         self._tables_by_unit: dict[tuple[str, type], Path] = {}
 
     def read(self, text: str, videos: Sequence[Video], location: str) -> Iterator[tuple[Video, Track]]:
         """Yield the tracks of the videos whose cells hold the same text. A table is read once for all of them."""
         if is_table_path(text):
-            table = read_time_table(self._manifest.parent / text)
+            table = read_time_table(self._manifest_path.parent / text)
             self._compare_units(table, videos)
-            for setting, names in self._names.items():
+            for setting, names in self._names_by_setting.items():
                 names.update(table.column(find_choice_column(table, setting)).texts.values())
             yield from read_table(table, videos, self._config)
             for video in videos:
@@ -142,11 +142,11 @@ class _CellReader:
 
     def check_choices(self) -> None:
         """Raise if an observer or subject from the settings occurs in no table."""
-        for setting, names in self._names.items():
+        for setting, names in self._names_by_setting.items():
             keys = set(map(id_key, names))
             if missing := [name for name in getattr(self._config, setting) if id_key(name) not in keys]:
                 raise DataError(
-                    f"{self._manifest}: no row has {missing[0]!r} of dataset.{setting}. Check the names; the tables "
+                    f"{self._manifest_path}: no row has {missing[0]!r} of dataset.{setting}. Check the names; the tables "
                     f"have {join_truncated(sorted(names)) or 'none'}."
                 )
 

@@ -72,7 +72,7 @@ SPLITS |= dict.fromkeys(("val", "valid", "validation", "validate", "dev"), "val"
 
 _AMBIGUOUS_ID_COLUMNS = frozenset(("id", "caseid", "case", "casenumber", "caseno", "name", "group"))
 _MAX_TRIAL_ARMS = 4  # a column called "group" with at most this many values may be the arm of a clinical trial
-_MARKED = ("1", "x", "y", "yes", "true")
+_TRUE_WORDS = ("1", "x", "y", "yes", "true")
 _NUMBER_SEPARATOR = re.compile(r",? +(?=[\d.])|[x×\\;]")
 
 _CellsByRow = Mapping[int, dict[str, str]]
@@ -156,7 +156,9 @@ def read_rows(path: Path, config: ManifestConfig, annotated: bool = True) -> tup
     num_other_columns = len(table.header) - len(table.found)
     if annotated and num_other_columns > MAX_COLUMNS:
         table.notes.append(
-            Remark("note", f"{path.name}: only the {MAX_COLUMNS} columns with the fewest values are tried as shortcuts")
+            Remark(
+                "note", f"{path.name}: only the {MAX_COLUMNS} columns with the fewest values are tested as shortcuts"
+            )
         )
     planned_visits = [(number, cells) for number, cells in table.rows if not cells["file"]]
     clip_rows = _drop_duplicate_rows(table, ["label", *_ID_COLUMNS, "split", *numeric_columns])
@@ -179,7 +181,7 @@ def _normalise_paths(table: Table, manifest_path: Path, forecast_column: str) ->
     for number, cells in table.rows:
         is_planned_visit = forecast_column and cells.get("visit_time") and not cells.get(forecast_column)
         if not cells["file"] and not is_planned_visit:
-            detail = ", but a measured visit needs a picture" if forecast_column else ""
+            detail = ", but a measured visit needs an image" if forecast_column else ""
             raise DataError(
                 f"{manifest_path}, row {number}: the column file is empty{detail}. Name the clip, or remove the row."
             )
@@ -295,7 +297,7 @@ def _complete_files(table: Table) -> None:
                 completed_rows.append(number)
     if completed_rows:
         table.column("file").note(
-            f"in {format_rows(completed_rows)} the only file with that name, apart from ending, case and leading "
+            f"in {format_rows(completed_rows)} the only file with that name, apart from extension, case and leading "
             "zeros, was taken"
         )
 
@@ -332,7 +334,7 @@ def _normalise_ids(column: TableColumn, kind: str, cells_by_row: _CellsByRow) ->
         if first_split != split and first_spelling != spelling:
             raise DataError(
                 f"{column.where(number)}: {quote_spellings((first_spelling, spelling))} look like one {kind}, but are "
-                f"in {first_split} (row {first_row}) and {split}. Put both on one side, or give them ids that "
+                f"in {first_split} (row {first_row}) and {split}. Put both in one split, or give them ids that "
                 "differ in more than case and zeros."
             )
     return ids
@@ -412,8 +414,11 @@ def _note_excluded(table: Table) -> None:
     for name in table.header:
         if column_key(name) in ("exclude", "excluded"):
             column = table.column(name)
-            if marked_rows := [row for row, text in column.texts.items() if text.lower() in _MARKED]:
-                message = f"marked, but used all the same: {format_rows(marked_rows)}. Remove rows to leave them out"
+            if marked_rows := [row for row, text in column.texts.items() if text.lower() in _TRUE_WORDS]:
+                message = (
+                    f"it marks {format_rows(marked_rows)} as excluded, but medvid uses every row. Remove rows to "
+                    "exclude them"
+                )
                 column.note(Remark("guess", message))
 
 
@@ -457,7 +462,7 @@ def _drop_duplicate_rows(table: Table, checked_columns: Sequence[str]) -> list[t
             contradictions.append(f"rows {file_row} and {number} ({table.found[differing[0]]})")
     if duplicate_rows:
         table.notes.append(
-            Remark("note", f"{table.path.name}: left out as repeats of earlier rows: {format_rows(duplicate_rows)}")
+            Remark("note", f"{table.path.name}: repeats of earlier rows are excluded: {format_rows(duplicate_rows)}")
         )
     if contradictions:
         table.notes.append(f"{table.path.name}: the same file has different values in {join_truncated(contradictions)}")
@@ -496,7 +501,7 @@ def check_patient_ids(table: Table, cases: Sequence[Case]) -> list[str]:
     if patient_ids and unassigned:
         header = table.found["group_id"]  # NA may be a gap, but also somebody's initials
         notes.append(
-            f"{header} is empty or NA for {len(unassigned)} case(s), each taken for a patient of its own: "
+            f"{header} is empty or NA for {len(unassigned)} case(s), each of which counts as a separate patient: "
             f"{join_truncated(unassigned)}"
         )
     if not patient_ids:

@@ -67,7 +67,8 @@ def read_folder(root: Path, config: ManifestConfig) -> tuple[list[Row], Table, M
         patients |= {case: row["group_id"] for case, row in case_rows.items() if row["group_id"]}
     else:
         count = counted(len(set(patients.values())), "patient")
-        table.notes.append(Remark("note", f"by their names, the cases are of {count}; if not, name these in cases.csv"))
+        text = f"judging by their names, the cases come from {count}; if not, name the patients in cases.csv"
+        table.notes.append(Remark("note", text))
     rows = [cells | {"case_id": case, "group_id": patients[case]} for case, cells in cases.items()]
     return [Row(number, cells) for number, cells in enumerate(rows, 1)], table, config
 
@@ -95,7 +96,7 @@ def _list_cases(root: Path, description: dict[str, Any], val_cases: Collection[s
                 "split": "val" if split == "train" and name in val_cases else split,
             }
     if not cases:
-        raise DataError(f"{root / 'imagesTr'} holds no NIfTI, NRRD or picture files. Convert the images to these.")
+        raise DataError(f"{root / 'imagesTr'} holds no NIfTI, NRRD or 2D image files. Convert the images to these.")
     return cases
 
 

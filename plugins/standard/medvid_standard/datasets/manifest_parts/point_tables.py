@@ -173,7 +173,7 @@ def _read_positions(table: Table, min_likelihood: float, notes: list[Note]) -> d
     x_by_row = table.column("x").numbers("px")
     y_by_row = table.column("y").numbers("px")
     if x_by_row.keys() != y_by_row.keys():
-        notes.append("points with only one of x and y are left out")
+        notes.append("points with only one of x and y are excluded")
     visibilities, likelihoods = _read_visibilities_and_likelihoods(table, notes)
     outside_flags = _read_flags(table, "outside", notes)
     if min_likelihood and x_by_row and not likelihoods:
@@ -186,9 +186,9 @@ def _read_positions(table: Table, min_likelihood: float, notes: list[Note]) -> d
             continue
         y = y_by_row[row]
         if _is_placeholder(x, y, is_flagged_visible=row in visibilities):
-            notes.append(f"points at {x:g},{y:g} are taken for not placed, and are left out")
+            notes.append(f"points at {x:g},{y:g} are treated as missing, and are excluded")
         elif min_likelihood and likelihoods.get(row, math.inf) < min_likelihood:
-            notes.append(f"points with a likelihood below {min_likelihood:g} are left out (dataset.min_likelihood)")
+            notes.append(f"points with a likelihood below {min_likelihood:g} are excluded (dataset.min_likelihood)")
         else:
             positions[row] = x, y
 
@@ -197,7 +197,7 @@ def _read_positions(table: Table, min_likelihood: float, notes: list[Note]) -> d
     if not min_likelihood and any(likelihoods[row] < low_likelihood for row in positions if row in likelihoods):
         header = table.found.get("likelihood") or table.found.get("visibility", "likelihood")
         notes.append(
-            f"points with a low likelihood (column {header}) are used like all others: to leave them out, add "
+            f"points with a low likelihood (column {header}) are used like all others: to exclude them, add "
             f"dataset.min_likelihood={low_likelihood:g}"
         )
     notes[:] = dict.fromkeys(notes)  # keep each warning once, however many rows caused it
@@ -246,5 +246,5 @@ def _read_image_size(table: Table) -> tuple[float, float] | None:
     if not heights or not widths:
         return None
     if len(heights) > 1 or len(widths) > 1 or min(heights | widths) <= 0:
-        raise DataError(f"{table.path}: width and height of the picture must be above 0, and the same in every row.")
+        raise DataError(f"{table.path}: width and height of the image must be above 0, and the same in every row.")
     return heights.pop(), widths.pop()

@@ -102,7 +102,7 @@ class PointColumn:
         others_use_pixels = self.largest_coordinate > 100
         if not may_be_percent(point_file.coordinates.values(), annotated_size, is_only_video=others_use_pixels):
             return []
-        text = "no point has an x or y above 100: they must be pixels, not percent of the picture"
+        text = "no point has an x or y above 100: they must be pixels, not percent of the image"
         return [text if others_use_pixels else Remark("guess", text)]
 
 
@@ -135,11 +135,11 @@ def _rescale_points(
     width_scale = width / annotated_width
     if not math.isclose(height_scale, width_scale, rel_tol=_ASPECT_RATIO_TOLERANCE):
         raise DataError(
-            f"{location}: the points were placed on a picture of {annotated_width:g} x {annotated_height:g} pixels, "
-            f"but the clip has {width} x {height}: it is turned, cropped or stretched. Give the points in pixels of "
+            f"{location}: the points were placed on an image of {annotated_width:g} x {annotated_height:g} pixels, "
+            f"but the clip has {width} x {height}: it is rotated, cropped or stretched. Give the points in pixels of "
             "the clip."
         )
-    text = "the points were placed on a picture of another size, as their table says, and are scaled to the clip"
+    text = "the points were placed on an image of another size, as their table says, and are scaled to the clip"
     notes.append(Remark("note", text))
     # Coordinate 0 is the centre of the first pixel, so the image's edge, which scaling keeps in place, is at -0.5.
     return {
@@ -168,13 +168,13 @@ def drop_points_outside(
         frame, (x, y) = outliers[0]
         height, width = size
         raise DataError(
-            f"{location}: {len(outliers)} of {len(known_points)} points lie outside the picture of {width} x "
+            f"{location}: {len(outliers)} of {len(known_points)} points lie outside the image of {width} x "
             f"{height} pixels, first ({x:g}, {y:g}) in frame {frame}. "
             f"{explain_outside_points([point for _, point in known_points], size)}"
         )
     notes.append(
-        "some points lie outside the picture, and those far outside are left out: were they placed on a video that was "
-        "resized, cropped or turned since, or are x and y swapped?"
+        "some points lie outside the image, and those far outside are excluded: were they placed on a video that was "
+        "resized, cropped or rotated since, or are x and y swapped?"
     )
     inliers_by_frame = {}
     for frame, points in by_frame.items():

@@ -140,7 +140,7 @@ def select_rows[AnyTable: Table](table: AnyTable, setting: str, names: Collectio
             f"column {column!r}, or set {quote_setting(f'dataset.{setting}', [])}. Columns found: {table.listing()}."
         )
     if not all(cells[column] for _, cells in table.rows):
-        table.column(column).note(f"dataset.{setting} leaves out the rows in which it is empty")
+        table.column(column).note(f"dataset.{setting} excludes the rows in which it is empty")
     keys = set(map(id_key, names))
     return replace(table, rows=[(number, cells) for number, cells in table.rows if id_key(cells[column]) in keys])
 
@@ -186,7 +186,7 @@ def match_videos(table: Table, videos: Sequence[Video]) -> dict[str, list[Video]
                 "manifest. Correct the name, or remove its rows."
             )
         column.note(
-            f"left out, because their video is unusable or does not name this table: {format_rows(unmatched_rows)}"
+            f"rows whose video is unusable or does not name this table are excluded: {format_rows(unmatched_rows)}"
         )
     return videos_by_name
 
@@ -240,7 +240,7 @@ def _read_observation(
             subject_table = select_rows(table if intervals else video_table, "subjects", subjects)
             for track in read_tracks(subject_table, video.clip, video.notes):
                 if offset_s and any(isinstance(span.start, float) and span.start < offset_s for span in track.spans):
-                    video.notes.append("what is marked before the time offset lies outside the video, and is left out")
+                    video.notes.append("what is marked before the time offset lies outside the video, and is excluded")
                 if offset_s or intervals:
                     yield video, _cut_track(track, offset_s + start_s, offset_s + end_s)
                 else:
@@ -265,7 +265,7 @@ def _compare_recordings(table: Table, video: Video) -> None:
         tolerance = margin + _RELATIVE_TOLERANCE * actual
         if any(abs(stated - actual) > tolerance for stated in _read_player_values(table, column)):
             video.notes.append(
-                f"the labels were made on a recording of another length or frame rate, says their column "
+                f"the labels were made on a recording of another length or frame rate, according to their column "
                 f"{table.found[column]}: check that they belong to this video"
             )
 

@@ -112,12 +112,12 @@ def _parse_durations(column: TableColumn) -> dict[int, float]:
     unit = header_unit or next(iter(cell_units.values()), "")
     for row, value in values.items():
         if unit and unit not in _SECONDS_PER_UNIT:
-            raise DataError(f"{column.where(row)}: {unit} is no unit of time. {_ADVICE}")
+            raise DataError(f"{column.where(row)}: {unit} is not a unit of time. {_ADVICE}")
         lacks_unit = not header_unit and row not in cell_units
         if value and lacks_unit and unit not in ("", "days"):
             raise DataError(f"{column.where(row)}: it has no unit, while others are in {unit}. Use one form for all.")
         if not unit and (resemblance := _describe_implausible_days(column.texts[row], value)):
-            raise DataError(f"{column.where(row)}: it is no number of days, but looks like {resemblance}. {_ADVICE}")
+            raise DataError(f"{column.where(row)}: it is not a number of days, but looks like {resemblance}. {_ADVICE}")
     if not unit and values and all(1950 <= value <= 2100 for value in values.values()):
         raise DataError(
             f"{column.table}, column {column.name}: all numbers look like calendar years, not days. {_ADVICE} If only "

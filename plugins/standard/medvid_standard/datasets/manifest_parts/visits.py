@@ -42,9 +42,9 @@ _NO_HORIZON_NOTE = (
     "to forecast a visit that has not happened, add dataset.horizon=6months or a date, or a row with only its "
     "group_id and visit_time"
 )
-_EXAMINATION_S = DAY_S / 2
+_MAX_EXAMINATION_S = DAY_S / 2
 _LONG_GAP_S = 15 * YEAR_S  # a longer gap between visits gets a warning
-_LONGEST_GAP_S = 40 * YEAR_S  # a longer one is an error
+_MAX_GAP_S = 40 * YEAR_S  # a longer one is an error
 
 
 class _TimedClip(NamedTuple):
@@ -82,11 +82,11 @@ class ForecastTimes:
     """The times that ``predict`` forecasts for.
 
     Attributes:
-        planned: by the name of a patient or a series, the rows of visits that have not happened.
+        planned_rows: by the name of a patient or a series, the rows of visits that have not happened.
         horizon: ``dataset.horizon``. With one, visits that have been measured are not forecast.
     """
 
-    planned: Mapping[str, Sequence[int]]
+    planned_rows: Mapping[str, Sequence[int]]
     horizon: str = ""
 
 
@@ -144,7 +144,7 @@ def list_histories(
         forecasts = {} if horizon else _list_past_forecasts(series, examinations, target)
         if forecast_times:
             patient = timed_clips[0].clip.group_id
-            planned_rows = [row for name in {series, patient} for row in forecast_times.planned.get(name, ())]
+            planned_rows = [row for name in {series, patient} for row in forecast_times.planned_rows.get(name, ())]
             planned_s = [seconds[row] for row in planned_rows if row in seconds]
             # Past visits that cannot be forecast are not worth reporting in a prediction.
             forecasts = {name: case for name, case in forecasts.items() if isinstance(case, Case)}
@@ -187,16 +187,16 @@ def _group_by_series(
 def _list_past_forecasts(series: str, examinations: Sequence[Sequence[Visit]], target: str) -> dict[str, Case | str]:
     """Return by id the case of each examination but the first, or the reason why it has none."""
     forecasts: dict[str, Case | str] = {}
-    past = list(examinations[0])
+    past_visits = list(examinations[0])
     for visits in examinations[1:]:
-        name = f"{series}/visit-{len(past) + 1}"
-        if (measured := next((visit.value for visit in visits if visit.value is not None), None)) is None:
+        name = f"{series}/visit-{len(past_visits) + 1}"
+        if (next_value := next((visit.value for visit in visits if visit.value is not None), None)) is None:
             forecasts[name] = f"the visit has no {target} to forecast"
-        elif all(visit.value is None for visit in past):
+        elif all(visit.value is None for visit in past_visits):
             forecasts[name] = f"no {target} is known for any earlier visit"
         else:
-            forecasts[name] = _make_history_case(name, past, visits[0].time_s, measured, target)
-        past += visits
+            forecasts[name] = _make_history_case(name, past_visits, visits[0].time_s, next_value, target)
+        past_visits += visits
     return forecasts
 
 
@@ -246,7 +246,7 @@ def _check_gaps(timed_clips: Sequence[_TimedClip], column: TableColumn) -> None:
                 "apart: if one is a placeholder for an unknown date, empty it, and write all in one form, "
                 "with the full year"
             )
-            if gap_s > _LONGEST_GAP_S:
+            if gap_s > _MAX_GAP_S:
                 raise DataError(f"{column.table}, column {column.name}: {text}.")
             column.note(text)
 
@@ -267,7 +267,7 @@ def _find_examination_starts(timed_clips: Sequence[_TimedClip]) -> dict[float, f
         if time_s >= end_s:
             has_time_of_day = time_s % DAY_S != 0
             start_s = time_s
-            end_s = time_s + (_EXAMINATION_S if has_time_of_day else DAY_S)
+            end_s = time_s + (_MAX_EXAMINATION_S if has_time_of_day else DAY_S)
         starts[time_s] = start_s
     return starts
 
@@ -283,7 +283,7 @@ def _is_hourly(clips_by_series: Mapping[str, Sequence[_TimedClip]], target: str,
                 column.note(
                     f"{format_rows((earlier.row, later.row))} are only hours apart but differ in {target}, "
                     "so each time of day counts as a visit. If such clips are of one examination, "
-                    "its number would be forecast from itself: give them one date and one number"
+                    "its measurement would be forecast from itself: give them one date and one value"
                 )
                 return True
     return False
@@ -306,7 +306,7 @@ def _group_examinations(
             examinations.append([visit])
             continue
         column.note(
-            f"a patient's clips that are only hours apart are taken for one visit, whose {target} is forecast "
+            f"a patient's clips that are only hours apart count as one visit, whose {target} is forecast "
             "only from earlier visits"
         )
         is_measured = any(earlier.value is not None for earlier in examinations[-1])

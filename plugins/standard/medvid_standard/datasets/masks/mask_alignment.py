@@ -28,7 +28,7 @@ from medvid_standard.formats.planes import (
     max_distance_from_plane,
 )
 
-PIXEL_ON_PIXEL = (
+_NO_POSITION_WARNING = (
     "the NIfTI mask or its clip gives no position in the patient, so the mask's orientation is assumed: x runs right "
     "and y down, from the top left pixel. Look at the masks on the page of data check"
 )
@@ -38,7 +38,7 @@ ONE_PHASE = (
 )
 _MIRRORED_WARNING = Remark(
     "guess",
-    "the clip gives no position in the patient, and the affine of its NIfTI mask is mirrored or turned, as after "
+    "the clip gives no position in the patient, and the affine of its NIfTI mask is mirrored or rotated, as after "
     "dcm2niix: the mask is used as it is stored, and may be upside down. Save it as the frames are shown, with the "
     "identity as its affine",
 )
@@ -52,17 +52,17 @@ class FrameGeometry(NamedTuple):
     """The identity and position of one frame, from the header of its file.
 
     Attributes:
-        instance: pseudonym of its SOP instance; empty unless it is DICOM.
+        instance_id: pseudonym of its SOP instance; empty unless it is DICOM.
         number: its number in the file, from 1.
         frames: the number of frames in the file.
-        space: pseudonym of its frame of reference; empty if unknown.
+        frame_of_reference: pseudonym of its frame of reference; empty if unknown.
         plane: its image plane in patient coordinates; None if unknown.
     """
 
-    instance: str
+    instance_id: str
     number: int
     frames: int
-    space: str
+    frame_of_reference: str
     plane: Plane | None
 
 
@@ -71,13 +71,13 @@ class MaskAlignment(NamedTuple):
 
     Attributes:
         places: the (slice, time) indices in the volume for each frame.
-        across: the axis of the volume that is perpendicular to the frames.
+        depth_axis: the axis of the volume that is perpendicular to the frames.
         turn: the flip or rotation from a slice to a frame.
         notes: warnings about what was assumed.
     """
 
     places: tuple[tuple[int, int], ...]
-    across: int = 2
+    depth_axis: int = 2
     turn: Turn = Turn()
     notes: tuple[Note, ...] = ()
 
@@ -121,12 +121,12 @@ def align_with_stack(path: str, video: Source, times: int) -> MaskAlignment | No
     return MaskAlignment(tuple((video.options[0], time) for time in range(times)))
 
 
-def align_nifti_mask(path: str, images: Sequence[FrameGeometry], size: tuple[int, int]) -> MaskAlignment:
+def align_nifti_mask(path: str, geometries: Sequence[FrameGeometry], size: tuple[int, int]) -> MaskAlignment:
     """Find the slice and the time of each frame in a NIfTI mask.
 
     Args:
         path: the mask.
-        images: the frames of the clip.
+        geometries: the frames of the clip.
         size: their height and width.
 
     Raises:
@@ -135,10 +135,10 @@ def align_nifti_mask(path: str, images: Sequence[FrameGeometry], size: tuple[int
     layout = nifti.layout(path)
     alignments: list[MaskAlignment] = []
     errors: list[DataError] = []
-    affines = layout.affines if all(image.plane for image in images) else ()
+    affines = layout.affines if all(image.plane for image in geometries) else ()
     for affine in affines:
         try:
-            alignments.append(_align_by_position(path, affine, layout.shape, images, size))
+            alignments.append(_align_by_position(path, affine, layout.shape, geometries, size))
         except DataError as error:
             errors.append(error)
     if len(set(alignments)) > 1:
@@ -152,51 +152,51 @@ def align_nifti_mask(path: str, images: Sequence[FrameGeometry], size: tuple[int
         return alignments[0]
     if errors and not layout.is_default:
         raise errors[0]
-    return _align_as_stored(path, layout, images, size)
+    return _align_as_stored(path, layout, geometries, size)
 
 
 def _align_as_stored(
-    path: str, layout: nifti.Layout, images: Sequence[FrameGeometry], size: tuple[int, int]
+    path: str, layout: nifti.Layout, geometries: Sequence[FrameGeometry], size: tuple[int, int]
 ) -> MaskAlignment:
     """Align a mask with the frames pixel to pixel, without using positions."""
     slices, times = layout.shape[2:]
-    time_first_shapes = ((len(images), *size), (len(images), *size[::-1]))
-    if layout.shape[:3] in time_first_shapes and slices != len(images) and times == 1:
+    time_first_shapes = ((len(geometries), *size), (len(geometries), *size[::-1]))
+    if layout.shape[:3] in time_first_shapes and slices != len(geometries) and times == 1:
         raise DataError(
             f"The mask {path} has the shape {layout.shape[:3]}, with time as its first axis. NIfTI has the axes (x, y, "
-            f"time): transpose the array to {(size[1], size[0], len(images))} and save it again."
+            f"time): transpose the array to {(size[1], size[0], len(geometries))} and save it again."
         )
     if slices > 1 and times > 1:
         raise DataError(
             f"The mask {path} holds {slices} slices, and it or its clip gives no position in the patient that would "
             "choose one. Save the mask of each slice as a file of axes (x, y, time)."
         )
-    indices = _match_time_points(path, slices * times, images)
+    indices = _match_time_points(path, slices * times, geometries)
     axes = layout.affines[0][:2, :2] if layout.affines else np.eye(2)
     is_upright = axes[0, 0] * axes[1, 1] > abs(axes[0, 1] * axes[1, 0])  # neither mirrored nor with swapped axes
     positions = tuple((0, number) if times > 1 else (number, 0) for number in indices)
-    return MaskAlignment(positions, notes=(PIXEL_ON_PIXEL if is_upright else _MIRRORED_WARNING,))
+    return MaskAlignment(positions, notes=(_NO_POSITION_WARNING if is_upright else _MIRRORED_WARNING,))
 
 
-def _match_time_points(path: str, count: int, images: Sequence[FrameGeometry]) -> list[int]:
+def _match_time_points(path: str, num_masks: int, geometries: Sequence[FrameGeometry]) -> list[int]:
     """Return the mask index of each frame. There is one mask per frame of the clip, or per frame of its whole file."""
-    if count == len(images):
-        return list(range(count))
-    if count == images[0].frames and len({image.instance for image in images}) == 1:
-        return [image.number - 1 for image in images]
+    if num_masks == len(geometries):
+        return list(range(num_masks))
+    if num_masks == geometries[0].frames and len({image.instance_id for image in geometries}) == 1:
+        return [image.number - 1 for image in geometries]
     raise SettingNeededError(
-        f"{path}: {count} masks do not match the {len(images)} frames of their clip, and a NIfTI file does not say "
-        "which frames they belong to. Give one mask per frame; if only some are drawn, leave the others empty and set "
-        f"dataset.mask_sparse=true. {ONE_PHASE}",
+        f"{path}: {num_masks} masks do not match the {len(geometries)} frames of their clip, and a NIfTI file does not say "
+        "which frames they belong to. Give one mask per frame; if only some are annotated, leave the others empty and "
+        f"set dataset.mask_sparse=true. {ONE_PHASE}",
         "dataset.mask_sparse",
     )
 
 
 def _align_by_position(
-    path: str, affine: Array, shape: Sequence[int], images: Sequence[FrameGeometry], size: tuple[int, int]
+    path: str, affine: Array, shape: Sequence[int], geometries: Sequence[FrameGeometry], size: tuple[int, int]
 ) -> MaskAlignment:
     """Align a mask by one of its affines: find the slice in each frame's plane, and then the time points."""
-    planes = [image.plane for image in images if image.plane]
+    planes = [image.plane for image in geometries if image.plane]
     voxel_to_pixel = planes[0].to_pixels() @ affine  # from voxel indices to (column, row, mm from the plane)
     # The axis that counts slices is the one most nearly perpendicular to the image plane.
     depth_axis = int(np.argmax(np.abs(voxel_to_pixel[2, :3]) / np.linalg.norm(affine[:3, :3], axis=0)))
@@ -210,9 +210,9 @@ def _align_by_position(
     slice_indices = [slice_by_plane[plane][0] for plane in planes]
     turn = turns.pop()
     if times > 1:
-        time_indices = _match_time_points(path, times, images)
+        time_indices = _match_time_points(path, times, geometries)
         return MaskAlignment(tuple(zip(slice_indices, time_indices, strict=True)), depth_axis, turn)
-    if len(set(slice_indices)) == len(images):  # a sweep, or a single frame
+    if len(set(slice_indices)) == len(geometries):  # a sweep, or a single frame
         return MaskAlignment(tuple((number, 0) for number in slice_indices), depth_axis, turn)
     # Otherwise the slices must stand for time, starting from the first or the last, which lies in the clip's plane.
     first_slice = slice_indices[0]
@@ -221,7 +221,7 @@ def _align_by_position(
             f"The mask {path} is a stack of {slices} slices at one time, and does not say which frame of the cine that "
             f"is. {ONE_PHASE}"
         )
-    time_indices = _match_time_points(path, slices, images)
+    time_indices = _match_time_points(path, slices, geometries)
     return MaskAlignment(tuple((abs(first_slice - time), 0) for time in time_indices), depth_axis, turn)
 
 
@@ -248,7 +248,7 @@ def _find_slice(
     if distance_mm > tolerance and is_parallel:
         raise OtherSliceError(
             f"The mask {path} lies on another slice, {distance_mm:.3g} mm from its clip, by its affine and the "
-            "position in the clip's header. Pair it with the slice that it was drawn on."
+            "position in the clip's header. Pair it with the slice that it was annotated on."
         )
     if turn is None or largest_distance_mm > tolerance:
         raise _make_misalignment_error(path)
@@ -258,6 +258,6 @@ def _find_slice(
 def _make_misalignment_error(path: str) -> DataError:
     return DataError(
         f"The mask {path} does not lie where its clip does, by its affine and the position and orientation in the "
-        "clip's header. If it was drawn pixel on pixel, with the first row at the top, save it with the identity as "
-        "its affine; otherwise resample it to the clip."
+        "clip's header. If it was annotated on the frames as displayed, with the first row at the top, save it with "
+        "the identity as its affine; otherwise resample it to the clip."
     )

@@ -69,27 +69,27 @@ def place_nrrd(mask_header: Header, video: Source, num_frames: int, size: tuple[
     path = mask_header.file[0]
     grid = find_reference_grid(mask_header)
     clip_geometry = _read_clip_geometry(video, num_frames)
-    items = _list_item_frames(mask_header, video, num_frames)
+    item_frames = _list_item_frames(mask_header, video, num_frames)
     if clip_geometry is not None and mask_header.affine is not None:
         to_clip = (np.linalg.inv(clip_geometry.affine) @ mask_header.affine)[:3]
         if placement := _place_by_position(
-            mask_header, grid, to_clip, clip_geometry.is_depth_time, num_frames, size, items
+            mask_header, grid, to_clip, clip_geometry.is_depth_time, num_frames, size, item_frames
         ):
             return placement
         if grid.has_position and not _is_default(clip_geometry.affine):
             raise DataError(
                 f"{path} does not lie on the {num_frames} frames of {size[1]} x {size[0]} pixels of its clip, by the "
-                "positions in both headers. Draw it with the clip as the source volume, and time as the third axis."
+                "positions in both headers. Segment it with the clip as the source volume, and time as the third axis."
             )
-    if placement := _place_by_shape(mask_header, grid, num_frames, size, items):
+    if placement := _place_by_shape(mask_header, grid, num_frames, size, item_frames):
         return placement
     mask_lengths = grid.lengths or tuple(mask_header.sizes[axis] for axis in mask_header.spatial)
     time = time_axis(mask_header)
     count = mask_lengths[2] if time is None else mask_header.sizes[time]
     raise DataError(
         f"{path} has {count} frames of {mask_lengths[0]} x {mask_lengths[1]} pixels, which do not lie on the "
-        f"{num_frames} frames of {size[1]} x {size[0]} pixels of its clip. Pair it with the clip that it was drawn on, "
-        "or save it again with the geometry of that clip."
+        f"{num_frames} frames of {size[1]} x {size[0]} pixels of its clip. Pair it with the clip that it was annotated "
+        "on, or save it again with the geometry of that clip."
     )
 
 
@@ -100,7 +100,7 @@ def _place_by_position(
     is_clip_depth_time: bool,
     num_frames: int,
     size: tuple[int, int],
-    items: Sequence[int],
+    item_frames: Sequence[int],
 ) -> Placement | None:
     """Place a segmentation by ``to_clip``, the affine [3,4] from its voxels to the clip's (column, row, depth)."""
     is_volume = time_axis(mask_header) is None
@@ -116,11 +116,11 @@ def _place_by_position(
         is_depth_time = True
     if is_depth_time and grid.lengths is not None and sorted(grid.lengths) != sorted((*size, num_frames)):
         return None
-    return _fit_placement(mask_header, to_clip, num_frames, size, is_depth_time, items)
+    return _fit_placement(mask_header, to_clip, num_frames, size, is_depth_time, item_frames)
 
 
 def _place_by_shape(
-    mask_header: Header, grid: _Grid, num_frames: int, size: tuple[int, int], items: Sequence[int]
+    mask_header: Header, grid: _Grid, num_frames: int, size: tuple[int, int], item_frames: Sequence[int]
 ) -> Placement | None:
     """Place a segmentation voxel to pixel, in the first order of its axes that gives the shape of the clip."""
     is_volume = time_axis(mask_header) is None
@@ -131,7 +131,9 @@ def _place_by_shape(
     for order in axis_orders:
         if tuple(reference_shape[axis] for axis in order) != clip_shape:
             continue
-        if placement := _fit_placement(mask_header, grid.to_reference[list(order)], num_frames, size, is_volume, items):
+        if placement := _fit_placement(
+            mask_header, grid.to_reference[list(order)], num_frames, size, is_volume, item_frames
+        ):
             return placement
     return None
 
@@ -203,7 +205,7 @@ def _fit_placement(
     num_frames: int,
     size: tuple[int, int],
     is_depth_time: bool,
-    items: Sequence[int],
+    item_frames: Sequence[int],
 ) -> Placement | None:
     """Return the placement that an affine implies; None if the segmentation then does not fit the clip.
 
@@ -213,7 +215,7 @@ def _fit_placement(
         num_frames: the number of frames of the clip.
         size: their height and width.
         is_depth_time: whether depth is the frame index, and not the distance from the image plane.
-        items: the frame of each item, if the segmentation is a sequence.
+        item_frames: the frame of each item, if the segmentation is a sequence.
     """
     if not np.isfinite(to_clip).all():
         return None
@@ -245,8 +247,8 @@ def _fit_placement(
     distance_mm = abs(first_depth + slice_index * depth_step)
     time = time_axis(mask_header)
     num_items = 1 if time is None else mask_header.sizes[time]
-    if distance_mm > SAME_SLICE_MM or num_items != len(items):
+    if distance_mm > SAME_SLICE_MM or num_items != len(item_frames):
         return None
     if time is None:  # the clip has one frame, so number the slices such that this one is frame 0
         return Placement(axes[x], axes[y], axes[depth_axis], range(-slice_index, num_slices - slice_index), None, turn)
-    return Placement(axes[x], axes[y], time, items, (axes[depth_axis], slice_index), turn)
+    return Placement(axes[x], axes[y], time, item_frames, (axes[depth_axis], slice_index), turn)

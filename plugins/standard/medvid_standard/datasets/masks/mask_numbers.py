@@ -30,7 +30,8 @@ _GAPS_WARNING = Remark(
 _RENUMBERED_WARNING = Remark(
     "guess",
     "the masks are numbered without a gap and end in the first half of their clip. If they are its first frames, set "
-    "dataset.mask_first_frame=0 or 1; if only every Nth frame was drawn, name each mask after the number of its frame",
+    "dataset.mask_first_frame=0 or 1; if only every Nth frame was annotated, name each mask after the number of its "
+    "frame",
 )
 _UNNUMBERED_WARNING = (
     "the names of the masks hold no frame number: they are paired with the frames in the order of their names"
@@ -164,8 +165,10 @@ def pair_by_frame_number(
         return _pair_in_order(masks, numbers)
     needs_sparse = len(masks) < num_frames and not sparse
     if len(masks) > num_frames or numbers is None or needs_sparse:
-        fault = f"{mismatch} of {video}. Give one mask per frame, named by the number of its frame, as in frame_12.png"
-        raise make_sparse_error(fault) if needs_sparse else DataError(f"{fault}.")
+        problem = (
+            f"{mismatch} of {video}. Give one mask per frame, named by the number of its frame, as in frame_12.png"
+        )
+        raise make_sparse_error(problem) if needs_sparse else DataError(f"{problem}.")
     known_first = first if first >= 0 else infer_first_frame(numbers, num_frames)
     start = known_first or 0
     valid_numbers = range(start, start + num_frames)

@@ -36,9 +36,9 @@ from medvid_standard.formats.planes import Plane, Turn, find_alignment
 
 _UNREFERENCED_WARNING = (
     "frames that the DICOM Segmentation does not refer to are unlabelled: set dataset.mask_sparse=true if they were "
-    "not drawn, or dataset.mask_empty=absent if they were left out because they are empty"
+    "not annotated, or dataset.mask_empty=absent if they were omitted because they are empty"
 )
-_IN_ORDER_WARNING = "the DICOM Segmentation does not name the frames that it was drawn on: its own are taken in order"
+_IN_ORDER_WARNING = "the DICOM Segmentation does not name its source frames: its frames are paired with them in order"
 _UNCHECKED_WARNING = (
     "the clip is not the DICOM file that its Segmentation refers to: it is taken to hold the same frames, in the same "
     "order and orientation"
@@ -47,7 +47,7 @@ _OVERLAP_WARNING = (
     "segments of the DICOM Segmentation overlap, and a pixel has only one class: it gets that of the smaller one"
 )
 _DUPLICATE_WARNING = (
-    "several DICOM Segmentations draw the same class on the same pixels, as two readers would: their union is used. "
+    "several DICOM Segmentations give the same class to the same pixels, as two readers would: their union is used. "
     "To use one of them, name only its file"
 )
 
@@ -58,7 +58,7 @@ class _Segment(NamedTuple):
 
 
 def make_segments_source(
-    paths: Sequence[str], images: Sequence[FrameGeometry], size: tuple[int, int], mask_plan: MaskPlan
+    paths: Sequence[str], geometries: Sequence[FrameGeometry], size: tuple[int, int], mask_plan: MaskPlan
 ) -> tuple[Source, tuple[int, ...] | None, tuple[Note, ...]]:
     """Match Segmentations to the frames of a clip. `assign_segment_classes` later assigns a class to each segment.
 
@@ -68,46 +68,46 @@ def make_segments_source(
     Raises:
         DataError: they belong to another clip, do not identify their frames, or have another size.
     """
-    layers_by_frame: list[list[SegmentationFrame]] = [[] for _ in images]
+    layers_by_frame: list[list[SegmentationFrame]] = [[] for _ in geometries]
     notes: list[Note] = []
     slice_errors = []
     for file_index, path in enumerate(paths):
         segmentation = dicom_seg.read_segmentation_header(path)
         try:
-            for layer, frame in _match_layers(segmentation, images, notes):
-                turn = _find_orientation(segmentation, layer, images[frame], size, mask_plan.resize)
+            for layer, frame in _match_layers(segmentation, geometries, notes):
+                turn = _find_orientation(segmentation, layer, geometries[frame], size, mask_plan.resize)
                 layers_by_frame[frame].append(SegmentationFrame(file_index, layer, turn))
         except OtherSliceError as error:
             slice_errors.append(error)
     if len(slice_errors) == len(paths):
         raise slice_errors[0]
     labelled = None
-    if not all(layers_by_frame) and mask_plan.empty != "absent":
+    if not all(layers_by_frame) and mask_plan.empty_meaning != "absent":
         labelled = tuple(frame for frame, layers in enumerate(layers_by_frame) if layers)
-    if labelled is not None and not mask_plan.sparse and not mask_plan.empty:
+    if labelled is not None and not mask_plan.sparse and not mask_plan.empty_meaning:
         notes.append(_UNREFERENCED_WARNING)
     options = SegmentationMasks(tuple(map(tuple, layers_by_frame)), size)
     return Source(reader=SEGMENTS, paths=tuple(paths), options=options), labelled, tuple(dict.fromkeys(notes))
 
 
 def _match_layers(
-    segmentation: Segmentation, images: Sequence[FrameGeometry], notes: list[Note]
+    segmentation: Segmentation, geometries: Sequence[FrameGeometry], notes: list[Note]
 ) -> list[tuple[int, int]]:
     """Return (layer, frame) for each layer that belongs to the clip, by its references to source images if possible."""
-    is_dicom_clip = {image.instance for image in images} != {""}
+    is_dicom_clip = {image.instance_id for image in geometries} != {""}
     if not is_dicom_clip:  # assume that it is a converted copy of the file that the Segmentation refers to
         notes.append(_UNCHECKED_WARNING)
         if len(segmentation.instances) == 1:
             (instance,) = segmentation.instances
-            images = [image._replace(instance=instance) for image in images]
-    elif not _may_belong_to(segmentation, images):
+            geometries = [image._replace(instance_id=instance) for image in geometries]
+    elif not _may_belong_to(segmentation, geometries):
         raise OtherSliceError(
-            "The DICOM Segmentation was drawn on another cine or slice: it refers to none of the clip's images. Pair "
-            "it with the clip that it was drawn on. If the files were anonymised, both need the same new UIDs."
+            "The DICOM Segmentation belongs to another cine or slice: it refers to none of the clip's images. Pair it "
+            "with the clip that it was annotated on. If the files were anonymised, both need the same new UIDs."
         )
 
     # A reference is (SOP instance, frame number from 1 or None). Only references to this clip count.
-    frame_counts = {image.instance: image.frames for image in images}
+    frame_counts = {image.instance_id: image.frames for image in geometries}
     references = [
         [(instance, number) for instance, number in layer.sources if instance in frame_counts]
         for layer in segmentation.layers
@@ -117,9 +117,9 @@ def _match_layers(
     lacks_frame_number = any(number is None and frame_counts[uid] > 1 for uid, number in reference_by_layer.values())
     lacks_references = "" in frame_counts or not all(layer.sources for layer in segmentation.layers)
     if has_several_references or lacks_frame_number or lacks_references:
-        return _match_layers_by_plane(segmentation, images, notes)
+        return _match_layers_by_plane(segmentation, geometries, notes)
 
-    frame_by_reference = {(image.instance, image.number): frame for frame, image in enumerate(images)}
+    frame_by_reference = {(image.instance_id, image.number): frame for frame, image in enumerate(geometries)}
     pairs = []
     for layer, (instance, number) in reference_by_layer.items():
         if number is not None and not 1 <= number <= frame_counts[instance]:
@@ -134,28 +134,32 @@ def _match_layers(
     return pairs
 
 
-def _may_belong_to(segmentation: Segmentation, images: Sequence[FrameGeometry]) -> bool:
+def _may_belong_to(segmentation: Segmentation, geometries: Sequence[FrameGeometry]) -> bool:
     """Return whether a Segmentation's references and frame of reference are compatible with these images."""
     if segmentation.instances:
-        return any(image.instance in segmentation.instances for image in images)
-    return not segmentation.space or not images[0].space or segmentation.space == images[0].space
+        return any(image.instance_id in segmentation.instances for image in geometries)
+    return (
+        not segmentation.space
+        or not geometries[0].frame_of_reference
+        or segmentation.space == geometries[0].frame_of_reference
+    )
 
 
 def _match_layers_by_plane(
-    segmentation: Segmentation, images: Sequence[FrameGeometry], notes: list[Note]
+    segmentation: Segmentation, geometries: Sequence[FrameGeometry], notes: list[Note]
 ) -> list[tuple[int, int]]:
     """Match layers without usable references to frames: by position, then by temporal position, else in order."""
-    layer_groups = _group_layers(segmentation, images)
+    layer_groups = _group_layers(segmentation, geometries)
     if not layer_groups:
         raise _make_other_slice_error()
     pairs: list[tuple[int, int]] = []
     for (_, frames), layers in layer_groups.items():
         phases = _read_temporal_positions([segmentation.layers[index] for index in layers], len(frames))
         if phases is None and len(layers) != len(frames):
-            if segmentation.instances and not images[0].instance:
+            if segmentation.instances and not geometries[0].instance_id:
                 raise DataError(
                     "The DICOM Segmentation names its frames by their DICOM files, and the clip is a converted copy. "
-                    "Pair it with the DICOM files that it was drawn on."
+                    "Pair it with the DICOM files that it was annotated on."
                 )
             raise DataError(
                 f"The DICOM Segmentation has {len(layers)} frame(s) of a segment for the {len(frames)} of the clip, "
@@ -169,14 +173,14 @@ def _match_layers_by_plane(
 
 
 def _group_layers(
-    segmentation: Segmentation, images: Sequence[FrameGeometry]
+    segmentation: Segmentation, geometries: Sequence[FrameGeometry]
 ) -> dict[tuple[int, tuple[int, ...]], list[int]]:
     """Map (segment number, the clip's frames in a plane) to the indices of that segment's layers in that plane.
 
     An unknown plane matches every other. Layers in none of the clip's planes are skipped.
     """
     frames_by_clip_plane: dict[Plane | None, list[int]] = {}
-    for frame, image in enumerate(images):
+    for frame, image in enumerate(geometries):
         frames_by_clip_plane.setdefault(image.plane, []).append(frame)
 
     @functools.cache
@@ -203,8 +207,8 @@ def _read_temporal_positions(layers: Sequence[Layer], num_frames: int) -> list[i
 
 def _make_other_slice_error() -> OtherSliceError:
     return OtherSliceError(
-        "The DICOM Segmentation was drawn on another slice: none of its frames belongs to the clip. Pair it with the "
-        "slice that it was drawn on."
+        "The DICOM Segmentation was annotated on another slice: none of its frames belongs to the clip. Pair it with "
+        "the slice that it was annotated on."
     )
 
 
@@ -225,8 +229,8 @@ def _find_orientation(
     turn = find_alignment(image.plane.steps_of(plane)[:2], segmentation.size, size, exact=True)
     if turn is None:
         raise DataError(
-            "The pixels of the DICOM Segmentation do not lie on those of the frames that it refers to, by the position "
-            "and orientation in their headers. Export it again with the geometry of the clip."
+            "The DICOM Segmentation is not aligned with the frames that it refers to, according to the position and "
+            "orientation in their headers. Export it again with the geometry of the clip."
         )
     return turn
 

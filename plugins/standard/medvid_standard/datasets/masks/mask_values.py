@@ -5,9 +5,9 @@
   did. For a model with three classes that was trained on the values 0, 1, 2, masks with 0, 127, 254 get
   ``mask_values=(0, 127, 254)``.
 
-`NewData` describes that model: ``of_run`` holds the data settings of its training run, ``layout`` the name of the run's
-data layout, and ``mapped`` the class names that the setting ``evaluate.map`` mentions. Settings that are taken over or
-inferred are recorded in ``assumed``, which is reported to the user.
+`NewData` describes that model: ``run_settings`` holds the data settings of its training run, ``layout`` the name of the
+run's data layout, and ``mapped_names`` the class names that the setting ``evaluate.map`` mentions. Settings that are
+taken over or inferred are recorded in ``inherited_settings``, which is reported to the user.
 """
 
 from collections.abc import Sequence

@@ -81,7 +81,7 @@ class MaskPlan:
         ignore: see ``mask_ignore``.
         resize: see ``mask_resize``.
         sparse: see ``mask_sparse``.
-        empty: see ``mask_empty``.
+        empty_meaning: see ``mask_empty``.
         first: see ``mask_first_frame``.
     """
 
@@ -92,7 +92,7 @@ class MaskPlan:
     resize: bool
     _: KW_ONLY
     sparse: bool = False
-    empty: str = ""
+    empty_meaning: str = ""
     first: int = -1
 
     def output(self) -> OutputSpec:
@@ -116,7 +116,7 @@ class MaskPlan:
             lossy_path = next((path for path in paths if _is_lossy(reader, path)), None)
             if lossy_path:
                 raise DataError(
-                    f"The mask {lossy_path} is stored with loss or as YUV, which changes class numbers. Export it "
+                    f"The mask {lossy_path} has lossy compression or is YUV, which changes class numbers. Export it "
                     "again as PNG, or as a video with the codec FFV1 and the pixel format gray."
                 )
         return Source(
@@ -185,13 +185,13 @@ def make_mask_plan(config: MaskConfig) -> MaskPlan:
         binary = (0, 1) if config.mask_ignore == 255 else (0, 255)
         values = binary if len(classes) == 1 else tuple(range(len(classes)))
     return MaskPlan(
-        classes,
-        values,
-        config.mask_nonzero,
-        config.mask_ignore,
-        config.mask_resize,
+        classes=classes,
+        values=values,
+        nonzero=config.mask_nonzero,
+        ignore=config.mask_ignore,
+        resize=config.mask_resize,
         sparse=config.mask_sparse or trained_model is not None,  # when a model is applied, any frame may lack a mask
-        empty=config.mask_empty.replace("unlabeled", "unlabelled"),
+        empty_meaning=config.mask_empty.replace("unlabeled", "unlabelled"),
         first=config.mask_first_frame,
     )
 

@@ -71,10 +71,10 @@ _MIN_OUTLINE_TO_SPECK_RATIO = 30  # of their areas
 _MAX_OUTLINE_AREA_RATIO = 4  # of the largest outline in a clip to the smallest, for specks to count as stray
 _FRAME_RATE_TOLERANCE = 0.01
 _EXIF_WARNING = (
-    "the frames are turned or mirrored by their EXIF orientation and the masks are not: masks drawn in a program that "
-    "ignores EXIF do not lie on them. Look at the masks on the page of data check"
+    "the frames are rotated or mirrored by their EXIF orientation and the masks are not: masks made in a program that "
+    "ignores EXIF are not aligned with them. Look at the masks on the page of data check"
 )
-_NOT_ON_SLICE_NOTE = Remark("note", "the masks of a stack of slices have nothing on this one: it is unlabelled")
+_NOT_ON_SLICE_NOTE = Remark("note", "the masks of the stack do not cover this slice, so it is unlabelled")
 _FRAME_RATE_NOTE = Remark(
     "note", "the video of masks has as many frames as its clip, but another frame rate: they are paired frame by frame"
 )
@@ -84,7 +84,8 @@ _EMPTY_FILES_NOTE = Remark(
     "dataset.mask_empty=absent if they mean that the object is absent",
 )
 _EMPTY_SCORED_WARNING = (
-    "empty masks are scored as frames without the object. If nobody drew on these frames, set dataset.mask_sparse=true"
+    "empty masks are scored as frames without the object. If nobody annotated these frames, set "
+    "dataset.mask_sparse=true"
 )
 _SHARED_MASKS_WARNING = "clips of different patients have the very same mask files: give each clip its own"
 
@@ -227,7 +228,7 @@ def _require_count(images: Media, num_frames: int, masks: Media, num_masks: int)
     rates = _describe_rate_mismatch(images, masks)
     raise SettingNeededError(
         f"{masks}: {num_masks} masks do not match the {num_frames} frames of {images}.{rates} Give one mask per frame; "
-        "if only some are drawn, leave the others empty or save the masks as numbered images, and set "
+        "if only some are annotated, leave the others empty or save the masks as numbered images, and set "
         "dataset.mask_sparse=true.",
         "dataset.mask_sparse",
     )
@@ -274,7 +275,7 @@ def _match_nrrd(video: Source, num_frames: int, path: str, plan: MaskPlan) -> _M
         frame: is_predicted
         for frame, _, is_predicted in nrrd_segments.iter_labelled_frames(header, volume.placement, num_frames)
     }
-    are_all_labelled = len(is_predicted_by_frame) == num_frames or plan.empty == "absent"
+    are_all_labelled = len(is_predicted_by_frame) == num_frames or plan.empty_meaning == "absent"
     labelled = None if are_all_labelled else tuple(is_predicted_by_frame)
     model_frames = tuple(frame for frame, is_predicted in is_predicted_by_frame.items() if is_predicted)
     return _Match(source, labelled, model_frames=model_frames)
@@ -284,7 +285,7 @@ def _match_files(
     reader: str, paths: tuple[str, ...], alignment: MaskAlignment, size: tuple[int, int], plan: MaskPlan
 ) -> _Match:
     """Return masks that have a NIfTI or DICOM file for each frame."""
-    stack = MaskStack(plan.source("frames", ()), size, alignment.places, alignment.across, alignment.turn)
+    stack = MaskStack(plan.source("frames", ()), size, alignment.places, alignment.depth_axis, alignment.turn)
     return _Match(_make_stack_source(reader, paths, stack, plan), find_labelled_frames(paths), alignment.notes)
 
 
@@ -376,7 +377,7 @@ def _is_empty_absent(case: Case, plan: MaskPlan, omits_unlabelled: bool) -> bool
     """
     if omits_unlabelled and _has_file_per_frame(case):  # an empty file is then deliberate
         return True
-    if plan.empty == ABSENT_IN_IMAGES and _are_images(case):
+    if plan.empty_meaning == ABSENT_IN_IMAGES and _are_images(case):
         return True
     if case.labelled is not None and case.streams["mask"].reader == SEGMENTS:  # it leaves out the unlabelled frames
         return True
@@ -385,13 +386,13 @@ def _is_empty_absent(case: Case, plan: MaskPlan, omits_unlabelled: bool) -> bool
 
 def _interpret_empty_masks(case: Case, plan: MaskPlan, is_empty_absent: bool, trained_model: NewData | None) -> Case:
     """Unlabel the frames with empty masks if the settings call for it, or warn if they perhaps should."""
-    if plan.empty == "unlabelled":
+    if plan.empty_meaning == "unlabelled":
         return _unlabel_empty_frames(case, plan)
-    if plan.empty == "absent" or is_empty_absent:
+    if plan.empty_meaning == "absent" or is_empty_absent:
         return case
     if plan.sparse:
         return _unlabel_empty_frames(case, plan)
-    if trained_model and not plan.empty and _may_be_sparse(case, trained_model):
+    if trained_model and not plan.empty_meaning and _may_be_sparse(case, trained_model):
         return replace(case, notes=(*case.notes, _EMPTY_SCORED_WARNING))
     return case
 
@@ -400,7 +401,7 @@ def _unlabel_empty_frames(case: Case, plan: MaskPlan) -> Case:
     """Return the case with frames whose mask is empty, or only a stray mark, as unlabelled."""
     areas = _measure_areas(case)
     sparse_case = case if areas is None else label_outlined_frames(case, areas, _find_stray_marks(case, areas))
-    needs_note = not plan.empty and _are_images(case) and sparse_case.labelled != case.labelled
+    needs_note = not plan.empty_meaning and _are_images(case) and sparse_case.labelled != case.labelled
     model_frames = tuple(filter(sparse_case.is_labelled, case.model_labelled))
     notes = (*sparse_case.notes, _EMPTY_FILES_NOTE) if needs_note else sparse_case.notes
     return replace(sparse_case, model_labelled=model_frames, notes=notes)
@@ -528,7 +529,7 @@ def _find_stray_marks(case: Case, areas: dict[int, int]) -> list[int]:
 def label_outlined_frames(case: Case, marked: Collection[int], strays: Collection[int]) -> Case:
     """Return a case in which the marked frames are labelled, except those that hold only a stray mark."""
     labelled = tuple(frame for frame in marked if frame not in strays)
-    note = Remark("note", f"{counted(len(strays), 'frame')} with only a stray mark, taken as unlabelled")
+    note = Remark("note", f"a stray mark alone counts as unlabelled, which affects {counted(len(strays), 'frame')}")
     notes = (*case.notes, note) if strays else case.notes
     return replace(case, labelled=None if len(labelled) == case.frames else labelled, notes=notes)
 

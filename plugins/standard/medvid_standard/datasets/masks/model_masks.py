@@ -39,7 +39,7 @@ _FIRST_CHUNK_OFFSET = 33  # bytes of a PNG file before the chunk that follows it
 _COLOURS = palette(1).tobytes()
 _UNMARKED_WARNING = (
     "the masks have the colours that predict gives them, but were saved by another program or an earlier release: they "
-    "count as drawn"
+    "count as manual annotations"
 )
 
 Classes = tuple[str, ...]
@@ -58,7 +58,7 @@ class Corrected:
 
     Attributes:
         table: the data set's class index for each class of the model.
-        drawn: how to read files that do not have the model's colours.
+        drawn: how to read the manually annotated files, which do not have the model's colours.
         size: height and width of the frames.
     """
 

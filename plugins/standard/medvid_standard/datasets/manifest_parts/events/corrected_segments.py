@@ -32,7 +32,7 @@ Cells = Mapping[str, float]
 class _Segment(NamedTuple):
     """A row's number, the frames that it has now, and those that it was predicted with."""
 
-    number: int
+    row: int
     frames: range
     predicted: range
 

@@ -66,12 +66,12 @@ class Track(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """A label for the frames from ``first`` to ``last``, inclusive. ``shown`` is how messages refer to it."""
+    """A label for the frames from ``first`` to ``last``, inclusive. ``description`` is how messages refer to it."""
 
     first: int
     last: int
     name: str
-    shown: str = ""
+    description: str = ""
     kind: Kind = "range"
     tier: str = ""
 
@@ -180,7 +180,7 @@ def paint_frames(
 
 def _make_overlap_error(earlier: Mark, later: Mark, location: str) -> SettingNeededError:
     return SettingNeededError(
-        f"{location}: {earlier.shown} and {later.shown} overlap, so frame {later.first} has two labels, "
+        f"{location}: {earlier.description} and {later.description} overlap, so frame {later.first} has two labels, "
         f"{earlier.name!r} and {later.name!r}. Give each frame one label or, if these are actions that happen "
         "at once, set dataset.unmarked=background.",
         "dataset.unmarked",
@@ -191,7 +191,7 @@ def _extend_starts(spans: Sequence[Span], clip: CineInfo, location: str) -> list
     """Let each span last until the next one starts, and the last one until the clip ends."""
     if spans and all(isinstance(span.start, float) for span in spans):
         starts = [span.start for span in spans if isinstance(span.start, float)]
-        end = list_times(clip, f"{location}: {spans[0].shown}")[1]
+        end = list_times(clip, f"{location}: {spans[0].description}")[1]
         step = 0
     else:
         starts = [_find_frame(span.start, span, clip, location) for span in spans]
@@ -208,14 +208,14 @@ def _extend_starts(spans: Sequence[Span], clip: CineInfo, location: str) -> list
 def _convert_frame_span(span: Span, clip: CineInfo, location: str) -> Mark:
     first = _find_frame(span.start, span, clip, location)
     last = _find_frame(span.end, span, clip, location)
-    return Mark(first, last, span.name, span.shown, "single" if first == last else "range")
+    return Mark(first, last, span.name, span.description, "single" if first == last else "range")
 
 
 def _fit_ranges(spans: list[Mark], num_frames: int, location: str, notes: list[Note]) -> list[Mark]:
     """Check sorted ranges of frames against the clip. If one ends where the next starts, the next gets that frame."""
     for span in spans:
         if span.last < span.first:
-            raise DataError(f"{location}: {span.shown} ends before it starts. Write the first frame first.")
+            raise DataError(f"{location}: {span.description} ends before it starts. Write the first frame first.")
     label_by_start = {span.first: span.name for span in spans if span.first < span.last}
     shares_end = [span.first < span.last and span.last in label_by_start for span in spans]
     pairs = list(zip(spans, shares_end, strict=True))
@@ -243,15 +243,15 @@ def _find_frame(time_point: float | Timecode, span: Span, clip: CineInfo, locati
         return int(time_point)
     if not clip.fps or clip.times_s:
         raise DataError(
-            f"{location}: {span.shown} is a timecode, but the clip has no constant frame rate. Give frames or seconds, "
+            f"{location}: {span.description} is a timecode, but the clip has no constant frame rate. Give frames or seconds, "
             "or the rate in the column fps."
         )
     rate = round(clip.fps)
     minutes = time_point.seconds // 60
-    if time_point.frame >= rate or (time_point.drop and rate % 30):
-        raise DataError(f"{location}: the timecode of {span.shown} does not fit {clip.fps:g} frames a second.")
+    if time_point.frame >= rate or (time_point.is_drop_frame and rate % 30):
+        raise DataError(f"{location}: the timecode of {span.description} does not fit {clip.fps:g} frames a second.")
     # Drop-frame timecodes (SMPTE ST 12-1) skip 2 frame numbers at 30 fps, or 4 at 60, in all but every tenth minute.
-    dropped = rate // 15 * (minutes - minutes // 10) if time_point.drop else 0
+    dropped = rate // 15 * (minutes - minutes // 10) if time_point.is_drop_frame else 0
     return time_point.seconds * rate + time_point.frame - dropped
 
 
@@ -262,16 +262,16 @@ def _convert_time_spans(
 
     A range that lies between two frames labels the nearest too if ``keep_brief``, else none.
     """
-    times, duration = list_times(clip, f"{location}: {spans[0].shown}")
+    times, duration = list_times(clip, f"{location}: {spans[0].description}")
     marks: list[Mark] = []
     moments: dict[int, list[tuple[float, Span]]] = {}  # by nearest frame: each span, after its distance in seconds
     for span in spans:
         assert isinstance(span.start, float)
         assert isinstance(span.end, float)
-        _check_times(span.start, span.end, duration, f"{location}: {span.shown}")
+        _check_times(span.start, span.end, duration, f"{location}: {span.description}")
         first, after = (bisect.bisect_left(times, time - ROUNDING_S) for time in (span.start, span.end))
         if first < after:
-            marks.append(Mark(first, after - 1, span.name, span.shown))
+            marks.append(Mark(first, after - 1, span.name, span.description))
         elif span.start == span.end or keep_brief:
             neighbours = (frame for frame in (first - 1, first) if 0 <= frame < len(times))
             distance, frame = min((abs(times[frame] - span.start), frame) for frame in neighbours)
@@ -282,7 +282,7 @@ def _convert_time_spans(
     for frame, candidates in moments.items():
         nearest = min(candidates, key=lambda candidate: candidate[0])[1].start
         marks += [
-            Mark(frame, frame, span.name, span.shown, "single") for _, span in candidates if span.start == nearest
+            Mark(frame, frame, span.name, span.description, "single") for _, span in candidates if span.start == nearest
         ]
     if not marks:
         raise DataError(
@@ -318,7 +318,9 @@ def list_times(clip: CineInfo, subject: str) -> tuple[list[float], float]:
 
 def _compare_rates(spans: Sequence[Span], clip: CineInfo) -> list[Note]:
     """Return a warning if a table's times, whatever their origin, advance faster or slower than the clip's frames."""
-    timed_frames = [(span.start, span.time) for span in spans if isinstance(span.start, int) and span.time is not None]
+    timed_frames = [
+        (span.start, span.stated_time) for span in spans if isinstance(span.start, int) and span.stated_time is not None
+    ]
     timed_frames = [pair for pair in timed_frames if pair[0] < clip.frames]
     if not timed_frames or not (clip.fps or len(clip.times_s) > 1):
         return []

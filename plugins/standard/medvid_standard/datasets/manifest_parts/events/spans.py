@@ -56,7 +56,7 @@ class Timecode:
 
     seconds: int
     frame: int
-    drop: bool
+    is_drop_frame: bool
 
     @classmethod
     def parse(cls, text: str) -> Timecode | None:
@@ -65,7 +65,7 @@ class Timecode:
         if match is None:
             return None
         hours, minutes, seconds, separator, frame = match.groups()
-        return cls(3600 * int(hours) + 60 * int(minutes) + int(seconds), int(frame), drop=separator == ";")
+        return cls(3600 * int(hours) + 60 * int(minutes) + int(seconds), int(frame), is_drop_frame=separator == ";")
 
 
 TimePoint = int | float | Timecode
@@ -79,15 +79,15 @@ class Span(NamedTuple):
         start: where it begins.
         end: where it ends, in the same form; equal to ``start`` for a single frame or moment.
         name: the label; empty for abnormal frames.
-        shown: how messages refer to it: its text in a cell, or its row in a table.
-        time: when it begins, if its table gives that beside the frame; in seconds if the table names a unit.
+        description: how messages refer to it: its text in a cell, or its row in a table.
+        stated_time: when it begins, if its table gives that beside the frame; in seconds if the table names a unit.
     """
 
     start: TimePoint
     end: TimePoint
     name: str
-    shown: str
-    time: float | None = None
+    description: str
+    stated_time: float | None = None
 
 
 def parse_spans(text: str, location: str, has_labels: bool) -> list[Span]:

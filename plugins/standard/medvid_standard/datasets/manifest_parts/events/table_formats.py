@@ -273,7 +273,7 @@ def _read_status_rows(table: TimeTable) -> list[Track]:
                 f"{table.path}, row {row}: {span.name!r} must be a POINT, a START, or a STOP after a START."
             )
     if unended := next((starts[-1] for starts in open_bouts.values() if starts), None):
-        raise DataError(f"{table.path}, {unended.shown}: {unended.name!r} has a START but no STOP. Add that row.")
+        raise DataError(f"{table.path}, {unended.description}: {unended.name!r} has a START but no STOP. Add that row.")
     instants = _read_spans(table, points, are_instants=True)
     by_name = ([span for span in instants if span.name == name] for name in dict.fromkeys(points.values()))
     return [Track(bouts, "bout"), *(Track(spans, "instant") for spans in by_name)]
