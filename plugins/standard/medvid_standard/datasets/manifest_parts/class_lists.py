@@ -183,7 +183,9 @@ def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[Row
         elif label and label != earlier_label:
             raise line.make_error(f"another line gives {line.name!r} another class. Correct one of them.")
     if num_repeats := len(lines) - len(rows):
-        text = f"each video is used once, preferably in the test split, then validation ({counted(repeats, 'repeat')})"
+        text = (
+            f"each video is used once, preferably in the test split, then validation ({counted(num_repeats, 'repeat')})"
+        )
         table.notes.append(Remark("note", text))
     return _name_classes(list(rows.values()), table, config)
 

@@ -36,7 +36,7 @@ from medvid_standard.datasets.manifest_parts.events.unmarked import MarkedVideo
 from medvid_standard.datasets.manifest_parts.frame_labels import check_label_units
 from medvid_standard.datasets.manifest_parts.labels import LabelConfig
 from medvid_standard.datasets.manifest_parts.manifest_rows import Row
-from medvid_standard.datasets.manifest_parts.video_rows import Video, find_choice_column, read_table
+from medvid_standard.datasets.manifest_parts.video_rows import ManifestVideo, find_choice_column, read_table
 from medvid_standard.tables import Table
 
 
@@ -51,12 +51,12 @@ def add_frame_labels(
     trained_model = NewData.get_current()  # None unless the data are read for a trained model
     if trained_model:
         config = replace(config, **trained_model.inherit("unmarked"))
-    marked_videos: dict[Video, MarkedVideo] = {}
-    videos_by_cell: dict[str, list[Video]] = {}
+    marked_videos: dict[ManifestVideo, MarkedVideo] = {}
+    videos_by_cell: dict[str, list[ManifestVideo]] = {}
     for case, row in zip(cases, rows, strict=True):
         text = row.cells.get("frame_labels", "")
         clip = CineInfo(case.frames, case.fps, times_s=case.times_s)
-        video = Video(case.case_id, row.cells["file"], row.number, clip)
+        video = ManifestVideo(case.case_id, row.cells["file"], row.number, clip)
         location = f"{manifest.path}, row {row.number}, column frame_labels"
         if is_table_path(text):
             location += f" ({text})"
@@ -87,8 +87,8 @@ def add_frame_labels(
 
 
 def _read_marks(
-    videos_by_cell: Mapping[str, Sequence[Video]],
-    marked_videos: Mapping[Video, MarkedVideo],
+    videos_by_cell: Mapping[str, Sequence[ManifestVideo]],
+    marked_videos: Mapping[ManifestVideo, MarkedVideo],
     manifest_path: Path,
     config: LabelConfig,
 ) -> tuple[list[tuple[int, str]], bool]:
@@ -125,7 +125,7 @@ class _CellReader:
         self._names_by_setting: dict[str, set[str]] = {"observers": set(), "subjects": set()}
         self._tables_by_unit: dict[tuple[str, type], Path] = {}
 
-    def read(self, text: str, videos: Sequence[Video], location: str) -> Iterator[tuple[Video, Track]]:
+    def read(self, text: str, videos: Sequence[ManifestVideo], location: str) -> Iterator[tuple[ManifestVideo, Track]]:
         """Yield the tracks of the videos whose cells hold the same text. A table is read once for all of them."""
         if is_table_path(text):
             table = read_time_table(self._manifest_path.parent / text)
@@ -150,7 +150,7 @@ class _CellReader:
                     f"have {join_truncated(sorted(names)) or 'none'}."
                 )
 
-    def _compare_units(self, table: TimeTable, videos: Sequence[Video]) -> None:
+    def _compare_units(self, table: TimeTable, videos: Sequence[ManifestVideo]) -> None:
         """Raise if integers that were read as frames may be seconds, as they are under that header in another table."""
         header = table.found.get("start", "").lower()
         positions = [

@@ -32,7 +32,7 @@ from medvid_standard.datasets.manifest_parts.events.spans import (
     list_table_notes,
     read_frame_numbers,
 )
-from medvid_standard.datasets.manifest_parts.video_rows import Video, match_videos
+from medvid_standard.datasets.manifest_parts.video_rows import ManifestVideo, match_videos
 from medvid_standard.tables import Table, open_table
 from medvid_standard.tables.numbers import parse_number_cell
 
@@ -65,7 +65,7 @@ class PointFile:
         coordinates: (frame, name of the point) → (x, y).
         size: height and width of the annotated image, if the table gives them.
         notes: warnings for the user, which become `Case.notes`.
-        names: for a DeepLabCut table, the names of the points in the order of its columns.
+        point_names: for a DeepLabCut table, the names of the points in the order of its columns.
         images: for a DeepLabCut table that lists image files, the image of each row. The keys of ``coordinates`` then
             hold row numbers in place of frames.
     """
@@ -74,7 +74,7 @@ class PointFile:
     coordinates: dict[tuple[int, str], Point]
     size: tuple[float, float] | None
     notes: list[Note]
-    names: tuple[str, ...] = field(default=(), kw_only=True)
+    point_names: tuple[str, ...] = field(default=(), kw_only=True)
     images: Mapping[int, Path] = field(default_factory=dict, kw_only=True)
 
 
@@ -86,7 +86,9 @@ class _Keypoint(NamedTuple):
     position: Point
 
 
-def read_point_table(path: Path, videos: Sequence[Video], min_likelihood: float) -> Iterator[tuple[int, PointFile]]:
+def read_point_table(
+    path: Path, videos: Sequence[ManifestVideo], min_likelihood: float
+) -> Iterator[tuple[int, PointFile]]:
     """Read a table, and yield (row number in the manifest, keypoints) for each of the videos that refer to it."""
     table_by_body_part, image_by_row = open_body_parts(path)  # both are empty unless it is DeepLabCut's format
     tables = list(table_by_body_part.values()) or [open_table(path, _REQUIRED_COLUMNS, _OPTIONAL_COLUMNS)]
@@ -101,7 +103,7 @@ def read_point_table(path: Path, videos: Sequence[Video], min_likelihood: float)
         table = replace(table, rows=[(row, {"video": str(image_by_row.get(row, ""))}) for row in keypoints_by_row])
     for video, video_table in _divide_by_video(table, videos).items():
         point_file = _collect_points(video_table, keypoints_by_row, list(notes))
-        yield video.row, replace(point_file, names=tuple(table_by_body_part), images=image_by_row)
+        yield video.row, replace(point_file, point_names=tuple(table_by_body_part), images=image_by_row)
 
 
 def _read_keypoints(table: Table, min_likelihood: float, notes: list[Note]) -> dict[int, _Keypoint]:
@@ -121,7 +123,7 @@ def _read_keypoints(table: Table, min_likelihood: float, notes: list[Note]) -> d
     return keypoints
 
 
-def _divide_by_video(table: Table, videos: Sequence[Video]) -> dict[Video, Table]:
+def _divide_by_video(table: Table, videos: Sequence[ManifestVideo]) -> dict[ManifestVideo, Table]:
     """Return for each video a table with only its rows."""
     videos_by_name = match_videos(table, videos)
     table_by_video = {video: replace(table, rows=[]) for video in videos}

@@ -35,7 +35,7 @@ from medvid_standard.datasets.coordinates import explain_outside_points, is_insi
 from medvid_standard.datasets.manifest_parts.deeplabcut_table import find_frames
 from medvid_standard.datasets.manifest_parts.labels import NumberedRows
 from medvid_standard.datasets.manifest_parts.point_tables import PointFile, read_point_table
-from medvid_standard.datasets.manifest_parts.video_rows import Video
+from medvid_standard.datasets.manifest_parts.video_rows import ManifestVideo
 from medvid_standard.tables.spellings import group_spellings, quote_spellings
 
 PointsByFrame = dict[int, tuple[Point, ...]]
@@ -217,9 +217,9 @@ def find_points(
     )
 
 
-def _group_videos_by_table(rows: NumberedRows, manifest_path: Path) -> dict[Path, list[Video]]:
+def _group_videos_by_table(rows: NumberedRows, manifest_path: Path) -> dict[Path, list[ManifestVideo]]:
     """Return the path of each keypoint table with the videos whose rows name it."""
-    videos_by_table: dict[Path, list[Video]] = {}
+    videos_by_table: dict[Path, list[ManifestVideo]] = {}
     for row, cells in rows:
         if not cells.get("points"):
             continue
@@ -230,7 +230,7 @@ def _group_videos_by_table(rows: NumberedRows, manifest_path: Path) -> dict[Path
             )
         video_file = cells.get("file", f"row {row}")
         unread_header = CineInfo(0)  # matching rows to videos needs only their names
-        video = Video(cells.get("case_id") or video_file, video_file, row, unread_header)
+        video = ManifestVideo(cells.get("case_id") or video_file, video_file, row, unread_header)
         videos_by_table.setdefault(table_path, []).append(video)
     return videos_by_table
 
@@ -260,7 +260,7 @@ def _unify_point_names(files: Collection[PointFile], configured_names: Sequence[
 
 def _order_point_names(files: Collection[PointFile], canonical_names: Mapping[str, str]) -> tuple[str, ...]:
     """Return all point names: those of DeepLabCut tables in column order, then the others in natural order."""
-    column_order = [canonical_names[name] for file in files for name in file.names if name in canonical_names]
+    column_order = [canonical_names[name] for file in files for name in file.point_names if name in canonical_names]
     natural_order = sorted(set(canonical_names.values()), key=natural_key)
     return tuple(dict.fromkeys([*column_order, *natural_order]))
 

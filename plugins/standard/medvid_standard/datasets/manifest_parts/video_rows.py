@@ -39,7 +39,7 @@ _RELATIVE_TOLERANCE = 0.01  # of a duration or frame rate
 
 
 @dataclass(eq=False)
-class Video:
+class ManifestVideo:
     """A case of a manifest: its id, file, row number, header information, and the notes on its labels."""
 
     case_id: str
@@ -83,7 +83,9 @@ def _list_path_suffixes(path: str) -> list[tuple[str, ...]]:
     ]
 
 
-def read_table(table: TimeTable, videos: Sequence[Video], config: LabelConfig) -> Iterator[tuple[Video, Track]]:
+def read_table(
+    table: TimeTable, videos: Sequence[ManifestVideo], config: LabelConfig
+) -> Iterator[tuple[ManifestVideo, Track]]:
     """Yield the tracks of an event table for the videos that refer to it.
 
     Raises:
@@ -145,7 +147,7 @@ def select_rows[AnyTable: Table](table: AnyTable, setting: str, names: Collectio
     return replace(table, rows=[(number, cells) for number, cells in table.rows if id_key(cells[column]) in keys])
 
 
-def match_videos(table: Table, videos: Sequence[Video]) -> dict[str, list[Video]]:
+def match_videos(table: Table, videos: Sequence[ManifestVideo]) -> dict[str, list[ManifestVideo]]:
     """Return the videos that each text in the column ``video`` refers to, by case id or else by file name.
 
     A table that names at most one video applies to all ``videos``, unless that name singles out some of them.
@@ -154,7 +156,7 @@ def match_videos(table: Table, videos: Sequence[Video]) -> dict[str, list[Video]
         DataError: a row names no video, or an unknown one while another video has no rows.
     """
     by_id = {video.case_id: [video] for video in videos}
-    by_file: dict[str, list[Video]] = {}
+    by_file: dict[str, list[ManifestVideo]] = {}
     for video in videos:
         by_file.setdefault(video.file, []).append(video)
     finder = FileFinder(by_file)
@@ -218,8 +220,8 @@ def _replace_image_names(table: Table, files: Collection[str]) -> None:
 
 
 def _read_observation(
-    table: TimeTable, videos_by_name: Mapping[str, Sequence[Video]], subjects: Collection[str]
-) -> Iterator[tuple[Video, Track]]:
+    table: TimeTable, videos_by_name: Mapping[str, Sequence[ManifestVideo]], subjects: Collection[str]
+) -> Iterator[tuple[ManifestVideo, Track]]:
     """Yield the tracks of one observation, which is a coding session of the tool BORIS.
 
     If BORIS played several videos in a row, its times run on through all of them, and are converted here.
@@ -257,7 +259,7 @@ def _read_player_values(table: Table, column: str) -> list[float]:
     return [number.value for text in first_player.split(";") if (number := parse_number_cell(text))]
 
 
-def _compare_recordings(table: Table, video: Video) -> None:
+def _compare_recordings(table: Table, video: ManifestVideo) -> None:
     """Warn if the table gives another duration or frame rate than the video has."""
     if not (fps := video.clip.fps):
         return
@@ -271,7 +273,9 @@ def _compare_recordings(table: Table, video: Video) -> None:
 
 
 def _lay_out_playlist(
-    table_by_name: Mapping[str, Table], videos_by_name: Mapping[str, Sequence[Video]], stated_durations: Sequence[float]
+    table_by_name: Mapping[str, Table],
+    videos_by_name: Mapping[str, Sequence[ManifestVideo]],
+    stated_durations: Sequence[float],
 ) -> dict[str, tuple[float, float]]:
     """Return when each video begins and ends on the clock of its observation, in seconds.
 

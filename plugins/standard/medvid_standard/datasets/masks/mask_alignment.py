@@ -53,14 +53,14 @@ class FrameGeometry(NamedTuple):
 
     Attributes:
         instance_id: pseudonym of its SOP instance; empty unless it is DICOM.
-        number: its number in the file, from 1.
+        frame_number: its number in the file, from 1.
         frames: the number of frames in the file.
         frame_of_reference: pseudonym of its frame of reference; empty if unknown.
         plane: its image plane in patient coordinates; None if unknown.
     """
 
     instance_id: str
-    number: int
+    frame_number: int
     frames: int
     frame_of_reference: str
     plane: Plane | None
@@ -70,13 +70,13 @@ class MaskAlignment(NamedTuple):
     """The alignment of a mask volume with a clip, see `medvid_standard.formats.placed_masks.MaskStack`.
 
     Attributes:
-        places: the (slice, time) indices in the volume for each frame.
+        slice_time_indices: the (slice, time) indices in the volume for each frame.
         depth_axis: the axis of the volume that is perpendicular to the frames.
         turn: the flip or rotation from a slice to a frame.
         notes: warnings about what was assumed.
     """
 
-    places: tuple[tuple[int, int], ...]
+    slice_time_indices: tuple[tuple[int, int], ...]
     depth_axis: int = 2
     turn: Turn = Turn()
     notes: tuple[Note, ...] = ()
@@ -183,7 +183,7 @@ def _match_time_points(path: str, num_masks: int, geometries: Sequence[FrameGeom
     if num_masks == len(geometries):
         return list(range(num_masks))
     if num_masks == geometries[0].frames and len({image.instance_id for image in geometries}) == 1:
-        return [image.number - 1 for image in geometries]
+        return [image.frame_number - 1 for image in geometries]
     raise SettingNeededError(
         f"{path}: {num_masks} masks do not match the {len(geometries)} frames of their clip, and a NIfTI file does not say "
         "which frames they belong to. Give one mask per frame; if only some are annotated, leave the others empty and "

@@ -51,14 +51,16 @@ def place_volumes(paths: Sequence[str], video: Source, size: tuple[int, int]) ->
         times = nifti.layout(path).shape[3]
         if times > 1:
             raise DataError(f"The mask {path} holds {times} times. Give one file for all frames, or one for each.")
-        single_frame = image._replace(number=1, frames=1)  # each mask is aligned as if its frame were a whole clip
+        single_frame = image._replace(
+            frame_number=1, frames=1
+        )  # each mask is aligned as if its frame were a whole clip
         placement = align_with_stack(path, video, 1) or align_nifti_mask(path, [single_frame], size)
         path_by_placement.setdefault(placement, path)
     if len(path_by_placement) > 1:
         first, second, *_ = path_by_placement.values()
         raise DataError(f"The masks {first} and {second} differ in extent or orientation. Save both in the clip's.")
     (placement,) = path_by_placement
-    return placement._replace(places=placement.places * len(paths))
+    return placement._replace(slice_time_indices=placement.slice_time_indices * len(paths))
 
 
 def pair_dicom(

@@ -119,7 +119,7 @@ def _match_layers(
     if has_several_references or lacks_frame_number or lacks_references:
         return _match_layers_by_plane(segmentation, geometries, notes)
 
-    frame_by_reference = {(image.instance_id, image.number): frame for frame, image in enumerate(geometries)}
+    frame_by_reference = {(image.instance_id, image.frame_number): frame for frame, image in enumerate(geometries)}
     pairs = []
     for layer, (instance, number) in reference_by_layer.items():
         if number is not None and not 1 <= number <= frame_counts[instance]:

@@ -82,7 +82,7 @@ class MaskPlan:
         resize: see ``mask_resize``.
         sparse: see ``mask_sparse``.
         empty_meaning: see ``mask_empty``.
-        first: see ``mask_first_frame``.
+        first_frame_number: see ``mask_first_frame``.
     """
 
     classes: tuple[str, ...]
@@ -93,7 +93,7 @@ class MaskPlan:
     _: KW_ONLY
     sparse: bool = False
     empty_meaning: str = ""
-    first: int = -1
+    first_frame_number: int = -1
 
     def output(self) -> OutputSpec:
         """Return the segmentation output that a model learns from these masks."""
@@ -192,7 +192,7 @@ def make_mask_plan(config: MaskConfig) -> MaskPlan:
         resize=config.mask_resize,
         sparse=config.mask_sparse or trained_model is not None,  # when a model is applied, any frame may lack a mask
         empty_meaning=config.mask_empty.replace("unlabeled", "unlabelled"),
-        first=config.mask_first_frame,
+        first_frame_number=config.mask_first_frame,
     )
 
 

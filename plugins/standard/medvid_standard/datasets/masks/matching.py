@@ -285,7 +285,9 @@ def _match_files(
     reader: str, paths: tuple[str, ...], alignment: MaskAlignment, size: tuple[int, int], plan: MaskPlan
 ) -> _Match:
     """Return masks that have a NIfTI or DICOM file for each frame."""
-    stack = MaskStack(plan.source("frames", ()), size, alignment.places, alignment.depth_axis, alignment.turn)
+    stack = MaskStack(
+        plan.source("frames", ()), size, alignment.slice_time_indices, alignment.depth_axis, alignment.turn
+    )
     return _Match(_make_stack_source(reader, paths, stack, plan), find_labelled_frames(paths), alignment.notes)
 
 
@@ -298,14 +300,16 @@ def _pair_by_name(
             return (str(masks.paths[0]),), ()
         return pair_masks_with_frames(images.paths, masks.paths, str(masks), sparse=plan.sparse), ()
     if are_predicted(masks.paths) and all(path.stem.isdecimal() for path in masks.paths):
-        first = max(plan.first, 0)  # predict numbers its masks from 0, so there is nothing to guess
+        first = max(plan.first_frame_number, 0)  # predict numbers its masks from 0, so there is nothing to guess
         paths, _ = pair_by_frame_number(masks.paths, num_frames, images.origin, sparse=plan.sparse, first=first)
         return paths, ()
     if paths := _pair_by_dicom_name(images.paths, masks.paths):
         if not plan.sparse and "" in paths:
             raise make_sparse_error(f"{masks}: {paths.count('')} of {num_frames} frames have no mask. Add the masks")
         return paths, ()
-    return pair_by_frame_number(masks.paths, num_frames, images.origin, sparse=plan.sparse, first=plan.first)
+    return pair_by_frame_number(
+        masks.paths, num_frames, images.origin, sparse=plan.sparse, first=plan.first_frame_number
+    )
 
 
 def _pair_by_dicom_name(files: Sequence[Path], masks: Sequence[Path]) -> tuple[str, ...]:

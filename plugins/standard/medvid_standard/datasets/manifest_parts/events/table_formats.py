@@ -65,12 +65,12 @@ class TimeTable(Table):
 
     Attributes:
         time_points: for each time column, such as start and end, the frame or the time of each row.
-        status: the column that holds START, STOP or the like, if any.
+        status_column: the column that holds START, STOP or the like, if any.
         actions: the binary columns, one per action, each with whether it contains explicit zeros.
     """
 
     time_points: Sequence[Mapping[int, TimePoint]] = ()
-    status: str = ""
+    status_column: str = ""
     actions: Mapping[str, bool] = field(default_factory=dict)
 
 
@@ -88,7 +88,7 @@ def read_time_table(path: Path) -> TimeTable:
         table = replace(table, time_points=list(_read_time_points(replace(table, rows=used_rows), time_keys)))
     if "label" not in table.found:
         return replace(table, actions=_find_action_columns(table))
-    return replace(table, status=_find_status_column(table, len(used_rows)))
+    return replace(table, status_column=_find_status_column(table, len(used_rows)))
 
 
 def _find_action_columns(table: Table) -> dict[str, bool]:
@@ -159,7 +159,7 @@ def _read_with_label_column(table: TimeTable, notes: list[Note]) -> list[Track]:
     has_ranges = len(time_keys) == 2
     if has_ranges:
         notes += _describe_unlabelled(table, [table.column("label")])
-    if table.status:
+    if table.status_column:
         return _read_status_rows(table)
     if not time_keys:
         labels = {row: cells.get("label", "") for row, cells in table.rows}
@@ -254,7 +254,7 @@ def _read_starts(table: TimeTable, tier: str) -> Track:
 def _read_status_rows(table: TimeTable) -> list[Track]:
     """Read rows with the status STATE, POINT, START or STOP. A STOP ends the bout of the same subject and behaviour."""
     labels = table.column("label").texts
-    statuses = {row: text.lower() for row, text in table.column(table.status).texts.items()}
+    statuses = {row: text.lower() for row, text in table.column(table.status_column).texts.items()}
     points = {row: name for row, name in labels.items() if statuses.get(row) in _POINT_STATUSES}
     states = {row: name for row, name in labels.items() if row not in points}
     subjects = table.column("subject").texts
