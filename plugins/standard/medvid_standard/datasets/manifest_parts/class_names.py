@@ -59,7 +59,7 @@ def match_frame_class(label: str, spellings: Mapping[str, str], notes: list[Note
     """Return the class of a frame label, or "" if it means unlabelled. A variant spelling adds a warning."""
     name = spellings.get(label, label)
     if not name:
-        notes.append(f"frames labelled {label!r} are taken for unlabelled")
+        notes.append(f"frames labelled {label!r} are treated as unlabelled")
     elif strip_decimal_zeros(name) != strip_decimal_zeros(label):
         notes.append(
             f"the frame labels {quote_spellings([name, label])} are taken for one class; if they are two, list all in "

@@ -146,8 +146,8 @@ class _CellReader:
             keys = set(map(id_key, names))
             if missing := [name for name in getattr(self._config, setting) if id_key(name) not in keys]:
                 raise DataError(
-                    f"{self._manifest_path}: no row has {missing[0]!r} of dataset.{setting}. Check the names; the tables "
-                    f"have {join_truncated(sorted(names)) or 'none'}."
+                    f"{self._manifest_path}: no row has {missing[0]!r} of dataset.{setting}. Check the names; the "
+                    f"tables have {join_truncated(sorted(names)) or 'none'}."
                 )
 
     def _compare_units(self, table: TimeTable, videos: Sequence[ManifestVideo]) -> None:

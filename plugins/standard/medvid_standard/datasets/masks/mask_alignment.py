@@ -185,9 +185,9 @@ def _match_time_points(path: str, num_masks: int, geometries: Sequence[FrameGeom
     if num_masks == geometries[0].frames and len({image.instance_id for image in geometries}) == 1:
         return [image.frame_number - 1 for image in geometries]
     raise SettingNeededError(
-        f"{path}: {num_masks} masks do not match the {len(geometries)} frames of their clip, and a NIfTI file does not say "
-        "which frames they belong to. Give one mask per frame; if only some are annotated, leave the others empty and "
-        f"set dataset.mask_sparse=true. {ONE_PHASE}",
+        f"{path}: {num_masks} masks do not match the {len(geometries)} frames of their clip, and a NIfTI file does not "
+        "say which frames they belong to. Give one mask per frame; if only some are annotated, leave the others empty "
+        f"and set dataset.mask_sparse=true. {ONE_PHASE}",
         "dataset.mask_sparse",
     )
 

@@ -136,7 +136,7 @@ def _holds_class_indices(masks: MaskPlan | Source) -> bool:
 
 
 def _is_lossy(reader: str, path: str) -> bool:
-    """Return whether a file is stored with loss."""
+    """Return whether a file has lossy compression."""
     if reader == "video":
         return not video.probe(path).exact
     return reader == "frames" and is_lossy(path)

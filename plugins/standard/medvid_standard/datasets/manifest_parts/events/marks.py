@@ -30,6 +30,8 @@ UNKNOWN = "?"
 MAX_OVERRUN_S = 1.0  # the end of a video is often rounded up to a whole second
 SLACK_FRAMES = 2  # tools count and round differently
 ROUNDING_S = 0.0006  # times are written to the millisecond
+_MAX_DRIFT = 0.02  # of the times in a table against the frames, as a fraction of the elapsed time
+_MAX_OFFSET_FRAMES = 1.5
 _SLIP_WARNING = (
     "ranges overlap in one frame or two, where one ends and the next starts: these frames get the next label"
 )
@@ -197,9 +199,9 @@ def _extend_starts(spans: Sequence[Span], clip: CineInfo, location: str) -> list
         starts = [_find_frame(span.start, span, clip, location) for span in spans]
         end = clip.frames
         step = 1  # a range of frames includes its end
-    following = dict(itertools.pairwise([*sorted(set(starts)), end]))
+    next_start = dict(itertools.pairwise([*sorted(set(starts)), end]))
     return [
-        span._replace(start=start, end=max(start, following[start] - step))
+        span._replace(start=start, end=max(start, next_start[start] - step))
         for start, span in zip(starts, spans, strict=True)
         if span.name
     ]
@@ -211,21 +213,21 @@ def _convert_frame_span(span: Span, clip: CineInfo, location: str) -> Mark:
     return Mark(first, last, span.name, span.description, "single" if first == last else "range")
 
 
-def _fit_ranges(spans: list[Mark], num_frames: int, location: str, notes: list[Note]) -> list[Mark]:
+def _fit_ranges(ranges: list[Mark], num_frames: int, location: str, notes: list[Note]) -> list[Mark]:
     """Check sorted ranges of frames against the clip. If one ends where the next starts, the next gets that frame."""
-    for span in spans:
+    for span in ranges:
         if span.last < span.first:
             raise DataError(f"{location}: {span.description} ends before it starts. Write the first frame first.")
-    label_by_start = {span.first: span.name for span in spans if span.first < span.last}
-    shares_end = [span.first < span.last and span.last in label_by_start for span in spans]
-    pairs = list(zip(spans, shares_end, strict=True))
-    marks = [span._replace(last=span.last - 1) if is_shared else span for span, is_shared in pairs]
-    if any(is_shared and label_by_start[span.last] != span.name for span, is_shared in pairs):
+    label_by_start = {span.first: span.name for span in ranges if span.first < span.last}
+    shares_end = [span.first < span.last and span.last in label_by_start for span in ranges]
+    flagged_ranges = list(zip(ranges, shares_end, strict=True))
+    marks = [span._replace(last=span.last - 1) if is_shared else span for span, is_shared in flagged_ranges]
+    if any(is_shared and label_by_start[span.last] != span.name for span, is_shared in flagged_ranges):
         notes.append(_SLIP_WARNING)
     # If every range ends where the next starts, and the last ends one frame past the clip, the annotator wrote
     # half-open ranges throughout. Not so if the first starts at 1: the frames were then probably counted from 1.
-    are_half_open = len(spans) > 1 and all(shares_end[:-1]) and spans[-1].last == num_frames
-    if are_half_open and spans[0].first != 1:
+    are_half_open = len(ranges) > 1 and all(shares_end[:-1]) and ranges[-1].last == num_frames
+    if are_half_open and ranges[0].first != 1:
         marks[-1] = marks[-1]._replace(last=num_frames - 1)
     last = max((mark.last for mark in marks), default=0)
     if marks and last >= num_frames:
@@ -243,8 +245,8 @@ def _find_frame(time_point: float | Timecode, span: Span, clip: CineInfo, locati
         return int(time_point)
     if not clip.fps or clip.times_s:
         raise DataError(
-            f"{location}: {span.description} is a timecode, but the clip has no constant frame rate. Give frames or seconds, "
-            "or the rate in the column fps."
+            f"{location}: {span.description} is a timecode, but the clip has no constant frame rate. Give frames or "
+            "seconds, or the rate in the column fps."
         )
     rate = round(clip.fps)
     minutes = time_point.seconds // 60
@@ -328,11 +330,11 @@ def _compare_rates(spans: Sequence[Span], clip: CineInfo) -> list[Note]:
     last_frame, last_time = max(timed_frames)
     times, duration = list_times(clip, "")
     elapsed_s = times[last_frame] - times[first_frame]
-    # Allow for the precision with which the times were written, 2% of drift, and one and a half frames.
+    # Allow for the precision with which the times were written, for drift, and for a small offset.
     rounding = next(
         (step for step in (1, 0.1) if all(round(time / step, 6).is_integer() for _, time in timed_frames)), 0.01
     )
-    tolerance = 0.02 * elapsed_s + 1.5 * duration / clip.frames
+    tolerance = _MAX_DRIFT * elapsed_s + _MAX_OFFSET_FRAMES * duration / clip.frames
     # The unit of the times may be unknown: try seconds, milliseconds, microseconds and nanoseconds.
     if any(
         abs((last_time - first_time) * unit - elapsed_s) <= tolerance + rounding * unit
