@@ -3,17 +3,17 @@
 `read_time_table` opens a file and infers its format and time unit from all rows. `read_tracks` then reads the rows of
 one video. The columns decide the format:
 
-| columns                                   | meaning                                      | read by          |
-| ----------------------------------------- | -------------------------------------------- | ---------------- |
-| label, with start and end (or duration)   | each row is a range                          | `_read_spans`    |
-| label, with frame or time                 | each row labels one frame                    | `_read_spans`    |
-| label alone                               | row n labels frame n                         | `_read_spans`    |
-| label and start                           | a label lasts until the next one starts      | `_read_starts`   |
-| label and a status such as START or STOP  | bouts and instants, as BORIS exports them    | `_read_status_rows`   |
-| ELAN's times and a column for each tier   | each filled cell is a range of that tier     | `_read_spans`    |
-| times alone                               | each row is an occurrence of "event"         | `_read_spans`    |
-| a column of 0 and 1 for each action       | the actions of each frame or range           | `_read_flags`    |
-| as_predicted                              | medvid's ``segments.csv``, after corrections | `_read_segments` |
+| columns                                   | meaning                                      | read by             |
+| ----------------------------------------- | -------------------------------------------- | ------------------- |
+| label, with start and end (or duration)   | each row is a range                          | `_read_spans`       |
+| label, with frame or time                 | each row labels one frame                    | `_read_spans`       |
+| label alone                               | row n labels frame n                         | `_read_spans`       |
+| label and start                           | a label lasts until the next one starts      | `_read_starts`      |
+| label and a status such as START or STOP  | bouts and instants, as BORIS exports them    | `_read_status_rows` |
+| ELAN's times and a column for each tier   | each filled cell is a range of that tier     | `_read_spans`       |
+| times alone                               | each row is an occurrence of "event"         | `_read_spans`       |
+| a column of 0 and 1 for each action       | the actions of each frame or range           | `_read_flags`       |
+| as_predicted                              | medvid's ``segments.csv``, after corrections | `_read_segments`    |
 
 A *tier* is an independent layer of annotation, and a *bout* is one continuous occurrence of a behaviour.
 """
