@@ -20,6 +20,8 @@ _NUM_SAMPLES = 5
 _THUMBNAIL_SIDE = 32
 _CUT_RATIO = 3
 """At a scene cut, the image changes by more than this multiple of the typical change between adjacent frames."""
+_CONTINUITY_RATIO = 2
+"""There is no cut if distant frames differ by more than this multiple of the change between adjacent frames."""
 _MIN_CHANGE = 1.0
 """A smaller mean difference of grey values is noise."""
 _GREY_TOLERANCE = 12
@@ -47,6 +49,7 @@ def find_cuts(segments: Sequence[Sequence[Path]]) -> list[bool | None]:
 
 
 def _is_cut(earlier: Sequence[Path], later: Sequence[Path]) -> bool | None:
+    """Return True for a cut between two segments, False if the second continues the first, and None if unclear."""
     before = [_read_thumbnail(path) for path in earlier[-_NUM_SAMPLES:]]
     after = [_read_thumbnail(path) for path in later[:_NUM_SAMPLES]]
     changes = [_measure_change(*pair) for images in (before, after) for pair in itertools.pairwise(images)]
@@ -57,7 +60,8 @@ def _is_cut(earlier: Sequence[Path], later: Sequence[Path]) -> bool | None:
     if boundary_change > _CUT_RATIO * typical_change and boundary_change > max(changes):
         return True
     distant_change = statistics.median(_measure_change(_read_thumbnail(path), after[0]) for path in _sample(earlier))
-    return False if distant_change > 2 * max(boundary_change, typical_change) else None
+    is_continuous = distant_change > _CONTINUITY_RATIO * max(boundary_change, typical_change)
+    return False if is_continuous else None
 
 
 def _read_thumbnail(path: Path) -> Array:
@@ -88,7 +92,7 @@ def _find_grey_pixels(image: Array) -> Array:
 
 
 def are_grey(paths: Sequence[Path]) -> bool:
-    """Return whether the images have no colour, as one component of optical flow has none."""
+    """Return whether the first image is greyscale, as a stored component of optical flow is."""
     return all(_find_grey_pixels(image).all() for image in _read_samples(paths[:1]))
 
 
@@ -109,9 +113,11 @@ def are_colour_doppler(paths: Sequence[Path]) -> bool:
     """Whether the images show colour on grey tissue, as Doppler does. Optical flow is all colour, or all grey."""
     has_colour = False
     tissue_fractions = []
+    min_tissue_grey, max_tissue_grey = _TISSUE_RANGE
     for image in _read_samples(paths):
         is_grey = _find_grey_pixels(image)
-        is_tissue = is_grey & (image[..., 0] > _TISSUE_RANGE[0]) & (image[..., 0] < _TISSUE_RANGE[1])
+        red = image[..., 0]  # any channel gives the brightness of a grey pixel
+        is_tissue = is_grey & (red > min_tissue_grey) & (red < max_tissue_grey)
         has_colour |= not is_grey.all()
         tissue_fractions.append(is_tissue.mean())
     return has_colour and bool(np.median(tissue_fractions) >= _MIN_TISSUE_FRACTION)

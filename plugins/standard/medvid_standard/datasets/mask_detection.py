@@ -20,6 +20,14 @@ from medvid_standard.formats.detect import clip_reader
 _MASK_MARKER = re.compile(rf"(?:^|[-_. ])(?:{MASK_WORD.pattern}|roi)(?:$|[-_. 0-9])", re.IGNORECASE)
 _MASK_SUFFIX = re.compile(r"[-_.](?:gt|masks?)$", re.IGNORECASE)
 _MAX_GREY_LEVELS = 16
+"""A mask that was stored losslessly has at most this many grey levels."""
+_MIN_SIDE = 8
+_BLACK_LEVELS = slice(0, 3)
+_FOREGROUND_LEVELS = slice(32, 256)
+_WHITE_LEVELS = slice(240, 256)
+_MIN_BLACK_FRACTION = 0.25  # of all pixels
+_MIN_FLAT_FRACTION = 0.7  # of all blocks of 2x2 pixels
+_MIN_WHITE_FRACTION = 0.85  # of the foreground pixels
 
 
 def find_masks_among(paths: Sequence[Path]) -> set[Path]:
@@ -31,9 +39,8 @@ def find_masks_among(paths: Sequence[Path]) -> set[Path]:
     """
     names = {path: strip_media_suffix(path) for path in paths}
     all_names = set(names.values())
-    if all(_MASK_MARKER.search(name) for name in all_names) and not any(
-        _extends_another_name(name, all_names) for name in all_names
-    ):
+    do_all_have_marker = all(_MASK_MARKER.search(name) for name in all_names)
+    if do_all_have_marker and not any(_extends_another_name(name, all_names) for name in all_names):
         return set()  # all names have the word, so it distinguishes nothing
     return {path for path, name in names.items() if _is_mask(path, name, all_names)}
 
@@ -49,11 +56,11 @@ def _is_mask(path: Path, name: str, names: Collection[str]) -> bool:
     non_black = [image for image in images if image.any()]
     if non_black:
         return all(map(looks_like_mask, non_black))
-    return has_marker and len(images) > 0
+    return has_marker and len(images) > 0  # an all-black file is a mask only if its name says so
 
 
 def _extends_another_name(name: str, names: Collection[str]) -> bool:
-    """Return whether a name is another one followed by a word."""
+    """Return whether a name is another one followed by a word, as ``a_tumour`` is beside ``a``."""
     return any(name[: gap.start()] in names for gap in re.finditer(r"[-_.](?=[^\W\d])", name))
 
 
@@ -71,13 +78,14 @@ def _read_sample_frames(path: Path) -> list[Array]:
 def looks_like_mask(image: Array) -> bool:
     """Return whether an image uint8 [H,W,3] consists of a few flat areas on black, even after lossy compression."""
     grey = np.maximum.reduce(list(np.moveaxis(image, -1, 0)))  # ten times as fast as a maximum along the last axis
-    counts = np.bincount(grey.ravel(), minlength=256)
-    has_black_background = counts[:3].sum() >= grey.size / 4
-    if min(grey.shape) < 8 or not has_black_background or counts[0] == grey.size:
+    histogram = np.bincount(grey.ravel(), minlength=256)
+    has_black_background = histogram[_BLACK_LEVELS].sum() >= _MIN_BLACK_FRACTION * grey.size
+    is_all_black = histogram[0] == grey.size
+    if min(grey.shape) < _MIN_SIDE or not has_black_background or is_all_black:
         return False
-    if np.count_nonzero(counts) <= _MAX_GREY_LEVELS:
-        return bool(find_flat_blocks(grey).mean() > 0.7)
+    if np.count_nonzero(histogram) <= _MAX_GREY_LEVELS:
+        return bool(find_flat_blocks(grey).mean() > _MIN_FLAT_FRACTION)
     # Lossy compression adds many grey levels to a binary mask, but its foreground stays nearly white.
-    num_white = counts[240:].sum()
-    num_foreground = counts[32:].sum()
-    return bool(num_foreground > 0 and num_white > 0.85 * num_foreground)
+    num_white = histogram[_WHITE_LEVELS].sum()
+    num_foreground = histogram[_FOREGROUND_LEVELS].sum()
+    return bool(num_foreground > 0 and num_white > _MIN_WHITE_FRACTION * num_foreground)

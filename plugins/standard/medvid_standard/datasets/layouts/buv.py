@@ -9,6 +9,7 @@ import filecmp
 import itertools
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from medvid.cohort.new_data import NewData
 from medvid.faults import collect_data_errors
@@ -20,7 +21,7 @@ from medvid_standard.datasets.folders import list_folders, pair_with_folder, req
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.layouts.vos import read_splits
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
+from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
 
 LAYOUT = "rawframes/benign|malignant/<case>/*.png, perhaps with masks/benign|malignant/<case>/*.png"
 DIAGNOSES = ("benign", "malignant")
@@ -35,6 +36,13 @@ class BUVConfig(MaskConfig):
 
     classes: tuple[str, ...] = ("lesion",)
     mask_nonzero: bool = True
+
+
+class _FramePair(NamedTuple):
+    """The files of two consecutive frames of a video."""
+
+    case_id: str
+    files: tuple[str, str]
 
 
 def can_read(root: Path) -> bool:
@@ -63,6 +71,21 @@ def index(root: Path | None, config: BUVConfig) -> Index:
     listing = Listing(root, LAYOUT)
     for name in sorted(splits.keys() - dict(case_folders)):
         listing.skipped[name] = f"there is no folder {root / 'rawframes' / name}"
+    cases = _read_cases(listing, case_folders, splits, mask_plan, has_masks)
+    if splits and not NewData.get_current():
+        listing.unwanted = {case.case_id: _UNLISTED_REASON for case in cases if not case.split}
+    cases = [case for case in _group_overlapping_videos(cases) if case.case_id not in listing.unwanted]
+    if not has_masks:
+        cases = [replace(case, streams={"video": case.streams["video"]}, labelled=None) for case in cases]
+    diagnoses = [_DIAGNOSIS] if any(case.targets for case in cases) else []
+    return index_with_masks(listing, cases, mask_plan if has_masks else None, config, *diagnoses)
+
+
+def _read_cases(
+    listing: Listing, case_folders: list[tuple[str, str]], splits: dict[str, str], mask_plan: MaskPlan, has_masks: bool
+) -> list[Case]:
+    """Return a case for each (name, diagnosis). The errors of all cases are raised together as one `DataError`."""
+    root = listing.root
     cases = []
     with collect_data_errors() as checked:
         for name, diagnosis in case_folders:
@@ -74,13 +97,7 @@ def index(root: Path | None, config: BUVConfig) -> Index:
                 case = mask_plan.make_case(name, frames, pair_with_folder(frames, mask_folder), splits.get(name))
                 targets = {"diagnosis": DIAGNOSES.index(diagnosis)} if diagnosis else {}
                 cases.append(replace(case, stratum=diagnosis, targets=targets))
-    if splits and not NewData.get_current():
-        listing.unwanted = {case.case_id: _UNLISTED_REASON for case in cases if not case.split}
-    cases = [case for case in _group_overlapping_videos(cases) if case.case_id not in listing.unwanted]
-    if not has_masks:
-        cases = [replace(case, streams={"video": case.streams["video"]}, labelled=None) for case in cases]
-    diagnoses = [_DIAGNOSIS] if any(case.targets for case in cases) else []
-    return index_with_masks(listing, cases, mask_plan if has_masks else None, config, *diagnoses)
+    return cases
 
 
 def _read_coco_splits(root: Path) -> dict[str, str]:
@@ -99,29 +116,36 @@ def _read_coco_splits(root: Path) -> dict[str, str]:
 
 def _group_overlapping_videos(cases: list[Case]) -> list[Case]:
     """Put videos that share frames into one group: the download holds overlapping excerpts of some recordings."""
-    groups = {case.case_id: case.case_id for case in cases}
-    for name, other in _find_overlaps(cases):
-        groups |= {case_id: groups[other] for case_id in groups if groups[case_id] == groups[name]}
-    cases = [replace(case, group_id=groups[case.case_id]) for case in cases]
-    benign = {case.group_id for case in cases if case.stratum == "benign"}
-    contradicted = benign & {case.group_id for case in cases if case.stratum == "malignant"}
+    group_by_id = {case.case_id: case.case_id for case in cases}
+    for first_id, second_id in _find_overlaps(cases):
+        members = [case_id for case_id, group in group_by_id.items() if group == group_by_id[first_id]]
+        group_by_id |= dict.fromkeys(members, group_by_id[second_id])
+    cases = [replace(case, group_id=group_by_id[case.case_id]) for case in cases]
+
+    benign_groups = {case.group_id for case in cases if case.stratum == "benign"}
+    malignant_groups = {case.group_id for case in cases if case.stratum == "malignant"}
+    conflicting_groups = benign_groups & malignant_groups
     return [
-        replace(case, notes=(_CONFLICTING_LABELS_WARNING,)) if case.group_id in contradicted else case for case in cases
+        replace(case, notes=(_CONFLICTING_LABELS_WARNING,)) if case.group_id in conflicting_groups else case
+        for case in cases
     ]
 
 
 def _find_overlaps(cases: list[Case]) -> list[tuple[str, str]]:
     """Return the pairs of videos that share two successive, different frames. Only files of equal sizes are read."""
     overlaps = []
-    by_sizes: dict[tuple[int, ...], tuple[str, tuple[str, str]]] = {}
+    first_pair_by_sizes: dict[tuple[int, int], _FramePair] = {}
     for case in cases:
-        for files in itertools.pairwise(case.streams["video"].paths):
-            sizes = tuple(Path(file).stat().st_size for file in files)
-            other, other_files = by_sizes.setdefault(sizes, (case.case_id, files))
-            if other == case.case_id or sizes[0] == sizes[1] or (case.case_id, other) in overlaps:
+        for first_file, second_file in itertools.pairwise(case.streams["video"].paths):
+            files = (first_file, second_file)
+            first_size = Path(first_file).stat().st_size
+            second_size = Path(second_file).stat().st_size
+            earlier = first_pair_by_sizes.setdefault((first_size, second_size), _FramePair(case.case_id, files))
+            is_new_overlap = earlier.case_id != case.case_id and (case.case_id, earlier.case_id) not in overlaps
+            if not is_new_overlap or first_size == second_size:
                 continue
-            if all(filecmp.cmp(*file_pair, shallow=False) for file_pair in zip(files, other_files, strict=True)):
-                overlaps.append((case.case_id, other))
+            if all(filecmp.cmp(*file_pair, shallow=False) for file_pair in zip(files, earlier.files, strict=True)):
+                overlaps.append((case.case_id, earlier.case_id))
     return overlaps
 
 

@@ -44,8 +44,8 @@ VIEWS = ("2CH", "4CH")
 MASK = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myo", "la"))
 
 _EF_FORMULA_NOTE = (
-    "the ejection fraction of the cfg files has one long axis for both phases, and is about 8 points below the "
-    "guideline's, which medvid measures. The metric ejection-fraction-camus follows the files"
+    "the ejection fraction in the cfg files uses one long axis for both phases, and is about 8 points below that of "
+    "the guideline formula, which medvid uses. The metric ejection-fraction-camus follows the files"
 )
 _PATIENT = re.compile(r"patient\d+", re.IGNORECASE)
 _SPLITS = {"subgroup_training.txt": "train", "subgroup_validation.txt": "val", "subgroup_testing.txt": "test"}
@@ -174,7 +174,7 @@ def _read_splits(root: Path) -> dict[str, str]:
             continue
         for patient in read_label_file(path).split():
             if splits.setdefault(patient, split) != split:
-                raise DataError(f"{path}: {patient} is in the list for {splits[patient]} too. Take it out of one.")
+                raise DataError(f"{path}: {patient} is in the list for {splits[patient]} too. Remove it from one.")
     return splits
 
 
@@ -241,7 +241,7 @@ def read_info(path: Path) -> dict[str, str]:
         DataError: if the file is missing.
     """
     if not path.is_file():
-        raise DataError(f"there is no {path.name}, which says what the frames are")
+        raise DataError(f"there is no {path.name}, which names the end-diastolic and end-systolic frames")
     pairs = [re.split("[:=]", line, maxsplit=1) for line in read_label_file(path).splitlines()]
     return {pair[0].strip().lower(): pair[1].strip() for pair in pairs if len(pair) == 2}
 

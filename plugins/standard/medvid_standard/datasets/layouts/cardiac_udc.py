@@ -1,12 +1,18 @@
 """CardiacUDC: echocardiograms of several sites and views as NIfTI cines, with chambers annotated in some frames.
 
-``Site_*/patient-<id>-<view>_image.nii.gz`` with ``…_label.nii.gz``, and ``label_all_frame/{patient,normal}-<id>-4_…``,
-whose clips are labelled in every frame. Facts that the files do not state:
+```text
+Site_G_20/patient-1-4_image.nii.gz          hospital G, patient 1, view 4
+Site_G_20/patient-1-4_label.nii.gz          its masks, in some frames
+label_all_frame/normal-2-4_image.nii.gz     a clip with masks in every frame
+```
+
+Facts that the files do not state:
 
 - ``Site_G_20`` is a folder of the hospital G. The same id in its views and folders counts as one patient, with several
   recordings; ``normal-1`` and ``patient-1`` are two people. ``Site_G_100`` writes ``patient1`` for ``patient-1``.
 - Most clips of ``label_all_frame`` are also in a site's folder, with the same id and the text on the screen blanked.
-  The copy with more labelled frames is used. Any other clip may be of either hospital, and joins all with its id.
+  The copy with more labelled frames is used. The hospital of the remaining clips is unknown, so each is grouped with
+  all clips that have its id, in either hospital.
 - Label values 1 to 4 are left ventricle, left atrium, right atrium and right ventricle in view 4, the apical
   four-chamber view. Other views use the same values for other structures.
 - Labels are chambers, or their outlines, which are filled here. Some unlabelled frames hold a stray mark.
@@ -47,6 +53,7 @@ _NAME = re.compile(r"(normal|patient)[-_ ]?0*(.+)[-_]([0-9]+)_image(\.nii|\.nii\
 _MIN_FILLED_FRACTION = 0.4  # a label that encloses less of the area that it spans is an outline with a gap
 _MIN_AREA_FRACTION = 0.001  # of the image area: even the outline of a single chamber covers more
 _MAX_AREA_RATIO = 30  # a label that is this many times smaller than the clip's largest is a stray mark
+_MIN_EQUAL_FRACTION = 0.99  # two copies of a recording agree in more than this fraction of their visible pixels
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,7 +81,7 @@ class CardiacUDCConfig:
 
 @dataclass(frozen=True)
 class _Clip:
-    """One clip, as described by its file name. ``kind`` is "normal" or "patient"."""
+    """One clip, as described by its file name. ``diagnosis`` is "normal" or "patient", ``person`` like "normal-2"."""
 
     path: Path
     kind: str
@@ -120,9 +127,11 @@ def index(root: Path | None, config: CardiacUDCConfig) -> Index:
     selected = [clip for clip in clips if clip.view in config.views]
     test_patients = {patients[clip] for clip in test_clips}
     has_diagnosis = {clip.kind for clip in selected} == set(KINDS)
+
     case_by_clip: dict[_Clip, Case] = {}
     for clip in selected:
-        if patients[clip] in test_patients and clip not in test_clips:
+        would_leak_test_patient = patients[clip] in test_patients and clip not in test_clips
+        if would_leak_test_patient:
             listing.unwanted[clip.name] = f"the patient is also in the held-out site {config.held_out_site}"
             continue
         split = None
@@ -131,28 +140,43 @@ def index(root: Path | None, config: CardiacUDCConfig) -> Index:
         with listing.skipping(clip.name):
             case_by_clip[clip] = _make_case(clip, patients[clip], sites[clip], split, config, has_diagnosis)
     cases = _drop_duplicates(case_by_clip, originals, listing.unwanted)
-    outputs: list[OutputSpec] = []
-    if any("mask" in case.streams for case in cases):
-        outputs.append(OutputSpec(name="mask", task="segmentation", classes=tuple(config.classes)))
-    if has_diagnosis:
-        outputs.append(DIAGNOSIS)
+
+    outputs = _list_outputs(cases, config, has_diagnosis)
     if not outputs and not config.masks:
         raise DataError(
             f"{root} holds only {selected[0].kind if selected else 'no'} clips and dataset.masks is false: "
             "there is nothing to learn."
         )
-    other_view = "they show other views than dataset.views=[4]" if tuple(config.views) == (4,) else ""
-    for clip in clips:
-        listing.left_out |= dict.fromkeys(map(str, (clip.path, clip.label)), "" if clip in selected else other_view)
+    listing.left_out |= _explain_unread_files(clips, config.views)
     return listing.make_index(add_healthy(cases, outputs, listing), outputs)
 
 
+def _list_outputs(cases: Sequence[Case], config: CardiacUDCConfig, has_diagnosis: bool) -> list[OutputSpec]:
+    outputs: list[OutputSpec] = []
+    if any("mask" in case.streams for case in cases):
+        outputs.append(OutputSpec(name="mask", task="segmentation", classes=tuple(config.classes)))
+    if has_diagnosis:
+        outputs.append(DIAGNOSIS)
+    return outputs
+
+
+def _explain_unread_files(clips: Sequence[_Clip], views: Sequence[int]) -> dict[str, str]:
+    """Return the clips' files as `Index.left_out`. Only those that the default view excludes get a reason."""
+    other_view_reason = "they show other views than dataset.views=[4]" if tuple(views) == (4,) else ""
+    reason_by_file = {}
+    for clip in clips:
+        reason = "" if clip.view in views else other_view_reason
+        reason_by_file[str(clip.path)] = reason
+        reason_by_file[str(clip.label)] = reason
+    return reason_by_file
+
+
 def _check_classes(config: CardiacUDCConfig) -> None:
-    """Reject to use the names of the chambers in view 4 for structures of other views."""
+    """Raise `ConfigError` if the chamber names of view 4 would be applied to the labels of another view."""
     if config.masks and tuple(config.views) != (4,) and tuple(config.classes) == _FOUR_CHAMBERS:
         raise ConfigError(
             f"dataset.views={list(config.views)}: label values mean the chambers {', '.join(_FOUR_CHAMBERS[1:])} in "
-            "view 4 only. Name what they mean here with dataset.classes=[background,…], or leave labels out with "
+            "view 4 only. Name what they mean here with dataset.classes=[background,…], or ignore the labels with "
             "dataset.masks=false."
         )
 
@@ -164,8 +188,9 @@ def _list_clips(root: Path) -> list[_Clip]:
         if folder.name.lower().startswith("site_") or folder.name.lower() == _ALL_FRAMES:
             for path in sorted(folder.iterdir(), key=lambda path: natural_key(path.name)):
                 if match := _NAME.fullmatch(path.name):
-                    kind = match[1].lower()
-                    clips.append(_Clip(path, kind, f"{kind}-{match[2]}", int(match[3])))
+                    diagnosis, person_id, view, _ = match.groups()
+                    diagnosis = diagnosis.lower()
+                    clips.append(_Clip(path, diagnosis, person=f"{diagnosis}-{person_id}", view=int(view)))
     return clips
 
 
@@ -204,7 +229,8 @@ def _is_same_recording(*paths: Path) -> bool:
     except DataError:  # reported when the clip is listed
         return False
     visible = (first != 0) & (second != 0)
-    return bool(np.count_nonzero(first[visible] == second[visible]) > 0.99 * np.count_nonzero(visible))
+    num_equal = np.count_nonzero(first[visible] == second[visible])
+    return bool(num_equal > _MIN_EQUAL_FRACTION * np.count_nonzero(visible))
 
 
 def _find_held_out_folders(site_name: str, sites: set[str]) -> set[str]:
@@ -271,15 +297,16 @@ def _add_masks(case: Case, clip: _Clip, config: CardiacUDCConfig) -> Case:
     nifti.require_fit(label, cine, case.frames)
     source = Source(reader="nifti", paths=(label, cine), values=tuple(range(len(config.classes))))
     annotated_frames = nifti.drawn_frames(label, cine)
-    areas = dict(
-        zip(annotated_frames, np.count_nonzero(read_masks(source, annotated_frames), (1, 2)).tolist(), strict=True)
-    )
+    pixel_counts = np.count_nonzero(read_masks(source, annotated_frames), axis=(1, 2))
+    area_by_frame = dict(zip(annotated_frames, pixel_counts.tolist(), strict=True))
     if config.empty_is_unlabelled:
-        min_area = max(
-            _MIN_AREA_FRACTION * math.prod(nifti.size(cine)), max(areas.values(), default=0) / _MAX_AREA_RATIO
-        )
-        case = label_outlined_frames(case, areas, [frame for frame, area in areas.items() if area < min_area])
-    source = replace(source, reader=f"{__name__}:read_filled") if config.fill_contours else source
+        image_area = math.prod(nifti.size(cine))
+        largest_area = max(area_by_frame.values(), default=0)
+        min_area = max(_MIN_AREA_FRACTION * image_area, largest_area / _MAX_AREA_RATIO)
+        frames_with_stray_mark = [frame for frame, area in area_by_frame.items() if area < min_area]
+        case = label_outlined_frames(case, area_by_frame, frames_with_stray_mark)
+    if config.fill_contours:
+        source = replace(source, reader=f"{__name__}:read_filled")
     return replace(case, streams={**case.streams, "mask": source})
 
 
@@ -298,11 +325,14 @@ def fill_contours(mask: Array) -> Array:
             label_pixels = mask[box] == value
             enclosed = ndimage.binary_fill_holes(label_pixels)
             spanned = _fill_rows(label_pixels) | _fill_rows(label_pixels.T).T
-            is_open = enclosed.sum() < _MIN_FILLED_FRACTION * spanned.sum()
-            filled[box][(spanned if is_open else enclosed) & (mask[box] == 0)] = value
+            has_gap = enclosed.sum() < _MIN_FILLED_FRACTION * spanned.sum()
+            interior = spanned if has_gap else enclosed
+            filled[box][interior & (mask[box] == 0)] = value
     return filled
 
 
 def _fill_rows(pixels: Array) -> Array:
     """Return bool [H,W] in which each row is true from its first to its last true pixel."""
-    return np.asarray(np.maximum.accumulate(pixels, 1) & np.maximum.accumulate(pixels[:, ::-1], 1)[:, ::-1])
+    is_after_first = np.maximum.accumulate(pixels, axis=1)
+    is_before_last = np.maximum.accumulate(pixels[:, ::-1], axis=1)[:, ::-1]
+    return np.asarray(is_after_first & is_before_last)

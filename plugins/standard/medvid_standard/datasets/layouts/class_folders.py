@@ -61,7 +61,7 @@ _NON_CLASS_NAMES = (*_CONTENT_WORDS, *(f"{name}s" for name in _CONTENT_WORDS))
 """Names that describe the kind of files, not their class."""
 
 _MAX_GRADES = 5
-_MASKS_ADVICE = "To learn from the masks, write a manifest with the columns file, mask and group_id."
+_MASKS_ADVICE = "To train on the masks, write a manifest with the columns file, mask and group_id."
 _NERTHUS_VIDEO = re.compile(r"bowel_[0-9]+(?=_score_)")
 """Nerthus files the segments of one video under several grades. This part of their names is their group."""
 
@@ -108,7 +108,7 @@ def count_clips(root: Path) -> list[int]:
     if are_parallel(folders) or any(_holds_only_pairs(folder) for folder in folders):
         return []
     counts = [_count_class_clips(folder) for folder in folders]
-    return counts if any(counts) else [_count_class_clips(folder, volumes=True) for folder in folders]
+    return counts if any(counts) else [_count_class_clips(folder, includes_nrrd=True) for folder in folders]
 
 
 def _holds_only_pairs(folder: Path) -> bool:
@@ -121,10 +121,10 @@ def _holds_only_pairs(folder: Path) -> bool:
     )
 
 
-def _count_class_clips(folder: Path, volumes: bool = False) -> int:
+def _count_class_clips(folder: Path, includes_nrrd: bool = False) -> int:
     """Estimate the number of clips in a class from file names. The files of a DICOM series count as one."""
     count = 0
-    ignored_suffix = ".seg.nrrd" if volumes else ".nrrd"
+    ignored_suffix = ".seg.nrrd" if includes_nrrd else ".nrrd"
     for path in folder.iterdir():
         if path.name.startswith("."):
             continue
@@ -147,11 +147,7 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
     folders = {folder.name: folder for folder in list_folders(root)}
     _check_folder_names(root, folders, config.classes)
     candidate_classes = config.classes or order_for_model(folders)
-    for volumes in (False, True):  # NRRD files count only if there are no other clips
-        finder = _ClipFinder(volumes)
-        cases_by_class = {name: finder.list_cases(folders[name], config.stills) for name in candidate_classes}
-        if any(cases_by_class.values()):
-            break
+    finder, cases_by_class = _find_cases([folders[name] for name in candidate_classes], config.stills)
     skipped = finder.skipped
     masks = finder.masks
 
@@ -170,12 +166,8 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
             f"{root}: every clip is in the folder {class_names[0]!r}. There must be at least two classes to "
             f"distinguish; expected: {LAYOUT}."
         )
-    if not are_classes_confirmed and _are_patients([cases_by_class[name] for name in class_names]):
-        raise DataError(
-            f"Each folder in {root} holds the DICOM files of one patient: this looks like a hospital export, not like "
-            "classes. List its cines with medvid-run data collect (from medvid-clinic). If the folders are classes, "
-            "name them with dataset.classes=[…]."
-        )
+    if not are_classes_confirmed:
+        _reject_hospital_export(root, [cases_by_class[name] for name in class_names])
 
     cases = [
         replace(case, targets={"label": label}, stratum=name)
@@ -185,23 +177,43 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
     cases = merge_same_name_patients(cases, root, config.stills)
     if trained_model:
         for clip in group_into_clips(list_clips(root)):
-            skipped[get_relative_name(root, clip)] = "it lies in no folder of a class"
+            skipped[get_relative_name(root, clip)] = "it is not in a class folder"
     unused_folders = [f"{name}/*" for name in folders if name not in candidate_classes]
     listing = Listing(root, LAYOUT, skipped, left_out=dict.fromkeys((*unused_folders, *map(str, masks)), ""))
     if masks:
         examples = _format_examples(masks, root)
-        text = f"{counted(len(masks), 'mask')} among the clips left out ({examples}); each folder is a class"
+        text = f"{counted(len(masks), 'mask')} found among the clips and ignored ({examples}); each folder is a class"
         listing.notes.append(Remark("note" if config.classes else "doubt", f"{text}. {_MASKS_ADVICE}"))
     task = "ordinal" if config.ordinal else "classification"
     return listing.make_index(cases, [OutputSpec(name="label", task=task, classes=class_names)])
+
+
+def _find_cases(class_folders: Sequence[Path], stills: Stills) -> tuple[_ClipFinder, dict[str, list[Case]]]:
+    """Return the finder, with what it skipped, and the cases by class. NRRD files count only without other clips."""
+    for includes_nrrd in (False, True):
+        finder = _ClipFinder(includes_nrrd)
+        cases_by_class = {folder.name: finder.list_cases(folder, stills) for folder in class_folders}
+        if any(cases_by_class.values()):
+            break
+    return finder, cases_by_class
+
+
+def _reject_hospital_export(root: Path, cases_per_folder: list[list[Case]]) -> None:
+    """Raise `DataError` if the DICOM headers show that the folders are patients."""
+    if _are_patients(cases_per_folder):
+        raise DataError(
+            f"Each folder in {root} holds the DICOM files of one patient: this looks like a hospital export, not like "
+            "classes. List its cines with medvid-run data collect (from medvid-clinic). If the folders are classes, "
+            "name them with dataset.classes=[…]."
+        )
 
 
 def _check_folder_names(root: Path, folder_names: Collection[str], chosen_classes: Sequence[str]) -> None:
     """Raise `DataError` if a folder is named like a split, or a class of ``dataset.classes`` has no folder."""
     if split_folders := [name for name in folder_names if name.lower() in _SPLIT_NAMES]:
         raise DataError(
-            f"{root} holds the folder {split_folders[0]}, which is a part of a split, not a class. Name one of the "
-            "parts, or write a manifest with the columns file, label and split."
+            f"{root} holds the folder {split_folders[0]}, which is a split, not a class. Give the folder of one "
+            "split, or write a manifest with the columns file, label and split."
         )
     if missing := [name for name in chosen_classes if name not in folder_names]:
         raise DataError(
@@ -290,13 +302,13 @@ class _ClipFinder:
     """A finder of the clips in class folders, which records what it skips.
 
     Attributes:
-        volumes: whether NRRD files are clips.
+        includes_nrrd: whether NRRD files are clips.
         skipped: name of each clip that cannot be used → the reason.
         masks: the files and folders among the clips that hold masks.
         found_empty_folder: whether some subfolder holds neither frames nor clips.
     """
 
-    volumes: bool = False
+    includes_nrrd: bool = False
     skipped: dict[str, str] = field(default_factory=dict)
     masks: list[Path] = field(default_factory=list)
     found_empty_folder: bool = False
@@ -321,7 +333,7 @@ class _ClipFinder:
 
     def find_clips(self, folder: Path) -> Iterator[_NamedClip]:
         """Yield the clips of one class in natural order: video files, then series of images, then subfolders."""
-        content = self._list_folder(folder, self.volumes)
+        content = self._list_folder(folder, self.includes_nrrd)
         for media in group_into_clips(content.video_files):
             yield _NamedClip(f"{folder.name}/{get_relative_name(folder, media)}", "", media)
         images_by_series = group_series(drop_other_streams(content.images))
@@ -335,7 +347,7 @@ class _ClipFinder:
 
     def _find_in_subfolder(self, name: str, folder: Path) -> Iterator[_NamedClip]:
         """Yield the clips of a subfolder of a class, which is either one clip or the folder of a patient."""
-        content = self._list_folder(folder, self.volumes)
+        content = self._list_folder(folder, self.includes_nrrd)
         if content.images:
             yield _NamedClip(name, "", join_frames(folder, content.images))
             return

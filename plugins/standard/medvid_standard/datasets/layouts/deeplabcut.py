@@ -10,6 +10,7 @@ test split. Lightning Pose's camera views of one session count as one patient.
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from medvid.media import frames as frame_files
 from medvid.system.file_names import natural_key
@@ -20,20 +21,34 @@ from medvid_standard.datasets.folders import require_folder
 from medvid_standard.datasets.manifest_parts.case_table import read_cases
 from medvid_standard.datasets.manifest_parts.deeplabcut_table import IMAGE_FOLDER
 from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
-from medvid_standard.datasets.manifest_parts.points import drop_points_outside, find_points
+from medvid_standard.datasets.manifest_parts.points import PointColumn, drop_points_outside, find_points
 
-_LAYOUT = f"pictures in {IMAGE_FOLDER}, and their points in CollectedData*.csv, as DeepLabCut saves them"
+_LAYOUT = f"images in {IMAGE_FOLDER}, and their points in CollectedData*.csv, as DeepLabCut saves them"
 _UNREAD_FILES = {
     f"{IMAGE_FOLDER}/*": "no table gives them points",
     "*_labeled/*": "",
-    "videos/*": "only pictures have points",
+    "videos/*": "only images have points",
 }
 NUM_PSEUDO_PATIENTS = 10
 """The number of blocks into which a single recording is divided, so that it can be split at all."""
 SINGLE_RECORDING_WARNING = (
-    "all pictures lie in one recording's folder, so blocks of consecutive pictures stand in for patients: the test "
+    "all images lie in one recording's folder, so blocks of consecutive images stand in for patients: the test "
     "score holds for this recording, and says nothing about other subjects. For that, label several videos"
 )
+
+
+class _LabelledFolders(NamedTuple):
+    """The labels of a project, by the name of each folder of images.
+
+    Attributes:
+        points: folder → image → its keypoints.
+        recordings: folder → its recording, which several camera views may share.
+        test_folders: the folders that a test table labels.
+    """
+
+    points: dict[str, dict[Path, tuple[Point, ...]]]
+    recordings: dict[str, str]
+    test_folders: set[str]
 
 
 def can_read(root: Path) -> bool:
@@ -59,23 +74,9 @@ def index(root: Path | None, config: object) -> Index:
         raise DataError(f"{missing[0]} is missing, and .h5 files are not read. Save its labels again in DeepLabCut.")
     point_column = find_points([(number, {"points": str(table)}) for number, table in enumerate(table_paths)], (), root)
     if point_column is None or any(file.coordinates and not file.images for file in point_column.files.values()):
-        raise DataError(f"The tables of {root} give no points, or name no pictures. Expected: {_LAYOUT}.")
-    points_by_folder: dict[str, dict[Path, tuple[Point, ...]]] = {}
-    recording_by_folder = {}
-    test_folders = set()
-    for number, file in point_column.files.items():
-        suffix = file.path.stem.removeprefix("CollectedData") if file.path.parent == root else ""
-        camera = suffix.removesuffix("_new").removesuffix("_test")  # Lightning Pose only tests on such tables
-        for row, points in point_column.marks[number].items():
-            image = file.images[row]
-            location = f"{file.path}, row {row}"
-            if not image.is_file():
-                raise DataError(f"{location}: there is no picture {image}. Copy the project with its pictures.")
-            if points_by_folder.setdefault(image.parent.name, {}).setdefault(image, points) != points:
-                raise DataError(f"{location}: another row or table gives {image.name} other points. Keep only one.")
-            recording_by_folder[image.parent.name] = image.parent.name.removesuffix(camera)
-            if camera != suffix:
-                test_folders.add(image.parent.name)
+        raise DataError(f"The tables of {root} give no points, or name no images. Expected: {_LAYOUT}.")
+    points_by_folder, recording_by_folder, test_folders = _group_by_folder(point_column, root)
+
     is_single_recording = len(set(recording_by_folder.values())) == 1
     splits = {folder: "test" if folder in test_folders else "train" for folder in points_by_folder}
     has_fixed_split = len(set(splits.values())) > 1 and not is_single_recording
@@ -92,6 +93,28 @@ def index(root: Path | None, config: object) -> Index:
     return Index(cases=tuple(cases), outputs=(point_column.output,), notes=tuple(notes), left_out=_UNREAD_FILES)
 
 
+def _group_by_folder(point_column: PointColumn, root: Path) -> _LabelledFolders:
+    """Group the rows of all tables by folder. Raises `DataError` if an image is missing or has conflicting points."""
+    folders = _LabelledFolders(points={}, recordings={}, test_folders=set())
+    for number, file in point_column.files.items():
+        # Lightning Pose names a table like CollectedData_left_new.csv: the camera, and then a mark of the test split.
+        suffix = file.path.stem.removeprefix("CollectedData") if file.path.parent == root else ""
+        camera = suffix.removesuffix("_new").removesuffix("_test")
+        is_test_table = camera != suffix
+        for row, points in point_column.marks[number].items():
+            image = file.images[row]
+            folder = image.parent.name
+            location = f"{file.path}, row {row}"
+            if not image.is_file():
+                raise DataError(f"{location}: there is no image {image}. Copy the project with its images.")
+            if folders.points.setdefault(folder, {}).setdefault(image, points) != points:
+                raise DataError(f"{location}: another row or table gives {image.name} other points. Keep only one.")
+            folders.recordings[folder] = folder.removesuffix(camera)
+            if is_test_table:
+                folders.test_folders.add(folder)
+    return folders
+
+
 def build_image_cases(name: str, patient: str, points: Mapping[Path, tuple[Point, ...]], num_blocks: int) -> list[Case]:
     """Divide labelled images into consecutive blocks that count as patients, with one case per image size in each."""
     clips: dict[tuple[int, tuple[int, int]], list[Path]] = {}  # (block, image size) → images
@@ -102,7 +125,7 @@ def build_image_cases(name: str, patient: str, points: Mapping[Path, tuple[Point
     for number, ((block, size), images) in enumerate(clips.items(), 1):
         notes: list[Note] = []
         keypoints = {frame: points[image] for frame, image in enumerate(images)}
-        keypoints = drop_points_outside(keypoints, size, f"The pictures from {images[0]} on", notes)
+        keypoints = drop_points_outside(keypoints, size, f"The images from {images[0]} on", notes)
         case_id = f"{name}/{number:02}" if len(clips) > 1 else name
         group_id = f"{patient}/{block + 1:02}" if num_blocks > 1 else patient
         video = Source(reader="frames", paths=tuple(map(str, images)))

@@ -8,7 +8,7 @@ traced several times: the first whole tracing counts, where the authors draw one
 The protocol of the paper (Ouyang et al., Nature 2020; github.com/echonet/dynamic): the settings of this data set
 reproduce its clips: 32 frames, every second one, zeros after the end of a short video, and a window shifted by up to 12
 pixels in training. The paper averages the predictions of all clips of a video, one starting at every frame:
-``clip.overlap=31`` does that, at thirty times the cost of evaluation. The authors leave out the few videos with fewer
+``clip.overlap=31`` does that, at thirty times the cost of evaluation. The authors exclude the few videos with fewer
 than two traced frames even when only the ejection fraction is predicted; here they are used for that.
 """
 
@@ -41,9 +41,9 @@ _ENDPOINT_COLUMNS = ("x1", "y1", "x2", "y2")
 _NUMERIC_COLUMNS = ("ef", "fps", "numberofframes", "frameheight", "framewidth")
 _MIN_TRACING_ROWS = 3  # the long axis and two chords: four corners
 _PUBLISHED_SIZE = (112, 112)
-_RESIZED_NOTE = "the video has another size than the picture that was traced, so the tracings were scaled to it"
+_RESIZED_NOTE = "the video has a different size from the image that was traced, so the tracings were scaled to it"
 _FRAME_COUNT_WARNING = (
-    "NumberOfFrames in FileList.csv is not the video's: if frames were dropped, others are traced than meant"
+    "NumberOfFrames in FileList.csv differs from the video: if frames were dropped, the tracings are on the wrong ones"
 )
 
 Chord = tuple[float, float, float, float]
@@ -163,7 +163,8 @@ def _read_row(row: dict[str, str], location: str) -> _FileListRow:
         raise DataError(f"{location}: the split {split!r} is not train, val or test.{did_you_mean(split, SPLITS)}")
     ef, fps, frames, height, width = (read_number(row, column, location) for column in _NUMERIC_COLUMNS)
     volumes = {f"{column}_ml": row[column] for column in ("edv", "esv") if row.get(column)}
-    return _FileListRow(split or None, ef, fps, frames, (height, width) if height and width else None, volumes)
+    size = (height, width) if height and width else None
+    return _FileListRow(split=split or None, ef=ef, fps=fps, num_frames=frames, size=size, volumes=volumes)
 
 
 def _make_case(name: str, path: Path | None, row: _FileListRow, traces: Traces) -> Case:
@@ -216,16 +217,21 @@ def _infer_traced_size(
     if expected_size == size == _PUBLISHED_SIZE:
         return size
     corners = np.concatenate([np.reshape(rows, (-1, 2)) for _, rows in traces])
-    extent = corners.max(0)[::-1]
+    extent = corners.max(axis=0)[::-1]  # the largest y and x
     for candidate in (expected_size, size):
-        if 0.5 < (extent / candidate).max() < 1.1:
+        if _fits_size(extent, candidate):
             return candidate
-    if table_size in (None, size) and not 0.5 < (extent / _PUBLISHED_SIZE).max() < 1.1:
+    if table_size in (None, size) and not _fits_size(extent, _PUBLISHED_SIZE):
         return size  # the only remaining candidate
     raise DataError(
         f"its tracings reach to row {extent[0]:.0f} and column {extent[1]:.0f}, which fits neither the video's size, "
         f"{size[0]}x{size[1]}, nor FrameHeight and FrameWidth: set these to the size that was traced (112 as published)"
     )
+
+
+def _fits_size(extent: Array, size: tuple[float, float]) -> bool:
+    """Return whether the largest (y, x) of a tracing lies beyond the middle of an image, and at most 10% outside."""
+    return bool(0.5 < (extent / size).max() < 1.1)
 
 
 def _scale_traces(traces: Traces, height_scale: float, width_scale: float) -> Traces:
@@ -249,8 +255,11 @@ def _measure_area(rows: Sequence[Chord]) -> float:
 
 def _name_phases(traces: Traces) -> dict[str, str]:
     """Return the frames of end diastole and end systole: those with the largest and the smallest tracing."""
-    by_area = sorted(traces, key=lambda trace: _measure_area(trace[1]))
-    return {"ed_frame": str(by_area[-1][0]), "es_frame": str(by_area[0][0])} if len(traces) > 1 else {}
+    if len(traces) < 2:
+        return {}
+    area_by_frame = {frame: _measure_area(chords) for frame, chords in traces}
+    frames_by_area = sorted(area_by_frame, key=area_by_frame.__getitem__)
+    return {"ed_frame": str(frames_by_area[-1]), "es_frame": str(frames_by_area[0])}
 
 
 def read_tracings(source: Source, frames: Sequence[int]) -> Array:

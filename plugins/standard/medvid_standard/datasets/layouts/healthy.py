@@ -23,7 +23,7 @@ from medvid_standard.datasets.masks.matching import resolve_masks
 from medvid_standard.datasets.name_words import has_mask_word
 from medvid_standard.datasets.stills import DECISIONS
 
-_HEALTHY_NOTE = "clips without masks in a folder called healthy or normal are taken to show no class in any frame"
+_HEALTHY_NOTE = "clips without masks in a folder called healthy or normal are assumed to have empty masks in all frames"
 _ORGAN_ADVICE = (
     'That is wrong for an organ: rename the folder then. For a lesion, confirm it with "dataset.classes=[lesion]"'
 )
@@ -66,21 +66,23 @@ def add_healthy(cases: list[Case], outputs: Sequence[OutputSpec], listing: Listi
         return cases
     folders = _find_healthy_folders(listing.root, cases, mask_output.classes)
     case_by_id = {case.case_id: case for case in cases}
-    if not folders or len(case_by_id) < len(cases):  # `make_index` refuses a name that stands for two clips
+    has_duplicate_ids = len(case_by_id) < len(cases)  # left for `make_index` to report
+    if not folders or has_duplicate_ids:
         return cases
-    patients: dict[str, set[str]] = {}
+
+    patients_by_name: dict[str, set[str]] = {}
     for case in cases:
-        patients.setdefault(case.group_id.rpartition("/")[2], set()).add(case.group_id)
+        patients_by_name.setdefault(case.group_id.rpartition("/")[2], set()).add(case.group_id)
     has_fixed_split = any(case.split for case in cases)
     healthy_listing = Listing(listing.root, listing.layout)  # separate, to avoid duplicate notes on cases.csv
-    for case, _ in list_cases(
-        healthy_listing, folders, None, others=[*case_by_id, *listing.skipped, *listing.unwanted]
-    ):
+    known_ids = [*case_by_id, *listing.skipped, *listing.unwanted]
+    for case, _ in list_cases(healthy_listing, folders, stills=None, other_case_ids=known_ids):
         split = (case.split or "train") if has_fixed_split else None
         # The notes about stills or frames refer to `dataset.stills`, a setting that few layouts have.
         notes = tuple(note for note in case.notes if as_remark(note).code not in DECISIONS)
-        new_case = replace(case, group_id=_find_patient(case, patients), split=split, notes=notes)
-        case_by_id[case.case_id] = declare_healthy(case_by_id.get(case.case_id, new_case), mask_output.classes)
+        new_case = replace(case, group_id=_find_patient(case, patients_by_name), split=split, notes=notes)
+        healthy_case = case_by_id.get(case.case_id, new_case)  # the layout may have listed the clip already
+        case_by_id[case.case_id] = declare_healthy(healthy_case, mask_output.classes)
         listing.skipped.pop(case.case_id, None)
         listing.unwanted.pop(case.case_id, None)
     listing.skipped |= healthy_listing.skipped
@@ -88,16 +90,20 @@ def add_healthy(cases: list[Case], outputs: Sequence[OutputSpec], listing: Listi
     return list(case_by_id.values())
 
 
-def _find_patient(case: Case, patients: Mapping[str, set[str]]) -> str:
+def _find_patient(case: Case, patients_by_name: Mapping[str, set[str]]) -> str:
     """Return the existing patient whose name a healthy clip or its folder has, or else the clip's own group.
 
-    ``patients`` maps the last component of a group id to all group ids that end in it.
+    ``patients_by_name`` maps the last component of a group id to all group ids that end in it.
     """
-    matches = patients.get(case.group_id.partition("/")[2].partition("/")[0], set())
+    path_below_healthy = case.group_id.partition("/")[2]  # "p7/clip1" for "healthy/p7/clip1"
+    name = path_below_healthy.partition("/")[0]
+    matches = patients_by_name.get(name, set())
     return min(matches) if len(matches) == 1 else case.group_id
 
 
 def declare_healthy(case: Case, classes: tuple[str, ...]) -> Case:
     """Return the case with empty masks in all frames, and a note about this assumption."""
-    note = Remark("note", _HEALTHY_NOTE) if any(map(is_lesion_name, classes)) else f"{_HEALTHY_NOTE}. {_ORGAN_ADVICE}"
-    return join_masks(replace(case, notes=(*case.notes, note)), [], make_mask_plan(MaskConfig(classes=classes)))
+    is_lesion_task = any(map(is_lesion_name, classes))
+    note = Remark("note", _HEALTHY_NOTE) if is_lesion_task else f"{_HEALTHY_NOTE}. {_ORGAN_ADVICE}"
+    mask_plan = make_mask_plan(MaskConfig(classes=classes))
+    return join_masks(replace(case, notes=(*case.notes, note)), [], mask_plan)

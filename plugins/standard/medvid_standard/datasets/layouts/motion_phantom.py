@@ -55,13 +55,18 @@ _VIEWS = {"apical": (0.0, 0.3), "medial": (-0.2, 0.5), "lateral": (0.2, 0.7)}
 """The views of a study: the tilt of the probe in radians, and the probability that it misses the heart."""
 
 _PARTIAL_VALVE_OPENING = 0.35  # the opening of the mitral valve in diastasis, the rest period of diastole
+_GOLDEN_RATIO_STEP = 0.6180339887498949
+_MISSED_EJECTION_FRACTION = 50.0  # constant, so that a clip that shows only noise cannot leak the target
+_MISSED_EXTRA_NOISE_DB = 20.0
+_STALL_FULLNESS_RANGE = (0.2, 0.65)  # a stall begins while the ventricle is partly filled
+_MIN_STALL_FRAMES = 3
 _DAY_S = 86_400.0
 _YEAR_S = 365.25 * _DAY_S
 
 
 @dataclass(frozen=True)
-class Film:
-    """Recordings shown one after another.
+class PhantomClip:
+    """The frames of one case: one or more recordings, concatenated and possibly reordered.
 
     Attributes:
         recordings: one per visit.
@@ -95,7 +100,7 @@ def index(root: Path | None, config: MotionPhantomConfig) -> Index:
 
 def read_film(source: Source, frames: Sequence[int]) -> Array:
     """Render the requested frames, uint8 [T,H,W]."""
-    film: Film = source.options
+    film: PhantomClip = source.options
     video = np.concatenate([render(recording) for recording in film.recordings])
     indices = [film.order[frame] for frame in frames] if film.order else list(frames)
     return video[indices]
@@ -119,13 +124,18 @@ class _Patient:
 
     @property
     def regular_rhythm(self) -> rhythms.Rhythm:
-        return rhythms.make_regular_rhythm(self.anatomy.heart_rate_bpm, self.config.length[1], self.phase)
+        return rhythms.make_regular_rhythm(self.anatomy.heart_rate_bpm, self.num_beats, self.phase)
+
+    @property
+    def num_beats(self) -> int:
+        _, num_beats = self.config.length
+        return num_beats
 
     @property
     def is_abnormal(self) -> bool:
         """Steps of the golden ratio spread the abnormal cases evenly, so that even a few cases include both kinds."""
         start = float(np.random.default_rng(self.config.seed).random())
-        return (start + self.number * 0.6180339887498949) % 1.0 < self.config.abnormal_fraction
+        return (start + self.number * _GOLDEN_RATIO_STEP) % 1.0 < self.config.abnormal_fraction
 
     def get_seed(self, visit: int = 0) -> tuple[int, ...]:
         """Return the seed for rendering a visit, which is independent of the generator of the parameters."""
@@ -140,8 +150,8 @@ class _Patient:
         )
 
 
-def _make_case(patient: _Patient, name: str, film: Film, **case_fields: Any) -> Case:
-    """Return the case of a film. ``case_fields`` are further fields of `Case`, such as targets and metadata."""
+def _make_case(patient: _Patient, name: str, film: PhantomClip, **case_fields: Any) -> Case:
+    """Return a clip as a case. ``case_fields`` are further fields of `Case`, such as targets and metadata."""
     heart = film.recordings[0].heart
     metadata = {
         "vendor": heart.vendor,
@@ -167,7 +177,7 @@ def _make_order_cases(patient: _Patient) -> list[Case]:
     forward = tuple(range(recording.heart.frames))
     orders = (forward, forward[::-1], sample_shuffled_order(patient.rng, len(forward)))
     return [
-        _make_case(patient, f"{patient.name}-{name}", Film((recording,), order), targets={"order": number})
+        _make_case(patient, f"{patient.name}-{name}", PhantomClip((recording,), order), targets={"order": number})
         for number, (name, order) in enumerate(zip(ORDERS, orders, strict=True))
     ]
 
@@ -189,7 +199,7 @@ def _make_ejection_fraction_cases(patient: _Patient) -> list[Case]:
     heart = recording.heart
     targets = {"ejection_fraction": recording.ejection_fraction}
     metadata = {"edv_ml": f"{heart.edv_ml:.1f}", "esv_ml": f"{heart.esv_ml:.1f}"}
-    return [_make_case(patient, patient.name, Film((recording,)), targets=targets, metadata=metadata)]
+    return [_make_case(patient, patient.name, PhantomClip((recording,)), targets=targets, metadata=metadata)]
 
 
 def _make_study_cases(patient: _Patient) -> list[Case]:
@@ -203,19 +213,17 @@ def _make_study_cases(patient: _Patient) -> list[Case]:
         view = str(rng.choice(list(_VIEWS)))
         tilt, miss_probability = _VIEWS[view]
         anatomy = replace(patient.anatomy, tilt_rad=patient.anatomy.tilt_rad + tilt).shifted(rng)
-        rhythm = rhythms.make_regular_rhythm(anatomy.heart_rate_bpm, config.length[1], float(rng.uniform()))
+        rhythm = rhythms.make_regular_rhythm(anatomy.heart_rate_bpm, patient.num_beats, float(rng.uniform()))
         is_missed = rng.random() < miss_probability and number != guaranteed_clip
-        # A missed heart gets a constant ejection fraction, so that the noise cannot leak the target.
-        recording = make_recording(
-            config, anatomy, 50.0 if is_missed else patient.ejection_fraction, rhythm, patient.get_seed(number)
-        )
+        ejection_fraction = _MISSED_EJECTION_FRACTION if is_missed else patient.ejection_fraction
+        recording = make_recording(config, anatomy, ejection_fraction, rhythm, patient.get_seed(number))
         if is_missed:
-            hidden = replace(recording.heart, hidden=tuple(range(recording.heart.frames)))
-            recording = replace(recording, heart=hidden, noise_db=config.noise_db + 20.0)
+            hidden_heart = replace(recording.heart, hidden=tuple(range(recording.heart.frames)))
+            recording = replace(recording, heart=hidden_heart, noise_db=config.noise_db + _MISSED_EXTRA_NOISE_DB)
         case = _make_case(
             patient,
             f"{patient.name}-{number}",
-            Film((recording,)),
+            PhantomClip((recording,)),
             study_id=patient.name,
             targets={"ejection_fraction": patient.ejection_fraction},
             metadata={"shows": "noise" if is_missed else "heart"},
@@ -231,7 +239,7 @@ def _make_arrhythmia_cases(patient: _Patient) -> list[Case]:
     pause, are abnormal. In an irregular rhythm, all frames are abnormal.
     """
     rng = patient.rng
-    beats = patient.config.length[1]
+    beats = patient.num_beats
     intervals = 1.0 + 0.02 * rng.standard_normal(beats + 2)
     early_beat = -1
     kind = "normal"
@@ -258,25 +266,37 @@ def _make_stall_cases(patient: _Patient) -> list[Case]:
     Every beat passes through the volume at which it stops, and hearts also rest in diastasis: only a rest at the wrong
     moment is abnormal. Frames that show the stop are abnormal.
     """
-    rng = patient.rng
     rhythm = patient.regular_rhythm
     times = patient.times_s
-    frames, beats = patient.config.length
-    is_abnormal = np.zeros(frames, bool)
-    heart_times = times
-    if patient.is_abnormal:
-        frames_per_beat = frames / beats
-        stall_frames = int(
-            rng.integers(max(3, round(0.25 * frames_per_beat)), max(3, round(0.5 * frames_per_beat)) + 1)
-        )
-        step = float(times[1])
-        moments = np.linspace(0.5 * frames_per_beat * step, (frames - stall_frames - 1) * step, 2000)
-        fullness = rhythm.fullness(moments)
-        stop = float(rng.choice(moments[(fullness > 0.2) & (fullness < 0.65)]))
-        is_abnormal = (times >= stop) & (times < stop + stall_frames * step)
-        heart_times = np.where(times < stop, times, np.maximum(times - stall_frames * step, stop))
+    if not patient.is_abnormal:
+        recording = patient.record(rhythm, heart_time_s=times)
+        num_frames, _ = patient.config.length
+        return [_make_anomaly_case(patient, "stall", recording, np.zeros(num_frames, bool), kind="normal")]
+    start_s, duration_s = _sample_stall(patient, rhythm)
+    is_stalled = (times >= start_s) & (times < start_s + duration_s)
+    # The heart's own clock stands still during the stall, and lags behind afterwards.
+    heart_times = np.where(times < start_s, times, np.maximum(times - duration_s, start_s))
     recording = patient.record(rhythm, heart_time_s=heart_times)
-    return [_make_anomaly_case(patient, "stall", recording, is_abnormal, "stall" if patient.is_abnormal else "normal")]
+    return [_make_anomaly_case(patient, "stall", recording, is_stalled, kind="stall")]
+
+
+def _sample_stall(patient: _Patient, rhythm: rhythms.Rhythm) -> tuple[float, float]:
+    """Sample the start and the duration of a stall, in seconds. It starts after half a beat, and ends in the clip."""
+    num_frames, num_beats = patient.config.length
+    frames_per_beat = num_frames / num_beats
+    min_frames = max(_MIN_STALL_FRAMES, round(0.25 * frames_per_beat))
+    max_frames = max(_MIN_STALL_FRAMES, round(0.5 * frames_per_beat))
+    stall_frames = int(patient.rng.integers(min_frames, max_frames + 1))
+
+    frame_interval_s = float(patient.times_s[1])
+    earliest_s = 0.5 * frames_per_beat * frame_interval_s
+    latest_s = (num_frames - stall_frames - 1) * frame_interval_s
+    candidates_s = np.linspace(earliest_s, latest_s, num=2000)
+    fullness = rhythm.fullness(candidates_s)
+    min_fullness, max_fullness = _STALL_FULLNESS_RANGE
+    is_partly_filled = (fullness > min_fullness) & (fullness < max_fullness)
+    start_s = float(patient.rng.choice(candidates_s[is_partly_filled]))
+    return start_s, stall_frames * frame_interval_s
 
 
 def _make_anomaly_case(
@@ -285,7 +305,7 @@ def _make_anomaly_case(
     return _make_case(
         patient,
         patient.name,
-        Film((recording,)),
+        PhantomClip((recording,)),
         stratum=kind,
         targets={output: int(is_abnormal.any())},
         frame_targets={output: tuple(is_abnormal.astype(float).tolist())},
@@ -297,7 +317,7 @@ def _make_phase_cases(patient: _Patient) -> list[Case]:
     recording = patient.record(patient.regular_rhythm, opening=_PARTIAL_VALVE_OPENING)
     diastole = ~patient.regular_rhythm.systole(patient.times_s)
     phases = {"phase": tuple(diastole.astype(float).tolist())}
-    return [_make_case(patient, patient.name, Film((recording,)), frame_targets=phases)]
+    return [_make_case(patient, patient.name, PhantomClip((recording,)), frame_targets=phases)]
 
 
 def _make_progression_cases(patient: _Patient) -> list[Case]:
@@ -307,25 +327,33 @@ def _make_progression_cases(patient: _Patient) -> list[Case]:
     """
     rng = patient.rng
     config = patient.config
-    num_visits = int(rng.integers(config.visits[0], config.visits[1] + 1))
+    min_visits, max_visits = config.visits
+    num_visits = int(rng.integers(min_visits, max_visits + 1))
     interval_s = config.visit_interval_days * _DAY_S
-    starts = np.concatenate([[0.0], np.cumsum(interval_s * np.append(rng.uniform(0.5, 1.5, num_visits - 1), 1.0))])
-    slope = float(rng.normal(*config.slope_per_year))
-    course = (
-        patient.ejection_fraction + slope * starts / _YEAR_S + config.visit_noise * rng.standard_normal(num_visits + 1)
+    # The times and the true ejection fractions have one more entry than there are recordings: the visit to forecast.
+    visit_times_s = np.concatenate(
+        [[0.0], np.cumsum(interval_s * np.append(rng.uniform(0.5, 1.5, num_visits - 1), 1.0))]
     )
-    course = np.clip(course, *EJECTION_LIMITS)
-    recordings = tuple(_record_visit(patient, number, float(course[number])) for number in range(num_visits))
-    measured = course[:-1] + config.measurement_noise * rng.standard_normal(num_visits)
-    next_s = float(starts[-1])
+    slope = float(rng.normal(*config.slope_per_year))
+    true_fractions = (
+        patient.ejection_fraction
+        + slope * visit_times_s / _YEAR_S
+        + config.visit_noise * rng.standard_normal(num_visits + 1)
+    )
+    true_fractions = np.clip(true_fractions, *EJECTION_LIMITS)
+    recordings = tuple(_record_visit(patient, number, float(true_fractions[number])) for number in range(num_visits))
+    measured_fractions = true_fractions[:-1] + config.measurement_noise * rng.standard_normal(num_visits)
+    next_s = float(visit_times_s[-1])
     case = _make_case(
         patient,
         patient.name,
-        Film(recordings),
+        PhantomClip(recordings),
         visit_time=f"{next_s:.0f}",
-        times_s=tuple((starts[:-1, None] + patient.times_s).ravel().tolist()),
-        targets={"next_ejection_fraction": float(course[-1])},
-        history={"next_ejection_fraction": tuple(zip(starts[:-1].tolist(), measured.tolist(), strict=True))},
+        times_s=tuple((visit_times_s[:-1, None] + patient.times_s).ravel().tolist()),
+        targets={"next_ejection_fraction": float(true_fractions[-1])},
+        history={
+            "next_ejection_fraction": tuple(zip(visit_times_s[:-1].tolist(), measured_fractions.tolist(), strict=True))
+        },
         metadata={"slope_per_year": f"{slope:.3f}", "visits": str(num_visits)},
     )
     return [case]
@@ -336,5 +364,5 @@ def _record_visit(patient: _Patient, number: int, ejection_fraction: float) -> R
     rng = patient.rng
     config = patient.config
     anatomy: Anatomy = patient.anatomy.shifted(rng)
-    rhythm = rhythms.make_regular_rhythm(anatomy.heart_rate_bpm, config.length[1], float(rng.uniform()))
+    rhythm = rhythms.make_regular_rhythm(anatomy.heart_rate_bpm, patient.num_beats, float(rng.uniform()))
     return make_recording(config, anatomy, ejection_fraction, rhythm, patient.get_seed(number))

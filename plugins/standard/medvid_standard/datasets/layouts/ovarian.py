@@ -29,7 +29,7 @@ from medvid_standard.formats import class_masks
 
 LAYOUT = "<case>/<number>_frame.png with <number>_<class>.png for each class, or <number>_mask.png"
 _FRAME = "frame"
-_INDEX = "mask"  # the kind of mask file that holds class indices
+_INDEX_MASK = "mask"  # the kind of mask file that holds class indices
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,16 +86,10 @@ def index(root: Path | None, config: OvarianConfig) -> Index:
     """
     root = require_folder(root, LAYOUT)
     files = {folder.name: _group_files(folder) for folder in list_folders(root) if _is_case(folder)}
-    kinds = {kind for case_files in files.values() for kind in case_files.kinds} - {_INDEX}
-    new_data = NewData.get_current()
-    if kinds and new_data and config.classes == OvarianConfig.classes:
-        model_classes = new_data.list_classes("segmentation")
-        foreground = sorted(kinds - {"background"})
-        classes = model_classes if set(foreground) <= set(model_classes) else ("background", *foreground)
-        config = replace(config, classes=classes)
+    config = _infer_classes_of_new_data(config, files)
     mask_plan = make_mask_plan(config)
-    names = mask_plan.classes if len(mask_plan.classes) > 1 else ("background", *mask_plan.classes)
-    _check_kinds(files, names, root)
+    class_names = mask_plan.classes if len(mask_plan.classes) > 1 else ("background", *mask_plan.classes)
+    _check_kinds(files, class_names, root)
     listing = Listing(root, LAYOUT)
     table = read_cases(root, list(files), listing.notes)
     cases = []
@@ -105,8 +99,21 @@ def index(root: Path | None, config: OvarianConfig) -> Index:
                 listing.skipped[name] = "the folder holds no <number>_frame images"
                 continue
             with checked():
-                cases.append(apply_case_row(_make_case(name, case_files, names, mask_plan), table.get(name, {})))
+                cases.append(apply_case_row(_make_case(name, case_files, class_names, mask_plan), table.get(name, {})))
     return index_with_masks(listing, cases, mask_plan, config)
+
+
+def _infer_classes_of_new_data(config: OvarianConfig, files: Mapping[str, _CaseFiles]) -> OvarianConfig:
+    """When a trained model is applied, replace the default classes with the model's, or else with those of the files."""
+    class_names = {kind for case_files in files.values() for kind in case_files.kinds} - {_INDEX_MASK}
+    trained_model = NewData.get_current()
+    has_default_classes = config.classes == OvarianConfig.classes
+    if not (class_names and trained_model and has_default_classes):
+        return config
+    model_classes = trained_model.list_classes("segmentation")
+    foreground = sorted(class_names - {"background"})
+    classes = model_classes if set(foreground) <= set(model_classes) else ("background", *foreground)
+    return replace(config, classes=classes)
 
 
 def _group_files(folder: Path) -> _CaseFiles:
@@ -132,23 +139,23 @@ def _group_files(folder: Path) -> _CaseFiles:
     return _CaseFiles(frames, masks)
 
 
-def _check_kinds(files: Mapping[str, _CaseFiles], names: Sequence[str], root: Path) -> None:
+def _check_kinds(files: Mapping[str, _CaseFiles], class_names: Sequence[str], root: Path) -> None:
     """Reject masks of unnamed classes, and foreground classes without any file.
 
     Raises:
         DataError: naming one class.
     """
     present_kinds = {kind for case in files.values() for kind in case.kinds}
-    unknown = {kind: name for name, case in files.items() for kind in sorted(case.kinds - {*names, _INDEX})}
+    unknown = {kind: name for name, case in files.items() for kind in sorted(case.kinds - {*class_names, _INDEX_MASK})}
     if unknown:
         kind, name = next(iter(unknown.items()))
         raise DataError(
-            f"{root / name} holds masks of {kind!r}, which is not a class.{did_you_mean(kind, names)} Name all "
-            f"classes, background first: {quote_setting('dataset.classes', [*names, *unknown])}."
+            f"{root / name} holds masks of {kind!r}, which is not a class.{did_you_mean(kind, class_names)} Name all "
+            f"classes, background first: {quote_setting('dataset.classes', [*class_names, *unknown])}."
         )
-    if _INDEX in present_kinds or not present_kinds or NewData.get_current():  # only training needs every class
+    if _INDEX_MASK in present_kinds or not present_kinds or NewData.get_current():  # only training needs every class
         return
-    for name in names[1:]:
+    for name in class_names[1:]:
         if name not in present_kinds:
             raise DataError(
                 f"No case in {root} has a mask of {name!r} "
@@ -157,26 +164,25 @@ def _check_kinds(files: Mapping[str, _CaseFiles], names: Sequence[str], root: Pa
             )
 
 
-def _make_case(name: str, files: _CaseFiles, names: Sequence[str], mask_plan: MaskPlan) -> Case:
+def _make_case(name: str, files: _CaseFiles, class_names: Sequence[str], mask_plan: MaskPlan) -> Case:
     """Return the case of one folder.
 
     Raises:
         DataError: some of its masks contain class numbers, and some are separate files per class.
     """
-    has_index_masks = _INDEX in files.kinds
-    if has_index_masks and (other := min(files.kinds - {_INDEX}, default="")):
+    has_index_masks = _INDEX_MASK in files.kinds
+    if has_index_masks and (other := min(files.kinds - {_INDEX_MASK}, default="")):
         folder = next(iter(files.frames.values())).parent
         raise DataError(f"{folder} has masks of class numbers (…_mask) and of one class (…_{other}). Keep one kind.")
     frame_masks = [files.masks.get(number, {}) for number in files.frames]
-    case = mask_plan.make_case(
-        name, [*files.frames.values()], tuple(str(by_kind.get(_INDEX, "")) for by_kind in frame_masks), None
-    )
+    index_mask_paths = tuple(str(by_kind.get(_INDEX_MASK, "")) for by_kind in frame_masks)
+    case = mask_plan.make_case(name, [*files.frames.values()], index_mask_paths, split=None)
     if has_index_masks:
         return case
     source = Source(
         reader=class_masks.READER,
-        paths=tuple(str(by_kind.get(kind, "")) for by_kind in frame_masks for kind in names),
-        values=tuple(range(len(names))),
+        paths=tuple(str(by_kind.get(kind, "")) for by_kind in frame_masks for kind in class_names),
+        values=tuple(range(len(class_names))),
         configured=True,
         options="resize" if mask_plan.resize else None,
     )

@@ -1,4 +1,8 @@
-"""The layout ``paired``: stills, frames or videos, with masks of the same names beside them or in a sibling folder."""
+"""The layout ``paired``: stills, frames or videos, with masks of the same names beside them or in a sibling folder.
+
+For example, ``images/a.png`` with ``masks/a.png``, or ``a.png`` with ``a_mask.png``. The module `pairing` matches the
+files, and this one builds the index.
+"""
 
 import itertools
 from collections.abc import Sequence
@@ -15,7 +19,7 @@ from medvid_core.specs import DatasetSpec
 from medvid_standard.datasets.clips import Media
 from medvid_standard.datasets.folders import fits_another_layout, is_output_folder, make_sparse_error, require_folder
 from medvid_standard.datasets.layouts.healthy import declare_healthy, index_with_masks
-from medvid_standard.datasets.layouts.pairing import list_cases, walk_pairs
+from medvid_standard.datasets.layouts.pairing import PairedFolder, list_cases, walk_pairs
 from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 from medvid_standard.datasets.layouts.videos import VideosConfig
 from medvid_standard.datasets.listing import Listing
@@ -55,30 +59,49 @@ def index(root: Path | None, config: VideosConfig) -> Index:
     root = require_folder(root, LAYOUT)
     folders = list(walk_pairs(root))
     masks = {path: mask_files for folder in folders for path, mask_files in folder.masks.items()}
-    if orphans := sorted({path for folder in folders for path in folder.mask_candidates}.difference(*masks.values())):
-        raise DataError(
-            f"No picture was found for {counted(len(orphans), 'mask')}: "
-            f"{join_truncated(list(map(str, orphans)), 3)}. Begin the name of each with that of its picture, "
-            "remove them, or pair the files in a manifest."
-        )
+    _reject_orphan_masks(folders, used_masks={mask for mask_files in masks.values() for mask in mask_files})
     suffixes = {find_suffix(path, mask) for path, mask_files in masks.items() for mask in mask_files}
     mask_plan = make_mask_plan(config)
     listing = Listing(root, LAYOUT)
-    cases = []
     clip_files = [path for folder in folders for path in (*folder.images, *folder.videos)]
     listing.notes += describe_foreign_masks(clip_files, masks) or describe_spare_masks(masks)
-    has_organs = any(map(is_organ_name, mask_plan.classes))  # healthy people have them too
+
+    has_organs = any(map(is_organ_name, mask_plan.classes))  # healthy people have organs, so their masks are not empty
+    cases = []
     for case, media in list_cases(listing, folders, config.stills):
         if any(path in masks for path in media.paths):
-            cases.append(_add_masks(case, media, [masks.get(path, []) for path in media.paths], mask_plan, suffixes))
-        elif not has_organs and any(map(is_healthy, media.paths[0].parent.relative_to(root).parts)):
+            masks_per_file = [masks.get(path, []) for path in media.paths]
+            cases.append(_add_masks(case, media, masks_per_file, mask_plan, suffixes))
+        elif not has_organs and _is_in_healthy_folder(media, root):
             cases.append(declare_healthy(case, mask_plan.classes))
         else:
             listing.skip_unannotated(case.case_id, "it has no mask")
+    return index_with_masks(listing, _resolve_splits(cases), mask_plan, config)
+
+
+def _reject_orphan_masks(folders: Sequence[PairedFolder], used_masks: set[Path]) -> None:
+    """Raise `DataError` if a mask file belongs to no image or video."""
+    all_masks = {path for folder in folders for path in folder.mask_candidates}
+    if orphans := sorted(all_masks - used_masks):
+        raise DataError(
+            f"No image was found for {counted(len(orphans), 'mask')}: "
+            f"{join_truncated(list(map(str, orphans)), 3)}. Begin the name of each with that of its image, "
+            "remove them, or pair the files in a manifest."
+        )
+
+
+def _is_in_healthy_folder(media: Media, root: Path) -> bool:
+    folder_names = media.paths[0].parent.relative_to(root).parts
+    return any(map(is_healthy, folder_names))
+
+
+def _resolve_splits(cases: Sequence[Case]) -> list[Case]:
+    """Keep the splits that the folders name if there are training cases and others; otherwise clear them."""
     splits = {case.split or "train" for case in cases}
     has_fixed_split = "train" in splits and len(splits) > 1
-    cases = [replace(case, split=(case.split or "train") if has_fixed_split else None) for case in cases]
-    return index_with_masks(listing, cases, mask_plan, config)
+    if has_fixed_split:
+        return [replace(case, split=case.split or "train") for case in cases]
+    return [replace(case, split=None) for case in cases]
 
 
 def list_unlabelled(root: Path | None, config: VideosConfig) -> Index:
@@ -97,9 +120,11 @@ def _add_masks(
     """Return a case with the masks of each of its files."""
     files = [path for frame_masks in masks for path in frame_masks]
     are_images = all(path.suffix.lower() in SUFFIXES for path in files)
-    if len({path.parent for path in files}) > 1 or (len(files) > 1 and not are_images):
+    are_in_several_folders = len({path.parent for path in files}) > 1
+    are_several_videos = len(files) > 1 and not are_images
+    if are_in_several_folders or are_several_videos:
         raise DataError(
-            f"{media} has masks in several places: {join_truncated(list(map(str, files)), 3)}. Keep those of one."
+            f"{media} has masks in several places: {join_truncated(list(map(str, files)), 3)}. Keep only one set."
         )
     if media.reader != "frames" or not are_images:
         mask_media = Media("frames", tuple(files)) if are_images else locate_masks(files[0].parent, files[0].name)

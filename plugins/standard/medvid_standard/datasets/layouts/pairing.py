@@ -66,13 +66,7 @@ def walk_pairs(folder: Path, mask_folders: Sequence[Path] = (), depth: int = _MA
     subfolders = [path for path in list_folders(folder) if not is_output_folder(path)]
     images = list_files(folder, SUFFIXES)
     videos = list_clips(folder)
-    maskable_names = {
-        strip_roles(strip_media_suffix(path)) for path in (*subfolders, *videos) if not has_mask_word(path.name)
-    }
-    maskable_names.add(())  # what remains of a folder that is only called "masks"
-    mask_subfolders = [
-        path for path in subfolders if has_mask_word(path.name) and strip_roles(path.name) in maskable_names
-    ]
+    mask_subfolders = _find_mask_subfolders(subfolders, videos)
     # A folder that is only called "masks" serves everything here, and "a_masks" only the folder or video "a".
     generic_mask_folders = [*mask_folders, *(path for path in mask_subfolders if not strip_roles(path.name))]
     nested_mask_folders = [path for parent in generic_mask_folders for path in list_folders(parent)]
@@ -94,6 +88,15 @@ def walk_pairs(folder: Path, mask_folders: Sequence[Path] = (), depth: int = _MA
     if depth:
         for subfolder in remaining:
             yield from walk_pairs(subfolder, mask_folders_by_name.get(strip_roles(subfolder.name), ()), depth - 1)
+
+
+def _find_mask_subfolders(subfolders: Sequence[Path], videos: Sequence[Path]) -> list[Path]:
+    """Return the subfolders that are called ``masks``, or like ``a_masks`` beside a folder or video ``a``."""
+    owner_names = {
+        strip_roles(strip_media_suffix(path)) for path in (*subfolders, *videos) if not has_mask_word(path.name)
+    }
+    owner_names.add(())  # what remains of a folder that is only called "masks"
+    return [path for path in subfolders if has_mask_word(path.name) and strip_roles(path.name) in owner_names]
 
 
 def _pair_files(
@@ -130,11 +133,11 @@ def _find_masks_beside(files: Sequence[Path]) -> set[Path]:
 
 
 def list_cases(
-    listing: Listing, folders: Sequence[PairedFolder], stills: Stills, others: Sequence[str] = ()
+    listing: Listing, folders: Sequence[PairedFolder], stills: Stills, other_case_ids: Sequence[str] = ()
 ) -> Iterator[tuple[Case, Media]]:
     """Yield each clip as a case, with the patient and split that follow from its folders or from ``cases.csv``.
 
-    Unreadable clips are recorded in ``listing``. ``others`` are the ids of further cases that the table may list.
+    Unreadable clips are recorded in ``listing``. ``other_case_ids`` are further cases that the table may list.
     """
     root = listing.root
     cases = []
@@ -153,7 +156,7 @@ def list_cases(
                 case = clip.case(name, location.patient or series)
                 cases.append(replace(case, split=location.split, metadata={**case.metadata, **metadata}))
                 clips.append(clip)
-    row_by_id = read_cases(root, [*(case.case_id for case in cases), *listing.skipped, *others], listing.notes)
+    row_by_id = read_cases(root, [*(case.case_id for case in cases), *listing.skipped, *other_case_ids], listing.notes)
     cases = [_apply_row(case, row_by_id.get(case.case_id, {})) for case in cases]
     yield from zip(merge_same_name_patients(cases, root, stills), clips, strict=True)
 

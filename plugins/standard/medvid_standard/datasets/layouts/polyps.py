@@ -10,7 +10,7 @@ Frames are in folders ``Frame``, masks in ``GT`` next to them, nested in one of 
 Folders with the word ``Train`` in their name are for training. If there are any, everything else is for testing.
 PNS-Net's ``IVPS-TrainSet`` holds the stills of Kvasir, and the frames of the training videos once more.
 SUN-SEG's ``TestEasyDataset`` and ``TestHardDataset`` each contain ``Seen`` and ``Unseen``: seen are other clips of the
-polyps used in training, which are left out unless ``dataset.seen=true``.
+polyps used in training, which are excluded unless ``dataset.seen=true``.
 """
 
 import re
@@ -31,7 +31,7 @@ LAYOUT = "<video>/Frame/*.jpg with <video>/GT/*.png, or Frame/<video>/*.jpg with
 _PROBE_DEPTH = 4
 _MAX_DEPTH = 7
 _MAX_PROBED_FOLDERS = 20
-_WEAK_LABELS = dict.fromkeys(("*Edge/*", "*Polygon/*", "*Scribble/*"), "the masks are those in GT")
+_WEAK_LABEL_FILES = dict.fromkeys(("*Edge/*", "*Polygon/*", "*Scribble/*"), "the masks are those in GT")
 _TRAINING = re.compile(r"(^|[-_ /])train", re.IGNORECASE)
 _SUN_CLIP = re.compile(r"case(\d+)(_\d+)?", re.IGNORECASE)
 _STILLS = re.compile(r"kvasir|IVPS-TrainSet$", re.IGNORECASE)
@@ -88,29 +88,35 @@ def index(root: Path | None, config: PolypsConfig) -> Index:
     mask_plan = make_mask_plan(config)
     videos = [video for folder in _find_pair_folders(root, _MAX_DEPTH) for video in _list_videos(folder, root)]
     has_fixed_split = any(_TRAINING.search(video.name.as_posix()) for video in videos)
-    listing = Listing(root, LAYOUT, left_out=dict(_WEAK_LABELS))
+    listing = Listing(root, LAYOUT, left_out=dict(_WEAK_LABEL_FILES))
+    unwanted_subset = "unseen" if config.seen else "seen"
     cases: list[Case] = []
     with collect_data_errors() as checked:
         for video in videos:
-            components = {component.lower() for component in video.name.parts}
-            if ("seen" in components and not config.seen) or ("unseen" in components and config.seen):
+            name = video.name.as_posix()
+            if unwanted_subset in (component.lower() for component in video.name.parts):
                 negation = "not " if config.seen else ""
-                listing.unwanted[video.name.as_posix()] = f"the polyps were {negation}used in training"
+                listing.unwanted[name] = f"the polyps were {negation}used in training"
                 continue
-            frames = listing.list_frames(video.name.as_posix(), video.frames, video.masks)
+            frames = listing.list_frames(name, video.frames, video.masks)
             if not frames:
                 continue
             split = None
             if has_fixed_split:
-                split = "train" if _TRAINING.search(video.name.as_posix()) else "test"
+                split = "train" if _TRAINING.search(name) else "test"
             with checked():
                 cases += [_assign_group(case, config.seen) for case in _make_cases(video, frames, split, mask_plan)]
-    if any(case.split == "train" and case.frames > 1 and not _SUN_CLIP.search(case.case_id) for case in cases):
-        copies = [case.case_id for case in cases if _FRAME_AS_STILL.search(case.case_id)]
-        listing.unwanted |= dict.fromkeys(copies, "they repeat the frames of the training videos")
-    return index_with_masks(
-        listing, [case for case in cases if case.case_id not in listing.unwanted], mask_plan, config
-    )
+    listing.unwanted |= dict.fromkeys(_find_repeated_stills(cases), "they repeat the frames of the training videos")
+    wanted_cases = [case for case in cases if case.case_id not in listing.unwanted]
+    return index_with_masks(listing, wanted_cases, mask_plan, config)
+
+
+def _find_repeated_stills(cases: list[Case]) -> list[str]:
+    """Return the ids of the stills in ``IVPS-TrainSet`` that are video frames, if the training videos are there too."""
+    training_videos = (case for case in cases if case.split == "train" and case.frames > 1)
+    if all(_SUN_CLIP.search(video.case_id) for video in training_videos):  # the stills do not repeat SUN-SEG
+        return []
+    return [case.case_id for case in cases if _FRAME_AS_STILL.search(case.case_id)]
 
 
 def _list_videos(folder: Path, root: Path) -> list[_Video]:
@@ -133,11 +139,11 @@ def _make_cases(video: _Video, frames: list[Path], split: str | None, mask_plan:
     return [mask_plan.make_case(name, frames, paths, split)]
 
 
-def _assign_group(case: Case, is_clip_a_patient: bool) -> Case:
+def _assign_group(case: Case, is_each_clip_a_patient: bool) -> Case:
     """Return the case with its subset of the data as metadata, and with its polyp or video as the group."""
     subset, _, name = case.case_id.rpartition("/")
     case = replace(case, metadata={"part": subset})
-    if not is_clip_a_patient and (clip := _SUN_CLIP.fullmatch(name)):
+    if not is_each_clip_a_patient and (clip := _SUN_CLIP.fullmatch(name)):
         polyp = f"case{clip[1]}"
         if hospital := find_hospital(PurePosixPath(subset)):  # each hospital numbers its own patients
             return replace(case, group_id=f"{hospital}/{polyp}", listed_group=polyp)

@@ -60,11 +60,11 @@ from medvid_standard.datasets.stills import divide_stills
 LAYOUT = "what medvid-run predict wrote: a folder for each video, with masks/ and made.json"
 _ONLY_IMAGES_NOTE = Remark(
     "note",
-    "only the files in masks/ are read: to learn from corrections made in an annotation tool, put its export beside "
+    "only the files in masks/ are read: to train on corrections made in an annotation tool, put its export beside "
     "the videos, and train on their folder",
 )
 _LEGACY_MASKS_WARNING = (
-    "an earlier release predicted the masks, so corrections cannot be told: all count as model-labelled"
+    "an earlier release predicted the masks, so manual corrections cannot be detected: all count as model-labelled"
 )
 
 

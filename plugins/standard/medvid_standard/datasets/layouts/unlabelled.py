@@ -91,7 +91,7 @@ def has_no_layout(path: Path, settings: Sequence[str]) -> bool:
 def find_loose(path: Path, stills: bool | None = None, chosen: Sequence[Path] = ()) -> Index:
     """List the *loose* videos at a path, which are those that belong to no known data set.
 
-    Videos in subfolders are listed only if the folder itself has none. Otherwise a note reports that they are left out.
+    Videos in subfolders are listed only if the folder itself has none. Otherwise a note reports that they are skipped.
 
     Args:
         path: a file, a folder or a wildcard pattern.
@@ -100,7 +100,7 @@ def find_loose(path: Path, stills: bool | None = None, chosen: Sequence[Path] = 
     """
     divide = functools.partial(divide_stills, root=_find_base(path), stills=stills)
     if chosen:
-        return list_videos_at(path, divide=divide, chosen=chosen)
+        return list_videos_at(path, divide=divide, selected_paths=chosen)
     subfolders = _list_subfolders_with_videos(path)
     if not subfolders:
         return list_videos_at(path, divide=divide)
@@ -108,7 +108,7 @@ def find_loose(path: Path, stills: bool | None = None, chosen: Sequence[Path] = 
         top_level_index = list_videos_at(path, divide=divide)
     except DataError:
         return list_videos_at(path, nested=True, divide=divide)
-    note = f"the videos in {counted(len(subfolders), 'subfolder')} are left out; predict finds them with dataset=videos"
+    note = f"the videos in {counted(len(subfolders), 'subfolder')} are skipped; predict finds them with dataset=videos"
     return replace(top_level_index, notes=(note,))
 
 
@@ -129,7 +129,7 @@ def list_videos_at(
     nested: bool = False,
     volumes: bool = False,
     divide: Divide = lambda media: [media],
-    chosen: Sequence[Path] = (),
+    selected_paths: Sequence[Path] = (),
     by_recording: bool = True,
 ) -> Index:
     """List the clips at a path: a video, DICOM or NIfTI file, a folder of frames, or a folder of any of these.
@@ -145,14 +145,14 @@ def list_videos_at(
         nested: whether to search subfolders, whose names become part of the ids. Images beside videos are then ignored.
         volumes: whether NRRD files are listed even if there are other clips. They are often working copies of those.
         divide: divides a file or a folder of images into clips.
-        chosen: files, folders or patterns below ``path``; if there are any, only these are listed.
+        selected_paths: files, folders or patterns below ``path``; if there are any, only these are listed.
         by_recording: whether a folder with the frames of several recordings, such as ``left_1.png`` and
             ``right_1.png``, gives one case per recording. If not, the caller must divide it, see `Listing.divide`.
 
     Raises:
         DataError: nothing exists there, or nothing readable.
     """
-    readable, unreadable = _find_cases(path, nested, volumes, divide, chosen)
+    readable, unreadable = _find_cases(path, nested, volumes, divide, selected_paths)
     pseudonymiser = _DicomPseudonymiser(_find_base(path))
     cases = [pseudonymiser.rename_case(case, clip) for case, clip in readable]
     skipped = {}
@@ -204,13 +204,17 @@ class _DicomPseudonymiser:
 
 
 def _find_cases(
-    path: Path, nested: bool, volumes: bool = False, divide: Divide = lambda media: [media], chosen: Sequence[Path] = ()
+    path: Path,
+    nested: bool,
+    volumes: bool = False,
+    divide: Divide = lambda media: [media],
+    selected_paths: Sequence[Path] = (),
 ) -> tuple[list[_ReadableClip], dict[str, _UnreadableClip]]:
     """Return the readable clips, and the unreadable ones by name. The arguments are those of `list_videos_at`."""
     is_disc = _is_disc(path)
-    if chosen or not path.exists():
-        matches = [match for pattern in chosen or [path] for match in _match_pattern(pattern)]
-        clips = _divide_all(_list_clips_among(list(dict.fromkeys(matches)), is_explicit=bool(chosen)), divide)
+    if selected_paths or not path.exists():
+        matches = [match for pattern in selected_paths or [path] for match in _match_pattern(pattern)]
+        clips = _divide_all(_list_clips_among(list(dict.fromkeys(matches)), is_explicit=bool(selected_paths)), divide)
     elif path.is_file():
         clips = locate_all(path.parent, path.name)
     elif is_disc:
@@ -267,7 +271,8 @@ def _read_headers(clips: Sequence[Media], path: Path) -> tuple[list[_ReadableCli
     unreadable = {}
     for clip in clips:
         # Frames are named after their folder, even if it holds only one image.
-        is_frame_folder = clip.reader == "frames" and not clip.is_still and not path.is_file() and clip.origin != base
+        is_image_sequence = clip.reader == "frames" and not clip.is_still
+        is_frame_folder = is_image_sequence and not path.is_file() and clip.origin != base
         location = clip.paths[0].parent if is_frame_folder else clip.origin
         relative_path = location.relative_to(base).as_posix()
         try:

@@ -87,17 +87,8 @@ def index(root: Path | None, config: VideosConfig) -> Index:
     listing = Listing(root, LAYOUT)
     # Next to annotated video files, files in other formats are usually their originals, and are ignored.
     has_only_video_files = can_read(root) and not NewData.get_current()
-    pairs = list(_find_pairs(root, ("video",) if has_only_video_files else _READERS))
-    used_readers = {"video", *(reader_by_name(path.name) for path, mask_path in pairs if mask_path)}
-    video_names = {
-        path.with_name(strip_media_suffix(path)) for path, _ in pairs if reader_by_name(path.name) == "video"
-    }
-    for path, mask_path in pairs:
-        reader = reader_by_name(path.name)
+    for path, mask_path in _drop_originals(list(_find_pairs(root, ("video",) if has_only_video_files else _READERS))):
         base_path = path.with_name(strip_media_suffix(path))
-        is_original_of_video = reader != "video" and base_path in video_names
-        if reader not in used_readers or is_original_of_video:
-            continue
         name = base_path.relative_to(root).as_posix()
         if mask_path is None:
             listing.skip_unannotated(name, f"no mask beside {path.name}")
@@ -114,6 +105,22 @@ def index(root: Path | None, config: VideosConfig) -> Index:
     return index_with_masks(listing, cases, mask_plan, config)
 
 
+def _drop_originals(pairs: list[tuple[Path, Path | None]]) -> Iterator[tuple[Path, Path | None]]:
+    """Yield the (clip, masks) pairs, except NIfTI or DICOM files that seem to be the originals of the videos.
+
+    Those are named like a video file, or are in a format of which no file has masks.
+    """
+    used_readers = {"video", *(reader_by_name(path.name) for path, mask_path in pairs if mask_path)}
+    video_names = {
+        path.with_name(strip_media_suffix(path)) for path, _ in pairs if reader_by_name(path.name) == "video"
+    }
+    for path, mask_path in pairs:
+        reader = reader_by_name(path.name)
+        is_named_like_video = reader != "video" and path.with_name(strip_media_suffix(path)) in video_names
+        if reader in used_readers and not is_named_like_video:
+            yield path, mask_path
+
+
 def _find_pairs(
     folder: Path, readers: tuple[str, ...], ancestors: tuple[Path, ...] = ()
 ) -> Iterator[tuple[Path, Path | None]]:
@@ -125,12 +132,7 @@ def _find_pairs(
     suffixes = tuple(suffix for reader in readers for suffix in get_format_spec(reader).suffixes)
     files = [path for path in folder.iterdir() if not path.name.startswith(".")]
     clips = [path for path in files if path.name.lower().endswith(suffixes) and path.is_file()]
-    mask_candidates = {path.name.lower(): path for path in folders}
-    if clips:  # of several possible masks with one name, a folder is preferred, then the earliest of these formats
-        for suffix in (*get_format_spec("video").suffixes, *IMAGES, *get_format_spec("nifti").suffixes):
-            mask_candidates = {
-                strip_media_suffix(path).lower(): path for path in files if path.name.lower().endswith(suffix)
-            } | mask_candidates
+    mask_candidates = _index_mask_candidates(folders, files) if clips else {}
     names = {path: strip_media_suffix(path).lower() for path in sorted(clips, key=lambda path: natural_key(path.name))}
     masks_by_clip = {
         path: [mask_candidates[name + suffix] for suffix in _ALL_MASK_SUFFIXES if name + suffix in mask_candidates]
@@ -143,3 +145,12 @@ def _find_pairs(
     for subfolder in folders:
         if subfolder not in masks:
             yield from _find_pairs(subfolder, readers, (*ancestors, resolved))
+
+
+def _index_mask_candidates(folders: list[Path], files: list[Path]) -> dict[str, Path]:
+    """Map lower-case names to possible masks. Among namesakes, a folder wins, then a video, an image, a NIfTI file."""
+    candidates = {path.name.lower(): path for path in folders}
+    for suffix in (*get_format_spec("video").suffixes, *IMAGES, *get_format_spec("nifti").suffixes):
+        files_by_name = {strip_media_suffix(path).lower(): path for path in files if path.name.lower().endswith(suffix)}
+        candidates = files_by_name | candidates
+    return candidates

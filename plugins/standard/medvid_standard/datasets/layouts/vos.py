@@ -41,7 +41,7 @@ _SPLITS = ("train", "val", "test")
 _RESOLUTIONS = ("480p", "1080p", "Full-Resolution")  # DAVIS has the folders of its cases in these
 _DAVIS_FRAME = re.compile(r"^/JPEGImages/[^/]+/([^/]+)/.*")  # DAVIS 2016 lists frames, not cases
 _WHITE = 255
-_DARK = 32
+_NOISE_MARGIN = 32
 """Values this close to black or white may be noise around it."""
 _MAX_NOISE_DISTANCE = 3
 """Grey values that differ by at most this are different classes only if they fill areas."""
@@ -93,29 +93,36 @@ def index(root: Path | None, config: VOSConfig) -> Index:
         splits = splits or read_splits(lists / resolution, list(frames), images)
         listing.unwanted = {name: "no list of a split names them" for name in frames if splits and name not in splits}
         listing.left_out = {f"*/{other}/*": "" for other in _RESOLUTIONS if other != resolution}
+    masks = _pair_annotations(frames, root / "Annotations" / resolution, listing)
+    if config.mask_ignore in config.mask_values:  # the user's mask values override the default of 255
+        config = replace(config, mask_ignore=-1)
+    if config.mask_values or NewData.get_current():
+        mask_plan = make_mask_plan(config)
+    else:
+        mask_plan = _infer_mask_plan(config, masks, listing)
+    cases = [mask_plan.make_case(name, frames[name], masks[name], splits.get(name)) for name in masks]
+    return index_with_masks(listing, cases, mask_plan, config)
+
+
+def _pair_annotations(
+    frames_by_case: dict[str, list[Path]], annotation_root: Path, listing: Listing
+) -> dict[str, tuple[str, ...]]:
+    """Return, by case, the mask file of each frame or "". Unusable cases are recorded in ``listing``."""
     masks: dict[str, tuple[str, ...]] = {}
     with collect_data_errors() as checked:
-        for name in frames:
+        for name, frames in frames_by_case.items():
             if name in listing.unwanted:
                 continue
-            folder = root / "Annotations" / resolution / name
+            folder = annotation_root / name
             annotations = list_files(folder, SUFFIXES) if folder.is_dir() else []
-            if not frames[name]:
+            if not frames:
                 listing.skipped[name] = "the folder holds no images"
             elif not annotations and not NewData.get_current():
                 listing.skip_unannotated(name, f"no annotations in {folder}")
             else:
                 with checked():
-                    masks[name] = pair_masks_with_frames(frames[name], annotations, str(folder), sparse=True)
-    if config.mask_ignore in config.mask_values:  # the user's mask values override the default of 255
-        config = replace(config, mask_ignore=-1)
-    mask_plan = (
-        make_mask_plan(config)
-        if config.mask_values or NewData.get_current()
-        else _infer_mask_plan(config, masks, listing)
-    )
-    cases = [mask_plan.make_case(name, frames[name], masks[name], splits.get(name)) for name in masks]
-    return index_with_masks(listing, cases, mask_plan, config)
+                    masks[name] = pair_masks_with_frames(frames, annotations, str(folder), sparse=True)
+    return masks
 
 
 def _find_resolution(images: Path) -> str:
@@ -139,15 +146,15 @@ def read_splits(folder: Path, cases: Sequence[str], case_folder: Path) -> dict[s
         path = folder / f"{split}.txt"
         lines = read_label_file(path).splitlines() if path.is_file() else []
         names = dict.fromkeys(_DAVIS_FRAME.sub(r"\1", line.strip()) for line in lines)
-        for line in (respell_path(case_folder, name) for name in names if name):
-            if line not in cases:
+        for case_name in (respell_path(case_folder, name) for name in names if name):
+            if case_name not in cases:
                 raise DataError(
-                    f"{path} names the case {line!r}, which is not in {case_folder}."
-                    f"{did_you_mean(line, cases)} Correct the list, or add the case."
+                    f"{path} names the case {case_name!r}, which is not in {case_folder}."
+                    f"{did_you_mean(case_name, cases)} Correct the list, or add the case."
                 )
-            if splits.setdefault(line, split) != split:
+            if splits.setdefault(case_name, split) != split:
                 raise DataError(
-                    f"{path} names the case {line!r}, which is also in {splits[line]}.txt. Remove it from one."
+                    f"{path} names the case {case_name!r}, which is also in {splits[case_name]}.txt. Remove it from one."
                 )
     return splits
 
@@ -170,7 +177,7 @@ def _infer_mask_plan(config: VOSConfig, masks: dict[str, tuple[str, ...]], listi
             listing.skipped[name] = str(error)
             del masks[name]
     subject = f"The annotations in {listing.root / 'Annotations'}"
-    has_grey_values = max(values - {_WHITE}, default=0) > _DARK
+    has_grey_values = max(values - {_WHITE}, default=0) > _NOISE_MARGIN
     if has_grey_values:
         manual_paths = [path for name in manual_cases for path in masks.get(name, ()) if path]
         values = _drop_noise_values(values, manual_paths, subject, config)
@@ -186,33 +193,35 @@ def _plan_classes(config: VOSConfig, values: set[int], values_with_ignore: set[i
     ``values_with_ignore`` occur in one mask together with ``mask_ignore``. ``subject`` begins the error messages.
     """
     classes = tuple(config.classes)
-    objects = sorted(values - {0, config.mask_ignore})
+    foreground_values = sorted(values - {0, config.mask_ignore})
     # `mask_ignore` clearly means unlabelled only if it occurs in one mask together with class indices.
-    is_clearly_unlabelled = _are_class_indices(objects) and values_with_ignore & {*objects}
+    is_clearly_unlabelled = _are_class_indices(foreground_values) and values_with_ignore & {*foreground_values}
     if config.mask_ignore in values and not is_clearly_unlabelled:
-        has_class_name = len(classes) == len(objects) + 2  # the two further names are for background and for it
-        if not objects or config.mask_nonzero or has_class_name:
+        has_class_name = (
+            len(classes) == len(foreground_values) + 2
+        )  # the two further names are for background and for it
+        if not foreground_values or config.mask_nonzero or has_class_name:
             config = replace(config, mask_ignore=-1)
-            objects = sorted(values - {0})
+            foreground_values = sorted(values - {0})
         elif len(classes) < 2:
-            value_list = ",".join(map(str, (0, *objects)))
+            value_list = ",".join(map(str, (0, *foreground_values)))
             raise DataError(
                 f"{subject} hold the values {value_list} and {config.mask_ignore}, which normally means unlabelled. "
                 f'Set "dataset.mask_values=[{value_list},{config.mask_ignore}]" if it is a class here, [{value_list}] '
                 "if it is not, or dataset.mask_nonzero=true if every non-zero pixel is the one class."
             )
-    if config.mask_nonzero or not objects:
+    if config.mask_nonzero or not foreground_values:
         return make_mask_plan(config)
-    classes = classes or make_default_classes(len(objects))
-    if objects[-1] < len(classes):  # class numbers, some of them perhaps in no annotation
-        objects = list(range(1, len(classes)))
-    if max(2, len(classes)) != len(objects) + 1:
+    classes = classes or make_default_classes(len(foreground_values))
+    if foreground_values[-1] < len(classes):  # class numbers, some of them perhaps in no annotation
+        foreground_values = list(range(1, len(classes)))
+    if max(2, len(classes)) != len(foreground_values) + 1:
         raise DataError(
-            f"{subject} hold the values 0, {', '.join(map(str, objects))}, which do not fit "
+            f"{subject} hold the values 0, {', '.join(map(str, foreground_values))}, which do not fit "
             f"dataset.classes={list(classes)}. Name background and every class, set dataset.mask_values=[…], "
             "or set dataset.mask_nonzero=true to make one class of all."
         )
-    return make_mask_plan(replace(config, classes=classes, mask_values=(0, *objects)))
+    return make_mask_plan(replace(config, classes=classes, mask_values=(0, *foreground_values)))
 
 
 def _read_mask_values(paths: Sequence[str], nonzero: bool) -> list[set[int]]:
@@ -241,35 +250,28 @@ def _read_grey_mask(path: str, nonzero: bool) -> Array:
 
 def _are_class_indices(values: Sequence[int]) -> bool:
     """Return whether sorted values look like class indices, not grey levels: they are small, though gaps may occur."""
-    return len(values) > 0 and values[-1] <= max(_DARK, 8 * len(values))
+    return len(values) > 0 and values[-1] <= max(_NOISE_MARGIN, 8 * len(values))
 
 
 def _drop_noise_values(values: set[int], paths: Sequence[str], subject: str, config: VOSConfig) -> set[int]:
     """Remove the values that smoothing or JPEG compression create at the edges of objects.
 
-    A real class fills areas, which means that many of its pixels are in uniform squares of 2x2. A sample of the masks
-    is inspected. ``subject`` begins the error message.
+    A real class fills areas, see `_find_grey_values`. ``subject`` begins the error message.
 
     Raises:
         DataError: there are areas of several grey values, not one class, with noise around them.
     """
-    pixel_counts, square_counts = np.zeros((2, _WHITE + 1), np.int64)
     if max(values) > _WHITE:
         return values
-    for path in paths[:: 1 + len(paths) // _NUM_SAMPLED_MASKS]:
-        raw = _read_grey_mask(path, nonzero=True).astype(np.uint8)
-        pixel_counts += np.bincount(raw.ravel(), minlength=_WHITE + 1)
-        square_counts += np.bincount(raw[1:, 1:][find_flat_blocks(raw)], minlength=_WHITE + 1)
-    greys = np.flatnonzero(pixel_counts[1:_WHITE]) + 1
-    area_values = greys[4 * square_counts[greys] >= pixel_counts[greys]]
+    greys, area_values = _find_grey_values(paths)
     are_few_and_distinct = len(greys) <= _MAX_GREY_CLASSES and np.diff([0, *greys, _WHITE]).min() > _MAX_NOISE_DISTANCE
-    do_nearly_all_fill_areas = max(2, len(greys) - 1) <= len(area_values) <= _DARK
+    do_nearly_all_fill_areas = max(2, len(greys) - 1) <= len(area_values) <= _NOISE_MARGIN
     if do_nearly_all_fill_areas and not any(map(is_lossy, paths[:1])):
         return values
     do_half_fill_areas = len(greys) <= 2 * len(area_values) + 1
     if do_half_fill_areas and (are_few_and_distinct or _are_class_indices(greys.tolist())):
         return values
-    area_values = area_values[(area_values > _DARK) & (area_values < _WHITE - _DARK)]
+    area_values = area_values[(area_values > _NOISE_MARGIN) & (area_values < _WHITE - _NOISE_MARGIN)]
     if not len(area_values):
         return {0, _WHITE}
     if config.mask_nonzero:
@@ -280,3 +282,18 @@ def _drop_noise_values(values: set[int], paths: Sequence[str], subject: str, con
         "or set dataset.mask_nonzero=true to make them all one class, or dataset.mask_values=[…] if each is a class of "
         "its own."
     )
+
+
+def _find_grey_values(paths: Sequence[str]) -> tuple[Array, Array]:
+    """Return the values between black and white in a sample of the masks, and those of them that fill areas.
+
+    A value fills areas if it has at least one uniform block of 2x2 for every four of its pixels.
+    """
+    pixel_counts = np.zeros(_WHITE + 1, np.int64)
+    block_counts = np.zeros(_WHITE + 1, np.int64)
+    for path in paths[:: 1 + len(paths) // _NUM_SAMPLED_MASKS]:
+        mask = _read_grey_mask(path, nonzero=True).astype(np.uint8)
+        pixel_counts += np.bincount(mask.ravel(), minlength=_WHITE + 1)
+        block_counts += np.bincount(mask[1:, 1:][find_flat_blocks(mask)], minlength=_WHITE + 1)
+    greys = np.flatnonzero(pixel_counts[1:_WHITE]) + 1
+    return greys, greys[4 * block_counts[greys] >= pixel_counts[greys]]
