@@ -44,19 +44,19 @@ class Media:
     Attributes:
         reader: see `Source`.
         paths: the files.
-        stored: for each frame of the clip, its 0-based index within its DICOM file; empty if all are 0.
-        plane: the 0-based index of the slice in a NIfTI stack.
+        frame_indices: for each frame of the clip, its 0-based index within its DICOM file; empty if all are 0.
+        slice_index: the 0-based index of the slice in a NIfTI stack.
         label: distinguishes the cine from others in its file or folder, such as ``slice-03``; empty if there are none.
         is_still: see `Case.is_still`.
         notes: warnings from ordering the frames, see `Case.notes`.
-        fault: an error message if the files do not form a valid clip. `read_header` raises it.
+        error_message: why the files do not form a valid clip; empty if they do. `read_header` raises it.
     """
 
     reader: str
     paths: tuple[Path, ...]
     _: KW_ONLY
     stored: tuple[int, ...] = ()
-    plane: int | None = None
+    slice_index: int | None = None
     label: str = ""
     is_still: bool = False
     notes: tuple[Note, ...] = ()
@@ -73,7 +73,7 @@ class Media:
 
     def source(self) -> Source:
         """Return the `Source` from which the frames are read."""
-        options = series.StoredIndices(self.stored) if self.plane is None else nifti.Slice((self.plane,))
+        options = series.StoredIndices(self.stored) if self.slice_index is None else nifti.Slice((self.slice_index,))
         return Source(reader=self.reader, paths=tuple(map(str, self.paths)), options=options or None)
 
     @retry_reads
@@ -242,7 +242,8 @@ def _list_nifti_clips(paths: Sequence[Path]) -> Iterator[Media]:
     for path, count in slice_counts.items():
         if count > 1:
             yield from (
-                Media(nifti.SLICE_READER, (path,), plane=index, label=f"slice-{index + 1:02}") for index in range(count)
+                Media(nifti.SLICE_READER, (path,), slice_index=index, label=f"slice-{index + 1:02}")
+                for index in range(count)
             )
             continue
         fault = ""

@@ -111,13 +111,13 @@ def reject_folder(root: Path | None, name: str) -> None:
         DataError: a folder was named.
     """
     if root is not None:
-        raise DataError(f"The data set {name} is generated, not read from files. Leave the folder {root} out.")
+        raise DataError(f"The data set {name} is generated, not read from files. Omit the folder {root}.")
 
 
-def make_sparse_error(fault: str) -> SettingNeededError:
-    """Return the error for frames without a mask. ``fault`` ends with advice, to which one more option is appended."""
+def make_sparse_error(message: str) -> SettingNeededError:
+    """Return the error for frames without a mask. ``message`` ends with advice, to which one more option is added."""
     setting = "dataset.mask_sparse"
-    return SettingNeededError(f"{fault}, or set {setting}=true if only some frames are annotated.", setting)
+    return SettingNeededError(f"{message}, or set {setting}=true if only some frames are annotated.", setting)
 
 
 def pair_masks_with_frames(
@@ -195,10 +195,10 @@ def _explain_unmatched(unmatched_masks: Sequence[Path], masks: Sequence[Path], n
     )
 
 
-def pair_with_folder(frames: Sequence[Path], masks: Path, *, sparse: bool = True) -> tuple[str, ...]:
+def pair_with_folder(frames: Sequence[Path], mask_folder: Path, *, sparse: bool = True) -> tuple[str, ...]:
     """Return the mask of each frame (see `pair_masks_with_frames`) from a folder of masks, which need not exist."""
     return pair_masks_with_frames(
-        frames, list_files(masks, SUFFIXES) if masks.is_dir() else [], str(masks), sparse=sparse
+        frames, list_files(mask_folder, SUFFIXES) if mask_folder.is_dir() else [], str(mask_folder), sparse=sparse
     )
 
 
@@ -218,23 +218,23 @@ def _index_by_stem(paths: Sequence[Path]) -> dict[str, Path]:
     return path_by_stem
 
 
-def _index_by_number(paths: Sequence[Path], others: Sequence[Path]) -> dict[str, Path]:
+def _index_by_number(paths: Sequence[Path], counterparts: Sequence[Path]) -> dict[str, Path]:
     """Map the last number that distinguishes file names to files; empty if none does.
 
-    A number that follows the word "frame" is preferred. ``others`` are the frames if ``paths`` are masks, and vice
-    versa. For a single file with several numbers, they show which of the numbers counts the frames.
+    A number that follows the word "frame" is preferred. ``counterparts`` are the frames if ``paths`` are masks, and
+    vice versa. For a single file with several numbers, they show which of the numbers counts the frames.
     """
     frame_numbers = parse_frame_numbers(paths)
     are_distinguishing = len(set(frame_numbers)) > 1
-    is_sparse_subset = 0 < len(frame_numbers) < len(others) and len(set(parse_frame_numbers(others))) != 1
+    is_sparse_subset = 0 < len(frame_numbers) < len(counterparts) and len(set(parse_frame_numbers(counterparts))) != 1
     if are_distinguishing or is_sparse_subset:
         are_unique = len(set(frame_numbers)) == len(paths)
         return dict(zip(map(str, frame_numbers), paths, strict=True)) if are_unique else {}
     numbers_per_file = [DIGITS.findall(path.stem) for path in paths]
     positions = _find_distinguishing_positions(numbers_per_file)
     is_single_ambiguous_file = len(paths) == 1 and len(numbers_per_file[0]) > 1
-    if is_single_ambiguous_file and len(others) > 1:
-        numbers_of_others = [DIGITS.findall(path.stem) for path in others]
+    if is_single_ambiguous_file and len(counterparts) > 1:
+        numbers_of_others = [DIGITS.findall(path.stem) for path in counterparts]
         are_named_alike = len(numbers_of_others[0]) == len(numbers_per_file[0])
         positions = _find_distinguishing_positions(numbers_of_others) if are_named_alike else []
     if not positions:

@@ -20,7 +20,7 @@ import os
 import re
 import statistics
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from decimal import Decimal
 from pathlib import Path
@@ -33,9 +33,10 @@ _INTEGER = re.compile(r"(-?)([0-9]+)")
 _DECIMAL = re.compile(r"(-?)((?<![0-9][.,])[0-9]+[.,][0-9]+(?:e-[0-9]{2})?(?![.,]?[0-9])|[0-9]e-0[0-9]\b|[0-9]+)")
 _FRACTION = re.compile(r"(?<![0-9][.,])(?<![0-9])[0-9]+[.,]([0-9]+)(?![.,]?[0-9])")
 CLOCK = re.compile(
-    r"(?<![0-9])([012]?[0-9])([-_.:])([0-5][0-9])\2([0-5][0-9](?:\.[0-9]+)?)(?:\s?([ap])m\b)?(?=[^0-9]*$)"
+    r"(?<![0-9])(?P<hour>[012]?[0-9])(?P<separator>[-_.:])(?P<minute>[0-5][0-9])(?P=separator)"
+    r"(?P<second>[0-5][0-9](?:\.[0-9]+)?)(?:\s?(?P<half_day>[ap])m\b)?(?=[^0-9]*$)"
 )
-"""A time of day, such as ``1-30-05 pm``. Groups: hour, separator, minute, second, and the "a" or "p" of am/pm."""
+"""A time of day, such as ``1-30-05 pm``. ``half_day`` is the "a" or "p" of am/pm."""
 _COPY_SUFFIX = re.compile(r"(?:[-_ ]+(?:copy|kopie|copie|copia)(?: [0-9]+)?)?(?: ?\([0-9]+\))?$")
 _TIME_UNITS = ("h", "m", "min", "s")
 _STEP_TOLERANCE = 0.1
@@ -46,15 +47,17 @@ _MIN_REGULAR_FRACTION = 0.7
 """Gaps are reported only if at least this fraction of the steps is regular."""
 _MIN_GAP_STEPS = 1.9
 """A step of more than this many median steps is a gap."""
+_MINUTE_CARRY_STEP = 41
+"""The step from a time that ends in 59 to the next that ends in 00, if both are read as integers."""
 
 _GAPS_WARNING = (
-    "the numbers of its frame files have gaps: frames are counted without the missing ones, as if evenly spaced"
+    "the numbers of its frame files have gaps: the frames that exist are treated as consecutive and evenly spaced"
 )
 _AMBIGUOUS_ORDER_WARNING = (
-    "the names of its frame files can be put in more than one order: number the files 1, 2, 3 … to be sure"
+    "the names of its frame files can be sorted in more than one order: number the files 1, 2, 3 … to be sure"
 )
 RESTART_WARNING = (
-    "the numbers of its frame files start again, as if of several sequences: these are read one after the other"
+    "the numbers of its frame files start again, as if there were several sequences: these are read one after the other"
 )
 
 
@@ -70,7 +73,14 @@ class _ParsedName(NamedTuple):
         return [(isinstance(token, str), token) for token in tokens if token != ""]
 
 
-class _Reading(NamedTuple):
+class _Slot(NamedTuple):
+    """Where a number stands in a name: how many numbers precede it, and the text directly before it."""
+
+    position: int
+    text_before: str
+
+
+class _Interpretation(NamedTuple):
     """One interpretation of the names in a folder.
 
     Attributes:
@@ -108,12 +118,12 @@ def _get_lower_stem(name: str) -> str:
     return name.rpartition(".")[0].lower()
 
 
-def _parse_names(stems: Sequence[str]) -> _Reading:
+def _parse_names(stems: Sequence[str]) -> _Interpretation:
     """Parse the numbers in file names, choosing between integers, decimals and times of day."""
     originals = [_COPY_SUFFIX.sub("", stem, count=1) for stem in stems]
     are_copies_of_one = len(set(originals)) == 1 and originals[0] in stems  # a, a (1), a (2), as browsers name them
     if are_copies_of_one:
-        return _Reading(_split_numbers(stems, _INTEGER).names, is_ambiguous=False, is_natural_order=False)
+        return _Interpretation(_split_numbers(stems, _INTEGER).names, is_ambiguous=False, is_natural_order=False)
 
     stems_24h = _convert_to_24_hours(stems)
     integers = _split_numbers(stems_24h, _INTEGER)
@@ -131,13 +141,13 @@ def _parse_names(stems: Sequence[str]) -> _Reading:
         is_natural_order = integers.is_natural_order and decimals.is_natural_order and is_same_order
         return decimals._replace(is_natural_order=is_natural_order)
 
-    # The two readings disagree: choose the one that spaces the frames more evenly.
+    # The two interpretations disagree: choose the one that spaces the frames more evenly.
     decimal_unevenness = _measure_unevenness(decimals.names)
     integer_unevenness = _measure_unevenness(integers.names)
     is_ambiguous = decimals.is_ambiguous or min(decimal_unevenness, integer_unevenness) > _MAX_CLEAR_UNEVENNESS
     if integer_unevenness < decimal_unevenness:
         return integers._replace(is_ambiguous=is_ambiguous)
-    return _Reading(decimals.names, is_ambiguous, is_natural_order=False)
+    return _Interpretation(decimals.names, is_ambiguous, is_natural_order=False)
 
 
 def _convert_to_24_hours(stems: Sequence[str]) -> list[str]:
@@ -147,50 +157,60 @@ def _convert_to_24_hours(stems: Sequence[str]) -> list[str]:
         return list(stems)
     hours = [_parse_hour(clock) for clock in clocks]
     passes_midnight = set(hours) == {23, 0} and len({clock.string[: clock.start()] for clock in clocks}) == 1
-    has_am_or_pm = any(clock[5] for clock in clocks)
+    has_am_or_pm = any(clock["half_day"] for clock in clocks)
     if passes_midnight:
         hours = [hour or 24 for hour in hours]
     elif not has_am_or_pm:
         return list(stems)
     return [
-        f"{clock.string[: clock.start()]}{hour}h{clock[3]}m{clock[4]}{clock.string[clock.end() :]}"
+        f"{clock.string[: clock.start()]}{hour}h{clock['minute']}m{clock['second']}{clock.string[clock.end() :]}"
         for hour, clock in zip(hours, clocks, strict=True)
     ]
 
 
 def _parse_hour(clock: re.Match[str]) -> int:
     """Return the hour of a match of `CLOCK` on the 24-hour clock."""
-    hour = int(clock[1])
-    if not clock[5]:  # neither am nor pm
+    hour = int(clock["hour"])
+    if not clock["half_day"]:
         return hour
-    return hour % 12 + (12 if clock[5] == "p" else 0)
+    return hour % 12 + (12 if clock["half_day"] == "p" else 0)
 
 
-def _split_numbers(stems: Sequence[str], number: re.Pattern[str]) -> _Reading:
+def _split_numbers(stems: Sequence[str], number: re.Pattern[str]) -> _Interpretation:
     """Split each name into texts and the numbers that match a pattern.
 
     A hyphen before a number is a minus sign if other names have no hyphen after the same text. Natural order is then
-    wrong. The reading is ambiguous if all names have a hyphen that could also be a minus sign, as in ``t=-3``.
+    wrong. The result is ambiguous if all names have a hyphen that could also be a minus sign, as in ``t=-3``.
     """
-    split_stems = [number.split(stem) for stem in stems]  # text, hyphen, number, text, …
-    hyphens: dict[tuple[int, str], set[str]] = {}  # (position, preceding text) → which of "-" and "" occur there
-    for row in split_stems:
-        for position in range(0, len(row) - 1, 3):
-            hyphens.setdefault((position, row[position]), set()).add(row[position + 1])
-    signed_slots = {slot for slot, variants in hyphens.items() if len(variants) > 1}
-    names = []
-    for row in split_stems:
-        texts = []
-        numbers = []
-        for position in range(0, len(row) - 1, 3):
-            text, hyphen, digits = row[position : position + 3]
-            is_signed = (position, text) in signed_slots
-            sign = hyphen if is_signed else ""
-            texts.append(text if is_signed else text + hyphen)
-            numbers.append(Decimal(sign + digits.replace(",", ".")))
-        names.append(_ParsedName((*texts, row[-1]), tuple(numbers)))
-    is_ambiguous = any(variants == {"-"} and text.endswith(("_", "=")) for (_, text), variants in hyphens.items())
-    return _Reading(names, is_ambiguous, is_natural_order=not signed_slots)
+    split_stems = [number.split(stem) for stem in stems]  # "t-3s" → ["t", "-", "3", "s"]
+    hyphens_by_slot: dict[_Slot, set[str]] = {}  # which of "-" and "" precede the number in each slot
+    for tokens in split_stems:
+        for slot, hyphen, _ in _iter_numbers(tokens):
+            hyphens_by_slot.setdefault(slot, set()).add(hyphen)
+    signed_slots = {slot for slot, hyphens in hyphens_by_slot.items() if len(hyphens) > 1}
+    is_ambiguous = any(
+        hyphens == {"-"} and slot.text_before.endswith(("_", "=")) for slot, hyphens in hyphens_by_slot.items()
+    )
+    names = [_parse_tokens(tokens, signed_slots) for tokens in split_stems]
+    return _Interpretation(names, is_ambiguous, is_natural_order=not signed_slots)
+
+
+def _iter_numbers(tokens: Sequence[str]) -> Iterator[tuple[_Slot, str, str]]:
+    """Yield the slot, the hyphen (or "") and the digits of each number in a split name."""
+    for position, (text, hyphen, digits) in enumerate(itertools.batched(tokens[:-1], 3, strict=True)):
+        yield _Slot(position, text), hyphen, digits
+
+
+def _parse_tokens(tokens: Sequence[str], signed_slots: set[_Slot]) -> _ParsedName:
+    """Parse a split name. A hyphen is a minus sign in the ``signed_slots``, and part of the text elsewhere."""
+    texts = []
+    numbers = []
+    for slot, hyphen, digits in _iter_numbers(tokens):
+        is_signed = slot in signed_slots
+        sign = hyphen if is_signed else ""
+        texts.append(slot.text_before if is_signed else slot.text_before + hyphen)
+        numbers.append(Decimal(sign + digits.replace(",", ".")))
+    return _ParsedName(texts=(*texts, tokens[-1]), numbers=tuple(numbers))
 
 
 def _argsort(names: Sequence[_ParsedName]) -> list[int]:
@@ -279,7 +299,7 @@ def _has_gaps(names: Sequence[_ParsedName], positions: list[int]) -> bool:
         return False
     relative_steps = []
     for earlier, later in pairs:
-        is_minute_carry = str(earlier).endswith("59") and later - earlier == 41  # from …59 to the next …00
+        is_minute_carry = str(earlier).endswith("59") and later - earlier == _MINUTE_CARRY_STEP
         if not is_minute_carry:
             relative_steps.append(float(later - earlier) / median_step)
     num_regular = sum(abs(step - 1) < _STEP_TOLERANCE for step in relative_steps)

@@ -47,11 +47,11 @@ class Listing:
         root: the folder or file of the data.
         layout: a description of the expected content, for error messages.
         skipped: name of each clip that cannot be used → the reason.
-        unwanted: name of each valid clip that is excluded on purpose → the reason.
-        unannotated: the skipped or unwanted clips that only lack annotation.
-        left_out: files or patterns that are deliberately not read → the reason, if any. See `Index.left_out`.
+        excluded: name of each valid clip that is excluded on purpose → the reason.
+        unannotated: the skipped or excluded clips that only lack annotation.
+        unread_files: files or patterns that are deliberately not read → the reason, if any. See `Index.left_out`.
         notes: messages for the user about the whole data set.
-        paths: pseudonym of a clip → its real path.
+        real_paths: pseudonym of a clip → its real path.
     """
 
     root: Path
@@ -112,11 +112,11 @@ class Listing:
         """
         usable = self.divide(cases)
         if not usable:
-            reasons = summarise_failures(self.skipped | self.unwanted) or "Nothing there looks like one"
+            reasons = summarise_failures(self.skipped | self.unwanted) or "Nothing there looks like a clip"
             raise DataError(f"No usable clip in {self.root}. {reasons}. Expected: {self.layout}.")
         if duplicates := [name for name, count in Counter(case.case_id for case in usable).items() if count > 1]:
             raise DataError(
-                f"{self.root}: the case name {', '.join(map(repr, duplicates[:3]))} stands for more than one clip. "
+                f"{self.root}: the case name {', '.join(map(repr, duplicates[:3]))} is used for more than one clip. "
                 "Case names must be unique over the whole data set: rename the folders, files or case_id values."
             )
         # Files that a note already explains must not be reported again as unread.

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from medvid.cohort.new_data import NewData
 from medvid.cohort.notes import UnannotatedError
@@ -90,7 +90,7 @@ _MAX_CANDIDATE_TABLES = 3  # a folder with more tables probably has one annotati
 _VISITS_LAYOUT = "several visits of a patient (group_id), each with a visit_time and the number to forecast"
 _MAX_NOTES_IN_ERROR = 5
 _REORDERED_NOTE = (
-    "the DICOM file stores its frames in another order: annotations are taken to count them in order of time"
+    "the DICOM file does not store its frames in time order: annotations are assumed to number them in time order"
 )
 _SETTINGS_OF_COLUMNS = {
     "mask": tuple(setting.name for setting in fields(ManifestConfig) if setting.name.startswith("mask_")),
@@ -184,7 +184,7 @@ def _check_settings(table: Table, rows: Sequence[Row], config: ManifestConfig) -
     has_event_tables = any(is_table_path(row.cells.get("frame_labels", "")) for row in rows)
     if (config.observers or config.subjects) and not has_event_tables:
         raise DataError(
-            f"{table.path}: dataset.observers and dataset.subjects choose rows in tables of time, and none is read. "
+            f"{table.path}: dataset.observers and dataset.subjects select rows of event tables, but none is read. "
             "Set both to [], and remove the unwanted rows from your tables."
         )
     filled_columns = {column for row in rows for column, text in row.cells.items() if text}
@@ -270,25 +270,25 @@ def _list_videos(root: Path | None, config: ManifestConfig) -> Index:
     )
     if config.progression:
         with _append_notes_to_errors(table):
-            return listing.make_index(*_list_forecasts(table, rows, config, listing, looks_ahead=True))
+            return listing.make_index(*_list_forecasts(table, rows, config, listing, includes_future_visits=True))
     with _append_notes_to_errors(table):
         cases, _ = _RowReader(listing, config.covariates).read(rows)
     return listing.make_index(cases)
 
 
 def _list_forecasts(
-    table: Table, rows: Sequence[Row], config: ManifestConfig, listing: Listing, looks_ahead: bool = False
+    table: Table, rows: Sequence[Row], config: ManifestConfig, listing: Listing, includes_future_visits: bool = False
 ) -> tuple[list[Case], list[OutputSpec]]:
     """List the cases for forecasting: each is a patient's history, the clips of consecutive visits joined together.
 
-    A row without a file is a *planned* visit. With ``looks_ahead``, there are also cases that forecast future visits,
-    whose targets are unknown. A patient may have several independent *series* of visits, such as one per lesion.
+    A row without a file is a *planned* visit. ``includes_future_visits`` adds cases that forecast visits whose targets
+    are still unknown. A patient may have several independent *series* of visits, such as one per lesion.
     """
     target_name = config.progression
     if config.targets:
         raise ConfigError(
             f"dataset.progression={target_name} forecasts one number, and dataset.targets={list(config.targets)} "
-            "names others. Leave one of the two out."
+            "names others. Remove one of the two settings."
         )
     target_column = find_number_column(
         [(row.number, row.extra) for row in rows], target_name, table.path, "progression"
@@ -305,9 +305,9 @@ def _list_forecasts(
     recorded_series |= {name_series(visit.group_id, "") for visit in visits}  # a plan for all series of a patient
     for series_name in sorted(planned_rows.keys() - recorded_series):
         first_row = planned_rows[series_name][0]
-        listing.skipped[f"row {first_row}"] = "it plans a visit, but no clip has its group_id and series"
+        listing.skipped[f"row {first_row}"] = "it is a planned visit, but no clip has its group_id and series"
 
-    forecast_times = ForecastTimes(planned_rows, config.horizon) if looks_ahead else None
+    forecast_times = ForecastTimes(planned_rows, config.horizon) if includes_future_visits else None
     visit_times = table.column("visit_time")
     cases = list_histories(divided_visits, target_name, visit_times, row_numbers, forecast_times, listing)
     listing.layout = _VISITS_LAYOUT
@@ -416,6 +416,20 @@ def _append_notes_to_errors(table: Table) -> Iterator[None]:
         raise type(error)("\n".join([str(error), *notes])) from None
 
 
+class _RowMasks(NamedTuple):
+    """The content of a row's mask cell.
+
+    Attributes:
+        files: the mask files; None if there are none.
+        are_empty: whether the cell is the word "none", which declares that there is nothing to segment.
+        are_of_one_slice: whether the files record no slice positions, so that they cannot serve a stack.
+    """
+
+    files: Media | None
+    are_empty: bool
+    are_of_one_slice: bool
+
+
 @dataclass(frozen=True)
 class _RowReader:
     """A converter from manifest rows to cases.
@@ -423,9 +437,9 @@ class _RowReader:
     Attributes:
         listing: receives the reason for each skipped clip. Its root is the path of the table.
         covariates: the columns that become numeric input streams.
-        masks: how masks are read; None if they are not.
-        columns: the label columns.
-        points: the keypoint column, if there is one.
+        mask_plan: how masks are read; None if they are not.
+        target_columns: the label columns.
+        point_column: the keypoint column, if there is one.
         needs_mask: whether masks are the only annotation, so that a row without one is skipped.
     """
 
@@ -457,43 +471,53 @@ class _RowReader:
         if self.needs_mask and not mask_cell:
             self.listing.skip_unannotated(name, f"row {row.number} has no mask")
             return []
-        # The word "none" declares that there is nothing to segment, so that all masks are empty.
-        has_empty_masks = mask_cell == "none" and not (self._table_path.parent / mask_cell).exists()
-        mask_files = _locate(self._table_path, row, "mask", locate_masks) if mask_cell and not has_empty_masks else None
-        are_masks_of_one_slice = mask_files is not None and not has_slice_positions(mask_files)
-        is_row_of_one_slice = (
-            _get_metadata_cell(row, "slice") or (self.points and row.cells.get("points")) or are_masks_of_one_slice
-        )
+        masks = self._locate_masks(row, mask_cell)
+        has_points = self.points and row.cells.get("points")
+        is_row_of_one_slice = _get_metadata_cell(row, "slice") or has_points or masks.are_of_one_slice
         if len(clips) > 1 and is_row_of_one_slice:
-            raise self._make_several_cines_error(row, clips, mask_files)
+            raise self._make_several_cines_error(row, clips, masks.files)
 
         cases: list[Case] = []
         for clip in clips:
-            case_id = name if len(clips) == 1 and row.cells.get("case_id") else clip.format_name(name)
-            try:
-                info = clip.read_header()
-                if mask_files is not None:
-                    require_readable(mask_files)
-                elif has_empty_masks:
-                    image_size(clip.source())  # empty masks need the size of a frame
-            except DataError as error:
-                self.listing.skipped[case_id] = str(error)
+            case = self._read_clip(row, name, clip, masks, is_only_clip=len(clips) == 1)
+            if case is None:
                 continue
-            case = replace(_make_case(row, self._table_path, name, clip, info, self.columns), case_id=case_id)
-            case = self._add_covariates_and_points(case, row, clip)
-            is_reordered = list(clip.stored) != sorted(clip.stored)
-            is_annotated_by_frame = case.points or row.cells.get("frame_labels") or are_masks_of_one_slice
-            if is_reordered and is_annotated_by_frame:
-                case = replace(case, notes=(*case.notes, _REORDERED_NOTE))
-            if self.masks and mask_files:
+            if self.masks and masks.files:
                 # At least one slice must have masks, so they are required of the last one if no earlier one has any.
                 is_optional = clip is not clips[-1] or any("mask" in earlier.streams for earlier in cases)
                 with self._name_row_in_errors(row, clip, name):
-                    case = attach_masks(case, mask_files, self.masks, clip, optional=is_optional)
-            elif self.masks and has_empty_masks:
+                    case = attach_masks(case, masks.files, self.masks, clip, optional=is_optional)
+            elif self.masks and masks.are_empty:
                 case = join_masks(case, [], self.masks)
             cases.append(case)
         return cases
+
+    def _read_clip(self, row: Row, name: str, clip: Media, masks: _RowMasks, is_only_clip: bool) -> Case | None:
+        """Return a clip as a case, still without masks; None if it or its masks are unreadable, which is recorded."""
+        case_id = name if is_only_clip and row.cells.get("case_id") else clip.format_name(name)
+        try:
+            info = clip.read_header()
+            if masks.files is not None:
+                require_readable(masks.files)
+            elif masks.are_empty:
+                image_size(clip.source())  # empty masks need the size of a frame
+        except DataError as error:
+            self.listing.skipped[case_id] = str(error)
+            return None
+        case = replace(_make_case(row, self._table_path, name, clip, info, self.columns), case_id=case_id)
+        case = self._add_covariates_and_points(case, row, clip)
+        is_reordered = list(clip.stored) != sorted(clip.stored)
+        is_annotated_by_frame = case.points or row.cells.get("frame_labels") or masks.are_of_one_slice
+        if is_reordered and is_annotated_by_frame:
+            return replace(case, notes=(*case.notes, _REORDERED_NOTE))
+        return case
+
+    def _locate_masks(self, row: Row, mask_cell: str) -> _RowMasks:
+        are_empty = mask_cell == "none" and not (self._table_path.parent / mask_cell).exists()
+        if not mask_cell or are_empty:
+            return _RowMasks(files=None, are_empty=are_empty, are_of_one_slice=False)
+        files = _locate(self._table_path, row, "mask", locate_masks)
+        return _RowMasks(files, are_empty=False, are_of_one_slice=not has_slice_positions(files))
 
     def _locate_clips(self, row: Row) -> list[Media]:
         find_clips = functools.partial(

@@ -78,16 +78,16 @@ def join_frames(folder: Path, frames: Sequence[Path]) -> Media:
     return Media("frames", tuple(drop_other_streams(frames)), fault=fault)
 
 
-def locate(base: Path, text: str) -> Media:
+def locate(base: Path, path_text: str) -> Media:
     """Find the one clip that a path names, see `locate_all`.
 
     Raises:
         DataError: as there, or if the path holds several cines.
     """
-    clips = locate_all(base, text)
+    clips = locate_all(base, path_text)
     if len(clips) > 1:
         raise DataError(
-            f"{base / text} holds {len(clips)} cines ({join_truncated([media.label for media in clips])}), "
+            f"{base / path_text} holds {len(clips)} cines ({join_truncated([media.label for media in clips])}), "
             "where one is needed: give the files of one slice, or use predict, which takes them all"
         )
     return clips[0]
@@ -257,14 +257,14 @@ def _is_video(path: Path) -> bool:
     return not dicom.is_segmentation(str(path))
 
 
-def locate_masks(base: Path, text: str) -> Media:
+def locate_masks(base: Path, path_text: str) -> Media:
     """Find masks as `locate` does; a folder or glob may also hold several Segmentations or NIfTI masks of a clip."""
-    path = base / text
+    path = base / path_text
     files = []
     if path.is_dir():
         files = list_clips(path) or list_clips(path, volumes=True)
-    elif not path.exists() and glob.has_magic(text):
-        files = [base / name for name in sorted(glob.glob(text, root_dir=base), key=natural_key)]
+    elif not path.exists() and glob.has_magic(path_text):
+        files = [base / name for name in sorted(glob.glob(path_text, root_dir=base), key=natural_key)]
     if files and all(clip_reader(file) == "dicom" and dicom.is_segmentation(str(file)) for file in files):
         return Media("dicom", tuple(files))
     files = [path] if path.is_file() else files
@@ -272,8 +272,8 @@ def locate_masks(base: Path, text: str) -> Media:
     if files and not beside_images and all(reader_by_name(file.name) == "nifti" for file in files):
         return Media("nifti", tuple(files))
     if path.is_dir() and len(files) == 1 and not beside_images:
-        return locate(base, str(Path(text, files[0].name)))
-    return locate(base, text)
+        return locate(base, str(Path(path_text, files[0].name)))
+    return locate(base, path_text)
 
 
 def has_slice_positions(masks: Media) -> bool:

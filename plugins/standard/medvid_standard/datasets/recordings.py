@@ -95,8 +95,8 @@ def drop_other_streams(paths: Sequence[Path]) -> list[Path]:
     return [path for path in paths if path not in auxiliary_files]
 
 
-def _cover_same_frames(stream: _Series, frames: _Series) -> bool:
-    num_common = len({*stream.numbers} & {*frames.numbers})
+def _cover_same_frames(stream: _Series, video: _Series) -> bool:
+    num_common = len({*stream.numbers} & {*video.numbers})
     return num_common >= max(2, len(stream.numbers) - 1)  # flow may count from 0
 
 
@@ -281,10 +281,10 @@ def _may_hold_streams(series: Sequence[_Series]) -> bool:
 
 def _is_colour_flow(series: _Series, by_words: Mapping[Words, _Series]) -> bool:
     """Return whether a series named like another one plus "flow" is a separate Doppler recording, not optical flow."""
-    frames = by_words.get(tuple(word for word in series.words if word != "flow"), series)
-    if frames.words == series.words:
+    base_series = by_words.get(tuple(word for word in series.words if word != "flow"), series)
+    if base_series.words == series.words:
         return False
-    return abs(len(series.paths) - len(frames.paths)) > 1 or are_colour_doppler(series.paths)
+    return abs(len(series.paths) - len(base_series.paths)) > 1 or are_colour_doppler(series.paths)
 
 
 def _has_extended_name(names: Sequence[Words]) -> bool:

@@ -36,22 +36,23 @@ from medvid_standard.datasets.folders import list_folders
 from medvid_standard.datasets.masks.mask_names import are_parallel, strip_roles
 from medvid_standard.datasets.name_words import Words, split_words
 
-STILLS = Remark(
+STILLS_NOTE = Remark(
     "note",
-    "the pictures are read as separate stills; if they are frames of a video, set dataset.stills=false",
+    "the images are read as separate stills; if they are frames of a video, set dataset.stills=false",
     code="stills",
 )
 FRAMES = Remark(
     "note",
-    "the pictures are read as frames of a video; if they are separate stills, set dataset.stills=true",
+    "the images are read as frames of a video; if they are separate stills, set dataset.stills=true",
     code="frames",
 )
-DECISIONS = (STILLS.code, FRAMES.code, GUESSED_FRAMES.code)
+DECISION_CODES = (STILLS_NOTE.code, FRAMES.code, GUESSED_FRAMES.code)
 _SAME_PATIENT_NOTE = Remark(
-    "note", "numbered folders of the same name are taken for one patient, who stays on one side of the split"
+    "note", "numbered folders of the same name are treated as one patient, whose clips all stay in one split"
 )
 _SEPARATE_PATIENTS_WARNING = (
-    "numbered folders of the same name are kept apart: if they are one patient, the result may be too optimistic"
+    "numbered folders of the same name are treated as different patients: if they are one patient, the result may be "
+    "too optimistic"
 )
 BY_NAME: Final = "by-name"
 Stills = bool | Literal["by-name"] | None
@@ -87,23 +88,25 @@ _MIN_TYPICAL_FRAMES = 4
 """With fewer images, two different sizes already indicate stills, and the jump alone does not."""
 
 
-def divide_stills(media: Media, root: Path, stills: Stills, is_clip: bool = False) -> list[Media]:
+def divide_stills(media: Media, root: Path, stills: Stills, expects_clip: bool = False) -> list[Media]:
     """Return one clip per image if the images are stills, and otherwise the one clip. A note records the decision.
 
     Args:
         media: a clip of any kind. Its label, if any, is the common prefix of the names of its images.
         root: the folder of the data.
         stills: the setting ``dataset.stills``.
-        is_clip: whether the layout expects a clip here, so that only strong evidence makes the images stills.
+        expects_clip: whether the layout expects a clip here, so that only strong evidence makes the images stills.
     """
     is_image_sequence = media.reader == "frames" and len(media.paths) != 1
-    is_declared_video = stills is False or (is_clip and stills == BY_NAME)
+    is_declared_video = stills is False or (expects_clip and stills == BY_NAME)
     if not is_image_sequence or is_declared_video:
         return [media]
-    decision = STILLS if stills is True else _classify_images(media, root, is_clip, by_name=stills == BY_NAME)
-    if decision is STILLS:
-        return [Media("frames", (path,), is_still=True, notes=(STILLS,), fault=media.fault) for path in media.paths]
-    is_as_expected = is_clip and decision is FRAMES
+    decision = STILLS_NOTE if stills is True else _classify_images(media, root, expects_clip, by_name=stills == BY_NAME)
+    if decision is STILLS_NOTE:
+        return [
+            Media("frames", (path,), is_still=True, notes=(STILLS_NOTE,), fault=media.fault) for path in media.paths
+        ]
+    is_as_expected = expects_clip and decision is FRAMES
     return [media if is_as_expected else replace(media, notes=(*media.notes, decision))]
 
 
@@ -178,7 +181,7 @@ def _assign_patient(case: Case, folder: PurePosixPath, hospitals: dict[PurePosix
     if all(hospitals.values()):
         patient_folders = [other for other in hospitals if hospitals[other] == hospitals[folder]]
     has_other_hospitals = len(patient_folders) < len(hospitals)
-    id_in_stored_runs = str(min(hospitals)) if has_other_hospitals else ""  # these merged across hospitals
+    id_in_stored_runs = str(min(hospitals)) if has_other_hospitals else ""  # older runs merged across hospitals
     note = _SAME_PATIENT_NOTE if len(patient_folders) > 1 else _SEPARATE_PATIENTS_WARNING
     return replace(case, group_id=str(min(patient_folders)), listed_group=id_in_stored_runs, notes=(*case.notes, note))
 
@@ -199,31 +202,33 @@ def _hide_numbers(name: str) -> str:
     return re.sub(r"[0-9]+", "#", name)
 
 
-def _classify_images(media: Media, root: Path, is_clip: bool, by_name: bool) -> Remark:
-    """Return `STILLS`, `FRAMES` or `GUESSED_FRAMES`. The first rule that applies decides; cheap rules come first."""
+def _classify_images(media: Media, root: Path, expects_clip: bool, by_name: bool) -> Remark:
+    """Return `STILLS_NOTE`, `FRAMES` or `GUESSED_FRAMES`. The first rule that applies decides; cheap rules come first."""
     paths = media.paths
     folder = media.origin.absolute()
     num_sizes = _count_image_sizes(paths)
-    if media.label and num_sizes == 1 and not by_name and all(_ROBOFLOW_FRAME.search(path.stem) for path in paths):
+    are_roboflow_frames = media.label and all(_ROBOFLOW_FRAME.search(path.stem) for path in paths)
+    if are_roboflow_frames and num_sizes == 1 and not by_name:
         return FRAMES
 
     has_individual_names = _have_individual_names(paths)
     max_video_sizes = 1 if has_individual_names else 2  # a video may have a faulty frame, which is refused later
     if num_sizes > max_video_sizes:
-        return STILLS
+        return STILLS_NOTE
     if not has_individual_names and _VIDEO_WORD.search(f"{folder.name} {paths[0].stem}"):
         return FRAMES
 
     is_numbered_like_video = re.search("[0-9]", media.label) or find_numbered_folder(media.origin, root)
     has_few_images = len(paths) < _MIN_TYPICAL_FRAMES
-    if num_sizes > 1 and has_few_images and not (by_name and is_numbered_like_video):
-        return STILLS
+    is_declared_video = by_name and is_numbered_like_video
+    if num_sizes > 1 and has_few_images and not is_declared_video:
+        return STILLS_NOTE
 
     names_suggest_stills = has_individual_names or not (has_few_images or is_numbered_like_video)
-    if names_suggest_stills and not is_clip:
+    if names_suggest_stills and not expects_clip:
         is_collection = has_individual_names or _is_beside_mask_folder(folder)
         if _measure_jump(paths) >= (_MIN_COLLECTION_JUMP if is_collection else _MIN_STILLS_JUMP):
-            return STILLS
+            return STILLS_NOTE
     return FRAMES if by_name else _classify_by_content(paths)
 
 
@@ -248,13 +253,13 @@ def _is_beside_mask_folder(folder: Path) -> bool:
 
 
 def _classify_by_content(paths: Sequence[Path]) -> Remark:
-    """Return `FRAMES` for similar neighbours, `STILLS` for unrelated ones, and `GUESSED_FRAMES` if it is unclear."""
+    """Return `FRAMES` for similar neighbours, `STILLS_NOTE` for unrelated ones, and `GUESSED_FRAMES` if it is unclear."""
     similarity = _measure_similarity(paths)
     if similarity >= _MIN_FRAME_SIMILARITY:
         return FRAMES
     jump = _measure_jump(paths) if len(paths) >= _MIN_IMAGES_FOR_JUMP else 1.0
     if similarity < _MAX_UNRELATED_SIMILARITY and jump >= _MIN_STILLS_JUMP:
-        return STILLS
+        return STILLS_NOTE
     return GUESSED_FRAMES if jump >= _MIN_COLLECTION_JUMP else FRAMES
 
 

@@ -81,13 +81,13 @@ def read_number(row: Mapping[str, str], column: str, location: str) -> float | N
         return None
     if _PLAIN_NUMBER.fullmatch(text):  # most cells, and much faster than `parse_number_cell`
         return float(text)
-    fault = f"{location}, column {column}: {text[:MAX_QUOTED_CHARACTERS]!r} is not a number."
+    message = f"{location}, column {column}: {text[:MAX_QUOTED_CHARACTERS]!r} is not a number."
     number = parse_number_cell(text)
     if number is None:
-        raise DataError(f"{fault} {advise_on_non_number(text)}")
+        raise DataError(f"{message} {advise_on_non_number(text)}")
     may_be_thousands = number.unsure and number.mark == ","
     if may_be_thousands or number.unit not in ("", "%"):
-        raise DataError(f"{fault} Write it without a unit or thousands separator.")
+        raise DataError(f"{message} Write it without a unit or thousands separator.")
     return number.value
 
 

@@ -19,7 +19,7 @@ from medvid_core.errors import DataError
 from medvid_standard.datasets.frame_content import find_cuts
 from medvid_standard.datasets.frame_order import sort_frame_paths
 
-_SECONDS = re.compile(r"(.*?)[-_ ]*([0-9]+)[.,]([0-9]+)s?")
+_SECONDS = re.compile(r"(?P<name>.*?)[-_ ]*(?P<whole>[0-9]+)[.,](?P<fraction>[0-9]+)s?")
 _TIME_ENDING = re.compile(r"([.,][0-9]+|(?<![0-9])[0-5][0-9])(s|sec)?$", re.IGNORECASE)
 _SECONDS_FIELD = r"(?P<seconds>[0-5][0-9])"
 _NAME = r"(?P<name>.*?)[-_. ]*"
@@ -74,23 +74,23 @@ def find_timed_videos(paths: Sequence[Path]) -> dict[str, list[Path]]:
 
 
 def _group_matches(pattern: re.Pattern[str], stems: Mapping[Path, str]) -> dict[str, _Matches]:
-    """Return the names that fit a pattern, by its first group."""
+    """Return the names that fit a pattern, grouped by the text before the time."""
     groups: dict[str, _Matches] = {}
     for path, stem in stems.items():
         if match := pattern.fullmatch(stem):
-            groups.setdefault(match[1], {})[path] = match
+            groups.setdefault(match["name"], {})[path] = match
     return groups
 
 
 def _are_seconds(matches: _Matches) -> bool:
     """Return whether names such as ``3.8`` are evenly spaced seconds, rather than clip 3, frame 8."""
-    names_with_unit = {match[0] for match in matches.values() if match[0].endswith("s")}
-    whole_seconds = {match[2] for match in matches.values() if not match[0].endswith("s")}
+    names_with_unit = {match.string for match in matches.values() if match.string.endswith("s")}
+    whole_seconds = {match["whole"] for match in matches.values() if not match.string.endswith("s")}
     if len(names_with_unit) + len(whole_seconds) < 2:  # without a unit, only a change of the whole second is evidence
         return False
-    fractions = {int(match[3]) for match in matches.values()}
+    fractions = {int(match["fraction"]) for match in matches.values()}
     are_frame_counts = max(fractions) <= len(fractions)  # 1, 2, 3, … rather than 04, 08, 12, …
-    times = sorted(float(f"{match[2]}.{match[3]}") for match in matches.values())
+    times = sorted(float(f"{match['whole']}.{match['fraction']}") for match in matches.values())
     steps = [later - earlier for earlier, later in itertools.pairwise(times)]
     return not are_frame_counts and max(steps) < 2.5 * min(steps)
 

@@ -23,10 +23,11 @@ _MAX_NAME_LENGTH = 60
 def warn_of_suspicious_classes(counts: Counter[str], configured: Collection[str]) -> Iterator[str]:
     """Yield a warning for each kind of suspicious class name, given the number of cells of each class."""
     names = sorted(name for name in counts if name not in configured)
-    if placeholders := [
+    placeholders = [
         name for name in names if (len(name) > 2 and is_placeholder(name)) or _is_missing_value_code(name, counts)
-    ]:
-        yield f"{quote_spellings(placeholders)} is taken for a class: empty these cells if the class is not known"
+    ]
+    if placeholders:
+        yield f"{quote_spellings(placeholders)} is treated as a class: empty these cells if the class is not known"
     if dates := [name for name in names if _AUTOCONVERTED_DATE.fullmatch(name)]:
         yield (
             f"{quote_spellings(dates)} looks like a date, which a spreadsheet makes of 1-2 or 3/4: "
@@ -41,10 +42,10 @@ def warn_of_suspicious_classes(counts: Counter[str], configured: Collection[str]
             similar_groups.append([without_question_mark, name])
     if similar_groups:
         groups_text = join_truncated([quote_spellings(group) for group in similar_groups], 3)
-        yield f"{groups_text} are kept apart: if they are one class, spell it one way"
+        yield f"{groups_text} are treated as different classes: if they are one class, spell it one way"
     if class_lists := _find_class_lists(names):
         yield (
-            f"{quote_spellings(class_lists)} is taken for one class: if a cell lists several, "
+            f"{quote_spellings(class_lists)} is treated as one class: if a cell lists several, "
             "separate them with | and set dataset.multilabel=true"
         )
 

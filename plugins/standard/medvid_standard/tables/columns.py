@@ -61,7 +61,7 @@ def _explain_unreadable_date(text: str, has_candidates: bool) -> str:
         return "it may be a spreadsheet's count of days"
     if has_candidates:
         return "day and month could be in either order"
-    return "it is no day of the calendar"
+    return "it is not a calendar date"
 
 
 def _find_class_placeholders(texts: set[str], configured_names: set[str]) -> set[str]:
@@ -95,7 +95,7 @@ class TableColumn:
         name: the column's name in messages.
         texts: row number → cell; empty cells are omitted.
         notes: the list to which warnings are added.
-        decimal: returns the decimal mark that the whole table uses; empty if unknown.
+        get_decimal_mark: returns the decimal mark that the whole table uses; empty if unknown.
     """
 
     table: Path
@@ -118,7 +118,7 @@ class TableColumn:
         placeholders = {text for text in set(self.texts.values()) if is_unknown(text)}
         if placeholders:
             rows = format_rows(row for row, text in self.texts.items() if text in placeholders)
-            self.note(f"{quote_spellings(sorted(placeholders))} in {rows} taken for unknown")
+            self.note(f"{quote_spellings(sorted(placeholders))} in {rows} is treated as unknown")
         return {row: text for row, text in self.texts.items() if text not in placeholders}
 
     def numbers(self, unit: str = "") -> dict[int, float]:
@@ -151,7 +151,7 @@ class TableColumn:
         # What the unambiguous cells use: those of this column, or else those of the whole table.
         decimal_marks = {number.mark for number in numbers.values() if number.mark and not number.unsure}
         decimal_marks = decimal_marks or set(self.decimal())
-        thousands_marks = {number.grouping for number in numbers.values()}
+        thousands_marks = {number.thousands_separator for number in numbers.values()}
         for row, mark in ambiguous_marks.items():
             is_thousands_mark = mark in thousands_marks and mark not in decimal_marks
             is_point_by_default = mark != "," and "," not in decimal_marks
@@ -176,7 +176,7 @@ class TableColumn:
         if not target_unit and len(first_row_by_unit) > 1:
             first, second = sorted(first_row_by_unit.values())[:2]
             raise DataError(
-                f"{self.where(second)}: {self.texts[second]!r} has another unit than {self.texts[first]!r} in row "
+                f"{self.where(second)}: {self.texts[second]!r} has a different unit from {self.texts[first]!r} in row "
                 f"{first}. Use one unit in the whole column."
             )
         if "%" in first_row_by_unit:
@@ -262,7 +262,7 @@ class TableColumn:
         texts = texts or list(self.texts.values())
         configured_names = set(configured)
         canonical = {text: text for text in texts}
-        remedy = f"; if they are classes of their own, list all in dataset.{setting}" if setting else ""
+        remedy = f"; if they are separate classes, list all in dataset.{setting}" if setting else ""
         for group in group_spellings([*texts, *configured_names]):
             configured_spellings = [text for text in group if text in configured_names]
             if len(configured_spellings) > 1:
@@ -271,7 +271,7 @@ class TableColumn:
             name = (configured_spellings or group)[0]
             canonical |= dict.fromkeys(used_spellings, name)
             if len(used_spellings) > 1:
-                self.note(f"{quote_spellings(used_spellings)} are taken for one, {name!r}{remedy}")
+                self.note(f"{quote_spellings(used_spellings)} are treated as one name, {name!r}{remedy}")
         return canonical
 
     def classes(self, configured: Sequence[str] = (), setting: str = "", texts: Sequence[str] = ()) -> dict[str, str]:
@@ -303,13 +303,14 @@ class TableColumn:
         known_ids = self.known(lambda text: is_missing_value(text) and not text.isalpha())
         groups = group_spellings(known_ids.values(), id_key)
         if groups:
-            self.note(f"{self._name_spellings(groups)} are taken for one {kind}: spell it in one way")
+            self.note(f"{self._name_spellings(groups)} are treated as one {kind}: spell it in one way")
         canonical = {text: group[0] for group in groups for text in group}
         id_by_row = {row: canonical.get(text, text) for row, text in known_ids.items()}
         if similar_groups := group_spellings(id_by_row.values(), loose_key):
-            self.note(f"{self._name_spellings(similar_groups)} are kept apart: if one {kind}, spell it one way")
+            spellings = self._name_spellings(similar_groups)
+            self.note(f"{spellings} are treated as different: if they are one {kind}, spell it one way")
         if placeholders := sorted({text for text in id_by_row.values() if _is_placeholder_id(text)}):
-            self.note(f"all rows with {quote_spellings(placeholders)} are taken for one {kind}")
+            self.note(f"all rows with {quote_spellings(placeholders)} are treated as one {kind}")
         return id_by_row
 
     def _name_spellings(self, groups: Sequence[Sequence[str]]) -> str:

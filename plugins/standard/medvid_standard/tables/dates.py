@@ -19,7 +19,10 @@ _MONTHS = (
     "november novembre noviembre",
     "december dezember décembre diciembre",
 )
-_TIME = re.compile(r"(?:[\s,:]+|t)(\d\d?):(\d\d)(?::(\d\d)(?:[.,]\d+)?)? ?(?:([ap])\.?m\.?)? ?(z|utc|gmt)?$")
+_TIME = re.compile(
+    r"(?:[\s,:]+|t)(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,]\d+)?)?"
+    r" ?(?:(?P<half_day>[ap])\.?m\.?)? ?(z|utc|gmt)?$"
+)
 _WEEKDAY = re.compile(r"^(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,? ")
 _CLOCK = re.compile(r"(?:(\d{1,4}):)?(\d{1,6}):([0-5]\d(?:[.,]\d+)?)")
 _MAX_DATE_LENGTH = 60
@@ -44,12 +47,7 @@ def parse_date_candidates(text: str) -> dict[str, datetime.datetime]:
     text = _WEEKDAY.sub("", text.lower())
     time_of_day = (0, 0, 0)
     if time := _TIME.search(text):
-        hour = int(time[1])
-        if time[4]:  # a.m. or p.m.
-            hour %= 12
-            if time[4] == "p":
-                hour += 12
-        time_of_day = (hour, int(time[2]), int(time[3] or 0))
+        time_of_day = _parse_time_of_day(time)
         text = text[: time.start()]
     date_by_order = {}
     for order, (year, month, day) in _split_date(text).items():
@@ -61,6 +59,14 @@ def parse_date_candidates(text: str) -> dict[str, datetime.datetime]:
         except ValueError:
             continue
     return date_by_order
+
+
+def _parse_time_of_day(time: re.Match[str]) -> tuple[int, int, int]:
+    """Return hour, minute and second of a match of `_TIME`, on the 24-hour clock."""
+    hour = int(time["hour"])
+    if time["half_day"]:  # a.m. or p.m.
+        hour = hour % 12 + (12 if time["half_day"] == "p" else 0)
+    return hour, int(time["minute"]), int(time["second"] or 0)
 
 
 def _split_date(text: str) -> dict[str, tuple[str, str, str]]:
@@ -88,6 +94,9 @@ def _split_date(text: str) -> dict[str, tuple[str, str, str]]:
 def clock_seconds(text: str) -> float | None:
     """Return the seconds of ``1:05``, ``1:05.5`` or ``0:01:05``; None for anything else."""
     match = _CLOCK.fullmatch(normalise_characters(text))
-    if match is None or (match[1] and int(match[2]) > 59):
+    if match is None:
         return None
-    return 3600 * int(match[1] or 0) + 60 * int(match[2]) + float(match[3].replace(",", "."))
+    hours, minutes, seconds = match.groups()
+    if hours and int(minutes) > 59:
+        return None
+    return 3600 * int(hours or 0) + 60 * int(minutes) + float(seconds.replace(",", "."))

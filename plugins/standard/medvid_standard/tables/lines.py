@@ -49,12 +49,13 @@ def find_header(lines: Sequence[Line], expected_columns: Synonyms) -> HeaderLine
     """Return the line near the top that has most of the expected columns. Without any, it is the first full line."""
     if not lines:
         return HeaderLine(0, 0)
-    widths = [sum(map(bool, cells)) for _, cells in lines[:_HEADER_SEARCH_LINES]]
+    top_rows = [cells for _, cells in lines[:_HEADER_SEARCH_LINES]]
+    widths = [sum(map(bool, cells)) for cells in top_rows]
     typical_width = Counter(widths).most_common(1)[0][0]
     candidates = []
     for line_index, width in enumerate(widths):
         # In a line of one or two cells, "Patient:" introduces a value, and names no column.
-        header = Header({cell for cell in lines[line_index][1] if width > 2 or not cell.endswith(":")})
+        header = Header({cell for cell in top_rows[line_index] if width > 2 or not cell.endswith(":")})
         num_matches = sum(bool(header.matches(names)) for names in expected_columns.values())
         candidates.append(HeaderLine(line_index, num_matches))
         is_full_width = width >= max(typical_width, 2)
@@ -113,9 +114,9 @@ def _read_best_sheet(path: Path, data: bytes, expected_columns: Synonyms, notes:
         )
     if sheet.hidden:
         notes.append(Remark("note", f"{path.name}: hidden or filtered rows are read too: {format_rows(sheet.hidden)}"))
-    if sheet.struck:
-        cause = f"{path.name}: cells that are struck out are read too: {format_rows(sheet.struck)}"
-        notes.append(Remark("guess", f"{cause}. Delete what is not meant"))
+    if sheet.struck_out_rows:
+        cause = f"{path.name}: cells that are struck out are read too: {format_rows(sheet.struck_out_rows)}"
+        notes.append(Remark("guess", f"{cause}. Delete them if they should not be used"))
     return sheet.lines
 
 
@@ -128,7 +129,9 @@ def _split_single_column(path: Path, lines: list[Line], expected_columns: Synony
     has_multiline_cells = text.count("\n") >= len(lines)
     if not re.search("[,;\t]", text) or has_multiline_cells:
         return lines
-    return [(lines[number - 1][0], cells) for number, cells in _parse_text(path, text, expected_columns, notes)]
+    row_numbers = [number for number, _ in lines]
+    split_rows = _parse_text(path, text, expected_columns, notes)  # numbered from 1, without the file's empty lines
+    return [(row_numbers[position - 1], cells) for position, cells in split_rows]
 
 
 def _parse_text(path: Path, text: str, expected_columns: Synonyms, notes: list[Note]) -> list[Line]:
@@ -143,7 +146,7 @@ def _parse_text(path: Path, text: str, expected_columns: Synonyms, notes: list[N
     lines = split_lines(path, text, separator)
     if '"' in text and (merged_rows := [number for number, cells in lines if _has_rows_in_cell(cells, separator)]):
         cause = f"{path.name}: quotation marks join several lines into one cell in {format_rows(merged_rows)}"
-        notes.append(Remark("guess", f"{cause}: remove them if these are rows of their own"))
+        notes.append(Remark("guess", f"{cause}: remove them if these are separate rows"))
     return lines
 
 
@@ -173,16 +176,27 @@ def _choose_separator(path: Path, text: str, expected_columns: Synonyms) -> str:
     for separator in separators:
         if separator == " " and any(score.num_matches or score.is_regular for score in scores.values()):
             break
-        lines: list[Line] = []
-        with contextlib.suppress(csv.Error):
-            lines.extend(itertools.islice(_read_csv(path, text, separator, strict=False), _HEADER_SEARCH_LINES))
-        start, num_matches = find_header(lines, expected_columns)
-        widths = [len(cells) for _, cells in lines[start:]] or [0]
-        is_regular = widths[0] > 1 and 2 * sum(width >= widths[0] for width in widths) > len(widths)
-        is_proven = (num_matches > 1 and widths[0] > 1) or (num_matches and is_regular and len(widths) > 1)
-        if is_proven or separator not in "| ":  # these two also occur within cells
-            scores[separator] = _SeparatorScore(num_matches, is_regular, widths[0])
+        score = _score_separator(path, text, separator, expected_columns)
+        if score is not None:
+            scores[separator] = score
     return max(scores, key=scores.__getitem__, default=",")
+
+
+def _score_separator(path: Path, text: str, separator: str, expected_columns: Synonyms) -> _SeparatorScore | None:
+    """Score a separator on the first lines. "|" and " " also occur within cells, so without evidence they get None."""
+    lines: list[Line] = []
+    with contextlib.suppress(csv.Error):
+        lines.extend(itertools.islice(_read_csv(path, text, separator, strict=False), _HEADER_SEARCH_LINES))
+    header_index, num_matches = find_header(lines, expected_columns)
+    widths = [len(cells) for _, cells in lines[header_index:]] or [0]
+    header_width = widths[0]
+    num_full_lines = sum(width >= header_width for width in widths)
+    is_regular = header_width > 1 and 2 * num_full_lines > len(widths)
+    has_several_matches = num_matches > 1 and header_width > 1
+    has_match_and_regular_rows = num_matches > 0 and is_regular and len(widths) > 1
+    if separator in "| " and not (has_several_matches or has_match_and_regular_rows):
+        return None
+    return _SeparatorScore(num_matches, is_regular, header_width)
 
 
 def split_lines(path: Path, text: str, separator: str) -> list[Line]:

@@ -36,16 +36,16 @@ class ParsedNumber:
     Attributes:
         value: with a lone point or comma read as the decimal mark.
         unit: in lower case; empty if none is written.
-        mark: its decimal mark, if any.
-        unsure: whether that mark may separate thousands instead, as in ``1,234``.
-        grouping: its thousands separator, if it has an unambiguous one.
+        decimal_mark: the point or comma before its decimals, if any.
+        is_ambiguous: whether that mark may separate thousands instead, as in ``1,234``.
+        thousands_separator: the character that groups its digits, if that is unambiguous.
     """
 
     value: float
     unit: str = ""
     mark: str = ""
     unsure: bool = False
-    grouping: str = ""
+    thousands_separator: str = ""
 
 
 def normalise_unit(text: str) -> str:
@@ -75,11 +75,12 @@ def parse_number_cell(text: str) -> ParsedNumber | None:
         mark = simple[1]
         grouping = ""
         digits = digits.replace(",", ".")
-    elif (grouped := _GROUPED.fullmatch(digits)) and (grouped[2] != "." or grouped[3]):
-        # 7.849.840 is rejected: a spreadsheet with decimal commas turns 78.49840 into that.
-        grouping = grouped[2]
-        mark = grouped[3] or ("." if grouping == "," else "")
-        digits = f"{grouped[1].replace(grouped[2], '')}.{grouped[4] or 0}"
+    elif grouped := _GROUPED.fullmatch(digits):
+        whole, grouping, written_mark, decimals = grouped.groups()
+        if grouping == "." and not written_mark:  # a spreadsheet with decimal commas turns 78.49840 into 7.849.840
+            return None
+        mark = written_mark or ("." if grouping == "," else "")
+        digits = f"{whole.replace(grouping, '')}.{decimals or 0}"
     else:
         return None
     value = float(sign + digits + exponent)

@@ -21,7 +21,7 @@ from medvid_core.remarks import Remark
 from medvid_standard.tables.columns import TableColumn, format_rows, split_header
 
 _MISSING_VALUE_CODE = re.compile(r"-[1-9]|-?(9+[789]|8{3,}|7{3,}|9{2,}\.9+)|-(77|88)")
-_OTHER_UNIT_FACTOR = 5  # a value this many times larger or smaller than the median may be in another unit
+_WRONG_UNIT_FACTOR = 5  # a value this many times larger or smaller than the median may be in another unit
 _OUTLIER_FACTOR = 15  # a value that is this factor beyond all others is an outlier
 _MAGNITUDE_FACTOR = 8  # a factor that counts as an order of magnitude
 _NARROW_RANGE_FACTOR = 5  # values within this factor of each other establish the scale of their column
@@ -49,12 +49,8 @@ def drop_impossible_values(
     """
     if units and len(distinct_units := sorted({units[row] for row in values if row in units})) > 1:
         if not NewData.get_current():
-            column.note(
-                Remark(
-                    "guess",
-                    f"the rows are in {join_truncated(distinct_units)}, which training does not convert: use one unit",
-                )
-            )
+            text = f"the rows are in {join_truncated(distinct_units)}, which training does not convert: use one unit"
+            column.note(Remark("guess", text))
         return dict(values)
     if known_quantity is None or not values:
         possible_values = dict(values)
@@ -69,7 +65,7 @@ def drop_impossible_values(
 
 def _note_missing_value_codes(column: TableColumn, values: Mapping[int, float], codes: set[float]) -> None:
     rows = [row for row, value in values.items() if value in codes]
-    text = f"{_format_values(values, rows)} far from all other values: if that means unknown, empty these cells"
+    text = f"{_format_values(values, rows)} is far from all other values: if that means unknown, empty these cells"
     column.note(text if _may_be_measured(codes, set(values.values()) - codes) else Remark("guess", text))
 
 
@@ -82,10 +78,10 @@ def _note_inconsistent_values(column: TableColumn, values: Mapping[int, float]) 
         column.note(text if is_skewed else Remark("guess", text))
     elif rows := _find_outliers(values):
         column.note(
-            f"{_format_values(values, rows)} far from all other values: check these cells for their unit and sign"
+            f"{_format_values(values, rows)} is far from all other values: check these cells for their unit and sign"
         )
     elif rows := _find_decimal_slips(values):
-        column.note(f"{_format_values(values, rows)} about ten times off all other values: check the decimal point")
+        column.note(f"{_format_values(values, rows)} is about ten times off all other values: check the decimal point")
 
 
 def read_measurements(column: TableColumn, name: str, unit: str) -> dict[int, float]:
@@ -123,38 +119,48 @@ def _check_against_quantity(
         column.note(f"the values are plausible as {unit}, not as {header_unit}; they are used as they are")
     implausible_rows = [row for row, value in values.items() if not known_quantity.is_plausible(value, unit)]
     median_value = median(plausible_by_unit[unit]) if plausible_by_unit[unit] else 0
-    for other_unit in known_quantity.sizes:
-        rows = [
-            row
-            for row in implausible_rows
-            if known_quantity.is_plausible(values[row], other_unit)
-            and not _is_missing_value_code(values[row])
-            and not median_value / _OTHER_UNIT_FACTOR < values[row] < median_value * _OTHER_UNIT_FACTOR
-        ]
-        if rows:
-            raise DataError(
-                f"{column.table}, column {column.name}: the units are mixed. {_format_values(values, rows)} would fit "
-                f"{other_unit}, while other values, around {median_value:g}, fit {unit}. "
-                "Use one unit in the whole column."
-            )
+    _reject_mixed_units(column, {row: values[row] for row in implausible_rows}, known_quantity, unit, median_value)
+
     impossible_rows = {row for row in implausible_rows if not known_quantity.is_possible(values[row], unit)}
     if impossible_rows:
-        column.note(f"{_format_values(values, impossible_rows)} impossible for {quantity_name}, and taken for unknown")
-
-    def is_far_from_plausible(value: float) -> bool:
-        """Published data reach a little beyond the plausible range, so that alone gets no note."""
-        return not known_quantity.is_plausible(2 * value, unit) and not known_quantity.is_plausible(value / 1.25, unit)
-
-    rare_rows = set(implausible_rows) - impossible_rows
-    suspicious_rows = [
-        row for row in rare_rows if _is_missing_value_code(values[row]) or is_far_from_plausible(values[row])
-    ]
-    if suspicious_rows:
         column.note(
-            f"{_format_values(values, suspicious_rows)} hardly plausible for {quantity_name}, but used: "
+            f"{_format_values(values, impossible_rows)} is impossible for {quantity_name}, and is treated as unknown"
+        )
+    rare_rows = set(implausible_rows) - impossible_rows
+    if suspicious_rows := [row for row in rare_rows if _is_suspicious(values[row], known_quantity, unit)]:
+        column.note(
+            f"{_format_values(values, suspicious_rows)} is hardly plausible for {quantity_name}, but used: "
             "check these cells"
         )
     return {row: value for row, value in values.items() if row not in impossible_rows}
+
+
+def _reject_mixed_units(
+    column: TableColumn, implausible_values: Mapping[int, float], quantity: Quantity, unit: str, median_value: float
+) -> None:
+    """Raise `DataError` if values that are implausible in ``unit``, and far from the median, fit another unit."""
+    low = median_value / _WRONG_UNIT_FACTOR
+    high = median_value * _WRONG_UNIT_FACTOR
+    far_values = {
+        row: value
+        for row, value in implausible_values.items()
+        if not (low < value < high or _is_missing_value_code(value))
+    }
+    for other_unit in quantity.sizes:
+        if rows := [row for row, value in far_values.items() if quantity.is_plausible(value, other_unit)]:
+            raise DataError(
+                f"{column.table}, column {column.name}: the units are mixed. {_format_values(far_values, rows)} would "
+                f"fit {other_unit}, while other values, around {median_value:g}, fit {unit}. "
+                "Use one unit in the whole column."
+            )
+
+
+def _is_suspicious(value: float, quantity: Quantity, unit: str) -> bool:
+    """Return whether an implausible value needs a note. Published data reach a little beyond the plausible range."""
+    if _is_missing_value_code(value):
+        return True
+    is_nearly_plausible = quantity.is_plausible(2 * value, unit) or quantity.is_plausible(value / 1.25, unit)
+    return not is_nearly_plausible
 
 
 def _find_missing_value_codes(values: Iterable[float]) -> set[float]:
@@ -211,13 +217,12 @@ def _find_decimal_slips(values: Mapping[int, float]) -> list[int]:
 def note_other_scale(column: TableColumn, values: Mapping[int, float]) -> None:
     """Note the settings of a device, such as frame rates, that are an order of magnitude from the usual one."""
     median_value = median_low(values.values()) if values else 0
-    if rows := [
-        row
-        for row, value in values.items()
-        if not median_value / _MAGNITUDE_FACTOR < value < median_value * _MAGNITUDE_FACTOR
-    ]:
+    low = median_value / _MAGNITUDE_FACTOR
+    high = median_value * _MAGNITUDE_FACTOR
+    if rows := [row for row, value in values.items() if not low < value < high]:
         column.note(
-            f"{_format_values(values, rows)} far from the usual {median_value:g}: check the decimal point and the unit"
+            f"{_format_values(values, rows)} is far from the usual {median_value:g}: check the decimal point and the "
+            "unit"
         )
 
 

@@ -55,7 +55,7 @@ _INDEX_COLUMN_NAME = re.compile(r"Unnamed: \d+|\.\.\.\d+")
 _HORIZONTAL_RULE_CELL = re.compile(r"[-=:+ ]{2,}")
 _INTEGER = re.compile(r"-?[0-9]+")
 _DECIMALS = re.compile(r"[0-9]{1,4}")
-_COMMENT_COLUMN_KEY = re.compile(r"((comment|note|remark)s?|kommentar|bemerkung(en)?|commentaires?)?")
+_COMMENT_COLUMN_KEY = re.compile(r"(comment|note|remark)s?|kommentar|bemerkung(en)?|commentaires?")
 _TOTAL = re.compile(r"(grand |sub-?)?totals?|summe|gesamt\w*|insgesamt|totale?|totaal|合计|合計", re.IGNORECASE)
 _SUMMARY = re.compile(r"sum|mean|average|avg|median|sd|std|min|max|count|mittelwert|anzahl|n ?= ?\d+", re.IGNORECASE)
 _FOOTNOTE = re.compile(r"[#*†‡]|(notes?|source|legend|quelle|hinweis)\b|\(?\d+ (rows?|records?)|\S+\s+\S+\s+\S", re.I)
@@ -69,7 +69,7 @@ class Table:
     Attributes:
         path: its file.
         header: the names of its columns as they are written, without unnamed ones.
-        found: requested column name → the name of the matching column in the file.
+        matched_columns: requested column name → the name of the matching column in the file.
         rows: number and cells of each row. Requested columns have the requested name, others their name in the file.
             Unknown cells are empty.
         notes: what was skipped or guessed, for `Index.notes`. The table's columns add to it.
@@ -84,14 +84,14 @@ class Table:
     def column(self, name: str) -> TableColumn:
         """Return a column by its name in `rows`; it has no cells if the table lacks it."""
         cells = {number: row[name] for number, row in self.rows if row.get(name)}
-        return TableColumn(self.path, self.found.get(name, name), cells, self.notes, lambda: self._decimal)
+        return TableColumn(self.path, self.found.get(name, name), cells, self.notes, lambda: self._decimal_mark)
 
     def listing(self) -> str:
         """Return the names of the columns, for an error."""
         return join_truncated(self.header, _MAX_LISTED_COLUMNS)
 
     @functools.cached_property
-    def _decimal(self) -> str:
+    def _decimal_mark(self) -> str:
         """The decimal mark of the table's first cells, if they use only one; else empty."""
         all_cells = (cell for _, row in self.rows for cell in row.values())
         cells = itertools.islice(all_cells, _MAX_CELLS_FOR_DECIMAL_MARK)
@@ -123,8 +123,8 @@ def open_table(
         columns: the required columns.
         optional: columns that are used if present; see `Table.found`.
         keep: column → texts that are values there although they are among `UNKNOWN`.
-        literal: match only a column's synonyms, and not its own name unless that is among them.
-        decimals: columns of measurements, in which a number that was split at its decimal comma gets a note.
+        synonyms_only: match only a column's synonyms, and not its own name unless that is among them.
+        decimal_columns: columns of measurements, in which a number that was split at its decimal comma gets a note.
 
     Raises:
         DataError: the file is missing, too large or no table, or a column is missing or there twice.
@@ -165,13 +165,13 @@ def _note_rows_above_header(table: Table, lines: Sequence[Line]) -> None:
     """Note the skipped lines above the header that have as many cells as data, unlike a title."""
     min_cells = max(3, len(table.header))
     if row_numbers := [number for number, cells in lines if sum(map(bool, cells)) >= min_cells]:
-        table.notes.append(Remark("note", f"{table.path.name}: left out above the header: {format_rows(row_numbers)}"))
+        table.notes.append(Remark("note", f"{table.path.name}: skipped above the header: {format_rows(row_numbers)}"))
 
 
-def _add_synonyms(names: Names, literal: bool) -> dict[str, Sequence[str]]:
+def _add_synonyms(names: Names, synonyms_only: bool) -> dict[str, Sequence[str]]:
     if not isinstance(names, Mapping):
         return {name: (name,) for name in names}
-    return {name: synonyms if literal else (name, *synonyms) for name, synonyms in names.items()}
+    return {name: synonyms if synonyms_only else (name, *synonyms) for name, synonyms in names.items()}
 
 
 def _split_off_header(lines: Sequence[Line]) -> tuple[list[str], list[Line]]:
@@ -218,7 +218,7 @@ def _drop_non_data_rows(table: Table, body: Sequence[Line]) -> list[Line]:
             dropped_indices.add(index)
     if dropped_indices:
         rows = format_rows(body[index][0] for index in dropped_indices)
-        table.notes.append(Remark("note", f"{table.path.name}: left out as totals or remarks: {rows}"))
+        table.notes.append(Remark("note", f"{table.path.name}: skipped as totals or comments: {rows}"))
     return [line for index, line in enumerate(body) if index not in dropped_indices]
 
 
@@ -291,7 +291,7 @@ def _iter_rows(
             has_most_header_names = len(name_by_key.keys() & keys) > max(1, len(name_by_key) // 2)
             if has_most_header_names:
                 raise DataError(
-                    f"{table.path}, row {number}: a second header has other columns than the first. Give both parts "
+                    f"{table.path}, row {number}: a second header has other columns than the first. Give both sections "
                     "the same columns."
                 )
         check_width(table.path, len(names), number, cells)
@@ -304,11 +304,11 @@ def _iter_rows(
             yield number, row
 
 
-def check_width(path: Path, columns: int, number: int, cells: Sequence[str]) -> None:
+def check_width(path: Path, num_columns: int, row_number: int, cells: Sequence[str]) -> None:
     """Raise a `DataError` for a row with more cells than there are columns."""
-    if len(cells) > columns and any(cells[columns:]):
+    if len(cells) > num_columns and any(cells[num_columns:]):
         raise DataError(
-            f"{path}, row {number}: {len(cells)} cells for {columns} columns. "
+            f"{path}, row {row_number}: {len(cells)} cells for {num_columns} columns. "
             "Put cells that hold the separator in double quotes, also numbers with a decimal comma."
         )
 
@@ -329,7 +329,7 @@ def _note_unnamed_columns(table: Table, header: Sequence[str], body: Sequence[Li
             unnamed_positions.append(str(index + 1))
     if unnamed_positions:
         table.notes.append(
-            f"{table.path.name}: left out for lack of a name in the header: column {join_truncated(unnamed_positions)}"
+            f"{table.path.name}: skipped for lack of a name in the header: column {join_truncated(unnamed_positions)}"
         )
 
 
@@ -358,15 +358,8 @@ def _find_split_numbers(path: Path, header: Sequence[str], body: Sequence[Line],
     if not split_rows or next_index >= len(header):
         return []
     other_next_cells = [cells_by_row[row][next_index] for row in cells_by_row.keys() - split_rows]
-    is_word_column = (
-        len(other_next_cells) > 2 * len(split_rows)
-        and all(text[0].isalpha() for text in other_next_cells)
-        and max(map(len, other_next_cells)) > 4
-    )
-    next_key = column_key(header[next_index])
-    # A column without a name counts as one of comments, unless most of its rows hold such digits.
-    is_comment_column = _COMMENT_COLUMN_KEY.fullmatch(next_key) and (next_key or 2 * len(split_rows) <= len(body))
-    if not is_word_column and not is_comment_column:
+    next_column_name = header[next_index]
+    if not _is_text_column(next_column_name, other_next_cells, len(split_rows), num_rows=len(body)):
         do_most_rows_fit = 2 * sum(len(cells) == len(header) for _, cells in body) > len(body)
         split_rows = [row for row in split_rows if do_most_rows_fit and len(cells_by_row[row]) > len(header)]
     if not split_rows:
@@ -374,6 +367,20 @@ def _find_split_numbers(path: Path, header: Sequence[str], body: Sequence[Line],
     first_number = ",".join(cells_by_row[split_rows[0]][column_index : next_index + 1])
     is_comma_separated = first_number.encode() in path.read_bytes()
     return split_rows if is_comma_separated else []
+
+
+def _is_text_column(name: str, other_cells: Sequence[str], num_digit_cells: int, num_rows: int) -> bool:
+    """Return whether a column holds words or comments, apart from ``num_digit_cells`` cells that look like decimals."""
+    holds_words = (
+        len(other_cells) > 2 * num_digit_cells
+        and all(text[0].isalpha() for text in other_cells)
+        and max(map(len, other_cells)) > 4
+    )
+    if holds_words:
+        return True
+    if key := column_key(name):
+        return bool(_COMMENT_COLUMN_KEY.fullmatch(key))
+    return 2 * num_digit_cells <= num_rows  # an unnamed column holds comments, unless most of its rows have such digits
 
 
 def _clear_error_cells(table: Table) -> None:
@@ -393,5 +400,5 @@ def _clear_error_cells(table: Table) -> None:
         if name in table.found:
             quoted_errors = quote_spellings(sorted(set(cells.values())))
             table.column(name).note(
-                f"{format_rows(cells)} with the spreadsheet error {quoted_errors} taken for unknown"
+                f"the spreadsheet error {quoted_errors} in {format_rows(cells)} is treated as unknown"
             )

@@ -44,7 +44,7 @@ class Sheet:
     name: str
     lines: list[Line] = field(default_factory=list)
     hidden: list[int] = field(default_factory=list)
-    struck: list[int] = field(default_factory=list)
+    struck_out_rows: list[int] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class _Style:
     number_format: str = ""
     is_date: bool = False
     duration: bool = False
-    struck: bool = False
+    is_struck_out: bool = False
 
 
 def read_sheets(path: Path, data: bytes) -> list[Sheet]:
@@ -136,12 +136,9 @@ class _Workbook:
                 if element.get("hidden") in _TRUE:
                     sheet.hidden.append(row_number)
                 if is_struck:
-                    sheet.struck.append(row_number)
+                    sheet.struck_out_rows.append(row_number)
         row_numbers = sorted(rows)
-        for left, top, _, bottom in merged_ranges:  # a merged cell's text is repeated in each of its rows
-            if text := rows.get(top, {}).get(left, ""):
-                for index in range(bisect.bisect(row_numbers, top), bisect.bisect(row_numbers, bottom)):
-                    rows[row_numbers[index]][left] = text
+        _fill_merged_cells(rows, merged_ranges)
         columns = sorted({column for row in rows.values() for column in row})
         if len(columns) * len(rows) > max(_ALWAYS_ALLOWED_SIZE, _MAX_EXPANSION * sum(map(len, rows.values()))):
             raise DataError(f"{self._path} has a few cells spread over {len(columns):,} columns. Keep only the table.")
@@ -160,7 +157,7 @@ class _Workbook:
             style = self._styles.get(cell.get("s", "0"), default_style)
             if len(cell) and (text := self._read_cell(cell, style)):
                 cells[column] = text
-                is_struck |= style.struck
+                is_struck |= style.is_struck_out
         return cells, is_struck
 
     def _read_cell(self, cell: Element, style: _Style) -> str:
@@ -193,6 +190,15 @@ class _Workbook:
             return "#####"  # as the sheet shows a date outside the calendar
 
 
+def _fill_merged_cells(rows: dict[int, dict[int, str]], merged_ranges: list[tuple[int, int, int, int]]) -> None:
+    """Repeat the text of each merged cell in all of its rows. ``rows`` maps row and column numbers to texts."""
+    row_numbers = sorted(rows)
+    for left, top, _, bottom in merged_ranges:
+        if text := rows.get(top, {}).get(left, ""):
+            for number in row_numbers[bisect.bisect(row_numbers, top) : bisect.bisect(row_numbers, bottom)]:
+                rows[number][left] = text
+
+
 def _read_string(item: Element) -> str:
     """Return the text of a string, which may consist of runs; phonetic guides are not part of it."""
     runs = (*item.iterfind("{*}t"), *item.iterfind("{*}r/{*}t"))
@@ -205,7 +211,7 @@ _LOCAL_FORMATS = dict.fromkeys((*range(27, 37), *range(50, 59), *range(71, 82)),
 
 def _read_styles(root: Element) -> dict[str, _Style]:
     """Return the cell styles by their index, which is the ``s`` attribute of cells."""
-    format_by_id = {str(number): form for number, form in (BUILTIN_FORMATS | _LOCAL_FORMATS).items()}
+    format_by_id = {str(number): format_code for number, format_code in (BUILTIN_FORMATS | _LOCAL_FORMATS).items()}
     format_by_id |= {
         element.get("numFmtId", ""): element.get("formatCode", "") for element in root.iterfind("{*}numFmts/{*}numFmt")
     }
@@ -219,10 +225,10 @@ def _read_styles(root: Element) -> dict[str, _Style]:
         number_format = format_by_id.get(style.get("numFmtId", "0"), "")
         without_literals = re.sub(r'"[^"]*"|\\.', "", number_format)
         styles[str(number)] = _Style(
-            without_literals,
-            is_date_format(number_format),
-            is_timedelta_format(number_format),
-            style.get("fontId") in struck_font_ids,
+            number_format=without_literals,
+            is_date=is_date_format(number_format),
+            duration=is_timedelta_format(number_format),
+            is_struck_out=style.get("fontId") in struck_font_ids,
         )
     return styles
 

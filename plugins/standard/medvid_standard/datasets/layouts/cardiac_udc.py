@@ -44,8 +44,8 @@ from medvid_standard.datasets.masks.matching import label_outlined_frames
 from medvid_standard.formats import nifti
 
 LAYOUT = "Site_*/patient-<id>-<view>_image.nii.gz with …_label.nii.gz, and label_all_frame/ likewise"
-KINDS = ("normal", "patient")
-DIAGNOSIS = OutputSpec(name="diagnosis", task="classification", classes=KINDS)
+DIAGNOSES = ("normal", "patient")
+DIAGNOSIS = OutputSpec(name="diagnosis", task="classification", classes=DIAGNOSES)
 
 _ALL_FRAMES = "label_all_frame"
 _FOUR_CHAMBERS = ("background", "lv", "la", "ra", "rv")
@@ -84,7 +84,7 @@ class _Clip:
     """One clip, as described by its file name. ``diagnosis`` is "normal" or "patient", ``person`` like "normal-2"."""
 
     path: Path
-    kind: str
+    diagnosis: str
     person: str
     view: int
 
@@ -97,7 +97,7 @@ class _Clip:
         return f"{self.folder}/{self.path.name.rpartition('_')[0]}"
 
     @property
-    def label(self) -> Path:
+    def label_path(self) -> Path:
         return self.path.with_name(re.sub("_image(?=[^_]*$)", "_label", self.path.name, flags=re.IGNORECASE))
 
 
@@ -126,7 +126,7 @@ def index(root: Path | None, config: CardiacUDCConfig) -> Index:
     listing = Listing(root, LAYOUT)
     selected = [clip for clip in clips if clip.view in config.views]
     test_patients = {patients[clip] for clip in test_clips}
-    has_diagnosis = {clip.kind for clip in selected} == set(KINDS)
+    has_diagnosis = {clip.diagnosis for clip in selected} == set(DIAGNOSES)
 
     case_by_clip: dict[_Clip, Case] = {}
     for clip in selected:
@@ -144,7 +144,7 @@ def index(root: Path | None, config: CardiacUDCConfig) -> Index:
     outputs = _list_outputs(cases, config, has_diagnosis)
     if not outputs and not config.masks:
         raise DataError(
-            f"{root} holds only {selected[0].kind if selected else 'no'} clips and dataset.masks is false: "
+            f"{root} holds only {selected[0].diagnosis if selected else 'no'} clips and dataset.masks is false: "
             "there is nothing to learn."
         )
     listing.left_out |= _explain_unread_files(clips, config.views)
@@ -167,7 +167,7 @@ def _explain_unread_files(clips: Sequence[_Clip], views: Sequence[int]) -> dict[
     for clip in clips:
         reason = "" if clip.view in views else other_view_reason
         reason_by_file[str(clip.path)] = reason
-        reason_by_file[str(clip.label)] = reason
+        reason_by_file[str(clip.label_path)] = reason
     return reason_by_file
 
 
@@ -274,15 +274,15 @@ def _make_case(
         listed_group=clip.person,
         streams={"video": Source(reader="nifti", paths=(path,))},
         split=split,
-        stratum=clip.kind,
+        stratum=clip.diagnosis,
         view=str(clip.view),
-        targets={DIAGNOSIS.name: KINDS.index(clip.kind)} if has_diagnosis else {},
+        targets={DIAGNOSIS.name: DIAGNOSES.index(clip.diagnosis)} if has_diagnosis else {},
         metadata={"site": site},
     )
-    if config.masks and clip.label.is_file():
+    if config.masks and clip.label_path.is_file():
         case = _add_masks(case, clip, config)
     if not has_diagnosis and not case.mask_count:
-        raise DataError("no frame is labelled" if clip.label.is_file() else f"there is no {clip.label.name}")
+        raise DataError("no frame is labelled" if clip.label_path.is_file() else f"there is no {clip.label_path.name}")
     return case
 
 
@@ -292,7 +292,7 @@ def _add_masks(case: Case, clip: _Clip, config: CardiacUDCConfig) -> Case:
     Raises:
         DataError: if they do not fit the clip, or hold a value that is no class.
     """
-    label = str(clip.label)
+    label = str(clip.label_path)
     cine = str(clip.path)
     nifti.require_fit(label, cine, case.frames)
     source = Source(reader="nifti", paths=(label, cine), values=tuple(range(len(config.classes))))

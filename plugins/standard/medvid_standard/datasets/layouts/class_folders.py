@@ -319,7 +319,9 @@ class _ClipFinder:
         for name, patient, media in self.find_clips(folder):
             is_own_file_or_folder = media.origin != folder  # otherwise its images lie directly in the class folder
             name_in_class = name.partition("/")[2]
-            clips = divide_stills(replace(media, label=name_in_class), folder, stills, is_clip=is_own_file_or_folder)
+            clips = divide_stills(
+                replace(media, label=name_in_class), folder, stills, expects_clip=is_own_file_or_folder
+            )
             are_stills = len(clips) > 1
             try:
                 if are_stills:

@@ -59,7 +59,7 @@ class _FileListRow:
     split: str | None
     ef: float | None
     fps: float | None
-    frames: float | None
+    num_frames: float | None
     size: tuple[float, float] | None
     volumes: dict[str, str]
 
@@ -183,7 +183,7 @@ def _make_case(name: str, path: Path | None, row: _FileListRow, traces: Traces) 
         if traced_size != size:
             traces = _scale_traces(traces, size[0] / traced_size[0], size[1] / traced_size[1])
             notes.append(_RESIZED_NOTE)
-        if row.frames and abs(row.frames - info.frames) > 1:
+        if row.num_frames and abs(row.num_frames - info.frames) > 1:
             notes.append(_FRAME_COUNT_WARNING)
         reader = f"{__name__}:read_tracings"
         streams["mask"] = Source(reader=reader, paths=(str(path),), values=(0, 1), options=traces)

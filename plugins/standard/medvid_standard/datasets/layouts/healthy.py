@@ -21,7 +21,7 @@ from medvid_standard.datasets.masks.mask_names import is_healthy
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
 from medvid_standard.datasets.masks.matching import resolve_masks
 from medvid_standard.datasets.name_words import has_mask_word
-from medvid_standard.datasets.stills import DECISIONS
+from medvid_standard.datasets.stills import DECISION_CODES
 
 _HEALTHY_NOTE = "clips without masks in a folder called healthy or normal are assumed to have empty masks in all frames"
 _ORGAN_ADVICE = (
@@ -79,7 +79,7 @@ def add_healthy(cases: list[Case], outputs: Sequence[OutputSpec], listing: Listi
     for case, _ in list_cases(healthy_listing, folders, stills=None, other_case_ids=known_ids):
         split = (case.split or "train") if has_fixed_split else None
         # The notes about stills or frames refer to `dataset.stills`, a setting that few layouts have.
-        notes = tuple(note for note in case.notes if as_remark(note).code not in DECISIONS)
+        notes = tuple(note for note in case.notes if as_remark(note).code not in DECISION_CODES)
         new_case = replace(case, group_id=_find_patient(case, patients_by_name), split=split, notes=notes)
         healthy_case = case_by_id.get(case.case_id, new_case)  # the layout may have listed the clip already
         case_by_id[case.case_id] = declare_healthy(healthy_case, mask_output.classes)

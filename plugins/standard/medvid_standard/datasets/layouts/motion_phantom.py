@@ -141,7 +141,7 @@ class _Patient:
         """Return the seed for rendering a visit, which is independent of the generator of the parameters."""
         return (self.config.seed, self.number, visit + 1)
 
-    def record(
+    def simulate_recording(
         self, rhythm: rhythms.Rhythm, heart_time_s: rhythms.Doubles | None = None, opening: float | None = None
     ) -> Recording:
         """Return one recording of this patient."""
@@ -173,7 +173,7 @@ def _make_case(patient: _Patient, name: str, film: PhantomClip, **case_fields: A
 
 def _make_order_cases(patient: _Patient) -> list[Case]:
     """Return three cases with exactly the same frames, so that only a model that uses their order can separate them."""
-    recording = patient.record(patient.regular_rhythm)
+    recording = patient.simulate_recording(patient.regular_rhythm)
     forward = tuple(range(recording.heart.frames))
     orders = (forward, forward[::-1], sample_shuffled_order(patient.rng, len(forward)))
     return [
@@ -195,7 +195,7 @@ def sample_shuffled_order(rng: np.random.Generator, num_frames: int) -> tuple[in
 
 
 def _make_ejection_fraction_cases(patient: _Patient) -> list[Case]:
-    recording = patient.record(patient.regular_rhythm)
+    recording = patient.simulate_recording(patient.regular_rhythm)
     heart = recording.heart
     targets = {"ejection_fraction": recording.ejection_fraction}
     metadata = {"edv_ml": f"{heart.edv_ml:.1f}", "esv_ml": f"{heart.esv_ml:.1f}"}
@@ -257,7 +257,7 @@ def _make_arrhythmia_cases(patient: _Patient) -> list[Case]:
         is_abnormal = np.ones(len(patient.times_s), bool)
     else:
         is_abnormal = rhythm.beat(patient.times_s) == early_beat
-    return [_make_anomaly_case(patient, "arrhythmia", patient.record(rhythm), is_abnormal, kind)]
+    return [_make_anomaly_case(patient, "arrhythmia", patient.simulate_recording(rhythm), is_abnormal, kind)]
 
 
 def _make_stall_cases(patient: _Patient) -> list[Case]:
@@ -269,14 +269,14 @@ def _make_stall_cases(patient: _Patient) -> list[Case]:
     rhythm = patient.regular_rhythm
     times = patient.times_s
     if not patient.is_abnormal:
-        recording = patient.record(rhythm, heart_time_s=times)
+        recording = patient.simulate_recording(rhythm, heart_time_s=times)
         num_frames, _ = patient.config.length
         return [_make_anomaly_case(patient, "stall", recording, np.zeros(num_frames, bool), kind="normal")]
     start_s, duration_s = _sample_stall(patient, rhythm)
     is_stalled = (times >= start_s) & (times < start_s + duration_s)
     # The heart's own clock stands still during the stall, and lags behind afterwards.
     heart_times = np.where(times < start_s, times, np.maximum(times - duration_s, start_s))
-    recording = patient.record(rhythm, heart_time_s=heart_times)
+    recording = patient.simulate_recording(rhythm, heart_time_s=heart_times)
     return [_make_anomaly_case(patient, "stall", recording, is_stalled, kind="stall")]
 
 
@@ -314,7 +314,7 @@ def _make_anomaly_case(
 
 def _make_phase_cases(patient: _Patient) -> list[Case]:
     """Return a clip with systole or diastole per frame. The mitral valve stays partly open, so it is no shortcut."""
-    recording = patient.record(patient.regular_rhythm, opening=_PARTIAL_VALVE_OPENING)
+    recording = patient.simulate_recording(patient.regular_rhythm, opening=_PARTIAL_VALVE_OPENING)
     diastole = ~patient.regular_rhythm.systole(patient.times_s)
     phases = {"phase": tuple(diastole.astype(float).tolist())}
     return [_make_case(patient, patient.name, PhantomClip((recording,)), frame_targets=phases)]

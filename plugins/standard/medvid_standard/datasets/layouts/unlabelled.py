@@ -46,7 +46,7 @@ from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
 from medvid_standard.datasets.mask_detection import find_masks_among
 from medvid_standard.datasets.media import are_dicom, get_relative_name, join_frames, locate_all
-from medvid_standard.datasets.stills import STILLS, divide_stills
+from medvid_standard.datasets.stills import STILLS_NOTE, divide_stills
 from medvid_standard.formats import series
 from medvid_standard.formats.detect import clip_reader
 
@@ -337,7 +337,7 @@ def _list_remaining_clips(paths: Sequence[Path]) -> list[Media]:
             images_by_folder.setdefault(path.parent, []).append(path)
     for images in images_by_folder.values():
         is_still = len(images) == 1
-        notes = (STILLS,) if is_still else ()
+        notes = (STILLS_NOTE,) if is_still else ()
         clips.append(Media("frames", tuple(sort_frame_paths(images)), is_still=is_still, notes=notes))
     return clips
 
