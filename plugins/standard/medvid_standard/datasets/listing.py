@@ -134,7 +134,7 @@ class Listing:
 
     def _describe_unwanted(self) -> Iterator[Remark]:
         for reason in merge_remarks((name, [text]) for name, text in self.unwanted.items()):
-            text = f"{counted(len(reason.cases), 'clip')} left out, as {reason.text}: {join_truncated(reason.cases)}"
+            text = f"{counted(len(reason.cases), 'clip')} excluded, as {reason.text}: {join_truncated(reason.cases)}"
             yield Remark("note", text, code=UNANNOTATED if self.unannotated.issuperset(reason.cases) else "")
 
 

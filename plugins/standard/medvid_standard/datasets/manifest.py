@@ -296,7 +296,7 @@ def _list_forecasts(
     series_by_row = _read_series(table, rows, config.series_column)
     recorded_rows, planned_rows = _separate_planned_visits(rows, series_by_row)
 
-    visits, rows_of_visits = _RowReader(listing, config.covariates, columns=[target_column]).read(recorded_rows)
+    visits, rows_of_visits = _RowReader(listing, config.covariates, target_columns=[target_column]).read(recorded_rows)
     divided_visits = listing.make_index(visits).cases  # a folder of frames may hold several recordings
     row_by_id = {visit.case_id: row.number for visit, row in zip(visits, rows_of_visits, strict=True)}
     row_numbers = {visit.case_id: row_by_id[find_undivided_id(visit.case_id, row_by_id)] for visit in divided_visits}
@@ -445,9 +445,9 @@ class _RowReader:
 
     listing: Listing
     covariates: Sequence[str]
-    masks: MaskPlan | None = None
-    columns: Sequence[TargetColumn] = ()
-    points: PointColumn | None = None
+    mask_plan: MaskPlan | None = None
+    target_columns: Sequence[TargetColumn] = ()
+    point_column: PointColumn | None = None
     needs_mask: bool = False
 
     def read(self, rows: Sequence[Row]) -> tuple[list[Case], list[Row]]:
@@ -467,12 +467,12 @@ class _RowReader:
         """Return the case of a row, or one for each of its slices. Unreadable clips are recorded as skipped."""
         name = row.cells.get("case_id") or _make_default_name(row.cells["file"])
         clips = self._locate_clips(row)
-        mask_cell = row.cells.get("mask", "") if self.masks else ""
+        mask_cell = row.cells.get("mask", "") if self.mask_plan else ""
         if self.needs_mask and not mask_cell:
             self.listing.skip_unannotated(name, f"row {row.number} has no mask")
             return []
         masks = self._locate_masks(row, mask_cell)
-        has_points = self.points and row.cells.get("points")
+        has_points = self.point_column and row.cells.get("points")
         is_row_of_one_slice = _get_metadata_cell(row, "slice") or has_points or masks.are_of_one_slice
         if len(clips) > 1 and is_row_of_one_slice:
             raise self._make_several_cines_error(row, clips, masks.files)
@@ -482,13 +482,13 @@ class _RowReader:
             case = self._read_clip(row, name, clip, masks, is_only_clip=len(clips) == 1)
             if case is None:
                 continue
-            if self.masks and masks.files:
+            if self.mask_plan and masks.files:
                 # At least one slice must have masks, so they are required of the last one if no earlier one has any.
                 is_optional = clip is not clips[-1] or any("mask" in earlier.streams for earlier in cases)
                 with self._name_row_in_errors(row, clip, name):
-                    case = attach_masks(case, masks.files, self.masks, clip, optional=is_optional)
-            elif self.masks and masks.are_empty:
-                case = join_masks(case, [], self.masks)
+                    case = attach_masks(case, masks.files, self.mask_plan, clip, optional=is_optional)
+            elif self.mask_plan and masks.are_empty:
+                case = join_masks(case, [], self.mask_plan)
             cases.append(case)
         return cases
 
@@ -504,7 +504,7 @@ class _RowReader:
         except DataError as error:
             self.listing.skipped[case_id] = str(error)
             return None
-        case = replace(_make_case(row, self._table_path, name, clip, info, self.columns), case_id=case_id)
+        case = replace(_make_case(row, self._table_path, name, clip, info, self.target_columns), case_id=case_id)
         case = self._add_covariates_and_points(case, row, clip)
         is_reordered = list(clip.stored) != sorted(clip.stored)
         is_annotated_by_frame = case.points or row.cells.get("frame_labels") or masks.are_of_one_slice
@@ -529,7 +529,7 @@ class _RowReader:
     def _add_covariates_and_points(self, case: Case, row: Row, clip: Media) -> Case:
         covariate_streams = _make_covariate_streams(row, self._table_path, self.covariates)
         case = replace(case, streams={**case.streams, **covariate_streams})
-        return case if self.points is None else self.points.add_to(case, row.number, clip, self._table_path)
+        return case if self.point_column is None else self.point_column.add_to(case, row.number, clip, self._table_path)
 
     def _make_several_cines_error(self, row: Row, clips: Sequence[Media], mask_files: Media | None) -> DataError:
         labels = join_truncated([clip.label for clip in clips], 20)

@@ -41,12 +41,12 @@ STILLS_NOTE = Remark(
     "the images are read as separate stills; if they are frames of a video, set dataset.stills=false",
     code="stills",
 )
-FRAMES = Remark(
+FRAMES_NOTE = Remark(
     "note",
     "the images are read as frames of a video; if they are separate stills, set dataset.stills=true",
     code="frames",
 )
-DECISION_CODES = (STILLS_NOTE.code, FRAMES.code, GUESSED_FRAMES.code)
+DECISION_CODES = (STILLS_NOTE.code, FRAMES_NOTE.code, GUESSED_FRAMES.code)
 _SAME_PATIENT_NOTE = Remark(
     "note", "numbered folders of the same name are treated as one patient, whose clips all stay in one split"
 )
@@ -106,7 +106,7 @@ def divide_stills(media: Media, root: Path, stills: Stills, expects_clip: bool =
         return [
             Media("frames", (path,), is_still=True, notes=(STILLS_NOTE,), fault=media.fault) for path in media.paths
         ]
-    is_as_expected = expects_clip and decision is FRAMES
+    is_as_expected = expects_clip and decision is FRAMES_NOTE
     return [media if is_as_expected else replace(media, notes=(*media.notes, decision))]
 
 
@@ -203,20 +203,20 @@ def _hide_numbers(name: str) -> str:
 
 
 def _classify_images(media: Media, root: Path, expects_clip: bool, by_name: bool) -> Remark:
-    """Return `STILLS_NOTE`, `FRAMES` or `GUESSED_FRAMES`. The first rule that applies decides; cheap rules come first."""
+    """Return `STILLS_NOTE`, `FRAMES_NOTE` or `GUESSED_FRAMES`. The first rule that applies decides."""
     paths = media.paths
     folder = media.origin.absolute()
     num_sizes = _count_image_sizes(paths)
     are_roboflow_frames = media.label and all(_ROBOFLOW_FRAME.search(path.stem) for path in paths)
     if are_roboflow_frames and num_sizes == 1 and not by_name:
-        return FRAMES
+        return FRAMES_NOTE
 
     has_individual_names = _have_individual_names(paths)
     max_video_sizes = 1 if has_individual_names else 2  # a video may have a faulty frame, which is refused later
     if num_sizes > max_video_sizes:
         return STILLS_NOTE
     if not has_individual_names and _VIDEO_WORD.search(f"{folder.name} {paths[0].stem}"):
-        return FRAMES
+        return FRAMES_NOTE
 
     is_numbered_like_video = re.search("[0-9]", media.label) or find_numbered_folder(media.origin, root)
     has_few_images = len(paths) < _MIN_TYPICAL_FRAMES
@@ -229,7 +229,7 @@ def _classify_images(media: Media, root: Path, expects_clip: bool, by_name: bool
         is_collection = has_individual_names or _is_beside_mask_folder(folder)
         if _measure_jump(paths) >= (_MIN_COLLECTION_JUMP if is_collection else _MIN_STILLS_JUMP):
             return STILLS_NOTE
-    return FRAMES if by_name else _classify_by_content(paths)
+    return FRAMES_NOTE if by_name else _classify_by_content(paths)
 
 
 def _count_image_sizes(paths: Sequence[Path]) -> int:
@@ -253,14 +253,14 @@ def _is_beside_mask_folder(folder: Path) -> bool:
 
 
 def _classify_by_content(paths: Sequence[Path]) -> Remark:
-    """Return `FRAMES` for similar neighbours, `STILLS_NOTE` for unrelated ones, and `GUESSED_FRAMES` if it is unclear."""
+    """Return `FRAMES_NOTE` for similar neighbours, `STILLS_NOTE` for unrelated ones, else `GUESSED_FRAMES`."""
     similarity = _measure_similarity(paths)
     if similarity >= _MIN_FRAME_SIMILARITY:
-        return FRAMES
+        return FRAMES_NOTE
     jump = _measure_jump(paths) if len(paths) >= _MIN_IMAGES_FOR_JUMP else 1.0
     if similarity < _MAX_UNRELATED_SIMILARITY and jump >= _MIN_STILLS_JUMP:
         return STILLS_NOTE
-    return GUESSED_FRAMES if jump >= _MIN_COLLECTION_JUMP else FRAMES
+    return GUESSED_FRAMES if jump >= _MIN_COLLECTION_JUMP else FRAMES_NOTE
 
 
 def _read_neighbours(paths: Sequence[Path], max_pairs: int) -> Array:

@@ -112,8 +112,10 @@ def _read_best_sheet(path: Path, data: bytes, expected_columns: Synonyms, notes:
             f"{path.name}: the sheet {sheet.name!r} was read, not {join_truncated(other_sheet_names)}: "
             "keep all rows in one sheet"
         )
-    if sheet.hidden:
-        notes.append(Remark("note", f"{path.name}: hidden or filtered rows are read too: {format_rows(sheet.hidden)}"))
+    if sheet.hidden_rows:
+        notes.append(
+            Remark("note", f"{path.name}: hidden or filtered rows are read too: {format_rows(sheet.hidden_rows)}")
+        )
     if sheet.struck_out_rows:
         cause = f"{path.name}: cells that are struck out are read too: {format_rows(sheet.struck_out_rows)}"
         notes.append(Remark("guess", f"{cause}. Delete them if they should not be used"))

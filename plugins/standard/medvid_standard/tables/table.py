@@ -69,7 +69,7 @@ class Table:
     Attributes:
         path: its file.
         header: the names of its columns as they are written, without unnamed ones.
-        matched_columns: requested column name → the name of the matching column in the file.
+        found: requested column name → the name of the matching column in the file.
         rows: number and cells of each row. Requested columns have the requested name, others their name in the file.
             Unknown cells are empty.
         notes: what was skipped or guessed, for `Index.notes`. The table's columns add to it.
@@ -123,8 +123,8 @@ def open_table(
         columns: the required columns.
         optional: columns that are used if present; see `Table.found`.
         keep: column → texts that are values there although they are among `UNKNOWN`.
-        synonyms_only: match only a column's synonyms, and not its own name unless that is among them.
-        decimal_columns: columns of measurements, in which a number that was split at its decimal comma gets a note.
+        literal: match only a column's synonyms, and not its own name unless that is among them.
+        decimals: columns of measurements, in which a number that was split at its decimal comma gets a note.
 
     Raises:
         DataError: the file is missing, too large or no table, or a column is missing or there twice.

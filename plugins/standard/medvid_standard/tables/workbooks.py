@@ -43,7 +43,7 @@ class Sheet:
 
     name: str
     lines: list[Line] = field(default_factory=list)
-    hidden: list[int] = field(default_factory=list)
+    hidden_rows: list[int] = field(default_factory=list)
     struck_out_rows: list[int] = field(default_factory=list)
 
 
@@ -53,7 +53,7 @@ class _Style:
 
     number_format: str = ""
     is_date: bool = False
-    duration: bool = False
+    is_duration: bool = False
     is_struck_out: bool = False
 
 
@@ -134,7 +134,7 @@ class _Workbook:
             if cells:
                 rows[row_number] = cells
                 if element.get("hidden") in _TRUE:
-                    sheet.hidden.append(row_number)
+                    sheet.hidden_rows.append(row_number)
                 if is_struck:
                     sheet.struck_out_rows.append(row_number)
         row_numbers = sorted(rows)
@@ -185,7 +185,7 @@ class _Workbook:
         if not style.is_date:
             return _format_number(float(value), style.number_format)
         try:
-            return _format_date_time(from_excel(float(value), self._epoch, style.duration))
+            return _format_date_time(from_excel(float(value), self._epoch, style.is_duration))
         except OverflowError, ValueError:
             return "#####"  # as the sheet shows a date outside the calendar
 
@@ -227,7 +227,7 @@ def _read_styles(root: Element) -> dict[str, _Style]:
         styles[str(number)] = _Style(
             number_format=without_literals,
             is_date=is_date_format(number_format),
-            duration=is_timedelta_format(number_format),
+            is_duration=is_timedelta_format(number_format),
             is_struck_out=style.get("fontId") in struck_font_ids,
         )
     return styles

@@ -65,7 +65,7 @@ _YEAR_S = 365.25 * _DAY_S
 
 
 @dataclass(frozen=True)
-class PhantomClip:
+class Film:
     """The frames of one case: one or more recordings, concatenated and possibly reordered.
 
     Attributes:
@@ -100,7 +100,7 @@ def index(root: Path | None, config: MotionPhantomConfig) -> Index:
 
 def read_film(source: Source, frames: Sequence[int]) -> Array:
     """Render the requested frames, uint8 [T,H,W]."""
-    film: PhantomClip = source.options
+    film: Film = source.options
     video = np.concatenate([render(recording) for recording in film.recordings])
     indices = [film.order[frame] for frame in frames] if film.order else list(frames)
     return video[indices]
@@ -150,7 +150,7 @@ class _Patient:
         )
 
 
-def _make_case(patient: _Patient, name: str, film: PhantomClip, **case_fields: Any) -> Case:
+def _make_case(patient: _Patient, name: str, film: Film, **case_fields: Any) -> Case:
     """Return a clip as a case. ``case_fields`` are further fields of `Case`, such as targets and metadata."""
     heart = film.recordings[0].heart
     metadata = {
@@ -177,7 +177,7 @@ def _make_order_cases(patient: _Patient) -> list[Case]:
     forward = tuple(range(recording.heart.frames))
     orders = (forward, forward[::-1], sample_shuffled_order(patient.rng, len(forward)))
     return [
-        _make_case(patient, f"{patient.name}-{name}", PhantomClip((recording,), order), targets={"order": number})
+        _make_case(patient, f"{patient.name}-{name}", Film((recording,), order), targets={"order": number})
         for number, (name, order) in enumerate(zip(ORDERS, orders, strict=True))
     ]
 
@@ -199,7 +199,7 @@ def _make_ejection_fraction_cases(patient: _Patient) -> list[Case]:
     heart = recording.heart
     targets = {"ejection_fraction": recording.ejection_fraction}
     metadata = {"edv_ml": f"{heart.edv_ml:.1f}", "esv_ml": f"{heart.esv_ml:.1f}"}
-    return [_make_case(patient, patient.name, PhantomClip((recording,)), targets=targets, metadata=metadata)]
+    return [_make_case(patient, patient.name, Film((recording,)), targets=targets, metadata=metadata)]
 
 
 def _make_study_cases(patient: _Patient) -> list[Case]:
@@ -223,7 +223,7 @@ def _make_study_cases(patient: _Patient) -> list[Case]:
         case = _make_case(
             patient,
             f"{patient.name}-{number}",
-            PhantomClip((recording,)),
+            Film((recording,)),
             study_id=patient.name,
             targets={"ejection_fraction": patient.ejection_fraction},
             metadata={"shows": "noise" if is_missed else "heart"},
@@ -305,7 +305,7 @@ def _make_anomaly_case(
     return _make_case(
         patient,
         patient.name,
-        PhantomClip((recording,)),
+        Film((recording,)),
         stratum=kind,
         targets={output: int(is_abnormal.any())},
         frame_targets={output: tuple(is_abnormal.astype(float).tolist())},
@@ -317,7 +317,7 @@ def _make_phase_cases(patient: _Patient) -> list[Case]:
     recording = patient.simulate_recording(patient.regular_rhythm, opening=_PARTIAL_VALVE_OPENING)
     diastole = ~patient.regular_rhythm.systole(patient.times_s)
     phases = {"phase": tuple(diastole.astype(float).tolist())}
-    return [_make_case(patient, patient.name, PhantomClip((recording,)), frame_targets=phases)]
+    return [_make_case(patient, patient.name, Film((recording,)), frame_targets=phases)]
 
 
 def _make_progression_cases(patient: _Patient) -> list[Case]:
@@ -347,7 +347,7 @@ def _make_progression_cases(patient: _Patient) -> list[Case]:
     case = _make_case(
         patient,
         patient.name,
-        PhantomClip(recordings),
+        Film(recordings),
         visit_time=f"{next_s:.0f}",
         times_s=tuple((visit_times_s[:-1, None] + patient.times_s).ravel().tolist()),
         targets={"next_ejection_fraction": float(true_fractions[-1])},

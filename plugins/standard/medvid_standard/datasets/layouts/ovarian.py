@@ -104,7 +104,7 @@ def index(root: Path | None, config: OvarianConfig) -> Index:
 
 
 def _infer_classes_of_new_data(config: OvarianConfig, files: Mapping[str, _CaseFiles]) -> OvarianConfig:
-    """When a trained model is applied, replace the default classes with the model's, or else with those of the files."""
+    """When a trained model is applied, replace the default classes with the model's, or else with the files' own."""
     class_names = {kind for case_files in files.values() for kind in case_files.kinds} - {_INDEX_MASK}
     trained_model = NewData.get_current()
     has_default_classes = config.classes == OvarianConfig.classes

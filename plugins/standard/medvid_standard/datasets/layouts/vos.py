@@ -154,7 +154,8 @@ def read_splits(folder: Path, cases: Sequence[str], case_folder: Path) -> dict[s
                 )
             if splits.setdefault(case_name, split) != split:
                 raise DataError(
-                    f"{path} names the case {case_name!r}, which is also in {splits[case_name]}.txt. Remove it from one."
+                    f"{path} names the case {case_name!r}, which is also in {splits[case_name]}.txt. "
+                    "Remove it from one."
                 )
     return splits
 
