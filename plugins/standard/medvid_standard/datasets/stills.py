@@ -38,12 +38,12 @@ from medvid_standard.datasets.name_words import Words, split_words
 
 STILLS_NOTE = Remark(
     "note",
-    "the images are read as separate stills; if they are frames of a video, set dataset.stills=false",
+    "the pictures are read as separate stills; if they are frames of a video, set dataset.stills=false",
     code="stills",
 )
 FRAMES_NOTE = Remark(
     "note",
-    "the images are read as frames of a video; if they are separate stills, set dataset.stills=true",
+    "the pictures are read as frames of a video; if they are separate stills, set dataset.stills=true",
     code="frames",
 )
 DECISION_CODES = (STILLS_NOTE.code, FRAMES_NOTE.code, GUESSED_FRAMES.code)
