@@ -38,8 +38,10 @@ def may_be_percent(points: Collection[Point], size: Size, is_only_video: bool = 
 def explain_outside_points(points: Collection[Point], size: Size) -> str:
     """Return a sentence with the likely reason why some of these points lie outside the image."""
     if all(is_inside((y, x), size) for x, y in points):
-        return "All would fit with x and y swapped: "
+        return (
+            "All would fit with x and y swapped: "
             "x runs right and y down, in the video as a player displays it, after any rotation."
+        )
     if all(0 <= value <= 100 for point in points for value in point):
         return "Give pixels of this video, not percent, nor pixels of a larger copy."
     return "Give pixels of this video, not those of a copy that is resized or cropped."
