@@ -96,7 +96,7 @@ def find_loose(path: Path, stills: bool | None = None, chosen: Sequence[Path] = 
     Args:
         path: a file, a folder or a wildcard pattern.
         stills: whether the images of a folder are unrelated, rather than the frames of a video. None infers it.
-        chosen: see `list_videos_at`.
+        chosen: files, folders or patterns below ``path``; if there are any, only these are listed.
     """
     divide = functools.partial(divide_stills, root=_find_base(path), stills=stills)
     if chosen:
