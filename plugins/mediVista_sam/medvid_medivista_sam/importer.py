@@ -1,14 +1,25 @@
 """Checkpoint conversion for SAM (in the layouts of Meta, timm and transformers) and both versions of MediViSTA-SAM.
 
-Our parameters use Meta's and timm's names; other layouts are renamed with regular expressions. Position embeddings of
-another grid size are interpolated, as SAM itself does for other frame sizes. Loading is strict: every key of a file is
-either loaded or dropped with a stated reason, and otherwise the file is rejected.
+The model's parameters use Meta's and timm's names. The keys of other layouts are renamed with regular expressions:
+
+    vision_encoder.layers.0.layer_norm1.weight   (transformers)    ->  image_encoder.blocks.0.norm1.weight
+    image_encoder.blocks.0.mlp.lin1.weight       (Meta)            ->  image_encoder.blocks.0.mlp.fc1.weight
+    mask_decoder.up0.conv.0.weight               (first version)   ->  mask_decoder.up_path.levels.0.merge.0.weight
+
+Each ``import_*`` function describes its kind of file with a `CheckpointFormat`, and `_load_state` does the loading.
+Loading is strict: every key of a file is either loaded or dropped with a stated reason, and otherwise the file is
+rejected. Position embeddings of another grid size are interpolated, as SAM itself does for other frame sizes.
+
+The first version is MediViSTA-SAM (arXiv 2309.13539), and the second is MediViSTA (IEEE JBHI 2025). The setting
+``model.wiring`` selects the architecture: ``released`` and ``paper`` are the first version, ``fusion`` is the second,
+and ``sam`` is an unmodified SAM with added layers.
 """
 
 import fnmatch
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
+from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -23,78 +34,50 @@ from medvid_medivista_sam.network.model import MediViSTA
 
 ENCODER_PREFIX = "image_encoder."
 
+_PATCH_WEIGHT_KEY = "image_encoder.patch_embed.proj.weight"
+_PATCH_BIAS_KEY = "image_encoder.patch_embed.proj.bias"
+
 Shape = tuple[int, ...]
 RenameRule = tuple[str, str | Callable[[re.Match[str]], str]]
+"""The pattern and the replacement of `re.sub`."""
+DropReasons = Mapping[str, str]
+"""Glob patterns of checkpoint keys, each with the reason for dropping them, which the import report prints."""
 
-_MLP_RULE: RenameRule = (r"^(image_encoder\.blocks\.\d+\.mlp)\.lin", r"\1.fc")
 
-SAM_MASK_HEAD_KEYS: Mapping[str, str] = {
-    "mask_decoder.mask_tokens.*": "belongs to SAM's own masks, which are not the classes here",
-    "mask_decoder.output_hypernetworks_mlps.*": "belongs to SAM's own masks, which are not the classes here",
-}
-"""Keys of SAM that are never loaded, although the model has some with the same names."""
+@dataclass(frozen=True, kw_only=True)
+class CheckpointFormat:
+    """How the keys of one kind of checkpoint file correspond to those of the model.
 
-IOU_HEAD_KEYS: Mapping[str, str] = {
-    "mask_decoder.iou_prediction_head.*": "estimates the quality of a mask, which nothing reads",
-}
+    Attributes:
+        name: the format's name in reports and error messages.
+        hint: advice for the error message if a file does not match the model.
+        rename_rules: translate the file's keys into the model's.
+        always_dropped: keys of the file that are never loaded.
+        dropped_if_unmatched: keys of the file that are dropped only if the model has no such key.
+        not_in_file: glob patterns of the model's keys that such files lack. They keep their initial values.
+    """
 
-WIRING_DEPENDENT_KEYS: Mapping[str, str] = {
-    "image_encoder.blocks.*.attn.rel_pos_?": "the blocks have no relative positions",
-    "image_encoder.head.*": "timm's classifier",
-    "image_encoder.pos_embed": "the encoder has sinusoidal positions instead",
-    "image_encoder.patch_embed.*": "the encoder has a convolutional stem instead",
-    "image_encoder.neck.*": "the encoder ends in a convolution of its own",
-    "mask_decoder.output_upscaling.*": "the way up to pixels is another",
-}
-"""Keys of SAM that may have no counterpart in the model, depending on its wiring, with the reason."""
+    name: str
+    hint: str
+    rename_rules: Sequence[RenameRule]
+    always_dropped: DropReasons
+    dropped_if_unmatched: DropReasons
+    not_in_file: Sequence[str]
 
-MULTIMASK_KEYS: Mapping[str, str] = {
-    "mask_decoder.output_hypernetworks_mlps.[123].*": "gives SAM's three alternatives to its single mask",
-}
-"""The only keys of `SAM_MASK_HEAD_KEYS` that ``wiring=sam`` drops: the heads of SAM's multi-mask output."""
 
-ADDED_TO_SAM = (
-    "image_encoder.factors.*",
-    "image_encoder.blocks.*.temporal.*",
-    "image_encoder.blocks.*.cores.*",
-    "pixel_branch.*",
-    "detail.*",
-    "temporal_stage.*",
-    "mask_decoder.class_*",
-    "mask_decoder.refine.*",
-)
-"""Entries of ``wiring=sam`` that a SAM file does not contain."""
+class ResizedTensor(NamedTuple):
+    """A tensor whose shape in the file differs from its shape in the model."""
 
-WIRING_WARNINGS: Mapping[str, str] = {
-    "paper": (
-        "drops SAM's neck and mask head and, unless model.mlp_residual is set, a skip connection of every block: "
-        "without model.start=quick, next to nothing of the image gets through, and prompts must be learned anew"
-    ),
-    "released": (
-        "keeps only the last block of SAM's encoder, which it feeds from a new stem, and drops SAM's mask head: "
-        "SAM's features are lost, and prompts must be learned anew"
-    ),
-    "fusion": "keeps SAM's encoder but drops its mask head: prompts must be learned anew",
-}
-"""For each published wiring, which of SAM's pretrained abilities are lost."""
+    key: str
+    file_shape: Shape
+    model_shape: Shape
 
-UNUSED_BLOCK_REASON = "the published code, and so model.wiring=released, keeps the last block's result alone"
 
-NOT_IN_SAM = (
-    "image_encoder.stem.*",
-    "image_encoder.out_conv.*",
-    "image_encoder.branch.*",
-    "image_encoder.factors.*",
-    "image_encoder.blocks.*.temporal*",
-    "image_encoder.blocks.*.cross*",
-    "image_encoder.blocks.*.adapter*",
-    "image_encoder.blocks.*.cores*",
-    "mask_decoder.up_path.*",
-    "mask_decoder.mask_tokens.*",
-    "mask_decoder.output_hypernetworks_mlps.*",
-    "mask_decoder.output_upscaling.[4679].*",  # SAM's has two stages, ours four
-)
-"""Entries of the model that a SAM file does not contain."""
+class EncoderSize(NamedTuple):
+    """The number of transformer blocks of an image encoder, and their channels."""
+
+    depth: int
+    width: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,7 +89,7 @@ class SamReport(ImportReport):
         caveat: a warning if the model's wiring does not keep SAM intact.
     """
 
-    resized: tuple[tuple[str, Shape, Shape], ...] = ()
+    resized: tuple[ResizedTensor, ...] = ()
     caveat: str = ""
 
     def text(self) -> str:
@@ -121,6 +104,81 @@ class SamReport(ImportReport):
         return "\n".join(lines)
 
 
+# Rules that several formats share.
+
+_MLP_RULE: RenameRule = (r"^(image_encoder\.blocks\.\d+\.mlp)\.lin", r"\1.fc")
+
+IOU_HEAD_KEYS: DropReasons = {
+    "mask_decoder.iou_prediction_head.*": "the model does not use SAM's predicted mask quality",
+}
+
+UNUSED_BLOCK_REASON = "model.wiring=released uses only the last encoder block, as the published code does"
+
+# Checkpoints of SAM itself, loaded into wiring=sam.
+
+MULTIMASK_KEYS: DropReasons = {
+    "mask_decoder.output_hypernetworks_mlps.[123].*": "the model does not use SAM's three alternative masks",
+}
+
+INTACT_WIRING_ADDED_KEYS = (
+    "image_encoder.factors.*",
+    "image_encoder.blocks.*.temporal.*",
+    "image_encoder.blocks.*.cores.*",
+    "pixel_branch.*",
+    "detail.*",
+    "temporal_stage.*",
+    "mask_decoder.class_*",
+    "mask_decoder.refine.*",
+)
+
+# Checkpoints of SAM itself, loaded into a published wiring (released, paper or fusion), which replaces parts of SAM.
+
+_MASK_HEAD_REASON = "the model predicts one mask per class instead of SAM's masks"
+SAM_MASK_HEAD_KEYS: DropReasons = {
+    "mask_decoder.mask_tokens.*": _MASK_HEAD_REASON,
+    "mask_decoder.output_hypernetworks_mlps.*": _MASK_HEAD_REASON,
+}
+"""These are never loaded, although the model has keys of the same names."""
+
+WIRING_DEPENDENT_KEYS: DropReasons = {
+    "image_encoder.blocks.*.attn.rel_pos_?": "the blocks have no relative positions",
+    "image_encoder.head.*": "timm's classifier",
+    "image_encoder.pos_embed": "the encoder has sinusoidal positions instead",
+    "image_encoder.patch_embed.*": "the encoder has a convolutional stem instead",
+    "image_encoder.neck.*": "the encoder ends in a convolution of its own",
+    "mask_decoder.output_upscaling.*": "the decoder has different upsampling layers",
+}
+"""Layers of SAM that the model may lack, depending on its wiring."""
+
+PUBLISHED_WIRING_ADDED_KEYS = (
+    "image_encoder.stem.*",
+    "image_encoder.out_conv.*",
+    "image_encoder.branch.*",
+    "image_encoder.factors.*",
+    "image_encoder.blocks.*.temporal*",
+    "image_encoder.blocks.*.cross*",
+    "image_encoder.blocks.*.adapter*",
+    "image_encoder.blocks.*.cores*",
+    "mask_decoder.up_path.*",
+    "mask_decoder.mask_tokens.*",
+    "mask_decoder.output_hypernetworks_mlps.*",
+    "mask_decoder.output_upscaling.[4679].*",  # SAM upsamples in two steps, the model in four
+)
+
+WIRING_WARNINGS: Mapping[str, str] = {
+    "paper": (
+        "drops SAM's neck and mask head and, unless model.mlp_residual is set, a skip connection of every block: "
+        "without model.start=quick, almost no image signal reaches the decoder, and prompts must be learned anew"
+    ),
+    "released": (
+        "keeps only the last block of SAM's encoder, which it feeds from a new stem, and drops SAM's mask head: "
+        "SAM's features are lost, and prompts must be learned anew"
+    ),
+    "fusion": "keeps SAM's encoder but drops its mask head: prompts must be learned anew",
+}
+"""For each published wiring, what is lost of SAM's pretraining."""
+
+
 def import_meta(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
     """Load SAM from Meta's files (``sam_vit_b_01ec64.pth``, and those of vit_l and vit_h).
 
@@ -131,7 +189,7 @@ def import_meta(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
             is unchanged.
     """
     hint = "Is it a file of SAM as Meta publishes it? model.variant must name its size."
-    return _load_sam(state, model, "Meta SAM", [_MLP_RULE], hint)
+    return _load_sam(state, model, name="Meta SAM", hint=hint, rename_rules=[_MLP_RULE])
 
 
 def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
@@ -144,9 +202,8 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
     """
     hint = "Is it timm's samvit_base_patch16, samvit_large_patch16 or samvit_huge_patch16? model.variant must fit."
     prefixed_state = {ENCODER_PREFIX + key: value for key, value in state.items()}
-    return _load_sam(
-        prefixed_state, model, "timm SAM", [], hint, missing_modules=("prompt_encoder.*", "mask_decoder.*")
-    )
+    missing_modules = ("prompt_encoder.*", "mask_decoder.*")
+    return _load_sam(prefixed_state, model, name="timm SAM", hint=hint, missing_modules=missing_modules)
 
 
 TRANSFORMERS_RULES: Sequence[RenameRule] = (
@@ -187,11 +244,31 @@ def import_hf(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
     """
     hint = "Is it the model.safetensors of transformers' SamModel? model.variant must name its size."
     renamed_state = {rename_key(key, TRANSFORMERS_RULES): value for key, value in state.items()}
-    return _load_sam(renamed_state, model, "transformers SAM", [], hint)
+    return _load_sam(renamed_state, model, name="transformers SAM", hint=hint)
 
 
-_UP = r"^mask_decoder\.up(\d)\."
-_LEVEL = r"mask_decoder.up_path.levels.\1."
+# Checkpoints of MediViSTA's own two versions.
+
+_MEDIVISTA_HINT = (
+    "The output must have as many classes as the file has mask_tokens, and model.variant must match the file's size."
+)
+
+_FILE_UP_LEVEL = r"^mask_decoder\.up(\d)\."
+_MODEL_UP_LEVEL = r"mask_decoder.up_path.levels.\1."
+
+
+def _shift_layer_index(module_name: str) -> Callable[[re.Match[str]], str]:
+    """Return a replacement that names a layer of an attention module, and lowers the layer's index by one.
+
+    The original's ``nn.Sequential`` begins with a pooling or resizing layer, which ours does not contain.
+    """
+
+    def make_key(match: re.Match[str]) -> str:
+        level, layer_index = match.groups()
+        return f"mask_decoder.up_path.levels.{level}.attention.{module_name}.{int(layer_index) - 1}."
+
+    return make_key
+
 
 FIRST_VERSION_RULES: Sequence[RenameRule] = (
     _MLP_RULE,
@@ -200,31 +277,27 @@ FIRST_VERSION_RULES: Sequence[RenameRule] = (
     (r"^(image_encoder\.blocks\.\d+)\.temporal_norm1\.", r"\1.temporal_norm."),
     (r"^(image_encoder\.blocks\.\d+)\.cross_frame_attention\.", r"\1.cross_attn."),
     (r"^(image_encoder\.blocks\.\d+)\.MLP_Adapter\.D_fc", r"\1.adapter.fc"),
-    (_UP + r"MHCA\.(query|key|value)\.weight$", _LEVEL + r"attention.\2"),
-    (_UP + r"MHCA\.Yconv\.", _LEVEL + "attention.deep_in."),
-    (_UP + r"MHCA\.conv\.", _LEVEL + "attention.gate."),
-    # Upstream, these follow a pooling or resizing layer in a Sequential, so our indices are lower by one.
-    (_UP + r"MHCA\.Sconv\.(\d)\.", lambda m: f"mask_decoder.up_path.levels.{m[1]}.attention.fine_in.{int(m[2]) - 1}."),
-    (
-        _UP + r"MHCA\.Yconv2\.(\d)\.",
-        lambda m: f"mask_decoder.up_path.levels.{m[1]}.attention.deep_out.{int(m[2]) - 1}.",
-    ),
-    (_UP + r"conv\.", _LEVEL + "merge."),
+    (_FILE_UP_LEVEL + r"MHCA\.(query|key|value)\.weight$", _MODEL_UP_LEVEL + r"attention.\2"),
+    (_FILE_UP_LEVEL + r"MHCA\.Yconv\.", _MODEL_UP_LEVEL + "attention.deep_in."),
+    (_FILE_UP_LEVEL + r"MHCA\.conv\.", _MODEL_UP_LEVEL + "attention.gate."),
+    (_FILE_UP_LEVEL + r"MHCA\.Sconv\.(\d)\.", _shift_layer_index("fine_in")),
+    (_FILE_UP_LEVEL + r"MHCA\.Yconv2\.(\d)\.", _shift_layer_index("deep_out")),
+    (_FILE_UP_LEVEL + r"conv\.", _MODEL_UP_LEVEL + "merge."),
     (r"^mask_decoder\.ch_adjust\.", "mask_decoder.up_path.adjust."),
     (r"^mask_decoder\.ch_adjust1\.", "mask_decoder.up_path.final."),
 )
 
-FIRST_VERSION_UNUSED: Mapping[str, str] = {
+FIRST_VERSION_UNUSED: DropReasons = {
     "image_encoder.pos_embed": "never used by the published code",
     "image_encoder.patch_embed.*": "never used by the published code",
     "image_encoder.neck.*": "never used by the published code",
     "image_encoder.blocks.*.cross_frame_attention.*": "never used by the published code",
     "mask_decoder.up3.*": "never used by the published code",
-    "*.penc.inv_freq": "positions are computed",
+    "*.penc.inv_freq": "the model computes its position embeddings",
     "image_encoder.blocks.*.temporal_*": "model.temporal is off",
     "image_encoder.blocks.*.MLP_Adapter.*": "model.adapter is off",
-    "mask_decoder.up?.*": "model.up_path is another",
-    "mask_decoder.ch_adjust*": "model.up_path is another",
+    "mask_decoder.up?.*": "model.up_path selects different upsampling layers",
+    "mask_decoder.ch_adjust*": "model.up_path selects different upsampling layers",
 }
 
 
@@ -241,14 +314,18 @@ def import_v1(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
     config = _require_medivista(model).config
     if config.wiring not in ("released", "paper"):
         raise CheckpointError("Weights of the first version need model.wiring=released or model.wiring=paper.")
-    missing_patterns = ["image_encoder.blocks.*.cross_norm.*", "image_encoder.blocks.*.attn.rel_pos_?"]
+    not_in_file = ["image_encoder.blocks.*.cross_norm.*", "image_encoder.blocks.*.attn.rel_pos_?"]
     if config.up_path == "sam":
-        missing_patterns.append("mask_decoder.output_upscaling.*")
-    hint = "The output must have as many classes as the file (mask_tokens), and model.variant its size."
-    name = "MediViSTA-SAM, first version"
-    return _load_state(
-        state, model, name, FIRST_VERSION_RULES, IOU_HEAD_KEYS, FIRST_VERSION_UNUSED, missing_patterns, hint
+        not_in_file.append("mask_decoder.output_upscaling.*")
+    file_format = CheckpointFormat(
+        name="MediViSTA-SAM, first version",
+        hint=_MEDIVISTA_HINT,
+        rename_rules=FIRST_VERSION_RULES,
+        always_dropped=IOU_HEAD_KEYS,
+        dropped_if_unmatched=FIRST_VERSION_UNUSED,
+        not_in_file=not_in_file,
     )
+    return _load_state(state, model, file_format)
 
 
 SECOND_VERSION_RULES: Sequence[RenameRule] = (
@@ -264,9 +341,9 @@ SECOND_VERSION_RULES: Sequence[RenameRule] = (
     (r"^(image_encoder\.blocks\.\d+)\.Temporal_Adapter\.", r"\1.temporal."),
 )
 
-SECOND_VERSION_UNUSED: Mapping[str, str] = {
-    "image_encoder.blocks.*.Space_Adapter.*": "used in global blocks alone, with model.cross_branch",
-    "image_encoder.blocks.*.refine_Adapter.*": "used between global blocks alone, with model.cross_branch",
+SECOND_VERSION_UNUSED: DropReasons = {
+    "image_encoder.blocks.*.Space_Adapter.*": "used only in global blocks, with model.cross_branch",
+    "image_encoder.blocks.*.refine_Adapter.*": "used only between global blocks, with model.cross_branch",
     "image_encoder.blocks.*.Temporal_Adapter.*": "model.temporal is off",
     "image_encoder.Conv.*": "model.cross_branch is off",
     "image_encoder.msag.*": "model.cross_branch is off",
@@ -284,108 +361,129 @@ def import_v2(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
     """
     if _require_medivista(model).config.wiring != "fusion":
         raise CheckpointError("Weights of the second version need model.wiring=fusion.")
-    missing_patterns = ("image_encoder.branch.detail.*", "image_encoder.factors.*", "image_encoder.blocks.*.cores.*")
-    hint = "The output must have as many classes as the file (mask_tokens), and model.variant its size."
-    return _load_state(
-        state,
-        model,
-        "MediViSTA, second version",
-        SECOND_VERSION_RULES,
-        IOU_HEAD_KEYS,
-        SECOND_VERSION_UNUSED,
-        missing_patterns,
-        hint,
+    file_format = CheckpointFormat(
+        name="MediViSTA, second version",
+        hint=_MEDIVISTA_HINT,
+        rename_rules=SECOND_VERSION_RULES,
+        always_dropped=IOU_HEAD_KEYS,
+        dropped_if_unmatched=SECOND_VERSION_UNUSED,
+        not_in_file=("image_encoder.branch.detail.*", "image_encoder.factors.*", "image_encoder.blocks.*.cores.*"),
     )
+    return _load_state(state, model, file_format)
 
 
 def _load_sam(
     state: Mapping[str, Tensor],
     model: nn.Module,
-    source: str,
-    rules: Sequence[RenameRule],
+    *,
+    name: str,
     hint: str,
+    rename_rules: Sequence[RenameRule] = (),
     missing_modules: Sequence[str] = (),
 ) -> SamReport:
-    """Load a checkpoint of SAM itself, which may lack `missing_modules`; see `_load_state` for the rest."""
+    """Load a checkpoint of SAM itself, which may lack ``missing_modules``. `CheckpointFormat` explains the rest."""
     wiring = _require_medivista(model).config.wiring
-    dropped = MULTIMASK_KEYS if wiring == "sam" else SAM_MASK_HEAD_KEYS
-    missing_patterns = ADDED_TO_SAM if wiring == "sam" else NOT_IN_SAM
-    report = _load_state(
-        state,
-        model,
-        source,
-        rules,
-        {**dropped, **IOU_HEAD_KEYS},
-        WIRING_DEPENDENT_KEYS,
-        (*missing_patterns, *missing_modules),
-        hint,
+    keeps_sam_intact = wiring == "sam"
+    dropped_head_keys = MULTIMASK_KEYS if keeps_sam_intact else SAM_MASK_HEAD_KEYS
+    added_keys = INTACT_WIRING_ADDED_KEYS if keeps_sam_intact else PUBLISHED_WIRING_ADDED_KEYS
+    file_format = CheckpointFormat(
+        name=name,
+        hint=hint,
+        rename_rules=rename_rules,
+        always_dropped={**dropped_head_keys, **IOU_HEAD_KEYS},
+        dropped_if_unmatched=WIRING_DEPENDENT_KEYS,
+        not_in_file=(*added_keys, *missing_modules),
     )
-    if wiring == "sam":
+    report = _load_state(state, model, file_format)
+    if keeps_sam_intact:
         return report
-    return replace(
-        report, caveat=f"model.wiring={wiring} {WIRING_WARNINGS[wiring]}. model.wiring=sam keeps SAM intact."
-    )
+    warning = f"model.wiring={wiring} {WIRING_WARNINGS[wiring]}. model.wiring=sam keeps SAM intact."
+    return replace(report, caveat=warning)
 
 
-def _load_state(
-    state: Mapping[str, Tensor],
-    model: nn.Module,
-    source: str,
-    rules: Sequence[RenameRule],
-    dropped: Mapping[str, str],
-    dropped_if_unmatched: Mapping[str, str],
-    missing_patterns: Sequence[str],
-    hint: str,
-) -> SamReport:
-    """Rename, filter and resize the entries of a state dict, and load them strictly.
-
-    Args:
-        state: the file's state dict.
-        model: the model to load into.
-        source: readable name for the kind of file.
-        rules: translation of the file's names into the model's.
-        dropped: patterns of keys that are always dropped, with the reason.
-        dropped_if_unmatched: patterns of keys that are dropped only if the model has no such entry, with the reason.
-        missing_patterns: patterns of model entries that such files do not contain. They keep their initial values.
-        hint: advice for the error message if the file does not match the model.
-    """
+def _load_state(state: Mapping[str, Tensor], model: nn.Module, file_format: CheckpointFormat) -> SamReport:
+    """Filter, rename and resize the tensors of a state dict, and load them strictly."""
     medivista = _require_medivista(model)
-    _check_variant(state, medivista, source)
+    _check_variant(state, medivista, file_format.name)
     if medivista.config.wiring == "released":
-        last_block = medivista.image_encoder.shape.depth - 1
-        dropped = {**dropped, **{f"image_encoder.blocks.{index}.*": UNUSED_BLOCK_REASON for index in range(last_block)}}
-        rules = [*rules, (rf"^image_encoder\.blocks\.{last_block}\.", "image_encoder.blocks.0.")]
+        file_format = _keep_only_last_block(file_format, medivista.image_encoder.shape.depth)
+
     model_state = model.state_dict()
-    drop_reasons: dict[str, str] = {}
-    renamed_state: dict[str, Tensor] = {}
-    resized = []
-    for key, value in state.items():
-        reason = next((reason for pattern, reason in dropped.items() if fnmatch.fnmatchcase(key, pattern)), None)
-        if reason is not None:
-            drop_reasons[key] = reason
-            continue
-        name = rename_key(key, rules)
-        if name not in model_state:
-            name = key  # unmatched keys are reported under their name in the file
-        renamed_state[name] = value
-        if name in model_state and model_state[name].shape != value.shape:
-            renamed_state[name] = _resize_position_embedding(name, value, model_state[name].shape)
-            resized.append((name, tuple(value.shape), tuple(model_state[name].shape)))
-    weight_key = "image_encoder.patch_embed.proj.weight"
-    bias_key = "image_encoder.patch_embed.proj.bias"
-    model_is_grey = weight_key in model_state and model_state[weight_key].shape[1] == 1
-    if model_is_grey and weight_key in renamed_state and bias_key in renamed_state:
-        weight = renamed_state[weight_key]
-        if weight.shape[1] == 3:
-            renamed_state[weight_key], renamed_state[bias_key] = convert_patch_embedding_to_grey(
-                weight, renamed_state[bias_key]
-            )
+    reason_by_dropped_key = _find_dropped_keys(state, file_format.always_dropped)
+    kept_state = {key: tensor for key, tensor in state.items() if key not in reason_by_dropped_key}
+    renamed_state = _rename_to_model_keys(kept_state, file_format.rename_rules, model_state)
+    resized_state, resized = _resize_to_model(renamed_state, model_state)
     report = load_strictly(
-        model, renamed_state, source=source, dead=dropped_if_unmatched, fresh=missing_patterns, hint=hint
+        model,
+        _match_input_channels(resized_state, model_state),
+        source=file_format.name,
+        dead=file_format.dropped_if_unmatched,
+        fresh=file_format.not_in_file,
+        hint=file_format.hint,
     )
+
     report_fields = {field.name: getattr(report, field.name) for field in fields(report)}
-    report_fields["dropped"] = (*drop_reasons.items(), *report.dropped)
-    return SamReport(**report_fields, resized=tuple(resized))
+    report_fields["dropped"] = (*reason_by_dropped_key.items(), *report.dropped)
+    return SamReport(**report_fields, resized=resized)
+
+
+def _keep_only_last_block(file_format: CheckpointFormat, depth: int) -> CheckpointFormat:
+    """Adapt a format to ``wiring=released``, whose only encoder block corresponds to the file's last one."""
+    last_block = depth - 1
+    earlier_blocks = {f"image_encoder.blocks.{index}.*": UNUSED_BLOCK_REASON for index in range(last_block)}
+    last_to_first = (rf"^image_encoder\.blocks\.{last_block}\.", "image_encoder.blocks.0.")
+    return replace(
+        file_format,
+        always_dropped={**file_format.always_dropped, **earlier_blocks},
+        rename_rules=[*file_format.rename_rules, last_to_first],
+    )
+
+
+def _find_dropped_keys(state: Mapping[str, Tensor], drop_reasons: DropReasons) -> dict[str, str]:
+    """Return the keys that match a pattern, each with the reason of its first matching pattern."""
+    reason_by_key = {}
+    for key in state:
+        for pattern, reason in drop_reasons.items():
+            if fnmatch.fnmatchcase(key, pattern):
+                reason_by_key[key] = reason
+                break
+    return reason_by_key
+
+
+def _rename_to_model_keys(
+    state: Mapping[str, Tensor], rules: Sequence[RenameRule], model_state: Mapping[str, Tensor]
+) -> dict[str, Tensor]:
+    """Rename the keys that the model has. The others keep their name in the file, under which they are reported."""
+    renamed_state = {}
+    for file_key, tensor in state.items():
+        model_key = rename_key(file_key, rules)
+        renamed_state[model_key if model_key in model_state else file_key] = tensor
+    return renamed_state
+
+
+def _resize_to_model(
+    state: Mapping[str, Tensor], model_state: Mapping[str, Tensor]
+) -> tuple[dict[str, Tensor], tuple[ResizedTensor, ...]]:
+    """Return the state with its position embeddings resized, and all tensors whose shapes differed from the model's."""
+    resized_state = dict(state)
+    resized = []
+    for key, tensor in state.items():
+        if key in model_state and model_state[key].shape != tensor.shape:
+            model_shape = model_state[key].shape
+            resized_state[key] = _resize_position_embedding(key, tensor, model_shape)
+            resized.append(ResizedTensor(key, tuple(tensor.shape), tuple(model_shape)))
+    return resized_state, tuple(resized)
+
+
+def _match_input_channels(state: dict[str, Tensor], model_state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the state with its RGB patch embedding converted to grey, if the model's patch embedding is grey."""
+    model_is_grey = _PATCH_WEIGHT_KEY in model_state and model_state[_PATCH_WEIGHT_KEY].shape[1] == 1
+    file_has_patch_embedding = _PATCH_WEIGHT_KEY in state and _PATCH_BIAS_KEY in state
+    needs_conversion = model_is_grey and file_has_patch_embedding and state[_PATCH_WEIGHT_KEY].shape[1] == 3
+    if not needs_conversion:
+        return state
+    weight, bias = convert_patch_embedding_to_grey(state[_PATCH_WEIGHT_KEY], state[_PATCH_BIAS_KEY])
+    return {**state, _PATCH_WEIGHT_KEY: weight, _PATCH_BIAS_KEY: bias}
 
 
 def convert_patch_embedding_to_grey(weight: Tensor, bias: Tensor) -> tuple[Tensor, Tensor]:
@@ -422,16 +520,20 @@ def _require_medivista(model: nn.Module) -> MediViSTA:
 
 def _check_variant(state: Mapping[str, Tensor], model: MediViSTA, source: str) -> None:
     """Reject a checkpoint of another encoder size with one clear message, rather than one error per key."""
-    block_indices = {int(m[1]) for key in state if (m := re.match(r"image_encoder\.blocks\.(\d+)\.", key))}
-    norm = state.get("image_encoder.blocks.0.norm1.weight")
-    if not block_indices or norm is None:
+    block_indices = {int(match[1]) for key in state if (match := re.match(r"image_encoder\.blocks\.(\d+)\.", key))}
+    norm_weight = state.get("image_encoder.blocks.0.norm1.weight")
+    if not block_indices or norm_weight is None:
         raise CheckpointError(f"The file holds no image encoder of the kind {source}: it has no block 0.")
-    file_size = (len(block_indices), len(norm))  # depth and width
-    model_size = (model.image_encoder.shape.depth, model.image_encoder.shape.dim)
-    if file_size != model_size:
-        names = {(variant.depth, variant.dim): name for name, variant in VARIANTS.items()}
-        remedy = f"Set model.variant={names[file_size]}." if file_size in names else "No model.variant is of that size."
-        raise CheckpointError(
-            f"The file ({source}) has {file_size[0]} blocks of width {file_size[1]}, "
-            f"the model {model_size[0]} of width {model_size[1]}. {remedy}"
-        )
+    file_size = EncoderSize(depth=len(block_indices), width=len(norm_weight))
+    model_size = EncoderSize(depth=model.image_encoder.shape.depth, width=model.image_encoder.shape.dim)
+    if file_size == model_size:
+        return
+    variant_by_size = {EncoderSize(variant.depth, variant.dim): name for name, variant in VARIANTS.items()}
+    if file_size in variant_by_size:
+        advice = f"Set model.variant={variant_by_size[file_size]}."
+    else:
+        advice = "No model.variant is of that size."
+    raise CheckpointError(
+        f"The file ({source}) has {file_size.depth} blocks of width {file_size.width}, "
+        f"the model {model_size.depth} of width {model_size.width}. {advice}"
+    )

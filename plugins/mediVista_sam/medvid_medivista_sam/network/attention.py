@@ -1,6 +1,7 @@
 """Temporal attention across the frames of a clip, and SAM's spatial attention within a frame.
 
 Shapes: B clips of T frames, M = B*T frames, an h x w grid of N tokens with D channels, and c channels per head.
+The "first version" is MediViSTA-SAM (arXiv 2309.13539), and the "second version" is MediViSTA (IEEE JBHI 2025).
 """
 
 from collections.abc import Callable
@@ -22,14 +23,20 @@ MAX_TOKENS_FOR_BIAS_MATRIX = 256
 _MAX_FRAME_DISTANCE = 6
 """`NearbyAttention` attends to at most this many frames on either side."""
 
+_NUM_NEARBY_HEADS = 4
+_MASKED_LOGIT = -1e4
+
+_KERNEL_DECAY_FRAMES = 3
+"""The distance over which the weights of `compute_temporal_kernel` fall by a factor of e."""
+
 
 class Clip(NamedTuple):
     """The layout of a flattened batch: how its M = B*T frames are grouped into clips.
 
     Attributes:
-        clips: B.
-        frames: T.
-        real: [B,T], False where a frame is padding; None: all are real.
+        num_clips: B.
+        num_frames: T.
+        is_real: [B,T], False where a frame is padding. None means that there is no padding.
     """
 
     clips: int
@@ -43,9 +50,9 @@ class Clip(NamedTuple):
     def find_previous_frames(self, device: torch.device) -> Tensor:
         """Return for each frame the index of the nearest earlier real frame [B,T], or its own if there is none."""
         frame_index = torch.arange(self.frames, device=device).expand(self.clips, -1)
-        real = frame_index if self.real is None else torch.where(self.real, frame_index, -1)
-        earlier = frame_index[:, None] < frame_index[..., None]  # [B,T,T]; not cummax, which ONNX lacks
-        latest = torch.where(earlier, real[:, None], -1).amax(2)
+        real_index = frame_index if self.real is None else torch.where(self.real, frame_index, -1)
+        is_earlier = frame_index[:, None] < frame_index[..., None]  # [B,T,T]; not cummax, which ONNX lacks
+        latest = torch.where(is_earlier, real_index[:, None], -1).amax(2)
         return torch.where(latest < 0, frame_index, latest)
 
 
@@ -94,15 +101,18 @@ class NearbyAttention(nn.Module):
     def forward(self, x: Tensor, clip: Clip) -> Tensor:
         """[B*T,1,D] -> [B*T,1,D]."""
         tokens = torch.unflatten(x[:, 0], 0, (clip.clips, clip.frames))
-        q, k, v = (split_heads(projection, 4) for projection in self.qkv(tokens).chunk(3, -1))
+        q, k, v = (split_heads(projection, _NUM_NEARBY_HEADS) for projection in self.qkv(tokens).chunk(3, -1))
         times = torch.arange(tokens.shape[1], device=tokens.device)
-        offsets = (times - times[:, None]).to(q.dtype)
+        offsets = (times - times[:, None]).to(q.dtype)  # [T,T]: the key's frame minus the query's
+        # One row per head: future, past, and both again with a bias that falls three times more slowly.
         distances = torch.stack([offsets, -offsets, offsets / 3, -offsets / 3])
         is_masked = (distances < 0) | (offsets.abs() > _MAX_FRAME_DISTANCE)
         if clip.real is not None:
             is_masked = is_masked | ~clip.real[:, None, None]
-        mixed = F.scaled_dot_product_attention(q, k, v, attn_mask=torch.where(is_masked, -1e4, -distances))
-        return cast(Tensor, self.proj(merge_heads(mixed) * F.silu(self.gate(tokens)))).flatten(0, 1)[:, None]
+        bias = torch.where(is_masked, _MASKED_LOGIT, -distances)
+        attended = merge_heads(F.scaled_dot_product_attention(q, k, v, attn_mask=bias))
+        output: Tensor = self.proj(attended * F.silu(self.gate(tokens)))
+        return output.flatten(0, 1)[:, None]
 
 
 class AttentionStage(TemporalStage, AliasedModule):
@@ -154,7 +164,7 @@ def compute_temporal_kernel(clip: Clip, like: Tensor, normalised: bool = True) -
     code.
     """
     frame_index = torch.arange(clip.frames, device=like.device, dtype=torch.float32)
-    weights = torch.exp(-(frame_index[:, None] - frame_index).abs() / 3)[None]
+    weights = torch.exp(-(frame_index[:, None] - frame_index).abs() / _KERNEL_DECAY_FRAMES)[None]
     is_visible = clip.compute_attention_mask()
     if is_visible is not None:
         weights = weights * is_visible[:, None]
@@ -163,7 +173,7 @@ def compute_temporal_kernel(clip: Clip, like: Tensor, normalised: bool = True) -
     return weights.to(like.dtype)
 
 
-class CrossAttention(nn.Module):
+class TokenCrossAttention(nn.Module):
     """Attention between two sets of tokens, with separate projections."""
 
     def __init__(self, dim: int, heads: int) -> None:
@@ -186,7 +196,7 @@ class CrossAttention(nn.Module):
         return cast(Tensor, self.proj(merge_heads(F.scaled_dot_product_attention(q, k, v, scale=scale))))
 
 
-class TemporalFusionAttention(CrossAttention):
+class TemporalFusionAttention(TokenCrossAttention):
     """Attention of a frame to keys and values mixed over time: k_t = sum_s w_ts k_s, and v_t likewise; one head.
 
     (Second version, IEEE JBHI 2025.) Its code multiplies the logits by the square root of 64, the width of SAM's heads,
@@ -213,7 +223,8 @@ class TemporalFusionAttention(CrossAttention):
         has_plain_layers = all(type(layer) is nn.Linear for layer in (self.q, self.k, self.v, self.proj))
         # Folding costs as much as projecting D tokens, so it only pays for more tokens than that. It is not used while
         # compiling, because a traced graph must not depend on the number of tokens.
-        if not has_plain_layers or torch.compiler.is_compiling() or x.shape[0] * x.shape[1] <= x.shape[2]:
+        can_fold = has_plain_layers and not torch.compiler.is_compiling() and x.shape[0] * x.shape[1] > x.shape[2]
+        if not can_fold:
             return self.attend(self.q(x), mix_over_time(self.k(x)), mix_over_time(self.v(x)), scale)
         return self._attend_with_folded_weights(x, mix_over_time(x), kernel.sum(-1), scale)
 
@@ -225,21 +236,24 @@ class TemporalFusionAttention(CrossAttention):
         With the mixed tokens c as ``context``, q . (Wk c) = (Wk^T q) . c, and Wv joins the projection that follows it.
         The mix multiplies the biases of keys and values by ``kernel_sums`` [B or 1,T], the sums of its weights.
         """
-        # the keys' bias cancels in the softmax, but distributed training waits for its gradient
-        q = F.linear(x, self.k.weight.T @ self.q.weight, self.q.bias @ self.k.weight + 0 * self.k.bias)
-        y = F.scaled_dot_product_attention(q[:, None], context[:, None], context[:, None], scale=scale)[:, 0]
-        y = torch.unflatten(
-            F.linear(y, self.proj.weight @ self.v.weight, self.proj.bias), 0, (-1, kernel_sums.shape[1])
-        )
-        return (y + kernel_sums.to(y.dtype)[..., None, None] * F.linear(self.v.bias, self.proj.weight)).flatten(0, 1)
+        query_key_weight = self.k.weight.T @ self.q.weight
+        # The keys' bias cancels in the softmax. It is added times 0 because distributed training awaits its gradient.
+        query_key_bias = self.q.bias @ self.k.weight + 0 * self.k.bias
+        q = F.linear(x, query_key_weight, query_key_bias)
+        attended = F.scaled_dot_product_attention(q[:, None], context[:, None], context[:, None], scale=scale)[:, 0]
+        output = F.linear(attended, self.proj.weight @ self.v.weight, self.proj.bias)
+        output = torch.unflatten(output, 0, (-1, kernel_sums.shape[1]))  # [B,T,N,D]
+        value_bias = kernel_sums.to(output.dtype)[..., None, None] * F.linear(self.v.bias, self.proj.weight)
+        return (output + value_bias).flatten(0, 1)
 
 
 class FrameAttention(Attention):  # type: ignore[misc]  # timm is not annotated for mypy
     """SAM's attention within a frame or window, timm's parameters; memory grows with the tokens, not their square.
 
-    Relative positions add q_i . (R^h_ij + R^w_ij) to the logits (Li et al., MViTv2, CVPR 2022). The first term depends
-    on key j through its row alone, the second through its column, so that both are inner products themselves: of
-    q_i R^h over all rows with a one-hot code of j's row. Appended to queries and keys they need no matrix of logits.
+    SAM adds decomposed relative positions to the logits (Li et al., MViTv2, CVPR 2022): one term that depends on the
+    key's row, and one that depends on its column. Each query computes these terms for all h rows and w columns. The
+    bias for a key is then the dot product of those h+w terms with a one-hot code of the key's row and column. So the
+    terms can be appended to the queries and the codes to the keys, and fused attention needs no N x N bias matrix.
     """
 
     def forward(self, x: Tensor, qv_delta: QueryValueDelta | None = None, window: int = 0) -> Tensor:
@@ -260,12 +274,12 @@ class FrameAttention(Attention):  # type: ignore[misc]  # timm is not annotated 
         if not window or height == width == window:
             return cast(Tensor, self.proj(self._attend(q, k, v)))
         if height % window or width % window:
-            padding_qkv = self.qkv(x.new_zeros(1, x.shape[3])).chunk(3, -1)
-            k = _pad_to_windows(k, padding_qkv[1], window)
-            v = _pad_to_windows(v, padding_qkv[2], window)
+            padding_q, padding_k, padding_v = self.qkv(x.new_zeros(1, x.shape[3])).chunk(3, -1)
+            k = _pad_to_windows(k, padding_k, window)
+            v = _pad_to_windows(v, padding_v, window)
             if max(height, width) <= window:  # in a single window, the padding needs no queries
                 return cast(Tensor, self.proj(self._attend(q, k, v)))
-            q = _pad_to_windows(q, padding_qkv[0], window)
+            q = _pad_to_windows(q, padding_q, window)
         y = self._attend(*(window_partition(projection, window)[0] for projection in (q, k, v)))
         return cast(Tensor, self.proj(window_unpartition(y, window, (height, width), q.shape[1:3])))
 
@@ -277,18 +291,15 @@ class FrameAttention(Attention):  # type: ignore[misc]  # timm is not annotated 
         if not self.use_rel_pos:
             return torch.unflatten(merge_heads(F.scaled_dot_product_attention(q, k, v)), 1, query_grid)
         grid_queries = torch.unflatten(q, 2, query_grid)
-        rows = torch.einsum(
-            "mnhwc,hrc->mnhwr", grid_queries, self._gather_relative_positions(height, self.rel_pos_h)[: query_grid[0]]
-        )
-        columns = torch.einsum(
-            "mnhwc,wsc->mnhws", grid_queries, self._gather_relative_positions(width, self.rel_pos_w)[: query_grid[1]]
-        )
-        position_terms = torch.cat([rows, columns], -1).flatten(2, 3)
+        row_embeddings = self._gather_relative_positions(height, self.rel_pos_h)[: query_grid[0]]
+        row_terms = torch.einsum("mnhwc,hrc->mnhwr", grid_queries, row_embeddings)
+        column_embeddings = self._gather_relative_positions(width, self.rel_pos_w)[: query_grid[1]]
+        column_terms = torch.einsum("mnhwc,wsc->mnhws", grid_queries, column_embeddings)
+        position_terms = torch.cat([row_terms, column_terms], -1).flatten(2, 3)  # [M,heads,N,h+w]
         one_hot_positions = self._encode_rows_and_columns(height, width, k)
         if height * width <= MAX_TOKENS_FOR_BIAS_MATRIX and not position_terms.requires_grad:
-            y = F.scaled_dot_product_attention(
-                q, k, v, position_terms @ one_hot_positions.T
-            )  # faster than broadcasting short rows
+            bias = position_terms @ one_hot_positions.T  # faster than broadcasting short rows
+            y = F.scaled_dot_product_attention(q, k, v, attn_mask=bias)
             return torch.unflatten(merge_heads(y), 1, query_grid)
         q = torch.cat([q * self.scale, position_terms], -1)
         k = torch.cat([k, one_hot_positions.expand(*k.shape[:2], -1, -1)], -1)

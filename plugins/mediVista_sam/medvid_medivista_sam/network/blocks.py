@@ -44,11 +44,14 @@ class SamBlock(nn.Module):
 class SpatioTemporalBlock(SamBlock, AliasedModule):
     """The first version's block: temporal attention, spatial attention, then an MLP with a parallel adapter.
 
-    ``x += temporal(x)``; ``x += attention(norm1(x))``; out = ``mlp(norm2(x)) + 0.5 adapter(x)``, where the adapter's
-    input is not normalised. The last step has no skip connection, neither in the paper's figure nor in its code.
+    The block computes::
 
-    ``temporal`` is a layer norm, temporal attention and a linear layer; in the figure, another norm and cross-frame
-    attention follow.
+        x = x + attend_across_frames(x)
+        x = x + attn(norm1(x))
+        output = mlp(norm2(x)) + 0.5 * adapter(x)
+
+    The last step has no skip connection, neither in the paper's figure nor in its code; ``model.mlp_residual`` adds
+    one. The first version is MediViSTA-SAM (arXiv 2309.13539). M frames have N = h*w tokens of D channels each.
 
     Args:
         config: the block's sizes, and which optional layers it has.

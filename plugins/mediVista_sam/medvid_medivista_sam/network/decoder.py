@@ -1,4 +1,7 @@
-"""SAM's mask decoder (Kirillov et al., ICCV 2023) with one token for each class, under Meta's parameter names."""
+"""SAM's mask decoder (Kirillov et al., ICCV 2023) with one token for each class, under Meta's parameter names.
+
+Shapes: M frames, K classes, D channels, and an h x w grid of image tokens.
+"""
 
 from collections import OrderedDict
 from typing import cast
@@ -65,9 +68,8 @@ class TwoWayLayer(nn.Module):
             tokens_with_positions = tokens + token_positions
             tokens = tokens + self.self_attn(tokens_with_positions, tokens_with_positions, tokens, key_mask)
         tokens = self.norm1(tokens)
-        tokens = self.norm2(
-            tokens + self.cross_attn_token_to_image(tokens + token_positions, image + image_positions, image)
-        )
+        token_update = self.cross_attn_token_to_image(tokens + token_positions, image + image_positions, image)
+        tokens = self.norm2(tokens + token_update)
         tokens = self.norm3(tokens + self.mlp(tokens))
         image_update = self.cross_attn_image_to_token(
             image + image_positions, tokens + token_positions, tokens, key_mask
@@ -80,7 +82,7 @@ class TwoWayTransformer(nn.Module):
 
     def __init__(self, dim: int, mlp_dim: int, heads: int) -> None:
         super().__init__()
-        self.layers = nn.ModuleList(TwoWayLayer(dim, heads, mlp_dim, index == 0) for index in range(DEPTH))
+        self.layers = nn.ModuleList(TwoWayLayer(dim, heads, mlp_dim, is_first=index == 0) for index in range(DEPTH))
         self.final_attn_token_to_image = TokenAttention(dim, heads, reduction=2)
         self.norm_final_attn = nn.LayerNorm(dim)
 
@@ -88,11 +90,11 @@ class TwoWayTransformer(nn.Module):
         self, tokens: Tensor, image: Tensor, image_positions: Tensor, key_mask: Tensor | None = None
     ) -> tuple[Tensor, Tensor]:
         """Tokens [M,N,D], image and its positions [M or 1,L,D] -> tokens and image."""
-        y = tokens
+        token_positions = tokens  # as in SAM, the input tokens also serve as their own position embeddings
         for layer in self.layers:
-            y, image = layer(y, image, tokens, image_positions, key_mask)
-        y = y + self.final_attn_token_to_image(y + tokens, image + image_positions, image)
-        return self.norm_final_attn(y), image
+            tokens, image = layer(tokens, image, token_positions, image_positions, key_mask)
+        tokens = tokens + self.final_attn_token_to_image(tokens + token_positions, image + image_positions, image)
+        return self.norm_final_attn(tokens), image
 
 
 class MaskDecoder(nn.Module):
@@ -149,10 +151,10 @@ class MaskDecoder(nn.Module):
         Returns:
             Tokens [M,1+K+n,D], the first of which is unused here; and the embedding [M,D,h,w].
         """
-        frames = image.shape[0]
+        num_frames = image.shape[0]
         grid = image.shape[2:]
         output_tokens = torch.cat([self.iou_token.weight, self.mask_tokens.weight]).to(sparse.dtype)
-        tokens = torch.cat([output_tokens.expand(frames, -1, -1), sparse.expand(frames, -1, -1)], 1)
+        tokens = torch.cat([output_tokens.expand(num_frames, -1, -1), sparse.expand(num_frames, -1, -1)], 1)
         image_tokens = (image + dense).flatten(2).transpose(1, 2)
         key_mask = None
         if use_sparse is not None:

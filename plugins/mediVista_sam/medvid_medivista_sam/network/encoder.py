@@ -10,9 +10,9 @@ from torch import Tensor, nn
 from medvid_medivista_sam.config import PATCH_SIZE, MediViSTAConfig, Variant
 from medvid_medivista_sam.network.attention import Clip
 from medvid_medivista_sam.network.blocks import SpatioTemporalBlock
-from medvid_medivista_sam.network.fusion import Factors, FusionBlock, WaveletBranch
+from medvid_medivista_sam.network.fusion import FusionBlock, SharedFactors, WaveletBranch
 from medvid_medivista_sam.network.layers import compute_sinusoidal_positions, conv_relu, resize_positions, run_module
-from medvid_medivista_sam.network.stem import Skips, Stem
+from medvid_medivista_sam.network.stem import Skips, UNetStem
 from medvid_standard.layers import send_constant
 
 EMBEDDING_DIM = 256
@@ -48,7 +48,7 @@ class VideoEncoder(nn.Module):
         super().__init__()
         shape = self.shape = config.shape
         self.sam_positions = config.sam_positions
-        self.stem = Stem(shape.dim)
+        self.stem = UNetStem(shape.dim)
         if self.sam_positions:
             grid = config.position_grid_size
             self.patch_embed = make_patch_embedding(1, shape.dim, grid, PATCH_SIZE)
@@ -102,7 +102,7 @@ class SamEncoder(nn.Module):
         self.patch_embed = make_patch_embedding(3, shape.dim, grid, patch)
         self.pos_embed = nn.Parameter(torch.zeros(1, grid, grid, shape.dim))
         self.branch = WaveletBranch(shape.dim) if cross_branch else None
-        self.factors = Factors(shape.dim, low_rank) if low_rank else None
+        self.factors = SharedFactors(shape.dim, low_rank) if low_rank else None
         make_block = partial(FusionBlock, shape.dim, shape.heads, temporal=temporal, rank=low_rank)
         self.blocks = nn.ModuleList()
         for index in range(shape.depth):

@@ -1,6 +1,9 @@
 """The second MediViSTA paper's (IEEE JBHI 2025) additions to SAM's encoder: wavelet branch, FacT, fusion block.
 
-Every addition is initialised to output zero, so that the untrained encoder equals SAM's.
+Every addition is initialised to output zero, so that the untrained encoder equals SAM's. FacT is a low-rank
+fine-tuning method like LoRA, in which all blocks share the two outer matrices.
+
+Shapes: M frames of H x W pixels, each with an h x w grid of N tokens with D channels.
 """
 
 import itertools
@@ -12,7 +15,7 @@ import torch.nn.functional as F
 from timm.layers import LayerNorm2d
 from torch import Tensor, nn
 
-from medvid_medivista_sam.network.attention import Clip, CrossAttention, TemporalFusionAttention
+from medvid_medivista_sam.network.attention import Clip, TemporalFusionAttention, TokenCrossAttention
 from medvid_medivista_sam.network.blocks import SamBlock
 from medvid_medivista_sam.network.layers import conv_norm, double_conv, run_module
 
@@ -35,7 +38,7 @@ def compute_wavelet_detail(frames: Tensor) -> Tensor:
     Each band is stretched to 0..1, then their sum, resized to the frame (bilinear). The published code swaps height and
     width in that last step.
     """
-    a, b, c, d = (frames[:, :, i::2, j::2] for i in (0, 1) for j in (0, 1))
+    a, b, c, d = (frames[:, :, i::2, j::2] for i in (0, 1) for j in (0, 1))  # each 2x2 block is [[a, b], [c, d]]
     bands = (a + b - c - d, a - b + c - d, a - b - c + d)
     total = torch.stack([normalise_min_max(band / 2) for band in bands]).sum(0)
     return normalise_min_max(F.interpolate(total, size=frames.shape[2:], mode="bilinear", align_corners=False))
@@ -79,16 +82,13 @@ class WaveletBranch(nn.Module):
     def __init__(self, dim: int) -> None:
         super().__init__()
         self.detail = DetailGate()
-        first = BRANCH_WIDTHS[0]
-        self.conv = double_conv(3, first)
-        self.gate = MultiScaleGate(first)
-        widths = (*BRANCH_WIDTHS, dim)
-        self.embed = nn.Sequential(
-            *(
-                nn.Sequential(nn.MaxPool2d(2), nn.Conv2d(a, b, 3, padding=1, bias=False), LayerNorm2d(b), nn.GELU())
-                for a, b in itertools.pairwise(widths)
-            )
-        )
+        first_width = BRANCH_WIDTHS[0]
+        self.conv = double_conv(3, first_width)
+        self.gate = MultiScaleGate(first_width)
+        self.embed = nn.Sequential()
+        for in_channels, out_channels in itertools.pairwise((*BRANCH_WIDTHS, dim)):
+            conv = nn.Conv2d(in_channels, out_channels, 3, padding=1, bias=False)
+            self.embed.append(nn.Sequential(nn.MaxPool2d(2), conv, LayerNorm2d(out_channels), nn.GELU()))
 
     def forward(self, image: Tensor, grey: Tensor, checkpointing: bool = False) -> Tensor:
         """[M,3,H,W] and [M,1,H,W] -> [M,H/16,W/16,D]."""
@@ -110,7 +110,7 @@ class CrossBranch(nn.Module):
 
     def __init__(self, dim: int, heads: int, refine: bool = True) -> None:
         super().__init__()
-        self.attention = CrossAttention(dim, heads)
+        self.attention = TokenCrossAttention(dim, heads)
         self.attention.zero_init_output()
         self.refine: nn.Sequential | None = None
         if refine:
@@ -124,7 +124,7 @@ class CrossBranch(nn.Module):
         return y, branch
 
 
-class Factors(nn.Module):
+class SharedFactors(nn.Module):
     """The factors U and V that all blocks' low-rank updates share (Jie and Deng, FacT, AAAI 2023). V starts at 0."""
 
     def __init__(self, dim: int, rank: int) -> None:
@@ -134,7 +134,7 @@ class Factors(nn.Module):
         nn.init.zeros_(self.v.weight)
 
 
-class Cores(nn.Module):
+class LowRankCores(nn.Module):
     """One block's FacT cores: queries and values are each updated by V S U x, with a separate core S."""
 
     def __init__(self, rank: int) -> None:
@@ -143,7 +143,7 @@ class Cores(nn.Module):
         self.v = nn.Linear(rank, rank, bias=False)
         self.dropout = nn.Dropout(DROPOUT)
 
-    def forward(self, x: Tensor, factors: Factors) -> tuple[Tensor, Tensor]:
+    def forward(self, x: Tensor, factors: SharedFactors) -> tuple[Tensor, Tensor]:
         """Tokens [M,N,D] -> changes of queries and values [M,N,D]."""
         inner = factors.u(x)
         return factors.v(self.dropout(self.q(inner))), factors.v(self.dropout(self.v(inner)))
@@ -152,9 +152,14 @@ class Cores(nn.Module):
 class FusionBlock(SamBlock):
     """SAM's block, with temporal-fusion attention before it, and in global blocks the convolutional branch inside it.
 
-    ``x += temporal(LN x)``; n = norm1(x), to which ``cross(n, branch)`` is added; ``x += attention(n)``;
-    ``x += mlp(norm2(x))``. The norm LN before temporal-fusion attention, without parameters, is our choice: the code
-    that calls this attention is not published.
+    The block computes::
+
+        x = x + temporal(layer_norm(x))
+        y = norm1(x)
+        x = x + attn(y + cross(y, branch))
+        x = x + mlp(norm2(x))
+
+    The first layer norm has no parameters. It is our choice: the code that calls the temporal attention is unpublished.
 
     Args:
         dim: channels D.
@@ -184,10 +189,10 @@ class FusionBlock(SamBlock):
         if self.temporal is not None:
             self.temporal.zero_init_output()
         self.cross = CrossBranch(dim, heads, refine) if cross else None
-        self.cores = Cores(rank) if rank else None
+        self.cores = LowRankCores(rank) if rank else None
 
     def forward(
-        self, x: Tensor, branch: Tensor | None, clip: Clip, factors: Factors | None
+        self, x: Tensor, branch: Tensor | None, clip: Clip, factors: SharedFactors | None
     ) -> tuple[Tensor, Tensor | None]:
         """Run the block.
 

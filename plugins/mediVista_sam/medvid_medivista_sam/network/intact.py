@@ -1,6 +1,16 @@
-"""``wiring=sam``: the unmodified pretrained SAM, plus added layers that have no effect until they are trained."""
+"""``wiring=sam``: the unmodified pretrained SAM, plus added layers that have no effect until they are trained.
 
-from collections.abc import Mapping
+A frame passes through SAM's encoder and mask decoder, and through these optional additions:
+
+- `Jitter` augments the frames and their cached encoder features together, in training.
+- `PixelBranch`, a small CNN, gives the decoder features that are finer than SAM's patches.
+- `DetailPath` corrects the logits at the frame's full resolution.
+- `AttentionStage` refines the logits over time.
+
+Shapes: B clips of T frames, M = B*T frames of H x W pixels, K classes, and D channels of the encoder's tokens.
+"""
+
+from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
 import torch
@@ -19,7 +29,7 @@ from medvid_medivista_sam.network.detail import DetailPath
 from medvid_medivista_sam.network.encoder import EMBEDDING_DIM, SamEncoder, normalise_for_sam
 from medvid_medivista_sam.network.jitter import Jitter
 from medvid_medivista_sam.network.layers import run_module
-from medvid_medivista_sam.network.model import Features, MediViSTA
+from medvid_medivista_sam.network.model import DecoderInputs, MediViSTA
 from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
 from medvid_medivista_sam.network.prompting import Prompt, find_box
 from medvid_medivista_sam.network.stem import Skips
@@ -50,13 +60,12 @@ class IntactDecoder(MaskDecoder):
     """
 
     def __init__(self, num_classes: int, mlp_dim: int, refine: bool) -> None:
-        super().__init__(
-            NUM_SAM_MASK_TOKENS, EMBEDDING_DIM, mlp_dim, make_transposed_convs(EMBEDDING_DIM, 2), UPSCALED_CHANNELS
-        )
-        del self.output_hypernetworks_mlps[1:]
-        for norm in self.transformer.layers.modules():
-            if isinstance(norm, nn.LayerNorm):
-                norm.eps = SAM_EPS  # as in transformers
+        upsampler = make_transposed_convs(EMBEDDING_DIM, num_steps=2)
+        super().__init__(NUM_SAM_MASK_TOKENS, EMBEDDING_DIM, mlp_dim, upsampler, UPSCALED_CHANNELS)
+        del self.output_hypernetworks_mlps[1:]  # only SAM's single-mask output is used
+        for module in self.transformer.layers.modules():
+            if isinstance(module, nn.LayerNorm):
+                module.eps = SAM_EPS  # as in transformers
         self.class_tokens = nn.Parameter(0.5 * torch.randn(num_classes, EMBEDDING_DIM))
         self.class_norm = nn.GroupNorm(1, UPSCALED_CHANNELS)
         self.class_weight = nn.Parameter(torch.zeros(num_classes, UPSCALED_CHANNELS, UPSCALED_CHANNELS))
@@ -65,18 +74,19 @@ class IntactDecoder(MaskDecoder):
             nn.ModuleList([Refinement(2 * UPSCALED_CHANNELS), Refinement(UPSCALED_CHANNELS)]) if refine else None
         )
 
-    def predict_classes(self, features: Features, image_positions: Tensor, dense: Tensor) -> Tensor:
+    def predict_classes(self, features: DecoderInputs, image_positions: Tensor, dense: Tensor) -> Tensor:
         """Logits [M,K,H/4,W/4] of all classes; the other arguments are those of `attend`."""
         class_queries = (self.mask_tokens.weight[0] + self.class_tokens)[None]
         tokens, image = self.attend(features.image, image_positions, class_queries, dense)
-        filters = self.output_hypernetworks_mlps[0](tokens[:, 1 + NUM_SAM_MASK_TOKENS :])
+        class_tokens = tokens[:, 1 + NUM_SAM_MASK_TOKENS :]  # after the IoU token and SAM's mask tokens
+        filters = self.output_hypernetworks_mlps[0](class_tokens)
         filters = torch.einsum("mkc,kcd->mkd", F.normalize(filters, dim=2), self.class_weight) + self.class_bias
         pixels = self.class_norm(self._upscale(image, features.skips))
         return torch.einsum("mkc,mchw->mkhw", CLASS_FILTER_GAIN * filters, pixels)
 
     def predict_mask(
         self,
-        features: Features,
+        features: DecoderInputs,
         image_positions: Tensor,
         sparse: Tensor,
         dense: Tensor,
@@ -84,7 +94,8 @@ class IntactDecoder(MaskDecoder):
     ) -> Tensor:
         """Logits [M,1,H/4,W/4] of SAM's single mask for a prompt."""
         tokens, image = self.attend(features.image, image_positions, sparse, dense, use_sparse)
-        filters = self.output_hypernetworks_mlps[0](tokens[:, 1:2])
+        single_mask_token = tokens[:, 1:2]  # after the IoU token
+        filters = self.output_hypernetworks_mlps[0](single_mask_token)
         return torch.einsum("mkc,mchw->mkhw", filters, self._upscale(image, features.skips))
 
     def _upscale(self, image: Tensor, skips: Skips | None) -> Tensor:
@@ -129,39 +140,51 @@ class IntactSam(MediViSTA):
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Segment clips, as `MediViSTA.forward`. If the batch has cached ``features``, the encoder is skipped."""
         video: Tensor = batch["video"]
-        frames, image, clip = self._embed_batch(batch)
+        frames, embedding, clip = self._embed_batch(batch)
         prompts = self._get_prompts(batch)
-        jitter = None
-        if self.training and self.config.jitter:
-            # Prompts are in the coordinates of the original frames, so prompted clips are not transformed.
-            is_jittered = [not clip_prompts for clip_prompts in prompts] or [True] * clip.clips
-            strength = self.config.jitter * send(is_jittered, video.device)
-            jitter = Jitter.sample(strength, clip.frames, video.shape[4] / video.shape[3])
+
+        # Augment the features rather than the encoder's input, so that they can come from the cache.
+        jitter = self._sample_jitter(video, prompts, clip)
+        if jitter is not None:
             frames = jitter.frames(frames)
-            image = jitter.features(image)
-        stage = None if any(prompts) else self.temporal_stage
-        if stage is not None:  # warp the features after the encoder, so that they can come from the cache
-            views = stage.choose_views(batch)
-            frames = views.bend(frames)
-            image = views.bend(image)
-        features = self._add_branch(frames, image, clip)
+            embedding = jitter.features(embedding)
+        temporal_stage = None if any(prompts) else self.temporal_stage
+        if temporal_stage is not None:  # it is trained on randomly warped frames
+            warp = temporal_stage.choose_views(batch)
+            frames = warp.bend(frames)
+            embedding = warp.bend(embedding)
+
+        features = self._add_branch(frames, embedding, clip)
         if self.config.checkpointing and torch.is_grad_enabled():
-            coarse = checkpoint(self._predict_classes, features, use_reentrant=False)
+            coarse_logits = checkpoint(self._predict_classes, features, use_reentrant=False)
         else:
-            coarse = self._predict_classes(features)
-        fine = resized(coarse, video) if jitter is None else jitter.invert(coarse, video.shape[3:])
-        if stage is not None:
-            fine = views.unbend(fine)
+            coarse_logits = self._predict_classes(features)
+
+        # Return to the size and the coordinates of the original frames.
+        logits = resized(coarse_logits, video) if jitter is None else jitter.invert(coarse_logits, video.shape[3:])
+        if temporal_stage is not None:
+            logits = warp.unbend(logits)
+
         if self.detail is not None:
-            fine = run_module(self.detail, self.config.checkpointing, video.flatten(0, 1), fine, clip)
-        logits = torch.unflatten(fine, 0, video.shape[:2])
+            logits = run_module(self.detail, self.config.checkpointing, video.flatten(0, 1), logits, clip)
+        logits = torch.unflatten(logits, 0, video.shape[:2])
         if any(prompts):
             logits = self._apply_prompts(logits, features, prompts, clip)
-        elif stage is not None:
-            logits = stage(video, logits, clip.real)
+        elif temporal_stage is not None:
+            logits = temporal_stage(video, logits, clip.real)
         return {self.output_name: logits}
 
-    def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[Features, Clip]:
+    def _sample_jitter(self, video: Tensor, prompts: Sequence[Sequence[Prompt]], clip: Clip) -> Jitter | None:
+        """Sample a random rotation, zoom and shift for each clip; None in evaluation, or without ``model.jitter``."""
+        if not (self.training and self.config.jitter):
+            return None
+        # Prompts are in the coordinates of the original frames, so prompted clips are not transformed.
+        is_jittered = [not clip_prompts for clip_prompts in prompts] if prompts else [True] * clip.clips
+        strength = self.config.jitter * send(is_jittered, video.device)
+        height, width = video.shape[3:]
+        return Jitter.sample(strength, clip.frames, width / height)
+
+    def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[DecoderInputs, Clip]:
         frames, image, clip = self._embed_batch(batch)
         return self._add_branch(frames, image, clip), clip
 
@@ -171,15 +194,14 @@ class IntactSam(MediViSTA):
         image = batch["features"] if "features" in batch else self.embed(video, clip.real)
         return video.flatten(0, 1), image.flatten(0, 1), clip
 
-    def _add_branch(self, frames: Tensor, image: Tensor, clip: Clip) -> Features:
+    def _add_branch(self, frames: Tensor, image: Tensor, clip: Clip) -> DecoderInputs:
         """Return the inputs of the decoder, given the results of `_embed_batch`."""
         embedding = image[:, :EMBEDDING_DIM]
         if self.pixel_branch is None:
-            return Features(embedding, None)
-        residual, skips = run_module(
-            self.pixel_branch, self.config.checkpointing, frames, image[:, EMBEDDING_DIM:], clip
-        )
-        return Features(embedding + residual, skips)
+            return DecoderInputs(embedding, skips=None)
+        halfway_tokens = image[:, EMBEDDING_DIM:]
+        residual, skips = run_module(self.pixel_branch, self.config.checkpointing, frames, halfway_tokens, clip)
+        return DecoderInputs(embedding + residual, skips)
 
     def embed(self, video: Tensor, real: Tensor | None = None) -> Tensor:
         """Run SAM's encoder on frames [B,T,C,H,W] in 0..1; `real` [B,T] is False for padding.
@@ -189,7 +211,7 @@ class IntactSam(MediViSTA):
         """
         clip = Clip(video.shape[0], video.shape[1], real)
         frames = normalise_for_sam(video.flatten(0, 1))
-        tokens, image = self.image_encoder.compute_levels(frames, clip, None, self.config.checkpointing)
+        tokens, image = self.image_encoder.compute_levels(frames, clip, checkpointing=self.config.checkpointing)
         halfway = F.layer_norm(tokens, tokens.shape[3:]).permute(0, 3, 1, 2)
         return torch.unflatten(torch.cat([image, halfway], 1), 0, video.shape[:2])
 
@@ -203,17 +225,18 @@ class IntactSam(MediViSTA):
             settings["frames"] = "RGB"
         return CachedFeatures(encoder, self.embed, clips, settings, dtype="float16").plan(pixels=True)
 
-    def _predict_classes(self, features: Features) -> Tensor:
+    def _predict_classes(self, features: DecoderInputs) -> Tensor:
         height, width = features.image.shape[2:]
         image_positions = self.prompt_encoder.embed_grid(height, width)
         no_mask_embedding = self.prompt_encoder.embed_dense((height, width))
         return self.mask_decoder.predict_classes(features, image_positions, no_mask_embedding)
 
-    def _decode_with_prompt(self, frame_features: Features, prompt: Prompt, channel: int, unprompted: Tensor) -> Tensor:
+    def _decode_with_prompt(
+        self, frame_features: DecoderInputs, prompt: Prompt, channel: int, unprompted: Tensor
+    ) -> Tensor:
         if prompt.get("mask") is not None and prompt.get("box") is None:  # SAM follows a mask alone poorly
             prompt = {**prompt, "box": find_box(torch.as_tensor(prompt["mask"]).float() >= 0.5)}
         image_positions = self.prompt_encoder.embed_grid(*frame_features.image.shape[2:])
-        mask = self.mask_decoder.predict_mask(
-            frame_features, image_positions, *self._encode_prompt(frame_features, prompt), prompt.get("boxed")
-        )
+        sparse, dense = self._encode_prompt(frame_features, prompt)
+        mask = self.mask_decoder.predict_mask(frame_features, image_positions, sparse, dense, prompt.get("boxed"))
         return unprompted + resized(mask, unprompted)[0, 0]

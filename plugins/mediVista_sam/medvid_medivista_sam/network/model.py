@@ -1,6 +1,9 @@
-"""The MediViSTA-SAM model, which segments every frame of a clip, with or without prompts."""
+"""The MediViSTA-SAM model, which segments every frame of a clip, with or without prompts.
 
-from collections.abc import Mapping, Sequence
+Shapes: B clips of T frames, M = B*T frames of H x W pixels, and K classes.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -31,7 +34,7 @@ NUM_UPSCALING_STEPS = 4
 """Transposed convolutions from tokens to pixels, each of which doubles the resolution."""
 
 
-class Features(NamedTuple):
+class DecoderInputs(NamedTuple):
     """The inputs of the decoder.
 
     Attributes:
@@ -42,12 +45,11 @@ class Features(NamedTuple):
     image: Tensor
     skips: Skips | None
 
-    def select_frame(self, index: int) -> Features:
+    def select_frame(self, index: int) -> DecoderInputs:
         """Return the features of one frame, as a batch of one."""
         frame_slice = slice(index, index + 1)
-        return Features(
-            self.image[frame_slice], None if self.skips is None else Skips(*(x[frame_slice] for x in self.skips))
-        )
+        skips = None if self.skips is None else Skips(*(level[frame_slice] for level in self.skips))
+        return DecoderInputs(self.image[frame_slice], skips)
 
 
 def normalise_clips(video: Tensor, real: Tensor | None = None) -> Tensor:
@@ -116,22 +118,22 @@ class MediViSTA(nn.Module):
         features, clip = self._encode_batch(as_batch(self, video))
         return torch.unflatten(features.image, 0, (clip.clips, clip.frames))
 
-    def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[Features, Clip]:
+    def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[DecoderInputs, Clip]:
         video, clip = self._read_video(batch)
-        if self.config.wiring != "fusion":  # its encoder expects frames as SAM does
+        if self.config.wiring != "fusion":  # the fusion encoder applies SAM's own normalisation instead
             video = normalise_clips(video, clip.real)
         return self.encode(video, clip), clip
 
-    def encode(self, video: Tensor, clip: Clip) -> Features:
+    def encode(self, video: Tensor, clip: Clip) -> DecoderInputs:
         """Frames [B,T,1,H,W] in 0..1 -> the inputs of the decoder."""
         frames = video.flatten(0, 1)
         if isinstance(self.image_encoder, SamEncoder):
-            return Features(self.image_encoder(frames, clip, self.config.checkpointing), None)
-        return Features(*self.image_encoder(frames, clip, self.config.checkpointing))
+            return DecoderInputs(self.image_encoder(frames, clip, self.config.checkpointing), skips=None)
+        return DecoderInputs(*self.image_encoder(frames, clip, self.config.checkpointing))
 
     def decode(
         self,
-        features: Features,
+        features: DecoderInputs,
         sparse: Tensor | None = None,
         dense: Tensor | None = None,
         use_sparse: Tensor | None = None,
@@ -139,9 +141,9 @@ class MediViSTA(nn.Module):
         """Predict the masks of all classes, with or without a prompt.
 
         Args:
-            features: of M frames.
-            sparse: tokens of each frame's prompt, or of all frames' [M or 1,n,256]; None: none.
-            dense: maps of each frame's prompt, or of all frames' [M or 1,256,H/16,W/16]; None: none.
+            features: the encoder's features of M frames.
+            sparse: the embedding of points and boxes, per frame or shared by all, [M or 1,n,256]; None without them.
+            dense: the embedding of a mask prompt, per frame or shared by all, [M or 1,256,H/16,W/16]; None without one.
             use_sparse: a bool scalar; if false, `sparse` is ignored. None means true.
 
         Returns:
@@ -166,7 +168,7 @@ class MediViSTA(nn.Module):
         video: Tensor = batch["video"]
         channels, height, width = video.shape[2:]
         if channels != count_channels(self.config):
-            expected = "RGB frames with model.colour=true" if self.config.colour else "grey frames, of one"
+            expected = "RGB frames with model.colour=true" if self.config.colour else "grey frames with one channel"
             raise ConfigError(f"The video has {channels} channels; MediViSTA-SAM takes {expected}.")
         if height % PATCH_SIZE or width % PATCH_SIZE:
             raise ConfigError(
@@ -181,7 +183,8 @@ class MediViSTA(nn.Module):
         batch_prompts: Sequence[Sequence[Prompt]] = batch.get("prompts") or ()
         for prompts in batch_prompts:
             check_prompts(prompts, self.classes, range(video.shape[1]), video.shape[-2:])
-        if any(batch_prompts) or not (self.training and self.config.prompt_rate and "mask" in batch):
+        samples_prompts = self.training and self.config.prompt_rate and "mask" in batch
+        if any(batch_prompts) or not samples_prompts:
             return batch_prompts
         is_usable = torch.ones(video.shape[:2], dtype=torch.bool, device="cpu")
         for name in ("frame_real", "mask_labelled"):
@@ -190,49 +193,56 @@ class MediViSTA(nn.Module):
         return sample_prompts(on_host(batch["mask"]), is_usable, self.classes, self.config.prompt_rate)
 
     def _apply_prompts(
-        self, logits: Tensor, features: Features, prompts: Sequence[Sequence[Prompt]], clip: Clip
+        self, logits: Tensor, features: DecoderInputs, prompts: Sequence[Sequence[Prompt]], clip: Clip
     ) -> Tensor:
         """Replace the logits [B,T,K,H,W] of prompted classes, in the prompted frames and then in all others.
 
         Prompts are propagated frame by frame: each further frame is prompted with its neighbour's predicted mask and
         that mask's bounding box.
         """
-        unprompted = logits
-        logits = logits.clone()
-        real = None if clip.real is None else on_host(clip.real)
+        prompted_logits = logits.clone()
+        is_real = None if clip.real is None else on_host(clip.real)
         with use_running_statistics(self.mask_decoder):  # a single frame gives no useful statistics
             for clip_index, clip_prompts in enumerate(prompts):
-                frames = list(range(clip.frames)) if real is None else real[clip_index].nonzero()[:, 0].tolist()
-                for class_value in sorted({prompt["class"] for prompt in clip_prompts}):
-                    channel = class_value if self.classes > 1 else 0
-                    prompt_by_frame = {
-                        prompt["frame"]: prompt for prompt in clip_prompts if prompt["class"] == class_value
-                    }
-                    source_by_frame = dict(plan_propagation(list(prompt_by_frame), frames))
-                    for frame in (*prompt_by_frame, *source_by_frame):
-                        if frame in source_by_frame:
-                            source_logits = logits[clip_index, source_by_frame[frame]].detach()
-                            prompt = make_propagated_prompt(compute_log_odds(source_logits, channel))
-                        else:
-                            prompt = prompt_by_frame[frame]
-                            if "neighbour" in prompt:  # the logits of a frame in the next window
-                                prompt = make_propagated_prompt(
-                                    compute_log_odds(prompt["neighbour"].to(logits.device), channel)
-                                )
-                        frame_features = features.select_frame(clip_index * clip.frames + frame)
-                        unprompted_logits = unprompted[clip_index, frame, channel]
-                        logits[clip_index, frame, channel] = self._decode_with_prompt(
-                            frame_features, prompt, channel, unprompted_logits
-                        )
-        return logits
+                frames = list(range(clip.frames)) if is_real is None else is_real[clip_index].nonzero()[:, 0].tolist()
+                for channel, frame, prompt in self._iterate_prompts(clip_prompts, frames, prompted_logits, clip_index):
+                    frame_features = features.select_frame(clip_index * clip.frames + frame)
+                    unprompted = logits[clip_index, frame, channel]
+                    prompted_logits[clip_index, frame, channel] = self._decode_with_prompt(
+                        frame_features, prompt, channel, unprompted
+                    )
+        return prompted_logits
 
-    def _decode_with_prompt(self, frame_features: Features, prompt: Prompt, channel: int, unprompted: Tensor) -> Tensor:
+    def _iterate_prompts(
+        self, clip_prompts: Sequence[Prompt], frames: Sequence[int], logits: Tensor, clip_index: int
+    ) -> Iterator[tuple[int, int, Prompt]]:
+        """Yield (channel, frame, prompt) for each prompted class of a clip: given prompts first, then propagated ones.
+
+        Propagated prompts are read from ``logits`` [B,T,K,H,W], so the caller must write each frame's result into
+        ``logits`` before it takes the next prompt.
+        """
+        for class_value in sorted({prompt["class"] for prompt in clip_prompts}):
+            channel = class_value if self.classes > 1 else 0
+            prompt_by_frame = {prompt["frame"]: prompt for prompt in clip_prompts if prompt["class"] == class_value}
+            for frame, prompt in prompt_by_frame.items():
+                if "neighbour" in prompt:  # the logits of a frame in the adjacent window of a long video
+                    neighbour_odds = compute_log_odds(prompt["neighbour"].to(logits.device), channel)
+                    yield channel, frame, make_propagated_prompt(neighbour_odds)
+                else:
+                    yield channel, frame, prompt
+            for frame, source_frame in plan_propagation(list(prompt_by_frame), frames):
+                source_odds = compute_log_odds(logits[clip_index, source_frame].detach(), channel)
+                yield channel, frame, make_propagated_prompt(source_odds)
+
+    def _decode_with_prompt(
+        self, frame_features: DecoderInputs, prompt: Prompt, channel: int, unprompted: Tensor
+    ) -> Tensor:
         """Logits [H,W] of one class in one frame, given a prompt; they replace the `unprompted` ones."""
-        return self.decode(frame_features, *self._encode_prompt(frame_features, prompt), prompt.get("boxed"))[
-            0, channel
-        ]
+        sparse, dense = self._encode_prompt(frame_features, prompt)
+        logits = self.decode(frame_features, sparse, dense, use_sparse=prompt.get("boxed"))
+        return logits[0, channel]
 
-    def _encode_prompt(self, frame_features: Features, prompt: Prompt) -> tuple[Tensor, Tensor]:
+    def _encode_prompt(self, frame_features: DecoderInputs, prompt: Prompt) -> tuple[Tensor, Tensor]:
         """Return the sparse [1,n,256] and dense [1,256,H/16,W/16] embeddings of one frame's prompt."""
         image = frame_features.image
         height, width = image.shape[2:]

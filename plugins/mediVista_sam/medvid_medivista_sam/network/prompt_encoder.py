@@ -79,7 +79,8 @@ class PromptEncoder(nn.Module):
             boxes: [P,4], x0, y0, x1, y1 in pixels.
 
         Returns:
-            [P,N',D]: N tokens of points, and one more where there is no box; two of the box. Without either [1,0,D].
+            [P,N',D] for P prompts: one token per point, then two for the box's corners, or one padding token if there
+                is no box. Without points and boxes, [1,0,D].
         """
         embeddings = []
         if points is not None and labels is not None:
@@ -89,9 +90,8 @@ class PromptEncoder(nn.Module):
             embeddings.append(self._embed_points(size, points, labels))
         if boxes is not None:
             corners = self._embed_coordinates(size, torch.unflatten(boxes, -1, (2, 2)))
-            embeddings.append(
-                corners + torch.cat([self._get_label_embedding(kind) for kind in (UPPER_LEFT, LOWER_RIGHT)])
-            )
+            corner_labels = torch.cat([self._get_label_embedding(corner) for corner in (UPPER_LEFT, LOWER_RIGHT)])
+            embeddings.append(corners + corner_labels)
         return torch.cat(embeddings, 1) if embeddings else self.no_mask_embed.weight.new_zeros(1, 0, self.dim)
 
     def embed_dense(self, grid: tuple[int, int], masks: Tensor | None = None) -> Tensor:

@@ -15,7 +15,8 @@ Prompt = Mapping[str, Any]
 
 It has ``class`` (its value in masks: 1 to K-1, and 1 where K = 1), ``frame`` (index in the clip), and any of ``points``
 [N,2] (x and y in pixels of the tensor) with ``labels`` [N] (1 inside, 0 outside), ``box`` [4] (x0, y0, x1, y1) and
-``mask`` [H,W] (inside from 0.5).
+``mask`` [H,W] (inside from 0.5). Prompts that are propagated between frames have two internal keys, ``odds`` and
+``boxed``; see `make_propagated_prompt`.
 """
 
 MAX_MASK_LOGIT = 10.0
@@ -31,10 +32,10 @@ def check_prompts(prompts: Sequence[Prompt], num_classes: int, frames: Collectio
     """Validate the prompts of one clip.
 
     Args:
-        prompts: of the clip.
-        num_classes: K.
-        frames: the clip's frames.
-        size: height and width.
+        prompts: the clip's prompts.
+        num_classes: K, the number of output channels.
+        frames: the indices of the frames that may be prompted.
+        size: height and width of a frame.
 
     Raises:
         DataError: a class or frame does not exist, a shape is wrong, a prompt is empty, or a class has two prompts in
@@ -58,7 +59,7 @@ def check_prompt(prompt: Prompt, size: Sequence[int], prompted_pairs: set[tuple[
     subject = f"The prompt of class {prompt['class']} on frame {prompt['frame']}"
     mask, points, labels, box = (prompt.get(key) for key in ("mask", "points", "labels", "box"))
     if (prompt["class"], prompt["frame"]) in prompted_pairs:
-        raise DataError(f"{subject} is there twice. Put both into one.")
+        raise DataError(f"{subject} is given twice. Merge the two prompts into one.")
     prompted_pairs.add((prompt["class"], prompt["frame"]))
     if mask is None and points is None and box is None:
         raise DataError(f"{subject} is empty: it needs points with labels, a box or a mask.")
@@ -66,10 +67,12 @@ def check_prompt(prompt: Prompt, size: Sequence[int], prompted_pairs: set[tuple[
         raise DataError(f"{subject}: its mask is {list(np.shape(mask))}, the frame {list(size)}.")
     if box is not None and np.shape(box) != (4,):
         raise DataError(f"{subject}: a box is [x0, y0, x1, y1].")
-    if points is not None and (labels is None or len(points) == 0 or np.shape(points) != (*np.shape(labels), 2)):
-        raise DataError(f"{subject}: points are [N, 2], at least one, with as many labels.")
+    if points is not None:
+        has_label_per_point = labels is not None and np.shape(points) == (*np.shape(labels), 2)
+        if not has_label_per_point or len(points) == 0:
+            raise DataError(f"{subject}: points are [N, 2], at least one, with as many labels.")
     if labels is not None and not {int(label) for label in labels} <= {0, 1}:
-        raise DataError(f"{subject}: a label is 1, inside, or 0, outside.")
+        raise DataError(f"{subject}: a label is 1 (inside the object) or 0 (outside).")
 
 
 def sample_prompts(mask: Tensor, is_usable: Tensor, num_classes: int, rate: float) -> list[list[Prompt]]:
@@ -86,9 +89,8 @@ def sample_prompts(mask: Tensor, is_usable: Tensor, num_classes: int, rate: floa
             the box around it.
     """
     foreground_classes = list_foreground_classes(num_classes)
-    is_present = torch.stack(
-        [(mask == k).flatten(2).any(2) & is_usable for k in foreground_classes], 2
-    ).cpu()  # [B,T,K']
+    presence_by_class = [(mask == class_value).flatten(2).any(2) & is_usable for class_value in foreground_classes]
+    is_present = torch.stack(presence_by_class, 2).cpu()  # [B,T,foreground classes]
     prompts: list[list[Prompt]] = []
     for clip, is_present_in_clip in enumerate(is_present):
         candidates = is_present_in_clip.nonzero().tolist()

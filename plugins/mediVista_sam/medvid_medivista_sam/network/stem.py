@@ -20,7 +20,7 @@ class Skips(NamedTuple):
     eighth: Tensor
 
 
-class Stem(nn.Module):
+class UNetStem(nn.Module):
     """Five double convolutions with max pooling between them; the last level has the tokens' D channels."""
 
     def __init__(self, dim: int) -> None:
