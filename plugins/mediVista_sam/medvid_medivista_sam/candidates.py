@@ -1,7 +1,11 @@
 """The network configurations (candidates) that the planner chooses from for ``preset=auto``.
 
 All use ``wiring=sam``, which keeps the pretrained SAM intact. They differ in which layers are trained, and in the
-resolution of the masks. `Candidate` explains the fields. This module does not import torch.
+resolution of the masks. This module does not import torch.
+
+`Candidate` explains the fields. In short, ``sides`` are the frame sizes to choose from, ``cost`` and ``memory`` are
+estimates for the planner's budget, ``least_*`` are minimum requirements, and ``if_still`` holds extra settings for
+structures that do not move.
 """
 
 from dataclasses import replace

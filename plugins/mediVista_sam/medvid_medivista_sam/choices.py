@@ -13,7 +13,7 @@ def choose_settings(outline: Outline) -> Iterator[Choice]:
     if outline.data.has_colour and not outline.data.shows_sectors and settings["model.wiring"] == "sam":
         yield Choice("colour", "the network reads RGB frames, since the videos are in colour", {"model.colour": True})
     if outline.patients < MIN_VALIDATION_PATIENTS and settings["augment.skip_encoder"]:
-        reason = "steps take single frames, and no variants are cached: the branch learns more from fresh changes"
+        reason = "training uses single frames without cached variants, since new augmentations help the CNN branch more"
         yield Choice("patients", reason, {"augment.variants": 0, "clip.frames": 1})
     # The temporal refinement stage works on downsampled masks, which are too coarse to show thin structures.
     is_too_fine = settings["model.full_resolution"] and not settings["model.temporal_stage"]

@@ -135,7 +135,7 @@ class MediViSTAConfig:
         require_choice("model.start", self.start, STARTS)
         check_setting(self.grid is None or self.grid >= 1, "model.grid", self.grid, "at least 1")
         check_setting(self.low_rank >= 0, "model.low_rank", self.low_rank, "0 (none) or more")
-        check_setting(0 <= self.prompt_rate <= 1, "model.prompt_rate", self.prompt_rate, "a share from 0 to 1")
+        check_setting(0 <= self.prompt_rate <= 1, "model.prompt_rate", self.prompt_rate, "a fraction from 0 to 1")
         check_setting(0 <= self.jitter <= 2, "model.jitter", self.jitter, "from 0 (none) to 2")
         if self.frozen and self.low_rank not in (0, MediViSTAConfig.low_rank):
             raise ConfigError(
@@ -216,8 +216,10 @@ def implies(settings: Settings) -> Settings:
     setting selects another wiring.
     """
     prefers_intact_sam = settings.get("source") in SAM_SOURCES or settings.get("preset") == "auto"
-    if not prefers_intact_sam or settings.get("preset") in PRESETS or "model.wiring" in settings:
-        return {}
-    if any(f"model.{name}" in settings for name, wirings in WIRINGS_BY_SWITCH.items() if "sam" not in wirings):
+    has_chosen_wiring = settings.get("preset") in PRESETS or "model.wiring" in settings
+    needs_other_wiring = any(
+        f"model.{name}" in settings for name, wirings in WIRINGS_BY_SWITCH.items() if "sam" not in wirings
+    )
+    if not prefers_intact_sam or has_chosen_wiring or needs_other_wiring:
         return {}
     return {"model.wiring": "sam", "train.trainable": "adapters", "optimizer.lr": 3e-4}

@@ -1,7 +1,8 @@
 """The training protocols of the two MediViSTA papers, selected with ``train.method``.
 
 Each `PublishedMethod` has the paper's settings and network, a cheaper configuration for short runs, and the known
-deviations from the paper. This module does not import torch.
+deviations from the paper (``departures``). A deviation is reported only if the run has the settings that it maps to;
+``{}`` means always. This module does not import torch.
 """
 
 from dataclasses import replace
@@ -94,9 +95,11 @@ _SECOND_PAPER_SHORT_RUN = replace(
 _PAPER_UNAVAILABLE_NOTE = (
     "the paper's text could not be read, so the method is that of its authors' code and configuration"
 )
-_AUGMENTATION_NOTE = "the augmentation is not published in full, so the method turns, shifts, zooms and brightens clips"
+_AUGMENTATION_NOTE = (
+    "the augmentation is not published in full, so the method rotates, shifts, zooms and brightens clips"
+)
 _MISSED_STRUCTURE_NOTE = (
-    "how its distances treat a missed structure is not known: here it counts as the picture's diagonal"
+    "how its distance metrics treat a missed structure is not known: here it counts as the image's diagonal"
 )
 
 METHODS = (

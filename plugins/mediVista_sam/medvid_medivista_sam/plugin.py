@@ -121,7 +121,11 @@ _MEDSAM2_URL = "https://huggingface.co/wanglab/MedSAM2"
 
 
 def _describe_meta_sam(variant: str, file: str, *, width: int, megabytes: int) -> Weights:
-    """Describe one of Meta's SAM checkpoints. Its ``keys`` (patterns and shapes) identify a local file as this one."""
+    """Describe one of Meta's SAM checkpoints.
+
+    ``keys`` identifies a local file as this checkpoint. It maps a pattern of keys to the start of the tensor's shape,
+    or to None if no such key may exist.
+    """
     return Weights(
         name=f"sam-{variant}".replace("_", "-"),
         source="meta",
@@ -142,13 +146,14 @@ def _describe_meta_sam(variant: str, file: str, *, width: int, megabytes: int) -
 
 def _describe_hub_sam(variant: str, size: str, *, width: int, megabytes: int, pinned: tuple[str, str]) -> Weights:
     """Describe a SAM checkpoint in transformers' layout; ``pinned`` holds the commit and the file's checksum."""
+    revision, sha256 = pinned
     return Weights(
         name=f"sam-vit-{size}",
         source="hf",
         file=f"sam-vit-{size}.safetensors",
         repository=f"facebook/sam-vit-{size}",
-        revision=pinned[0],
-        sha256=pinned[1],
+        revision=revision,
+        sha256=sha256,
         page=f"https://huggingface.co/facebook/sam-vit-{size}",
         megabytes=megabytes,
         terms="Apache-2.0",
@@ -266,124 +271,132 @@ SAM2_WEIGHTS = (
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """Register MediViSTA-SAM, and the video models of SAM 2 and SAM 3."""
+    return [_describe_medivista(), _describe_sam2_video(), _describe_sam3_video()]
+
+
+def _describe_medivista() -> ModelSpec:
     from medvid_medivista_sam.candidates import CANDIDATES
     from medvid_medivista_sam.methods import METHODS
     from medvid_medivista_sam.tables import TABLES
 
     importer = "medvid_medivista_sam.importer"
-    return [
-        ModelSpec(
-            name="medivista-sam",
-            tasks=("segmentation",),
-            build="medvid_medivista_sam.network:build",
-            config="medvid_medivista_sam.config:MediViSTAConfig",
-            # frames in 0..1: the network normalises them itself
-            clip=ClipSpec(frames=10, size=(256, 256), multiple=16, channels=1, mean=(0.0,), std=(1.0,)),
-            channels="medvid_medivista_sam.config:count_channels",
-            presets={"tiny": _TINY, "small": _SMALL, "full": _FULL},
-            candidates=CANDIDATES,
-            methods=METHODS,
-            implies="medvid_medivista_sam.config:implies",
-            recipe=_RECIPE,
-            tables=TABLES,
-            importers={
-                "meta": f"{importer}:import_meta",
-                "timm": f"{importer}:import_timm",
-                "hf": f"{importer}:import_hf",
-                "upstream": f"{importer}:import_v1",
-                "upstream-v2": f"{importer}:import_v2",
-            },
-            trainable=TRAINABLE,
-            variant="medvid_medivista_sam.config:describe_variant",
-            unused_parameters=(*PROMPT_ONLY_PARAMETERS, "temporal_stage.*"),  # the stage is trained last
-            shard_units=("SpatioTemporalBlock", "FusionBlock"),
-            capturable=True,
-            prompts="medvid_standard.prompts.follow",
-            card=Card(
-                summary=(
-                    "The Segment Anything Model for medical video, with attention across frames, a convolutional "
-                    "branch and a mask for each class. Prompts are optional. Plans use medvid's variant, wiring=sam."
-                ),
-                paper=(
-                    "Kim et al., MediViSTA-SAM, arXiv 2309.13539 (wiring=paper, released); MediViSTA, IEEE JBHI 2025, "
-                    f"doi 10.1109/JBHI.2025.3540306 (wiring=fusion); {_SAM_CITATION}"
-                ),
-                upstream="https://github.com/kimsekeun/MediViSTA-SAM, https://github.com/SekeunKim/MediViSTA",
-                code_license="Apache-2.0",
-                weights_license="none included, none published; Meta's SAM weights are Apache-2.0",
-                weights=_SAM_WEIGHTS,
-                reproduced=(
-                    "outputs and gradients of the published code of both versions, on random weights. The unpublished "
-                    "parts (training code, the second version's fusion block) are our own design. So is wiring=sam, "
-                    "which gives the same masks as transformers' SamModel with Meta's weights"
-                ),
+    return ModelSpec(
+        name="medivista-sam",
+        tasks=("segmentation",),
+        build="medvid_medivista_sam.network:build",
+        config="medvid_medivista_sam.config:MediViSTAConfig",
+        # frames in 0..1: the network normalises them itself
+        clip=ClipSpec(frames=10, size=(256, 256), multiple=16, channels=1, mean=(0.0,), std=(1.0,)),
+        channels="medvid_medivista_sam.config:count_channels",
+        presets={"tiny": _TINY, "small": _SMALL, "full": _FULL},
+        candidates=CANDIDATES,
+        methods=METHODS,
+        implies="medvid_medivista_sam.config:implies",
+        recipe=_RECIPE,
+        tables=TABLES,
+        importers={
+            "meta": f"{importer}:import_meta",
+            "timm": f"{importer}:import_timm",
+            "hf": f"{importer}:import_hf",
+            "upstream": f"{importer}:import_v1",
+            "upstream-v2": f"{importer}:import_v2",
+        },
+        trainable=TRAINABLE,
+        variant="medvid_medivista_sam.config:describe_variant",
+        unused_parameters=(*PROMPT_ONLY_PARAMETERS, "temporal_stage.*"),  # the stage is trained last
+        shard_units=("SpatioTemporalBlock", "FusionBlock"),
+        capturable=True,
+        prompts="medvid_standard.prompts.follow",
+        card=Card(
+            summary=(
+                "The Segment Anything Model for medical video, with attention across frames, a convolutional "
+                "branch and a mask for each class. Prompts are optional. Plans use medvid's variant, wiring=sam."
+            ),
+            paper=(
+                "Kim et al., MediViSTA-SAM, arXiv 2309.13539 (wiring=paper, released); MediViSTA, IEEE JBHI 2025, "
+                f"doi 10.1109/JBHI.2025.3540306 (wiring=fusion); {_SAM_CITATION}"
+            ),
+            upstream="https://github.com/kimsekeun/MediViSTA-SAM, https://github.com/SekeunKim/MediViSTA",
+            code_license="Apache-2.0",
+            weights_license="none included, none published; Meta's SAM weights are Apache-2.0",
+            weights=_SAM_WEIGHTS,
+            reproduced=(
+                "outputs and gradients of the published code of both versions, on random weights. The unpublished "
+                "parts (training code, the second version's fusion block) are our own design. So is wiring=sam, "
+                "which gives the same masks as transformers' SamModel with Meta's weights"
             ),
         ),
-        ModelSpec(
-            name="sam2-video",
-            tasks=("segmentation",),
-            build="medvid_medivista_sam.sam2:SAM2Video",
-            config="medvid_medivista_sam.sam2_config:SAM2Config",
-            implies="medvid_medivista_sam.sam2_config:implies",
-            recognises="medvid_medivista_sam.sam2_importer:recognises",
-            clip=ClipSpec(frames=16, size=(1024, 1024)),
-            presets=_TRACKER_PRESETS,
-            needs_weights=True,
-            recipe={
-                "loss": "dice-ce",
-                "metrics": _METRICS,
-                "optimizer.lr": 1e-5,
-                "train.epochs": 10,
-                "model.prompt_from": "box",
-                "evaluate.prompt": "box",
-            },
-            importers={
-                "meta": "medvid_medivista_sam.sam2_importer:import_meta",
-                "hf": "medvid_medivista_sam.sam2_importer:import_hf",
-            },
-            trainable={"decoder": ("net.mask_decoder", "net.memory_*")},
-            unused_parameters=(
-                "*.iou_prediction_head.*",
-                "*.pred_obj_score_head.*",
-                "net.no_memory_positional_encoding",
-                # used only for mask prompts, and the recipe prompts with boxes
-                "net.mask_downsample.*",
-                "net.prompt_encoder.mask_embed.*",
-            ),
-            prompts="medvid_standard.prompts.follow",
-            card=Card(
-                summary="SAM 2's video model from the transformers library: tracks the prompted objects.",
-                paper="Ravi et al., SAM 2: Segment Anything in Images and Videos, ICLR 2025",
-                upstream="https://github.com/facebookresearch/sam2",
-                code_license="Apache-2.0",
-                weights_license="none included; Meta's are Apache-2.0, MedSAM2's for research and education only",
-                weights=SAM2_WEIGHTS,
-                reproduced="the outputs of transformers' own video sessions, to the bit",
-            ),
+    )
+
+
+def _describe_sam2_video() -> ModelSpec:
+    return ModelSpec(
+        name="sam2-video",
+        tasks=("segmentation",),
+        build="medvid_medivista_sam.sam2:SAM2Video",
+        config="medvid_medivista_sam.sam2_config:SAM2Config",
+        implies="medvid_medivista_sam.sam2_config:implies",
+        recognises="medvid_medivista_sam.sam2_importer:recognises",
+        clip=ClipSpec(frames=16, size=(1024, 1024)),
+        presets=_TRACKER_PRESETS,
+        needs_weights=True,
+        recipe={
+            "loss": "dice-ce",
+            "metrics": _METRICS,
+            "optimizer.lr": 1e-5,
+            "train.epochs": 10,
+            "model.prompt_from": "box",
+            "evaluate.prompt": "box",
+        },
+        importers={
+            "meta": "medvid_medivista_sam.sam2_importer:import_meta",
+            "hf": "medvid_medivista_sam.sam2_importer:import_hf",
+        },
+        trainable={"decoder": ("net.mask_decoder", "net.memory_*")},
+        unused_parameters=(
+            "*.iou_prediction_head.*",
+            "*.pred_obj_score_head.*",
+            "net.no_memory_positional_encoding",
+            # used only for mask prompts, and the recipe prompts with boxes
+            "net.mask_downsample.*",
+            "net.prompt_encoder.mask_embed.*",
         ),
-        ModelSpec(
-            name="sam3-video",
-            tasks=("segmentation",),
-            build="medvid_medivista_sam.sam3:SAM3Video",
-            config="medvid_medivista_sam.sam3_config:SAM3Config",
-            implies="medvid_medivista_sam.sam3_config:implies",
-            clip=ClipSpec(frames=16, size=(1008, 1008), mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5)),
-            presets=_TRACKER_PRESETS,
-            needs_weights=True,
-            recipe={"loss": "dice-ce", "metrics": _METRICS, "optimizer.lr": 1e-5, "train.epochs": 10},
-            unused_parameters=(
-                "*.box_head.*",
-                "*.semantic_projection.*",
-                "*.fpn_layers.3.*",
-                "*.pixel_decoder.*.2.*",
-            ),
-            card=Card(
-                summary="SAM 3's video model from the transformers library: finds and tracks objects named in text.",
-                paper="Carion et al., SAM 3: Segment Anything with Concepts, 2025",
-                upstream="https://github.com/facebookresearch/sam3",
-                code_license="Apache-2.0",
-                weights_license="none included; Meta gives access on request, under its own SAM License",
-                reproduced="the masks of transformers' own video sessions, on random weights; not tried with Meta's",
-            ),
+        prompts="medvid_standard.prompts.follow",
+        card=Card(
+            summary="SAM 2's video model from the transformers library: tracks the prompted objects.",
+            paper="Ravi et al., SAM 2: Segment Anything in Images and Videos, ICLR 2025",
+            upstream="https://github.com/facebookresearch/sam2",
+            code_license="Apache-2.0",
+            weights_license="none included; Meta's are Apache-2.0, MedSAM2's for research and education only",
+            weights=SAM2_WEIGHTS,
+            reproduced="the outputs of transformers' own video sessions, to the bit",
         ),
-    ]
+    )
+
+
+def _describe_sam3_video() -> ModelSpec:
+    return ModelSpec(
+        name="sam3-video",
+        tasks=("segmentation",),
+        build="medvid_medivista_sam.sam3:SAM3Video",
+        config="medvid_medivista_sam.sam3_config:SAM3Config",
+        implies="medvid_medivista_sam.sam3_config:implies",
+        clip=ClipSpec(frames=16, size=(1008, 1008), mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5)),
+        presets=_TRACKER_PRESETS,
+        needs_weights=True,
+        recipe={"loss": "dice-ce", "metrics": _METRICS, "optimizer.lr": 1e-5, "train.epochs": 10},
+        unused_parameters=(
+            "*.box_head.*",
+            "*.semantic_projection.*",
+            "*.fpn_layers.3.*",
+            "*.pixel_decoder.*.2.*",
+        ),
+        card=Card(
+            summary="SAM 3's video model from the transformers library: finds and tracks objects named in text.",
+            paper="Carion et al., SAM 3: Segment Anything with Concepts, 2025",
+            upstream="https://github.com/facebookresearch/sam3",
+            code_license="Apache-2.0",
+            weights_license="none included; Meta gives access on request, under its own SAM License",
+            reproduced="the masks of transformers' own video sessions, on random weights; not tried with Meta's",
+        ),
+    )

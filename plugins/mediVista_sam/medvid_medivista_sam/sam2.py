@@ -35,7 +35,7 @@ _STD = (0.229, 0.224, 0.225)
 
 _NO_PROMPT_MESSAGE = (
     "it has neither a prompt nor an annotated frame, and sam2-video segments only prompted objects. Give it "
-    "prompts, or take a model that needs none."
+    "prompts, or choose a model that needs none."
 )
 
 
@@ -106,9 +106,10 @@ class SAM2Video(nn.Module):
                 name = batch["case_id"][clip_index] if "case_id" in batch else f"{clip_index} of the batch"
                 raise DataError(f"Clip {name}: {error}") from error
             clips.append(self._segment(clip, frames, prompts))
-        # a clip without objects, or with given masks alone, has constant logits: training must not fail on it
-        connected = torch.stack(clips) + 0 * self.net.no_object_pointer.sum()
-        return {self.output_name: connected.to(video.device)}
+        # The logits are constant if no object is tracked, or if every frame has a mask prompt. Adding a parameter times
+        # 0 connects them to the autograd graph, so that backward() still works.
+        logits = torch.stack(clips) + 0 * self.net.no_object_pointer.sum()
+        return {self.output_name: logits.to(video.device)}
 
     def follow(
         self, image: Callable[[int], Tensor], frames: Sequence[int], prompts: Sequence[Prompt]
@@ -132,9 +133,7 @@ class SAM2Video(nn.Module):
         """
         if not prompts:
             raise DataError("SAM 2 follows only prompted objects. Give it a mask, a box or a point.")
-        reverse = len(frames) > 1 and frames[1] < frames[0]
-        if any(a == b or (b < a) != reverse for a, b in itertools.pairwise(frames)):
-            raise DataError("The frames to follow must rise or fall. Follow each direction in a call of its own.")
+        reverse = _is_descending(frames)
         prompted = {prompt["frame"] for prompt in prompts}
         earliest = min([*prompted, *frames])
         if earliest < 0:
@@ -152,11 +151,13 @@ class SAM2Video(nn.Module):
         side = self.net.image_size
         mean = [255 * value for value in _MEAN]
         std = [255 * value for value in _STD]
+        # The tracker needs consecutive indices, so it works with positions in this timeline instead of frame numbers.
         timeline = _build_timeline(frames, prompted, self.net.config.max_object_pointers_in_encoder)
 
         def read_normalised(frame: int) -> Tensor:
-            image: Tensor = normalize(resize(read_frame(frame), [side, side]).contiguous().float(), mean, std)
-            return image
+            resized = resize(read_frame(frame), [side, side]).contiguous().float()
+            normalised: Tensor = normalize(resized, mean, std)
+            return normalised
 
         images = LazyResizedFrames(read_normalised, timeline, side, self.net.dtype)
         timeline_prompts = [{**prompt, "frame": bisect_left(timeline, prompt["frame"])} for prompt in prompts]
@@ -164,7 +165,8 @@ class SAM2Video(nn.Module):
         step = torch.inference_mode()(tracker.step)
 
         def track_frame(frame: int) -> TrackedFrame:
-            result = step(bisect_left(timeline, frame), list(tracker.first_prompted_frame), reverse)
+            all_objects = list(tracker.first_prompted_frame)
+            result = step(bisect_left(timeline, frame), all_objects, reverse)
             return replace(result, frame=frame)
 
         return (track_frame(frame) for frame in frames)
@@ -187,12 +189,9 @@ class SAM2Video(nn.Module):
         _reject_mixed_prompts(prompts)
         images = LazyResizedFrames(frame, range(length), self.net.image_size, self.net.dtype)
         tracker = Tracker(self.net, images, prompts, size, MAX_CONDITIONING_FRAMES)
-        return (
-            self._assemble_logits(logits_by_class, size)
-            for logits_by_class in reorder_by_frame(
-                tracker.track_both_directions(length), len(tracker.first_prompted_frame)
-            )
-        )
+        num_objects = len(tracker.first_prompted_frame)
+        ordered_logits = reorder_by_frame(tracker.track_both_directions(length), num_objects)
+        return (self._assemble_logits(logits_by_class, size) for logits_by_class in ordered_logits)
 
     def _get_prompts(self, batch: Batch, clip_index: int, frames: Sequence[int]) -> Sequence[Prompt]:
         """Return the prompts of one clip: those in the batch, or else prompts derived from its annotation."""
@@ -202,11 +201,7 @@ class SAM2Video(nn.Module):
             _reject_mixed_prompts(prompts)
             return prompts
         if "prompts" not in batch and "mask" in batch:
-            is_labelled = batch["mask_labelled"][clip_index].tolist() if "mask_labelled" in batch else None
-            masks = {
-                frame: batch["mask"][clip_index, frame] for frame in frames if is_labelled is None or is_labelled[frame]
-            }
-            masks = {frame: mask for frame, mask in masks.items() if (mask != UNLABELLED).any()}
+            masks = _get_annotated_masks(batch, clip_index, frames)
             if masks:
                 return make_prompts_from_masks(masks, list_foreground_classes(self.classes), self.prompt_from)
         raise DataError(f"{_NO_PROMPT_MESSAGE} For predict, use --prompts FILE.")
@@ -218,9 +213,8 @@ class SAM2Video(nn.Module):
         if prompts:
             images = LazyResizedFrames(clip, frames, self.net.image_size, self.net.dtype)
             indexed_prompts = [{**prompt, "frame": frames.index(prompt["frame"])} for prompt in prompts]
-            for result in Tracker(self.net, images, indexed_prompts, size, len(frames)).track_both_directions(
-                len(frames)
-            ):
+            tracker = Tracker(self.net, images, indexed_prompts, size, max_conditioning_frames=len(frames))
+            for result in tracker.track_both_directions(len(frames)):
                 frame_logits[frames[result.frame]].update(zip(result.objects, result.logits, strict=True))
         return torch.stack([self._assemble_logits(logits_by_class, size) for logits_by_class in frame_logits])
 
@@ -234,6 +228,25 @@ class SAM2Video(nn.Module):
             else:
                 maps.append(torch.full(tuple(size), ABSENT_LOGIT, device=self.net.device))
         return torch.stack(maps if self.classes == 1 else [torch.zeros_like(maps[0]), *maps])
+
+
+def _is_descending(frames: Sequence[int]) -> bool:
+    """Return whether the frame indices descend. Raise a `DataError` unless they strictly ascend or strictly descend."""
+    is_descending = len(frames) > 1 and frames[1] < frames[0]
+    for previous, current in itertools.pairwise(frames):
+        changes_direction = (current < previous) != is_descending
+        if current == previous or changes_direction:
+            raise DataError("The frames to follow must rise or fall. Follow each direction in a call of its own.")
+    return is_descending
+
+
+def _get_annotated_masks(batch: Batch, clip_index: int, frames: Sequence[int]) -> dict[int, Tensor]:
+    """Return the masks [H,W] of those of a clip's frames that have at least one annotated pixel, by frame index."""
+    if "mask_labelled" in batch:
+        is_labelled = batch["mask_labelled"][clip_index].tolist()
+        frames = [frame for frame in frames if is_labelled[frame]]
+    masks = {frame: batch["mask"][clip_index, frame] for frame in frames}
+    return {frame: mask for frame, mask in masks.items() if (mask != UNLABELLED).any()}
 
 
 def _to_channels_first(image: Tensor, frame: int) -> Tensor:

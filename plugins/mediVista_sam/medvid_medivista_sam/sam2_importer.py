@@ -1,4 +1,10 @@
-"""Weights of SAM 2.1 in Meta's layout, which MedSAM2 shares, renamed for transformers' ``Sam2VideoModel``."""
+"""Weights of SAM 2.1 in Meta's layout, which MedSAM2 shares, renamed for transformers' ``Sam2VideoModel``.
+
+For example:
+
+    image_encoder.trunk.blocks.0.norm1.weight   ->  vision_encoder.backbone.blocks.0.layer_norm1.weight
+    sam_mask_decoder.output_upscaling.3.bias    ->  mask_decoder.upscale_conv2.bias
+"""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -24,7 +30,7 @@ META_RULES: Sequence[RenameRule] = (
     (r"^image_encoder\.trunk\.", "vision_encoder.backbone."),
     (r"^image_encoder\.(neck\.convs\.\d)\.conv\.", r"vision_encoder.\1."),
     (r"\.patch_embed\.proj\.", ".patch_embed.projection."),
-    # prompt encoder and mask decoder: Meta numbers the layers, activations included
+    # prompt encoder and mask decoder: Meta numbers convolution, norm and activation in one sequence, hence the // 3
     (r"\.pe_layer\.positional_encoding_gaussian_matrix$", ".shared_embedding.positional_embedding"),
     (r"\.mask_downscaling\.([036])\.", lambda m: f".mask_embed.conv{int(m[1]) // 3 + 1}."),
     (r"\.mask_downscaling\.([14])\.", lambda m: f".mask_embed.layer_norm{int(m[1]) // 3 + 1}."),
@@ -71,9 +77,11 @@ def import_meta(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
         CheckpointError: keys are missing, unexpected or of another shape; the model is unchanged.
     """
     renamed_state = {f"net.{rename_key(key, META_RULES)}": value for key, value in state.items()}
-    if all(
+    # Meta stores one embedding per point label, and transformers stores them all in one table.
+    has_point_embeddings = all(
         key in renamed_state and renamed_state[key].shape == (1, 256) for key in _POINT_EMBEDDING_KEYS
-    ):  # one table in the library
+    )
+    if has_point_embeddings:
         renamed_state["net.prompt_encoder.point_embed.weight"] = torch.cat(
             [renamed_state.pop(key) for key in _POINT_EMBEDDING_KEYS]
         )
@@ -115,13 +123,7 @@ def recognises(path: Path) -> Weights | None:
         return None
     depth = len({key.split(".")[3] for key in keys if key.startswith("vision_encoder.backbone.blocks.")})
     variants = [name for name, hiera in HIERA_SIZES.items() if (hiera.width, sum(hiera.blocks)) == (width, depth)]
-    image_size = None
-    if path.name == wrapping.CHECKPOINT_FILES[1] and path.with_name(wrapping.CHECKPOINT_FILES[0]).is_file():
-        config_class = wrapping.import_modeling("sam2_video").Sam2VideoConfig
-        try:
-            image_size = config_class.from_pretrained(path.parent, local_files_only=True).image_size
-        except Exception as error:  # damaged files fail in many ways
-            raise CheckpointError(f"The config.json beside {path} cannot be read: {error}") from error
+    image_size = _read_image_size(path)
     settings: dict[str, Any]
     if variants and "occlusion_spatial_embedding_parameter" in keys:  # new in 2.1
         settings = {"model.weights": "", "model.variant": variants[0]}
@@ -133,3 +135,16 @@ def recognises(path: Path) -> Weights | None:
         return None
     terms = "unknown. Those of Meta's SAM 2 are: Apache-2.0"
     return Weights(name=f"{path.name}, with the keys of SAM 2", source="hf", file="", terms=terms, settings=settings)
+
+
+def _read_image_size(weights_path: Path) -> int | None:
+    """Return the input size from the ``config.json`` beside a ``model.safetensors``; None without these two files."""
+    config_name, weights_name = wrapping.CHECKPOINT_FILES
+    if weights_path.name != weights_name or not weights_path.with_name(config_name).is_file():
+        return None
+    config_class = wrapping.import_modeling("sam2_video").Sam2VideoConfig
+    try:
+        image_size: int = config_class.from_pretrained(weights_path.parent, local_files_only=True).image_size
+    except Exception as error:  # damaged files fail in many ways
+        raise CheckpointError(f"The config.json beside {weights_path} cannot be read: {error}") from error
+    return image_size

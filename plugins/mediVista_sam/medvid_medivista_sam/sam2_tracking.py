@@ -1,6 +1,7 @@
 """Object tracking with SAM 2: manages each object's memory bank around transformers' single-frame step.
 
-Conditioning frames, in SAM 2's terms, are the frames on which an object has a prompt.
+Conditioning frames, in SAM 2's terms, are the frames on which an object has a prompt. A memory is what SAM 2 stores
+about one object in one frame; later frames attend to the memories of conditioning frames and of recent frames.
 """
 
 import inspect
@@ -27,8 +28,12 @@ MAX_CONDITIONING_FRAMES = 8
 _BOX_CORNER_LABELS = (2, 3)
 """SAM's labels of the upper left and the lower right corner of a box; those of points are 1 and 0."""
 
+_SESSION_OBJECT_ID = 1
+_SESSION_OBJECT_INDEX = 0
+"""transformers' inference session holds a single object here. Each step first gives it the memories of one object."""
+
 _Memory = dict[str, Tensor]
-"""What the library stores about one object in one frame, and its ``quality``."""
+"""What transformers stores about one object in one frame, plus the predicted IoU as ``quality``."""
 
 
 @dataclass(frozen=True)
@@ -83,7 +88,7 @@ class Tracker:
             inference_device=net.device, inference_state_device=net.device, dtype=net.dtype
         )
         self.session.processed_frames = images
-        self.session.obj_id_to_idx(1)  # it holds one object at a time
+        self.session.obj_id_to_idx(_SESSION_OBJECT_ID)  # registers the object
         self.prompts: dict[int, dict[int, Prompt]] = {}
         for prompt in sorted(prompts, key=lambda prompt: (prompt["class"], prompt["frame"])):
             self.prompts.setdefault(prompt["class"], {})[prompt["frame"]] = prompt
@@ -99,18 +104,14 @@ class Tracker:
         # The current frame comes last, because the session caches the image features of only one frame.
         for conditioning_frame in sorted(conditioning_frames, key=lambda other: other == frame):
             self._segment_prompted_frame(conditioning_frame)
-        memories = [
-            self.conditioning_memories[object_id].get(frame)
-            or self._track(object_id, frame, attended[object_id], reverse)
-            for object_id in objects
-        ]
-        return TrackedFrame(
-            frame,
-            tuple(objects),
-            torch.stack([memory["pred_masks"][0, 0] for memory in memories]).float(),
-            torch.stack([memory["object_score_logits"].reshape(()) for memory in memories]).float(),
-            torch.stack([memory["quality"] for memory in memories]).float(),
-        )
+        memories = []
+        for object_id in objects:
+            prompted_memory = self.conditioning_memories[object_id].get(frame)
+            memories.append(prompted_memory or self._track(object_id, frame, attended[object_id], reverse))
+        logits = torch.stack([memory["pred_masks"][0, 0] for memory in memories]).float()
+        object_scores = torch.stack([memory["object_score_logits"].reshape(()) for memory in memories]).float()
+        predicted_ious = torch.stack([memory["quality"] for memory in memories]).float()
+        return TrackedFrame(frame, tuple(objects), logits, object_scores, predicted_ious)
 
     def track_both_directions(self, num_frames: int) -> Iterator[TrackedFrame]:
         """Track each object from its first prompt forwards to the last frame, and backwards to frame 0.
@@ -119,20 +120,21 @@ class Tracker:
         as these exist, so that the beginning of a long video is finished early.
         """
         latest_start = max(self.first_prompted_frame.values())
-        reversal_frame = min(num_frames - 1, latest_start + self.memory_span) if latest_start else -1
+        needs_backward_pass = latest_start > 0
+        reversal_frame = min(num_frames - 1, latest_start + self.memory_span)
         for frame in range(min(self.first_prompted_frame.values()), num_frames):
-            yield self.step(
-                frame, [object_id for object_id, first in self.first_prompted_frame.items() if first <= frame], False
-            )
-            if frame == reversal_frame:
-                forward_memories = {object_id: dict(tracked) for object_id, tracked in self.tracked_memories.items()}
-                for earlier_frame in reversed(range(latest_start)):
-                    yield self.step(
-                        earlier_frame,
-                        [object_id for object_id, first in self.first_prompted_frame.items() if earlier_frame < first],
-                        True,
-                    )
-                self.tracked_memories = forward_memories
+            started_objects = [object_id for object_id, first in self.first_prompted_frame.items() if first <= frame]
+            yield self.step(frame, started_objects, reverse=False)
+            if needs_backward_pass and frame == reversal_frame:
+                yield from self._track_backwards(latest_start)
+
+    def _track_backwards(self, latest_start: int) -> Iterator[TrackedFrame]:
+        """Track each object from before its first prompt to frame 0, then restore the memories of forward tracking."""
+        forward_memories = {object_id: dict(tracked) for object_id, tracked in self.tracked_memories.items()}
+        for frame in reversed(range(latest_start)):
+            later_objects = [object_id for object_id, first in self.first_prompted_frame.items() if frame < first]
+            yield self.step(frame, later_objects, reverse=True)
+        self.tracked_memories = forward_memories
 
     def _select_conditioning_frames(self, object_id: int, frame: int) -> list[int]:
         """Return the prompted frames that a frame attends to, sorted: one on each side first, then the nearest."""
@@ -150,25 +152,30 @@ class Tracker:
         for object_id, prompts in self.prompts.items():
             if frame not in prompts or frame in self.conditioning_memories[object_id]:
                 continue
-            if prompts[frame].get("mask") is not None:
-                self.session.add_mask_inputs(0, frame, _prepare_mask_input(prompts[frame]["mask"], self.net.image_size))
-            else:
-                self.session.add_point_inputs(
-                    0, frame, _prepare_point_inputs(prompts[frame], self.size, self.net.image_size)
-                )
-            self.session.obj_with_new_inputs = [1]
-            memory = self.conditioning_memories[object_id][frame] = self._run_step(frame, {}, {}, False)
-            if prompts[frame].get("mask") is not None:
-                memory["quality"] = torch.ones_like(memory["quality"])
-            self.session.remove_mask_inputs(0, frame)
-            self.session.remove_point_inputs(0, frame)
+            self.conditioning_memories[object_id][frame] = self._segment_from_prompt(frame, prompts[frame])
+
+    def _segment_from_prompt(self, frame: int, prompt: Prompt) -> _Memory:
+        """Segment one object from its prompt alone, and return its memory."""
+        is_mask_prompt = prompt.get("mask") is not None
+        if is_mask_prompt:
+            mask_input = _prepare_mask_input(prompt["mask"], self.net.image_size)
+            self.session.add_mask_inputs(_SESSION_OBJECT_INDEX, frame, mask_input)
+        else:
+            point_inputs = _prepare_point_inputs(prompt, self.size, self.net.image_size)
+            self.session.add_point_inputs(_SESSION_OBJECT_INDEX, frame, point_inputs)
+        self.session.obj_with_new_inputs = [_SESSION_OBJECT_ID]
+        memory = self._run_step(frame, conditioning={}, tracked={}, reverse=False)
+        if is_mask_prompt:
+            memory["quality"] = torch.ones_like(memory["quality"])
+        self.session.remove_mask_inputs(_SESSION_OBJECT_INDEX, frame)
+        self.session.remove_point_inputs(_SESSION_OBJECT_INDEX, frame)
+        return memory
 
     def _track(self, object_id: int, frame: int, attended: Sequence[int], reverse: bool) -> _Memory:
         """Segment an object from its memory bank, and drop the memories that neither direction will use again."""
-        conditioning = self.conditioning_memories[object_id]
-        memory = self._run_step(
-            frame, {other: conditioning[other] for other in attended}, self.tracked_memories[object_id], reverse
-        )
+        conditioning = {other: self.conditioning_memories[object_id][other] for other in attended}
+        memory = self._run_step(frame, conditioning, self.tracked_memories[object_id], reverse)
+        # Forward tracking also keeps the memories near the first prompt, because backward tracking starts from them.
         anchor_frames = (frame,) if reverse else (frame, self.first_prompted_frame[object_id])
         self.tracked_memories[object_id] = {
             other: other_memory
@@ -182,15 +189,21 @@ class Tracker:
     ) -> _Memory:
         """Run the library's step for one object with these memories."""
         outputs = {"cond_frame_outputs": dict(conditioning), "non_cond_frame_outputs": dict(tracked)}
-        self.session.output_dict_per_obj[0] = outputs
-        self.session.frames_tracked_per_obj[0] = {}
+        self.session.output_dict_per_obj[_SESSION_OBJECT_INDEX] = outputs
+        self.session.frames_tracked_per_obj[_SESSION_OBJECT_INDEX] = {}
         step = inspect.unwrap(type(self.net).forward)  # without its inference_mode: gradients may be wanted
-        qualities: list[Tensor] = []
-        with _capture_outputs(self.net.mask_decoder, lambda decoded: qualities.append(decoded[1].detach().max())):
+        best_ious: list[Tensor] = []
+
+        def record_best_iou(decoder_outputs: Any) -> None:
+            predicted_ious = decoder_outputs[1]
+            best_ious.append(predicted_ious.detach().max())
+
+        with _capture_outputs(self.net.mask_decoder, record_best_iou):
             step(self.net, self.session, frame_idx=frame, reverse=reverse)
+        # The step has added this frame's memory to `outputs`.
         memory = outputs["non_cond_frame_outputs" if conditioning else "cond_frame_outputs"][frame]
         memory.pop("high_res_masks", None)  # large, and used only within the step
-        return memory | {"quality": qualities[-1]}
+        return memory | {"quality": best_ious[-1]}
 
 
 def reorder_by_frame(steps: Iterable[TrackedFrame], num_objects: int) -> Iterator[dict[int, Tensor]]:
@@ -199,7 +212,8 @@ def reorder_by_frame(steps: Iterable[TrackedFrame], num_objects: int) -> Iterato
     next_frame = 0
     with tempfile.TemporaryFile() as file:
         for step in steps:
-            if step.frame == next_frame and len(step.objects) == num_objects and not offsets:
+            is_next_and_complete = step.frame == next_frame and len(step.objects) == num_objects
+            if is_next_and_complete and not offsets:
                 yield dict(zip(step.objects, step.logits, strict=True))
                 next_frame += 1
                 continue
@@ -221,9 +235,12 @@ def reorder_by_frame(steps: Iterable[TrackedFrame], num_objects: int) -> Iterato
 def _capture_outputs(module: Network, callback: Callable[[Any], None]) -> Iterator[None]:
     """Call ``callback`` with a module's outputs in this thread. transformers' step discards the predicted IoU."""
     thread = threading.get_ident()
-    with module.register_forward_hook(
-        lambda _, __, output: callback(output) if threading.get_ident() == thread else None
-    ):
+
+    def call_in_this_thread(_module: Any, _inputs: Any, output: Any) -> None:
+        if threading.get_ident() == thread:
+            callback(output)
+
+    with module.register_forward_hook(call_in_this_thread):
         yield
 
 

@@ -67,9 +67,8 @@ class SAM3Video(nn.Module):
         segment = self._detect if self.training else self._track
         for clip_index, clip in enumerate(video):
             frames = wrapping.list_real_frames(batch, clip_index)
-            for frame, masks_by_class in zip(
-                frames, segment(self._create_session(clip, frames, clip.shape[-2:])), strict=True
-            ):
+            session = self._create_session(clip, frames, clip.shape[-2:])
+            for frame, masks_by_class in zip(frames, segment(session), strict=True):
                 for channel, masks in enumerate(masks_by_class):
                     logits[clip_index, frame, channel] = _merge_masks(masks, clip.shape[-2:])
         if self.has_background:
@@ -107,22 +106,19 @@ class SAM3Video(nn.Module):
             self._prune_memory(session, output.frame_idx)
 
     def _prune_memory(self, session: Any, frame: int) -> None:
-        """Drop the maps of frames before this one that no later step attends to; their small object pointers stay."""
+        """Free the memories of frames that no later frame attends to. Prompted frames keep their object pointers."""
         config = self.net.tracker_model.config
         oldest_needed = frame - max(config.num_maskmem, config.max_object_pointers_in_encoder)
         for object_index, outputs in session.output_dict_per_obj.items():
             conditioning = outputs["cond_frame_outputs"]
-            mask_inputs = session.mask_inputs_per_obj[object_index]
-            for by_frame in (outputs["non_cond_frame_outputs"], mask_inputs):
-                for other in [other for other in by_frame if other < oldest_needed]:
-                    del by_frame[other]
+            _delete_frames_before(oldest_needed, outputs["non_cond_frame_outputs"])
+            _delete_frames_before(oldest_needed, session.mask_inputs_per_obj[object_index])
             if config.max_cond_frame_num > 0:
-                for other in sorted(other for other in conditioning if other < oldest_needed)[
-                    : -config.max_cond_frame_num
-                ]:
-                    conditioning[other] = {"object_pointer": conditioning[other]["object_pointer"]}
-        for other in [other for other in session.obj_id_to_tracker_score_frame_wise if other < oldest_needed]:
-            del session.obj_id_to_tracker_score_frame_wise[other]  # the library copies all of them in every frame
+                old_frames = sorted(other for other in conditioning if other < oldest_needed)
+                for old_frame in old_frames[: -config.max_cond_frame_num]:
+                    conditioning[old_frame] = {"object_pointer": conditioning[old_frame]["object_pointer"]}
+        # The scores are small, but transformers copies all of them in every frame.
+        _delete_frames_before(oldest_needed, session.obj_id_to_tracker_score_frame_wise)
 
     def _detect(self, session: Any) -> Iterator[list[list[Tensor]]]:
         """Like `_track`, but from the detector alone and with gradients."""
@@ -138,11 +134,17 @@ class SAM3Video(nn.Module):
             yield [[_compute_best_detection_logits(detector(vision_embeds=features, **text))] for text in texts]
 
 
+def _delete_frames_before(first_kept_frame: int, by_frame: dict[int, Any]) -> None:
+    for frame in list(by_frame):
+        if frame < first_kept_frame:
+            del by_frame[frame]
+
+
 def _compute_best_detection_logits(detections: Any) -> Tensor:
     """Logits [1,h,w] of each pixel's likeliest detection: P(class present) x P(detection right) x P(pixel inside)."""
     score = F.logsigmoid(detections.presence_logits.float()) + F.logsigmoid(detections.pred_logits.float())
     log_p = (score[..., None, None] + F.logsigmoid(detections.pred_masks.float())).amax(1).clamp(max=-1e-7)
-    return log_p - torch.log(-torch.expm1(log_p))
+    return log_p - torch.log(-torch.expm1(log_p))  # log(p) - log(1 - p)
 
 
 def _merge_masks(masks: list[Tensor], size: Sequence[int]) -> Tensor | float:

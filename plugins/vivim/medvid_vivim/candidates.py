@@ -1,7 +1,8 @@
 """Vivim's pretrained weights, and the candidate networks that ``preset=auto`` chooses from. Imports no torch.
 
 A `Candidate` is a network configuration with its training settings and its estimated cost in time and memory. The
-planner picks one that fits the data and the budget.
+planner picks one that fits the data and the budget. Its fields are documented in `Candidate`; in particular, ``sides``
+are the frame sizes to choose from, and ``if_still`` holds extra settings for structures that do not move.
 """
 
 from dataclasses import dataclass, replace
@@ -142,7 +143,7 @@ CANDIDATES = (
 )
 
 _PUBLISHED_SIZES = {
-    **dict(zip(("depths", "widths", "decoder_width"), VARIANTS[VivimConfig.variant], strict=True)),
+    **VARIANTS[VivimConfig.variant]._asdict(),
     **{
         name: getattr(VivimConfig, name)
         for name in ("variant", "heads", "reductions", "mamba_depths", "state_size", "conv_width", "expansion")

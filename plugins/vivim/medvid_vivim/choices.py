@@ -72,5 +72,5 @@ def choose_settings(outline: Outline) -> Iterator[Choice]:
     depths = (1, 1, 1, 1) if settings["model.coarsest"] == 32 else (0, 0, 1, 1)
     yield Choice("layers", "Mamba scans the encoder's features, before the decoder", {"model.mamba_depths": depths})
     if not needs_clips and outline.data.length <= 2:
-        reason = "the network learns from single frames: in a clip of two, their order would bias the masks"
+        reason = "the network is trained on single frames: in a clip of two, their order would bias the masks"
         yield Choice("motion", reason, {"clip.frames": 1})

@@ -4,7 +4,7 @@ import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 from medvid_core.config.settings import check_setting, require_choice
 from medvid_core.errors import ConfigError, did_you_mean
@@ -28,17 +28,26 @@ _TIMM_ONLY_SETTINGS = (
 VARIANT_ADVICE = "set preset=auto, and leave out train.method and SegFormer's weights and settings"
 """Advice for error messages: how to switch from Vivim on SegFormer to medvid's variant on a timm encoder."""
 
-VARIANTS: Mapping[str, tuple[tuple[int, ...], tuple[int, ...], int]] = MappingProxyType(
+
+class SegformerSize(NamedTuple):
+    """The number of blocks and of channels in each encoder level, and the channels of the decoder."""
+
+    depths: tuple[int, ...]
+    widths: tuple[int, ...]
+    decoder_width: int
+
+
+VARIANTS: Mapping[str, SegformerSize] = MappingProxyType(
     {
-        "mit_b0": ((2, 2, 2, 2), (32, 64, 160, 256), 256),
-        "mit_b1": ((2, 2, 2, 2), (64, 128, 320, 512), 256),
-        "mit_b2": ((3, 4, 6, 3), (64, 128, 320, 512), 768),
-        "mit_b3": ((3, 4, 18, 3), (64, 128, 320, 512), 768),
-        "mit_b4": ((3, 8, 27, 3), (64, 128, 320, 512), 768),
-        "mit_b5": ((3, 6, 40, 3), (64, 128, 320, 512), 768),
+        "mit_b0": SegformerSize(depths=(2, 2, 2, 2), widths=(32, 64, 160, 256), decoder_width=256),
+        "mit_b1": SegformerSize(depths=(2, 2, 2, 2), widths=(64, 128, 320, 512), decoder_width=256),
+        "mit_b2": SegformerSize(depths=(3, 4, 6, 3), widths=(64, 128, 320, 512), decoder_width=768),
+        "mit_b3": SegformerSize(depths=(3, 4, 18, 3), widths=(64, 128, 320, 512), decoder_width=768),
+        "mit_b4": SegformerSize(depths=(3, 8, 27, 3), widths=(64, 128, 320, 512), decoder_width=768),
+        "mit_b5": SegformerSize(depths=(3, 6, 40, 3), widths=(64, 128, 320, 512), decoder_width=768),
     }
 )
-"""SegFormer's sizes (Xie et al., NeurIPS 2021, table 6): depths, widths, decoder width."""
+"""SegFormer's sizes (Xie et al., NeurIPS 2021, table 6)."""
 
 
 @dataclass
@@ -154,6 +163,14 @@ class VivimConfig:
     mixer: str = "mamba"
 
     def __post_init__(self) -> None:
+        self._check_encoder_settings()
+        self._check_sizes()
+        self._check_choices()
+        for name in ("encoder_drop_path", "mamba_drop_path", "map_dropout", "decoder_dropout", "channel_dropout"):
+            check_setting(0 <= getattr(self, name) < 1, f"model.{name}", getattr(self, name), "from 0 to below 1")
+
+    def _check_encoder_settings(self) -> None:
+        """Reject settings that do not apply to the chosen encoder, which is either SegFormer or a timm network."""
         check_setting(self.coarsest in (8, 16, 32), "model.coarsest", self.coarsest, "8, 16 or 32")
         for name in _TIMM_ONLY_SETTINGS:
             if not self.encoder and getattr(self, name) != getattr(VivimConfig, name):
@@ -168,9 +185,11 @@ class VivimConfig:
             )
         if self.encoder and self.details:
             raise ConfigError(
-                f"model.encoder={self.encoder} needs no details. Set model.details=0, or leave model.encoder out. If "
-                "the plan has set it, add --weights segformer-b3."
+                f"model.encoder={self.encoder} needs no detail branch. Set model.details=0, or leave model.encoder "
+                "out. If the plan has set it, add --weights segformer-b3."
             )
+
+    def _check_sizes(self) -> None:
         require_choice("model.variant", self.variant, tuple(VARIANTS))
         for name in ("depths", "widths", "heads", "reductions", "mamba_depths"):
             self._check_per_level(name, getattr(self, name), minimum=0 if name in ("depths", "mamba_depths") else 1)
@@ -183,6 +202,8 @@ class VivimConfig:
             value = getattr(self, name)
             check_setting(value is None or value >= 1, f"model.{name}", value, "at least 1")
         check_setting(self.details >= 0, "model.details", self.details, "0 or more")
+
+    def _check_choices(self) -> None:
         if not self.scans or set(self.scans) - set(SCANS):
             raise ConfigError(
                 f"model.scans={list(self.scans)} must name some of {', '.join(SCANS)}. For no scan at all, set "
@@ -193,8 +214,6 @@ class VivimConfig:
         require_choice("model.edge_head", self.edge_head, ("released", "paper"))
         require_choice("model.mamba_start", self.mamba_start, ("published", "identity"))
         require_choice("model.start", self.start, ("published", "quick"))
-        for name in ("encoder_drop_path", "mamba_drop_path", "map_dropout", "decoder_dropout", "channel_dropout"):
-            check_setting(0 <= getattr(self, name) < 1, f"model.{name}", getattr(self, name), "from 0 to below 1")
 
     def _check_per_level(self, name: str, values: tuple[int, ...], minimum: int) -> None:
         is_optional = name in ("depths", "widths")
@@ -209,17 +228,17 @@ class VivimConfig:
     @property
     def level_depths(self) -> tuple[int, ...]:
         """The number of SegFormer blocks in each encoder level."""
-        return tuple(self.depths) or VARIANTS[self.variant][0]
+        return tuple(self.depths) or VARIANTS[self.variant].depths
 
     @property
     def level_widths(self) -> tuple[int, ...]:
         """The number of channels in each encoder level."""
-        return tuple(self.widths) or VARIANTS[self.variant][1]
+        return tuple(self.widths) or VARIANTS[self.variant].widths
 
     @property
     def fused_width(self) -> int:
         """The number of channels in the decoder."""
-        return self.decoder_width or (PYRAMID_WIDTH if self.encoder else VARIANTS[self.variant][2])
+        return self.decoder_width or (PYRAMID_WIDTH if self.encoder else VARIANTS[self.variant].decoder_width)
 
 
 @dataclass
@@ -294,7 +313,7 @@ def from_upstream(arguments: Mapping[str, Any]) -> VivimConfig:
     if ignored_names:
         warnings.warn(f"Without effect in the original Vivim, so ignored: {', '.join(ignored_names)}.", stacklevel=2)
     widths = tuple(int(width) for width in arguments.get("feat_size", ()))
-    _, default_widths, _ = VARIANTS["mit_b3"]
+    default_widths = VARIANTS["mit_b3"].widths
     return VivimConfig(
         widths=() if widths == default_widths else widths,
         edge=bool(arguments.get("with_edge", False)),

@@ -54,12 +54,14 @@ def import_upstream(state: Mapping[str, Tensor], model: nn.Module) -> ImportRepo
     # Remove only a leading prefix, because the names of nested modules may also contain "model.".
     unprefixed_state = {key.removeprefix(LIGHTNING_PREFIX): value for key, value in state.items()}
     if len(unprefixed_state) != len(state):
-        raise CheckpointError(f"Some keys occur with and without the prefix {LIGHTNING_PREFIX!r}; which ones count?")
+        raise CheckpointError(
+            f"Some keys occur with and without the prefix {LIGHTNING_PREFIX!r}, so it is unclear which to load."
+        )
     hint = (
-        "The file's edge head (edgeocr_cls_head) needs model.edge=true, its number of classes that of the output, "
-        "its widths and depths those of the model; config_from_upstream translates the original's arguments."
+        "An edge head in the file (edgeocr_cls_head) needs model.edge=true. The file's number of classes must match "
+        "the output, and its widths and depths the model. config_from_upstream translates the original's arguments."
     )
-    return _load(model, unprefixed_state, "original Vivim", UNUSED_KEYS, [], hint)
+    return _load(model, unprefixed_state, source="original Vivim", unused_keys=UNUSED_KEYS, new_keys=[], hint=hint)
 
 
 def import_segformer(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:

@@ -1,7 +1,8 @@
 """The training settings of Vivim's paper, its released code and its ovarian extension. Imports no torch.
 
-``train.method`` selects one of `METHODS`. Each has a ``short`` form for small time budgets, and lists the
-``departures`` of this implementation from its source.
+``train.method`` selects one of `METHODS`. Each has a ``short`` configuration for small time budgets, and lists the
+``departures`` of this implementation from its source. Where these are a mapping, a departure is reported only if the
+run has the settings that it maps to; ``{}`` means always.
 """
 
 from dataclasses import replace
@@ -174,8 +175,8 @@ METHODS = (
         departures={
             "a video without a fan.png is cropped to its estimated fan": {"clip.fan_crop": "auto"},
             "short videos and the last clip of a video are kept, and any limit of clips holds for each patient": {},
-            "any mirroring, turning and cropping is the same for all frames of a clip": {},
-            "so are changes of colour": {"augment.colour_per_frame": False},
+            "any flip, rotation and crop is the same for all frames of a clip": {},
+            "colour augmentation is the same for all frames of a clip": {"augment.colour_per_frame": False},
             "validation clips are not augmented, and are scored as masks, not as class numbers": {},
             _EMPTY_FRAMES_DEPARTURE: {},
         },

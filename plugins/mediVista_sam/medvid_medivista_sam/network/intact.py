@@ -149,7 +149,7 @@ class IntactSam(MediViSTA):
             frames = jitter.frames(frames)
             embedding = jitter.features(embedding)
         temporal_stage = None if any(prompts) else self.temporal_stage
-        if temporal_stage is not None:  # it is trained on randomly warped frames
+        if temporal_stage is not None:  # test-time warps; the identity, except for stages trained by release 0.5.0
             warp = temporal_stage.choose_views(batch)
             frames = warp.bend(frames)
             embedding = warp.bend(embedding)

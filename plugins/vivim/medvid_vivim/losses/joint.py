@@ -1,4 +1,12 @@
-"""The structure loss together with the terms that train the edge branch, as released and as in the paper."""
+"""The structure loss together with the terms that train the edge branch, as released and as in the paper.
+
+Vivim's edge branch predicts the outlines of the masks. It is trained with a cross-entropy, and with an "affine" term
+from InverseForm (Borse et al., CVPR 2021): a pretrained `Regressor` estimates the affine transform between predicted
+and annotated outlines, and the term is that transform's distance from the identity.
+
+A loss returns the sum of each term, and ``counts`` returns the denominators by which the trainer divides the sums.
+Shapes: B clips of T frames, of which M frames are supervised, with H x W pixels.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -17,7 +25,7 @@ from medvid_vivim.network.edge import EDGE_OUTPUT
 EDGE_WEIGHT = 0.3
 AFFINE_WEIGHT = 0.3
 ATTENTION_WEIGHT = 0.1
-ATTENTION_THRESHOLD = 0.8
+ATTENTION_LOGIT_THRESHOLD = 0.8
 """Logit of the edge branch above which a pixel keeps its label in the attention term."""
 FIRST_FRAME_WEIGHT = 0.01
 """Weight of the distance to the first frame's outline, relative to the distance to the frame's own outline."""
@@ -49,13 +57,13 @@ class EdgeLoss:
         """Check the network's edge head, and return a warning if the affine term is switched off.
 
         Raises:
-            ConfigError: the network has no edge head, or another one; or frames are scored that are not trained.
+            ConfigError: the edge head is missing or has the wrong channels, or the structure loss's check fails.
         """
         self.structure.check_training(model, cases)
         channels = getattr(model, "edge_channels", 0)
         if channels != self.channels:
             raise ConfigError(
-                f"loss.edge={self.form} teaches an edge head of {self.channels} channel(s), and the network has "
+                f"loss.edge={self.form} trains an edge head of {self.channels} channel(s), and the network has "
                 f"{channels or 'none'}. Set model.edge=true and model.edge_head={self.form}."
             )
         if self.regressor is None:
@@ -82,9 +90,9 @@ class EdgeLoss:
         logits = frames.take(outputs[EDGE_OUTPUT]).float()
         edges, is_known = self.find_edges(mask)
         terms = self.structure(outputs, batch)
-        cross_entropy = compute_balanced_cross_entropy(
-            self.compute_edge_logit(logits), edges, is_known, frames.clips, len(batch["mask"])
-        )
+        edge_logit = self.compute_edge_logit(logits)
+        num_clips = len(batch["mask"])
+        cross_entropy = compute_balanced_cross_entropy(edge_logit, edges, is_known, frames.clips, num_clips)
         terms["edge"] = EDGE_WEIGHT * cross_entropy
         if self.regressor is not None:
             frame_losses = self.compute_affine_term(self.regressor, logits, edges, is_known, batch, frames)
@@ -154,7 +162,7 @@ class ReleasedEdgeLoss(EdgeLoss):
         mask = frames.take_masks(batch["mask"])
         logits = frames.take(outputs[self.structure.output_name]).float()
         edge_logits = frames.take(outputs[EDGE_OUTPUT]).float()
-        target = torch.where(edge_logits.detach() > ATTENTION_THRESHOLD, self.structure.make_targets(mask), 1.0)
+        target = torch.where(edge_logits.detach() > ATTENTION_LOGIT_THRESHOLD, self.structure.make_targets(mask), 1.0)
         attention = self.structure.compute_terms(logits, target, (mask != UNLABELLED)[:, None].float())
         weighted = {f"attention/{name}": ATTENTION_WEIGHT * total for name, total in attention.items()}
         return super().__call__(outputs, batch) | weighted

@@ -1,4 +1,7 @@
-"""The structure loss: as released, as intended, and as the ovarian extension computes it."""
+"""The structure loss: as released, as intended, and as the ovarian extension of Vivim computes it.
+
+Shapes: B clips of T frames, of which M frames are supervised; K classes, of which F are scored as binary problems.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -26,9 +29,12 @@ class StructureLoss:
         bce = mean over pixels of the cross-entropy
         iou = mean over frames of 1 - (I + s) / (U - I + s),  I = sum w p m,  U = sum w (p + m),  s = 1
 
-    ``released``: the weights were meant for the cross-entropy too, but the original's call ``reduce='none'`` averages
-    it first, so the weights cancel; its published results used this form. ``intended``: bce = mean over frames of (sum
-    of w times the cross-entropy) / (sum of w), as F3Net has it. ``is_ovarian``: the same, with s = 1e-6.
+    ``loss.form`` selects one of three variants:
+
+    - ``released``: the cross-entropy is unweighted. The original's call ``reduce='none'`` averages it before the
+      weights are applied, so they cancel. Vivim's published results used this variant.
+    - ``intended``: bce = mean over frames of (sum of w times the cross-entropy) / (sum of w), as in F3Net.
+    - ``ovarian``: like ``intended``, with s = 1e-6.
 
     With several classes, released and intended (neither is in the original) take each foreground class against the
     rest, with the logit z_k - log(sum of exp z_j over j != k), whose sigmoid is the softmax probability. The ovarian
@@ -63,7 +69,8 @@ class StructureLoss:
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return each term's denominator: labelled frames for ``iou`` and a weighted ``bce``, else labelled pixels."""
-        pixel_counts = (self.select_supervised(batch).take_masks(batch["mask"]) != UNLABELLED).flatten(1).sum(1)
+        mask = self.select_supervised(batch).take_masks(batch["mask"])
+        pixel_counts = (mask != UNLABELLED).flatten(1).sum(1)
         num_frames = (pixel_counts > 0).sum()
         return {"bce": num_frames if self.is_weighted else pixel_counts.sum(), "iou": num_frames}
 

@@ -1,4 +1,7 @@
-"""SegFormer's all-MLP decoder, without its classifier."""
+"""SegFormer's all-MLP decoder, without its classifier.
+
+Shapes: M frames; encoder level i has C_i channels on an h_i x w_i grid; the decoder has E channels.
+"""
 
 from collections.abc import Sequence
 from typing import cast
@@ -66,10 +69,11 @@ class Decoder(nn.Module):
 
     def forward(self, levels: Sequence[Tensor]) -> Tensor:
         """Features [M,C_i,h_i,w_i] of all levels -> [M,E,h_0,w_0]."""
-        if (self.training and self.map_dropout) or not self._can_fuse_first():
+        applies_map_dropout = self.training and self.map_dropout
+        if applies_map_dropout or not self._can_fuse_first():
             normalised = self.batch_norm(self._resize_then_fuse(levels))
         elif self._can_fold_norm():
-            normalised = self._fuse_then_resize(levels)
+            normalised = self._fuse_then_resize(levels)  # includes the batch norm
         else:
             normalised = self.batch_norm(self._fuse_then_resize(levels))
         return cast(Tensor, self.channel_dropout(self.dropout(self.relu(normalised))))

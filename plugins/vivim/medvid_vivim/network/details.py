@@ -2,6 +2,8 @@
 
 SegFormer's first tokens cover 4x4 pixels each, so they miss thin outlines and smaller motion. This branch computes
 features at half the frame's resolution, and corrects the logits with them.
+
+Shapes: B clips of T frames, M = B*T frames of H x W pixels, and K classes.
 """
 
 from itertools import pairwise
@@ -47,7 +49,8 @@ class DetailEncoder(nn.Module):
 class MotionUNet(nn.Module):
     """A small 2D U-Net on the per-pixel mean and standard deviation of a clip over time.
 
-    In masks, a moving border leaves a band as wide as its excursion; where it stands still, the band has a gap.
+    A moving border leaves a band of high standard deviation, as wide as its excursion. Where part of the border does
+    not move, the band has a gap.
 
     Args:
         in_channels: channels of the maps.

@@ -1,4 +1,7 @@
-"""Vivim on a timm feature pyramid: our own variant, for pretrained encoders other than SegFormer."""
+"""Vivim on a timm feature pyramid: our own variant, for pretrained encoders other than SegFormer.
+
+Shapes: B clips of T frames of H x W pixels, feature maps with C channels on an h x w grid, and K classes.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -44,9 +47,9 @@ class ClipStatistics(nn.Module):
 
     def forward(self, maps: Tensor, is_real: Tensor) -> Tensor:
         """Maps [B*T,C,h,w] -> [B*T,C,h,w]. ``is_real`` [B,T] is False for padding."""
-        statistics = torch.cat(compute_temporal_statistics(torch.unflatten(maps, 0, is_real.shape), is_real), 1).to(
-            maps.dtype
-        )
+        clips = torch.unflatten(maps, 0, is_real.shape)
+        mean, deviation = compute_temporal_statistics(clips, is_real)
+        statistics = torch.cat([mean, deviation], 1).to(maps.dtype)
         clip_features = self.layers(statistics.contiguous(memory_format=torch.channels_last))
         return add_to_frames(maps, clip_features).contiguous(memory_format=torch.channels_last)
 
@@ -67,19 +70,16 @@ class PyramidVivim(nn.Module):
             config.encoder,
             config.in_channels,
             config.fused_width,
-            config.coarsest,
-            config.standardise,
-            config.full_resolution,
-            config.local_contrast,
+            coarsest=config.coarsest,
+            standardise=config.standardise,
+            full_resolution=config.full_resolution,
+            local_contrast=config.local_contrast,
         )
         self.widths = tuple(self.encoder.widths)
         self.width = self.widths[0]
         self.stages = build_mamba_levels(config, self.encoder.widths[-len(config.mamba_depths) :])
         if config.mamba_start == "identity":
-            for layer in self.stages.modules():
-                if isinstance(layer, MambaLayer):
-                    nn.init.zeros_(layer.get_parameter("mamba.out_proj.weight"))
-                    nn.init.zeros_(layer.mlp.fc2.weight)
+            self._init_mamba_as_identity()
         self.maxima = nn.ModuleList()
         if config.clip_maximum:
             self.maxima.extend(ClipMaximum(width) for width in self.encoder.widths)
@@ -96,6 +96,13 @@ class PyramidVivim(nn.Module):
         self.edge_level = max(0, len(fine_reductions) - 1)
         self.edgeocr_cls_head = build_edge_head(config, self.widths[self.edge_level]) if config.edge else None
 
+    def _init_mamba_as_identity(self) -> None:
+        """Zero the outputs of both residual branches of every Mamba layer."""
+        for layer in self.stages.modules():
+            if isinstance(layer, MambaLayer):
+                nn.init.zeros_(layer.get_parameter("mamba.out_proj.weight"))
+                nn.init.zeros_(layer.mlp.fc2.weight)
+
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """``video`` [B,T,C,H,W] -> logits [B,T,K,H,W] (and ``edge`` logits [B,T,C,H,W])."""
         if self.temporal_stage is not None:
@@ -104,6 +111,7 @@ class PyramidVivim(nn.Module):
         is_real = batch.get("frame_real", torch.ones(video.shape[:2], dtype=torch.bool, device=video.device))
         if not (self.training and self.shuffle_frames):
             return self._segment(video, is_real)
+        # Segment the frames in random order, and restore the order in the outputs.
         order = torch.rand(video.shape[1], device=video.device).argsort()
         outputs = self._segment(video.index_select(1, order), is_real.index_select(1, order))
         return {name: logits.index_select(1, order.argsort()) for name, logits in outputs.items()}
@@ -114,9 +122,10 @@ class PyramidVivim(nn.Module):
         clips = batch["video"]
         is_real = batch.get("frame_real", clips.new_ones(clips.shape[:2], dtype=torch.bool))
         if self.temporal_stage is None:
-            maps = self._encode(clips, is_real)[0]
+            maps, _ = self._encode(clips, is_real)
         else:
-            maps = self._encode(clips.flatten(0, 1)[:, None], is_real.new_ones(is_real.numel(), 1))[0]
+            single_frame_clips = clips.flatten(0, 1)[:, None]
+            maps, _ = self._encode(single_frame_clips, is_real.new_ones(is_real.numel(), 1))
         return torch.unflatten(maps, 0, clips.shape[:2])
 
     def initial_state(self, clips: int) -> StageState:
@@ -138,13 +147,14 @@ class PyramidVivim(nn.Module):
         """Segment each frame independently, and refine the logits with the temporal stage."""
         assert self.temporal_stage is not None
         video = batch["video"]
-        views = self.temporal_stage.choose_views(batch)
-        frames = views.bend(video.flatten(0, 1))[:, None]
-        outputs = self._segment(frames, frames.new_ones(frames.shape[:2], dtype=torch.bool))
-        frame_logits = views.unbend(outputs[self.output_name][:, 0])
-        logits: Tensor = self.temporal_stage(
-            video, torch.unflatten(frame_logits, 0, video.shape[:2]), batch.get("frame_real"), state
-        )
+        # Test-time warps, which are the identity except for temporal stages that release 0.5.0 trained.
+        warp = self.temporal_stage.choose_views(batch)
+        single_frame_clips = warp.bend(video.flatten(0, 1))[:, None]
+        is_real = single_frame_clips.new_ones(single_frame_clips.shape[:2], dtype=torch.bool)
+        outputs = self._segment(single_frame_clips, is_real)
+        frame_logits = warp.unbend(outputs[self.output_name][:, 0])
+        clip_logits = torch.unflatten(frame_logits, 0, video.shape[:2])
+        logits: Tensor = self.temporal_stage(video, clip_logits, batch.get("frame_real"), state)
         return logits
 
     def _segment(self, video: Tensor, is_real: Tensor) -> dict[str, Tensor]:

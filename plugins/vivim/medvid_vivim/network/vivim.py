@@ -1,4 +1,7 @@
-"""The published Vivim network, which predicts a segmentation mask for every frame of a clip."""
+"""The published Vivim network, which predicts a segmentation mask for every frame of a clip.
+
+Shapes: B clips of T frames, with C channels of H x W pixels, and K classes.
+"""
 
 from collections.abc import Mapping
 from typing import Any, NoReturn
@@ -18,9 +21,10 @@ from medvid_vivim.network.pyramid import PyramidVivim, resize_to_clips
 from medvid_vivim.network.segformer import MixTransformer
 
 _RESIDUAL_OUTPUT_LAYERS = ("attention.output.dense", "mlp.dense2", "mamba.out_proj", "mlp.fc2")
+"""The last layer of each residual branch. A block is the identity if these are zero."""
 
 
-class Encoder(nn.Module):
+class VivimEncoder(nn.Module):
     """Four levels, each a patch embedding and SegFormer blocks frame by frame, then Mamba layers over the clip."""
 
     def __init__(self, config: VivimConfig) -> None:
@@ -53,7 +57,7 @@ class Vivim(nn.Module):
         self.output_name = output.name
         self.widths = tuple(config.level_widths)
         self.width = config.fused_width
-        self.encoder = Encoder(config)
+        self.encoder = VivimEncoder(config)
         self.decoder = Decoder(
             config.level_widths,
             config.fused_width,
@@ -127,10 +131,10 @@ class Vivim(nn.Module):
                 f"The video has {video.shape[2]} channels, the model is made for {self.config.in_channels}. "
                 f"Set model.in_channels={video.shape[2]}."
             )
-        details = tokens = None
+        details = detail_tokens = None
         if self.config.details:
-            details, tokens = self.details(video)
-        levels = self.encoder(video, tokens)
+            details, detail_tokens = self.details(video)
+        levels = self.encoder(video, detail_tokens)
         return self.decoder(levels), levels[0], details
 
 
@@ -146,7 +150,7 @@ def build(config: VivimConfig, outputs: tuple[OutputSpec, ...]) -> Vivim | Pyram
         raise ConfigError(f"Vivim predicts exactly one segmentation; asked for: {requested_outputs}.")
     if config.edge and outputs[0].name == EDGE_OUTPUT:
         raise ConfigError(
-            f"With model.edge, the output {EDGE_OUTPUT!r} is Vivim's own; name the segmentation otherwise."
+            f"With model.edge, the output name {EDGE_OUTPUT!r} is reserved; name the segmentation otherwise."
         )
     if (config.causal or config.temporal_stage) and not config.encoder:
         raise ConfigError(
