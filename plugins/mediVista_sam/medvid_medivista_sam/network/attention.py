@@ -39,18 +39,18 @@ class Clip(NamedTuple):
         is_real: [B,T], False where a frame is padding. None means that there is no padding.
     """
 
-    clips: int
-    frames: int
-    real: Tensor | None = None
+    num_clips: int
+    num_frames: int
+    is_real: Tensor | None = None
 
     def compute_attention_mask(self) -> Tensor | None:
         """Return [B,T], True for frames that may be attended to. A clip that is all padding is not masked at all."""
-        return None if self.real is None else self.real | ~self.real.any(1, keepdim=True)
+        return None if self.is_real is None else self.is_real | ~self.is_real.any(1, keepdim=True)
 
     def find_previous_frames(self, device: torch.device) -> Tensor:
         """Return for each frame the index of the nearest earlier real frame [B,T], or its own if there is none."""
-        frame_index = torch.arange(self.frames, device=device).expand(self.clips, -1)
-        real_index = frame_index if self.real is None else torch.where(self.real, frame_index, -1)
+        frame_index = torch.arange(self.num_frames, device=device).expand(self.num_clips, -1)
+        real_index = frame_index if self.is_real is None else torch.where(self.is_real, frame_index, -1)
         is_earlier = frame_index[:, None] < frame_index[..., None]  # [B,T,T]; not cummax, which ONNX lacks
         latest = torch.where(is_earlier, real_index[:, None], -1).amax(2)
         return torch.where(latest < 0, frame_index, latest)
@@ -77,12 +77,12 @@ class TemporalAttention(nn.Module):
 
     def forward(self, x: Tensor, clip: Clip) -> Tensor:
         """[B*T,N,D] -> [B*T,N,D]."""
-        sequences = torch.unflatten(x, 0, (clip.clips, clip.frames)).transpose(1, 2).flatten(0, 1)  # [B*N,T,D]
+        sequences = torch.unflatten(x, 0, (clip.num_clips, clip.num_frames)).transpose(1, 2).flatten(0, 1)  # [B*N,T,D]
         q, k, v = (split_heads(projection, self.heads) for projection in self.qkv(sequences).chunk(3, -1))
         is_visible = clip.compute_attention_mask()
         mask = None if is_visible is None else is_visible.repeat_interleave(x.shape[1], 0)[:, None, None]
         y = self.proj(merge_heads(F.scaled_dot_product_attention(q, k, v, attn_mask=mask)))
-        return torch.unflatten(y, 0, (clip.clips, -1)).transpose(1, 2).flatten(0, 1)
+        return torch.unflatten(y, 0, (clip.num_clips, -1)).transpose(1, 2).flatten(0, 1)
 
 
 class NearbyAttention(nn.Module):
@@ -100,15 +100,15 @@ class NearbyAttention(nn.Module):
 
     def forward(self, x: Tensor, clip: Clip) -> Tensor:
         """[B*T,1,D] -> [B*T,1,D]."""
-        tokens = torch.unflatten(x[:, 0], 0, (clip.clips, clip.frames))
+        tokens = torch.unflatten(x[:, 0], 0, (clip.num_clips, clip.num_frames))
         q, k, v = (split_heads(projection, _NUM_NEARBY_HEADS) for projection in self.qkv(tokens).chunk(3, -1))
         times = torch.arange(tokens.shape[1], device=tokens.device)
         offsets = (times - times[:, None]).to(q.dtype)  # [T,T]: the key's frame minus the query's
         # One row per head: future, past, and both again with a bias that falls three times more slowly.
         distances = torch.stack([offsets, -offsets, offsets / 3, -offsets / 3])
         is_masked = (distances < 0) | (offsets.abs() > _MAX_FRAME_DISTANCE)
-        if clip.real is not None:
-            is_masked = is_masked | ~clip.real[:, None, None]
+        if clip.is_real is not None:
+            is_masked = is_masked | ~clip.is_real[:, None, None]
         bias = torch.where(is_masked, _MASKED_LOGIT, -distances)
         attended = merge_heads(F.scaled_dot_product_attention(q, k, v, attn_mask=bias))
         output: Tensor = self.proj(attended * F.silu(self.gate(tokens)))
@@ -163,7 +163,7 @@ def compute_temporal_kernel(clip: Clip, like: Tensor, normalised: bool = True) -
     Without `normalised` they do not add up to 1 and keys and values grow with the clip, as in the second version's
     code.
     """
-    frame_index = torch.arange(clip.frames, device=like.device, dtype=torch.float32)
+    frame_index = torch.arange(clip.num_frames, device=like.device, dtype=torch.float32)
     weights = torch.exp(-(frame_index[:, None] - frame_index).abs() / _KERNEL_DECAY_FRAMES)[None]
     is_visible = clip.compute_attention_mask()
     if is_visible is not None:

@@ -78,7 +78,7 @@ class PixelBranch(nn.Module):
         return self.out(x), Skips(half, quarter, eighth + resized(self.up(x), eighth))
 
 
-class Refinement(nn.Module):
+class UpscalingRefinement(nn.Module):
     """A residual block that corrects one level of SAM's upscaling with the branch's features of the same shape."""
 
     def __init__(self, width: int) -> None:

@@ -32,7 +32,7 @@ class PixelAttention(nn.Module):
 
     def forward(self, x: Tensor, clip: Clip) -> Tensor:
         """[B*T,C,H,W] -> [B*T,C,H,W]."""
-        frames = torch.unflatten(x, 0, (clip.clips, clip.frames))
+        frames = torch.unflatten(x, 0, (clip.num_clips, clip.num_frames))
         scores = frames * (SHARPNESS * self.query)
         is_visible = clip.compute_attention_mask()
         if is_visible is not None:

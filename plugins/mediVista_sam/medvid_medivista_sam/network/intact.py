@@ -23,7 +23,7 @@ from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import MediViSTAConfig, count_channels
 from medvid_medivista_sam.network.attention import AttentionStage, Clip
 from medvid_medivista_sam.network.blocks import SAM_EPS
-from medvid_medivista_sam.network.branch import PixelBranch, Refinement
+from medvid_medivista_sam.network.branch import PixelBranch, UpscalingRefinement
 from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.detail import DetailPath
 from medvid_medivista_sam.network.encoder import EMBEDDING_DIM, SamEncoder, normalise_for_sam
@@ -71,7 +71,9 @@ class IntactDecoder(MaskDecoder):
         self.class_weight = nn.Parameter(torch.zeros(num_classes, UPSCALED_CHANNELS, UPSCALED_CHANNELS))
         self.class_bias = nn.Parameter(torch.zeros(num_classes, UPSCALED_CHANNELS))
         self.refine = (
-            nn.ModuleList([Refinement(2 * UPSCALED_CHANNELS), Refinement(UPSCALED_CHANNELS)]) if refine else None
+            nn.ModuleList([UpscalingRefinement(2 * UPSCALED_CHANNELS), UpscalingRefinement(UPSCALED_CHANNELS)])
+            if refine
+            else None
         )
 
     def predict_classes(self, features: DecoderInputs, image_positions: Tensor, dense: Tensor) -> Tensor:
@@ -171,7 +173,7 @@ class IntactSam(MediViSTA):
         if any(prompts):
             logits = self._apply_prompts(logits, features, prompts, clip)
         elif temporal_stage is not None:
-            logits = temporal_stage(video, logits, clip.real)
+            logits = temporal_stage(video, logits, clip.is_real)
         return {self.output_name: logits}
 
     def _sample_jitter(self, video: Tensor, prompts: Sequence[Sequence[Prompt]], clip: Clip) -> Jitter | None:
@@ -179,10 +181,10 @@ class IntactSam(MediViSTA):
         if not (self.training and self.config.jitter):
             return None
         # Prompts are in the coordinates of the original frames, so prompted clips are not transformed.
-        is_jittered = [not clip_prompts for clip_prompts in prompts] if prompts else [True] * clip.clips
+        is_jittered = [not clip_prompts for clip_prompts in prompts] if prompts else [True] * clip.num_clips
         strength = self.config.jitter * send(is_jittered, video.device)
         height, width = video.shape[3:]
-        return Jitter.sample(strength, clip.frames, width / height)
+        return Jitter.sample(strength, clip.num_frames, width / height)
 
     def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[DecoderInputs, Clip]:
         frames, image, clip = self._embed_batch(batch)
@@ -191,7 +193,7 @@ class IntactSam(MediViSTA):
     def _embed_batch(self, batch: Mapping[str, Any]) -> tuple[Tensor, Tensor, Clip]:
         """Return the frames [M,C,H,W], their encoder features (see `embed`), and the clip layout."""
         video, clip = self._read_video(batch)
-        image = batch["features"] if "features" in batch else self.embed(video, clip.real)
+        image = batch["features"] if "features" in batch else self.embed(video, clip.is_real)
         return video.flatten(0, 1), image.flatten(0, 1), clip
 
     def _add_branch(self, frames: Tensor, image: Tensor, clip: Clip) -> DecoderInputs:

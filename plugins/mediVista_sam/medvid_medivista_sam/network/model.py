@@ -107,7 +107,7 @@ class MediViSTA(nn.Module):
             DataError: a prompt is invalid.
         """
         features, clip = self._encode_batch(batch)
-        logits = torch.unflatten(self.decode(features), 0, (clip.clips, clip.frames))
+        logits = torch.unflatten(self.decode(features), 0, (clip.num_clips, clip.num_frames))
         prompts = self._get_prompts(batch)
         if any(prompts):
             logits = self._apply_prompts(logits, features, prompts, clip)
@@ -116,12 +116,12 @@ class MediViSTA(nn.Module):
     def features(self, video: Video) -> Tensor:
         """Return the embedding [B,T,256,H/16,W/16] that the mask decoder reads."""
         features, clip = self._encode_batch(as_batch(self, video))
-        return torch.unflatten(features.image, 0, (clip.clips, clip.frames))
+        return torch.unflatten(features.image, 0, (clip.num_clips, clip.num_frames))
 
     def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[DecoderInputs, Clip]:
         video, clip = self._read_video(batch)
         if self.config.wiring != "fusion":  # the fusion encoder applies SAM's own normalisation instead
-            video = normalise_clips(video, clip.real)
+            video = normalise_clips(video, clip.is_real)
         return self.encode(video, clip), clip
 
     def encode(self, video: Tensor, clip: Clip) -> DecoderInputs:
@@ -201,12 +201,14 @@ class MediViSTA(nn.Module):
         that mask's bounding box.
         """
         prompted_logits = logits.clone()
-        is_real = None if clip.real is None else on_host(clip.real)
+        is_real = None if clip.is_real is None else on_host(clip.is_real)
         with use_running_statistics(self.mask_decoder):  # a single frame gives no useful statistics
             for clip_index, clip_prompts in enumerate(prompts):
-                frames = list(range(clip.frames)) if is_real is None else is_real[clip_index].nonzero()[:, 0].tolist()
+                frames = (
+                    list(range(clip.num_frames)) if is_real is None else is_real[clip_index].nonzero()[:, 0].tolist()
+                )
                 for channel, frame, prompt in self._iterate_prompts(clip_prompts, frames, prompted_logits, clip_index):
-                    frame_features = features.select_frame(clip_index * clip.frames + frame)
+                    frame_features = features.select_frame(clip_index * clip.num_frames + frame)
                     unprompted = logits[clip_index, frame, channel]
                     prompted_logits[clip_index, frame, channel] = self._decode_with_prompt(
                         frame_features, prompt, channel, unprompted
