@@ -1,9 +1,15 @@
 """Backend ``triton`` of the causal convolution: every group reads the same sequence in a different scan order.
 
+    p_t = bias + sum_j weight_j x_{t-W+1+j}          y_t = silu(p_t)
+    dp_t = dy_t silu'(p_t)                           dx_t = sum_groups sum_j weight_j dp_{t+W-1-j}
+    dweight_j = sum_t dp_t x_{t-W+1+j}               dbias = sum_t dp_t
+
+x is [B,R,L] (batch, channels, length), weight is [G,R,W] (groups, channels, kernel width), and y is [B,G,R,L].
+
 A *position* indexes the sequence in memory, and a *time* is the step at which a group's order visits it. A Triton
-program computes a tile [TIME, ROWS] of times and channels. The backward pass takes two kernels. `through_silu` writes
-the gradient before SiLU, in scan order, and partial sums for dweight and dbias. `gather_inputs` then adds up, at every
-position, the gradients from all groups. Sums have a fixed order, so results are bit-identical from run to run.
+program computes a tile [TIME, ROWS]: one *span* of times and one *block* of channels. The backward pass takes two
+kernels: the first writes dp and partial sums of dweight and dbias, and the second dx. Sums have a fixed order, so
+results are bit-identical from run to run.
 """
 
 from collections.abc import Callable
@@ -23,7 +29,7 @@ MAX_ROWS = 64
 
 
 @jit
-def places_of(order: tl.tensor, group: tl.tensor, t: tl.tensor, length: tl.tensor) -> tl.tensor:
+def load_positions(order: tl.tensor, group: tl.tensor, t: tl.tensor, length: tl.tensor) -> tl.tensor:
     """Return the positions that a group visits at times t; arbitrary for times outside the sequence."""
     t = tl.minimum(tl.maximum(t, 0), length - 1)
     if order is not None:
@@ -32,7 +38,7 @@ def places_of(order: tl.tensor, group: tl.tensor, t: tl.tensor, length: tl.tenso
 
 
 @jit
-def tap(
+def load_inputs(
     x: tl.tensor,
     strides: tl.tuple,
     order: tl.tensor,
@@ -45,13 +51,13 @@ def tap(
 ) -> tl.tensor:
     """Load the sequence x [B,R,L] at times t of a group, as a tile [TIME, ROWS]; zero outside the sequence."""
     x += batch.to(tl.int64) * strides[0]
-    offsets = places_of(order, group, t, length)[:, None] * strides[2] + rows.to(tl.int64)[None, :] * strides[1]
+    offsets = load_positions(order, group, t, length)[:, None] * strides[2] + rows.to(tl.int64)[None, :] * strides[1]
     mask = ((t >= 0) & (t < length))[:, None] & (rows < channels)[None, :]
     return tl.load(x + offsets, mask=mask, other=0.0).to(tl.float32)
 
 
 @jit
-def before_silu(
+def compute_pre_activation(
     x: tl.tensor,
     strides: tl.tuple,
     weight: tl.tensor,
@@ -71,7 +77,7 @@ def before_silu(
     total = tl.load(bias + channel_index, mask=channel_mask, other=0.0)[None, :] + tl.zeros([t.shape[0], 1], tl.float32)
     for j in tl.static_range(WIDTH):
         w = tl.load(weight + channel_index * WIDTH + j, mask=channel_mask, other=0.0)[None, :]
-        value = tap(x, strides, order, batch, group, t - (WIDTH - 1) + j, rows, length, channels)
+        value = load_inputs(x, strides, order, batch, group, t - (WIDTH - 1) + j, rows, length, channels)
         total = tl.fma(w + tl.zeros(value.shape, tl.float32), value, total)
     return total
 
@@ -108,15 +114,19 @@ def convolve(
     batch, group, span, block = parts(tl.program_id(0), groups, spans, blocks)
     t = span * TIME + tl.arange(0, TIME)
     rows = block * ROWS + tl.arange(0, ROWS)
-    pre_activation = before_silu(x, x_strides, weight, bias, order, batch, group, t, rows, length, channels, WIDTH)
+    pre_activation = compute_pre_activation(
+        x, x_strides, weight, bias, order, batch, group, t, rows, length, channels, WIDTH
+    )
     y += batch.to(tl.int64) * y_strides[0] + group.to(tl.int64) * y_strides[1]
-    offsets = places_of(order, group, t, length)[:, None] * y_strides[3] + rows.to(tl.int64)[None, :] * y_strides[2]
+    offsets = (
+        load_positions(order, group, t, length)[:, None] * y_strides[3] + rows.to(tl.int64)[None, :] * y_strides[2]
+    )
     mask = (t < length)[:, None] & (rows < channels)[None, :]
     tl.store(y + offsets, (pre_activation / (1.0 + tl.exp(-pre_activation))).to(y.dtype.element_ty), mask=mask)
 
 
 @jit
-def through_silu(
+def backpropagate_silu(
     grad: tl.tensor,
     grad_strides: tl.tuple,
     x: tl.tensor,
@@ -124,9 +134,9 @@ def through_silu(
     weight: tl.tensor,
     bias: tl.tensor,
     order: tl.tensor,
-    inner: tl.tensor,
-    sums: tl.tensor,
-    visited: tl.tensor,
+    pre_activation_grads: tl.tensor,
+    parameter_grads: tl.tensor,
+    inverse_order: tl.tensor,
     groups: tl.tensor,
     channels: tl.tensor,
     length: tl.tensor,
@@ -136,20 +146,24 @@ def through_silu(
     TIME: tl.constexpr,
     ROWS: tl.constexpr,
 ) -> None:
-    """First backward kernel: write the gradient before SiLU, `inner` [B,G,L,R] in scan order, and partial sums.
+    """First backward kernel: write dp to `pre_activation_grads` [B,G,L,R], in scan order.
 
-    `sums` is [B,G,spans,WIDTH+1,R], dbias last. `visited` [G,L] is the inverse of `order`.
+    `parameter_grads` [B,G,spans,WIDTH+1,R] gets each span's dweight, then its dbias. `inverse_order` [G,L] gets the
+    time at which each position is visited, for the second kernel.
     """
     batch, group, span, block = parts(tl.program_id(0), groups, spans, blocks)
     t = span * TIME + tl.arange(0, TIME)
     rows = block * ROWS + tl.arange(0, ROWS)
     channel_mask = rows < channels
     mask = (t < length)[:, None] & channel_mask[None, :]
-    positions = places_of(order, group, t, length)
+    positions = load_positions(order, group, t, length)
     if order is not None:  # known at compile time  # noqa: SIM102
         if batch + block == 0:
-            tl.store(visited + group.to(tl.int64) * length + positions, t, mask=t < length)
-    pre_activation = before_silu(x, x_strides, weight, bias, order, batch, group, t, rows, length, channels, WIDTH)
+            tl.store(inverse_order + group.to(tl.int64) * length + positions, t, mask=t < length)
+    # Recompute p, and apply silu'(p) = sigmoid(p) (1 + p (1 - sigmoid(p))).
+    pre_activation = compute_pre_activation(
+        x, x_strides, weight, bias, order, batch, group, t, rows, length, channels, WIDTH
+    )
     grad += batch.to(tl.int64) * grad_strides[0] + group.to(tl.int64) * grad_strides[1]
     offsets = positions[:, None] * grad_strides[3] + rows.to(tl.int64)[None, :] * grad_strides[2]
     sigmoid = 1.0 / (1.0 + tl.exp(-pre_activation))
@@ -159,20 +173,25 @@ def through_silu(
         * tl.fma(pre_activation, 1.0 - sigmoid, 1.0)
     )
     grad_pre_activation = tl.where(mask, grad_pre_activation, 0.0)
-    index = batch.to(tl.int64) * groups + group
-    tl.store(inner + (index * length + t[:, None]) * channels + rows[None, :], grad_pre_activation, mask=mask)
-    sums += (index * spans + span) * (WIDTH + 1) * channels + rows
+    sequence = batch.to(tl.int64) * groups + group
+    tl.store(
+        pre_activation_grads + (sequence * length + t[:, None]) * channels + rows[None, :],
+        grad_pre_activation,
+        mask=mask,
+    )
+    # Sum dweight and dbias over this span of times.
+    parameter_grads += (sequence * spans + span) * (WIDTH + 1) * channels + rows
     for j in tl.static_range(WIDTH):
-        value = tap(x, x_strides, order, batch, group, t - (WIDTH - 1) + j, rows, length, channels)
-        tl.store(sums + j * channels, tl.sum(grad_pre_activation * value, 0), mask=channel_mask)
-    tl.store(sums + WIDTH * channels, tl.sum(grad_pre_activation, 0), mask=channel_mask)
+        value = load_inputs(x, x_strides, order, batch, group, t - (WIDTH - 1) + j, rows, length, channels)
+        tl.store(parameter_grads + j * channels, tl.sum(grad_pre_activation * value, 0), mask=channel_mask)
+    tl.store(parameter_grads + WIDTH * channels, tl.sum(grad_pre_activation, 0), mask=channel_mask)
 
 
 @jit
-def gather_inputs(
-    inner: tl.tensor,
+def compute_input_gradient(
+    pre_activation_grads: tl.tensor,
     weight: tl.tensor,
-    visited: tl.tensor,
+    inverse_order: tl.tensor,
     dx: tl.tensor,
     dx_strides: tl.tuple,
     groups: tl.tensor,
@@ -184,7 +203,7 @@ def gather_inputs(
     TIME: tl.constexpr,
     ROWS: tl.constexpr,
 ) -> None:
-    """Second backward kernel: write dx [B,R,L], the sum over the groups, from `inner` [B,G,L,R]."""
+    """Second backward kernel: write dx [B,R,L], the sum over the groups and taps of weight times dp [B,G,L,R]."""
     batch, _, span, block = parts(tl.program_id(0), 1, spans, blocks)
     position = span * TIME + tl.arange(0, TIME)
     rows = block * ROWS + tl.arange(0, ROWS)
@@ -192,11 +211,11 @@ def gather_inputs(
     mask = (position < length)[:, None] & channel_mask[None, :]
     total = tl.zeros([TIME, ROWS], tl.float32)
     for group in range(groups):
-        index = batch.to(tl.int64) * groups + group
-        t = places_of(visited, tl.cast(group, tl.int32), position, length)
+        sequence = batch.to(tl.int64) * groups + group
+        t = load_positions(inverse_order, tl.cast(group, tl.int32), position, length)
         for j in tl.static_range(WIDTH):
             output_times = t + (WIDTH - 1) - j
-            offsets = inner + (index * length + output_times[:, None]) * channels + rows[None, :]
+            offsets = pre_activation_grads + (sequence * length + output_times[:, None]) * channels + rows[None, :]
             w = tl.load(weight + (group * channels + rows) * WIDTH + j, mask=channel_mask, other=0.0)[None, :]
             value = tl.load(offsets, mask=mask & (output_times < length)[:, None], other=0.0)
             total = tl.fma(w + tl.zeros(value.shape, tl.float32), value, total)
@@ -239,19 +258,19 @@ def backward(
     weight = weight.contiguous()
     order = _make_contiguous(order)
     grad_pre_activation = weight.new_empty(batch, groups, length, channels)
-    sums = weight.new_empty(batch, groups, spans, weight.shape[-1] + 1, channels)
+    parameter_grads = weight.new_empty(batch, groups, spans, weight.shape[-1] + 1, channels)
     inverse_order = None if order is None else torch.empty_like(order)
     with torch.cuda.device_of(x):  # type: ignore[no-untyped-call]
-        through_silu[(batch * groups * spans * blocks,)](
+        backpropagate_silu[(batch * groups * spans * blocks,)](
             *(grad_y, grad_y.stride(), x, x.stride(), weight, bias.contiguous(), order),
-            *(grad_pre_activation, sums, inverse_order),
+            *(grad_pre_activation, parameter_grads, inverse_order),
             *sizes,
             **options,
         )
-        gather_inputs[(batch * spans * blocks,)](
+        compute_input_gradient[(batch * spans * blocks,)](
             grad_pre_activation, weight, inverse_order, dx, dx.stride(), *sizes, **options
         )
-    total = sums.sum((0, 2))
+    total = parameter_grads.sum((0, 2))
     dweight.copy_(total[:, :-1].transpose(1, 2))
     dbias.copy_(total[:, -1])
 

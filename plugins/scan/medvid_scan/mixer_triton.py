@@ -3,13 +3,22 @@
 # mypy: disable-error-code="assignment,misc"
 """Everything that a Mamba mixer does between in_proj and out_proj, for all its scan orders, in a few Triton kernels.
 
+in_proj gives xz [B,L,2E], which holds the input x and the gate z. Each *branch* has one scan order, and computes:
+
+    u = silu(causal_conv(x))                         dt_low_rank, B, C = x_proj(u)
+    dt = softplus(dt_proj(dt_low_rank))              A = -exp(A_log)
+    h_t = exp(dt_t A) h_{t-1} + dt_t B_t u_t         y_t = sum_n C_t h_t + D u_t
+
+The result is the mean of the branches' y, times silu(z). In shapes, B is the batch size, L the length, E the number of
+channels, N the state size, and S = branches * B the number of sequences.
+
 Forward, `prepare_sequences` convolves and projects the tokens, and writes the inputs of `recurrence_triton` in each
 branch's visiting order. `gate_outputs` brings the results back to the order of the tokens, averages and gates them.
 The backward pass retraces this in four kernels. There are no atomics, so results are bit-identical from run to run.
 
 The parameters of all branches are passed as one vector, see `locate_parameters`, and so are their gradients. A
-*position* is the index of a token, and a *time* is the step at which a branch visits it. In the kernels, `real` is the
-mask of tokens that are not padding, `low` the low-rank input of dt_proj, and `dt` the step size delta after softplus.
+*position* is the index of a token, and a *time* is the step at which a branch visits it. `valid_mask` [B,L] is false
+for padding tokens, or None if there are none. A ``d`` before a tensor's name means its gradient, as in dxz.
 """
 
 from typing import Any, NamedTuple
@@ -51,7 +60,7 @@ _UNSPECIALISED_ARGUMENTS = [
 """Arguments whose values must not make Triton compile a kernel again."""
 
 
-class Sizes(NamedTuple):
+class MixerSizes(NamedTuple):
     """The last arguments of the kernels. Most are described in `MixerLayout`."""
 
     branches: int
@@ -67,15 +76,15 @@ class Sizes(NamedTuple):
     chunks: int
 
 
-class Widths(NamedTuple):
-    """The constexprs of the kernels: WIDTH of the convolution, and x_proj's padded output sizes RANK and WEIGHTS."""
+class MixerWidths(NamedTuple):
+    """The kernels' constexprs: WIDTH of the convolution, and x_proj's padded output sizes RANK and BC_WIDTH."""
 
     convolution: int
     rank: int
     weights: int
 
 
-class Tile(NamedTuple):
+class LaunchConfig(NamedTuple):
     """A launch configuration: a program's tile of times (rows) and channels (columns), num_warps and num_stages."""
 
     rows: int
@@ -84,13 +93,13 @@ class Tile(NamedTuple):
     stages: int | None = None
 
 
-TILES = {
-    "prepare_sequences": Tile(32, 64, stages=2),
-    "gate_outputs": Tile(16, 64),
-    "backpropagate_gate": Tile(16, 64),
-    "sum_over_channels": Tile(32, 64, stages=2),
-    "backpropagate_projections": Tile(16, 64, stages=3),
-    "backpropagate_convolutions": Tile(32, 64),
+LAUNCH_CONFIGS = {
+    "prepare_sequences": LaunchConfig(32, 64, stages=2),
+    "gate_outputs": LaunchConfig(16, 64),
+    "backpropagate_gate": LaunchConfig(16, 64),
+    "sum_over_channels": LaunchConfig(32, 64, stages=2),
+    "backpropagate_projections": LaunchConfig(16, 64, stages=3),
+    "backpropagate_convolutions": LaunchConfig(32, 64),
 }
 
 
@@ -101,7 +110,11 @@ TILES = {
 def locate_parameters(
     vector: tl.tensor, index: tl.tensor, channels: tl.tensor, rank: tl.tensor, states: tl.tensor, WIDTH: tl.constexpr
 ) -> tl.tuple:
-    """Pointers to the parameters of one branch, as `mixer_op.mix` lists them."""
+    """Return pointers to the parameters of branch `index` in the flat vector of all parameters.
+
+    In order, they are: the convolution's weight [E,WIDTH] and bias [E], x_proj's weight [rank+2N,E], dt_proj's weight
+    [E,rank] and bias [E], A_log [E,N], and D [E].
+    """
     conv_weight = vector + index * (WIDTH + 2 * rank + 3 * states + 3) * channels
     conv_bias = conv_weight + WIDTH * channels
     x_weight = conv_bias + channels
@@ -152,10 +165,12 @@ def locate_tile(length: tl.tensor, channels: tl.tensor, ROWS: tl.constexpr, COLU
 
 
 @jit
-def is_real(real: tl.tensor, sample: tl.tensor, positions: tl.tensor, length: tl.tensor, mask: tl.tensor) -> tl.tensor:
-    """Narrow a mask of positions to those that `real` [B,L] does not mark as padding."""
-    if real is not None:
-        mask &= tl.load(real + sample * length + positions, mask=mask, other=0) != 0
+def exclude_padding(
+    valid_mask: tl.tensor, sample: tl.tensor, positions: tl.tensor, length: tl.tensor, mask: tl.tensor
+) -> tl.tensor:
+    """Narrow a mask of positions to those that `valid_mask` [B,L] does not mark as padding."""
+    if valid_mask is not None:
+        mask &= tl.load(valid_mask + sample * length + positions, mask=mask, other=0) != 0
     return mask
 
 
@@ -212,7 +227,7 @@ def load_filter(
 @jit
 def convolve(
     xz: tl.tensor,
-    real: tl.tensor,
+    valid_mask: tl.tensor,
     conv_filter: tl.tuple,
     sample: tl.tensor,
     times: tl.tensor,
@@ -229,7 +244,7 @@ def convolve(
     for j in tl.static_range(WIDTH):
         tap_times = times - (WIDTH - 1 - j)
         positions = to_positions(tap_times, length, order)
-        mask = is_real(real, sample, positions, length, (tap_times >= 0) & (times < length))
+        mask = exclude_padding(valid_mask, sample, positions, length, (tap_times >= 0) & (times < length))
         taps = taps + (load_tile(x, 2 * channels, positions, mask, columns, channels),)
         total += conv_filter[j] * taps[j].to(tl.float32)
     return tl.where((times < length)[:, None], total, 0.0), taps
@@ -247,14 +262,14 @@ def add_product(total: tl.tensor, left: tl.tensor, right: tl.tensor) -> tl.tenso
 @jit_with(do_not_specialize=[*_UNSPECIALISED_ARGUMENTS, "context"])
 def prepare_sequences(
     xz: tl.tensor,
-    real: tl.tensor,
+    valid_mask: tl.tensor,
     parameters: tl.tensor,
     u: tl.tensor,
     dt: tl.tensor,
     A: tl.tensor,
     BC: tl.tensor,
     D: tl.tensor,
-    low: tl.tensor,
+    dt_low_rank: tl.tensor,
     context: tl.tensor,
     branches: tl.tensor,
     batch: tl.tensor,
@@ -269,56 +284,64 @@ def prepare_sequences(
     chunks: tl.tensor,
     WIDTH: tl.constexpr,
     RANK: tl.constexpr,
-    WEIGHTS: tl.constexpr,
+    BC_WIDTH: tl.constexpr,
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
     STAGES: tl.constexpr,
 ) -> None:
-    """Write `Sequences`, and the low-rank step sizes `low` [S,L,RANK]. A program takes ROWS times of all channels."""
+    """Write the recurrence's inputs (`Sequences`) in scan order, and `dt_low_rank` [S,L,RANK] for the backward pass.
+
+    A program takes ROWS times of one sequence, and loops over the channels. The first `context` times only feed the
+    convolution: they belong to the previous call of a stream.
+    """
     sequence, times, _ = locate_tile(padded_length, 1, ROWS, 1)
     branch, sample = sequence // batch, sequence % batch
     order = describe_order(branch, length, reversed_bits, interleaved_bits, chunks)
     conv_weight, conv_bias, x_weight, dt_weight, dt_bias, A_log, skip = locate_parameters(
         parameters, branch, channels, rank, states, WIDTH
     )
-    rank_index, bc_index = tl.arange(0, RANK), tl.arange(0, WEIGHTS)
+    rank_index, bc_index = tl.arange(0, RANK), tl.arange(0, BC_WIDTH)
     time_mask = times < padded_length
     u += sequence * padded_length * padded_channels
     dt += sequence * padded_length * padded_channels
 
-    low_tile = tl.zeros([ROWS, RANK], tl.float32)
-    BC_tile = tl.zeros([ROWS, WEIGHTS], tl.float32)
+    # Compute u = silu(causal_conv(x)), and accumulate x_proj(u) over the blocks of channels.
+    low_rank_tile = tl.zeros([ROWS, RANK], tl.float32)
+    BC_tile = tl.zeros([ROWS, BC_WIDTH], tl.float32)
     for start in tl.range(0, padded_channels, COLUMNS, num_stages=STAGES):
         columns = start + tl.arange(0, COLUMNS)
         conv_filter = load_filter(conv_weight, conv_bias, columns, channels, WIDTH)
-        convolved = convolve(xz, real, conv_filter, sample, times, columns, length, channels, order, WIDTH)[0]
+        convolved = convolve(xz, valid_mask, conv_filter, sample, times, columns, length, channels, order, WIDTH)[0]
         u_tile = (convolved * sigmoid(convolved)).to(u.dtype.element_ty)
         store_tile(u, padded_channels, times, time_mask, columns, padded_channels, u_tile)
         x_weight_dt = load_tile(x_weight, channels, rank_index, rank_index < rank, columns, channels)
         x_weight_BC = load_tile(x_weight, channels, rank + bc_index, bc_index < 2 * states, columns, channels)
-        low_tile = add_product(low_tile, u_tile, x_weight_dt.T)
+        low_rank_tile = add_product(low_rank_tile, u_tile, x_weight_dt.T)
         BC_tile = add_product(BC_tile, u_tile, x_weight_BC.T)
-    low_tile = low_tile.to(low.dtype.element_ty)
-    store_tile(low + sequence * padded_length * RANK, RANK, times, time_mask, rank_index, RANK, low_tile)
+    low_rank_tile = low_rank_tile.to(dt_low_rank.dtype.element_ty)
+    store_tile(dt_low_rank + sequence * padded_length * RANK, RANK, times, time_mask, rank_index, RANK, low_rank_tile)
     BC += sequence * 2 * states * padded_length
     store_tile(BC, padded_length, bc_index, bc_index < 2 * states, times, padded_length, BC_tile.T)
 
-    advances = is_real(real, sample, to_positions(times, length, order), length, (times >= context) & (times < length))
+    # Compute dt = softplus(dt_proj(dt_low_rank)). It is zero for context and padding, which leaves the state unchanged.
+    updates_state = exclude_padding(
+        valid_mask, sample, to_positions(times, length, order), length, (times >= context) & (times < length)
+    )
     for start in tl.range(0, padded_channels, COLUMNS, num_stages=STAGES):
         columns = start + tl.arange(0, COLUMNS)
         dt_weight_tile = load_tile(dt_weight, rank, columns, columns < channels, rank_index, rank)
-        delta = add_product(tl.zeros([ROWS, COLUMNS], tl.float32), low_tile, dt_weight_tile.T)
-        dt_tile = tl.where(advances[:, None], softplus(delta + load_row(dt_bias, 1, columns, channels)), 0.0)
+        delta = add_product(tl.zeros([ROWS, COLUMNS], tl.float32), low_rank_tile, dt_weight_tile.T)
+        dt_tile = tl.where(updates_state[:, None], softplus(delta + load_row(dt_bias, 1, columns, channels)), 0.0)
         store_tile(dt, padded_channels, times, time_mask, columns, padded_channels, dt_tile)
 
-    # The programs of a branch divide the work on A and D among them.
+    # Write A = -exp(A_log) and D. The programs of a branch divide the channels among them.
     programs = batch * tl.cdiv(padded_length, ROWS)
     for start in range(tl.program_id(0) % programs * COLUMNS, padded_channels, programs * COLUMNS):
         columns = start + tl.arange(0, COLUMNS)
-        logarithms = load_tile(A_log, states, columns, columns < channels, bc_index, states).to(tl.float32)
+        A_log_tile = load_tile(A_log, states, columns, columns < channels, bc_index, states).to(tl.float32)
         A_pointer = A + branch * states * padded_channels
         store_tile(
-            A_pointer, padded_channels, bc_index, bc_index < states, columns, padded_channels, -tl.exp(logarithms).T
+            A_pointer, padded_channels, bc_index, bc_index < states, columns, padded_channels, -tl.exp(A_log_tile).T
         )
         tl.store(D + branch * padded_channels + columns[None, :], load_row(skip, 1, columns, channels))
 
@@ -382,7 +405,10 @@ def backpropagate_gate(
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
 ) -> None:
-    """Write the gradient of z into dxz, and that of every branch's output into dy, with its padding."""
+    """Backward step 1: write dz = dgated mean silu'(z) into dxz, and dy = dgated silu(z) / branches.
+
+    dy [S,L,E] is in each branch's scan order, and zero in the padding.
+    """
     sample, positions, columns = locate_tile(padded_length, padded_channels, ROWS, COLUMNS)
     mask = positions < length
     rows = sample * length + positions
@@ -402,7 +428,7 @@ def sum_over_channels(
     parameters: tl.tensor,
     ddelta: tl.tensor,
     dBC_by_block: tl.tensor,
-    dlow: tl.tensor,
+    grad_low_rank: tl.tensor,
     dBC: tl.tensor,
     branches: tl.tensor,
     batch: tl.tensor,
@@ -417,44 +443,47 @@ def sum_over_channels(
     chunks: tl.tensor,
     WIDTH: tl.constexpr,
     RANK: tl.constexpr,
-    WEIGHTS: tl.constexpr,
+    BC_WIDTH: tl.constexpr,
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
     STAGES: tl.constexpr,
 ) -> None:
-    """Write the gradients of x_proj's outputs: dlow [S,L,RANK] and dBC [S,L,WEIGHTS]."""
+    """Backward step 2, after the recurrence: write the gradients of x_proj's outputs, which are sums over channels.
+
+    `grad_low_rank` [S,L,RANK] is ddelta @ dt_proj's weight, and dBC [S,L,BC_WIDTH] the sum of `dBC_by_block`.
+    """
     sequence, times, _ = locate_tile(padded_length, 1, ROWS, 1)
     dt_weight = locate_parameters(parameters, sequence // batch, channels, rank, states, WIDTH)[3]
-    rank_index, bc_index = tl.arange(0, RANK), tl.arange(0, WEIGHTS)
+    rank_index, bc_index = tl.arange(0, RANK), tl.arange(0, BC_WIDTH)
     rows, time_mask = sequence * padded_length + times, times < padded_length
-    dlow_tile = tl.zeros([ROWS, RANK], tl.float32)
-    dBC_tile = tl.zeros([WEIGHTS, ROWS], tl.float32)
+    grad_low_rank_tile = tl.zeros([ROWS, RANK], tl.float32)
+    dBC_tile = tl.zeros([BC_WIDTH, ROWS], tl.float32)
     blocks = padded_channels // BLOCK
     for block in tl.range(blocks, num_stages=STAGES):
         columns = block * BLOCK + tl.arange(0, BLOCK)
         dt_weight_tile = load_tile(dt_weight, rank, columns, columns < channels, rank_index, rank)
-        dlow_tile = add_product(
-            dlow_tile, load_tile(ddelta, padded_channels, rows, time_mask, columns, channels), dt_weight_tile
+        grad_low_rank_tile = add_product(
+            grad_low_rank_tile, load_tile(ddelta, padded_channels, rows, time_mask, columns, channels), dt_weight_tile
         )
         summand = dBC_by_block + (sequence * blocks + block) * 2 * states * padded_length
         dBC_tile += load_tile(summand, padded_length, bc_index, bc_index < 2 * states, times, padded_length)
-    store_tile(dlow, RANK, rows, time_mask, rank_index, RANK, dlow_tile)
-    store_tile(dBC, WEIGHTS, rows, time_mask, bc_index, WEIGHTS, dBC_tile.T)
+    store_tile(grad_low_rank, RANK, rows, time_mask, rank_index, RANK, grad_low_rank_tile)
+    store_tile(dBC, BC_WIDTH, rows, time_mask, bc_index, BC_WIDTH, dBC_tile.T)
 
 
 @jit_with(do_not_specialize=[*_UNSPECIALISED_ARGUMENTS, "segment_length", "span_segments"])
 def backpropagate_projections(
     xz: tl.tensor,
-    real: tl.tensor,
+    valid_mask: tl.tensor,
     parameters: tl.tensor,
     u: tl.tensor,
-    low: tl.tensor,
-    dlow: tl.tensor,
+    dt_low_rank: tl.tensor,
+    grad_low_rank: tl.tensor,
     dBC: tl.tensor,
     du: tl.tensor,
     ddelta: tl.tensor,
-    by_segment: tl.tensor,
-    by_span: tl.tensor,
+    segment_grads: tl.tensor,
+    span_grads: tl.tensor,
     segment_length: tl.tensor,
     span_segments: tl.tensor,
     branches: tl.tensor,
@@ -470,15 +499,18 @@ def backpropagate_projections(
     chunks: tl.tensor,
     WIDTH: tl.constexpr,
     RANK: tl.constexpr,
-    WEIGHTS: tl.constexpr,
+    BC_WIDTH: tl.constexpr,
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
     STAGES: tl.constexpr,
 ) -> None:
-    """Replace du by the gradient of the convolution before silu, and write the gradients of all parameters.
+    """Backward step 3: replace du by the gradient of the convolution before silu, and write the parameters' gradients.
 
-    A program takes a few channels through a span of `span_segments` segments. `by_span` [S,spans,P] gets its sums,
-    among them those of `by_segment`, the recurrence's `PartialGradients.parameters`.
+    The new du is (du + [grad_low_rank, dBC] @ x_proj's weight) silu'(causal_conv(x)).
+
+    A program takes COLUMNS channels through a *span* of `span_segments` segments of the recurrence. Its sums go to
+    `span_grads` [S,spans,P], where P is the number of parameters of a branch. They include `segment_grads`, which is
+    the recurrence's `PartialGradients.parameters`.
     """
     segments = tl.cdiv(padded_length, segment_length)
     spans, blocks = tl.cdiv(segments, span_segments), tl.cdiv(channels, COLUMNS)
@@ -490,39 +522,43 @@ def backpropagate_projections(
     conv_weight, conv_bias, x_weight, _, _, A_log, _ = locate_parameters(
         parameters, branch, channels, rank, states, WIDTH
     )
-    rank_index, bc_index = tl.arange(0, RANK), tl.arange(0, WEIGHTS)
+    rank_index, bc_index = tl.arange(0, RANK), tl.arange(0, BC_WIDTH)
     conv_filter = load_filter(conv_weight, conv_bias, columns, channels, WIDTH)
-    dtype = low.dtype.element_ty
+    dtype = dt_low_rank.dtype.element_ty
     x_weight_dt = load_tile(x_weight, channels, rank_index, rank_index < rank, columns, channels).to(dtype)
     x_weight_BC = load_tile(x_weight, channels, rank + bc_index, bc_index < 2 * states, columns, channels).to(dtype)
 
+    # Walk through the span, ROWS times at once: update du, and accumulate the gradients of the weights.
     grad_x_weight_dt, grad_dt_weight = tl.zeros([RANK, COLUMNS], tl.float32), tl.zeros([RANK, COLUMNS], tl.float32)
-    grad_x_weight_BC = tl.zeros([WEIGHTS, COLUMNS], tl.float32)
+    grad_x_weight_BC = tl.zeros([BC_WIDTH, COLUMNS], tl.float32)
     zero = tl.zeros([ROWS, COLUMNS], tl.float32)
     grad_conv_bias, grad_conv_weight = zero, (zero,) * WIDTH
     stop = tl.minimum((first_segment + span_segments) * segment_length, length)
     for start in tl.range(first_segment * segment_length, stop, ROWS, num_stages=STAGES):
         times = start + tl.arange(0, ROWS)
         rows, mask = sequence * padded_length + times, times < stop
-        dlow_tile = load_tile(dlow, RANK, rows, mask, rank_index, RANK)
-        dBC_tile = load_tile(dBC, WEIGHTS, rows, mask, bc_index, WEIGHTS)
+        grad_low_rank_tile = load_tile(grad_low_rank, RANK, rows, mask, rank_index, RANK)
+        dBC_tile = load_tile(dBC, BC_WIDTH, rows, mask, bc_index, BC_WIDTH)
         ddelta_tile = load_tile(ddelta, padded_channels, rows, mask, columns, channels)
         grad = load_tile(du, padded_channels, rows, mask, columns, channels).to(tl.float32)
-        convolved, taps = convolve(xz, real, conv_filter, sample, times, columns, length, channels, order, WIDTH)
+        convolved, taps = convolve(xz, valid_mask, conv_filter, sample, times, columns, length, channels, order, WIDTH)
         u_tile = load_tile(u, padded_channels, rows, mask, columns, channels)
-        grad_x_weight_dt = add_product(grad_x_weight_dt, load_transposed(dlow, rows, mask, RANK), u_tile)
-        grad_x_weight_BC = add_product(grad_x_weight_BC, load_transposed(dBC, rows, mask, WEIGHTS), u_tile)
-        grad_dt_weight = add_product(grad_dt_weight, load_transposed(low, rows, mask, RANK), ddelta_tile)
-        grad = add_product(add_product(grad, dlow_tile, x_weight_dt), dBC_tile, x_weight_BC) * silu_slope(convolved)
+        grad_x_weight_dt = add_product(grad_x_weight_dt, load_transposed(grad_low_rank, rows, mask, RANK), u_tile)
+        grad_x_weight_BC = add_product(grad_x_weight_BC, load_transposed(dBC, rows, mask, BC_WIDTH), u_tile)
+        grad_dt_weight = add_product(grad_dt_weight, load_transposed(dt_low_rank, rows, mask, RANK), ddelta_tile)
+        grad = add_product(add_product(grad, grad_low_rank_tile, x_weight_dt), dBC_tile, x_weight_BC) * silu_slope(
+            convolved
+        )
         store_tile(du, padded_channels, rows, mask, columns, channels, grad)
         grad_conv_bias += grad
-        sums = ()
+        new_grad_conv_weight = ()
         for j in tl.static_range(WIDTH):
-            sums = sums + (grad_conv_weight[j] + grad * taps[j].to(tl.float32),)
-        grad_conv_weight = sums
+            new_grad_conv_weight = new_grad_conv_weight + (grad_conv_weight[j] + grad * taps[j].to(tl.float32),)
+        grad_conv_weight = new_grad_conv_weight
 
+    # Store these sums, in the layout of the parameter vector.
     dconv_weight, dconv_bias, dx_weight, ddt_weight, ddt_bias, dA_log, dskip = locate_parameters(
-        by_span, span, channels, rank, states, WIDTH
+        span_grads, span, channels, rank, states, WIDTH
     )
     is_channel = columns < channels
     for j in tl.static_range(WIDTH):
@@ -532,9 +568,10 @@ def backpropagate_projections(
     store_tile(dx_weight, channels, rank + bc_index, bc_index < 2 * states, columns, channels, grad_x_weight_BC)
     store_tile(ddt_weight, rank, columns, is_channel, rank_index, rank, grad_dt_weight.T)
 
-    total = tl.zeros([WEIGHTS, COLUMNS], tl.float32)
+    # Sum the recurrence's gradients over the segments: N rows of dA, then dD, then that of dt's bias. dA_log = dA A.
+    total = tl.zeros([BC_WIDTH, COLUMNS], tl.float32)
     for segment in range(first_segment, tl.minimum(first_segment + span_segments, segments)):
-        summand = by_segment + (sequence * segments + segment) * (states + 2) * padded_channels
+        summand = segment_grads + (sequence * segments + segment) * (states + 2) * padded_channels
         total += load_tile(summand, padded_channels, bc_index, bc_index < states + 2, columns, channels)
     A_tile = -tl.exp(load_tile(A_log, states, columns, is_channel, bc_index, states).to(tl.float32))
     store_tile(dA_log, states, columns, is_channel, bc_index, states, total.T * A_tile)
@@ -545,7 +582,7 @@ def backpropagate_projections(
 @jit_with(do_not_specialize=_UNSPECIALISED_ARGUMENTS)
 def backpropagate_convolutions(
     dconvolved: tl.tensor,
-    real: tl.tensor,
+    valid_mask: tl.tensor,
     parameters: tl.tensor,
     dxz: tl.tensor,
     branches: tl.tensor,
@@ -563,9 +600,9 @@ def backpropagate_convolutions(
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
 ) -> None:
-    """Write the gradient of x into dxz: the sum over the branches and the taps of their convolutions."""
+    """Backward step 4: write dx_t = sum_branches sum_j weight_j dconvolved_{t+WIDTH-1-j} into the first half of dxz."""
     sample, positions, columns = locate_tile(length, channels, ROWS, COLUMNS)
-    was_read = is_real(real, sample, positions, length, positions < length)
+    is_valid = exclude_padding(valid_mask, sample, positions, length, positions < length)
     total = tl.zeros([ROWS, COLUMNS], tl.float32)
     for branch in range(branches):
         weight = locate_parameters(parameters, branch, channels, rank, states, WIDTH)[0]
@@ -574,7 +611,7 @@ def backpropagate_convolutions(
         for j in tl.static_range(WIDTH):
             output_times = times + (WIDTH - 1 - j)
             grad = load_tile(
-                grads, padded_channels, output_times, was_read & (output_times < length), columns, channels
+                grads, padded_channels, output_times, is_valid & (output_times < length), columns, channels
             )
             total += load_row(weight + j, WIDTH, columns, channels) * grad.to(tl.float32)
     store_tile(dxz, 2 * channels, sample * length + positions, positions < length, columns, channels, total)
@@ -586,7 +623,7 @@ def backpropagate_convolutions(
 def forward(
     xz: Tensor, layout: MixerLayout, real: Tensor | None, hidden: Tensor | None, parameters: list[Tensor]
 ) -> list[Tensor]:
-    """Return the two results of `mixer_op.mix`, followed by what `backward` needs."""
+    """Return the two results of `mixer_op.run_fused_mixer`, followed by what `backward` needs."""
     sizes, widths = _derive_sizes(xz, layout)
     num_sequences = sizes.branches * sizes.batch
     length = sizes.padded_length
@@ -599,7 +636,7 @@ def forward(
         BC=xz.new_empty(num_sequences, 2 * sizes.states, length, dtype=torch.float32),
         D=xz.new_empty(sizes.branches, channels, dtype=torch.float32),
     )
-    low = xz.new_empty(num_sequences, length, widths.rank)
+    dt_low_rank = xz.new_empty(num_sequences, length, widths.rank)
     mean = xz.new_empty(sizes.batch, sizes.length, sizes.channels)
     gated = torch.empty_like(mean)
     initial_state = None if hidden is None else pad_last_axis(hidden.float().mT)
@@ -612,7 +649,7 @@ def forward(
             real,
             flat_parameters,
             *sequences,
-            low,
+            dt_low_rank,
             layout.context,
             *sizes,
             *widths,
@@ -622,7 +659,7 @@ def forward(
         )
         _launch_tiles(gate_outputs, mean.shape, xz.dtype, xz, y, mean, gated, *sizes)
     last = leaving.new_empty(0) if hidden is None else _copy_state(leaving[:, -1], sizes)
-    return [gated, last, flat_parameters, low, entering, mean, *sequences]
+    return [gated, last, flat_parameters, dt_low_rank, entering, mean, *sequences]
 
 
 def backward(
@@ -630,18 +667,19 @@ def backward(
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the gradients of xz, of the initial states (empty without dlast), and of the vector of parameters."""
     sizes, widths = _derive_sizes(xz, layout)
-    flat_parameters, low, entering, mean = saved[:4]
+    flat_parameters, dt_low_rank, entering, mean = saved[:4]
     sequences = Sequences(*saved[4:])
     num_sequences, length, channels = sequences.u.shape
-    dxz, dy, dlow = torch.empty_like(xz), torch.empty_like(sequences.u), torch.empty_like(low)
+    dxz, dy, grad_low_rank = torch.empty_like(xz), torch.empty_like(sequences.u), torch.empty_like(dt_low_rank)
     dBC = xz.new_empty(num_sequences, length, widths.weights)
     adjoint = None if dlast is None else pad_last_axis(dlast.mT)
 
+    # Group the segments into spans, so that `backpropagate_projections` has about `PROGRAMS` programs.
     segment_length, segments = recurrence.choose_segment_length(sequences.u), entering.shape[1]
-    blocks = -(-sizes.channels // TILES["backpropagate_projections"].columns)
+    blocks = -(-sizes.channels // LAUNCH_CONFIGS["backpropagate_projections"].columns)
     span_segments = -(-num_sequences * segments * blocks // PROGRAMS)
     spans = -(-segments // span_segments)
-    by_span = entering.new_empty(sizes.branches, sizes.batch * spans, flat_parameters.shape[0] // sizes.branches)
+    span_grads = entering.new_empty(sizes.branches, sizes.batch * spans, flat_parameters.shape[0] // sizes.branches)
     with torch.cuda.device_of(xz):  # type: ignore[no-untyped-call]
         _launch_tiles(backpropagate_gate, (sizes.batch, length, channels), xz.dtype, xz, mean, dgated, dxz, dy, *sizes)
         grads = recurrence.backward(sequences, segment_length, entering, dy, grad_last=adjoint)
@@ -652,12 +690,24 @@ def backward(
             flat_parameters,
             grads.dt,
             grads.BC,
-            dlow,
+            grad_low_rank,
             dBC,
             *sizes,
             *widths,
         )
-        tensors = (xz, real, flat_parameters, sequences.u, low, dlow, dBC, grads.u, grads.dt, grads.parameters, by_span)
+        tensors = (
+            xz,
+            real,
+            flat_parameters,
+            sequences.u,
+            dt_low_rank,
+            grad_low_rank,
+            dBC,
+            grads.u,
+            grads.dt,
+            grads.parameters,
+            span_grads,
+        )
         shape = (num_sequences * spans, 1, sizes.channels)
         _launch_tiles(
             backpropagate_projections, shape, xz.dtype, *tensors, segment_length, span_segments, *sizes, *widths
@@ -673,13 +723,13 @@ def backward(
             *sizes,
             widths.convolution,
         )
-    dhidden = by_span.new_empty(0) if dlast is None else _copy_state(grads.first, sizes)
-    return dxz, dhidden, by_span.sum(1).view(-1)
+    dhidden = span_grads.new_empty(0) if dlast is None else _copy_state(grads.first, sizes)
+    return dxz, dhidden, span_grads.sum(1).view(-1)
 
 
-def _derive_sizes(xz: Tensor, layout: MixerLayout) -> tuple[Sizes, Widths]:
+def _derive_sizes(xz: Tensor, layout: MixerLayout) -> tuple[MixerSizes, MixerWidths]:
     batch, length, channels = xz.shape[0], xz.shape[1], xz.shape[2] // 2
-    sizes = Sizes(
+    sizes = MixerSizes(
         branches=layout.branches,
         batch=batch,
         length=length,
@@ -692,22 +742,22 @@ def _derive_sizes(xz: Tensor, layout: MixerLayout) -> tuple[Sizes, Widths]:
         interleaved_bits=layout.interleaved_bits,
         chunks=layout.chunks,
     )
-    return sizes, Widths(layout.width, _pad_for_products(layout.rank), _pad_for_products(2 * layout.states))
+    return sizes, MixerWidths(layout.width, _pad_for_matmul(layout.rank), _pad_for_matmul(2 * layout.states))
 
 
-def _pad_for_products(size: int) -> int:
+def _pad_for_matmul(size: int) -> int:
     """A power of two. From 32 on, so that the levels of a network share their compiled kernels."""
     return max(32, 1 << (int(size) - 1).bit_length())
 
 
-def _copy_state(padded: Tensor, sizes: Sizes) -> Tensor:
+def _copy_state(padded: Tensor, sizes: MixerSizes) -> Tensor:
     """[S,N,padded E] -> [S,E,N]."""
     return padded[..., : sizes.channels].mT.clone(memory_format=torch.contiguous_format)
 
 
 def _launch_tiles(kernel: Any, shape: tuple[int, ...], dtype: torch.dtype, *arguments: Any) -> None:
     """Start a program for each tile of a shape [sequences, length, channels], see `locate_tile`."""
-    tile = TILES[kernel.__name__]
+    tile = LAUNCH_CONFIGS[kernel.__name__]
     sequences, length, channels = shape
     programs = sequences * -(-length // tile.rows) * -(-channels // tile.columns)
     constants = [tile.rows, tile.columns]

@@ -3,6 +3,8 @@
 # mypy: disable-error-code="assignment,misc"
 """The SSM recurrence of the fused mixers as Triton kernels, forward and backward, computed in float32.
 
+    h_t = exp(dt_t A) h_{t-1} + dt_t B_t u_t          y_t = sum_n C_t h_t + D u_t
+
 The kernels take S sequences of length L with E channels and N states, already in scan order. They are padded with zeros
 (`pad_length`, `pad_channels`), so the kernels need no masks: a step size dt of zero leaves a state unchanged.
 `mixer_triton` writes the inputs in this layout. The *adjoint* is the gradient of the loss with respect to the state.
@@ -48,10 +50,10 @@ TILE = tl.constexpr(16)
 """Time steps that `sweep_segments` holds in registers."""
 CHECKPOINT = tl.constexpr(8)
 """Time steps between two checkpoints of the state; `compute_gradients` holds as many in registers."""
-LINKS = tl.constexpr(16)
+SEGMENTS_PER_LOAD = tl.constexpr(16)
 """Segments that `link_segments` loads at once."""
 LOG2_E = tl.constexpr(1.4426950408889634)
-HUGE = tl.constexpr(3.4028234663852886e38)
+FLOAT32_MAX = tl.constexpr(3.4028234663852886e38)
 """The largest float32."""
 LOG1P = tl.constexpr(
     (
@@ -70,9 +72,10 @@ LOG1P = tl.constexpr(
 """Coefficients of log(1 + w) / w on [0, 1], interpolated at Chebyshev's points: within 6e-9."""
 
 SEGMENT_LENGTHS = (128, 64, 32, 16)
+"""The lengths from which `choose_segment_length` chooses, longest first."""
 PROGRAMS = 3000
 """Programs that keep a large GPU busy. Segments are shortened until there are as many."""
-OPTIONS: dict[str, Any] = {"num_warps": 1}
+LAUNCH_OPTIONS: dict[str, Any] = {"num_warps": 1}
 
 _UNSPECIALISED_ARGUMENTS = ["batch", "states", "segment_length", "segments"]
 """Arguments whose values must not make Triton compile a kernel again."""
@@ -183,7 +186,7 @@ def multiply_rows(left: tl.tuple, right: tl.tuple) -> tl.tuple:
 
 
 @jit
-def load_weights(pointer: tl.tensor, COUNT: tl.constexpr) -> tl.tensor:
+def load_B_or_C(pointer: tl.tensor, COUNT: tl.constexpr) -> tl.tensor:
     """Load successive time steps of B or C, one into each lane."""
     return tl.load(pointer + tl.arange(0, LANES) % COUNT)
 
@@ -224,7 +227,7 @@ def sweep_segments(
     D: tl.tensor,
     entering: tl.tensor,
     leaving: tl.tensor,
-    durations: tl.tensor,
+    dt_sums: tl.tensor,
     y: tl.tensor,
     dy: tl.tensor,
     adjoints: tl.tensor,
@@ -238,9 +241,14 @@ def sweep_segments(
 ) -> None:
     """Run the recurrence through every segment, from `entering` (None: zero) to `leaving`, both [S,segments,N,E].
 
-    Each of these outputs is written unless it is None: `durations` [S,segments,E], the sums of the step sizes; y; and,
-    given dy, the `adjoints` that leave the segments backwards if none enters, and `checkpoints` [S,L/CHECKPOINT,N,E].
-    Between tiles, the states are stored in `leaving`.
+    The other tensors are None unless the pass needs them:
+
+    - first forward sweep, from zero: writes `dt_sums` [S,segments,E], the sums of the step sizes;
+    - second forward sweep, from the true entering states: writes y [S,L,E];
+    - backward sweep, given dy: writes `dt_sums`, the `checkpoints` of the state [S,L/CHECKPOINT,N,E], and the
+      `adjoints` sum_t exp((dt_1 + … + dt_t) A) C_t dy_t, which leave the segments backwards if none enters.
+
+    A program takes one segment of one block of channels. Between tiles, it stores the states in `leaving`.
     """
     index, columns = locate_block(channels)
     sequence = (index // segments).to(tl.int64)
@@ -250,39 +258,41 @@ def sweep_segments(
     segment_offset = index.to(tl.int64) * states * channels
     leaving += segment_offset
     source = leaving if entering is None else entering + segment_offset
-    duration = tl.zeros([LANES, PER_LANE], tl.float32)
+    dt_sum = tl.zeros([LANES, PER_LANE], tl.float32)
     for time in range(start, tl.minimum(start + segment_length, length), TILE):
+        # Load TILE time steps. The outputs start as the skip connection D u.
         row = sequence * length + time
         dt_tile = load_rows(dt + row * channels + columns, channels, TILE)
         u_tile = load_rows(u + row * channels + columns, channels, TILE)
         dt_u = multiply_rows(dt_tile, u_tile)
         if y is not None:
             outputs = multiply_rows(u_tile, (tl.load(D + group * channels + columns),) * TILE)
-        is_later = tl.full([1, 1], time, tl.int32) > start
-        has_state = is_later | (entering is not None)
+        is_after_first_tile = tl.full([1, 1], time, tl.int32) > start
+        has_state = is_after_first_tile | (entering is not None)
         BC_pointer = BC + sequence * 2 * states * length + time
 
         # Every iteration loads what the next one needs, which hides the latency of memory.
         next_A = tl.load(A + columns)
         next_state = tl.load(source + columns, mask=has_state, other=0.0)
-        next_B, next_C = load_weights(BC_pointer, TILE), load_weights(BC_pointer + states * length, TILE)
+        next_B, next_C = load_B_or_C(BC_pointer, TILE), load_B_or_C(BC_pointer + states * length, TILE)
         if dy is not None:
-            grads = load_rows(dy + row * channels + columns, channels, TILE)
-            next_adjoint = tl.load(adjoints + segment_offset + columns, mask=is_later, other=0.0)
+            dy_tile = load_rows(dy + row * channels + columns, channels, TILE)
+            next_adjoint = tl.load(adjoints + segment_offset + columns, mask=is_after_first_tile, other=0.0)
         for n in range(states):
             A_log2, state, B, C = next_A * LOG2_E, next_state, next_B, next_C
             next_n = tl.minimum(n + 1, states - 1)
             next_A = tl.load(A + next_n * channels + columns)
             next_state = tl.load(source + next_n * channels + columns, mask=has_state, other=0.0)
-            next_B = load_weights(BC_pointer + next_n * length, TILE)
-            next_C = load_weights(BC_pointer + (states + next_n) * length, TILE)
+            next_B = load_B_or_C(BC_pointer + next_n * length, TILE)
+            next_C = load_B_or_C(BC_pointer + (states + next_n) * length, TILE)
             if dy is not None:
                 adjoint = next_adjoint
                 next_adjoint = tl.load(
-                    adjoints + segment_offset + next_n * channels + columns, mask=is_later, other=0.0
+                    adjoints + segment_offset + next_n * channels + columns, mask=is_after_first_tile, other=0.0
                 )
-                decay_so_far = tl.exp2(duration * A_log2)
-            sums = ()
+                decay_so_far = tl.exp2(dt_sum * A_log2)
+            # Advance state n through the tile.
+            new_outputs = ()
             for s in tl.static_range(TILE):
                 decay = tl.exp2(dt_tile[s] * A_log2)
                 if dy is not None:
@@ -290,61 +300,69 @@ def sweep_segments(
                         checkpoint = (row // CHECKPOINT + s // CHECKPOINT.value) * states + n
                         tl.store(checkpoints + checkpoint * channels + columns, state)
                     decay_so_far *= decay
-                    adjoint += decay_so_far * (grads[s] * broadcast_lane(C, s))
+                    adjoint += decay_so_far * (dy_tile[s] * broadcast_lane(C, s))
                 state = decay * state + dt_u[s] * broadcast_lane(B, s)
                 if y is not None:
-                    sums = sums + (outputs[s] + state * broadcast_lane(C, s),)
+                    new_outputs = new_outputs + (outputs[s] + state * broadcast_lane(C, s),)
             tl.store(leaving + n * channels + columns, state)
             if y is not None:
-                outputs = sums
+                outputs = new_outputs
             if dy is not None:
                 tl.store(adjoints + segment_offset + n * channels + columns, adjoint)
+        # The next tile continues from the stored states.
         source = leaving
         for s in tl.static_range(TILE):
-            duration += dt_tile[s]
+            dt_sum += dt_tile[s]
             if y is not None:
                 tl.store(y + (row + s) * channels + columns, outputs[s])
         tl.debug_barrier()  # the next tile loads what this one has stored
-    if durations is not None:
-        tl.store(durations + index.to(tl.int64) * channels + columns, duration)
+    if dt_sums is not None:
+        tl.store(dt_sums + index.to(tl.int64) * channels + columns, dt_sum)
 
 
 @jit_with(do_not_specialize=[*_UNSPECIALISED_ARGUMENTS, "backwards"])
 def link_segments(
     A: tl.tensor,
-    durations: tl.tensor,
+    dt_sums: tl.tensor,
     values: tl.tensor,
-    first: tl.tensor,
+    initial_state: tl.tensor,
     batch: tl.tensor,
     channels: tl.tensor,
     states: tl.tensor,
     segments: tl.tensor,
     backwards: tl.tensor,
 ) -> None:
-    """Propagate states across segments, in place.
+    """Propagate states across segments, in place: h_{k+1} = exp(dt_sum_k A) h_k + local_k.
 
-    On entry, `values` [S,segments,N,E] holds each segment's final state when it starts from zero. On return, it holds
-    each segment's true initial state. `first` [S,N,E] is the initial state of the sequence; None is zero.
+    On entry, `values` [S,segments,N,E] holds local_k, each segment's last state when it starts from zero. On return, it
+    holds h_k, the state that enters the segment. h_0 is `initial_state` [S,N,E]; None is zero. With `backwards`, the
+    values are adjoints, and the segments are taken from the last to the first.
     """
     index, columns = locate_block(channels)
     sequence, n = (index // states).to(tl.int64), index % states
     A_log2 = tl.load(A + (sequence // batch * states + n) * channels + columns) * LOG2_E
     value = tl.zeros([LANES, PER_LANE], tl.float32)
-    if first is not None:
-        value = tl.load(first + index.to(tl.int64) * channels + columns)
-    for done in range(0, segments, LINKS):
-        pointers, elapsed, local_values = (), (), ()
-        for s in tl.static_range(LINKS):
-            exists = tl.full([1, 1], done + s, tl.int32) < segments
-            segment = sequence * segments + tl.where(backwards != 0, segments - 1 - done - s, done + s)
+    if initial_state is not None:
+        value = tl.load(initial_state + index.to(tl.int64) * channels + columns)
+    for first_segment in range(0, segments, SEGMENTS_PER_LOAD):
+        # Load several segments at once, before any of them is overwritten.
+        pointers, segment_dt_sums, local_values = (), (), ()
+        for s in tl.static_range(SEGMENTS_PER_LOAD):
+            exists = tl.full([1, 1], first_segment + s, tl.int32) < segments
+            segment = sequence * segments + tl.where(
+                backwards != 0, segments - 1 - first_segment - s, first_segment + s
+            )
             pointers = pointers + (values + (segment * states + n) * channels + columns,)
-            elapsed = elapsed + (tl.load(durations + segment * channels + columns, mask=exists, other=0.0),)
+            segment_dt_sums = segment_dt_sums + (
+                tl.load(dt_sums + segment * channels + columns, mask=exists, other=0.0),
+            )
             local_values = local_values + (tl.load(pointers[s], mask=exists, other=0.0),)
         tl.debug_barrier()
-        for s in tl.static_range(LINKS):
-            tl.store(pointers[s], value, mask=tl.full([1, 1], done + s, tl.int32) < segments)
+        # Store the state that enters each segment, and advance it.
+        for s in tl.static_range(SEGMENTS_PER_LOAD):
+            tl.store(pointers[s], value, mask=tl.full([1, 1], first_segment + s, tl.int32) < segments)
             # where A is positive the decay may be infinite, but a state of zero stays zero
-            decay = tl.minimum(tl.exp2(elapsed[s] * A_log2), HUGE, propagate_nan=tl.PropagateNan.ALL)
+            decay = tl.minimum(tl.exp2(segment_dt_sums[s] * A_log2), FLOAT32_MAX, propagate_nan=tl.PropagateNan.ALL)
             value = decay * value + local_values[s]
 
 
@@ -371,7 +389,9 @@ def compute_gradients(
 ) -> None:
     """Write `PartialGradients`, from the `adjoints` that enter the segments at their ends.
 
-    These are replaced by the adjoints that leave the segments. du may be dy.
+    The formulas are in the module's docstring. A program walks backwards through one segment of one block of channels,
+    `CHECKPOINT` steps at a time. `adjoints` [S,segments,N,E] are replaced by those that leave the segments. du may be
+    the same tensor as dy.
     """
     index, columns = locate_block(channels)
     sequence = (index // segments).to(tl.int64)
@@ -384,11 +404,12 @@ def compute_gradients(
     blocks = channels // BLOCK
     lane = tl.arange(0, LANES)
     dBC += (sequence * blocks + tl.program_id(0) % blocks) * 2 * states * length
+    # After `sum_over_lanes`, the first CHECKPOINT lanes hold the time steps of dB, and the next ones those of dC.
     dBC += lane // CHECKPOINT * states * length + lane % CHECKPOINT
     zero = tl.zeros([LANES, PER_LANE], tl.float32)
     grad_skip, grad_bias = zero, zero
-    for done in range(0, stop - start, CHECKPOINT):
-        time = stop - CHECKPOINT - done
+    for steps_done in range(0, stop - start, CHECKPOINT):
+        time = stop - CHECKPOINT - steps_done
         row = sequence * length + time
         dt_tile = load_rows(dt + row * channels + columns, channels, CHECKPOINT)
         dt_u = multiply_rows(dt_tile, load_rows(u + row * channels + columns, channels, CHECKPOINT))
@@ -397,33 +418,36 @@ def compute_gradients(
         BC_pointer = BC + sequence * 2 * states * length + time
         grad_dt_u, grad_dt = (zero,) * CHECKPOINT, (zero,) * CHECKPOINT
 
+        # Every iteration loads what the next one needs, which hides the latency of memory.
         next_A, next_state = tl.load(A + columns), tl.load(checkpoint + columns)
         next_adjoint = tl.load(adjoints + columns)
-        next_B, next_C = load_weights(BC_pointer, CHECKPOINT), load_weights(BC_pointer + states * length, CHECKPOINT)
+        next_B, next_C = load_B_or_C(BC_pointer, CHECKPOINT), load_B_or_C(BC_pointer + states * length, CHECKPOINT)
         for n in range(states):
             A_n, state, adjoint, B, C = next_A, next_state.to(tl.float32), next_adjoint, next_B, next_C
             next_n = tl.minimum(n + 1, states - 1)
             next_A = tl.load(A + next_n * channels + columns)
             next_state = tl.load(checkpoint + next_n * channels + columns)
             next_adjoint = tl.load(adjoints + next_n * channels + columns)
-            next_B = load_weights(BC_pointer + next_n * length, CHECKPOINT)
-            next_C = load_weights(BC_pointer + (states + next_n) * length, CHECKPOINT)
+            next_B = load_B_or_C(BC_pointer + next_n * length, CHECKPOINT)
+            next_C = load_B_or_C(BC_pointer + (states + next_n) * length, CHECKPOINT)
             grad_A_so_far = tl.load(
-                dparameters + n * channels + columns, mask=tl.full([1, 1], done, tl.int32) > 0, other=0.0
+                dparameters + n * channels + columns, mask=tl.full([1, 1], steps_done, tl.int32) > 0, other=0.0
             )
 
-            decays, previous, grad_C = (), (), ()
+            # Recompute the states from the checkpoint, and dC_t = sum_d h_t dy_t.
+            decays, previous_states, grad_C = (), (), ()
             for s in tl.static_range(CHECKPOINT):
                 decays = decays + (tl.exp2(dt_tile[s] * (A_n * LOG2_E)),)
-                previous = previous + (state,)
+                previous_states = previous_states + (state,)
                 state = decays[s] * state + dt_u[s] * broadcast_lane(B, s)
                 grad_C = grad_C + (tl.sum(state * dy_tile[s], 1),)
 
+            # Run the adjoint backwards, accumulating dA, dB, and the gradients of dt u and of dt.
             grad_A, grad_B, new_grad_dt_u, new_grad_dt = zero, (), (), ()
             for s in tl.static_range(CHECKPOINT - 1, -1, -1):
                 grad_state = adjoint + dy_tile[s] * broadcast_lane(C, s)
                 adjoint = decays[s] * grad_state
-                grad_exponent = adjoint * previous[s]
+                grad_exponent = adjoint * previous_states[s]
                 grad_A += grad_exponent * dt_tile[s]
                 grad_B = (tl.sum(grad_state * dt_u[s], 1),) + grad_B
                 new_grad_dt_u = (grad_dt_u[s] + grad_state * broadcast_lane(B, s),) + new_grad_dt_u
@@ -434,6 +458,7 @@ def compute_gradients(
             tl.store(dBC + (n * length + time), sum_over_lanes(grad_B + grad_C), mask=lane < 2 * CHECKPOINT)
 
         tl.debug_barrier()  # the next tile loads what this one has stored
+        # With the sums over the states complete, write du and ddt, and accumulate dD and the gradient of dt's bias.
         u_tile = load_rows(u + row * channels + columns, channels, CHECKPOINT)  # again, to spare registers
         skip = tl.load(D + group * channels + columns)
         for s in tl.static_range(CHECKPOINT):
@@ -489,25 +514,38 @@ def forward(sequences: Sequences, segment_length: int, first: Tensor | None = No
     _, channels, states, _, _, segments = sizes
     num_sequences = sequences.u.shape[0]
     entering = sequences.A.new_empty(num_sequences, segments, states, channels)
-    durations = entering.new_empty(num_sequences, segments, channels)
+    dt_sums = entering.new_empty(num_sequences, segments, channels)
     y = torch.empty_like(sequences.u)
     leaving = torch.empty_like(entering)
     launch(
         sweep_segments,
         programs,
         *sequences,
-        None,
-        entering,
-        durations,
-        None,
-        None,
-        None,
-        None,
+        None,  # entering: start from zero
+        entering,  # leaving: `link_segments` turns these into the entering states
+        dt_sums,
+        None,  # y
+        None,  # dy
+        None,  # adjoints
+        None,  # checkpoints
         *sizes,
-        **OPTIONS,
+        **LAUNCH_OPTIONS,
     )
-    _launch_link_segments(sequences.A, durations, entering, first, backwards=False)
-    launch(sweep_segments, programs, *sequences, entering, leaving, None, y, None, None, None, *sizes, **OPTIONS)
+    _launch_link_segments(sequences.A, dt_sums, entering, first, backwards=False)
+    launch(
+        sweep_segments,
+        programs,
+        *sequences,
+        entering,
+        leaving,
+        None,  # dt_sums
+        y,
+        None,  # dy
+        None,  # adjoints
+        None,  # checkpoints
+        *sizes,
+        **LAUNCH_OPTIONS,
+    )
     return y, entering, leaving
 
 
@@ -531,7 +569,7 @@ def backward(
     _, channels, states, length, _, segments = sizes
     num_sequences = dy.shape[0]
     adjoints = torch.empty_like(entering)
-    durations = entering.new_empty(num_sequences, segments, channels)
+    dt_sums = entering.new_empty(num_sequences, segments, channels)
     # Rounding a checkpoint does not accumulate. float16 would lack the range.
     checkpoint_dtype = torch.bfloat16 if dy.dtype == torch.bfloat16 else torch.float32
     checkpoints = dy.new_empty(num_sequences, length // CHECKPOINT.value, states, channels, dtype=checkpoint_dtype)
@@ -542,19 +580,19 @@ def backward(
         programs,
         *sequences,
         entering,
-        dparameters,
-        durations,
-        None,
+        dparameters,  # leaving
+        dt_sums,
+        None,  # y
         dy,
         adjoints,
         checkpoints,
         *sizes,
-        **OPTIONS,
+        **LAUNCH_OPTIONS,
     )
-    _launch_link_segments(sequences.A, durations, adjoints, grad_last, backwards=True)
+    _launch_link_segments(sequences.A, dt_sums, adjoints, grad_last, backwards=True)
     dBC = entering.new_empty(num_sequences, channels // BLOCK.value, 2 * states, length)
     grads = (dy, torch.empty_like(sequences.dt), dparameters, dBC)
-    launch(compute_gradients, programs, *sequences, dy, adjoints, checkpoints, *grads, *sizes, **OPTIONS)
+    launch(compute_gradients, programs, *sequences, dy, adjoints, checkpoints, *grads, *sizes, **LAUNCH_OPTIONS)
     return PartialGradients(*grads, first=adjoints[:, 0])
 
 
@@ -567,8 +605,10 @@ def _plan_launch(sequences: Sequences, segment_length: int) -> tuple[int, tuple[
     return programs, (num_sequences // groups, channels, states, length, segment_length, segments)
 
 
-def _launch_link_segments(A: Tensor, durations: Tensor, values: Tensor, first: Tensor | None, backwards: bool) -> None:
+def _launch_link_segments(
+    A: Tensor, dt_sums: Tensor, values: Tensor, initial_state: Tensor | None, backwards: bool
+) -> None:
     num_sequences, segments, states, channels = values.shape
     programs = num_sequences * states * channels // BLOCK.value
     sizes = (num_sequences // A.shape[0], channels, states, segments)
-    launch(link_segments, programs, A, durations, values, first, *sizes, int(backwards), **OPTIONS)
+    launch(link_segments, programs, A, dt_sums, values, initial_state, *sizes, int(backwards), **LAUNCH_OPTIONS)

@@ -3,9 +3,16 @@
 # mypy: disable-error-code="assignment,misc"
 """Backend ``triton`` of the selective scan: float32 GPU kernels, with a hand-written backward pass.
 
-A *position* indexes the sequence in memory, and a *time* is the step at which the scan order visits it. ``dt`` is the
-step size delta after bias and softplus, a *decay* is the discretised A, exp(dt A), and the *adjoint* is the gradient of
-the loss with respect to the state h.
+For each channel d and state n, with the step size dt_t = softplus(delta_t + bias):
+
+    h_t = exp(dt_t A) h_{t-1} + dt_t B_t u_t          y_t = (sum_n C_t h_t + D u_t) silu(z_t)
+
+In shapes, B is the batch size, G the number of groups, R the channels of a group, L the length, N the state size, and
+K the number of chunks. u, delta, z and y are [B,G,R,L]; A is [G,R,N]; the matrices B and C are [B,G,N,L].
+
+A *position* indexes the sequence in memory, and a *time* is the step at which the scan order visits it. A *decay* is
+the discretised A, exp(dt A), and the *adjoint* is the gradient of the loss with respect to the state h. The *local*
+state of a chunk or segment is its last state if it starts from zero.
 
 **Tiles.** A program is one warp. It holds `CHUNK` visited positions of a few channels as `STEPS` tensors
 [ROWS, SEGMENTS]. A thread owns `STEPS` successive positions (a segment), within which the recurrence is plain
@@ -16,9 +23,9 @@ states; everything with a state index (decays, states, adjoints) stays in regist
 **Chunks.** One program per chunk, not per channel, so that one clip fills a GPU: its 384 channels of 20480 positions
 make 7680 programs. This takes three kernels:
 
-1. the last state of every chunk when it starts from zero, and the sum of its step sizes, which gives its decay;
-2. the state entering every chunk, one after the other, in place ([B,G,K,N,R], 1/64 of the work);
-3. the outputs of every chunk, from its entering state.
+1. `compute_local_states`: the local state of every chunk, and the sum of its step sizes, which gives its decay;
+2. `scan_over_chunks`: the state entering every chunk, h_{k+1} = decay_k h_k + local_k (1/64 of the work);
+3. `outputs`: y of every chunk, from its entering state.
 
 The backward pass does the same from the other end: the adjoint from zero, the adjoint entering every chunk, and the
 gradients, for which the states of the chunk are recomputed:
@@ -28,11 +35,9 @@ gradients, for which the states of the chunk are recomputed:
     ddelta_t = sum_n e_t h_{t-1} A + dx_t u_t
     dB_t = sum_d g_t x_t             dC_t = sum_d h_t dy_t             dA = sum_t e_t h_{t-1} delta_t
 
-The price of chunks is a second exponential for every element and state. With one batch entry of 3 groups of 128
-channels, 16 states and 20480 positions (126 million elements times states) the forward pass moves 0.2 GB in float32,
-40 microseconds on an H200, and takes 250 million exponentials, 70 microseconds, or in total 24 instructions (51 in the
-backward pass) for 32 elements times states, 100 microseconds: it is bound by arithmetic. These are counts from the
-machine code and the GPU's data sheet, not measurements.
+Chunking costs a second exponential for every element and state. By the instruction counts and the data sheet of an
+H200 (not by measurement), the forward pass is bound by arithmetic: 3 groups of 128 channels, 16 states and 20480
+positions take 40 microseconds of memory traffic in float32, and 100 microseconds of instructions.
 
 For dB and dC a program adds up its blocks of channels in memory, one after the other; then the sums of the programs
 are added. There are no atomics and every sum has a fixed order, so results are bit-identical from run to run.
@@ -54,14 +59,14 @@ from medvid_scan.scan_op import CHUNK, ScanGradients, ScanInputs
 jit: Callable[[Callable[..., Any]], Any] = triton.jit
 jit_with: Callable[..., Callable[[Callable[..., Any]], Any]] = triton.jit
 
-LENGTH = tl.constexpr(CHUNK)
+CHUNK_LENGTH = tl.constexpr(CHUNK)
 STEPS = tl.constexpr(8)
 """Successive visited positions per thread."""
 SEGMENTS = tl.constexpr(CHUNK // 8)
 """Segments per warp: runs of `STEPS` positions, side by side."""
 LOG2_E = tl.constexpr(1.4426950408889634)
 LN_2 = tl.constexpr(0.6931471805599453)
-HUGE = tl.constexpr(3.4028234663852886e38)
+FLOAT32_MAX = tl.constexpr(3.4028234663852886e38)
 """The largest float32."""
 LOG1P = tl.constexpr(
     (
@@ -79,9 +84,9 @@ LOG1P = tl.constexpr(
 )
 """Coefficients of log(1 + w) / w on [0, 1], interpolated at Chebyshev's points: within 6e-9."""
 
-NARROW = 8
+NARROW_BLOCK = 8
 """Channels per program in kernels that hold much data: 32 threads are 4 channels x 8 segments."""
-WIDE = 16
+WIDE_BLOCK = 16
 """Channels per program in the other kernels; equal to `scan_op.LANES`, so that they cover padded channels too."""
 PROGRAMS = 3072
 """Programs that fill a GPU; only beyond this does one program of the backward pass take several blocks of channels."""
@@ -97,11 +102,11 @@ def times_of(chunk: tl.tensor, chunks: tl.tensor, length: tl.tensor, s: tl.const
     The last chunk ends where the sequence ends, so times before 0 pad the first one. These are steps of zero between
     the initial state and time 0 and change nothing; where A is NaN they give NaN, but so does time 0.
     """
-    return (chunk - chunks) * LENGTH + length + tl.arange(0, SEGMENTS)[None, :] * STEPS + s
+    return (chunk - chunks) * CHUNK_LENGTH + length + tl.arange(0, SEGMENTS)[None, :] * STEPS + s
 
 
 @jit
-def positions_of(
+def load_positions(
     order: tl.tensor, group: tl.tensor, chunk: tl.tensor, chunks: tl.tensor, length: tl.tensor
 ) -> tl.tuple:
     """The positions of a chunk, STEPS x int64 [1, SEGMENTS]; times before 0 get the position of time 0."""
@@ -115,7 +120,7 @@ def positions_of(
 
 
 @jit
-def inside_of(chunk: tl.tensor, chunks: tl.tensor, length: tl.tensor, channel_mask: tl.tensor) -> tl.tuple:
+def make_valid_masks(chunk: tl.tensor, chunks: tl.tensor, length: tl.tensor, channel_mask: tl.tensor) -> tl.tuple:
     """Return the masks of valid elements, STEPS x [ROWS, SEGMENTS], given the mask of valid channels [ROWS]."""
     masks = ()
     for s in tl.static_range(STEPS):
@@ -124,7 +129,7 @@ def inside_of(chunk: tl.tensor, chunks: tl.tensor, length: tl.tensor, channel_ma
 
 
 @jit
-def place_of(x: tl.tensor, row: tl.tensor, position: tl.tensor, stride: tl.tensor) -> tl.tensor:
+def locate_elements(x: tl.tensor, row: tl.tensor, position: tl.tensor, stride: tl.tensor) -> tl.tensor:
     """Return pointers to the elements of a tile, [ROWS, SEGMENTS].
 
     The compiler is told that they are far apart. Otherwise it lays out tiles for wide loads, and then rearranges each
@@ -148,7 +153,7 @@ def read(
     row = rows.to(tl.int64) * strides[2]
     tile = ()
     for s in tl.static_range(STEPS):
-        pointers = place_of(x, row, positions[s], strides[3])
+        pointers = locate_elements(x, row, positions[s], strides[3])
         tile = tile + (tl.load(pointers, mask=masks[s], other=0.0).to(tl.float32),)
     return tile
 
@@ -168,12 +173,12 @@ def write(
     x += batch.to(tl.int64) * strides[0] + group.to(tl.int64) * strides[1]
     row = rows.to(tl.int64) * strides[2]
     for s in tl.static_range(STEPS):
-        pointers = place_of(x, row, positions[s], strides[3])
+        pointers = locate_elements(x, row, positions[s], strides[3])
         tl.store(pointers, tile[s].to(x.dtype.element_ty), mask=masks[s])
 
 
 @jit
-def weights_of(
+def load_B_or_C(
     x: tl.tensor,
     strides: tl.tuple,
     batch: tl.tensor,
@@ -206,7 +211,7 @@ def zeros(ROWS: tl.constexpr) -> tl.tuple:
 
 
 @jit
-def sum_of(tile: tl.tuple) -> tl.tensor:
+def sum_over_steps(tile: tl.tuple) -> tl.tensor:
     """The sum over each segment [ROWS, SEGMENTS]."""
     total = tile[0]
     for s in tl.static_range(1, STEPS):
@@ -218,7 +223,7 @@ def sum_of(tile: tl.tuple) -> tl.tensor:
 
 
 @jit
-def softplus_of(x: tl.tensor) -> tl.tensor:
+def compute_softplus(x: tl.tensor) -> tl.tensor:
     """log(1 + e^x), and x itself above 20, as in PyTorch.
 
     log(1 + w) with w = e^-|x| is w times a polynomial: the logarithm itself is inexact near 1, which is where small
@@ -233,13 +238,13 @@ def softplus_of(x: tl.tensor) -> tl.tensor:
 
 
 @jit
-def sigmoid_of(x: tl.tensor) -> tl.tensor:
+def compute_sigmoid(x: tl.tensor) -> tl.tensor:
     """1 / (1 + e^-x)."""
     return 1.0 / (1.0 + tl.exp(-x))
 
 
 @jit
-def steps_of(
+def load_step_sizes(
     delta: tl.tensor,
     strides: tl.tuple,
     bias: tl.tensor,
@@ -261,15 +266,15 @@ def steps_of(
         x = delta_tile[s] + shift[:, None]
         slope = tl.full(x.shape, 1.0, tl.float32)
         if SOFTPLUS:
-            slope = tl.where(x > 20.0, 1.0, sigmoid_of(x))
-            x = softplus_of(x)
+            slope = tl.where(x > 20.0, 1.0, compute_sigmoid(x))
+            x = compute_softplus(x)
         steps = steps + (tl.where(masks[s], x, 0.0),)  # a step of zero leaves a state as it is
         slopes = slopes + (slope,)
     return steps, slopes
 
 
 @jit
-def gated(
+def load_gated_gradient(
     grad: tl.tensor,
     grad_strides: tl.tuple,
     z: tl.tensor,
@@ -286,13 +291,15 @@ def gated(
         gates = read(z, z_strides, batch, group, rows, positions, masks)
         product = ()
         for s in tl.static_range(STEPS):
-            product = product + (tile[s] * gates[s] * sigmoid_of(gates[s]),)
+            product = product + (tile[s] * gates[s] * compute_sigmoid(gates[s]),)
         tile = product
     return tile
 
 
 @jit
-def entering(decay: tl.tensor, end: tl.tensor, first: tl.tensor, ROWS: tl.constexpr, BACK: tl.constexpr) -> tl.tensor:
+def scan_over_segments(
+    decay: tl.tensor, local_state: tl.tensor, initial_state: tl.tensor, ROWS: tl.constexpr, BACK: tl.constexpr
+) -> tl.tensor:
     """Return the state entering each segment [ROWS, SEGMENTS], by a parallel prefix scan over the segments.
 
     `decay` is the factor a segment applies to its entering state, `end` its last state when it starts from zero (both
@@ -302,12 +309,12 @@ def entering(decay: tl.tensor, end: tl.tensor, first: tl.tensor, ROWS: tl.conste
     if BACK:
         segment_index = SEGMENTS - 1 - segment_index
     # shifted by one segment: element j now describes what happens before segment j
-    source = neighbour(segment_index, 1, BACK)
+    source = locate_earlier_segment(segment_index, 1, BACK)
     decay = tl.gather(finite(decay), source, 1)
-    state = tl.where(segment_index == 0, first[:, None], tl.gather(end, source, 1))
+    state = tl.where(segment_index == 0, initial_state[:, None], tl.gather(local_state, source, 1))
     # `state` now covers 1 segment, then 2, 4, 8, up to its own
     for i in tl.static_range(3):
-        source = neighbour(segment_index, 2**i, BACK)
+        source = locate_earlier_segment(segment_index, 2**i, BACK)
         state = tl.where(segment_index < 2**i, state, tl.fma(decay, tl.gather(state, source, 1), state))
         decay = finite(decay * tl.gather(decay, source, 1))
     return state
@@ -316,11 +323,11 @@ def entering(decay: tl.tensor, end: tl.tensor, first: tl.tensor, ROWS: tl.conste
 @jit
 def finite(decay: tl.tensor) -> tl.tensor:
     """Clamp a decay to the largest float32. Where A is positive it may overflow, but a zero state must stay zero."""
-    return tl.minimum(decay, HUGE, propagate_nan=tl.PropagateNan.ALL)
+    return tl.minimum(decay, FLOAT32_MAX, propagate_nan=tl.PropagateNan.ALL)
 
 
 @jit
-def neighbour(segment_index: tl.tensor, stride: tl.constexpr, BACK: tl.constexpr) -> tl.tensor:
+def locate_earlier_segment(segment_index: tl.tensor, stride: tl.constexpr, BACK: tl.constexpr) -> tl.tensor:
     """Return the column `stride` segments earlier in scan direction, or any column if there is none."""
     before = tl.maximum(segment_index - stride, 0)
     return SEGMENTS - 1 - before if BACK else before
@@ -337,7 +344,9 @@ def parts(program: tl.tensor, groups: tl.tensor, chunks: tl.tensor, blocks: tl.t
 
 
 @jit
-def kept(batch: tl.tensor, group: tl.tensor, chunk: tl.tensor, groups: tl.tensor, chunks: tl.tensor) -> tl.tensor:
+def flatten_chunk_index(
+    batch: tl.tensor, group: tl.tensor, chunk: tl.tensor, groups: tl.tensor, chunks: tl.tensor
+) -> tl.tensor:
     """Return the flat index of a chunk in the per-chunk buffers [B,G,K,...]."""
     return (batch.to(tl.int64) * groups + group) * chunks + chunk
 
@@ -346,7 +355,7 @@ def kept(batch: tl.tensor, group: tl.tensor, chunk: tl.tensor, groups: tl.tensor
 
 
 @jit
-def chunk_ends(
+def compute_local_states(
     u: tl.tensor,
     u_strides: tl.tuple,
     delta: tl.tensor,
@@ -356,49 +365,55 @@ def chunk_ends(
     B_strides: tl.tuple,
     bias: tl.tensor,
     order: tl.tensor,
-    sums: tl.tensor,
-    ends: tl.tensor,
+    dt_sums: tl.tensor,
+    local_states: tl.tensor,
     groups: tl.tensor,
     channels: tl.tensor,
-    states: tl.tensor,
+    d_state: tl.tensor,
     length: tl.tensor,
     chunks: tl.tensor,
     blocks: tl.tensor,
-    padded: tl.tensor,
+    padded_channels: tl.tensor,
     SOFTPLUS: tl.constexpr,
     ROWS: tl.constexpr,
 ) -> None:
-    """Write each chunk's last state when it starts from zero, [B,G,K,N,padded], and its sum of dt [B,G,K,padded]."""
+    """Forward phase 1: run the recurrence through each chunk from a zero state.
+
+    Writes the last states to `local_states` [B,G,K,N,padded R], and the sums of dt to `dt_sums` [B,G,K,padded R].
+    """
+    # This program takes ROWS channels of one chunk. Load what all states have in common.
     batch, group, chunk, block = parts(tl.program_id(0), groups, chunks, blocks)
     rows = block * ROWS + tl.arange(0, ROWS)
     channel_mask = rows < channels
-    positions = positions_of(order, group, chunk, chunks, length)
-    masks = inside_of(chunk, chunks, length, channel_mask)
-    dt, _ = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
+    positions = load_positions(order, group, chunk, chunks, length)
+    masks = make_valid_masks(chunk, chunks, length, channel_mask)
+    dt, _ = load_step_sizes(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
     u_tile = read(u, u_strides, batch, group, rows, positions, masks)
     dt_u = ()
     for s in tl.static_range(STEPS):
         dt_u = dt_u + (dt[s] * u_tile[s],)
-    dt_sum = sum_of(dt)
-    index = kept(batch, group, chunk, groups, chunks)
-    tl.store(sums + index * padded + rows, tl.sum(dt_sum, 1), mask=rows < padded)
+    dt_sum = sum_over_steps(dt)
+    chunk_index = flatten_chunk_index(batch, group, chunk, groups, chunks)
+    tl.store(dt_sums + chunk_index * padded_channels + rows, tl.sum(dt_sum, 1), mask=rows < padded_channels)
     is_last = tl.arange(0, SEGMENTS)[None, :] == SEGMENTS - 1
-    for n in range(states):
-        A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=channel_mask, other=0.0)[:, None]
-        B_n = weights_of(B, B_strides, batch, group, n, positions, 0)
+    for n in range(d_state):
+        # Scan each segment from zero, in its thread. exp(dt A) is computed as 2^(dt A log2 e).
+        A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * d_state + n, mask=channel_mask, other=0.0)[:, None]
+        B_n = load_B_or_C(B, B_strides, batch, group, n, positions, 0)
         h = dt_u[0] * B_n[0]
         for s in tl.static_range(1, STEPS):
             h = tl.fma(tl.exp2(dt[s] * A_log2), h, dt_u[s] * B_n[s])
+        # Chain the segments. The last one ends the chunk.
         decay = tl.exp2(dt_sum * A_log2)
-        h_entering = entering(decay, h, tl.zeros([ROWS], tl.float32), ROWS, False)
-        pointers = ends + (index * states + n) * padded + rows
+        h_entering = scan_over_segments(decay, h, tl.zeros([ROWS], tl.float32), ROWS, False)
+        pointers = local_states + (chunk_index * d_state + n) * padded_channels + rows
         tl.store(
             pointers[:, None] + tl.zeros([1, SEGMENTS], tl.int32), tl.fma(finite(decay), h_entering, h), mask=is_last
         )
 
 
 @jit
-def chunk_starts(
+def compute_local_adjoints(
     grad: tl.tensor,
     grad_strides: tl.tuple,
     delta: tl.tensor,
@@ -410,106 +425,118 @@ def chunk_starts(
     C_strides: tl.tuple,
     bias: tl.tensor,
     order: tl.tensor,
-    sums: tl.tensor,
-    starts: tl.tensor,
+    dt_sums: tl.tensor,
+    local_adjoints: tl.tensor,
     groups: tl.tensor,
     channels: tl.tensor,
-    states: tl.tensor,
+    d_state: tl.tensor,
     length: tl.tensor,
     chunks: tl.tensor,
     blocks: tl.tensor,
-    padded: tl.tensor,
+    padded_channels: tl.tensor,
     SOFTPLUS: tl.constexpr,
     ROWS: tl.constexpr,
 ) -> None:
-    """`chunk_ends` for the adjoint, which runs backwards."""
+    """Backward phase 1: run e_t = exp(dt_t A) (C_t dy_t + e_{t+1}) through each chunk in reverse, from zero.
+
+    Writes e of each first step to `local_adjoints` [B,G,K,N,padded R], and the sums of dt to `dt_sums`.
+    """
     batch, group, chunk, block = parts(tl.program_id(0), groups, chunks, blocks)
     rows = block * ROWS + tl.arange(0, ROWS)
     channel_mask = rows < channels
-    positions = positions_of(order, group, chunk, chunks, length)
-    masks = inside_of(chunk, chunks, length, channel_mask)
-    dt, _ = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
-    dy = gated(grad, grad_strides, z, z_strides, batch, group, rows, positions, masks)
-    dt_sum = sum_of(dt)
-    index = kept(batch, group, chunk, groups, chunks)
-    tl.store(sums + index * padded + rows, tl.sum(dt_sum, 1), mask=rows < padded)
+    positions = load_positions(order, group, chunk, chunks, length)
+    masks = make_valid_masks(chunk, chunks, length, channel_mask)
+    dt, _ = load_step_sizes(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
+    dy = load_gated_gradient(grad, grad_strides, z, z_strides, batch, group, rows, positions, masks)
+    dt_sum = sum_over_steps(dt)
+    chunk_index = flatten_chunk_index(batch, group, chunk, groups, chunks)
+    tl.store(dt_sums + chunk_index * padded_channels + rows, tl.sum(dt_sum, 1), mask=rows < padded_channels)
     is_first = tl.arange(0, SEGMENTS)[None, :] == 0
-    for n in range(states):
-        A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=channel_mask, other=0.0)[:, None]
-        C_n = weights_of(C, C_strides, batch, group, n, positions, 0)
+    for n in range(d_state):
+        # Scan each segment backwards from zero, in its thread.
+        A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * d_state + n, mask=channel_mask, other=0.0)[:, None]
+        C_n = load_B_or_C(C, C_strides, batch, group, n, positions, 0)
         e = tl.zeros([ROWS, SEGMENTS], tl.float32)
         for s in tl.static_range(STEPS - 1, -1, -1):
             e = tl.exp2(dt[s] * A_log2) * tl.fma(C_n[s], dy[s], e)
+        # Chain the segments backwards. The first one begins the chunk.
         decay = tl.exp2(dt_sum * A_log2)
-        e_entering = entering(decay, e, tl.zeros([ROWS], tl.float32), ROWS, True)
-        pointers = starts + (index * states + n) * padded + rows
+        e_entering = scan_over_segments(decay, e, tl.zeros([ROWS], tl.float32), ROWS, True)
+        pointers = local_adjoints + (chunk_index * d_state + n) * padded_channels + rows
         tl.store(
             pointers[:, None] + tl.zeros([1, SEGMENTS], tl.int32), tl.fma(finite(decay), e_entering, e), mask=is_first
         )
 
 
 @jit
-def across_chunks(
+def scan_over_chunks(
     A: tl.tensor,
-    sums: tl.tensor,
+    dt_sums: tl.tensor,
     states: tl.tensor,
-    first: tl.tensor,
-    first_strides: tl.tuple,
-    last: tl.tensor,
-    last_strides: tl.tuple,
+    initial_state: tl.tensor,
+    initial_strides: tl.tuple,
+    final_state: tl.tensor,
+    final_strides: tl.tuple,
     groups: tl.tensor,
     channels: tl.tensor,
-    count: tl.tensor,
+    d_state: tl.tensor,
     chunks: tl.tensor,
     blocks: tl.tensor,
-    padded: tl.tensor,
+    padded_channels: tl.tensor,
     BACK: tl.constexpr,
     ROWS: tl.constexpr,
 ) -> None:
-    """Replace the chunks' last states from zero in `states` [B,G,K,N,padded] by their entering states; fill `last` too.
+    """Phase 2 of both passes: h_{k+1} = exp(dt_sum_k A) h_k + local_k over the chunks k, from `initial_state`.
 
-    One program follows a few channels of one state through all chunks, LENGTH at a time; where BACK, from the last
-    chunk to the first.
+    `states` [B,G,K,N,padded R] holds the local states on entry, and the entering states h_k on return. `final_state`
+    [B,G,R,N] gets h_K. One program follows a few channels of one state through all chunks, `CHUNK_LENGTH` at a time. If BACK,
+    it runs from the last chunk to the first, on adjoints.
     """
-    batch, group, n, block = parts(tl.program_id(0), groups, count, blocks)
+    batch, group, n, block = parts(tl.program_id(0), groups, d_state, blocks)
     rows = block * ROWS + tl.arange(0, ROWS)
     channel_mask = rows < channels
-    A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * count + n, mask=channel_mask, other=0.0)[:, None]
+    A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * d_state + n, mask=channel_mask, other=0.0)[:, None]
     row = rows.to(tl.int64)
     carry = tl.zeros([ROWS], tl.float32)
-    if first is not None:
-        first += batch.to(tl.int64) * first_strides[0] + group.to(tl.int64) * first_strides[1] + n * first_strides[3]
-        carry = tl.load(first + row * first_strides[2], mask=channel_mask, other=0.0)
+    if initial_state is not None:
+        initial_state += (
+            batch.to(tl.int64) * initial_strides[0] + group.to(tl.int64) * initial_strides[1] + n * initial_strides[3]
+        )
+        carry = tl.load(initial_state + row * initial_strides[2], mask=channel_mask, other=0.0)
     is_last = tl.arange(0, SEGMENTS)[None, :] == SEGMENTS - 1
-    for begin in range(0, chunks, LENGTH):
-        saved_pointers, masks, decay, end = (), (), (), ()
+    for begin in range(0, chunks, CHUNK_LENGTH):
+        # Each thread loads STEPS successive chunks, and scans them from zero.
+        saved_pointers, masks, decay, local_states = (), (), (), ()
         dt_sum = tl.zeros([ROWS, SEGMENTS], tl.float32)
         h = tl.zeros([ROWS, SEGMENTS], tl.float32)
         for s in tl.static_range(STEPS):
             k = begin + tl.arange(0, SEGMENTS) * STEPS + s
             mask = channel_mask[:, None] & (k < chunks)[None, :]
             k = chunks - 1 - k if BACK else k
-            index = kept(batch, group, k, groups, chunks)[None, :]
-            pointers = states + (index * count + n) * padded + rows[:, None]
-            chunk_dt = tl.load(sums + index * padded + rows[:, None], mask=mask, other=0.0)
+            chunk_index = flatten_chunk_index(batch, group, k, groups, chunks)[None, :]
+            pointers = states + (chunk_index * d_state + n) * padded_channels + rows[:, None]
+            chunk_dt = tl.load(dt_sums + chunk_index * padded_channels + rows[:, None], mask=mask, other=0.0)
             chunk_end = tl.load(pointers, mask=mask, other=0.0)
             chunk_decay = finite(tl.exp2(chunk_dt * A_log2))
             dt_sum += chunk_dt
             h = tl.fma(chunk_decay, h, chunk_end)
-            saved_pointers, masks, decay, end = (
+            saved_pointers, masks, decay, local_states = (
                 saved_pointers + (pointers,),
                 masks + (mask,),
                 decay + (chunk_decay,),
-                end + (chunk_end,),
+                local_states + (chunk_end,),
             )
-        h = entering(tl.exp2(dt_sum * A_log2), h, carry, ROWS, False)
+        # Chain the threads, then scan again, and store the state that enters each chunk.
+        h = scan_over_segments(tl.exp2(dt_sum * A_log2), h, carry, ROWS, False)
         for s in tl.static_range(STEPS):
             tl.store(saved_pointers[s], h, mask=masks[s])
-            h = tl.fma(decay[s], h, end[s])
+            h = tl.fma(decay[s], h, local_states[s])
         carry = tl.sum(tl.where(is_last, h, 0.0), 1)
-    if last is not None:
-        last += batch.to(tl.int64) * last_strides[0] + group.to(tl.int64) * last_strides[1] + n * last_strides[3]
-        tl.store(last + row * last_strides[2], carry, mask=channel_mask)
+    if final_state is not None:
+        final_state += (
+            batch.to(tl.int64) * final_strides[0] + group.to(tl.int64) * final_strides[1] + n * final_strides[3]
+        )
+        tl.store(final_state + row * final_strides[2], carry, mask=channel_mask)
 
 
 @jit
@@ -541,13 +568,14 @@ def outputs(
     SOFTPLUS: tl.constexpr,
     ROWS: tl.constexpr,
 ) -> None:
-    """The outputs of every chunk, from the states entering it, `enter` [B,G,K,N,padded]."""
+    """Forward phase 3: write y_t = (sum_n C_t h_t + D u_t) silu(z_t), given `entering_states` [B,G,K,N,padded R]."""
+    # This program takes ROWS channels of one chunk. The output starts as the skip connection D u.
     batch, group, chunk, block = parts(tl.program_id(0), groups, chunks, blocks)
     rows = block * ROWS + tl.arange(0, ROWS)
     channel_mask = rows < channels
-    positions = positions_of(order, group, chunk, chunks, length)
-    masks = inside_of(chunk, chunks, length, channel_mask)
-    dt, _ = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
+    positions = load_positions(order, group, chunk, chunks, length)
+    masks = make_valid_masks(chunk, chunks, length, channel_mask)
+    dt, _ = load_step_sizes(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
     u_tile = read(u, u_strides, batch, group, rows, positions, masks)
     skip = tl.zeros([ROWS], tl.float32)
     if D is not None:
@@ -556,35 +584,38 @@ def outputs(
     for s in tl.static_range(STEPS):
         dt_u = dt_u + (dt[s] * u_tile[s],)
         out = out + (skip[:, None] * u_tile[s],)
-    dt_sum = sum_of(dt)
-    index = kept(batch, group, chunk, groups, chunks)
+    dt_sum = sum_over_steps(dt)
+    chunk_index = flatten_chunk_index(batch, group, chunk, groups, chunks)
     for n in range(states):
         A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=channel_mask, other=0.0)[:, None]
-        h_initial = tl.load(enter + (index * states + n) * padded + rows, mask=channel_mask, other=0.0)
-        B_n = weights_of(B, B_strides, batch, group, n, positions, 0)
-        C_n = weights_of(C, C_strides, batch, group, n, positions, 0)
+        h_initial = tl.load(enter + (chunk_index * states + n) * padded + rows, mask=channel_mask, other=0.0)
+        B_n = load_B_or_C(B, B_strides, batch, group, n, positions, 0)
+        C_n = load_B_or_C(C, C_strides, batch, group, n, positions, 0)
+        # Scan each segment from zero, and chain the segments to get the state that enters each.
         decay, dt_B_u = (), ()
         h = tl.zeros([ROWS, SEGMENTS], tl.float32)
         for s in tl.static_range(STEPS):
             decay = decay + (tl.exp2(dt[s] * A_log2),)
             dt_B_u = dt_B_u + (dt_u[s] * B_n[s],)
             h = tl.fma(decay[s], h, dt_B_u[s])
-        h = entering(tl.exp2(dt_sum * A_log2), h, h_initial, ROWS, False)
-        sums = ()
+        h = scan_over_segments(tl.exp2(dt_sum * A_log2), h, h_initial, ROWS, False)
+        # Scan each segment again from that state, and add C_t h_t to the output.
+        new_out = ()
         for s in tl.static_range(STEPS):
             h = tl.fma(decay[s], h, dt_B_u[s])
-            sums = sums + (tl.fma(C_n[s], h, out[s]),)
-        out = sums
+            new_out = new_out + (tl.fma(C_n[s], h, out[s]),)
+        out = new_out
+    # Apply the gate.
     if z is not None:
         gates = read(z, z_strides, batch, group, rows, positions, masks)
         product = ()
         for s in tl.static_range(STEPS):
-            product = product + (out[s] * gates[s] * sigmoid_of(gates[s]),)
+            product = product + (out[s] * gates[s] * compute_sigmoid(gates[s]),)
         out = product
     write(y, y_strides, batch, group, rows, positions, masks, out)
 
 
-@jit_with(do_not_specialize=["groups", "length", "chunks", "blocks", "per_program", "shares", "zero"])
+@jit_with(do_not_specialize=["groups", "length", "chunks", "blocks", "blocks_per_program", "num_shards", "zero"])
 def gradients(
     grad: tl.tensor,
     grad_strides: tl.tuple,
@@ -621,58 +652,61 @@ def gradients(
     length: tl.tensor,
     chunks: tl.tensor,
     blocks: tl.tensor,
-    per_program: tl.tensor,
-    shares: tl.tensor,
+    blocks_per_program: tl.tensor,
+    num_shards: tl.tensor,
     padded: tl.tensor,
     zero: tl.tensor,
     SOFTPLUS: tl.constexpr,
     ROWS: tl.constexpr,
 ) -> None:
-    """All gradients of every chunk, from the states entering it and the adjoints entering it at its end.
+    """Backward phase 3: compute all gradients of a chunk, from its entering state and the adjoint at its end.
 
-    Each program takes `per_program` of the `blocks` of channels, and writes one of the `shares` partial sums of dB and
-    dC [B,G,K,shares,N,STEPS,SEGMENTS]. dA [B,G,K,N,padded], dD and dbias [B,G,K,padded] are sums over the chunk.
+    The formulas are in the module's docstring. A program takes one *shard*, `blocks_per_program` blocks of channels,
+    and writes its partial sums of dB and dC [B,G,K,num_shards,N,STEPS,SEGMENTS]. dA [B,G,K,N,padded R], dD and dbias
+    [B,G,K,padded R] are sums over the chunk.
 
     `zero` is 0, which the compiler does not know, so that an address that depends on it is computed where it is used.
     Otherwise those of nine tiles are computed once and held through both loops, and registers spill to memory.
     """
-    batch, group, chunk, share = parts(tl.program_id(0), groups, chunks, shares)
+    batch, group, chunk, shard = parts(tl.program_id(0), groups, chunks, num_shards)
     columns = tl.arange(0, SEGMENTS)[None, :]
-    first_block = share * per_program
-    for block in range(first_block, tl.minimum(first_block + per_program, blocks)):
+    first_block = shard * blocks_per_program
+    for block in range(first_block, tl.minimum(first_block + blocks_per_program, blocks)):
+        # Load what all states have in common, for ROWS channels.
         batch, group, chunk = batch + zero, group + zero, chunk + zero
-        index = kept(batch, group, chunk, groups, chunks)
+        chunk_index = flatten_chunk_index(batch, group, chunk, groups, chunks)
         rows = block * ROWS + tl.arange(0, ROWS)
         channel_mask = rows < channels
-        positions = positions_of(order, group, chunk, chunks, length)
-        masks = inside_of(chunk, chunks, length, channel_mask)
-        dt, _ = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
-        dy = gated(grad, grad_strides, z, z_strides, batch, group, rows, positions, masks)
+        positions = load_positions(order, group, chunk, chunks, length)
+        masks = make_valid_masks(chunk, chunks, length, channel_mask)
+        dt, _ = load_step_sizes(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
+        dy = load_gated_gradient(grad, grad_strides, z, z_strides, batch, group, rows, positions, masks)
         u_tile = read(u, u_strides, batch, group, rows, positions, masks)
         dt_u = ()
         for s in tl.static_range(STEPS):
             dt_u = dt_u + (dt[s] * u_tile[s],)
-        dt_sum = sum_of(dt)
+        dt_sum = sum_over_steps(dt)
         grad_dt_u, grad_dt, out = zeros(ROWS), zeros(ROWS), zeros(ROWS)
         for n in range(states):
             A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=channel_mask, other=0.0)[:, None]
-            state_offsets = (index * states + n) * padded + rows
-            B_n = weights_of(B, B_strides, batch, group, n, positions, zero & n)
-            C_n = weights_of(C, C_strides, batch, group, n, positions, zero & n)
-            bc_offsets = (((index * shares + share) * states + n) * STEPS) * SEGMENTS + columns
-            has_earlier_sums = (
-                columns < (block - first_block) * SEGMENTS
-            )  # all or none: whether earlier blocks have left sums
+            state_offsets = (chunk_index * states + n) * padded + rows
+            B_n = load_B_or_C(B, B_strides, batch, group, n, positions, zero & n)
+            C_n = load_B_or_C(C, C_strides, batch, group, n, positions, zero & n)
+            bc_offsets = (((chunk_index * num_shards + shard) * states + n) * STEPS) * SEGMENTS + columns
+            # True in all columns or in none: whether earlier blocks of this shard have written dB and dC.
+            has_earlier_sums = columns < (block - first_block) * SEGMENTS
 
-            # recompute the states
+            # Recompute the states h_t, and accumulate dC_t = sum_d h_t dy_t. The gate's gradient needs the output too.
             decay = ()
             h = tl.zeros([ROWS, SEGMENTS], tl.float32)
             for s in tl.static_range(STEPS):
                 decay = decay + (tl.exp2(dt[s] * A_log2),)
                 h = tl.fma(decay[s], h, dt_u[s] * B_n[s])
             segment_decay = tl.exp2(dt_sum * A_log2)
-            h = entering(segment_decay, h, tl.load(enter + state_offsets, mask=channel_mask, other=0.0), ROWS, False)
-            h_previous, sums = (), ()
+            h = scan_over_segments(
+                segment_decay, h, tl.load(enter + state_offsets, mask=channel_mask, other=0.0), ROWS, False
+            )
+            h_previous, new_out = (), ()
             for s in tl.static_range(STEPS):
                 h_previous = h_previous + (h,)
                 h = tl.fma(decay[s], h, dt_u[s] * B_n[s])
@@ -681,15 +715,18 @@ def gradients(
                     pointers, tl.load(pointers, mask=has_earlier_sums, other=0.0) + tl.sum(h * dy[s], 0, keep_dims=True)
                 )
                 if z is not None:
-                    sums = sums + (tl.fma(C_n[s], h, out[s]),)
+                    new_out = new_out + (tl.fma(C_n[s], h, out[s]),)
             if z is not None:
-                out = sums
+                out = new_out
 
-            # the adjoint, from the end of the chunk to its beginning
+            # Run the adjoint from the end of the chunk to its beginning: first from zero, then from its true value,
+            # accumulating dB, dA, and the gradients of dt u and of dt.
             e = tl.zeros([ROWS, SEGMENTS], tl.float32)
             for s in tl.static_range(STEPS - 1, -1, -1):
                 e = decay[s] * tl.fma(C_n[s], dy[s], e)
-            e = entering(segment_decay, e, tl.load(adjoint + state_offsets, mask=channel_mask, other=0.0), ROWS, True)
+            e = scan_over_segments(
+                segment_decay, e, tl.load(adjoint + state_offsets, mask=channel_mask, other=0.0), ROWS, True
+            )
             grad_A = tl.zeros([ROWS, SEGMENTS], tl.float32)
             new_grad_dt_u, new_grad_dt = (), ()
             for s in tl.static_range(STEPS - 1, -1, -1):
@@ -709,12 +746,12 @@ def gradients(
 
         # Terms that depend on no state. The inputs are read again, which spares registers.
         batch, group, chunk = batch + zero, group + zero, chunk + zero
-        index = kept(batch, group, chunk, groups, chunks)
+        chunk_index = flatten_chunk_index(batch, group, chunk, groups, chunks)
         rows = (block + zero) * ROWS + tl.arange(0, ROWS)
         channel_mask = rows < channels
-        positions = positions_of(order, group, chunk, chunks, length)
-        masks = inside_of(chunk, chunks, length, channel_mask)
-        _, slope = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
+        positions = load_positions(order, group, chunk, chunks, length)
+        masks = make_valid_masks(chunk, chunks, length, channel_mask)
+        _, slope = load_step_sizes(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
         u_tile = read(u, u_strides, batch, group, rows, positions, masks)
         skip = tl.zeros([ROWS], tl.float32)
         if D is not None:
@@ -728,14 +765,15 @@ def gradients(
             grad_skip = tl.fma(dy[s], u_tile[s], grad_skip)
         write(du, du_strides, batch, group, rows, positions, masks, du_tile)
         write(ddelta, ddelta_strides, batch, group, rows, positions, masks, ddelta_tile)
-        tl.store(dD + index * padded + rows, tl.sum(grad_skip, 1), mask=rows < padded)
-        tl.store(dbias + index * padded + rows, tl.sum(sum_of(ddelta_tile), 1), mask=rows < padded)
+        tl.store(dD + chunk_index * padded + rows, tl.sum(grad_skip, 1), mask=rows < padded)
+        tl.store(dbias + chunk_index * padded + rows, tl.sum(sum_over_steps(ddelta_tile), 1), mask=rows < padded)
+        # The gate: dz = grad * (ungated output) * silu'(z).
         if z is not None:
             grads = read(grad, grad_strides, batch, group, rows, positions, masks)
             gates = read(z, z_strides, batch, group, rows, positions, masks)
             dz_tile = ()
             for s in tl.static_range(STEPS):
-                sigmoid = sigmoid_of(gates[s])
+                sigmoid = compute_sigmoid(gates[s])
                 slope_of_gate = sigmoid * tl.fma(gates[s], 1.0 - sigmoid, 1.0)
                 dz_tile = dz_tile + (grads[s] * tl.fma(skip[:, None], u_tile[s], out[s]) * slope_of_gate,)
             write(dz, dz_strides, batch, group, rows, positions, masks, dz_tile)
@@ -743,25 +781,25 @@ def gradients(
 
 
 @jit
-def put_home(
-    shares_of: tl.tensor,
+def reduce_BC_gradient(
+    partial_sums: tl.tensor,
     grad: tl.tensor,
     strides: tl.tuple,
     order: tl.tensor,
     groups: tl.tensor,
-    states: tl.tensor,
+    d_state: tl.tensor,
     length: tl.tensor,
     chunks: tl.tensor,
-    shares: tl.tensor,
+    num_shards: tl.tensor,
 ) -> None:
-    """Add up the partial sums of dB or dC [B,G,K,shares,N,STEPS,SEGMENTS], and store them by position [B,G,N,L]."""
-    batch, group, chunk, n = parts(tl.program_id(0), groups, chunks, states)
-    index = kept(batch, group, chunk, groups, chunks)
-    offsets = tl.arange(0, LENGTH)
-    total = tl.zeros([LENGTH], tl.float32)
-    for share in range(shares):
-        total += tl.load(shares_of + ((index * shares + share) * states + n) * LENGTH + offsets)
-    t = (chunk - chunks) * LENGTH + length + offsets % SEGMENTS * STEPS + offsets // SEGMENTS  # as in `times_of`
+    """Backward phase 4: sum dB or dC [B,G,K,num_shards,N,STEPS,SEGMENTS] over the shards, into `grad` [B,G,N,L]."""
+    batch, group, chunk, n = parts(tl.program_id(0), groups, chunks, d_state)
+    chunk_index = flatten_chunk_index(batch, group, chunk, groups, chunks)
+    offsets = tl.arange(0, CHUNK_LENGTH)
+    total = tl.zeros([CHUNK_LENGTH], tl.float32)
+    for shard in range(num_shards):
+        total += tl.load(partial_sums + ((chunk_index * num_shards + shard) * d_state + n) * CHUNK_LENGTH + offsets)
+    t = (chunk - chunks) * CHUNK_LENGTH + length + offsets % SEGMENTS * STEPS + offsets // SEGMENTS  # as in `times_of`
     mask = t >= 0
     if order is not None:
         t = tl.load(order + group.to(tl.int64) * length + t, mask=mask, other=0)
@@ -771,7 +809,7 @@ def put_home(
 
 # -- Calls -----------------------------------------------------------------------------------------------------------
 
-OPTIONS: dict[str, Any] = {"num_warps": 1, "enable_fp_fusion": True}
+LAUNCH_OPTIONS: dict[str, Any] = {"num_warps": 1, "enable_fp_fusion": True}
 
 
 def forward(inputs: ScanInputs, y: Tensor, last: Tensor, states: Tensor) -> None:
@@ -782,19 +820,28 @@ def forward(inputs: ScanInputs, y: Tensor, last: Tensor, states: Tensor) -> None
     chunks = -(-length // CHUNK)
     if states.shape[2] == 0:
         states = states.new_empty(batch, groups, chunks, *states.shape[3:])
-    padded = states.shape[-1]
-    sums = states.new_empty(batch, groups, chunks, padded)
+    padded_channels = states.shape[-1]
+    dt_sums = states.new_empty(batch, groups, chunks, padded_channels)
     A, D, bias, order = map(_make_contiguous, (A, D, delta_bias, order))
     B = _limit_time_stride(B)
     C = _limit_time_stride(C)
-    blocks = -(-channels // WIDE)
-    sizes = (groups, channels, d_state, length, chunks, blocks, padded, softplus, WIDE)
+    blocks = -(-channels // WIDE_BLOCK)
+    sizes = (groups, channels, d_state, length, chunks, blocks, padded_channels, softplus, WIDE_BLOCK)
     grid = (batch * groups * chunks * blocks,)
     with torch.cuda.device_of(u):  # type: ignore[no-untyped-call]
-        chunk_ends[grid](
-            *_interleave_strides(u, delta), A, *_interleave_strides(B), bias, order, sums, states, *sizes, **OPTIONS
+        # The three phases: local states, entering states, outputs.
+        compute_local_states[grid](
+            *_interleave_strides(u, delta),
+            A,
+            *_interleave_strides(B),
+            bias,
+            order,
+            dt_sums,
+            states,
+            *sizes,
+            **LAUNCH_OPTIONS,
         )
-        _launch_across_chunks(A, sums, states, initial_state, last, channels, back=False)
+        _launch_scan_over_chunks(A, dt_sums, states, initial_state, last, channels, back=False)
         outputs[grid](
             *_interleave_strides(u, delta, z, y),
             A,
@@ -804,7 +851,7 @@ def forward(inputs: ScanInputs, y: Tensor, last: Tensor, states: Tensor) -> None
             order,
             states,
             *sizes,
-            **OPTIONS,
+            **LAUNCH_OPTIONS,
         )
 
 
@@ -816,43 +863,44 @@ def backward(
     batch, groups, channels, length = u.shape
     d_state = A.shape[-1]
     chunks = states.shape[2]
-    padded = states.shape[-1]
-    sums = states.new_empty(batch, groups, chunks, padded)
+    padded_channels = states.shape[-1]
+    dt_sums = states.new_empty(batch, groups, chunks, padded_channels)
     adjoint = torch.empty_like(states)
     A, D, bias, order = map(_make_contiguous, (A, D, delta_bias, order))
     B = _limit_time_stride(B)
     C = _limit_time_stride(C)
-    blocks = -(-channels // NARROW)
-    tiles = batch * groups * chunks
-    per_program = max(1, min(16, tiles * blocks // PROGRAMS))
-    num_shards = -(-blocks // per_program)
+    blocks = -(-channels // NARROW_BLOCK)
+    total_chunks = batch * groups * chunks
+    blocks_per_program = max(1, min(16, total_chunks * blocks // PROGRAMS))
+    num_shards = -(-blocks // blocks_per_program)
     partial_dA = torch.empty_like(states)
-    partial_dD = torch.empty_like(sums)
-    partial_dbias = torch.empty_like(sums)
-    partial_dB, partial_dC = (states.new_empty(tiles, num_shards, d_state, CHUNK) for _ in range(2))
-    wide_blocks = -(-channels // WIDE)
+    partial_dD = torch.empty_like(dt_sums)
+    partial_dbias = torch.empty_like(dt_sums)
+    partial_dB, partial_dC = (states.new_empty(total_chunks, num_shards, d_state, CHUNK) for _ in range(2))
+    wide_blocks = -(-channels // WIDE_BLOCK)
     with torch.cuda.device_of(u):  # type: ignore[no-untyped-call]
-        chunk_starts[(tiles * wide_blocks,)](
+        # The four phases: local adjoints, entering adjoints, gradients, and the sums of dB and dC over the shards.
+        compute_local_adjoints[(total_chunks * wide_blocks,)](
             *_interleave_strides(grad_y, delta, z),
             A,
             *_interleave_strides(C),
             bias,
             order,
-            sums,
+            dt_sums,
             adjoint,
-            *(groups, channels, d_state, length, chunks, wide_blocks, padded, softplus, WIDE),
-            **OPTIONS,
+            *(groups, channels, d_state, length, chunks, wide_blocks, padded_channels, softplus, WIDE_BLOCK),
+            **LAUNCH_OPTIONS,
         )
-        _launch_across_chunks(
+        _launch_scan_over_chunks(
             A,
-            sums,
+            dt_sums,
             adjoint,
             grad_last,
             grads.initial_state if grads.initial_state.numel() else None,
             channels,
             back=True,
         )
-        gradients[(tiles * num_shards,)](
+        gradients[(total_chunks * num_shards,)](
             *_interleave_strides(grad_y, u, delta, z, grads.u, grads.delta, None if z is None else grads.z),
             A,
             *_interleave_strides(B, C),
@@ -862,31 +910,59 @@ def backward(
             states,
             adjoint,
             *(partial_dA, partial_dB, partial_dC, partial_dD, partial_dbias),
-            *(groups, channels, d_state, length, chunks, blocks, per_program, num_shards, padded, 0, softplus, NARROW),
-            **OPTIONS,
+            *(
+                groups,
+                channels,
+                d_state,
+                length,
+                chunks,
+                blocks,
+                blocks_per_program,
+                num_shards,
+                padded_channels,
+                0,
+                softplus,
+                NARROW_BLOCK,
+            ),
+            **LAUNCH_OPTIONS,
         )
         for partial, grad in ((partial_dB, grads.B), (partial_dC, grads.C)):
-            put_home[(tiles * d_state,)](
-                partial, *_interleave_strides(grad), order, groups, d_state, length, chunks, num_shards, **OPTIONS
+            reduce_BC_gradient[(total_chunks * d_state,)](
+                partial,
+                *_interleave_strides(grad),
+                order,
+                groups,
+                d_state,
+                length,
+                chunks,
+                num_shards,
+                **LAUNCH_OPTIONS,
             )
+    # The parameters' gradients are sums over the batch and the chunks.
     grads.A.copy_(partial_dA.sum((0, 2))[..., :channels].transpose(-1, -2))
     for grad, partial_sums in ((grads.D, partial_dD), (grads.delta_bias, partial_dbias)):
         if grad.numel():
             grad.copy_(partial_sums.sum((0, 2))[..., :channels])
 
 
-def _launch_across_chunks(
-    A: Tensor, sums: Tensor, states: Tensor, first: Tensor | None, last: Tensor | None, channels: int, back: bool
+def _launch_scan_over_chunks(
+    A: Tensor,
+    dt_sums: Tensor,
+    states: Tensor,
+    initial_state: Tensor | None,
+    final_state: Tensor | None,
+    channels: int,
+    back: bool,
 ) -> None:
-    batch, groups, chunks, d_state, padded = states.shape
-    blocks = -(-channels // NARROW)
-    across_chunks[(batch * groups * d_state * blocks,)](
+    batch, groups, chunks, d_state, padded_channels = states.shape
+    blocks = -(-channels // NARROW_BLOCK)
+    scan_over_chunks[(batch * groups * d_state * blocks,)](
         A,
-        sums,
+        dt_sums,
         states,
-        *_interleave_strides(first, last),
-        *(groups, channels, d_state, chunks, blocks, padded, back, NARROW),
-        **OPTIONS,
+        *_interleave_strides(initial_state, final_state),
+        *(groups, channels, d_state, chunks, blocks, padded_channels, back, NARROW_BLOCK),
+        **LAUNCH_OPTIONS,
     )
 
 
@@ -895,7 +971,7 @@ def _make_contiguous(x: Tensor | None) -> Any:
 
 
 def _limit_time_stride(x: Tensor) -> Tensor:
-    """Return B or C with a time stride that fits 32 bits in bytes, as `weights_of` needs; copy it if necessary."""
+    """Return B or C with a time stride that fits 32 bits in bytes, as `load_B_or_C` needs; copy it if necessary."""
     return x if x.stride(3) * x.element_size() < 2**31 else x.contiguous()
 
 
