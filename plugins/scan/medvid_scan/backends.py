@@ -164,8 +164,15 @@ def choose_backend(name: str, device: torch.device | str, dtype: torch.dtype = t
             if reason is None:
                 explanation = "; ".join(["preferred on this device", *rejections])
                 return Choice(candidate, explanation, is_routine=not rejections)
-            if not BACKENDS[candidate].devices or device.type in BACKENDS[candidate].devices:
+            supports_device = not BACKENDS[candidate].devices or device.type in BACKENDS[candidate].devices
+            if supports_device:  # backends for other devices are not worth mentioning
                 rejections.append(f"not {candidate}: {reason}")
+    _require_usable_backend(name, device, dtype)
+    return Choice(name, "asked for by name", is_routine=True)
+
+
+def _require_usable_backend(name: str, device: torch.device, dtype: torch.dtype) -> None:
+    """Raise a `ScanError` unless the backend is known, is available here, and accepts such tensors."""
     if name not in BACKENDS:
         valid_names = ("auto", *BACKENDS)
         close_matches = difflib.get_close_matches(name, valid_names, n=1)
@@ -178,7 +185,6 @@ def choose_backend(name: str, device: torch.device | str, dtype: torch.dtype = t
     incompatibility = explain_incompatibility(name, device, dtype)
     if incompatibility is not None:
         raise ScanError(f"Scan backend {name!r} cannot be used here: {incompatibility}. Choose auto.")
-    return Choice(name, "asked for by name", is_routine=True)
 
 
 def is_exporting_onnx() -> bool:

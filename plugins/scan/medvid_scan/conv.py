@@ -133,4 +133,4 @@ def _count_flops(x_shape: tuple[int, ...], weight_shape: tuple[int, ...], *rest:
     return 2 * batch * length * groups * channels * width
 
 
-register_flops(torch.ops.medvid.causal_conv, torch.ops.medvid.causal_conv_backward, _count_flops, skipped=1)
+register_flops(torch.ops.medvid.causal_conv, torch.ops.medvid.causal_conv_backward, _count_flops, num_extra_arguments=1)

@@ -1,5 +1,11 @@
 """Backend ``cpu`` of the causal convolution, as Numba kernels.
 
+    p_t = bias + sum_j weight_j x_{t-W+1+j}          y_t = silu(p_t)
+    dp_t = dy_t silu'(p_t)                           dx_t = sum_groups sum_j weight_j dp_{t+W-1-j}
+    dweight_j = sum_t dp_t x_{t-W+1+j}               dbias = sum_t dp_t
+
+x is [B,R,L] (batch, channels, length), weight is [G,R,W] (groups, channels, kernel width), and y is [B,G,R,L].
+
 One task handles 16 channels (one SIMD vector, see `lanes`) of one batch entry, for all groups and their scan orders.
 Kernel arguments of type ``int`` that are named after a tensor are its address; 0 means absent. Addresses are in bytes,
 hence the factor 4 for float32, whereas the offsets given to `load` and `store` are in elements.
@@ -13,26 +19,26 @@ from torch import Tensor
 from medvid_scan.lanes import (
     allocate_scratch,
     fma,
-    get,
-    get_int,
     kernel,
     load,
-    put,
+    load_float,
+    load_int,
     run_in_parallel,
     sigmoid,
     splat,
     store,
+    store_float,
 )
 from medvid_scan.scan_op import CHUNK, LANES
 from medvid_scan.tiles import (
     StridedTensor,
-    columns,
     describe_strides,
+    fill_positions,
     gather,
     get_address,
+    load_transposed,
     require_order,
     scatter,
-    visit,
 )
 
 ZERO = np.float32(0)
@@ -81,6 +87,7 @@ def backward(
 
 
 def _count_scratch_elements(length: int, width: int) -> int:
+    """Return the size of a thread's scratch memory, which holds the tiles of `_forward` or of `_backward`."""
     return (2 * (length + width) + CHUNK + 3 * width + 2) * LANES + CHUNK
 
 
@@ -98,38 +105,40 @@ def _prepare_arguments(
 
 
 @kernel
-def _collect(x: StridedTensor, batch: int, channel: int, num_valid: int, length: int, positions: int, out: int) -> None:
+def _load_sequence(
+    x: StridedTensor, batch: int, channel: int, num_valid: int, length: int, positions: int, out: int
+) -> None:
     """Copy all positions of 16 channels, in memory order, into the tile `out` [L,16]."""
     for first in range(0, length, CHUNK):
         steps = min(CHUNK, length - first)
-        visit(0, 0, length, first, steps, positions)
+        fill_positions(0, 0, length, first, steps, positions)
         gather(x, batch, 0, channel, num_valid, 0, positions, steps, out + 4 * first * LANES)
 
 
 @kernel
-def _at(order: int, group: int, length: int, s: int) -> int:
+def _get_position(order: int, group: int, length: int, s: int) -> int:
     """Return the position of step s in a group's scan order. Negative steps map to the extra row of zeros."""
     if s < 0:
         return length
-    return get_int(order, group * length + s) if order else s
+    return load_int(order, group * length + s) if order else s
 
 
 @kernel
-def _convolved(
-    order: int, group: int, length: int, visit: int, width: int, weight_tile: int, bias_tile: int, x_tile: int
+def _compute_pre_activation(
+    order: int, group: int, length: int, step: int, width: int, weight_tile: int, bias_tile: int, x_tile: int
 ) -> Any:
     """Return the convolution, before SiLU, at one step of a group's scan order."""
     result = load(bias_tile, 0)
     for j in range(width):
-        row = _at(order, group, length, visit - width + 1 + j)
+        row = _get_position(order, group, length, step - width + 1 + j)
         result = fma(load(weight_tile, j * LANES), load(x_tile, row * LANES), result)
     return result
 
 
 @kernel
 def _forward(
-    first: int,
-    end: int,
+    first_task: int,
+    end_task: int,
     sizes: tuple[int, int, int, int, int],
     x: StridedTensor,
     weight: int,
@@ -138,7 +147,7 @@ def _forward(
     y: StridedTensor,
     scratch: int,
 ) -> None:
-    """Compute y for the tasks from `first` to `end` (exclusive), with `allocate_scratch` as working memory."""
+    """Compute y for a range of tasks, with the memory at `scratch` divided into tiles."""
     _, groups, channels, length, width = sizes
     tiles = -(-channels // LANES)
     x_tile = scratch  # [L+1,16], the last row zeros
@@ -146,27 +155,30 @@ def _forward(
     bias_tile = weight_tile + 4 * width * LANES
     out = bias_tile + 4 * LANES
     positions = out + 4 * CHUNK * LANES
-    for task in range(first, end):
+    for task in range(first_task, end_task):
         batch, channel = task // tiles, task % tiles * LANES
         num_valid = min(LANES, channels - channel)
-        _collect(x, batch, channel, num_valid, length, positions, x_tile)
+        # Load the sequence once; every group then convolves it in its own order, a chunk at a time.
+        _load_sequence(x, batch, channel, num_valid, length, positions, x_tile)
         store(x_tile, length * LANES, splat(ZERO))
         for group in range(groups):
-            columns(weight, group * channels + channel, num_valid, width, weight_tile)
-            columns(bias, group * channels + channel, num_valid, 1, bias_tile)
+            load_transposed(weight, group * channels + channel, num_valid, width, weight_tile)
+            load_transposed(bias, group * channels + channel, num_valid, 1, bias_tile)
             for begin in range(0, length, CHUNK):
                 steps = min(CHUNK, length - begin)
-                visit(order, group, length, begin, steps, positions)
+                fill_positions(order, group, length, begin, steps, positions)
                 for s in range(steps):
-                    pre_activation = _convolved(order, group, length, begin + s, width, weight_tile, bias_tile, x_tile)
+                    pre_activation = _compute_pre_activation(
+                        order, group, length, begin + s, width, weight_tile, bias_tile, x_tile
+                    )
                     store(out, s * LANES, pre_activation * sigmoid(pre_activation))
                 scatter(y, batch, group, channel, num_valid, order, positions, steps, out)
 
 
 @kernel
 def _backward(
-    first: int,
-    end: int,
+    first_task: int,
+    end_task: int,
     sizes: tuple[int, int, int, int, int],
     x: StridedTensor,
     weight: int,
@@ -189,45 +201,51 @@ def _backward(
     bias_tile = dw_chunk + 4 * width * LANES
     dy = bias_tile + 4 * LANES
     positions = dy + 4 * CHUNK * LANES
-    for task in range(first, end):
+    for task in range(first_task, end_task):
         batch, channel = task // tiles, task % tiles * LANES
         num_valid = min(LANES, channels - channel)
-        _collect(x, batch, channel, num_valid, length, positions, x_tile)
+        # Load the sequence, and set dx to zero: all groups add to it.
+        _load_sequence(x, batch, channel, num_valid, length, positions, x_tile)
         store(x_tile, length * LANES, splat(ZERO))
         for row in range(length + 1):
             store(dx_tile, row * LANES, splat(ZERO))
         for group in range(groups):
-            columns(weight, group * channels + channel, num_valid, width, weight_tile)
-            columns(bias, group * channels + channel, num_valid, 1, bias_tile)
-            columns(0, 0, 0, width, dw)
+            load_transposed(weight, group * channels + channel, num_valid, width, weight_tile)
+            load_transposed(bias, group * channels + channel, num_valid, 1, bias_tile)
+            load_transposed(0, 0, 0, width, dw)
             dbias = splat(ZERO)
             for begin in range(0, length, CHUNK):
                 # Sum chunk by chunk, which loses less precision than one running sum.
-                columns(0, 0, 0, width, dw_chunk)
+                load_transposed(0, 0, 0, width, dw_chunk)
                 dbias_chunk = splat(ZERO)
                 steps = min(CHUNK, length - begin)
-                visit(order, group, length, begin, steps, positions)
+                fill_positions(order, group, length, begin, steps, positions)
                 gather(grad_y, batch, group, channel, num_valid, order, positions, steps, dy)
                 for s in range(steps):
-                    pre_activation = _convolved(order, group, length, begin + s, width, weight_tile, bias_tile, x_tile)
+                    # Recompute p_t to get dp_t, and add its terms to dbias, dweight and dx.
+                    pre_activation = _compute_pre_activation(
+                        order, group, length, begin + s, width, weight_tile, bias_tile, x_tile
+                    )
                     gate = sigmoid(pre_activation)
                     # silu' = sigmoid + silu (1 - sigmoid)
                     grad = load(dy, s * LANES) * fma(pre_activation * gate, splat(ONE) - gate, gate)
                     dbias_chunk = dbias_chunk + grad
                     for j in range(width):
-                        row = _at(order, group, length, begin + s - width + 1 + j)
+                        row = _get_position(order, group, length, begin + s - width + 1 + j)
                         store(dw_chunk, j * LANES, fma(grad, load(x_tile, row * LANES), load(dw_chunk, j * LANES)))
                         store(dx_tile, row * LANES, fma(grad, load(weight_tile, j * LANES), load(dx_tile, row * LANES)))
                 for j in range(width):
                     store(dw, j * LANES, load(dw, j * LANES) + load(dw_chunk, j * LANES))
                 dbias = dbias + dbias_chunk
+            # Store this group's dweight and dbias. `bias_tile` now serves as scratch.
             store(bias_tile, 0, dbias)
             for j in range(num_valid):
                 row_start = ((batch * groups + group) * channels + channel + j) * (width + 1)
                 for k in range(width):
-                    put(parameter_grads, row_start + k, get(dw, k * LANES + j))
-                put(parameter_grads, row_start + width, get(bias_tile, j))
+                    store_float(parameter_grads, row_start + k, load_float(dw, k * LANES + j))
+                store_float(parameter_grads, row_start + width, load_float(bias_tile, j))
+        # Write dx back, in memory order.
         for begin in range(0, length, CHUNK):
             steps = min(CHUNK, length - begin)
-            visit(0, 0, length, begin, steps, positions)
+            fill_positions(0, 0, length, begin, steps, positions)
             scatter(dx, batch, 0, channel, num_valid, 0, positions, steps, dx_tile + 4 * begin * LANES)

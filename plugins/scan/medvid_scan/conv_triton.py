@@ -83,7 +83,7 @@ def compute_pre_activation(
 
 
 @jit
-def parts(program: tl.tensor, groups: tl.tensor, spans: tl.tensor, blocks: tl.tensor) -> tl.tuple:
+def split_program_id(program: tl.tensor, groups: tl.tensor, spans: tl.tensor, blocks: tl.tensor) -> tl.tuple:
     """Decompose a program id into its batch entry, group, span of times and block of channels."""
     block = program % blocks
     program = program // blocks
@@ -111,7 +111,7 @@ def convolve(
     ROWS: tl.constexpr,
 ) -> None:
     """Forward kernel: write y [B,G,R,L] = silu(causal convolution of x)."""
-    batch, group, span, block = parts(tl.program_id(0), groups, spans, blocks)
+    batch, group, span, block = split_program_id(tl.program_id(0), groups, spans, blocks)
     t = span * TIME + tl.arange(0, TIME)
     rows = block * ROWS + tl.arange(0, ROWS)
     pre_activation = compute_pre_activation(
@@ -151,7 +151,7 @@ def backpropagate_silu(
     `parameter_grads` [B,G,spans,WIDTH+1,R] gets each span's dweight, then its dbias. `inverse_order` [G,L] gets the
     time at which each position is visited, for the second kernel.
     """
-    batch, group, span, block = parts(tl.program_id(0), groups, spans, blocks)
+    batch, group, span, block = split_program_id(tl.program_id(0), groups, spans, blocks)
     t = span * TIME + tl.arange(0, TIME)
     rows = block * ROWS + tl.arange(0, ROWS)
     channel_mask = rows < channels
@@ -204,7 +204,7 @@ def compute_input_gradient(
     ROWS: tl.constexpr,
 ) -> None:
     """Second backward kernel: write dx [B,R,L], the sum over the groups and taps of weight times dp [B,G,L,R]."""
-    batch, _, span, block = parts(tl.program_id(0), 1, spans, blocks)
+    batch, _, span, block = split_program_id(tl.program_id(0), 1, spans, blocks)
     position = span * TIME + tl.arange(0, TIME)
     rows = block * ROWS + tl.arange(0, ROWS)
     channel_mask = rows < channels

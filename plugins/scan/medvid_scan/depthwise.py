@@ -44,16 +44,21 @@ def depthwise_conv(x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
     if weight.shape[1] == 1:  # GPUs have far better kernels in 2D
         return _convolve_frames(x, weight[:, 0], bias)
     if is_exporting_onnx():  # onnxruntime is also faster in 2D: use one convolution for each temporal tap
-        frames = x.shape[1]
-        radius = weight.shape[1] // 2
-        padded = F.pad(x, (0, 0, 0, 0, 0, 0, radius, radius))
-        y = _convolve_frames(x, weight[:, radius], bias)
-        for tap in (*range(radius), *range(radius + 1, weight.shape[1])):
-            y = y + _convolve_frames(padded.narrow(1, tap, frames), weight[:, tap], None)
-        return y
+        return _convolve_by_temporal_taps(x, weight, bias)
     padding = tuple(size // 2 for size in weight.shape[1:])
     y = F.conv3d(x.permute(0, 4, 1, 2, 3), weight[:, None], bias, padding=padding, groups=weight.shape[0])
     return y.permute(0, 2, 3, 4, 1)
+
+
+def _convolve_by_temporal_taps(x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
+    """Compute the 3D convolution as a sum of 2D convolutions, one for each shift in time."""
+    frames = x.shape[1]
+    radius = weight.shape[1] // 2
+    padded = F.pad(x, (0, 0, 0, 0, 0, 0, radius, radius))
+    y = _convolve_frames(x, weight[:, radius], bias)
+    for tap in (*range(radius), *range(radius + 1, weight.shape[1])):
+        y = y + _convolve_frames(padded.narrow(1, tap, frames), weight[:, tap], bias=None)
+    return y
 
 
 def _convolve_frames(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
@@ -112,4 +117,6 @@ def _count_flops(x_shape: tuple[int, ...], weight_shape: tuple[int, ...], *rest:
     return 2 * torch.Size(x_shape).numel() * torch.Size(weight_shape[1:]).numel()
 
 
-register_flops(torch.ops.medvid.depthwise_conv, torch.ops.medvid.depthwise_conv_backward, _count_flops, skipped=1)
+register_flops(
+    torch.ops.medvid.depthwise_conv, torch.ops.medvid.depthwise_conv_backward, _count_flops, num_extra_arguments=1
+)

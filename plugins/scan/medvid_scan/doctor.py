@@ -44,11 +44,11 @@ class ScanCase:
         groups: number of groups G.
         channels: channels R per group.
         softplus: whether delta passes through softplus, after a bias; otherwise delta is sampled positive.
-        gate: whether the gate z and the skip weights D are given.
-        start: whether an initial state is given.
-        through_last: whether gradients also flow through the last state.
-        order: whether every group scans the positions in a different random order.
-        by_position: whether the channels of a position are contiguous in memory, as in the mixers.
+        has_gate: whether the gate z and the skip weights D are given.
+        has_initial_state: whether an initial state is given.
+        differentiates_last_state: whether gradients also flow through the last state.
+        has_random_order: whether every group scans the positions in a different random order.
+        channels_last: whether the channels of a position are contiguous in memory, as in the mixers.
     """
 
     length: int
@@ -57,34 +57,46 @@ class ScanCase:
     groups: int = 1
     channels: int = 1
     softplus: bool = False
-    gate: bool = False
-    start: bool = False
-    through_last: bool = True
-    order: bool = False
-    by_position: bool = False
+    has_gate: bool = False
+    has_initial_state: bool = False
+    differentiates_last_state: bool = True
+    has_random_order: bool = False
+    channels_last: bool = False
 
 
 CASES = (
     ScanCase(length=1, states=5, channels=3),
-    ScanCase(length=63, states=1, groups=2, channels=3, softplus=True, start=True),
-    ScanCase(length=65, states=16, batch=2, channels=17, softplus=True, gate=True, start=True, by_position=True),
-    ScanCase(length=257, states=5, groups=3, channels=5, gate=True, order=True),
+    ScanCase(length=63, states=1, groups=2, channels=3, softplus=True, has_initial_state=True),
+    ScanCase(
+        length=65,
+        states=16,
+        batch=2,
+        channels=17,
+        softplus=True,
+        has_gate=True,
+        has_initial_state=True,
+        channels_last=True,
+    ),
+    ScanCase(length=257, states=5, groups=3, channels=5, has_gate=True, has_random_order=True),
     ScanCase(
         length=257,
         states=16,
         groups=3,
         channels=18,
         softplus=True,
-        gate=True,
-        start=True,
-        order=True,
-        by_position=True,
+        has_gate=True,
+        has_initial_state=True,
+        has_random_order=True,
+        channels_last=True,
     ),
 )
 """Sizes at which kernels tend to fail: a single step, just under and over a chunk of 64, no multiple of a vector."""
 
-SPEED_CASE = ScanCase(length=1024, states=16, channels=128, softplus=True, gate=True)
+SPEED_CASE = ScanCase(length=1024, states=16, channels=128, softplus=True, has_gate=True)
 """The problem on which speed is measured."""
+
+MAX_TIMING_ROUNDS = 5
+"""The largest number of times that each backend is timed."""
 
 TIMING_BUDGET_S = 0.5
 """No new round of timing starts after this many seconds."""
@@ -186,29 +198,29 @@ def make_random_problem(case: ScanCase, dtype: torch.dtype) -> ScanProblem:
 
     def sample_normal(*shape: int, dtype: torch.dtype = torch.float32) -> Tensor:
         x = torch.randn(shape, generator=generator).to(dtype)
-        by_position = case.by_position and shape[-1] == case.length
-        return x.transpose(-1, -2).contiguous().transpose(-1, -2) if by_position else x
+        is_channels_last = case.channels_last and shape[-1] == case.length
+        return x.transpose(-1, -2).contiguous().transpose(-1, -2) if is_channels_last else x
 
     delta = sample_normal(*sequence_shape, dtype=dtype)
     inputs = {
         "u": sample_normal(*sequence_shape, dtype=dtype),
         "delta": delta if case.softplus else delta.abs() / 2,
-        "A": -2
-        * torch.rand(state_shape[1:], generator=generator),  # some states decay slowly, and so reach across chunks
+        # Some states decay slowly, and so reach across chunks.
+        "A": -2 * torch.rand(state_shape[1:], generator=generator),
         "B": sample_normal(*bc_shape, dtype=dtype),
         "C": sample_normal(*bc_shape, dtype=dtype),
     }
-    if case.gate:
+    if case.has_gate:
         inputs |= {"D": sample_normal(*parameter_shape), "z": sample_normal(*sequence_shape, dtype=dtype)}
     if case.softplus:
         inputs["delta_bias"] = sample_normal(*parameter_shape)
-    if case.start:
+    if case.has_initial_state:
         inputs["initial_state"] = sample_normal(*state_shape)
     order = torch.stack([torch.randperm(case.length, generator=generator) for _ in range(case.groups)]).int()
     grads = (sample_normal(*sequence_shape, dtype=dtype), sample_normal(*state_shape))
-    if not case.through_last:
-        return ScanProblem(inputs, order if case.order else None, grads[:1])
-    return ScanProblem(inputs, order if case.order else None, grads)
+    if not case.differentiates_last_state:
+        return ScanProblem(inputs, order if case.has_random_order else None, grads[:1])
+    return ScanProblem(inputs, order if case.has_random_order else None, grads)
 
 
 def differentiate(problem: ScanProblem, compute: Callable[..., Sequence[Tensor]]) -> dict[str, Tensor]:
@@ -260,7 +272,7 @@ def _differentiate_depthwise(dtype: torch.dtype) -> dict[str, Tensor]:
     return differentiate(problem.to("cpu", dtype), lambda **x: [depthwise_conv(**x)])
 
 
-def _differentiate_mixer(backend: str, device: str, dtype: torch.dtype, rounding: torch.dtype) -> dict[str, Tensor]:
+def _differentiate_mixer(backend: str, device: str, dtype: torch.dtype, input_dtype: torch.dtype) -> dict[str, Tensor]:
     """Return the output and the gradients of a whole mixer with three orders, whose inputs are rounded to a type."""
     generator = torch.Generator().manual_seed(3)
     width, states, frames, length = (4, 2, 3, 9) if _is_interpreted("triton") else (40, 16, 5, 135)
@@ -268,7 +280,7 @@ def _differentiate_mixer(backend: str, device: str, dtype: torch.dtype, rounding
         mixer = SpatioTemporalMixer(width, states, scan_backend=backend)
     shapes = {"tokens": (2, length, width)} | {name: x.shape for name, x in mixer.named_parameters()}
     inputs = {name: torch.randn(shape, generator=generator) / math.sqrt(shape[-1]) for name, shape in shapes.items()}
-    problem = ScanProblem(inputs, None, (torch.randn(shapes["tokens"], generator=generator),)).to("cpu", rounding)
+    problem = ScanProblem(inputs, None, (torch.randn(shapes["tokens"], generator=generator),)).to("cpu", input_dtype)
 
     def compute(tokens: Tensor, **parameters: Tensor) -> list[Tensor]:
         return [torch.func.functional_call(mixer, parameters, (tokens, frames))]
@@ -304,7 +316,7 @@ def _compare_with_reference(backend: str, device: str, dtype: torch.dtype) -> tu
 def _select_cases(backend: str) -> list[ScanCase]:
     """Return the cases a backend is compared on."""
     if backend == "mamba_ssm":  # it takes no initial state and gives no gradient through the last one
-        return [replace(case, start=False, through_last=False) for case in CASES]
+        return [replace(case, has_initial_state=False, differentiates_last_state=False) for case in CASES]
     if _is_interpreted(backend):  # a thousand times slower
         return [replace(case, batch=1, states=min(case.states, 2)) for case in CASES[:-1]]
     return [*CASES]
@@ -332,7 +344,7 @@ def _measure_speed(backend: str, device: str) -> float:
     problem = make_random_problem(SPEED_CASE, torch.float32).to(device)
     best = {"torch": math.inf, backend: math.inf}
     started = time.perf_counter()
-    for _ in range(5):
+    for _ in range(MAX_TIMING_ROUNDS):
         for name in best:
             before = get_synchronised_time(device)
             differentiate_scan(problem, SPEED_CASE.softplus, name)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -33,6 +33,26 @@ length, and its error the worst of all outputs and gradients, relative to backen
 loss, backward pass and optimiser, with random weights and PyTorch's default switches; its size is batch x frames x
 height x width, and its error the relative distance of the outputs from those of the CPU in float32. Memory is the peak
 of all tensors on CUDA, what the driver holds on Apple's GPU, and the peak of the whole process on a CPU."""
+
+
+class BenchmarkJob(NamedTuple):
+    """One measurement, to be run in a process of its own.
+
+    Attributes:
+        empty_row: names the layer or model; it is reported with a note if the measurement fails.
+        measure: the function that measures, and returns the rows of the report.
+        arguments: the arguments of that function.
+    """
+
+    empty_row: BenchmarkRow
+    measure: Callable[..., list[BenchmarkRow]]
+    arguments: tuple[Any, ...]
+
+    def run(self) -> list[BenchmarkRow]:
+        """Run the measurement, and return its rows with anonymised notes."""
+        print(f"measuring {self.empty_row.subject} {self.empty_row.dtype}".strip(), file=sys.stderr)
+        rows = run_in_subprocess(self.empty_row, self.measure, *self.arguments)
+        return [dataclasses.replace(row, note=anonymise(row.note)) for row in rows]
 
 
 class Benchmark:
@@ -62,31 +82,37 @@ class Benchmark:
         self.scans: list[BenchmarkRow] = []
         self.steps = [BenchmarkRow(subject=name, note="not installed") for name in self.missing_models]
         self.out = out or next(path for path in _iterate_report_paths() if not path.exists())
-        if self.out.is_dir() or not os.access(self.out if self.out.exists() else self.out.parent, os.W_OK):
+        path_to_write = self.out if self.out.exists() else self.out.parent
+        if self.out.is_dir() or not os.access(path_to_write, os.W_OK):
             raise ConfigError(f"{self.out} cannot be written. Give --out a file in a folder that you can write to.")
 
     def run(self, checks: dict[str, Any]) -> None:
         """Run all measurements, rewriting the report after each. ``checks`` are the results of ``doctor``."""
-        for rows, empty_row, *job in self._iterate_jobs():
-            print(f"measuring {empty_row.subject} {empty_row.dtype}".strip(), file=sys.stderr)
-            rows += [dataclasses.replace(row, note=anonymise(row.note)) for row in run_in_subprocess(empty_row, *job)]
+        for job in self._iterate_scan_jobs():
+            self.scans += job.run()
+            self.out.write_text(self.format_page(checks), "utf-8")
+        for job in self._iterate_step_jobs():
+            self.steps += job.run()
             self.out.write_text(self.format_page(checks), "utf-8")
 
-    def _iterate_jobs(self) -> Iterator[tuple[Any, ...]]:
-        """Yield for each measurement the list for its rows, an empty row, the function to run, and its arguments."""
-        for name, case in timing.LAYERS.items():
-            yield self.scans, BenchmarkRow(subject=name), timing.benchmark_scan, name, case, self.device, self.dtypes
-        for model in (name for name in self.models if name not in self.missing_models):
+    def _iterate_scan_jobs(self) -> Iterator[BenchmarkJob]:
+        """Yield a job for the scan of each layer, which covers all dtypes."""
+        for layer, case in timing.LAYERS.items():
+            yield BenchmarkJob(
+                empty_row=BenchmarkRow(subject=layer),
+                measure=timing.benchmark_scan,
+                arguments=(layer, case, self.device, self.dtypes),
+            )
+
+    def _iterate_step_jobs(self) -> Iterator[BenchmarkJob]:
+        """Yield a job for the training step of each installed model, in each dtype."""
+        installed_models = [model for model in self.models if model not in self.missing_models]
+        for model in installed_models:
             for dtype in self.dtypes:
-                empty_row = BenchmarkRow(subject=model, dtype=dtype)
-                yield (
-                    self.steps,
-                    empty_row,
-                    doctor_steps.benchmark_training_step,
-                    model,
-                    self.preset,
-                    self.device,
-                    dtype,
+                yield BenchmarkJob(
+                    empty_row=BenchmarkRow(subject=model, dtype=dtype),
+                    measure=doctor_steps.benchmark_training_step,
+                    arguments=(model, self.preset, self.device, dtype),
                 )
 
     @property
@@ -96,8 +122,12 @@ class Benchmark:
 
     def describe(self) -> dict[str, Any]:
         """Return the measurements as plain data."""
-        rows = {name: [dataclasses.asdict(row) for row in getattr(self, name)] for name in ("scans", "steps")}
-        return {"device": self.device, "preset": self.preset, **rows}
+        return {
+            "device": self.device,
+            "preset": self.preset,
+            "scans": [dataclasses.asdict(row) for row in self.scans],
+            "steps": [dataclasses.asdict(row) for row in self.steps],
+        }
 
     def format_page(self, checks: dict[str, Any]) -> str:
         """Return the report, in Markdown. It names no host, user or path."""
@@ -110,7 +140,7 @@ class Benchmark:
             verdicts = [f"{check['problem'] or 'agrees'} on {check['device']}" for check in backend["checks"]]
             facts.append(f"Backend `{backend['name']}`: {anonymise(backend['absence'] or ', '.join(verdicts))}")
         if "bfloat16" not in self.dtypes:
-            facts.append("bfloat16 is left out: this device would only emulate it")
+            facts.append("bfloat16 is not measured, because this device would only emulate it")
         sections = [
             "# medvid benchmark",
             "\n".join(f"- {fact}" for fact in facts),
@@ -133,7 +163,10 @@ def run_in_subprocess(
 ) -> list[BenchmarkRow]:
     """Measure in a new process, so that a crashing kernel or a lack of memory loses only this row."""
     with ProcessPoolExecutor(
-        1, multiprocessing.get_context("spawn"), _initialise_worker, (torch.get_num_threads(),)
+        max_workers=1,
+        mp_context=multiprocessing.get_context("spawn"),
+        initializer=_initialise_worker,
+        initargs=(torch.get_num_threads(),),
     ) as pool:
         try:
             return pool.submit(run_catching_errors, empty_row, measure, *arguments).result()

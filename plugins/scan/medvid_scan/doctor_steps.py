@@ -47,6 +47,7 @@ def benchmark_training_step(model: str, preset: str, device: str, dtype: str) ->
     loss = create_loss(config.loss.name, data.outputs, **config.loss.settings)
 
     choose_backends(network, torch.device("cpu"))
+    # The outputs on the CPU in float32 are the reference for this device and dtype.
     expected = _predict_flat(network, collate(samples[:1]), "cpu", "float32")
     scan = choose_backends(network.to(device), torch.device(device), "bf16" if dtype == "bfloat16" else "no")
     row = BenchmarkRow(subject=model, dtype=dtype, backend=scan["backend"] if scan else "")
@@ -54,6 +55,7 @@ def benchmark_training_step(model: str, preset: str, device: str, dtype: str) ->
         actual = _predict_flat(network, to_device(collate(samples[:1]), torch.device(device)), device, dtype)
         row = row.with_error(float((actual - expected).norm() / expected.norm().clamp(min=1e-30)), ERROR_LIMITS[dtype])
 
+    # Time a step, halving the batch whenever it runs out of memory.
     batch_size = planned_batch_size
     while True:
         try:

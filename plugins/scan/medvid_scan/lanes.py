@@ -190,7 +190,7 @@ lanes = _Lanes()
 
 
 @register_model(_Lanes)
-class _Model(models.PrimitiveModel):  # type: ignore[misc]
+class _LanesModel(models.PrimitiveModel):  # type: ignore[misc]
     def __init__(self, manager: Any, frontend_type: Any) -> None:
         super().__init__(manager, frontend_type, _VECTOR)
 
@@ -294,26 +294,26 @@ def store(builder: Any, start: Any, index: Any, value: Any) -> None:
 
 
 @_make_intrinsic(types.float32(types.int64, types.int64))
-def get(builder: Any, start: Any, index: Any) -> Any:
+def load_float(builder: Any, start: Any, index: Any) -> Any:
     """Load one float from address `start` + `index` elements."""
     return builder.load(_pointer(builder, start, index, _FLOAT), align=4)
 
 
 @_make_intrinsic(types.void(types.int64, types.int64, types.float32))
-def put(builder: Any, start: Any, index: Any, value: Any) -> None:
+def store_float(builder: Any, start: Any, index: Any, value: Any) -> None:
     """Store one float."""
     builder.store(value, _pointer(builder, start, index, _FLOAT), align=4)
 
 
 @_make_intrinsic(types.int64(types.int64, types.int64))
-def get_int(builder: Any, start: Any, index: Any) -> Any:
+def load_int(builder: Any, start: Any, index: Any) -> Any:
     """One 32-bit integer at address `start` + `index` elements."""
     value = builder.load(_pointer(builder, start, index, _INT), align=4)
     return builder.sext(value, ir.IntType(64))
 
 
 @_make_intrinsic(types.void(types.int64, types.int64, types.int64))
-def put_int(builder: Any, start: Any, index: Any, value: Any) -> None:
+def store_int(builder: Any, start: Any, index: Any, value: Any) -> None:
     """Write one 32-bit integer."""
     builder.store(builder.trunc(value, _INT), _pointer(builder, start, index, _INT), align=4)
 
@@ -353,7 +353,7 @@ def fma(builder: Any, a: Any, b: Any, c: Any) -> Any:
 
 
 @_make_intrinsic(lanes(types.int64))
-def totals(builder: Any, start: Any) -> Any:
+def sum_each_vector(builder: Any, start: Any) -> Any:
     """For 16 successive vectors at address `start`: element j is the sum of the 16 numbers of vector j."""
     index = [ir.Constant(ir.IntType(64), LANES * i) for i in range(LANES)]
     rows = [builder.load(_pointer(builder, start, i, _VECTOR), align=4) for i in index]
@@ -396,9 +396,8 @@ def _exp_negative_abs(builder: Any, x: Any) -> Any:
     x = _maximum(builder, _constant(-87.0), x)
     shifted = _fma(builder, x, _constant(LOG2_E), _constant(_ROUNDING_MAGIC))
     n = builder.fsub(shifted, _constant(_ROUNDING_MAGIC))
-    remainder = _fma(
-        builder, n, _constant(-0.693359375), x
-    )  # ln 2 in two parts, the first of few bits (Cody and Waite)
+    # Subtract n ln 2, with ln 2 split into two terms, the first of few bits (Cody and Waite).
+    remainder = _fma(builder, n, _constant(-0.693359375), x)
     remainder = _fma(builder, n, _constant(0.693359375 - LN_2), remainder)
     return _scaled_exp2(builder, builder.fmul(remainder, _constant(LOG2_E)), shifted)
 

@@ -87,9 +87,9 @@ class ScanMixer(nn.Module):
         except ScanError:
             if not trained or self.scan_backend not in BACKENDS:
                 raise
-            fallback = choose_backend("auto", device, dtype)
-            reason = f"{fallback.reason}; trained with {self.scan_backend}, which cannot be used here"
-            choice = Choice(fallback.name, reason)
+            fallback_choice = choose_backend("auto", device, dtype)
+            reason = f"{fallback_choice.reason}; trained with {self.scan_backend}, which cannot be used here"
+            choice = Choice(fallback_choice.name, reason)
             self.scan_backend = "auto"
         if choice.name == "cpu" and not has_cached_kernels():
             return choice.name, f"{choice.reason}; first its kernels are compiled, and kept: up to half a minute", False
@@ -182,7 +182,7 @@ class ScanMixer(nn.Module):
         return torch.stack([order.list_positions(x.shape[2], chunks, x.device) for order in self.orders])
 
     def _mix(self, tokens: Tensor, chunks: int = 1, valid_mask: Tensor | None = None) -> Tensor:
-        """Tokens [B,L,C] -> [B,L,C], by the mean of the branches' scans. Arguments as in `mixer_op.mix`."""
+        """Tokens [B,L,C] -> [B,L,C], by the mean of the branches' scans. Arguments as in `run_fused_mixer`."""
         xz = self.in_proj(tokens)
         if self._is_fused(xz):
             gated, _ = run_fused_mixer(xz, self._list_branch_parameters(), self.orders, chunks, valid_mask)
@@ -194,8 +194,8 @@ class ScanMixer(nn.Module):
         order = self._list_positions(x, chunks)
         y, _ = self._scan(self._convolve(x, order), order, valid_mask)
         # Unbind in memory order, so that the stacked gradients have contiguous features too.
-        first, *others = y.permute(1, 0, 3, 2).unbind()
-        mean = sum(others, first) / len(self.branches)
+        first_branch, *other_branches = y.permute(1, 0, 3, 2).unbind()
+        mean = sum(other_branches, first_branch) / len(self.branches)
         return cast(Tensor, self.out_proj(mean * F.silu(z.transpose(1, 2))))
 
     def _is_fused(self, xz: Tensor) -> bool:
@@ -204,8 +204,8 @@ class ScanMixer(nn.Module):
             return False
         if choose_backend(self.scan_backend, xz.device, xz.dtype).name != "triton":
             return False
-        fits = self.d_state <= MAX_STATES and self.dt_rank <= MAX_RANK
-        return fits and type(xz) is Tensor and not torch._C._are_functorch_transforms_active()
+        fits_shared_memory = self.d_state <= MAX_STATES and self.dt_rank <= MAX_RANK
+        return fits_shared_memory and type(xz) is Tensor and not torch._C._are_functorch_transforms_active()
 
     def _list_branch_parameters(self) -> list[Tensor]:
         parameters = []
@@ -255,6 +255,7 @@ class MambaMixer(ScanMixer):
             if actual.shape != expected.shape:
                 raise ValueError(f"state.{name} must have shape {tuple(expected.shape)}; got {tuple(actual.shape)}.")
         xz = self.in_proj(tokens)
+        # Prepend the last W-1 inputs of the previous step for the convolution, and drop their outputs afterwards.
         if self._is_fused(xz):
             context = F.pad(state.recent.to(xz.dtype).mT, (0, self.d_inner))
             xz = torch.cat([context, xz], dim=1)

@@ -133,4 +133,4 @@ def _count_flops(xz_shape: tuple[int, ...], layout: list[int], *rest: Any) -> in
     return 2 * products * elements + scan_flops((elements,), sizes.states)
 
 
-register_flops(torch.ops.medvid.mixer_scan, torch.ops.medvid.mixer_scan_backward, _count_flops, skipped=2)
+register_flops(torch.ops.medvid.mixer_scan, torch.ops.medvid.mixer_scan_backward, _count_flops, num_extra_arguments=2)

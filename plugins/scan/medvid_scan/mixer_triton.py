@@ -621,7 +621,7 @@ def backpropagate_convolutions(
 
 
 def forward(
-    xz: Tensor, layout: MixerLayout, real: Tensor | None, hidden: Tensor | None, parameters: list[Tensor]
+    xz: Tensor, layout: MixerLayout, valid_mask: Tensor | None, hidden: Tensor | None, parameters: list[Tensor]
 ) -> list[Tensor]:
     """Return the two results of `mixer_op.run_fused_mixer`, followed by what `backward` needs."""
     sizes, widths = _derive_sizes(xz, layout)
@@ -646,7 +646,7 @@ def forward(
             (num_sequences, length, 1),
             xz.dtype,
             xz,
-            real,
+            valid_mask,
             flat_parameters,
             *sequences,
             dt_low_rank,
@@ -663,7 +663,12 @@ def forward(
 
 
 def backward(
-    dgated: Tensor, dlast: Tensor | None, xz: Tensor, layout: MixerLayout, real: Tensor | None, saved: list[Tensor]
+    dgated: Tensor,
+    dlast: Tensor | None,
+    xz: Tensor,
+    layout: MixerLayout,
+    valid_mask: Tensor | None,
+    saved: list[Tensor],
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the gradients of xz, of the initial states (empty without dlast), and of the vector of parameters."""
     sizes, widths = _derive_sizes(xz, layout)
@@ -697,7 +702,7 @@ def backward(
         )
         tensors = (
             xz,
-            real,
+            valid_mask,
             flat_parameters,
             sequences.u,
             dt_low_rank,
@@ -717,7 +722,7 @@ def backward(
             mean.shape,
             xz.dtype,
             grads.u,
-            real,
+            valid_mask,
             flat_parameters,
             dxz,
             *sizes,

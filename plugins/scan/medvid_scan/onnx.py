@@ -117,9 +117,8 @@ def _make_gather_indices(sizes: Value, order: Value, chunks: Value) -> tuple[Val
         position_indices = op.ScatterElements(position_indices, order, position_indices, axis=2)
     padding = op.Sub(op.Mul(steps, chunks), length)
     rows = op.Pad(rows, op.Concat(_ints(0, 0, 0, 0, 0), padding, axis=0), op.Constant(value_int=-1))
-    return op.Transpose(
-        op.Reshape(rows, op.Concat(sequences, chunks, steps, axis=0)), perm=[3, 0, 1, 2]
-    ), position_indices
+    step_indices = op.Transpose(op.Reshape(rows, op.Concat(sequences, chunks, steps, axis=0)), perm=[3, 0, 1, 2])
+    return step_indices, position_indices
 
 
 def _gather_steps(x: Value, step_indices: Value) -> Value:
@@ -129,10 +128,10 @@ def _gather_steps(x: Value, step_indices: Value) -> Value:
 
 @onnxscript.script(default_opset=op)
 def _recurrence(h: Four, A: Four, delta: Five, drive: Five, B: Five, C: Five) -> tuple[Four, Five]:
-    """The recurrence from h [G,B,N,R] with A [G,1,N,R]; returns the last state and y.
+    """Run h_t = exp(delta_t A) h_{t-1} + B_t drive_t and y_t = C_t h_t from h [G,B,N,R]; return the last state and y.
 
-    delta, drive (delta u) and y are [T,G,B,K,R]; B and C are [T,G,B,K,N]. It is one function, because the exporter
-    loses those that a script calls.
+    A is [G,1,N,R]; delta, drive (delta u) and y are [T,G,B,K,R]; B and C are [T,G,B,K,N]. It is one function, because
+    the exporter loses those that a script calls.
     """
     chunks = op.Shape(delta, start=3, end=4)
     if chunks == 1:
@@ -145,8 +144,10 @@ def _recurrence(h: Four, A: Four, delta: Five, drive: Five, B: Five, C: Five) ->
         last, y = op.Scan(h, delta, drive, op.Transpose(B, perm=[0, 1, 2, 4, 3]), C, body=plain, num_scan_inputs=4)
     else:  # states are [N,R,P], with the P = G*B*K chunks last: broadcasting is fast along long rows only
         start = op.Transpose(h, perm=[2, 3, 0, 1])
-        apart = op.Concat(op.Shape(start), chunks, axis=0)  # N,R,G,B,K
-        rates = op.Reshape(op.Expand(op.Unsqueeze(op.Transpose(A, perm=[2, 3, 0, 1]), [4]), apart), [0, 0, -1])
+        unflattened_shape = op.Concat(op.Shape(start), chunks, axis=0)  # N,R,G,B,K
+        rates = op.Reshape(
+            op.Expand(op.Unsqueeze(op.Transpose(A, perm=[2, 3, 0, 1]), [4]), unflattened_shape), [0, 0, -1]
+        )
         deltas = op.Reshape(op.Transpose(delta, perm=[0, 4, 1, 2, 3]), [0, 0, -1])
         drives = op.Reshape(op.Transpose(drive, perm=[0, 4, 1, 2, 3]), [0, 0, -1])
         Bs = op.Reshape(op.Transpose(B, perm=[0, 4, 1, 2, 3]), [0, 0, 1, -1])
@@ -168,15 +169,15 @@ def _recurrence(h: Four, A: Four, delta: Five, drive: Five, B: Five, C: Five) ->
             after = op.Exp(delta_t * rates) * before + B_t * drive_t
             return after, op.MatMul(ones, op.Flatten(C_t * after, axis=1))  # faster than ReduceSum
 
-        zero, no_time = op.ConstantOfShape(op.Shape(rates)), op.ConstantOfShape(op.Shape(rates, start=1))
-        gain, elapsed = op.Scan(zero, no_time, deltas, drives, Bs, body=advance, num_scan_inputs=3)
-        decays = op.Transpose(op.Reshape(op.Exp(elapsed * rates), apart), perm=[4, 0, 1, 2, 3])
-        gains = op.Transpose(op.Reshape(gain, apart), perm=[4, 0, 1, 2, 3])
-        end, entering = op.Scan(start, decays, gains, body=carry, num_scan_inputs=2)
+        zero, zero_delta_sum = op.ConstantOfShape(op.Shape(rates)), op.ConstantOfShape(op.Shape(rates, start=1))
+        local_state, delta_sums = op.Scan(zero, zero_delta_sum, deltas, drives, Bs, body=advance, num_scan_inputs=3)
+        decays = op.Transpose(op.Reshape(op.Exp(delta_sums * rates), unflattened_shape), perm=[4, 0, 1, 2, 3])
+        local_states = op.Transpose(op.Reshape(local_state, unflattened_shape), perm=[4, 0, 1, 2, 3])
+        end, entering = op.Scan(start, decays, local_states, body=carry, num_scan_inputs=2)
         first = op.Reshape(op.Transpose(entering, perm=[1, 2, 3, 4, 0]), [0, 0, -1])
-        _, sums = op.Scan(first, deltas, drives, Bs, Cs, body=step, num_scan_inputs=4)
+        _, outputs = op.Scan(first, deltas, drives, Bs, Cs, body=step, num_scan_inputs=4)
         last = op.Transpose(end, perm=[2, 3, 0, 1])
-        y = op.Reshape(op.Transpose(op.Reshape(sums, op.Shape(deltas)), perm=[0, 2, 1]), op.Shape(delta))
+        y = op.Reshape(op.Transpose(op.Reshape(outputs, op.Shape(deltas)), perm=[0, 2, 1]), op.Shape(delta))
     return last, y
 
 

@@ -186,7 +186,7 @@ def multiply_rows(left: tl.tuple, right: tl.tuple) -> tl.tuple:
 
 
 @jit
-def load_B_or_C(pointer: tl.tensor, COUNT: tl.constexpr) -> tl.tensor:
+def load_b_or_c(pointer: tl.tensor, COUNT: tl.constexpr) -> tl.tensor:
     """Load successive time steps of B or C, one into each lane."""
     return tl.load(pointer + tl.arange(0, LANES) % COUNT)
 
@@ -274,7 +274,7 @@ def sweep_segments(
         # Every iteration loads what the next one needs, which hides the latency of memory.
         next_A = tl.load(A + columns)
         next_state = tl.load(source + columns, mask=has_state, other=0.0)
-        next_B, next_C = load_B_or_C(BC_pointer, TILE), load_B_or_C(BC_pointer + states * length, TILE)
+        next_B, next_C = load_b_or_c(BC_pointer, TILE), load_b_or_c(BC_pointer + states * length, TILE)
         if dy is not None:
             dy_tile = load_rows(dy + row * channels + columns, channels, TILE)
             next_adjoint = tl.load(adjoints + segment_offset + columns, mask=is_after_first_tile, other=0.0)
@@ -283,8 +283,8 @@ def sweep_segments(
             next_n = tl.minimum(n + 1, states - 1)
             next_A = tl.load(A + next_n * channels + columns)
             next_state = tl.load(source + next_n * channels + columns, mask=has_state, other=0.0)
-            next_B = load_B_or_C(BC_pointer + next_n * length, TILE)
-            next_C = load_B_or_C(BC_pointer + (states + next_n) * length, TILE)
+            next_B = load_b_or_c(BC_pointer + next_n * length, TILE)
+            next_C = load_b_or_c(BC_pointer + (states + next_n) * length, TILE)
             if dy is not None:
                 adjoint = next_adjoint
                 next_adjoint = tl.load(
@@ -421,15 +421,15 @@ def compute_gradients(
         # Every iteration loads what the next one needs, which hides the latency of memory.
         next_A, next_state = tl.load(A + columns), tl.load(checkpoint + columns)
         next_adjoint = tl.load(adjoints + columns)
-        next_B, next_C = load_B_or_C(BC_pointer, CHECKPOINT), load_B_or_C(BC_pointer + states * length, CHECKPOINT)
+        next_B, next_C = load_b_or_c(BC_pointer, CHECKPOINT), load_b_or_c(BC_pointer + states * length, CHECKPOINT)
         for n in range(states):
             A_n, state, adjoint, B, C = next_A, next_state.to(tl.float32), next_adjoint, next_B, next_C
             next_n = tl.minimum(n + 1, states - 1)
             next_A = tl.load(A + next_n * channels + columns)
             next_state = tl.load(checkpoint + next_n * channels + columns)
             next_adjoint = tl.load(adjoints + next_n * channels + columns)
-            next_B = load_B_or_C(BC_pointer + next_n * length, CHECKPOINT)
-            next_C = load_B_or_C(BC_pointer + (states + next_n) * length, CHECKPOINT)
+            next_B = load_b_or_c(BC_pointer + next_n * length, CHECKPOINT)
+            next_C = load_b_or_c(BC_pointer + (states + next_n) * length, CHECKPOINT)
             grad_A_so_far = tl.load(
                 dparameters + n * channels + columns, mask=tl.full([1, 1], steps_done, tl.int32) > 0, other=0.0
             )

@@ -167,11 +167,10 @@ def grouped_scan(
         tensors = (x for x in inputs if isinstance(x, Tensor))
         saves_states = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
         y, last_state, _ = scan_op.scan(*inputs, name, saves_states)
+    elif name == "mamba_ssm":
+        y, last_state = _scan_in_order(_scan_with_mamba_ssm, inputs)
     else:
-        run = (
-            _scan_with_mamba_ssm if name == "mamba_ssm" else functools.partial(_scan_with_recurrence, RECURRENCES[name])
-        )
-        y, last_state = _scan_in_order(run, inputs)
+        y, last_state = _scan_in_order(functools.partial(_scan_with_recurrence, RECURRENCES[name]), inputs)
     return y.to(dtype), last_state
 
 

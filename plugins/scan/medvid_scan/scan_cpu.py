@@ -1,5 +1,9 @@
 """Backend ``cpu`` of the selective scan: float32 Numba kernels, with a hand-written backward pass.
 
+    h_t = exp(dt_t A) h_{t-1} + dt_t B_t u_t          y_t = (sum_n C_t h_t + D u_t) silu(z_t)
+
+u, delta, z and y are [B,G,R,L] (batch, groups, channels, length), A is [G,R,N] for N states, and B and C are [B,G,N,L].
+
 The 16 lanes of a SIMD vector are 16 channels, so the sum over the states needs no exchange between lanes, and B_t and
 C_t are the same for all lanes. One task scans 16 channels of one group and batch entry from beginning to end, `CHUNK`
 positions at a time: it gathers them in scan order, scans, and scatters the results back. Only the states entering each
@@ -27,28 +31,28 @@ from medvid_scan.lanes import (
     allocate_scratch,
     exp2,
     fma,
-    get,
-    get_int,
     kernel,
     load,
-    put,
+    load_float,
+    load_int,
     run_in_parallel,
     sigmoid,
     softplus,
     splat,
     store,
-    totals,
+    store_float,
+    sum_each_vector,
 )
 from medvid_scan.scan_op import CHUNK, LANES, ScanGradients, ScanInputs
 from medvid_scan.tiles import (
     StridedTensor,
-    columns,
     describe_strides,
+    fill_positions,
     gather,
     get_address,
+    load_transposed,
     require_order,
     scatter,
-    visit,
 )
 
 ZERO = np.float32(0)
@@ -65,6 +69,7 @@ def forward(inputs: ScanInputs, y: Tensor, last: Tensor, states: Tensor) -> None
     outputs = (describe_strides(y), get_address(last), get_address(states) if states.numel() else 0)
 
     def run(first: int, end: int) -> None:
+        # The tiles of `_forward`: A and h; input, dt and output; bias, skip and a spare vector; the positions.
         memory = allocate_scratch(kernel_inputs.states * 2 * LANES + 3 * TILE_SIZE + 3 * LANES + CHUNK)
         _forward(first, end, *kernel_inputs.arguments, *outputs, get_address(memory))
 
@@ -94,8 +99,11 @@ def backward(
     sums = (get_address(bc_grads), get_address(parameter_grads), get_address(initial_state_grad))
 
     def run(first: int, end: int) -> None:
-        size = d_state * LANES * (5 + 2 * CHUNK) + 7 * TILE_SIZE + 2 * LANES + CHUNK + 2 * padded_states * LANES
-        memory = allocate_scratch(size)
+        # The tiles of `_backward`.
+        state_tiles = d_state * LANES * (5 + 2 * CHUNK)  # A, dA, dA_chunk, adjoint, decays and h_history
+        sequence_tiles = 7 * TILE_SIZE  # u, delta, dt, dy, gate, out and ddt
+        small_tiles = 2 * LANES + CHUNK + 2 * padded_states * LANES  # bias, skip, positions and products
+        memory = allocate_scratch(state_tiles + sequence_tiles + small_tiles)
         _backward(first, end, blocks, *kernel_inputs.arguments, *incoming, *outgoing, *sums, get_address(memory))
 
     run_in_parallel(run, batch * groups * blocks, 3 * kernel_inputs.work)
@@ -143,7 +151,7 @@ class _KernelInputs:
 
 
 @kernel
-def _steps(delta: int, bias: int, softplus_on: int, steps: int, out: int) -> None:
+def _compute_step_sizes(delta: int, bias: int, softplus_on: int, steps: int, out: int) -> None:
     """Write the step sizes dt: the gathered tile of delta, plus its bias, through softplus if that is on."""
     bias_vector = load(bias, 0)
     for s in range(steps):
@@ -153,8 +161,8 @@ def _steps(delta: int, bias: int, softplus_on: int, steps: int, out: int) -> Non
 
 @kernel
 def _forward(
-    first: int,
-    end: int,
+    first_task: int,
+    end_task: int,
     sizes: tuple[int, int, int, int, int],
     u: StridedTensor,
     delta: StridedTensor,
@@ -169,68 +177,77 @@ def _forward(
     softplus_on: int,
     y: StridedTensor,
     last: int,
-    states: int,
+    saved_states: int,
     scratch: int,
 ) -> None:
-    """Run the scan for the tasks from `first` to `end` (exclusive)."""
+    """Run the scan for a range of tasks. Writes y, the `last` state [B,G,R,N], and `saved_states` [B,G,chunks,N,R]."""
     _, groups, channels, length, d_state = sizes
     tiles = -(-channels // LANES)
     chunks = -(-length // CHUNK)
     # Divide the scratch memory into tiles. `input_tile` holds delta, u and z in turn.
-    A_tile, h = scratch, scratch + 4 * d_state * LANES
-    input_tile = h + 4 * d_state * LANES
-    dt_tile, out, bias, skip = (
-        input_tile + 4 * TILE_SIZE,
-        input_tile + 8 * TILE_SIZE,
-        input_tile + 12 * TILE_SIZE,
-        input_tile + 12 * TILE_SIZE + 4 * LANES,
-    )
+    A_tile = scratch  # [N,16]
+    h = scratch + 4 * d_state * LANES  # [N,16]
+    input_tile = h + 4 * d_state * LANES  # [CHUNK,16], like the next two
+    dt_tile = input_tile + 4 * TILE_SIZE
+    out = input_tile + 8 * TILE_SIZE
+    bias = input_tile + 12 * TILE_SIZE  # [16], like the next
+    skip = input_tile + 12 * TILE_SIZE + 4 * LANES
     positions = skip + 4 * LANES
-    for task in range(first, end):
+    for task in range(first_task, end_task):
         batch, group, tile = task // (groups * tiles), task // tiles % groups, task % tiles
         channel = tile * LANES
         num_valid = min(LANES, channels - channel)
         row = group * channels + channel
-        columns(A, row, num_valid, d_state, A_tile)
-        columns(initial_state, batch * groups * channels + row, num_valid, d_state, h)
-        columns(delta_bias, row, num_valid, 1, bias)
-        columns(D, row, num_valid, 1, skip)
+        # Load the parameters and the initial state of this task's 16 channels.
+        load_transposed(A, row, num_valid, d_state, A_tile)
+        load_transposed(initial_state, batch * groups * channels + row, num_valid, d_state, h)
+        load_transposed(delta_bias, row, num_valid, 1, bias)
+        load_transposed(D, row, num_valid, 1, skip)
         B_start = B.address + 4 * (batch * B.batch + group * B.group)
         C_start = C.address + 4 * (batch * C.batch + group * C.group)
         for chunk in range(chunks):
             steps = min(CHUNK, length - chunk * CHUNK)
-            if states:
-                checkpoint = states + 4 * (((batch * groups + group) * chunks + chunk) * d_state * tiles + tile) * LANES
+            # Save the state that enters the chunk, for the backward pass.
+            if saved_states:
+                checkpoint = (
+                    saved_states + 4 * (((batch * groups + group) * chunks + chunk) * d_state * tiles + tile) * LANES
+                )
                 for n in range(d_state):
                     store(checkpoint, n * tiles * LANES, load(h, n * LANES))
-            visit(order, group, length, chunk * CHUNK, steps, positions)
+            # Gather the chunk's inputs in scan order.
+            fill_positions(order, group, length, chunk * CHUNK, steps, positions)
             gather(delta, batch, group, channel, num_valid, order, positions, steps, input_tile)
-            _steps(input_tile, bias, softplus_on, steps, dt_tile)
+            _compute_step_sizes(input_tile, bias, softplus_on, steps, dt_tile)
             gather(u, batch, group, channel, num_valid, order, positions, steps, input_tile)
+            # The recurrence: update h, and write D u_t + sum_n C_t h_t.
             for s in range(steps):
-                position = get_int(positions, s)
+                position = load_int(positions, s)
                 B_t, C_t = B_start + 4 * position * B.time, C_start + 4 * position * C.time
                 dt, u_t = load(dt_tile, s * LANES), load(input_tile, s * LANES)
                 dt_u = dt * u_t
                 result = load(skip, 0) * u_t
                 for n in range(d_state):
-                    state = fma(exp2(dt * load(A_tile, n * LANES)), load(h, n * LANES), dt_u * splat(get(B_t, n)))
+                    state = fma(
+                        exp2(dt * load(A_tile, n * LANES)), load(h, n * LANES), dt_u * splat(load_float(B_t, n))
+                    )
                     store(h, n * LANES, state)
-                    result = fma(state, splat(get(C_t, n)), result)
+                    result = fma(state, splat(load_float(C_t, n)), result)
                 store(out, s * LANES, result)
+            # Apply the gate silu(z), and write the outputs back to their positions.
             if z.address:
                 gather(z, batch, group, channel, num_valid, order, positions, steps, input_tile)
                 for s in range(steps):
                     gate = load(input_tile, s * LANES)
                     store(out, s * LANES, load(out, s * LANES) * gate * sigmoid(gate))
             scatter(y, batch, group, channel, num_valid, order, positions, steps, out)
+        # Store the last state.
         for n in range(d_state):
             for j in range(num_valid):
-                put(last, (batch * groups * channels + row + j) * d_state + n, get(h, n * LANES + j))
+                store_float(last, (batch * groups * channels + row + j) * d_state + n, load_float(h, n * LANES + j))
 
 
 @kernel
-def _replay(
+def _recompute_states(
     steps: int,
     d_state: int,
     A_tile: int,
@@ -249,7 +266,7 @@ def _replay(
     """Recompute a chunk from `h_history[0]`: `decays` [CHUNK,N,16], `h_history` [CHUNK+1,N,16], and ungated `out`."""
     state_bytes = 4 * d_state * LANES
     for s in range(steps):
-        position = get_int(positions, s)
+        position = load_int(positions, s)
         dt, u_t = load(dt_tile, s * LANES), load(u_tile, s * LANES)
         dt_u = dt * u_t
         result = load(skip, 0) * u_t
@@ -257,15 +274,15 @@ def _replay(
             decay = exp2(dt * load(A_tile, n * LANES))
             store(decays + s * state_bytes, n * LANES, decay)
             state = fma(
-                decay, load(h_history + s * state_bytes, n * LANES), dt_u * splat(get(B, position * B_time + n))
+                decay, load(h_history + s * state_bytes, n * LANES), dt_u * splat(load_float(B, position * B_time + n))
             )
             store(h_history + (s + 1) * state_bytes, n * LANES, state)
-            result = fma(state, splat(get(C, position * C_time + n)), result)
+            result = fma(state, splat(load_float(C, position * C_time + n)), result)
         store(out, s * LANES, result)
 
 
 @kernel
-def _walk_back(
+def _backpropagate_chunk(
     steps: int,
     d_state: int,
     A_tile: int,
@@ -302,22 +319,27 @@ def _walk_back(
         store(products, n * LANES, splat(ZERO))
         store(products, (padded_states + n) * LANES, splat(ZERO))
     for s in range(steps - 1, -1, -1):
-        position = get_int(positions, s)
+        # Update the adjoint of each state. `products` collects the terms of dB_t and dC_t, still one per channel.
+        position = load_int(positions, s)
         dt, u_t, grad = load(dt_tile, s * LANES), load(u_tile, s * LANES), load(dy, s * LANES)
         dt_u = dt * u_t
         dx, ddt = splat(ZERO), splat(ZERO)
         for n in range(d_state):
-            g = fma(grad, splat(get(C, position * C_time + n)), load(adjoint, n * LANES))
+            g = fma(grad, splat(load_float(C, position * C_time + n)), load(adjoint, n * LANES))
             store(products, n * LANES, g * dt_u)
             store(products, (padded_states + n) * LANES, grad * load(h_history + (s + 1) * state_bytes, n * LANES))
-            dx = fma(g, splat(get(B, position * B_time + n)), dx)
+            dx = fma(g, splat(load_float(B, position * B_time + n)), dx)
             e = g * load(decays + s * state_bytes, n * LANES)
             store(adjoint, n * LANES, e)
             grad_exponent = e * load(h_history + s * state_bytes, n * LANES)
             store(dA, n * LANES, fma(grad_exponent, dt, load(dA, n * LANES)))
             ddt = fma(grad_exponent, load(A_tile, n * LANES), ddt)
+        # Sum those terms over the 16 channels, for 16 states at a time.
         for n in range(0, padded_states, LANES):
-            dB_n, dC_n = totals(products + 4 * n * LANES), totals(products + 4 * (padded_states + n) * LANES)
+            dB_n, dC_n = (
+                sum_each_vector(products + 4 * n * LANES),
+                sum_each_vector(products + 4 * (padded_states + n) * LANES),
+            )
             if accumulate:
                 dB_n, dC_n = (
                     dB_n + load(dB, position * padded_states + n),
@@ -331,8 +353,8 @@ def _walk_back(
 
 @kernel
 def _backward(
-    first: int,
-    end: int,
+    first_task: int,
+    end_task: int,
     blocks: int,
     sizes: tuple[int, int, int, int, int],
     u: StridedTensor,
@@ -348,7 +370,7 @@ def _backward(
     softplus_on: int,
     grad_y: StridedTensor,
     grad_last: int,
-    states: int,
+    saved_states: int,
     du: StridedTensor,
     ddelta: StridedTensor,
     dz: StridedTensor,
@@ -357,7 +379,11 @@ def _backward(
     initial_state_grad: int,
     scratch: int,
 ) -> None:
-    """Compute the gradients for a range of tasks. A task is one of the `blocks` of channel tiles of a group."""
+    """Compute the gradients for a range of tasks. A task is one of the `blocks` of channel tiles of a group.
+
+    Besides du, ddelta and dz [B,G,R,L], it writes `initial_state_grad` [B,G,R,N] and two sets of partial sums:
+    `bc_grads` [2,B,G,blocks,L,padded N] for dB and dC, and `parameter_grads` [B,G,R,N+2] for dA, dD and dbias.
+    """
     batches, groups, channels, length, d_state = sizes
     tiles = -(-channels // LANES)
     chunks = -(-length // CHUNK)
@@ -372,7 +398,7 @@ def _backward(
     bias, skip = u_tile + 28 * TILE_SIZE, u_tile + 28 * TILE_SIZE + 4 * LANES
     products = skip + 4 * LANES
     positions = products + 8 * padded_states * LANES
-    for task in range(first, end):
+    for task in range(first_task, end_task):
         batch, group, block = task // (groups * blocks), task // blocks % groups, task % blocks
         B_start = B.address + 4 * (batch * B.batch + group * B.group)
         C_start = C.address + 4 * (batch * C.batch + group * C.group)
@@ -384,26 +410,30 @@ def _backward(
             num_valid = min(LANES, channels - channel)
             row = group * channels + channel
             batch_row = batch * groups * channels + row
-            columns(A, row, num_valid, d_state, A_tile)
-            columns(D, row, num_valid, 1, skip)
-            columns(delta_bias, row, num_valid, 1, bias)
-            columns(grad_last, batch_row, num_valid, d_state, adjoint)
-            columns(0, 0, 0, d_state, dA)
+            # Load the parameters of these 16 channels. The adjoint starts as the last state's gradient, dA as zero.
+            load_transposed(A, row, num_valid, d_state, A_tile)
+            load_transposed(D, row, num_valid, 1, skip)
+            load_transposed(delta_bias, row, num_valid, 1, bias)
+            load_transposed(grad_last, batch_row, num_valid, d_state, adjoint)
+            load_transposed(0, 0, 0, d_state, dA)
             dbias, dskip = splat(ZERO), splat(ZERO)
             for chunk in range(chunks - 1, -1, -1):
                 # Sum over time chunk by chunk, which loses less precision than one running sum.
-                columns(0, 0, 0, d_state, dA_chunk)
+                load_transposed(0, 0, 0, d_state, dA_chunk)
                 dbias_chunk, dskip_chunk = splat(ZERO), splat(ZERO)
                 steps = min(CHUNK, length - chunk * CHUNK)
-                checkpoint = states + 4 * (((batch * groups + group) * chunks + chunk) * d_state * tiles + tile) * LANES
+                # Recompute the chunk's states from its checkpoint.
+                checkpoint = (
+                    saved_states + 4 * (((batch * groups + group) * chunks + chunk) * d_state * tiles + tile) * LANES
+                )
                 for n in range(d_state):
                     store(h_history, n * LANES, load(checkpoint, n * tiles * LANES))
-                visit(order, group, length, chunk * CHUNK, steps, positions)
+                fill_positions(order, group, length, chunk * CHUNK, steps, positions)
                 gather(u, batch, group, channel, num_valid, order, positions, steps, u_tile)
                 gather(delta, batch, group, channel, num_valid, order, positions, steps, delta_tile)
                 gather(grad_y, batch, group, channel, num_valid, order, positions, steps, dy)
-                _steps(delta_tile, bias, softplus_on, steps, dt_tile)
-                _replay(
+                _compute_step_sizes(delta_tile, bias, softplus_on, steps, dt_tile)
+                _recompute_states(
                     steps,
                     d_state,
                     A_tile,
@@ -419,6 +449,7 @@ def _backward(
                     h_history,
                     out,
                 )
+                # Backpropagate through the gate: `dy` becomes the ungated output's gradient, and `gate` becomes dz.
                 if z.address:
                     gather(z, batch, group, channel, num_valid, order, positions, steps, gate)
                     for s in range(steps):
@@ -431,28 +462,32 @@ def _backward(
                             gate, s * LANES, grad * load(out, s * LANES) * fma(silu, splat(ONE) - sigmoid_z, sigmoid_z)
                         )
                     scatter(dz, batch, group, channel, num_valid, order, positions, steps, gate)
+                # Backpropagate through the skip connection and the recurrence. `out` becomes du.
                 for s in range(steps):
                     dskip_chunk = fma(load(dy, s * LANES), load(u_tile, s * LANES), dskip_chunk)
-                _walk_back(
+                _backpropagate_chunk(
                     steps, d_state, A_tile, B_start, B.time, C_start, C.time, positions, dt_tile, u_tile, skip,
                     decays, h_history, dy, adjoint, dA_chunk, dB, dC, tile - first_tile, products, out, ddt_tile,
                 )  # fmt: skip
+                # Backpropagate through softplus and the bias: `ddt_tile` becomes ddelta.
                 for s in range(steps):
                     grad = load(ddt_tile, s * LANES)
                     if softplus_on:
                         grad = grad * sigmoid(load(delta_tile, s * LANES) + load(bias, 0))
                         store(ddt_tile, s * LANES, grad)
                     dbias_chunk = dbias_chunk + grad
+                # Add the chunk's sums to the totals, and write du and ddelta back to their positions.
                 for n in range(d_state):
                     store(dA, n * LANES, load(dA, n * LANES) + load(dA_chunk, n * LANES))
                 dbias, dskip = dbias + dbias_chunk, dskip + dskip_chunk
                 scatter(du, batch, group, channel, num_valid, order, positions, steps, out)
                 scatter(ddelta, batch, group, channel, num_valid, order, positions, steps, ddt_tile)
+            # Store the gradients of the parameters and the initial state. `skip` and `bias` now serve as scratch.
             store(skip, 0, dskip)
             store(bias, 0, dbias)
             for j in range(num_valid):
                 for n in range(d_state):
-                    put(parameter_grads, (batch_row + j) * (d_state + 2) + n, get(dA, n * LANES + j))
-                    put(initial_state_grad, (batch_row + j) * d_state + n, get(adjoint, n * LANES + j))
-                put(parameter_grads, (batch_row + j) * (d_state + 2) + d_state, get(skip, j))
-                put(parameter_grads, (batch_row + j) * (d_state + 2) + d_state + 1, get(bias, j))
+                    store_float(parameter_grads, (batch_row + j) * (d_state + 2) + n, load_float(dA, n * LANES + j))
+                    store_float(initial_state_grad, (batch_row + j) * d_state + n, load_float(adjoint, n * LANES + j))
+                store_float(parameter_grads, (batch_row + j) * (d_state + 2) + d_state, load_float(skip, j))
+                store_float(parameter_grads, (batch_row + j) * (d_state + 2) + d_state + 1, load_float(bias, j))

@@ -124,7 +124,7 @@ def scan_backward(grad_y: Tensor | None, grad_last: Tensor | None, states: Tenso
     if grad_y is None:
         grad_y = torch.zeros_like(scan_inputs.u)
     if states.shape[2] == 0:  # exported without gradients, but differentiated now
-        y, last, states = _allocate_outputs(scan_inputs.u, scan_inputs.A, True)
+        y, last, states = _allocate_outputs(scan_inputs.u, scan_inputs.A, saves_states=True)
         _import_backend(backend).forward(scan_inputs, y, last, states)
     grads = _allocate_gradients(inputs)
     _import_backend(backend).backward(grad_y, grad_last, states, scan_inputs, ScanGradients(*grads))
@@ -152,7 +152,7 @@ def _backward(ctx: Any, grad_y: Tensor | None, grad_last: Tensor | None, _: Tens
     grads = scan_backward(grad_y, grad_last, states, *tensors, ctx.softplus, ctx.backend)
     is_needed = ctx.needs_input_grad[: len(grads)]
     needed_grads = (grad if needed else None for grad, needed in zip(grads, is_needed, strict=True))
-    return (*needed_grads, None, None, None, None)
+    return (*needed_grads, None, None, None, None)  # order, softplus, backend and keep have no gradient
 
 
 torch.library.register_autograd(scan, _backward, setup_context=_setup_context)
@@ -163,17 +163,17 @@ def scan_flops(u_shape: tuple[int, ...], states: int) -> int:
     return 9 * states * math.prod(u_shape)
 
 
-def register_flops(forward: Any, backward: Any, count: Callable[..., int], skipped: int) -> None:
+def register_flops(forward: Any, backward: Any, count: Callable[..., int], num_extra_arguments: int) -> None:
     """Register an operator with PyTorch's FLOP counter. As for matrix products, the backward pass counts twice.
 
     Args:
         forward: the operator.
         backward: its backward operator.
         count: returns the FLOPs, given the shapes of the arguments of ``forward``.
-        skipped: the number of arguments that ``backward`` has in front of those.
+        num_extra_arguments: the number of arguments that ``backward`` has in front of those.
     """
     register_flop_formula(forward)(lambda *shapes, **_: count(*shapes))
-    register_flop_formula(backward)(lambda *shapes, **_: 2 * count(*shapes[skipped:]))
+    register_flop_formula(backward)(lambda *shapes, **_: 2 * count(*shapes[num_extra_arguments:]))
 
 
 def count_flops(u: tuple[int, ...], delta: Any, A: tuple[int, ...], *rest: Any) -> int:
@@ -181,4 +181,6 @@ def count_flops(u: tuple[int, ...], delta: Any, A: tuple[int, ...], *rest: Any) 
     return scan_flops(u, A[-1])
 
 
-register_flops(torch.ops.medvid.selective_scan, torch.ops.medvid.selective_scan_backward, count_flops, skipped=3)
+register_flops(
+    torch.ops.medvid.selective_scan, torch.ops.medvid.selective_scan_backward, count_flops, num_extra_arguments=3
+)

@@ -18,7 +18,7 @@ of every sum depends on the shapes alone, so results are the same from run to ru
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -49,16 +49,16 @@ def chunked_scan(
 
 @dataclass(frozen=True)
 class _ChunkPlan:
-    """The sizes of a scan, and its division into K `chunks` of S `steps` and into tiles of `tile` state elements."""
+    """The sizes of a scan, and its division into K `chunks` of S `steps`, and into tiles of state elements."""
 
     batch: int
     groups: int
-    per_group: int
+    channels_per_group: int
     states: int
     length: int
     steps: int
     chunks: int
-    tile: int
+    tile_size: int
 
     @classmethod
     def from_inputs(cls, u: Tensor, B: Tensor) -> _ChunkPlan:
@@ -70,11 +70,11 @@ class _ChunkPlan:
 
     def iterate_tiles(self) -> Iterator[tuple[slice, slice]]:
         """Slices over Q = batch*groups and R = per_group that cover both."""
-        rows = max(1, self.tile // (self.states * self.chunks))
-        q_step = max(1, rows // self.per_group)
-        r_step = min(rows, self.per_group)
+        rows = max(1, self.tile_size // (self.states * self.chunks))
+        q_step = max(1, rows // self.channels_per_group)
+        r_step = min(rows, self.channels_per_group)
         for q in range(0, self.batch * self.groups, q_step):
-            for r in range(0, self.per_group, r_step):
+            for r in range(0, self.channels_per_group, r_step):
                 yield slice(q, q + q_step), slice(r, r + r_step)
 
     def pack(self, x: Tensor, rows: int) -> Tensor:
@@ -86,7 +86,7 @@ class _ChunkPlan:
         x = F.pad(x, (0, self.steps * self.chunks - self.length))
         return x.view(-1, rows, self.chunks, self.steps).permute(3, 0, 1, 2).contiguous()
 
-    def pack_weights(self, x: Tensor) -> Tensor:
+    def pack_b_or_c(self, x: Tensor) -> Tensor:
         """B or C [B,G,N,L] -> [S, N, Q, 1, K]."""
         return self.pack(x, self.states).transpose(1, 2).contiguous().unsqueeze(3)
 
@@ -98,11 +98,25 @@ class _ChunkPlan:
     def pack_states(self, A: Tensor) -> Tensor:
         """[B,D,N] -> [N, Q, R, 1]."""
         return (
-            A.reshape(self.batch * self.groups, self.per_group, self.states).permute(2, 0, 1).unsqueeze(-1).contiguous()
+            A.reshape(self.batch * self.groups, self.channels_per_group, self.states)
+            .permute(2, 0, 1)
+            .unsqueeze(-1)
+            .contiguous()
         )
 
 
-class _Buffer:
+class _TileInputs(NamedTuple):
+    """One tile of the packed inputs of the backward pass."""
+
+    dt: Tensor  # [S,Q,R,K]
+    dt_u: Tensor  # [S,Q,R,K]
+    A: Tensor  # [N,Q,R,1]
+    B: Tensor  # [S,N,Q,1,K]
+    C: Tensor  # [S,N,Q,1,K]
+    grad_out: Tensor  # [S,Q,R,K]
+
+
+class _ScratchBuffer:
     """Memory reused for every tile: fresh pages would cost more than the arithmetic."""
 
     def __init__(self, like: Tensor) -> None:
@@ -163,34 +177,36 @@ def _scan(
 ) -> tuple[Tensor, Tensor, Tensor]:
     """y [B,D,L], the last state [B,D,N], and the states entering the chunks [N,Q,R,K]."""
     plan = _ChunkPlan.from_inputs(u, B)
-    dt = plan.pack(delta, plan.per_group)
-    dt_u = plan.pack(delta * u, plan.per_group)
-    B_packed = plan.pack_weights(B)
-    C_packed = plan.pack_weights(C)
+    dt = plan.pack(delta, plan.channels_per_group)
+    dt_u = plan.pack(delta * u, plan.channels_per_group)
+    B_packed = plan.pack_b_or_c(B)
+    C_packed = plan.pack_b_or_c(C)
     A_packed = plan.pack_states(A.expand(plan.batch, -1, -1))
     start = plan.pack_states(initial_state)
 
     y = torch.empty_like(dt)
     last = torch.empty_like(start)
     entering = start.new_empty(*start.shape[:-1], plan.chunks)
-    decay_buffer = _Buffer(u)
-    state_buffer = _Buffer(u)
+    decay_buffer = _ScratchBuffer(u)
+    state_buffer = _ScratchBuffer(u)
     for q, r in plan.iterate_tiles():
         decay, x = _discretise(
             dt[:, q, r], dt_u[:, q, r], A_packed[:, q, r], B_packed[:, :, q], decay_buffer, state_buffer
         )
+        # Find the state h that enters each chunk.
         if plan.chunks == 1:
             h = start[:, q, r]
         else:
             chunk_decay = torch.exp(A_packed[:, q, r] * dt[:, q, r].sum(0))
             h = _compute_chunk_initial_states(chunk_decay, _compute_chunk_final_states(decay, x), start[:, q, r])
         entering[:, q, r] = h
+        # Scan all chunks from those states, which turns x into the states, and compute y_t = sum_n C_t h_t.
         _advance(decay, x, h)
         last[:, q, r] = x[-1, ..., -1:]
         y[:, q, r] = x.mul_(C_packed[:, :, q]).sum(1)
 
     last = last.squeeze(-1).permute(1, 2, 0).reshape(initial_state.shape)
-    return plan.unpack(y, plan.per_group).contiguous(), last.contiguous(), entering
+    return plan.unpack(y, plan.channels_per_group).contiguous(), last.contiguous(), entering
 
 
 @torch.library.register_fake(_scan)
@@ -198,7 +214,7 @@ def _(
     u: Tensor, delta: Tensor, A: Tensor, B: Tensor, C: Tensor, initial_state: Tensor
 ) -> tuple[Tensor, Tensor, Tensor]:
     plan = _ChunkPlan.from_inputs(u, B)
-    entering = u.new_empty(plan.states, plan.batch * plan.groups, plan.per_group, plan.chunks)
+    entering = u.new_empty(plan.states, plan.batch * plan.groups, plan.channels_per_group, plan.chunks)
     return u.new_empty(u.shape), initial_state.new_empty(initial_state.shape), entering
 
 
@@ -213,30 +229,41 @@ def _scan_backward(
 ) -> list[Tensor]:
     """Gradients of u, delta, A, B, C and the initial state."""
     plan = _ChunkPlan.from_inputs(u, B)
-    dt = plan.pack(delta, plan.per_group)
-    dt_u = plan.pack(delta * u, plan.per_group)
-    grad_out = plan.pack(grad_y, plan.per_group)
-    B_packed = plan.pack_weights(B)
-    C_packed = plan.pack_weights(C)
+    dt = plan.pack(delta, plan.channels_per_group)
+    dt_u = plan.pack(delta * u, plan.channels_per_group)
+    grad_out = plan.pack(grad_y, plan.channels_per_group)
+    B_packed = plan.pack_b_or_c(B)
+    C_packed = plan.pack_b_or_c(C)
     A_packed = plan.pack_states(A.expand(plan.batch, -1, -1))
     grad_end = plan.pack_states(grad_last)
 
-    grads = _Gradients(dt, A_packed, B_packed)
-    buffers = (_Buffer(u), _Buffer(u), _Buffer(u))
+    grads = _PackedGradients(dt, A_packed, B_packed)
+    decay_buffer = _ScratchBuffer(u)
+    state_buffer = _ScratchBuffer(u)
+    gradient_buffer = _ScratchBuffer(u)
     for q, r in plan.iterate_tiles():
-        decay, x = _discretise(dt[:, q, r], dt_u[:, q, r], A_packed[:, q, r], B_packed[:, :, q], *buffers[:2])
-        _advance(decay, x, entering[:, q, r])
+        tile = _TileInputs(
+            dt=dt[:, q, r],
+            dt_u=dt_u[:, q, r],
+            A=A_packed[:, q, r],
+            B=B_packed[:, :, q],
+            C=C_packed[:, :, q],
+            grad_out=grad_out[:, q, r],
+        )
+        # Recompute the states, in place, from those that enter the chunks.
+        decay, states = _discretise(tile.dt, tile.dt_u, tile.A, tile.B, decay_buffer, state_buffer)
+        _advance(decay, states, entering[:, q, r])
+        # Find the adjoint at the end of each chunk, by the same prefix scan over the chunks in reverse.
         if plan.chunks == 1:
             adjoint = grad_end[:, q, r].clone()
         else:
-            chunk_decay = torch.exp(A_packed[:, q, r] * dt[:, q, r].sum(0)).flip(-1)
-            local_adjoints = _compute_chunk_adjoints(decay, C_packed[:, :, q], grad_out[:, q, r]).flip(-1)
+            chunk_decay = torch.exp(tile.A * tile.dt.sum(0)).flip(-1)
+            local_adjoints = _compute_chunk_adjoints(decay, tile.C, tile.grad_out).flip(-1)
             adjoint = _compute_chunk_initial_states(chunk_decay, local_adjoints, grad_end[:, q, r]).flip(-1)
-        tile = (dt[:, q, r], dt_u[:, q, r], A_packed[:, q, r], B_packed[:, :, q], C_packed[:, :, q], grad_out[:, q, r])
-        grads.accumulate(q, r, tile, decay, x, entering[:, q, r], adjoint, buffers[2])
+        grads.accumulate(q, r, tile, decay, states, entering[:, q, r], adjoint, gradient_buffer)
 
-    grad_dt_u = plan.unpack(grads.dt_u, plan.per_group)
-    grad_delta = plan.unpack(grads.dt, plan.per_group) + grad_dt_u * u
+    grad_dt_u = plan.unpack(grads.dt_u, plan.channels_per_group)
+    grad_delta = plan.unpack(grads.dt, plan.channels_per_group) + grad_dt_u * u
     grad_A, grad_start = (g.permute(1, 2, 0).reshape(plan.batch, -1, plan.states) for g in (grads.A, grads.start))
     grad_B, grad_C = (plan.unpack(g.transpose(1, 2), plan.states).reshape(B.shape) for g in (grads.B, grads.C))
     results = (grad_dt_u * delta, grad_delta, grad_A.sum(0), grad_B, grad_C, grad_start)
@@ -251,7 +278,9 @@ def _(
 
 
 def _setup_context(ctx: Any, inputs: tuple[Tensor, ...], output: tuple[Tensor, Tensor, Tensor]) -> None:
-    ctx.save_for_backward(output[2], *inputs[:5])
+    u, delta, A, B, C, _ = inputs
+    _, _, entering = output
+    ctx.save_for_backward(entering, u, delta, A, B, C)
 
 
 def _backward(ctx: Any, grad_y: Tensor, grad_last: Tensor, _: Tensor) -> tuple[Tensor, ...]:
@@ -259,11 +288,13 @@ def _backward(ctx: Any, grad_y: Tensor, grad_last: Tensor, _: Tensor) -> tuple[T
 
 
 torch.library.register_autograd(_scan, _backward, setup_context=_setup_context)
-register_flops(torch.ops.medvid.chunked_scan, torch.ops.medvid.chunked_scan_backward, count_flops, skipped=3)
+register_flops(
+    torch.ops.medvid.chunked_scan, torch.ops.medvid.chunked_scan_backward, count_flops, num_extra_arguments=3
+)
 
 
 def _discretise(
-    dt: Tensor, dt_u: Tensor, A: Tensor, B: Tensor, decay_buffer: _Buffer, state_buffer: _Buffer
+    dt: Tensor, dt_u: Tensor, A: Tensor, B: Tensor, decay_buffer: _ScratchBuffer, state_buffer: _ScratchBuffer
 ) -> tuple[Tensor, Tensor]:
     """Return the discretised terms exp(delta A) and delta B u of one tile, both [S,N,Q,R,K].
 
@@ -282,7 +313,7 @@ def _compute_chunk_adjoints(decay: Tensor, C: Tensor, grad_out: Tensor) -> Tenso
     return adjoint
 
 
-class _Gradients:
+class _PackedGradients:
     """The results of the backward pass, laid out as in the tiles.
 
     With g_t the gradient of h_t, e_t = exp(delta_t A) g_t the part that flows on to h_{t-1}, and x_t = delta_t u_t:
@@ -303,12 +334,12 @@ class _Gradients:
         self,
         q: slice,
         r: slice,
-        tile: tuple[Tensor, Tensor, Tensor, Tensor, Tensor, Tensor],
+        tile: _TileInputs,
         decay: Tensor,
         states: Tensor,
         entering: Tensor,
         adjoint: Tensor,
-        buffer: _Buffer,
+        buffer: _ScratchBuffer,
     ) -> None:
         """Walk one tile backwards; `adjoint` [N,Q,R,K] is e of the first step after each chunk, and is overwritten."""
         dt, dt_u, A, B, C, grad_out = tile
@@ -317,15 +348,15 @@ class _Gradients:
         for s in range(dt.shape[0] - 1, -1, -1):
             previous = states[s - 1] if s > 0 else entering
             torch.mul(states[s], grad_out[s], out=scratch)
-            self.C[s, :, q] += scratch.sum(2)
+            self.C[s, :, q] += scratch.sum(2)  # dC_t
             g = torch.addcmul(adjoint, C[s], grad_out[s], out=adjoint)
             torch.mul(g, dt_u[s], out=scratch)
-            self.B[s, :, q] += scratch.sum(2)
+            self.B[s, :, q] += scratch.sum(2)  # dB_t
             torch.mul(g, B[s], out=scratch)
-            self.dt_u[s, q, r] = scratch.sum(0)
+            self.dt_u[s, q, r] = scratch.sum(0)  # dx_t
             e = g.mul_(decay[s])
             torch.mul(e, previous, out=scratch)
-            grad_A.addcmul_(scratch, dt[s])
-            self.dt[s, q, r] = scratch.mul_(A).sum(0)
+            grad_A.addcmul_(scratch, dt[s])  # dA
+            self.dt[s, q, r] = scratch.mul_(A).sum(0)  # ddelta_t
         self.A[:, q, r] = grad_A.sum(-1)
         self.start[:, q, r] = adjoint[..., 0]

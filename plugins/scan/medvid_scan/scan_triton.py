@@ -25,7 +25,7 @@ make 7680 programs. This takes three kernels:
 
 1. `compute_local_states`: the local state of every chunk, and the sum of its step sizes, which gives its decay;
 2. `scan_over_chunks`: the state entering every chunk, h_{k+1} = decay_k h_k + local_k (1/64 of the work);
-3. `outputs`: y of every chunk, from its entering state.
+3. `compute_outputs`: y of every chunk, from its entering state.
 
 The backward pass does the same from the other end: the adjoint from zero, the adjoint entering every chunk, and the
 gradients, for which the states of the chunk are recomputed:
@@ -96,7 +96,7 @@ PROGRAMS = 3072
 
 
 @jit
-def times_of(chunk: tl.tensor, chunks: tl.tensor, length: tl.tensor, s: tl.constexpr) -> tl.tensor:
+def get_times(chunk: tl.tensor, chunks: tl.tensor, length: tl.tensor, s: tl.constexpr) -> tl.tensor:
     """The s-th time of every segment, [1, SEGMENTS].
 
     The last chunk ends where the sequence ends, so times before 0 pad the first one. These are steps of zero between
@@ -112,7 +112,7 @@ def load_positions(
     """The positions of a chunk, STEPS x int64 [1, SEGMENTS]; times before 0 get the position of time 0."""
     positions = ()
     for s in tl.static_range(STEPS):
-        t = tl.maximum(times_of(chunk, chunks, length, s), 0)
+        t = tl.maximum(get_times(chunk, chunks, length, s), 0)
         if order is not None:
             t = tl.load(order + group.to(tl.int64) * length + t)
         positions = positions + (t.to(tl.int64),)
@@ -124,7 +124,7 @@ def make_valid_masks(chunk: tl.tensor, chunks: tl.tensor, length: tl.tensor, cha
     """Return the masks of valid elements, STEPS x [ROWS, SEGMENTS], given the mask of valid channels [ROWS]."""
     masks = ()
     for s in tl.static_range(STEPS):
-        masks = masks + (channel_mask[:, None] & (times_of(chunk, chunks, length, s) >= 0),)
+        masks = masks + (channel_mask[:, None] & (get_times(chunk, chunks, length, s) >= 0),)
     return masks
 
 
@@ -139,7 +139,7 @@ def locate_elements(x: tl.tensor, row: tl.tensor, position: tl.tensor, stride: t
 
 
 @jit
-def read(
+def load_tile(
     x: tl.tensor,
     strides: tl.tuple,
     batch: tl.tensor,
@@ -159,7 +159,7 @@ def read(
 
 
 @jit
-def write(
+def store_tile(
     x: tl.tensor,
     strides: tl.tuple,
     batch: tl.tensor,
@@ -169,7 +169,7 @@ def write(
     masks: tl.tuple,
     tile: tl.tuple,
 ) -> None:
-    """Store a tile; the inverse of `read`."""
+    """Store a tile; the inverse of `load_tile`."""
     x += batch.to(tl.int64) * strides[0] + group.to(tl.int64) * strides[1]
     row = rows.to(tl.int64) * strides[2]
     for s in tl.static_range(STEPS):
@@ -178,7 +178,7 @@ def write(
 
 
 @jit
-def load_B_or_C(
+def load_b_or_c(
     x: tl.tensor,
     strides: tl.tuple,
     batch: tl.tensor,
@@ -202,7 +202,7 @@ def load_B_or_C(
 
 
 @jit
-def zeros(ROWS: tl.constexpr) -> tl.tuple:
+def make_zero_tile(ROWS: tl.constexpr) -> tl.tuple:
     """A tile of zeros."""
     tile = ()
     for _ in tl.static_range(STEPS):
@@ -257,7 +257,7 @@ def load_step_sizes(
     SOFTPLUS: tl.constexpr,
 ) -> tl.tuple:
     """Step sizes, after bias and softplus, and their derivatives with respect to delta; zero for missing elements."""
-    delta_tile = read(delta, strides, batch, group, rows, positions, masks)
+    delta_tile = load_tile(delta, strides, batch, group, rows, positions, masks)
     shift = tl.zeros(rows.shape, tl.float32)
     if bias is not None:
         shift = tl.load(bias + group * channels + rows, mask=rows < channels, other=0.0)
@@ -286,9 +286,9 @@ def load_gated_gradient(
     masks: tl.tuple,
 ) -> tl.tuple:
     """Backpropagate through the gate: return the gradient of the output times silu(z), if there is a gate."""
-    tile = read(grad, grad_strides, batch, group, rows, positions, masks)
+    tile = load_tile(grad, grad_strides, batch, group, rows, positions, masks)
     if z is not None:
-        gates = read(z, z_strides, batch, group, rows, positions, masks)
+        gates = load_tile(z, z_strides, batch, group, rows, positions, masks)
         product = ()
         for s in tl.static_range(STEPS):
             product = product + (tile[s] * gates[s] * compute_sigmoid(gates[s]),)
@@ -310,18 +310,18 @@ def scan_over_segments(
         segment_index = SEGMENTS - 1 - segment_index
     # shifted by one segment: element j now describes what happens before segment j
     source = locate_earlier_segment(segment_index, 1, BACK)
-    decay = tl.gather(finite(decay), source, 1)
+    decay = tl.gather(clamp_overflow(decay), source, 1)
     state = tl.where(segment_index == 0, initial_state[:, None], tl.gather(local_state, source, 1))
     # `state` now covers 1 segment, then 2, 4, 8, up to its own
     for i in tl.static_range(3):
         source = locate_earlier_segment(segment_index, 2**i, BACK)
         state = tl.where(segment_index < 2**i, state, tl.fma(decay, tl.gather(state, source, 1), state))
-        decay = finite(decay * tl.gather(decay, source, 1))
+        decay = clamp_overflow(decay * tl.gather(decay, source, 1))
     return state
 
 
 @jit
-def finite(decay: tl.tensor) -> tl.tensor:
+def clamp_overflow(decay: tl.tensor) -> tl.tensor:
     """Clamp a decay to the largest float32. Where A is positive it may overflow, but a zero state must stay zero."""
     return tl.minimum(decay, FLOAT32_MAX, propagate_nan=tl.PropagateNan.ALL)
 
@@ -334,7 +334,7 @@ def locate_earlier_segment(segment_index: tl.tensor, stride: tl.constexpr, BACK:
 
 
 @jit
-def parts(program: tl.tensor, groups: tl.tensor, chunks: tl.tensor, blocks: tl.tensor) -> tl.tuple:
+def split_program_id(program: tl.tensor, groups: tl.tensor, chunks: tl.tensor, blocks: tl.tensor) -> tl.tuple:
     """Decompose a program id into batch entry, group, chunk and block. Programs of a chunk are adjacent, for cache."""
     block = program % blocks
     program = program // blocks
@@ -382,13 +382,13 @@ def compute_local_states(
     Writes the last states to `local_states` [B,G,K,N,padded R], and the sums of dt to `dt_sums` [B,G,K,padded R].
     """
     # This program takes ROWS channels of one chunk. Load what all states have in common.
-    batch, group, chunk, block = parts(tl.program_id(0), groups, chunks, blocks)
+    batch, group, chunk, block = split_program_id(tl.program_id(0), groups, chunks, blocks)
     rows = block * ROWS + tl.arange(0, ROWS)
     channel_mask = rows < channels
     positions = load_positions(order, group, chunk, chunks, length)
     masks = make_valid_masks(chunk, chunks, length, channel_mask)
     dt, _ = load_step_sizes(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
-    u_tile = read(u, u_strides, batch, group, rows, positions, masks)
+    u_tile = load_tile(u, u_strides, batch, group, rows, positions, masks)
     dt_u = ()
     for s in tl.static_range(STEPS):
         dt_u = dt_u + (dt[s] * u_tile[s],)
@@ -399,7 +399,7 @@ def compute_local_states(
     for n in range(d_state):
         # Scan each segment from zero, in its thread. exp(dt A) is computed as 2^(dt A log2 e).
         A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * d_state + n, mask=channel_mask, other=0.0)[:, None]
-        B_n = load_B_or_C(B, B_strides, batch, group, n, positions, 0)
+        B_n = load_b_or_c(B, B_strides, batch, group, n, positions, 0)
         h = dt_u[0] * B_n[0]
         for s in tl.static_range(1, STEPS):
             h = tl.fma(tl.exp2(dt[s] * A_log2), h, dt_u[s] * B_n[s])
@@ -408,7 +408,9 @@ def compute_local_states(
         h_entering = scan_over_segments(decay, h, tl.zeros([ROWS], tl.float32), ROWS, False)
         pointers = local_states + (chunk_index * d_state + n) * padded_channels + rows
         tl.store(
-            pointers[:, None] + tl.zeros([1, SEGMENTS], tl.int32), tl.fma(finite(decay), h_entering, h), mask=is_last
+            pointers[:, None] + tl.zeros([1, SEGMENTS], tl.int32),
+            tl.fma(clamp_overflow(decay), h_entering, h),
+            mask=is_last,
         )
 
 
@@ -441,7 +443,7 @@ def compute_local_adjoints(
 
     Writes e of each first step to `local_adjoints` [B,G,K,N,padded R], and the sums of dt to `dt_sums`.
     """
-    batch, group, chunk, block = parts(tl.program_id(0), groups, chunks, blocks)
+    batch, group, chunk, block = split_program_id(tl.program_id(0), groups, chunks, blocks)
     rows = block * ROWS + tl.arange(0, ROWS)
     channel_mask = rows < channels
     positions = load_positions(order, group, chunk, chunks, length)
@@ -455,7 +457,7 @@ def compute_local_adjoints(
     for n in range(d_state):
         # Scan each segment backwards from zero, in its thread.
         A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * d_state + n, mask=channel_mask, other=0.0)[:, None]
-        C_n = load_B_or_C(C, C_strides, batch, group, n, positions, 0)
+        C_n = load_b_or_c(C, C_strides, batch, group, n, positions, 0)
         e = tl.zeros([ROWS, SEGMENTS], tl.float32)
         for s in tl.static_range(STEPS - 1, -1, -1):
             e = tl.exp2(dt[s] * A_log2) * tl.fma(C_n[s], dy[s], e)
@@ -464,7 +466,9 @@ def compute_local_adjoints(
         e_entering = scan_over_segments(decay, e, tl.zeros([ROWS], tl.float32), ROWS, True)
         pointers = local_adjoints + (chunk_index * d_state + n) * padded_channels + rows
         tl.store(
-            pointers[:, None] + tl.zeros([1, SEGMENTS], tl.int32), tl.fma(finite(decay), e_entering, e), mask=is_first
+            pointers[:, None] + tl.zeros([1, SEGMENTS], tl.int32),
+            tl.fma(clamp_overflow(decay), e_entering, e),
+            mask=is_first,
         )
 
 
@@ -489,10 +493,10 @@ def scan_over_chunks(
     """Phase 2 of both passes: h_{k+1} = exp(dt_sum_k A) h_k + local_k over the chunks k, from `initial_state`.
 
     `states` [B,G,K,N,padded R] holds the local states on entry, and the entering states h_k on return. `final_state`
-    [B,G,R,N] gets h_K. One program follows a few channels of one state through all chunks, `CHUNK_LENGTH` at a time. If BACK,
-    it runs from the last chunk to the first, on adjoints.
+    [B,G,R,N] gets h_K. One program follows a few channels of one state through all chunks, `CHUNK_LENGTH` at a time.
+    If BACK, it runs from the last chunk to the first, on adjoints.
     """
-    batch, group, n, block = parts(tl.program_id(0), groups, d_state, blocks)
+    batch, group, n, block = split_program_id(tl.program_id(0), groups, d_state, blocks)
     rows = block * ROWS + tl.arange(0, ROWS)
     channel_mask = rows < channels
     A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * d_state + n, mask=channel_mask, other=0.0)[:, None]
@@ -517,7 +521,7 @@ def scan_over_chunks(
             pointers = states + (chunk_index * d_state + n) * padded_channels + rows[:, None]
             chunk_dt = tl.load(dt_sums + chunk_index * padded_channels + rows[:, None], mask=mask, other=0.0)
             chunk_end = tl.load(pointers, mask=mask, other=0.0)
-            chunk_decay = finite(tl.exp2(chunk_dt * A_log2))
+            chunk_decay = clamp_overflow(tl.exp2(chunk_dt * A_log2))
             dt_sum += chunk_dt
             h = tl.fma(chunk_decay, h, chunk_end)
             saved_pointers, masks, decay, local_states = (
@@ -540,7 +544,7 @@ def scan_over_chunks(
 
 
 @jit
-def outputs(
+def compute_outputs(
     u: tl.tensor,
     u_strides: tl.tuple,
     delta: tl.tensor,
@@ -557,26 +561,26 @@ def outputs(
     D: tl.tensor,
     bias: tl.tensor,
     order: tl.tensor,
-    enter: tl.tensor,
+    entering_states: tl.tensor,
     groups: tl.tensor,
     channels: tl.tensor,
-    states: tl.tensor,
+    d_state: tl.tensor,
     length: tl.tensor,
     chunks: tl.tensor,
     blocks: tl.tensor,
-    padded: tl.tensor,
+    padded_channels: tl.tensor,
     SOFTPLUS: tl.constexpr,
     ROWS: tl.constexpr,
 ) -> None:
     """Forward phase 3: write y_t = (sum_n C_t h_t + D u_t) silu(z_t), given `entering_states` [B,G,K,N,padded R]."""
     # This program takes ROWS channels of one chunk. The output starts as the skip connection D u.
-    batch, group, chunk, block = parts(tl.program_id(0), groups, chunks, blocks)
+    batch, group, chunk, block = split_program_id(tl.program_id(0), groups, chunks, blocks)
     rows = block * ROWS + tl.arange(0, ROWS)
     channel_mask = rows < channels
     positions = load_positions(order, group, chunk, chunks, length)
     masks = make_valid_masks(chunk, chunks, length, channel_mask)
     dt, _ = load_step_sizes(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
-    u_tile = read(u, u_strides, batch, group, rows, positions, masks)
+    u_tile = load_tile(u, u_strides, batch, group, rows, positions, masks)
     skip = tl.zeros([ROWS], tl.float32)
     if D is not None:
         skip = tl.load(D + group * channels + rows, mask=channel_mask, other=0.0)
@@ -586,11 +590,13 @@ def outputs(
         out = out + (skip[:, None] * u_tile[s],)
     dt_sum = sum_over_steps(dt)
     chunk_index = flatten_chunk_index(batch, group, chunk, groups, chunks)
-    for n in range(states):
-        A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=channel_mask, other=0.0)[:, None]
-        h_initial = tl.load(enter + (chunk_index * states + n) * padded + rows, mask=channel_mask, other=0.0)
-        B_n = load_B_or_C(B, B_strides, batch, group, n, positions, 0)
-        C_n = load_B_or_C(C, C_strides, batch, group, n, positions, 0)
+    for n in range(d_state):
+        A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * d_state + n, mask=channel_mask, other=0.0)[:, None]
+        h_initial = tl.load(
+            entering_states + (chunk_index * d_state + n) * padded_channels + rows, mask=channel_mask, other=0.0
+        )
+        B_n = load_b_or_c(B, B_strides, batch, group, n, positions, 0)
+        C_n = load_b_or_c(C, C_strides, batch, group, n, positions, 0)
         # Scan each segment from zero, and chain the segments to get the state that enters each.
         decay, dt_B_u = (), ()
         h = tl.zeros([ROWS, SEGMENTS], tl.float32)
@@ -607,12 +613,12 @@ def outputs(
         out = new_out
     # Apply the gate.
     if z is not None:
-        gates = read(z, z_strides, batch, group, rows, positions, masks)
+        gates = load_tile(z, z_strides, batch, group, rows, positions, masks)
         product = ()
         for s in tl.static_range(STEPS):
             product = product + (out[s] * gates[s] * compute_sigmoid(gates[s]),)
         out = product
-    write(y, y_strides, batch, group, rows, positions, masks, out)
+    store_tile(y, y_strides, batch, group, rows, positions, masks, out)
 
 
 @jit_with(do_not_specialize=["groups", "length", "chunks", "blocks", "blocks_per_program", "num_shards", "zero"])
@@ -639,8 +645,8 @@ def gradients(
     D: tl.tensor,
     bias: tl.tensor,
     order: tl.tensor,
-    enter: tl.tensor,
-    adjoint: tl.tensor,
+    entering_states: tl.tensor,
+    entering_adjoints: tl.tensor,
     dA: tl.tensor,
     dB: tl.tensor,
     dC: tl.tensor,
@@ -648,13 +654,13 @@ def gradients(
     dbias: tl.tensor,
     groups: tl.tensor,
     channels: tl.tensor,
-    states: tl.tensor,
+    d_state: tl.tensor,
     length: tl.tensor,
     chunks: tl.tensor,
     blocks: tl.tensor,
     blocks_per_program: tl.tensor,
     num_shards: tl.tensor,
-    padded: tl.tensor,
+    padded_channels: tl.tensor,
     zero: tl.tensor,
     SOFTPLUS: tl.constexpr,
     ROWS: tl.constexpr,
@@ -668,7 +674,7 @@ def gradients(
     `zero` is 0, which the compiler does not know, so that an address that depends on it is computed where it is used.
     Otherwise those of nine tiles are computed once and held through both loops, and registers spill to memory.
     """
-    batch, group, chunk, shard = parts(tl.program_id(0), groups, chunks, num_shards)
+    batch, group, chunk, shard = split_program_id(tl.program_id(0), groups, chunks, num_shards)
     columns = tl.arange(0, SEGMENTS)[None, :]
     first_block = shard * blocks_per_program
     for block in range(first_block, tl.minimum(first_block + blocks_per_program, blocks)):
@@ -681,18 +687,20 @@ def gradients(
         masks = make_valid_masks(chunk, chunks, length, channel_mask)
         dt, _ = load_step_sizes(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
         dy = load_gated_gradient(grad, grad_strides, z, z_strides, batch, group, rows, positions, masks)
-        u_tile = read(u, u_strides, batch, group, rows, positions, masks)
+        u_tile = load_tile(u, u_strides, batch, group, rows, positions, masks)
         dt_u = ()
         for s in tl.static_range(STEPS):
             dt_u = dt_u + (dt[s] * u_tile[s],)
         dt_sum = sum_over_steps(dt)
-        grad_dt_u, grad_dt, out = zeros(ROWS), zeros(ROWS), zeros(ROWS)
-        for n in range(states):
-            A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=channel_mask, other=0.0)[:, None]
-            state_offsets = (chunk_index * states + n) * padded + rows
-            B_n = load_B_or_C(B, B_strides, batch, group, n, positions, zero & n)
-            C_n = load_B_or_C(C, C_strides, batch, group, n, positions, zero & n)
-            bc_offsets = (((chunk_index * num_shards + shard) * states + n) * STEPS) * SEGMENTS + columns
+        grad_dt_u, grad_dt, out = make_zero_tile(ROWS), make_zero_tile(ROWS), make_zero_tile(ROWS)
+        for n in range(d_state):
+            A_log2 = (
+                LOG2_E * tl.load(A + (group * channels + rows) * d_state + n, mask=channel_mask, other=0.0)[:, None]
+            )
+            state_offsets = (chunk_index * d_state + n) * padded_channels + rows
+            B_n = load_b_or_c(B, B_strides, batch, group, n, positions, zero & n)
+            C_n = load_b_or_c(C, C_strides, batch, group, n, positions, zero & n)
+            bc_offsets = (((chunk_index * num_shards + shard) * d_state + n) * STEPS) * SEGMENTS + columns
             # True in all columns or in none: whether earlier blocks of this shard have written dB and dC.
             has_earlier_sums = columns < (block - first_block) * SEGMENTS
 
@@ -704,7 +712,7 @@ def gradients(
                 h = tl.fma(decay[s], h, dt_u[s] * B_n[s])
             segment_decay = tl.exp2(dt_sum * A_log2)
             h = scan_over_segments(
-                segment_decay, h, tl.load(enter + state_offsets, mask=channel_mask, other=0.0), ROWS, False
+                segment_decay, h, tl.load(entering_states + state_offsets, mask=channel_mask, other=0.0), ROWS, False
             )
             h_previous, new_out = (), ()
             for s in tl.static_range(STEPS):
@@ -725,7 +733,7 @@ def gradients(
             for s in tl.static_range(STEPS - 1, -1, -1):
                 e = decay[s] * tl.fma(C_n[s], dy[s], e)
             e = scan_over_segments(
-                segment_decay, e, tl.load(adjoint + state_offsets, mask=channel_mask, other=0.0), ROWS, True
+                segment_decay, e, tl.load(entering_adjoints + state_offsets, mask=channel_mask, other=0.0), ROWS, True
             )
             grad_A = tl.zeros([ROWS, SEGMENTS], tl.float32)
             new_grad_dt_u, new_grad_dt = (), ()
@@ -742,7 +750,7 @@ def gradients(
                 new_grad_dt_u = (tl.fma(g, B_n[s], grad_dt_u[s]),) + new_grad_dt_u
                 new_grad_dt = (tl.fma(grad_exponent, A_log2, grad_dt[s]),) + new_grad_dt
             grad_dt_u, grad_dt = new_grad_dt_u, new_grad_dt
-            tl.store(dA + state_offsets, tl.sum(grad_A, 1), mask=rows < padded)
+            tl.store(dA + state_offsets, tl.sum(grad_A, 1), mask=rows < padded_channels)
 
         # Terms that depend on no state. The inputs are read again, which spares registers.
         batch, group, chunk = batch + zero, group + zero, chunk + zero
@@ -752,7 +760,7 @@ def gradients(
         positions = load_positions(order, group, chunk, chunks, length)
         masks = make_valid_masks(chunk, chunks, length, channel_mask)
         _, slope = load_step_sizes(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
-        u_tile = read(u, u_strides, batch, group, rows, positions, masks)
+        u_tile = load_tile(u, u_strides, batch, group, rows, positions, masks)
         skip = tl.zeros([ROWS], tl.float32)
         if D is not None:
             skip = tl.load(D + group * channels + rows, mask=channel_mask, other=0.0)
@@ -763,25 +771,29 @@ def gradients(
             grad_delta = tl.fma(grad_dt_u[s], u_tile[s], grad_dt[s] * LN_2) * slope[s]
             ddelta_tile = ddelta_tile + (tl.where(masks[s], grad_delta, 0.0),)
             grad_skip = tl.fma(dy[s], u_tile[s], grad_skip)
-        write(du, du_strides, batch, group, rows, positions, masks, du_tile)
-        write(ddelta, ddelta_strides, batch, group, rows, positions, masks, ddelta_tile)
-        tl.store(dD + chunk_index * padded + rows, tl.sum(grad_skip, 1), mask=rows < padded)
-        tl.store(dbias + chunk_index * padded + rows, tl.sum(sum_over_steps(ddelta_tile), 1), mask=rows < padded)
+        store_tile(du, du_strides, batch, group, rows, positions, masks, du_tile)
+        store_tile(ddelta, ddelta_strides, batch, group, rows, positions, masks, ddelta_tile)
+        tl.store(dD + chunk_index * padded_channels + rows, tl.sum(grad_skip, 1), mask=rows < padded_channels)
+        tl.store(
+            dbias + chunk_index * padded_channels + rows,
+            tl.sum(sum_over_steps(ddelta_tile), 1),
+            mask=rows < padded_channels,
+        )
         # The gate: dz = grad * (ungated output) * silu'(z).
         if z is not None:
-            grads = read(grad, grad_strides, batch, group, rows, positions, masks)
-            gates = read(z, z_strides, batch, group, rows, positions, masks)
+            grads = load_tile(grad, grad_strides, batch, group, rows, positions, masks)
+            gates = load_tile(z, z_strides, batch, group, rows, positions, masks)
             dz_tile = ()
             for s in tl.static_range(STEPS):
                 sigmoid = compute_sigmoid(gates[s])
                 slope_of_gate = sigmoid * tl.fma(gates[s], 1.0 - sigmoid, 1.0)
                 dz_tile = dz_tile + (grads[s] * tl.fma(skip[:, None], u_tile[s], out[s]) * slope_of_gate,)
-            write(dz, dz_strides, batch, group, rows, positions, masks, dz_tile)
+            store_tile(dz, dz_strides, batch, group, rows, positions, masks, dz_tile)
         tl.debug_barrier()  # the next block adds to values that other threads of this program have just stored
 
 
 @jit
-def reduce_BC_gradient(
+def reduce_bc_gradient(
     partial_sums: tl.tensor,
     grad: tl.tensor,
     strides: tl.tuple,
@@ -793,13 +805,13 @@ def reduce_BC_gradient(
     num_shards: tl.tensor,
 ) -> None:
     """Backward phase 4: sum dB or dC [B,G,K,num_shards,N,STEPS,SEGMENTS] over the shards, into `grad` [B,G,N,L]."""
-    batch, group, chunk, n = parts(tl.program_id(0), groups, chunks, d_state)
+    batch, group, chunk, n = split_program_id(tl.program_id(0), groups, chunks, d_state)
     chunk_index = flatten_chunk_index(batch, group, chunk, groups, chunks)
     offsets = tl.arange(0, CHUNK_LENGTH)
     total = tl.zeros([CHUNK_LENGTH], tl.float32)
     for shard in range(num_shards):
         total += tl.load(partial_sums + ((chunk_index * num_shards + shard) * d_state + n) * CHUNK_LENGTH + offsets)
-    t = (chunk - chunks) * CHUNK_LENGTH + length + offsets % SEGMENTS * STEPS + offsets // SEGMENTS  # as in `times_of`
+    t = (chunk - chunks) * CHUNK_LENGTH + length + offsets % SEGMENTS * STEPS + offsets // SEGMENTS  # as in `get_times`
     mask = t >= 0
     if order is not None:
         t = tl.load(order + group.to(tl.int64) * length + t, mask=mask, other=0)
@@ -842,7 +854,7 @@ def forward(inputs: ScanInputs, y: Tensor, last: Tensor, states: Tensor) -> None
             **LAUNCH_OPTIONS,
         )
         _launch_scan_over_chunks(A, dt_sums, states, initial_state, last, channels, back=False)
-        outputs[grid](
+        compute_outputs[grid](
             *_interleave_strides(u, delta, z, y),
             A,
             *_interleave_strides(B, C),
@@ -927,7 +939,7 @@ def backward(
             **LAUNCH_OPTIONS,
         )
         for partial, grad in ((partial_dB, grads.B), (partial_dC, grads.C)):
-            reduce_BC_gradient[(total_chunks * d_state,)](
+            reduce_bc_gradient[(total_chunks * d_state,)](
                 partial,
                 *_interleave_strides(grad),
                 order,
@@ -971,7 +983,7 @@ def _make_contiguous(x: Tensor | None) -> Any:
 
 
 def _limit_time_stride(x: Tensor) -> Tensor:
-    """Return B or C with a time stride that fits 32 bits in bytes, as `load_B_or_C` needs; copy it if necessary."""
+    """Return B or C with a time stride that fits 32 bits in bytes, as `load_b_or_c` needs; copy it if necessary."""
     return x if x.stride(3) * x.element_size() < 2**31 else x.contiguous()
 
 

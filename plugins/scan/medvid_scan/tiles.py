@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid_scan.lanes import get, get_int, kernel, load, put, put_int, splat, store, transpose
+from medvid_scan.lanes import kernel, load, load_float, load_int, splat, store, store_float, store_int, transpose
 from medvid_scan.scan_op import LANES
 
 ZERO = np.float32(0)
@@ -51,36 +51,44 @@ def require_order(order: Tensor | None, groups: int, length: int) -> None:
 
 
 @kernel
-def visit(order: int, group: int, length: int, first: int, steps: int, positions: int) -> None:
+def fill_positions(order: int, group: int, length: int, first: int, steps: int, positions: int) -> None:
     """Write to `positions` the positions of `steps` steps of a group's scan order, starting at step `first`."""
     for s in range(steps):
-        put_int(positions, s, get_int(order, group * length + first + s) if order else first + s)
+        store_int(positions, s, load_int(order, group * length + first + s) if order else first + s)
 
 
 @kernel
 def gather(
-    x: StridedTensor, batch: int, group: int, channel: int, count: int, order: int, positions: int, steps: int, out: int
+    x: StridedTensor,
+    batch: int,
+    group: int,
+    channel: int,
+    num_valid: int,
+    order: int,
+    positions: int,
+    steps: int,
+    out: int,
 ) -> None:
-    """Copy 16 channels at the given positions into the tile `out` [CHUNK,16]. Only `count` channels are valid.
+    """Copy 16 channels at the given positions into the tile `out` [CHUNK,16]. Only `num_valid` channels exist.
 
     There are fast paths for contiguous channels and for contiguous time; the rest is copied element by element.
     """
     start = x.address + 4 * (batch * x.batch + group * x.group + channel * x.channel)
-    done = 0
-    if count == LANES and x.channel == 1:
+    steps_done = 0
+    if num_valid == LANES and x.channel == 1:
         for s in range(steps):
-            store(out, s * LANES, load(start, get_int(positions, s) * x.time))
-        done = steps
-    elif count == LANES and x.time == 1 and not order:
-        base = start + 4 * get_int(positions, 0)
-        while done + LANES <= steps:
-            transpose(base + 4 * done, x.channel, out + 4 * done * LANES, LANES)
-            done += LANES
-    for s in range(done, steps):
-        offset = get_int(positions, s) * x.time
+            store(out, s * LANES, load(start, load_int(positions, s) * x.time))
+        steps_done = steps
+    elif num_valid == LANES and x.time == 1 and not order:
+        base = start + 4 * load_int(positions, 0)
+        while steps_done + LANES <= steps:
+            transpose(base + 4 * steps_done, x.channel, out + 4 * steps_done * LANES, LANES)
+            steps_done += LANES
+    for s in range(steps_done, steps):
+        offset = load_int(positions, s) * x.time
         store(out, s * LANES, splat(ZERO))
-        for j in range(count):
-            put(out, s * LANES + j, get(start, j * x.channel + offset))
+        for j in range(num_valid):
+            store_float(out, s * LANES + j, load_float(start, j * x.channel + offset))
 
 
 @kernel
@@ -89,7 +97,7 @@ def scatter(
     batch: int,
     group: int,
     channel: int,
-    count: int,
+    num_valid: int,
     order: int,
     positions: int,
     steps: int,
@@ -97,27 +105,30 @@ def scatter(
 ) -> None:
     """Copy the tile `source` back to the given positions of x; the inverse of `gather`."""
     start = x.address + 4 * (batch * x.batch + group * x.group + channel * x.channel)
-    done = 0
-    if count == LANES and x.channel == 1:
+    steps_done = 0
+    if num_valid == LANES and x.channel == 1:
         for s in range(steps):
-            store(start, get_int(positions, s) * x.time, load(source, s * LANES))
-        done = steps
-    elif count == LANES and x.time == 1 and not order:
-        base = start + 4 * get_int(positions, 0)
-        while done + LANES <= steps:
-            transpose(source + 4 * done * LANES, LANES, base + 4 * done, x.channel)
-            done += LANES
-    for s in range(done, steps):
-        offset = get_int(positions, s) * x.time
-        for j in range(count):
-            put(start, j * x.channel + offset, get(source, s * LANES + j))
+            store(start, load_int(positions, s) * x.time, load(source, s * LANES))
+        steps_done = steps
+    elif num_valid == LANES and x.time == 1 and not order:
+        base = start + 4 * load_int(positions, 0)
+        while steps_done + LANES <= steps:
+            transpose(source + 4 * steps_done * LANES, LANES, base + 4 * steps_done, x.channel)
+            steps_done += LANES
+    for s in range(steps_done, steps):
+        offset = load_int(positions, s) * x.time
+        for j in range(num_valid):
+            store_float(start, j * x.channel + offset, load_float(source, s * LANES + j))
 
 
 @kernel
-def columns(source: int, first: int, count: int, width: int, out: int) -> None:
-    """Load `count` rows of a [.., width] matrix as `width` vectors. Missing rows, or a matrix at address 0, are 0."""
+def load_transposed(source: int, first: int, count: int, width: int, out: int) -> None:
+    """Load `count` rows of a matrix [.., width], from row `first` on, into the tile `out` [width,16]: a row per lane.
+
+    The other lanes are set to zero, and so is the whole tile if `source` is 0.
+    """
     for n in range(width):
         store(out, n * LANES, splat(ZERO))
         if source:
             for j in range(count):
-                put(out, n * LANES + j, get(source, (first + j) * width + n))
+                store_float(out, n * LANES + j, load_float(source, (first + j) * width + n))

@@ -14,11 +14,11 @@ from medvid_scan.doctor import ScanCase, ScanProblem
 
 MAMBA_SSM = "mamba-ssm"
 
-_LAYER = ScanCase(length=1, states=16, softplus=True, through_last=False, by_position=True)
+_LAYER = ScanCase(length=1, states=16, softplus=True, differentiates_last_state=False, channels_last=True)
 LAYERS: Mapping[str, ScanCase] = {
     "Vivim, stage 1": replace(_LAYER, groups=3, channels=128, length=20480),
     "Vivim, stage 3": replace(_LAYER, groups=3, channels=640, length=1280),
-    "CNN-Mamba": replace(_LAYER, batch=8, channels=512, length=64, gate=True),
+    "CNN-Mamba": replace(_LAYER, batch=8, channels=512, length=64, has_gate=True),
 }
 """The scans of one clip of the full Vivim, and of a batch of CNN-Mamba."""
 
