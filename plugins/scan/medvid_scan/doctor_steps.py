@@ -3,7 +3,9 @@
 import functools
 import math
 import tempfile
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -24,6 +26,15 @@ ERROR_LIMITS = {"float32": 1e-2, "bfloat16": 1e-1}
 
 NUM_PATIENTS = 8
 """The size of the phantom; it needs to fill only one batch."""
+
+
+class _StepTiming(NamedTuple):
+    """The median time and peak memory of a training step, at the batch size that fitted into memory."""
+
+    batch_size: int
+    ms: float
+    peak_mib: float | None
+    is_loss_finite: bool
 
 
 def benchmark_training_step(model: str, preset: str, device: str, dtype: str) -> list[BenchmarkRow]:
@@ -55,30 +66,45 @@ def benchmark_training_step(model: str, preset: str, device: str, dtype: str) ->
         actual = _predict_flat(network, to_device(collate(samples[:1]), torch.device(device)), device, dtype)
         row = row.with_error(float((actual - expected).norm() / expected.norm().clamp(min=1e-30)), ERROR_LIMITS[dtype])
 
-    # Time a step, halving the batch whenever it runs out of memory.
-    batch_size = planned_batch_size
+    create_optimizer = functools.partial(build_optimizer, config.optimizer, network)
+    timing = _time_largest_batch(network, loss, create_optimizer, samples, device, dtype)
+
+    notes = [row.note]
+    if not timing.is_loss_finite:
+        notes.append("WRONG: the loss is not finite")
+    if timing.batch_size < planned_batch_size:
+        notes.append(f"a batch of {planned_batch_size} does not fit")
+    note = "; ".join(filter(None, notes))
+    clip = data.info.trained_clip
+    shape = f"{timing.batch_size} x {clip.frames} x {clip.size[0]} x {clip.size[1]}"
+    failed = row.failed or not timing.is_loss_finite
+    return [replace(row, size=shape, ms=timing.ms, peak_mib=timing.peak_mib, note=note, failed=failed)]
+
+
+def _time_largest_batch(
+    network: nn.Module,
+    loss: Loss,
+    create_optimizer: Callable[[], torch.optim.Optimizer],
+    samples: Sequence[Any],
+    device: str,
+    dtype: str,
+) -> _StepTiming:
+    """Time a training step on all samples, halving the batch whenever it runs out of memory."""
+    batch_size = len(samples)
     while True:
         try:
             batch = to_device(collate(samples[:batch_size]), torch.device(device))
-            optimizer = build_optimizer(config.optimizer, network)
+            optimizer = create_optimizer()
             step = functools.partial(_train_step, network.train(), loss, optimizer, batch, device, dtype)
             reset_peak(device)
             ms = measure_median_ms(step, device)
-            peak = get_peak_mib(device) or measure_process_peak_mib()
-            is_finite = math.isfinite(step())
-            break
+            peak_mib = get_peak_mib(device) or measure_process_peak_mib()
+            return _StepTiming(batch_size, ms, peak_mib, is_loss_finite=math.isfinite(step()))
         except Exception as error:
             if batch_size == 1 or not is_out_of_memory(error):
                 raise
         batch_size //= 2
         network.zero_grad()
-    notes = [row.note, "" if is_finite else "WRONG: the loss is not finite"]
-    if batch_size < planned_batch_size:
-        notes.append(f"a batch of {planned_batch_size} does not fit")
-    clip = data.info.trained_clip
-    shape = f"{batch_size} x {clip.frames} x {clip.size[0]} x {clip.size[1]}"
-    note = "; ".join(filter(None, notes))
-    return [replace(row, size=shape, ms=ms, peak_mib=peak, note=note, failed=row.failed or not is_finite)]
 
 
 def _run_network(network: nn.Module, batch: Batch, device: str, dtype: str) -> dict[str, Tensor]:

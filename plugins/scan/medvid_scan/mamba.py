@@ -92,7 +92,8 @@ class ScanMixer(nn.Module):
             choice = Choice(fallback_choice.name, reason)
             self.scan_backend = "auto"
         if choice.name == "cpu" and not has_cached_kernels():
-            return choice.name, f"{choice.reason}; first its kernels are compiled, and kept: up to half a minute", False
+            compile_note = "its kernels are compiled and cached on first use, which takes up to half a minute"
+            return choice.name, f"{choice.reason}; {compile_note}", False
         return choice.name, choice.reason, choice.is_routine
 
     def onnx_translations(self) -> dict[Callable[..., Any], Callable[..., Any]]:

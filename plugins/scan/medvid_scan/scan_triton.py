@@ -302,8 +302,8 @@ def scan_over_segments(
 ) -> tl.tensor:
     """Return the state entering each segment [ROWS, SEGMENTS], by a parallel prefix scan over the segments.
 
-    `decay` is the factor a segment applies to its entering state, `end` its last state when it starts from zero (both
-    [ROWS, SEGMENTS]), `first` [ROWS] enters the first segment, or the last where BACK.
+    `decay` is the factor that a segment applies to its entering state, and `local_state` its last state when it starts
+    from zero (both [ROWS, SEGMENTS]). `initial_state` [ROWS] enters the first segment, or the last one if BACK.
     """
     segment_index = tl.arange(0, SEGMENTS)[None, :] + tl.zeros([ROWS, SEGMENTS], tl.int32)
     if BACK:
