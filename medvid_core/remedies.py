@@ -72,9 +72,9 @@ def advise_on_key(key: str, value: object, known_keys: Collection[str]) -> str:
     section = key.partition(".")[0]
     names = sorted(name.partition(".")[2] for name in known_keys if name.startswith(f"{section}."))
     if 0 < len(names) <= MAX_LISTED_NAMES:
-        listed = textwrap.shorten(", ".join(names), width=100, placeholder=" ... (see --print-config)")
+        listed = textwrap.shorten(", ".join(names), width=100, placeholder=" ... (see --print-config --verbose)")
         return f"After '{section}.', write one of {listed}."
-    return "To see the settings, run medvid-run train --print-config."
+    return "To see the settings, run medvid-run train --print-config --verbose."
 
 
 def _find_similar_key(key: str, known_keys: Collection[str]) -> str:

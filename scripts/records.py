@@ -48,7 +48,7 @@ SEGFORMER = (
 AUGMENT = "augment.preset=heavy augment.colour_per_frame=true augment.pad=2"
 OPENCV = "augment.preset=heavy augment.wide=0.5 augment.deform=0.5 augment.scanner=0.5"
 PLANNED = "preset=auto --weights random train.measure=false train.max_steps=3"
-PLAN = "train.measure=false --print-config"
+PLAN = "train.measure=false --print-config --verbose"
 PREDICT = "predict run data/new --no-video --out predicted"
 STREAM = "stream run data/new/clip --idle 0.2 --frames 8 --out streamed"
 

@@ -91,7 +91,7 @@ def add_training(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--resume", metavar="RUN", type=Path, help="resume a stopped run")
     add_weights(parser)
     add_device(parser)
-    parser.add_argument("--print-config", action="store_true", help="show the settings and their origins, then stop")
+    parser.add_argument("--print-config", action="store_true", help="show the chosen settings and why, then stop")
     parser.add_argument("--expect-processes", metavar="N", type=int, help="stop unless exactly N processes run")
     parser.add_argument("settings", metavar="key=value", nargs="*", help="settings that override all others")
 

@@ -2,7 +2,7 @@
 
 With --data, network, pretrained weights, clips and schedule are chosen from the data (preset=auto), for about 15
 minutes on a CPU (train.minutes). Without it, the built-in phantom is used, with preset=small.
-Any setting can be given as key=value, e.g. train.epochs=20; --print-config shows them.
+Any setting can be given as key=value, e.g. train.epochs=20; --print-config --verbose shows them all.
 """
 
 import argparse

@@ -1,104 +1,135 @@
-"""The output of ``--print-config``: the chosen settings, then the applicable defaults. ``--config`` can read it."""
+"""The output of ``--print-config``: a summary of what was chosen and why or, with ``--verbose``, every setting.
+
+``--config`` reads both forms, and gives the same run. The summary has several settings on a line::
+
+    ## the plan
+    # clips: 2 frames at stride 1: videos have 16 frames at 20 fps
+    clip.frames=2  clip.per_case=8
+"""
+
+import textwrap
+from collections.abc import Iterable, Mapping
 
 from medvid.settings.method import describe_method, summarise_method
-from medvid.settings.origins import COMMAND_LINE, DEFAULT
-from medvid.settings.parsing import format_value
+from medvid.settings.origins import COMMAND_LINE, DEFAULT, Origin, OriginKind
+from medvid.settings.parsing import SETTING_SEPARATOR, format_value
 from medvid.settings.resolved import ResolvedConfig
-from medvid.settings.run import AUTO_PRESET
+from medvid.settings.run import TOP_LEVEL
 from medvid.system.console import open_console
 from medvid_core.errors import shell_quote
-from medvid_core.tasks import get_task
 
-_ALWAYS_FIRST = ("model.name", "dataset.name", "dataset.root", "preset")
-_SEGMENTATION_KEYS = (
-    *("clip.patch", "train.unlabelled", "train.unlabelled_data", "train.partial_classes"),
-    *("train.lesions", "train.lesion_threshold", "train.lesion_level"),
-)
-_NON_SEGMENTATION_KEYS = (
-    *("clip.windows", "clip.rate", "clip.rare_share", "train.max_windows", "train.calibrate", "train.shrink"),
-    *("train.refit_probe", "train.motion_share", "train.false_alarms_per_hour"),
-    *("evaluate.prevalence", "evaluate.consecutive", "study.pool"),
-)
+_LINE_WIDTH = 120
+_SELECTION_KEYS = ("model.name", "dataset.name", "dataset.root", "preset")
+_REQUIRED_KEYS = (*_SELECTION_KEYS, *TOP_LEVEL, "clip.balance_positions", "split.keep_folders")
+"""The keys that a summary states even at their defaults.
+
+The top-level keys tell ``--config`` that the file repeats a run. In such a file, the last two have other defaults.
+"""
 
 
 def explain_settings(resolved: ResolvedConfig) -> str:
-    """Return a line for each setting, with its origin. Without ``--verbose``, inapplicable defaults are omitted."""
-    origins = resolved.origins
-    values = resolved.settings
-    lines = {key: f"{f'{key}={format_value(value)}':<40}  # {origins[key]}" for key, value in values.items()}
-    user_keys = dict.fromkeys([*_ALWAYS_FIRST, *(key for key in lines if origins[key] == COMMAND_LINE)])
-    automatic_keys = [key for key in lines if key not in user_keys and origins[key] != DEFAULT]
-    default_keys = [key for key in lines if key not in user_keys and origins[key] == DEFAULT]
+    """Return the text of ``--print-config``."""
     with open_console("train") as printer:
-        hidden_keys = set() if printer.verbose else _find_inapplicable(resolved).intersection(default_keys)
-    blocks = {
+        blocks = _list_all_settings(resolved) if printer.verbose else _summarise_settings(resolved)
+    return "\n#\n".join("\n".join([f"## {title}", *lines]) for title, lines in blocks.items() if lines)
+
+
+def _list_all_settings(resolved: ResolvedConfig) -> dict[str, list[str]]:
+    """Return blocks of lines by title, with a line for each setting and its origin."""
+    origins = resolved.origins
+    lines = {key: _format_with_origin(resolved, key, value) for key, value in resolved.settings.items()}
+    user_keys = dict.fromkeys([*_SELECTION_KEYS, *(key for key in lines if origins[key] == COMMAND_LINE)])
+    other_keys = [key for key in lines if key not in user_keys]
+    choices = resolved.plan.choices if resolved.plan else ()
+    method = describe_method(resolved)
+    method_lines = []
+    if method is not None:
+        method_lines = [f"# {summarise_method(method)}", *(f"# - {text}" for text in method["differences"])]
+    return {
         "what you have chosen": [lines[key] for key in user_keys],
-        "the plan": _explain_plan(resolved),
-        "the published method": _explain_method(resolved),
-        "what was chosen for you": [lines[key] for key in automatic_keys],
-        "defaults": [lines[key] for key in default_keys if key not in hidden_keys],
+        "the plan": [*(f"# {choice.topic}: {choice.reason}" for choice in choices), *_advise_on_weights(resolved)],
+        "the published method": method_lines,
+        "what was chosen for you": [lines[key] for key in other_keys if origins[key] != DEFAULT],
+        "defaults": [lines[key] for key in other_keys if origins[key] == DEFAULT],
     }
-    texts = ["\n".join([f"## {title}", *block]) for title, block in blocks.items() if block]
-    if hidden_keys:
-        texts.append(f"## {len(hidden_keys)} more settings cannot apply to this run; --verbose shows them")
-    return "\n#\n".join(texts)
 
 
-def _explain_plan(resolved: ResolvedConfig) -> list[str]:
-    if resolved.plan is None:
+def _summarise_settings(resolved: ResolvedConfig) -> dict[str, list[str]]:
+    """Return blocks of lines by title, without the defaults that ``--config`` restores by itself."""
+    user_settings = {}
+    settings_by_origin: dict[Origin, dict[str, object]] = {}
+    for key, value in resolved.settings.items():
+        origin = resolved.origins[key]
+        # If a plan has discarded the recipe's settings of the loss, they would return in place of omitted defaults.
+        is_required = key in _REQUIRED_KEYS or key.startswith("loss.")
+        if origin.is_from_user:
+            user_settings[key] = value
+        elif origin != DEFAULT or is_required:
+            settings_by_origin.setdefault(origin, {})[key] = value
+
+    plan_lines = []
+    for choice in resolved.plan.choices if resolved.plan else ():
+        planned_settings = settings_by_origin.pop(Origin(OriginKind.PLAN, (choice.topic,)), {})
+        plan_lines += _wrap_comment(f"{choice.topic}: {choice.reason}")
+        plan_lines += _pack_settings(resolved, planned_settings)
+
+    default_settings = settings_by_origin.pop(DEFAULT, {})
+    defaults_title = f"some defaults; --verbose shows all {len(resolved.origins)} settings"
+    automatic_lines = []
+    for origin, settings in settings_by_origin.items():
+        automatic_lines += [f"# {origin}", *_pack_settings(resolved, settings)]
+    return {
+        "what you have chosen": _pack_settings(resolved, user_settings),
+        "the plan": [*plan_lines, *_advise_on_weights(resolved)],
+        "the published method": _summarise_differences(resolved),
+        "what was chosen for you": automatic_lines,
+        defaults_title: _pack_settings(resolved, default_settings),
+    }
+
+
+def _advise_on_weights(resolved: ResolvedConfig) -> list[str]:
+    if resolved.plan is None or not resolved.plan.weights:
         return []
-    lines = [f"# {choice.topic}: {choice.reason}" for choice in resolved.plan.choices]
-    if weights := resolved.plan.weights:
-        lines.append(f"# weights: with --config, add --weights {shell_quote(weights)}")
-    return lines
+    return [f"# weights: with --config, add --weights {shell_quote(resolved.plan.weights)}"]
 
 
-def _explain_method(resolved: ResolvedConfig) -> list[str]:
+def _summarise_differences(resolved: ResolvedConfig) -> list[str]:
     method = describe_method(resolved)
     if method is None:
         return []
-    return [f"# {summarise_method(method)}", *(f"# - {difference}" for difference in method["differences"])]
+    lines = _join_to_width(method["without_origins"], "; ", _LINE_WIDTH - len("# "))
+    return [wrapped for line in (summarise_method(method), *lines) for wrapped in _wrap_comment(line)]
 
 
-def _find_inapplicable(resolved: ResolvedConfig) -> set[str]:
-    """Return the keys that have no effect with this model and the other settings, whatever the data hold."""
-    config = resolved.config
-    clip = config.clip
-    augment = config.augment
-    optimizer = config.optimizer.name
-    schedule = config.schedule.name
-    is_mask_task = [get_task(name).belongs_to == "pixel" for name in resolved.model.tasks]
-    applies = {
-        **dict.fromkeys(_SEGMENTATION_KEYS, any(is_mask_task)),
-        **dict.fromkeys(_NON_SEGMENTATION_KEYS, not all(is_mask_task)),
-        "clip.per_case": clip.sampling in ("random", "equispaced"),
-        "clip.per_still": clip.sampling == "random",
-        "clip.overlap": clip.blend == "mean" and clip.frames > 1,
-        "clip.numerosity": clip.max_numerosity > 0,
-        "augment.crop_side": augment.crop > 0,
-        "augment.affine": bool(augment.rotation_deg or augment.scale or augment.translate),
-        "augment.blur_sigma": augment.blur > 0,
-        "augment.gamma_range": bool(augment.gamma or augment.scanner),
-        "augment.colour_per_frame": any((augment.brightness, augment.contrast, augment.saturation, augment.sharpness)),
-        "augment.transform": bool(augment.transform),
-        "split.fold": bool(config.split.file),
-        "optimizer.betas": optimizer in ("adam", "adamw", "muon"),
-        "optimizer.momentum": optimizer in ("sgd", "madgrad", "muon"),
-        "schedule.final_lr": schedule in ("cosine", "poly"),
-        "schedule.unit": schedule in ("cosine", "poly"),
-        "schedule.power": schedule == "poly",
-        "schedule.gamma": schedule == "step",
-        "schedule.every": schedule == "step",
-        "train.minutes": config.preset == AUTO_PRESET,
-        "train.measure": config.preset == AUTO_PRESET,
-        "train.trainable": bool(resolved.model.trainable),
-        "train.method": bool(resolved.model.methods),
-        "train.short_run": resolved.method is not None,
-        "train.temporal_clips": bool(getattr(config.model.config, "temporal_stage", False)),
-        "train.video_shares": config.train.shrink,
-        "evaluate.map": False,  # only the command evaluate takes it
-        "evaluate.prompt": bool(resolved.model.prompts),
-        "study.top": config.study.pool == "top",
-        "study.features": config.study.pool == "attention",
-    }
-    return {key for key, is_applicable in applies.items() if not is_applicable}
+def _format_with_origin(resolved: ResolvedConfig, key: str, value: object) -> str:
+    return f"{f'{key}={format_value(value)}':<40}  # {resolved.origins[key]}"
+
+
+def _pack_settings(resolved: ResolvedConfig, settings: Mapping[str, object]) -> list[str]:
+    """Return lines of several settings each. A value that `read_config_file` could not separate gets its own line."""
+    packable = []
+    single_lines = []
+    for key, value in settings.items():
+        text = f"{key}={format_value(value)}"
+        if "#" in text or SETTING_SEPARATOR in text:
+            single_lines.append(_format_with_origin(resolved, key, value))
+        else:
+            packable.append(text)
+    return [*_join_to_width(packable, SETTING_SEPARATOR, _LINE_WIDTH), *single_lines]
+
+
+def _join_to_width(texts: Iterable[str], separator: str, width: int) -> list[str]:
+    """Join texts into lines of at most ``width`` columns. A longer text is not broken."""
+    lines: list[str] = []
+    for text in texts:
+        if lines and len(lines[-1] + separator + text) <= width:
+            lines[-1] += separator + text
+        else:
+            lines.append(text)
+    return lines
+
+
+def _wrap_comment(text: str) -> list[str]:
+    return textwrap.wrap(
+        text, _LINE_WIDTH, initial_indent="# ", subsequent_indent="#   ", break_long_words=False, break_on_hyphens=False
+    )

@@ -46,6 +46,12 @@ _MANGLED_PATH = re.compile(rf"([A-Za-z]:|\.\.?|\\[\w.-]+){_ESCAPED}")
 _PATH_KEY = re.compile(r"(^|[._])(root|cache|file|folder|dir|path|table|weights)$")
 _OVERRIDE_AT_LINE_START = re.compile(r"^(\w[\w.-]*)=", re.MULTILINE)  # as --print-config writes a setting
 
+SETTING_SEPARATOR = "  "
+"""What separates ``key=value`` settings that share a line of a file. Such a line has no comment."""
+
+_UNCOMMENTED_OVERRIDE_LINE = re.compile(r"^\w[\w.-]*=[^#\n]*$", re.MULTILINE)
+_SEPARATOR_BEFORE_KEY = re.compile(rf"{SETTING_SEPARATOR}(?=\w[\w.-]*=)")
+
 SMART_QUOTES = "\u201c\u201d\u201e\u2018\u2019\u201a\u00ab\u00bb"
 """What word processors and web pages put in place of straight quotes."""
 
@@ -159,7 +165,8 @@ def _load_yaml_file(path: Path) -> tuple[dict[Any, Any], set[str], bool]:
             raise ConfigError(
                 f"{path} is larger than the limit of {MAX_YAML_BYTES:,} bytes. Give a YAML file of settings."
             )
-        text, num_override_lines = _OVERRIDE_AT_LINE_START.subn(r"\1: ", _decode(path.read_bytes()))
+        text = _split_shared_lines(_decode(path.read_bytes()))
+        text, num_override_lines = _OVERRIDE_AT_LINE_START.subn(r"\1: ", text)
         loaded, literal_texts = parse_yaml(text)
     except UnicodeDecodeError as error:
         raise ConfigError(f"{path} cannot be read as YAML (wrong encoding). Save it as UTF-8.") from error
@@ -172,11 +179,23 @@ def _load_yaml_file(path: Path) -> tuple[dict[Any, Any], set[str], bool]:
             raise ConfigError(f"{path} is a folder. Give a YAML file, such as a run's {StoredRun.CONFIG}.") from error
         raise_if_unavailable(error, str(path), ConfigError)
         mark = getattr(error, "context_mark", None) or getattr(error, "problem_mark", None)
-        line = f"Line {mark.line + 1} of " if mark else ""
+        line = f"Line {_find_source_line(path, mark.line)} of " if mark else ""
         raise ConfigError(f"{line}{path} cannot be read as YAML ({_describe_yaml_error(error)}).") from error
     if not isinstance(loaded, dict | None):
         raise ConfigError(f"The configuration file {path} must hold keys and values.")
     return loaded or {}, literal_texts, num_override_lines > 0
+
+
+def _split_shared_lines(text: str) -> str:
+    """Give each ``key=value`` setting its own line; see `SETTING_SEPARATOR`."""
+    return _UNCOMMENTED_OVERRIDE_LINE.sub(lambda line: _SEPARATOR_BEFORE_KEY.sub("\n", line[0]), text)
+
+
+def _find_source_line(path: Path, split_index: int) -> int:
+    """Return the number of the file's line that `_split_shared_lines` has turned into the line at this index."""
+    lines = _decode(path.read_bytes()).split("\n")
+    numbers = [number for number, line in enumerate(lines, 1) for _ in _split_shared_lines(line).split("\n")]
+    return numbers[min(split_index, len(numbers) - 1)]
 
 
 def _decode(content: bytes) -> str:

@@ -8,13 +8,22 @@ from medvid_core.remarks import Note, as_remark
 from medvid_core.runtime.display import Display
 from medvid_core.specs import RANDOM
 
+_MAX_ROUTINE_NOTES = 3
+
 
 def show_notes(display: Display, notes: Sequence[Note]) -> None:
-    """Show the notes that may need action, and count the others."""
+    """Show all warnings, and the first few routine notes, which only report what was done. The rest are logged."""
+    routine_notes = list(dict.fromkeys(note for note in notes if as_remark(note).kind == "note"))
+    omitted_notes = routine_notes[_count_shown(len(routine_notes), _MAX_ROUTINE_NOTES) :]
     for note in notes:
-        display.note(note)
-    if count := sum(as_remark(note).kind == "note" for note in notes):
-        display.note(f"the report and the log have {counted(count, 'more note')}")
+        display.say(f"note     {note}", "detail" if note in omitted_notes else "once")
+    if omitted_notes:
+        display.note(f"the report and the log have {counted(len(omitted_notes), 'more note')}")
+
+
+def _count_shown(num_lines: int, limit: int) -> int:
+    """Return how many lines to show. A single line beyond the limit is shown too, since counting it takes a line."""
+    return num_lines if num_lines <= limit + 1 else limit
 
 
 def format_weights_lines(weights: Mapping[str, str] | None) -> list[str]:
@@ -32,7 +41,7 @@ def show_scan_backend(display: Display, scan: Mapping[str, Any] | None) -> None:
 
 
 def format_preparation_lines(record: Mapping[str, Any] | None, max_remarks: int | None = 5) -> list[str]:
-    """Return a summary of the preprocessing, with at most ``max_remarks`` warnings (None: all); empty without any."""
+    """Return a summary of the preprocessing, with about ``max_remarks`` warnings (None: all); empty without any."""
     if not record:
         return []
     lines = [
@@ -41,7 +50,7 @@ def format_preparation_lines(record: Mapping[str, Any] | None, max_remarks: int 
         + (f", {record['left_out']} could not be prepared" if record["left_out"] else "")
     ]
     remarks = [f"note     {name}: {remark}" for name, texts in record["remarks"].items() for remark in texts]
-    shown_remarks = remarks[:max_remarks]
+    shown_remarks = remarks if max_remarks is None else remarks[: _count_shown(len(remarks), max_remarks)]
     lines += shown_remarks
     if num_omitted := len(remarks) - len(shown_remarks):
         lines.append(f"note     … and {num_omitted} more such remarks, see the record")

@@ -185,13 +185,19 @@ def test_the_header_says_if_the_scan_is_slow_or_no_walker_is_found(tiny_run, cap
     assert "whole frames" in text
 
 
-def test_only_notes_that_ask_for_action_are_shown_and_each_once(capsys, tmp_path):
-    notes = ["add patients", Remark("note", "not mirrored"), Remark("caution", "a leak", cases=("a",)), "add patients"]
+@pytest.mark.parametrize(("num_notes", "num_shown"), [(0, 0), (1, 1), (4, 4), (5, 3)])
+def test_warnings_and_the_first_notes_are_shown_and_each_once(capsys, tmp_path, num_notes, num_shown):
+    texts = [f"step {number} was done" for number in range(num_notes)]
+    notes = [Remark("note", text) for text in texts]
+    leak = Remark("caution", "a leak", cases=("a",))
     with open_console("cv"), keep_log(tmp_path):
-        show_notes(Progress(), notes)
-    shown = ["add patients", "a leak (1 case: a)", "the report and the log have 1 more note"]
+        show_notes(Progress(), ["add patients", *notes, leak, "add patients", *notes])
+    shown = ["add patients", *texts[:num_shown], "a leak (1 case: a)"]
+    if num_shown < num_notes:
+        shown.append("the report and the log have 2 more notes")
     assert capsys.readouterr().err.splitlines() == [f"note     {line}" for line in shown]
-    assert "note     not mirrored" in (tmp_path / "log.txt").read_text("utf-8")
+    log = (tmp_path / "log.txt").read_text("utf-8")
+    assert all(text in log for text in texts)
 
 
 def test_the_kind_of_a_line_decides_whether_it_is_repeated_and_not_its_words(capsys):

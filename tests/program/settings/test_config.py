@@ -185,21 +185,48 @@ def test_print_config_shows_every_value_with_its_origin(medvid, capsys):
     assert resolve_config(registry(), None, None, back).config == composed("optimizer.lr=1e-4").config
 
 
-@pytest.mark.parametrize("model", ["unet", "cnn-mamba"])
-def test_print_config_begins_with_the_choices_and_works_as_a_file(medvid, capsys, monkeypatch, tmp_path, model):
+@pytest.mark.parametrize("verbosity", [[], ["--verbose"]])
+@pytest.mark.parametrize("model", ["unet", "cnn-mamba", "vivim"])
+def test_print_config_works_as_a_file(medvid, capsys, monkeypatch, tmp_path, model, verbosity):
     monkeypatch.delenv("MEDVID_VERBOSE")
-    words = ["optimizer.name=sgd", "schedule.gamma=0.5", r"cache=C:\new #1", "study.views=[no,007]"]
-    medvid("--model", model, *words, "--print-config")
-    out = capsys.readouterr().out
-    keys = [line.partition("=")[0] for line in out.splitlines() if not line.startswith("#")]
-    assert keys[:4] == ["model.name", "dataset.name", "dataset.root", "preset"]
-    assert set(keys[4:8]) == {"optimizer.name", "schedule.gamma", "cache", "study.views"}
-    assert "optimizer.momentum" in keys
-    assert not {"optimizer.betas", "schedule.every", "train.minutes", "evaluate.map", "augment.blur_sigma"} & set(keys)
-    assert ("train.lesions" in keys, "train.calibrate" in keys) == (model == "unet", model != "unet")
-    (tmp_path / "shown.txt").write_text(out, "utf-8")
+    words = ["optimizer.name=sgd", r"cache=C:\new #1", "study.views=[no,007]", "split.file=a  seed=3"]
+    medvid("--model", model, *words, "--print-config", *verbosity)
+    (tmp_path / "shown.txt").write_text(capsys.readouterr().out, "utf-8")
     repeated = resolve_config(registry(), config_file=tmp_path / "shown.txt").config
     assert repeated == resolve_config(registry(), model, overrides=words).config
+
+
+@pytest.mark.parametrize("model", ["unet", "cnn-mamba", "vivim"])
+def test_print_config_fits_a_screen_and_begins_with_the_users_settings(medvid, capsys, monkeypatch, model):
+    monkeypatch.delenv("MEDVID_VERBOSE")
+    medvid("--model", model, "optimizer.name=sgd", "--print-config")
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[1].split() == [f"model.name={model}", "optimizer.name=sgd"]
+    assert len(lines) <= 45
+    assert max(map(len, lines)) <= 120
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setting", ["preset=auto", "train.method=paper"])
+def test_the_summary_of_a_plan_repeats_its_run(medvid, capsys, monkeypatch, tmp_path, setting):
+    def print_all_settings(*words):
+        medvid(*words, "--weights", "random", "--print-config", "--verbose")
+        lines = capsys.readouterr().out.splitlines()
+        return {line.partition("  #")[0].strip() for line in lines if not line.startswith("#")}
+
+    monkeypatch.delenv("MEDVID_VERBOSE")
+    medvid("--model", "vivim", setting, "--weights", "random", "--print-config")
+    (tmp_path / "shown.txt").write_text(capsys.readouterr().out, "utf-8")
+    assert print_all_settings("--config", tmp_path / "shown.txt") == print_all_settings("--model", "vivim", setting)
+
+
+def test_settings_may_share_a_line_of_a_file(tmp_path):
+    file = tmp_path / "settings.txt"
+    file.write_text("seed=1  train.epochs=3\ntrain.batch_size=2  # once with  train.epochs=4\n")
+    assert composed(file=file).config == composed("seed=1", "train.epochs=3", "train.batch_size=2").config
+    file.write_text("seed=1  train.epochs=3\nclip.size=[64\n")
+    with pytest.raises(ConfigError, match="Line 2 of"):
+        composed(file=file)
 
 
 def test_without_data_the_phantom_runs_small_and_with_data_full(vtus):

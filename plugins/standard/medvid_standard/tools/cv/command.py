@@ -36,7 +36,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--resamples", metavar="N", type=int, default=2000, help="bootstrap resamples of patients (default: 2000)"
     )
     add_options(parser, "device")
-    parser.add_argument("--print-config", action="store_true", help="show the settings and their origins, then stop")
+    parser.add_argument("--print-config", action="store_true", help="show the chosen settings and why, then stop")
     parser.add_argument("settings", metavar="key=value[,value…]", nargs="*", help="settings that override all others")
 
 
