@@ -31,7 +31,8 @@ def explain_settings(resolved: ResolvedConfig) -> str:
     """Return the text of ``--print-config``."""
     with open_console("train") as printer:
         blocks = _list_all_settings(resolved) if printer.verbose else _summarise_settings(resolved)
-    return "\n#\n".join("\n".join([f"## {title}", *lines]) for title, lines in blocks.items() if lines)
+        separator = "\n#\n" if printer.verbose else "\n"
+    return separator.join("\n".join([f"## {title}", *lines]) for title, lines in blocks.items() if lines)
 
 
 def _list_all_settings(resolved: ResolvedConfig) -> dict[str, list[str]]:
@@ -94,11 +95,16 @@ def _advise_on_weights(resolved: ResolvedConfig) -> list[str]:
 
 
 def _summarise_differences(resolved: ResolvedConfig) -> list[str]:
+    """Return the differences from a published method, except the planned values, which the summary already has."""
     method = describe_method(resolved)
     if method is None:
         return []
-    lines = _join_to_width(method["without_origins"], "; ", _LINE_WIDTH - len("# "))
-    return [wrapped for line in (summarise_method(method), *lines) for wrapped in _wrap_comment(line)]
+    planned_prefixes = tuple(f"{key}=" for key, origin in resolved.origins.items() if origin.kind is OriginKind.PLAN)
+    differences = [text for text in method["without_origins"] if not text.startswith(planned_prefixes)]
+    heading = summarise_method(method)
+    if num_planned := len(method["without_origins"]) - len(differences):
+        heading += f"; the plan makes {num_planned}, and --verbose gives the published values"
+    return _wrap_comment(heading) + [line for text in differences for line in _wrap_comment(f"- {text}")]
 
 
 def _format_with_origin(resolved: ResolvedConfig, key: str, value: object) -> str:
@@ -115,15 +121,15 @@ def _pack_settings(resolved: ResolvedConfig, settings: Mapping[str, object]) -> 
             single_lines.append(_format_with_origin(resolved, key, value))
         else:
             packable.append(text)
-    return [*_join_to_width(packable, SETTING_SEPARATOR, _LINE_WIDTH), *single_lines]
+    return [*_join_settings(packable), *single_lines]
 
 
-def _join_to_width(texts: Iterable[str], separator: str, width: int) -> list[str]:
-    """Join texts into lines of at most ``width`` columns. A longer text is not broken."""
+def _join_settings(texts: Iterable[str]) -> list[str]:
+    """Join ``key=value`` texts into lines that fit the screen. A longer text is not broken."""
     lines: list[str] = []
     for text in texts:
-        if lines and len(lines[-1] + separator + text) <= width:
-            lines[-1] += separator + text
+        if lines and len(lines[-1] + SETTING_SEPARATOR + text) <= _LINE_WIDTH:
+            lines[-1] += SETTING_SEPARATOR + text
         else:
             lines.append(text)
     return lines
