@@ -22,7 +22,11 @@ FRAMES = "coco-frames.zip"
 
 
 class CocoWriter:
-    """A `medvid.prediction.results.Writer`. ConfigError: the model predicts no masks of the recorded frames."""
+    """Writes COCO files for ``predict``; implements `medvid.prediction.results.Writer`.
+
+    Raises:
+        ConfigError: if the model predicts no masks of the original frames.
+    """
 
     def __init__(self, request: PredictRequest) -> None:
         self.request = request
@@ -61,7 +65,7 @@ def write_masks(path: Path, case: Case, masks: Iterable[Array], classes: Sequenc
             {"id": frame + 1, "file_name": image_name(case, frame) + suffix, "frame_id": frame, **image_fields}
             for frame in range(case.frames)
         ),
-        "annotations": ({"id": n, **annotation} for n, annotation in enumerate(_encode_masks(masks, classes), 1)),
+        "annotations": _encode_masks(masks, classes),
     }
     with path.open("w", encoding="ascii", newline="\n") as file:
         file.write('{"info": {"description": "Model-labelled masks, predicted with medvid"}')
@@ -73,13 +77,17 @@ def write_masks(path: Path, case: Case, masks: Iterable[Array], classes: Sequenc
 
 
 def _encode_masks(masks: Iterable[Array], classes: Sequence[str]) -> Iterator[dict[str, Any]]:
+    """Yield a COCO annotation for each class that is present on each frame. Ids count from 1."""
+    annotation_id = 0
     for frame, mask in enumerate(masks):
-        for value in name_foreground_classes(classes):
-            if (class_mask := mask == value).any():
+        for class_index in name_foreground_classes(classes):
+            if (class_mask := mask == class_index).any():
                 runs = rle.encode(np.asfortranarray(class_mask, np.uint8))
+                annotation_id += 1
                 yield {
+                    "id": annotation_id,
                     "image_id": frame + 1,
-                    "category_id": value,
+                    "category_id": class_index,
                     "segmentation": {"size": list(mask.shape), "counts": runs["counts"].decode()},
                     "area": int(rle.area(runs)),
                     "bbox": rle.toBbox(runs).tolist(),

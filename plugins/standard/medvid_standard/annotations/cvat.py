@@ -49,13 +49,15 @@ _FILE_START = re.compile(rb"<annotations(\s[^>]*)?>\s*(<!--.*?-->\s*)*<(version|
 _FRAME_IMAGE_NAME = re.compile(r"frame_([0-9]{6,9})(\.png)?", re.IGNORECASE)
 _TYPES_WITHOUT_AREA = ("tag", "polyline", "cuboid", "skeleton", "rectangle", "points")
 """Label types and elements that define no mask class."""
-_MODEL_TAGS_SKIPPED = Remark("note", "tags that a model has set are left out")
+_MODEL_TAGS_SKIPPED = Remark("note", "tags that a model has set are ignored")
 _AFTER_LAST_KEYFRAME = Remark(
     "note",
     "a track runs on after its last keyframe, where nobody drew it: those frames are unlabelled, unless something else "
-    "was drawn on them. Set a keyframe on the last frame on which the shape is right",
+    "was annotated on them. Set a keyframe on the last frame on which the shape is right",
 )
 _PARTIAL_COVERAGE = Remark("note", "the CVAT task or job covers a part of the video only")
+_IS_VIDEO_BY_MODE = {"interpolation": True, "annotation": False}
+"""CVAT's ``mode`` of a task → whether it was made of a video file, and not of images."""
 
 
 class _FrameShape(NamedTuple):
@@ -105,8 +107,8 @@ class _Task:
         listed_frames: the frames that the format for images lists.
         tracks: the shapes of each track, in frame order.
         tags: frame number, as in the file, and label of each tag.
-        empty: frame that is tagged as empty → whether a model tagged it.
-        notes: see `Drawing`.
+        is_predicted_by_empty_frame: frame that is tagged as empty → whether a model tagged it.
+        notes: what was skipped, as an ordered set.
     """
 
     name: str = ""
@@ -121,7 +123,7 @@ class _Task:
     listed_frames: set[int] = field(default_factory=set)
     tracks: list[list[_FrameShape]] = field(default_factory=list)
     tags: list[tuple[int, str]] = field(default_factory=list)
-    empty: dict[int, bool] = field(default_factory=dict)
+    is_predicted_by_empty_frame: dict[int, bool] = field(default_factory=dict)
     notes: dict[Note, None] = field(default_factory=dict)
 
 
@@ -156,26 +158,33 @@ def read(file: AnnotationFile, *, landmarks: bool = False) -> list[Drawing]:
                 drawings.append(drawing)
             for shape in element:
                 label = shape.get("label", element.get("label"))
-                has_area_by_label[label] = has_area_by_label.get(label, False) or shape.tag not in _TYPES_WITHOUT_AREA
+                has_area = shape.tag not in _TYPES_WITHOUT_AREA
+                has_area_by_label[label] = has_area or has_area_by_label.get(label, False)
     if landmarks:
         classes = tuple(filter(None, has_area_by_label))
     else:
         classes = tuple(label for label in declared_classes if has_area_by_label.get(label, True))
     drawings = [replace(drawing, classes=classes) for drawing in drawings]
     for task in tasks.values():
-        base = Drawing(file=str(file), video=task.source, task=task.name, size=task.size, classes=classes)
-        if any(task.tracks) or task.empty or task.tags:
-            drawings.append(replace(base, fit=functools.partial(_fit_to_video, _remove_offset(file, task), base)))
-        elif task.notes:
-            drawings.append(replace(base, notes=tuple(task.notes)))
+        if task_drawing := _make_task_drawing(file, task, classes):
+            drawings.append(task_drawing)
     return drawings
+
+
+def _make_task_drawing(file: AnnotationFile, task: _Task, classes: tuple[str, ...]) -> Drawing | None:
+    """Return the drawing of a task's video; None if the task has neither annotations nor notes."""
+    base = Drawing(file=str(file), video=task.source, task=task.name, size=task.size, classes=classes)
+    has_annotations = any(task.tracks) or task.is_predicted_by_empty_frame or task.tags
+    if has_annotations:
+        return replace(base, fit=functools.partial(_fit_to_video, _remove_offset(file, task), base))
+    return replace(base, notes=tuple(task.notes)) if task.notes else None
 
 
 def _find_task(file: AnnotationFile, element: Element, tasks: Mapping[str, _Task]) -> _Task:
     """Return the task to which a ``<track>`` or ``<image>`` belongs; ``tasks`` are by id."""
     task = next(iter(tasks.values())) if len(tasks) == 1 else tasks.get(element.get("task_id", ""))
     if task is None:
-        raise DataError(f"{file}: {element.tag} {element.get('id')} is of no task in the file. Export it again.")
+        raise DataError(f"{file}: {element.tag} {element.get('id')} belongs to no task in the file. Export it again.")
     return task
 
 
@@ -190,26 +199,28 @@ def list_saved_frames(file: AnnotationFile, subset: str) -> dict[str, range]:
         return {}
     with report_damage_in(file, "the description of its tasks"):
         tasks = [task for task in _read_tasks(meta).values() if task.is_video and (task.subset or "default") == subset]
-    videos = [strip_media_suffix(Path(task.source)) for task in tasks]
-    return {
-        video if video and videos.count(video) == 1 else task.name: range(task.offset, task.offset + task.shown.stop)
-        for video, task in zip(videos, tasks, strict=True)
-        if task.shown
-    }
+    video_names = [strip_media_suffix(Path(task.source)) for task in tasks]
+    frames_by_name = {}
+    for video_name, task in zip(video_names, tasks, strict=True):
+        if task.shown:
+            is_unique = bool(video_name) and video_names.count(video_name) == 1
+            name = video_name if is_unique else task.name
+            frames_by_name[name] = range(task.offset, task.offset + task.shown.stop)
+    return frames_by_name
 
 
 def _remove_offset(file: AnnotationFile, task: _Task) -> _Task:
     """Convert a task's project-wide frame numbers to those of its video. Some other programs write the latter."""
     frames = [
-        *task.empty,
+        *task.is_predicted_by_empty_frame,
         *(frame_shape.frame for track in task.tracks for frame_shape in track if not frame_shape.outside),
     ]
     frames += [frame for frame, _ in task.tags]
-    first = min(frames, default=task.offset)
-    has_video_numbering = first < task.offset and all(frame in (task.shown or ()) for frame in frames)
+    first_frame = min(frames, default=task.offset)
+    has_video_numbering = first_frame < task.offset and all(frame in (task.shown or ()) for frame in frames)
     offset = 0 if has_video_numbering else task.offset
-    if first < offset:
-        raise DataError(f"{file}: frame {first} lies before the first frame of its task. Export it again.")
+    if first_frame < offset:
+        raise DataError(f"{file}: frame {first_frame} lies before the first frame of its task. Export it again.")
     return replace(
         task,
         offset=offset,
@@ -218,7 +229,9 @@ def _remove_offset(file: AnnotationFile, task: _Task) -> _Task:
         tracks=[
             [frame_shape._replace(frame=frame_shape.frame - offset) for frame_shape in track] for track in task.tracks
         ],
-        empty={frame - offset: by_model for frame, by_model in task.empty.items()},
+        is_predicted_by_empty_frame={
+            frame - offset: by_model for frame, by_model in task.is_predicted_by_empty_frame.items()
+        },
     )
 
 
@@ -240,38 +253,45 @@ def _read_tasks(meta: Element) -> dict[str, _Task]:
     tasks = {}
     offset = 0
     previous_subset = None
-    for element in meta.findall("project/tasks/task") or meta.findall("task") or meta.findall("job") or [meta]:
-        step = re.search(r"step\s*=\s*([1-9][0-9]*)", element.findtext("frame_filter", ""))
-        stride = int(step[1]) if step else 1
+    task_elements = meta.findall("project/tasks/task") or meta.findall("task") or meta.findall("job") or [meta]
+    for element in task_elements:
+        frame_filter = re.search(r"step\s*=\s*([1-9][0-9]*)", element.findtext("frame_filter", ""))
+        stride = int(frame_filter[1]) if frame_filter else 1
         start = int(element.findtext("start_frame") or 0)
-        count = int(element.findtext("size") or 0)
-        stop = int(element.findtext("stop_frame") or 0)
-        shown = None
-        if count:
-            shown = range(start, start + count * stride, stride)
-        elif stop:
-            shown = range(start, stop + 1, stride)
+        num_frames = int(element.findtext("size") or 0)
+        last_frame = int(element.findtext("stop_frame") or 0)
+        shown_frames = None
+        if num_frames:
+            shown_frames = range(start, start + num_frames * stride, stride)
+        elif last_frame:
+            shown_frames = range(start, last_frame + 1, stride)
         subset = element.findtext("subset")
-        if subset != previous_subset:
+        if subset != previous_subset:  # a project numbers the frames of each subset from 0
             offset = 0
         previous_subset = subset
-        size = element.find("original_size")
-        if size is None:
-            size = meta.find("original_size")
-        ends = [int(job_stop.text or 0) for job_stop in element.findall("segments/segment/stop")]
+        job_ends = [int(job_stop.text or 0) for job_stop in element.findall("segments/segment/stop")]
         tasks[element.findtext("id", "")] = _Task(
             name=element.findtext("name", ""),
             source=element.findtext("source") or meta.findtext("source") or "",
-            is_video={"interpolation": True, "annotation": False}.get(element.findtext("mode", "")),
-            size=None if size is None else (int(size.findtext("height", "")), int(size.findtext("width", ""))),
-            shown=shown,
+            is_video=_IS_VIDEO_BY_MODE.get(element.findtext("mode", "")),
+            size=_read_video_size(element, meta),
+            shown=shown_frames,
             offset=offset,
-            job_stops=frozenset(start + (end + 1) * stride for end in ends),
+            job_stops=frozenset(start + (end + 1) * stride for end in job_ends),
             subset=subset or "",
             is_written_by_cvat=meta.find("dumped") is not None,
         )
-        offset += start + stride * count
+        offset += start + stride * num_frames
     return tasks
+
+
+def _read_video_size(task: Element, meta: Element) -> Size | None:
+    """Return the height and width that a task states, or else ``<meta>`` itself; None if neither does."""
+    for parent in (task, meta):
+        size = parent.find("original_size")
+        if size is not None:
+            return int(size.findtext("height", "")), int(size.findtext("width", ""))
+    return None
 
 
 def _read_track(file: AnnotationFile, track: Element, task: _Task) -> list[_FrameShape]:
@@ -290,12 +310,13 @@ def _read_track(file: AnnotationFile, track: Element, task: _Task) -> list[_Fram
             origin = track_origin if is_keyframe or track_origin == "model" else "interpolated"
             order = int(element.get("z_order", 0))
             shape = Shape(track.attrib["label"], geometry, track=track.get("id", ""), origin=origin, order=order)
-            frame_shapes.append(_FrameShape(int(element.attrib["frame"]), shape, is_keyframe, is_outside))
+            frame = int(element.attrib["frame"])
+            frame_shapes.append(_FrameShape(frame, shape, keyframe=is_keyframe, outside=is_outside))
     return sorted(frame_shapes, key=lambda frame_shape: frame_shape.frame)
 
 
 def _describe_skipped_shape(element: Element, label: str | None) -> Remark:
-    return Remark("note", f"the {element.tag}s of {label!r} enclose no pixels, and are left out")
+    return Remark("note", f"the {element.tag}s of {label!r} enclose no pixels, and are ignored")
 
 
 def _read_image(file: AnnotationFile, image: Element, task: _Task) -> Drawing | None:
@@ -337,7 +358,7 @@ def _read_image(file: AnnotationFile, image: Element, task: _Task) -> Drawing | 
         task.tracks += [[frame_shape] for frame_shape in frame_shapes]
         task.tags += [(frame, label) for label in tags]
         if is_tagged_empty:
-            task.empty[frame] = is_predicted_empty
+            task.is_predicted_by_empty_frame[frame] = is_predicted_empty
         return None
     shapes = _list_shapes(frame_shapes, is_manually_empty=is_tagged_empty and not is_predicted_empty)
     return Drawing(
@@ -365,7 +386,7 @@ def _fit_to_video(task: _Task, base: Drawing, case: Case) -> Drawing:
     visible_frames = [frame_shape.frame for track in task.tracks for frame_shape in track if not frame_shape.outside]
     if beyond_end := [frame for frame in visible_frames if frame > last_frame]:
         raise DataError(
-            f"{base.file}: frame {min(beyond_end)} was drawn on, but the video {case.case_id} ends with frame "
+            f"{base.file}: frame {min(beyond_end)} is annotated, but the video {case.case_id} ends with frame "
             f"{last_frame}. Give the very video that was annotated."
         )
     shown = task.shown or range(last_frame + 1)
@@ -375,7 +396,8 @@ def _fit_to_video(task: _Task, base: Drawing, case: Case) -> Drawing:
     notes = list(task.notes)
     if any(track.trailing for track in tracks):
         notes.append(_AFTER_LAST_KEYFRAME)
-    if not index_by_frame and (shown.start > 0 or shown[-1] + shown.step < case.frames):
+    is_partly_shown = shown.start > 0 or shown[-1] + shown.step < case.frames
+    if is_partly_shown and not index_by_frame:
         notes.append(_PARTIAL_COVERAGE)
     drawing = replace(
         _combine_tracks(tracks, task, base),
@@ -389,8 +411,8 @@ def _fit_to_video(task: _Task, base: Drawing, case: Case) -> Drawing:
 
 def _combine_tracks(tracks: Sequence[_TrackFrames], task: _Task, base: Drawing) -> Drawing:
     """Return ``base`` with its labelled frames: those with a shape, with the end of a track, or tagged as empty."""
-    shapes_by_frame: dict[int, list[_TrackShape]] = {frame: [] for frame in task.empty}
-    empty_by_model = {frame for frame, is_predicted in task.empty.items() if is_predicted}
+    shapes_by_frame: dict[int, list[_TrackShape]] = {frame: [] for frame in task.is_predicted_by_empty_frame}
+    empty_by_model = {frame for frame, is_predicted in task.is_predicted_by_empty_frame.items() if is_predicted}
     ended_labels: dict[int, frozenset[str]] = {}  # frame → the labels of the tracks that end on it
     for track_index, track in enumerate(tracks):
         for frame_shape in track.visible:
@@ -404,41 +426,51 @@ def _combine_tracks(tracks: Sequence[_TrackFrames], task: _Task, base: Drawing) 
             shapes_by_frame.setdefault(frame, [])
             ended_labels[frame] = ended_labels.get(frame, frozenset()) | {frame_shape.shape.label}
 
-    # Shapes after a track's last keyframe count on annotated frames: the annotator saw them there, and left them.
-    # For an outline, a frame with only interpolated boxes is not enough, since nobody may have looked at it.
-    unreviewed_frames = {
-        frame
-        for frame, track_shapes in shapes_by_frame.items()
-        if frame not in ended_labels
-        and not any(frame_shape.keyframe or frame_shape.shape.is_outline for _, frame_shape in track_shapes)
-    }
-    for track_index, track in enumerate(tracks):
-        for frame_shape in track.trailing:
-            frame = frame_shape.frame
-            is_stale = frame_shape.shape.is_outline and frame in unreviewed_frames
-            if frame in shapes_by_frame and frame not in task.empty and not is_stale:
-                shapes_by_frame[frame].append(_TrackShape(track_index, frame_shape))
+    _add_trailing_shapes(shapes_by_frame, tracks, task, exit_frames=set(ended_labels))
 
     frames = {}
     for frame, track_shapes in sorted(shapes_by_frame.items()):
         track_shapes.sort(key=lambda track_shape: track_shape.track_index)
         frame_shapes = [track_shape.frame_shape for track_shape in track_shapes]
-        frames[frame] = _list_shapes(frame_shapes, is_manually_empty=task.empty.get(frame) is False)
+        is_manually_empty = frame in task.is_predicted_by_empty_frame and not task.is_predicted_by_empty_frame[frame]
+        frames[frame] = _list_shapes(frame_shapes, is_manually_empty)
+    empty_frames = {frame for frame, shapes in frames.items() if not shapes}
+    empty_only_by_exit = empty_frames - task.is_predicted_by_empty_frame.keys()
     return replace(
         base,
         frames=frames,
-        empty_by_model=frozenset(frame for frame in empty_by_model if not frames[frame]),
-        ended={
-            frame: labels for frame, labels in ended_labels.items() if not frames[frame] and frame not in task.empty
-        },
+        empty_by_model=frozenset(empty_by_model & empty_frames),
+        ended_track_labels={frame: labels for frame, labels in ended_labels.items() if frame in empty_only_by_exit},
     )
+
+
+def _add_trailing_shapes(
+    shapes_by_frame: dict[int, list[_TrackShape]], tracks: Sequence[_TrackFrames], task: _Task, exit_frames: set[int]
+) -> None:
+    """Add the shapes after each track's last keyframe to those frames of ``shapes_by_frame`` that are annotated anyway.
+
+    The annotator saw the shapes there, and left them. For an outline, a frame with only interpolated boxes is not
+    enough, since nobody may have looked at it. ``exit_frames`` are the frames on which the annotator ended a track.
+    """
+    reviewed_frames = exit_frames | {
+        frame
+        for frame, track_shapes in shapes_by_frame.items()
+        if any(frame_shape.keyframe or frame_shape.shape.is_outline for _, frame_shape in track_shapes)
+    }
+    for track_index, track in enumerate(tracks):
+        for frame_shape in track.trailing:
+            frame = frame_shape.frame
+            is_annotated = frame in shapes_by_frame and frame not in task.is_predicted_by_empty_frame
+            is_unreviewed_outline = frame_shape.shape.is_outline and frame not in reviewed_frames
+            if is_annotated and not is_unreviewed_outline:
+                shapes_by_frame[frame].append(_TrackShape(track_index, frame_shape))
 
 
 def _renumber_frames(drawing: Drawing, task: _Task, index_by_frame: Mapping[int, int], case: Case) -> Drawing:
     """Replace CVAT's frame numbers by indices in a folder of exported frames, which may lack some of them."""
     tagged_frames = [frame for frame, _ in task.tags]
     if missing := [frame for frame in (*drawing.frames, *tagged_frames) if frame not in index_by_frame]:
-        raise DataError(f"{drawing.file}: frame {missing[0]} was drawn on, but {case.case_id} has no image of it.")
+        raise DataError(f"{drawing.file}: frame {missing[0]} is annotated, but {case.case_id} has no image of it.")
     return replace(
         drawing,
         shown=None,
@@ -446,7 +478,7 @@ def _renumber_frames(drawing: Drawing, task: _Task, index_by_frame: Mapping[int,
         frames={index_by_frame[frame]: shapes for frame, shapes in drawing.frames.items()},
         tags=tuple(Tag(label, range(index_by_frame[frame], index_by_frame[frame] + 1)) for frame, label in task.tags),
         empty_by_model=frozenset(index_by_frame[frame] for frame in drawing.empty_by_model),
-        ended={index_by_frame[frame]: labels for frame, labels in drawing.ended.items()},
+        ended_track_labels={index_by_frame[frame]: labels for frame, labels in drawing.ended_track_labels.items()},
     )
 
 
@@ -456,8 +488,12 @@ def _find_deleted_frames(task: _Task, shown: range) -> set[int]:
         return set()
     if task.listed_frames:
         return set(shown) - task.listed_frames
-    pairs = (pair for track in task.tracks for pair in itertools.pairwise(track) if not pair[0].outside)
-    return {frame for earlier, later in pairs for frame in range(earlier.frame + shown.step, later.frame, shown.step)}
+    deleted_frames: set[int] = set()
+    for track in task.tracks:
+        for earlier, later in itertools.pairwise(track):
+            if not earlier.outside:
+                deleted_frames.update(range(earlier.frame + shown.step, later.frame, shown.step))
+    return deleted_frames
 
 
 def _index_exported_frames(task: _Task, base: Drawing, case: Case) -> Mapping[int, int]:
@@ -484,7 +520,7 @@ def _index_exported_frames(task: _Task, base: Drawing, case: Case) -> Mapping[in
 
 def _expand_track(frame_shapes: Sequence[_FrameShape], task: _Task, shown: range) -> _TrackFrames:
     """Classify the shapes of a track, and interpolate between its keyframes if the file has only those."""
-    track = _TrackFrames([], [], [])
+    track = _TrackFrames(visible=[], exits=[], trailing=[])
     keyframes = [frame_shape for frame_shape in frame_shapes if frame_shape.keyframe]
     last_keyframe = keyframes[-1].frame if keyframes else shown.stop
     until_job_end = {  # frames between a keyframe and the end of its job, where CVAT itself closed the track
@@ -501,26 +537,46 @@ def _expand_track(frame_shapes: Sequence[_FrameShape], task: _Task, shown: range
         else:
             track.visible.append(frame_shape)
 
+    track.exits.extend(_find_exits(keyframes, task, shown))
+
     has_keyframes_only = len(keyframes) == len(frame_shapes) and not task.is_written_by_cvat
-    for index, (start, end) in enumerate(itertools.pairwise(keyframes)):
-        if start.outside:
-            continue
-        frames_between = range(start.frame + shown.step, min(end.frame, shown.stop), shown.step)
-        is_single_shape = not frames_between and (index == 0 or keyframes[index - 1].outside)
-        is_ended_by_cvat = is_single_shape or end.frame in task.job_stops
-        if end.outside and not is_ended_by_cvat and end.frame < shown.stop:
-            track.exits.append(end)
-        if has_keyframes_only and until_job_end.isdisjoint(frames_between):
-            track.visible.extend(_interpolate_keyframes(start, end, frames_between))
+    if has_keyframes_only:
+        for start, end in itertools.pairwise(keyframes):
+            frames_between = _list_frames_between(start, end, shown)
+            if not start.outside and until_job_end.isdisjoint(frames_between):
+                track.visible.extend(_interpolate_keyframes(start, end, frames_between))
 
     if len(track.visible) == 1 and not track.trailing:  # a single shape: its track id identifies no object
         track.visible[0] = track.visible[0]._replace(shape=replace(track.visible[0].shape, track=""))
     elif keyframes and has_keyframes_only:
-        last = keyframes[-1]
-        if not last.outside and not isinstance(last.shape.geometry, Mask):
-            later_frames = range(last_keyframe + shown.step, shown.stop, shown.step)
-            track.trailing.extend(_copy_to_frame(last, frame) for frame in later_frames)
+        track.trailing.extend(_repeat_last_keyframe(keyframes[-1], shown))
     return track
+
+
+def _list_frames_between(start: _FrameShape, end: _FrameShape, shown: range) -> range:
+    """Return the displayed frames that lie strictly between two keyframes."""
+    return range(start.frame + shown.step, min(end.frame, shown.stop), shown.step)
+
+
+def _find_exits(keyframes: Sequence[_FrameShape], task: _Task, shown: range) -> list[_FrameShape]:
+    """Return the ``outside`` keyframes that the annotator set. CVAT adds others, after single shapes and jobs."""
+    exits = []
+    for index, (start, end) in enumerate(itertools.pairwise(keyframes)):
+        disappears = end.outside and not start.outside
+        appears_at_start = index == 0 or keyframes[index - 1].outside
+        is_single_shape = appears_at_start and not _list_frames_between(start, end, shown)
+        is_ended_by_cvat = is_single_shape or end.frame in task.job_stops
+        if disappears and not is_ended_by_cvat and end.frame < shown.stop:
+            exits.append(end)
+    return exits
+
+
+def _repeat_last_keyframe(keyframe: _FrameShape, shown: range) -> list[_FrameShape]:
+    """Return copies of a track's last keyframe on all later frames; none if it ends the track, or is a mask."""
+    if keyframe.outside or isinstance(keyframe.shape.geometry, Mask):
+        return []
+    later_frames = range(keyframe.frame + shown.step, shown.stop, shown.step)
+    return [_copy_to_frame(keyframe, frame) for frame in later_frames]
 
 
 def _interpolate_keyframes(start: _FrameShape, end: _FrameShape, frames: range) -> list[_FrameShape]:

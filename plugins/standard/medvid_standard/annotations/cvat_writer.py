@@ -30,7 +30,7 @@ _NOT_XML = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
 
 
 class CvatWriter:
-    """A `medvid.prediction.results.Writer`.
+    """Writes CVAT files for ``predict``; implements `medvid.prediction.results.Writer`.
 
     Raises:
         ConfigError: if the model predicts no masks of the recorded frames.
@@ -80,27 +80,27 @@ def write_masks(path: Path, case: Case, masks: Iterable[Array], classes: Sequenc
         file.write(_serialise(_build_meta(case, size, classes)))
         for frame, mask in enumerate(masks):
             image = Element("image", {"id": str(frame), "name": image_name(case, frame), **size})
-            for value, label in name_foreground_classes(classes).items():
-                if (class_mask := Mask.from_pixels(mask == value)).runs:
-                    attributes = {
-                        "label": label,
-                        **_BY_MODEL,
-                        "occluded": "0",
-                        **mask_attributes(class_mask),
-                        "z_order": "0",
-                    }
-                    SubElement(image, "mask", attributes)
-            if not len(image):
-                SubElement(image, "tag", {"label": NO_OBJECT, **_BY_MODEL})
+            _add_masks(image, mask, classes)
             file.write(_serialise(image))
         file.write("</annotations>\n")
+
+
+def _add_masks(image: Element, mask: Array, classes: Sequence[str]) -> None:
+    """Add a ``<mask>`` to an ``<image>`` for each class that is present, or the tag "no-object" if none is."""
+    for class_index, label in name_foreground_classes(classes).items():
+        class_mask = Mask.from_pixels(mask == class_index)
+        if class_mask.runs:
+            attributes = {"label": label, **_BY_MODEL, "occluded": "0", **mask_attributes(class_mask), "z_order": "0"}
+            SubElement(image, "mask", attributes)
+    if len(image) == 0:
+        SubElement(image, "tag", {"label": NO_OBJECT, **_BY_MODEL})
 
 
 def _build_meta(case: Case, size: dict[str, str], classes: Sequence[str]) -> Element:
     """Return the description of the task. CVAT ignores it; medvid finds the video by it."""
     source = case.streams["video"]
     meta = Element("meta")
-    mode = "interpolation" if source.reader == "video" else "annotation"
+    mode = "interpolation" if source.reader == "video" else "annotation"  # CVAT's terms for a video and for images
     fields = {"name": case.case_id, "size": case.frames, "mode": mode, "start_frame": 0, "stop_frame": case.frames - 1}
     if source.reader == "video":
         fields["source"] = Path(source.paths[0]).name

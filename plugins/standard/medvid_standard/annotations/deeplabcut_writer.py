@@ -1,4 +1,12 @@
-"""``predict --format deeplabcut``: the points of each video, in the table that DeepLabCut writes for one animal."""
+"""``predict --format deeplabcut``: the points of each video, in the table that DeepLabCut writes for one animal.
+
+The table has three header rows, and then a row for each frame::
+
+    scorer,medvid,medvid,medvid
+    bodyparts,apex,apex,apex
+    coords,x,y,likelihood
+    0,51.2000,18.7000,0.9300
+"""
 
 import numpy as np
 
@@ -11,7 +19,11 @@ FILE = "deeplabcut.csv"
 
 
 class DeepLabCutWriter:
-    """A `medvid.prediction.results.Writer`. ConfigError: the model predicts no points in the recorded frames."""
+    """Writes DeepLabCut tables for ``predict``; implements `medvid.prediction.results.Writer`.
+
+    Raises:
+        ConfigError: if the model predicts no points in the original frames.
+    """
 
     def __init__(self, request: PredictRequest) -> None:
         outputs = [output for output in request.model.outputs if task_of(output).located]
@@ -29,7 +41,8 @@ class DeepLabCutWriter:
         likelihood = predicted.prediction.confidence.get(self.output.name, np.ones(points.shape[:2]))
         columns = [("medvid", name, key) for name in self.output.classes for key in ("x", "y", "likelihood")]
         with (predicted.folder / FILE).open("w", newline="", encoding="utf-8") as file:
-            write_lines(file, zip(("scorer", "bodyparts", "coords"), *columns, strict=True))
+            header_rows = zip(("scorer", "bodyparts", "coords"), *columns, strict=True)
+            write_lines(file, header_rows)
             for frame, values in enumerate(np.dstack([points, likelihood])):
                 write_lines(file, [[frame, *(f"{value:.4f}" for value in values.flat)]])
 

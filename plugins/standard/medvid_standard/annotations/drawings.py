@@ -24,7 +24,7 @@ BACKGROUND = "background"
 IGNORE = "__ignore__"
 """The label of shapes whose pixels are unlabelled. It is no class either."""
 
-NO_CLASSES = frozenset((BACKGROUND, IGNORE))
+NON_OBJECT_LABELS = frozenset((BACKGROUND, IGNORE))
 
 
 def normalise_label(label: str) -> str:
@@ -39,14 +39,14 @@ class Tag:
     Attributes:
         label: the name of its class.
         frames: the frames that it labels; None for the video as a whole.
-        by_player: whether ``frames`` count at the rate of Label Studio's video player, which the tag does not store.
+        counts_player_frames: whether ``frames`` count at the rate of Label Studio's video player, which the tag does not store.
         player_fps: that rate, if it can be derived from its task; else 0.
         seconds: its start and end, if it was marked on a sound track; the file then gives no ``frames``.
     """
 
     label: str
     frames: range | None = None
-    by_player: bool = False
+    counts_player_frames: bool = False
     seconds: tuple[float, float] | None = None
     player_fps: float = 0.0
 
@@ -64,7 +64,7 @@ class Drawing:
             neither this nor ``image`` nor ``uids``, it is matched by the file's own name and folder.
         image: instead, the name of its one image, whose shapes are those of frame 0. That is a file in a folder of
             frames, or a frame of a video file that was saved as ``NAME/000012.png`` or ``NAME_000012.png``.
-        holds_image: whether the file holds a copy of that image, as labelme's do.
+        embeds_image: whether the file holds a copy of that image, as labelme's do.
         uids: instead, the pseudonyms of the SOP Instance UIDs of the annotated DICOM files.
         task: the tool's name for the video or its folder of frames; used if the other names match several or none.
         shown: the frames that the tool displayed, if known; the video must have them all.
@@ -76,7 +76,7 @@ class Drawing:
             shapes was marked as showing no object; a frame that is missing here is unlabelled.
         tags: the labels of its frames and of the whole video.
         empty_by_model: the frames without shapes on which a model, not a person, found nothing.
-        ended: frame that has no shapes only because tracks end there → their labels. Other labels are unknown there.
+        ended_track_labels: frame that has no shapes only because tracks end there → their labels. Other labels are unknown there.
         notes: what was assumed or skipped, see `Case.notes`.
         fit: for files that can be read only once the video is known, such as volumes that are matched by position:
             given the video, returns the finished drawing, and may raise `DataError`.
@@ -89,14 +89,14 @@ class Drawing:
     task: str = ""
     shown: range | None = None
     unseen: frozenset[int] = frozenset()
-    holds_image: bool = field(default=False, kw_only=True)
+    embeds_image: bool = field(default=False, kw_only=True)
     size: Size | None = None
     length: int | None = None
     classes: tuple[str, ...] = ()
     frames: Mapping[int, tuple[Shape, ...]] = field(default_factory=dict)
     tags: tuple[Tag, ...] = ()
     empty_by_model: frozenset[int] = frozenset()
-    ended: Mapping[int, frozenset[str]] = field(default_factory=dict)
+    ended_track_labels: Mapping[int, frozenset[str]] = field(default_factory=dict)
     notes: tuple[Note, ...] = ()
     fit: Callable[[Case], Drawing] | None = None
 
@@ -123,9 +123,12 @@ class Drawing:
             frame: tuple(replace(shape, label=names.get(shape.label, shape.label)) for shape in shapes)
             for frame, shapes in self.frames.items()
         }
-        ended = {frame: frozenset(names.get(label, label) for label in labels) for frame, labels in self.ended.items()}
+        ended = {
+            frame: frozenset(names.get(label, label) for label in labels)
+            for frame, labels in self.ended_track_labels.items()
+        }
         tags = tuple(replace(tag, label=names.get(tag.label, tag.label)) for tag in self.tags)
-        return replace(self, frames=frames, ended=ended, tags=tags)
+        return replace(self, frames=frames, ended_track_labels=ended, tags=tags)
 
     def select_frames(self, frames: Sequence[int]) -> Drawing:
         """Return the drawing of a video made of only these frames, which are in ascending order. Tags are dropped."""
@@ -141,7 +144,11 @@ class Drawing:
             frames={index_by_frame[frame]: shapes for frame, shapes in self.frames.items() if frame in index_by_frame},
             tags=(),
             empty_by_model=frozenset(index_by_frame[frame] for frame in self.empty_by_model if frame in index_by_frame),
-            ended={index_by_frame[frame]: labels for frame, labels in self.ended.items() if frame in index_by_frame},
+            ended_track_labels={
+                index_by_frame[frame]: labels
+                for frame, labels in self.ended_track_labels.items()
+                if frame in index_by_frame
+            },
         )
 
     @property
@@ -173,10 +180,10 @@ class Drawing:
             classes: their names, beginning with the background.
         """
         class_mask = np.zeros(size, np.uint8)
-        values = {BACKGROUND: 0, IGNORE: UNLABELLED, **{name: value for value, name in enumerate(classes)}}
+        index_by_label = {BACKGROUND: 0, IGNORE: UNLABELLED, **{name: value for value, name in enumerate(classes)}}
         for shape in self.frames.get(frame, ()):
-            if shape.is_outline and shape.label in values:
-                class_mask[shape.geometry.pixels(size)] = values[shape.label]
+            if shape.is_outline and shape.label in index_by_label:
+                class_mask[shape.geometry.pixels(size)] = index_by_label[shape.label]
         return class_mask
 
 

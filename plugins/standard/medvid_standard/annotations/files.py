@@ -61,7 +61,7 @@ class AnnotationFile:
         with zipfile.ZipFile(self.path) if self.member else nullcontext() as archive:
             size = archive.getinfo(self.member).file_size if archive else self.path.stat().st_size
             limits.check_bytes(str(self), size, limits.ANNOTATION_BYTES, "Export fewer videos into each file.")
-            if archive and (excess := _describe_excess(archive)):
+            if archive and (excess := _explain_archive_refusal(archive)):
                 raise DataError(f"{self.path} {excess}. Unpack it.")
             with archive.open(self.member) if archive else self.path.open("rb") as stream:
                 yield stream
@@ -110,20 +110,20 @@ RecognisedFile = tuple[AnnotationFile, str]
 """A file and the name of its format."""
 
 
-def iter_candidate_files(folder: Path, *, deep: bool = True, results: bool = False) -> Iterator[Path]:
+def iter_candidate_files(folder: Path, *, recursive: bool = True, include_outputs: bool = False) -> Iterator[Path]:
     """Yield the files that may hold annotations, judging by their names, breadth first.
 
     Args:
-        folder: where to look; hidden files and folders are left out, and circular links are not followed.
-        deep: whether to search subfolders.
-        results: whether to search the folders of runs and predictions.
+        folder: where to look; hidden files and folders are skipped, and circular links are not followed.
+        recursive: whether to search subfolders.
+        include_outputs: whether to search the folders of runs and predictions.
     """
     pending_folders = deque([folder])
     visited = {folder.resolve()}
     while pending_folders:
         current = pending_folders.popleft()
         try:
-            if not results and is_output_folder(current):
+            if not include_outputs and is_output_folder(current):
                 continue
             with os.scandir(current) as listing:
                 entries = [entry for entry in listing if not entry.name.startswith(".")]
@@ -133,7 +133,7 @@ def iter_candidate_files(folder: Path, *, deep: bool = True, results: bool = Fal
             if not entry.is_dir():
                 if entry.name.lower().endswith(".zip") or _list_possible_formats(entry.name):
                     yield Path(entry.path)
-            elif deep and (real_path := Path(entry.path).resolve()) not in visited:
+            elif recursive and (real_path := Path(entry.path).resolve()) not in visited:
                 visited.add(real_path)
                 pending_folders.append(Path(entry.path))
 
@@ -160,7 +160,7 @@ def iter_annotation_files(path: Path) -> Iterator[RecognisedFile]:
                 yield from _detect_format(AnnotationFile(path), stream)
             return
         with zipfile.ZipFile(path) as archive:
-            refusal = _describe_excess(archive)
+            refusal = _explain_archive_refusal(archive)
             for member in sorted(archive.namelist()):
                 file = AnnotationFile(path, member)
                 is_folder_or_hidden = member.endswith("/") or file.name.startswith(".")
@@ -176,13 +176,13 @@ def iter_annotation_files(path: Path) -> Iterator[RecognisedFile]:
         raise DataError(f"{path} cannot be read ({error}). Export or copy it again.") from error
 
 
-def _describe_excess(archive: zipfile.ZipFile) -> str:
+def _explain_archive_refusal(archive: zipfile.ZipFile) -> str:
     """Return why the annotation files of an archive are not unpacked; empty if they are."""
-    texts = [member for member in archive.infolist() if member.filename.lower().endswith(_TEXT_SUFFIXES)]
-    if sum(member.file_size for member in texts) > limits.UNPACKED_BYTES:
+    text_members = [member for member in archive.infolist() if member.filename.lower().endswith(_TEXT_SUFFIXES)]
+    if sum(member.file_size for member in text_members) > limits.UNPACKED_BYTES:
         return f"unpacks to more than the limit of {limits.UNPACKED_BYTES:,} bytes"
     if any(member.compress_type in (zipfile.ZIP_BZIP2, zipfile.ZIP_LZMA) for member in archive.infolist()):
-        return "is compressed with bzip2 or LZMA, which cannot be held to a limit"
+        return "is compressed with bzip2 or LZMA, whose unpacked size cannot be limited"
     return ""
 
 

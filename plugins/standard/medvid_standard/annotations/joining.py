@@ -18,9 +18,9 @@ import numpy as np
 
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, join_truncated
-from medvid_standard.annotations.drawings import IGNORE, NO_CLASSES, Drawing, normalise_label
+from medvid_standard.annotations.drawings import IGNORE, NON_OBJECT_LABELS, Drawing, normalise_label
 from medvid_standard.annotations.names import DrawingMatch
-from medvid_standard.annotations.shapes import Box, Pixels, Polygon, Shape, Size
+from medvid_standard.annotations.shapes import BinaryMask, Box, Polygon, Shape, Size
 
 _SAME_VIDEO_ADVICE = "Give the very video that was annotated, neither cut nor resized."
 _DEFAULT_SEGMENT_NAME = re.compile(r"Segment_[0-9]+")
@@ -52,8 +52,8 @@ def merge_drawings(
     for frame, frame_drawings in drawings_by_frame.items():
         if not frames[frame] and all(frame in drawing.empty_by_model for drawing in frame_drawings):
             empty_by_model.append(frame)
-        if all(frame in drawing.ended for drawing in frame_drawings):
-            ended[frame] = frozenset(label for drawing in frame_drawings for label in drawing.ended[frame])
+        if all(frame in drawing.ended_track_labels for drawing in frame_drawings):
+            ended[frame] = frozenset(label for drawing in frame_drawings for label in drawing.ended_track_labels[frame])
 
     unseen = set[int]().union(*(drawing.unseen for drawing in drawings))
     saved_frames = {match.frame for match in matches if match.is_frame_from_name or match.is_frame_from_pixels}
@@ -71,7 +71,7 @@ def merge_drawings(
         frames=frames,
         tags=tuple(dict.fromkeys(tag for drawing in drawings for tag in drawing.tags)),
         empty_by_model=frozenset(empty_by_model),
-        ended=ended,
+        ended_track_labels=ended,
         notes=tuple(dict.fromkeys(notes)),
     )
 
@@ -97,7 +97,7 @@ def _warn_of_hidden_shapes(frames: Mapping[int, Sequence[Shape]], size: Size) ->
     """Return a note on the first manual outline that is completely covered by other classes."""
     for frame, shapes in frames.items():
         for index, shape in enumerate(shapes[:-1]):
-            if shape.origin != "drawn" or not shape.is_outline or shape.label in NO_CLASSES:
+            if shape.origin != "drawn" or not shape.is_outline or shape.label in NON_OBJECT_LABELS:
                 continue
             in_front = [other for other in shapes[index + 1 :] if other.is_outline and other.label != shape.label]
             if in_front and max(other.area for other in in_front) >= shape.area:
@@ -110,7 +110,7 @@ def _warn_of_hidden_shapes(frames: Mapping[int, Sequence[Shape]], size: Size) ->
     return []
 
 
-def _union_mask(shapes: Iterable[Shape], size: Size) -> Pixels:
+def _union_mask(shapes: Iterable[Shape], size: Size) -> BinaryMask:
     """Return the pixels inside any of the outlines."""
     covered = np.zeros(size, bool)
     for shape in shapes:
@@ -170,7 +170,7 @@ def _move_to_frame(drawing: Drawing, frame: int) -> Drawing:
 def _check_against_video(drawing: Drawing, case: Case, size: Size, is_of_image: bool) -> None:
     """Raise a `DataError` if a drawing was made on a video of another size or length."""
     video = f"the video {case.case_id}"
-    tagged_frames = [tag.frames.start for tag in drawing.tags if tag.frames and not tag.by_player]
+    tagged_frames = [tag.frames.start for tag in drawing.tags if tag.frames and not tag.counts_player_frames]
     annotated_frames = [*drawing.frames, *tagged_frames]
     if drawing.size and tuple(drawing.size) != size:
         location = drawing.image or f"frame {min(annotated_frames, default=0)}"
@@ -206,7 +206,7 @@ def _merge_frame(drawings: Sequence[Drawing], frame: int, case: Case, size: Size
     distinct_drawings = _drop_identical_drawings(drawings, frame)
     shape_lists = [list(drawing.frames[frame]) for drawing in distinct_drawings]
     outlined_labels = {shape.label for shapes in shape_lists for shape in shapes if shape.is_outline}
-    for label in sorted(outlined_labels - NO_CLASSES):
+    for label in sorted(outlined_labels - NON_OBJECT_LABELS):
         is_predicted_by_index = {}  # only the drawings that label this class
         for index, drawing in enumerate(distinct_drawings):
             if (is_predicted := _is_class_predicted(drawing, frame, label)) is not None:

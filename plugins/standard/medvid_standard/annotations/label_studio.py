@@ -49,7 +49,7 @@ from medvid_standard.annotations.json_files import (
     parse_number,
     read_size,
 )
-from medvid_standard.annotations.shapes import Box, Clicks, Ellipse, Geometry, Mask, Origin, Pixels, Shape, Size
+from medvid_standard.annotations.shapes import BinaryMask, Box, Clicks, Ellipse, Geometry, Mask, Origin, Shape, Size
 from medvid_standard.formats.detect import reader_by_name
 
 JsonObject = Mapping[str, Any]
@@ -58,7 +58,7 @@ _BOX_KEYS = ("x", "y", "width", "height")
 _SEVERAL_ANNOTATIONS_NOTE = (
     "a task of Label Studio has several annotations: the ground truth is used, or else the latest"
 )
-_VECTOR_REGIONS_NOTE = "vector regions of Label Studio are left out: draw polygons or use the brush"
+_VECTOR_REGIONS_NOTE = "vector regions of Label Studio are ignored: draw polygons or use the brush"
 _TEXT_REGIONS_NOTE = (
     "Label Studio's regions in texts and time series are not read: mark the timeline or the sound track"
 )
@@ -150,7 +150,19 @@ def _read_task(file: AnnotationFile, task: JsonObject, uploads: UploadNames) -> 
         return
     if not is_prediction:  # tags are taken from people only
         yield from _iter_tag_drawings(base, data, results, uploads)
+    yield from _iter_region_drawings(file, base, data, regions, uploads, is_prediction=is_prediction)
 
+
+def _iter_region_drawings(
+    file: AnnotationFile,
+    base: Drawing,
+    data: JsonObject,
+    regions: Sequence[_Region],
+    uploads: UploadNames,
+    *,
+    is_prediction: bool,
+) -> Iterator[Drawing]:
+    """Yield a drawing for each interval of a sound track, and then one with the shapes of each image or video."""
     shape_regions_by_name: dict[str, list[_Region]] = {}
     for region in regions:
         if region.is_interval and not region.is_in_sound_track:
@@ -217,7 +229,7 @@ def _read_regions(results: Sequence[JsonObject], is_prediction: bool) -> tuple[l
         names += [name for value in values for name in _list_names(value, "choices", "taxonomy")]
         label, *other_labels = dict.fromkeys(names or ["object"])
         if other_labels:
-            skipped = f"the choice or label {other_labels[0]!r} of {label!r} is left out"
+            skipped = f"the choice or label {other_labels[0]!r} of {label!r} is ignored"
             notes.append(Remark("note", f"a region has one class: {skipped}"))
         is_by_model = is_prediction or all(result.get("origin") == "prediction" for result in region_results)
         regions.append(_Region(region_results[0], merged_value, label, "model" if is_by_model else "drawn"))
@@ -259,7 +271,9 @@ def _iter_tag_drawings(
                 yield replace(base, image=name, tags=tuple(Tag(label, range(1)) for label in labels))
             elif spans:
                 rate = _find_player_rate(data, results)
-                tags = (Tag(label, span, by_player=True, player_fps=rate) for label in labels for span in spans)
+                tags = (
+                    Tag(label, span, counts_player_frames=True, player_fps=rate) for label in labels for span in spans
+                )
                 yield replace(base, video=name, tags=tuple(tags))
             else:
                 yield replace(base, video=name, tags=tuple(map(Tag, labels)))
@@ -306,7 +320,9 @@ def _path_from_url(url: str, uploads: UploadNames) -> str:
     """Return the path in a URL, without the signature of a cloud storage or the prefix of an upload."""
     parts = urlsplit(url.replace("\\", "/"))
     query = parse_qs(parts.query.replace("+", "%2B"))
-    path = (query.get("d") or query.get("filepath") or [unquote(parts.path)])[0].replace("\\", "/")
+    paths_in_query = query.get("d") or query.get("filepath")  # files that Label Studio serves are named there
+    path = paths_in_query[0] if paths_in_query else unquote(parts.path)
+    path = path.replace("\\", "/")
     return uploads.restore_label_studio_name(path) if "upload/" in path else path
 
 
@@ -333,31 +349,39 @@ def _read_image_regions(
 
 def _read_geometry(file: AnnotationFile, value: JsonObject, size: Size) -> Geometry:
     """Convert a region's value, whose coordinates are in per cent of the image, to a geometry in pixels."""
-    y_scale = size[0] / 100
-    x_scale = size[1] / 100
+    height, width = size
+    y_scale = height / 100
+    x_scale = width / 100
     if "rle" in value:  # painted with the brush
         return Mask.from_pixels(_decode_brush(value["rle"], size))
     if "imageDataURL" in value:  # a PNG image, which is opaque inside the mask
         image = decode_png(file, value["imageDataURL"].partition(",")[2])
-        if image.size != size[::-1]:
-            raise ValueError(f"a mask has {image.width} x {image.height} pixels, its image {size[1]} x {size[0]}")
-        return Mask.from_pixels(np.asarray(image.convert("RGBA").getchannel("A")) > 127)
+        if image.size != (width, height):
+            raise ValueError(f"a mask has {image.width} x {image.height} pixels, its image {width} x {height}")
+        alpha = np.asarray(image.convert("RGBA").getchannel("A"))
+        return Mask.from_pixels(alpha > 127)
     if "points" in value:
         return make_polygon([(parse_number(x) * x_scale, parse_number(y) * y_scale) for x, y in value["points"]])
     x = parse_number(value["x"]) * x_scale
     y = parse_number(value["y"]) * y_scale
     degrees = parse_number(value.get("rotation") or 0)
     if "radiusX" in value:  # x and y are the centre, contrary to the documentation
-        return Ellipse(
-            x, y, parse_number(value["radiusX"]) * x_scale, parse_number(value["radiusY"]) * y_scale, degrees
-        )
+        radius_x = parse_number(value["radiusX"]) * x_scale
+        radius_y = parse_number(value["radiusY"]) * y_scale
+        return Ellipse(x, y, radius_x, radius_y, degrees)
     if "height" not in value:  # a keypoint
-        return Clicks(((x, y),))
-    half_width = parse_number(value["width"]) * x_scale / 2
-    half_height = parse_number(value["height"]) * y_scale / 2
+        return Clicks(inside=((x, y),))
+    box_width = parse_number(value["width"]) * x_scale
+    box_height = parse_number(value["height"]) * y_scale
+    return _make_box(x, y, box_width, box_height, degrees)
+
+
+def _make_box(x: float, y: float, width: float, height: float, degrees: float) -> Box:
+    """Convert a box that is rotated about its first corner (x, y), as in Label Studio, to one about its centre."""
+    half_width = width / 2
+    half_height = height / 2
     cos = math.cos(math.radians(degrees))
     sin = math.sin(math.radians(degrees))
-    # Label Studio rotates a box about its first corner, and `Box` about its centre.
     centre_x = x + half_width * cos - half_height * sin
     centre_y = y + half_width * sin + half_height * cos
     half_width = abs(half_width)
@@ -365,28 +389,36 @@ def _read_geometry(file: AnnotationFile, value: JsonObject, size: Size) -> Geome
     return Box(centre_x - half_width, centre_y - half_height, centre_x + half_width, centre_y + half_height, degrees)
 
 
-def _decode_brush(rle: Sequence[int], size: Size) -> Pixels:
+class _BitReader:
+    """Reads unsigned integers from the bytes of a brush mask, most significant bit first."""
+
+    def __init__(self, data: bytes) -> None:
+        self._bits = f"{int.from_bytes(data):0{8 * len(data)}b}"
+        self._position = 0
+
+    def read(self, num_bits: int) -> int:
+        """Return the next ``num_bits`` bits as a number."""
+        start = self._position
+        self._position += num_bits
+        if self._position > len(self._bits):
+            raise ValueError("a brush mask ends too early")
+        return int(self._bits[start : self._position], 2)
+
+
+def _decode_brush(rle: Sequence[int], size: Size) -> BinaryMask:
     """Decode a brush mask: RGBA bytes, run-length encoded by ``@thi.ng/rle-pack``. Alpha is thresholded at half.
 
     The bit stream starts with the number of values (32 bits), the width of a value (5 bits) and four possible widths of
     a run length (4 bits each). Each run then has a flag for repetition (1 bit), the choice among those widths (2 bits),
     its length, and either one repeated value or all its values. Widths and lengths are stored minus one.
     """
-    bits = f"{int.from_bytes(bytes(list(rle))):0{8 * len(rle)}b}"
-    position = 0
-
-    def read_bits(count: int) -> int:
-        nonlocal position
-        position += count
-        if position > len(bits):
-            raise ValueError("a brush mask ends too early")
-        return int(bits[position - count : position], 2)
-
+    read_bits = _BitReader(bytes(list(rle))).read
     num_values = read_bits(32)
     value_bits = read_bits(5) + 1
     run_length_bits = [read_bits(4) + 1 for _ in range(4)]
-    if num_values != 4 * size[0] * size[1] or value_bits > 8:
-        raise ValueError(f"a brush mask has {num_values // 4} pixels, its image {size[1]} x {size[0]}")
+    height, width = size
+    if num_values != 4 * height * width or value_bits > 8:
+        raise ValueError(f"a brush mask has {num_values // 4} pixels, its image {width} x {height}")
     values = np.zeros(num_values, np.uint8)
     start = 0
     while start < num_values:
@@ -398,7 +430,7 @@ def _decode_brush(rle: Sequence[int], size: Size) -> Pixels:
             values[start : start + count] = [read_bits(value_bits) for _ in range(count)]
         start += count
     alpha = values[3::4].reshape(size)
-    inside: Pixels = alpha > alpha.max() / 2
+    inside: BinaryMask = alpha > alpha.max() / 2
     return inside
 
 
@@ -471,7 +503,7 @@ def _find_mismatched_rate(file: AnnotationFile, value: JsonObject, case: Case) -
     )
     if duration_s and abs(duration_s - video_duration_s) > tolerance_s:
         raise DataError(
-            f"{file} was drawn on a video of {duration_s:.1f} s, and {case.case_id} lasts {video_duration_s:.1f} "
+            f"{file} annotates a video of {duration_s:.1f} s, but {case.case_id} lasts {video_duration_s:.1f} "
             "s. Use the video that was uploaded."
         )
     keyframe_rates = [
@@ -485,7 +517,8 @@ def _find_mismatched_rate(file: AnnotationFile, value: JsonObject, case: Case) -
         return None
     rate = keyframe_rates[-1] if keyframe_rates else player_frame_count * case.fps / case.frames
     drift_frames = abs(rate / case.fps - 1) * case.frames  # by the end of the video
-    return rate if rate > 0 and (has_variable_rate or drift_frames >= 0.5) else None
+    needs_conversion = has_variable_rate or drift_frames >= 0.5
+    return rate if rate > 0 and needs_conversion else None
 
 
 def _to_video_frame(file: AnnotationFile, frame_number: int, rate: float | None, case: Case) -> int:

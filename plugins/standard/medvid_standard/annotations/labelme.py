@@ -60,7 +60,7 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
                 continue
             shapes.append(Shape(label, _read_geometry(file, entry), track="" if group is None else str(group)))
     frames = {0: tuple(shapes)} if shapes or is_empty else {}
-    drawing = Drawing(file=str(file), image=image_name, holds_image=bool(data.get("imageData")), size=size)
+    drawing = Drawing(file=str(file), image=image_name, embeds_image=bool(data.get("imageData")), size=size)
     yield replace(drawing, frames=frames, tags=tags, notes=tuple(dict.fromkeys(notes)))
 
 

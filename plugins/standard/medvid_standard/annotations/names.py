@@ -1,7 +1,8 @@
 """Match the video and image names in annotation files to the videos and frames on disk.
 
-Tools record the paths of another computer, so paths are compared from their end, ignoring suffix and case. With
-``p1/scan.mp4``, ``p2/scan.mp4`` and the folder of frames ``p3/`` on disk:
+A `Drawing` holds the annotations that one file has for one video or image, with the name that the annotation tool gave
+that video or image. Tools record the paths of another computer, so paths are compared from their end, ignoring suffix
+and case. With ``p1/scan.mp4``, ``p2/scan.mp4`` and the folder of frames ``p3/`` on disk:
 
 - the video ``C:/export/P2/Scan.avi`` is ``p2/scan.mp4``;
 - the image ``p3/0005.png`` is that file in the folder of frames;
@@ -49,10 +50,12 @@ _EXPORT_FOLDERS = frozenset(("annotations", "labels", *CONTAINERS))
 _ANNOTATION_SUFFIX = re.compile(
     r"[-_. ](xml|json|zip|nrrd|seg|segmentation|annotations?|label(map)?s?|masks?|gt|cvat|coco)$"
 )
-_MATCHED_BY_FILE = "the annotation file does not name this video: it was matched by its own name or place"
+_MATCHED_BY_FILE = "the annotation file does not name this video: it was matched by its own name or location"
 _OTHER_FOLDER = Remark(
     "note", "the annotation file names another folder for this video: it was matched by the file's name"
 )
+_EXPORTED_FRAMES_FOLDER = "images"
+"""The folder into which annotation tools export the frames of a video."""
 
 
 @dataclass(frozen=True)
@@ -90,6 +93,20 @@ class _FrameFile(NamedTuple):
     path: PathParts
 
 
+class _ImageCandidates(NamedTuple):
+    """The videos to which an annotated image may belong.
+
+    Attributes:
+        frame_matches: the files of that name in folders of frames.
+        video_files: the video files from which the image may have been saved.
+        notes: what was assumed to find ``video_files``.
+    """
+
+    frame_matches: list[DrawingMatch]
+    video_files: list[int]
+    notes: tuple[Note, ...] = ()
+
+
 class _MatchRank(NamedTuple):
     """How well a name matches the path of a video or frame. Fields are compared in order, and larger is better.
 
@@ -119,15 +136,15 @@ class VideoMatcher:
 
     def __init__(self, cases: Sequence[Case], first_frame: int, *, has_all_videos: bool) -> None:
         self.cases = cases
-        self.first_frame = first_frame
+        self.first_frame_number = first_frame
         self.has_all_videos = has_all_videos
         self.paths = [_split_path(_get_video_path(case)) for case in cases]
-        self.ids = [_split_path(case.case_id) for case in cases]
+        self.case_ids = [_split_path(case.case_id) for case in cases]
         self._archives: dict[Path, dict[str, list[str]]] = {}  # archive → image name → members; filled on demand
-        self.by_name: dict[str, set[int]] = {}  # the last component of a path or case id → videos
-        for video, names in enumerate(zip(self.paths, self.ids, strict=True)):
+        self.videos_by_name: dict[str, set[int]] = {}  # the last component of a path or case id → videos
+        for video, names in enumerate(zip(self.paths, self.case_ids, strict=True)):
             for name in filter(None, names):
-                self.by_name.setdefault(name[-1], set()).add(video)
+                self.videos_by_name.setdefault(name[-1], set()).add(video)
 
     @functools.cached_property
     def _frame_files_by_ending(self) -> dict[PathParts, list[_FrameFile]]:
@@ -164,9 +181,10 @@ class VideoMatcher:
         matches = []
         unmatched = []
         targets = {(drawing.video, drawing.task, drawing.image) for drawing in drawings if not drawing.is_blank}
+        is_only_target = len(targets) == 1  # the file annotates a single video or image
         for drawing in drawings:
             try:
-                drawing_matches = self._match_drawing(file, drawing, is_only_target=len(targets) == 1)
+                drawing_matches = self._match_drawing(file, drawing, is_only_target=is_only_target)
             except DataError:
                 if drawing.is_blank:
                     continue
@@ -192,7 +210,8 @@ class VideoMatcher:
         accepted = []
         rejected = []
         for match, (num_common, num_folders) in zip(matches, folder_counts, strict=True):
-            if num_common >= min(num_folders, max_common_by_video[match.video]):
+            num_required = min(num_folders, max_common_by_video[match.video])
+            if num_common >= num_required:
                 accepted.append(match)
             elif not match.drawing.is_blank:
                 rejected.append(match.drawing)
@@ -208,30 +227,45 @@ class VideoMatcher:
     def _match_drawing(self, file: AnnotationFile, drawing: Drawing, is_only_target: bool) -> list[DrawingMatch]:
         """Match one drawing by its DICOM UIDs, its image, or the name of its video or task.
 
-        If these names fail and its file annotates nothing else (``is_only_target``), the file's own name is tried, and
-        then the only video that there is.
+        If these names fail and its file annotates nothing else (``is_only_target``), its file is matched instead.
         """
         if drawing.uids:
-            videos = {video for uid in drawing.uids for video in self._videos_by_dicom_instance.get(uid, ())}
-            return [DrawingMatch(file, drawing, video) for video in sorted(videos)]
+            return self._match_by_dicom_uids(file, drawing)
         if drawing.image:
             return self._match_image(file, drawing)
+        if matches := self._match_by_video_name(file, drawing):
+            return matches
+        return self._match_by_annotation_file(file, drawing) if is_only_target else []
+
+    def _match_by_dicom_uids(self, file: AnnotationFile, drawing: Drawing) -> list[DrawingMatch]:
+        """Match a drawing to every video that contains one of the DICOM files to which it refers."""
+        videos = {video for uid in drawing.uids for video in self._videos_by_dicom_instance.get(uid, ())}
+        return [DrawingMatch(file, drawing, video) for video in sorted(videos)]
+
+    def _match_by_video_name(self, file: AnnotationFile, drawing: Drawing) -> list[DrawingMatch]:
+        """Match a drawing by the name of its video or, failing that, of its task."""
         for name in (_split_path(drawing.video), _split_path(drawing.task)):
-            if named_videos := self._find_by_name(name, file, drawing):
+            if videos := self._find_by_name(name, file, drawing):
                 return [
-                    DrawingMatch(file, drawing, video, notes=self._note_other_folder(name, video))
-                    for video in named_videos
+                    DrawingMatch(file, drawing, video, notes=self._note_other_folder(name, video)) for video in videos
                 ]
-        is_unnamed = not drawing.video
-        if is_only_target and (videos_like_file := self._find_by_file_name(file, drawing)):
-            return [
-                DrawingMatch(file, drawing, video, notes=() if is_unnamed else (_MATCHED_BY_FILE,))
-                for video in videos_like_file
-            ]
-        only_video = self._find_only_video(file) if is_only_target else []
-        if only_video and (is_unnamed or self.paths[only_video[0]][-1] == "images"):  # as tools export frames
-            return [DrawingMatch(file, drawing, only_video[0], notes=(Remark("note", _MATCHED_BY_FILE),))]
         return []
+
+    def _match_by_annotation_file(self, file: AnnotationFile, drawing: Drawing) -> list[DrawingMatch]:
+        """Match a drawing to the video after which its file is named, or else to the only video that there is."""
+        names_its_video = bool(drawing.video)
+        if videos := self._find_by_file_name(file, drawing):
+            notes = (_MATCHED_BY_FILE,) if names_its_video else ()
+            return [DrawingMatch(file, drawing, video, notes=notes) for video in videos]
+
+        videos = self._find_only_video(file)
+        if not videos:
+            return []
+        only_video = videos[0]
+        # A drawing that names another video fits only a folder of exported frames, which has lost the video's name.
+        if names_its_video and self.paths[only_video][-1] != _EXPORTED_FRAMES_FOLDER:
+            return []
+        return [DrawingMatch(file, drawing, only_video, notes=(Remark("note", _MATCHED_BY_FILE),))]
 
     def _match_image(self, file: AnnotationFile, drawing: Drawing) -> list[DrawingMatch]:
         """Match the drawing of an image, which is a file in a folder of frames, or was saved from a video file.
@@ -239,84 +273,94 @@ class VideoMatcher:
         If both fit, the video file is returned, with the folder as its `DrawingMatch.image_clip_match`.
         """
         name = _split_path(drawing.image)
-        frame_matches = self._match_frame_files(name, file, drawing)
-
-        # Find the video file: "scan_000012" names it, whereas "frame_000012" leaves it to the task or the file's name.
         parsed_name = self._parse_image_name(name[-1]) if name else None
-        video_name, number = parsed_name or (None, None)
-        is_only_a_number = video_name == "" and _EXPORT_FOLDERS.issuperset(name[:-1])
-        videos = []
-        notes = tuple[Note, ...]()
-        if is_only_a_number:
-            videos = self._find_by_name(_split_path(drawing.task), file, drawing, files_only=True)
-            videos = videos or self._find_by_file_name(file, drawing, files_only=True)
-            if videos and file.member and len(name) == 1:
-                # Every export has a frame_000000.png, so only a folder that is named after the video can hold this one.
-                video_ending = self.paths[videos[0]][-1:]
-                frame_matches = [match for match in frame_matches if self.paths[match.video][-1:] == video_ending]
-            if not videos and not frame_matches:
-                videos = list(filter(self._is_video_file, self._find_only_video(file)))
-                notes = (Remark("note", _MATCHED_BY_FILE),)
-        elif video_name is not None:
-            videos = self._find_by_name((*name[:-1], *_split_path(video_name)), file, drawing, files_only=True)
+        video_name, frame_number = parsed_name or (None, None)
+        frame_matches, video_files, notes = self._find_image_candidates(name, video_name, file, drawing)
 
-        archived_image = self._find_in_archive(name, file) if videos else None
+        archived_image = self._find_in_archive(name, file) if video_files else None
         if len(frame_matches) > 1 and not archived_image:
-            raise self._make_ambiguity_error(
-                drawing, f"the image {drawing.image}", [match.video for match in frame_matches]
-            )
-        if not videos:
+            rival_videos = [match.video for match in frame_matches]
+            raise self._make_ambiguity_error(drawing, f"the image {drawing.image}", rival_videos)
+        if not video_files:
             return frame_matches
 
-        # Find the image's pixels, so that they can be compared with the video's.
+        video = video_files[0]
         image_clip_match = frame_matches[0] if len(frame_matches) == 1 else None
-        image_file: AnnotationFile | None
-        if archived_image:
-            image_file = archived_image
-        elif image_clip_match:
+        image_file = archived_image or self._find_image_file(file, drawing, video, image_clip_match)
+        video_match = DrawingMatch(
+            file,
+            drawing,
+            video,
+            frame=frame_number,
+            is_frame_from_name=True,
+            notes=notes,
+            image_file=image_file,
+            image_clip_match=image_clip_match,
+        )
+        return [video_match]
+
+    def _find_image_candidates(
+        self, name: PathParts, video_name: str | None, file: AnnotationFile, drawing: Drawing
+    ) -> _ImageCandidates:
+        """Find the folders of frames that hold an image, and the video files from which it may have been saved.
+
+        ``video_name`` is "scan" for the image "scan_000012", empty for "frame_000012", and None if the image's name has
+        no frame number.
+        """
+        frame_matches = self._match_frame_files(name, file, drawing)
+        if video_name is None:
+            return _ImageCandidates(frame_matches, video_files=[])
+        is_only_a_number = not video_name and _EXPORT_FOLDERS.issuperset(name[:-1])
+        if is_only_a_number:
+            return self._find_candidates_by_context(name, frame_matches, file, drawing)
+        video_path = (*name[:-1], *_split_path(video_name))
+        return _ImageCandidates(frame_matches, self._find_by_name(video_path, file, drawing, files_only=True))
+
+    def _find_candidates_by_context(
+        self, name: PathParts, frame_matches: list[DrawingMatch], file: AnnotationFile, drawing: Drawing
+    ) -> _ImageCandidates:
+        """Find the video file of an image such as "frame_000012" by the name of its task or its annotation file."""
+        video_files = self._find_by_name(_split_path(drawing.task), file, drawing, files_only=True)
+        if not video_files:
+            video_files = self._find_by_file_name(file, drawing, files_only=True)
+        if not video_files and not frame_matches:
+            video_files = list(filter(self._is_video_file, self._find_only_video(file)))
+            return _ImageCandidates(frame_matches, video_files, notes=(Remark("note", _MATCHED_BY_FILE),))
+
+        is_bare_name_in_archive = bool(file.member) and len(name) == 1
+        if video_files and is_bare_name_in_archive:
+            # Every export has a frame_000000.png, so only a folder that is named after the video can hold this one.
+            video_ending = self.paths[video_files[0]][-1:]
+            frame_matches = [match for match in frame_matches if self.paths[match.video][-1:] == video_ending]
+        return _ImageCandidates(frame_matches, video_files)
+
+    def _find_image_file(
+        self, file: AnnotationFile, drawing: Drawing, video: int, image_clip_match: DrawingMatch | None
+    ) -> AnnotationFile | None:
+        """Find the file on disk that has the pixels of an annotated image, for comparison with the video's frames."""
+        if image_clip_match:
             clip_paths = self.cases[image_clip_match.video].streams["video"].paths
-            image_file = AnnotationFile(Path(clip_paths[image_clip_match.frame or 0]))
-        elif drawing.holds_image:
-            image_file = file
-        else:
-            image_file = self._find_image_beside(file, drawing, videos[0])
-        return [
-            DrawingMatch(
-                file,
-                drawing,
-                videos[0],
-                number,
-                is_frame_from_name=True,
-                notes=notes,
-                image_file=image_file,
-                image_clip_match=image_clip_match,
-            )
-        ]
+            return AnnotationFile(Path(clip_paths[image_clip_match.frame or 0]))
+        if drawing.embeds_image:
+            return file
+        return self._find_image_beside(file, drawing, video)
 
     def _parse_image_name(self, name: str) -> tuple[str, int] | None:
         """Return the video and frame number in an image's name. An apparent upload prefix may belong to the name."""
         parsed = parse_image_name(name)
-        is_known = parsed and not self.by_name.keys().isdisjoint(_split_path(parsed[0]))
+        is_known = parsed and not self.videos_by_name.keys().isdisjoint(_split_path(parsed[0]))
         return parsed if is_known else parse_image_name(UPLOAD_PREFIX.sub("", name))
 
     def _find_image_beside(self, file: AnnotationFile, drawing: Drawing, video: int) -> AnnotationFile | None:
         """Find an image beside the annotation file or the video. Such an image belongs to no clip."""
         folders = file.path.parent, Path(_get_video_path(self.cases[video])).parent
-        paths = (folder / drawing.image.replace("\\", "/").rpartition("/")[2] for folder in folders)
+        image_name = drawing.image.replace("\\", "/").rpartition("/")[2]
+        paths = (folder / image_name for folder in folders)
         return next((AnnotationFile(path) for path in paths if os.path.isfile(path)), None)
 
     def _match_frame_files(self, name: PathParts, file: AnnotationFile, drawing: Drawing) -> list[DrawingMatch]:
         """Return the frames, in folders of frames, whose files best match the name of an image."""
-        if len(name) > 1:
-            likely_endings = [name[-2:]]
-        else:
-            nearby_paths = (_split_path(drawing.task), _list_folders(file), _split_path(str(file.path))[:-1])
-            likely_endings = [(*path[-1:], *name) for path in nearby_paths]
-        # Every folder may have a 0001.png, so all are compared only if the likely ones have none.
-        endings = [*(ending for ending in likely_endings if len(ending) > 1), name[-1:]]
-        frame_files = next(
-            (self._frame_files_by_ending[ending] for ending in endings if ending in self._frame_files_by_ending), []
-        )
+        frame_files = self._list_frame_files_named(name, file, drawing)
         ranks = [self._rank(name, path, video, file, drawing) for video, _, path in frame_files]
         matches = []
         for index in _indices_of_best(ranks):
@@ -325,14 +369,26 @@ class VideoMatcher:
             matches.append(DrawingMatch(file, drawing, video, frame, notes=(_OTHER_FOLDER,) if is_other_folder else ()))
         return matches
 
+    def _list_frame_files_named(self, name: PathParts, file: AnnotationFile, drawing: Drawing) -> list[_FrameFile]:
+        """Return the frame files that have the file name of an image.
+
+        Every folder may have a 0001.png, so all folders are searched only if the likely ones have none.
+        """
+        if len(name) > 1:
+            likely_endings = [name[-2:]]
+        else:
+            nearby_paths = (_split_path(drawing.task), _list_folders(file), _split_path(str(file.path))[:-1])
+            likely_endings = [(*path[-1:], *name) for path in nearby_paths]
+        for ending in likely_endings:
+            has_folder = len(ending) > 1
+            if has_folder and ending in self._frame_files_by_ending:
+                return self._frame_files_by_ending[ending]
+        return self._frame_files_by_ending.get(name[-1:], [])
+
     def _find_in_archive(self, name: PathParts, file: AnnotationFile) -> AnnotationFile | None:
         """Return the one image of this name that was exported into the same archive as the annotations."""
         if file.member and file.path not in self._archives:
-            members_by_name = self._archives[file.path] = {}
-            with zipfile.ZipFile(file.path) as archive:
-                for member in archive.namelist():
-                    if member.lower().endswith(SUFFIXES):
-                        members_by_name.setdefault(_split_path(member)[-1], []).append(member)
+            self._archives[file.path] = _index_archived_images(file.path)
         members = self._archives.get(file.path, {}).get(name[-1], [])
         folder = _split_path(file.member)[:-1]
         ranks = [
@@ -353,11 +409,11 @@ class VideoMatcher:
 
         With ``files_only``, folders of frames are excluded.
         """
-        videos = sorted(self.by_name.get(name[-1], ())) if name else []
+        videos = sorted(self.videos_by_name.get(name[-1], ())) if name else []
         if files_only:
             videos = list(filter(self._is_video_file, videos))
         ranks = [
-            max(self._rank(name, path, video, file, drawing) for path in (self.paths[video], self.ids[video]))
+            max(self._rank(name, path, video, file, drawing) for path in (self.paths[video], self.case_ids[video]))
             for video in videos
         ]
         best = [videos[index] for index in _indices_of_best(ranks)]
@@ -373,15 +429,22 @@ class VideoMatcher:
         )
         archive_folders = reversed(_split_path(file.member)[:-1])
         for candidate in (file.name, *archive_folders, file.path.name, file.path.parent.name, export_name):
-            # Strip what tools add: "task_scan_annotations_DATE_cvat" and "scan_masks.json" both become "scan".
-            name = "".join(_split_path(candidate))
-            if name not in self.by_name and (exported := _CVAT_ARCHIVE.fullmatch(name)):
-                name = "".join(_split_path(exported[1]))
-            while name not in self.by_name and (suffix := _ANNOTATION_SUFFIX.search(name)):
-                name = "".join(_split_path(name[: suffix.start()]))
+            name = self._strip_export_affixes(candidate)
             if videos := self._find_by_name((name,), file, drawing, files_only):
                 return videos
         return []
+
+    def _strip_export_affixes(self, file_name: str) -> str:
+        """Strip what tools add to the name of a video, until the name is that of a known video.
+
+        "task_scan_annotations_DATE_cvat.zip" and "scan_masks.json" both become "scan".
+        """
+        name = "".join(_split_path(file_name))
+        if name not in self.videos_by_name and (cvat_archive := _CVAT_ARCHIVE.fullmatch(name)):
+            name = "".join(_split_path(cvat_archive[1]))
+        while name not in self.videos_by_name and (suffix := _ANNOTATION_SUFFIX.search(name)):
+            name = "".join(_split_path(name[: suffix.start()]))
+        return name
 
     def _find_only_video(self, file: AnnotationFile) -> list[int]:
         """Return the only video in the folder of an annotation file or, if none is there, the only one of all."""
@@ -395,7 +458,7 @@ class VideoMatcher:
         folder = _list_folders(file)
         task = _split_path(drawing.task)
         file_name = _split_path(file.path.stem)
-        video_paths = (self.ids[video], self.paths[video], self.paths[video][:-1])
+        video_paths = (self.case_ids[video], self.paths[video], self.paths[video][:-1])
         return _MatchRank(
             name_overlap=_common_suffix_length(name, path),
             task_overlap=max(_common_suffix_length(task, video_path) for video_path in video_paths),
@@ -406,7 +469,9 @@ class VideoMatcher:
 
     def _note_other_folder(self, name: PathParts, video: int) -> tuple[Note, ...]:
         """Return a note if a name has folders, and only its last component matches the video."""
-        num_common = max(_common_suffix_length(name, self.paths[video]), _common_suffix_length(name, self.ids[video]))
+        num_common = max(
+            _common_suffix_length(name, self.paths[video]), _common_suffix_length(name, self.case_ids[video])
+        )
         is_other_folder = num_common == 1 and len(name) > 1
         return (_OTHER_FOLDER,) if is_other_folder else ()
 
@@ -432,8 +497,8 @@ class VideoMatcher:
             DataError: if the images may be every Nth frame, renumbered.
         """
         annotated_matches = [match for match in matches if match.is_frame_from_name and not match.drawing.is_blank]
-        is_configured = self.first_frame >= 0
-        first_number = self.first_frame if is_configured else self.detect_first_number(matches)
+        is_configured = self.first_frame_number >= 0
+        first_number = self.first_frame_number if is_configured else self.detect_first_number(matches)
         if first_number is None:
             first_number = default_first
         if annotated_matches and first_number is None and (new_data := NewData.get_current()):
@@ -462,9 +527,19 @@ class VideoMatcher:
             raise DataError(
                 f"{matches[0].file}: {matches[0].drawing.image} and the other images are numbered without a "
                 f"gap, and are too few to be the frames of {case.case_id}. If only every Nth frame was saved, put "
-                "the pictures beside the video. If they are its first frames, set "
+                "the images beside the video. If they are its first frames, set "
                 f"dataset.mask_first_frame={min(numbers)}."
             )
+
+
+def _index_archived_images(archive_path: Path) -> dict[str, list[str]]:
+    """Return the image files in a zip archive, by their normalised name without folders and suffix."""
+    members_by_name: dict[str, list[str]] = {}
+    with zipfile.ZipFile(archive_path) as archive:
+        for member in archive.namelist():
+            if member.lower().endswith(SUFFIXES):
+                members_by_name.setdefault(_split_path(member)[-1], []).append(member)
+    return members_by_name
 
 
 def _get_video_path(case: Case) -> str:

@@ -17,14 +17,18 @@ FILE = "masks.nii.gz"
 
 
 class NiftiWriter:
-    """A `medvid.prediction.results.Writer`. ConfigError: there are no masks, or a video is no NIfTI cine."""
+    """Writes NIfTI masks for ``predict``; implements `medvid.prediction.results.Writer`.
+
+    Raises:
+        ConfigError: if the model predicts no masks, or a video is not a NIfTI cine.
+    """
 
     def __init__(self, request: PredictRequest) -> None:
         self.request = request
         mask_classes(request, "nifti")
         if other_case_ids := [case.case_id for case, _ in request.cases if not _is_nifti(case)]:
             raise ConfigError(
-                "--format nifti takes its geometry from a NIfTI cine, and these videos are none: "
+                "--format nifti takes its geometry from a NIfTI cine, and these videos are not NIfTI cines: "
                 f"{join_truncated(other_case_ids)}. Use --format seg-nrrd, which also writes the frames as a volume."
             )
 
@@ -33,18 +37,22 @@ class NiftiWriter:
         source = predicted.case.streams["video"]
         cine: Any = nibabel.load(source.paths[0])
         shape = list(cine.shape)
-        to_slice = np.eye(4)
-        if source.reader == SLICE_READER:
+        slice_to_volume = np.eye(4)  # maps the voxel indices of the masks to those of the cine
+        if source.reader == SLICE_READER:  # the video is one slice of a volume [X,Y,Z,T]
+            slice_index = source.options[0]
             shape[2] = 1
-            to_slice[2, 3] = source.options[0]
-        masks = type(cine)(np.stack(list(map(read_mask, predicted.masks))).T.reshape(shape), None)
+            slice_to_volume[2, 3] = slice_index
+        class_indices = np.stack([read_mask(path) for path in predicted.masks])  # [T,H,W]
+        image_class = type(cine)  # NIfTI-1 or NIfTI-2
+        masks = image_class(class_indices.T.reshape(shape), affine=None)
         for name in ("pixdim", "xyzt_units", "toffset"):
             masks.header[name] = cine.header[name]
-        for read, write in ((cine.get_qform, masks.set_qform), (cine.get_sform, masks.set_sform)):
-            affine, code = read(coded=True)
-            if code:
-                write(affine @ to_slice, code)
+        for get_affine, set_affine in ((cine.get_qform, masks.set_qform), (cine.get_sform, masks.set_sform)):
+            affine, code = get_affine(coded=True)
+            if code:  # 0 means that the cine does not have this affine
+                set_affine(affine @ slice_to_volume, code)
         masks.header.set_intent("label")
+        # Mark the masks as predicted. The checksums later reveal which frames a person has corrected.
         masks.header["descrip"] = NIFTI_MARK
         checksums = checksum_frames(masks.dataobj, predicted.case.frames)
         masks.header.extensions.append(nibabel.nifti1.Nifti1Extension("comment", b" ".join([NIFTI_MARK, *checksums])))

@@ -21,7 +21,7 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated, shell_quote
 from medvid_standard.annotations.config import AnnotationsConfig
-from medvid_standard.annotations.drawings import BACKGROUND, IGNORE, NO_CLASSES, Drawing
+from medvid_standard.annotations.drawings import BACKGROUND, IGNORE, NON_OBJECT_LABELS, Drawing
 from medvid_standard.annotations.landmarks import WHAT_LANDMARKS_ARE
 from medvid_standard.annotations.shapes import Shape
 from medvid_standard.annotations.videos import AnnotatedVideo
@@ -128,7 +128,9 @@ def select_shapes(drawing: Drawing, class_by_label: Mapping[str, str], config: A
     names = {**class_by_label, IGNORE: IGNORE}
     frames = {}
     for frame, shapes in drawing.frames.items():
-        do_only_other_tracks_end = frame in drawing.ended and drawing.ended[frame].isdisjoint(class_by_label)
+        do_only_other_tracks_end = frame in drawing.ended_track_labels and drawing.ended_track_labels[frame].isdisjoint(
+            class_by_label
+        )
         if do_only_other_tracks_end and config.mask_empty != "absent":
             continue
         # The outline of a label that is not used still hides what lies behind it.
@@ -153,7 +155,7 @@ def _is_labelled(shapes: Sequence[Shape], was_marked_empty: bool, config: Annota
     """Whether the selected shapes of a frame make it a labelled frame."""
     if shapes and all(shape.label == IGNORE for shape in shapes):  # the other pixels are unknown too
         return False
-    objects = [shape for shape in shapes if shape.label not in NO_CLASSES]
+    objects = [shape for shape in shapes if shape.label not in NON_OBJECT_LABELS]
     if not config.interpolated and any(shape.origin == "interpolated" for shape in objects or shapes):
         return False
     if objects:
@@ -164,7 +166,7 @@ def _is_labelled(shapes: Sequence[Shape], was_marked_empty: bool, config: Annota
 def list_untracked_classes(drawing: Drawing) -> list[str]:
     """Return the classes that are outlined without a track, and not on every frame with an interpolated outline."""
     objects_by_frame = [
-        [shape for shape in drawing.frames[frame] if shape.label not in NO_CLASSES] for frame in drawing.outlined
+        [shape for shape in drawing.frames[frame] if shape.label not in NON_OBJECT_LABELS] for frame in drawing.outlined
     ]
     interpolated_label_sets = [
         {shape.label for shape in shapes}

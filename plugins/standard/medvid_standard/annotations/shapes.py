@@ -18,7 +18,7 @@ Point = tuple[float, float]
 """x and y."""
 Size = tuple[int, int]
 """Height and width."""
-Pixels = NDArray[np.bool_]
+BinaryMask = NDArray[np.bool_]
 Origin = Literal["drawn", "interpolated", "model"]
 """Who made a shape: a person, the tool between two keyframes of a person, or a model."""
 
@@ -41,23 +41,33 @@ class Polygon:
         """Its corners."""
         return tuple(map(tuple, np.frombuffer(self.packed, "<f8").reshape(-1, 2).tolist()))
 
-    def pixels(self, size: Size) -> Pixels:
+    def pixels(self, size: Size) -> BinaryMask:
         """Rasterise it to [H,W] by scanlines: mark where each edge crosses each row, and fill between crossings."""
         height, width = size
-        start = np.frombuffer(self.packed, "<f8").reshape(-1, 2) - 0.5
-        end = np.roll(start, -1, axis=0)
-        downwards = start[:, 1:] <= end[:, 1:]
-        upper = np.where(downwards, start, end)
-        lower = np.where(downwards, end, start)
-        first, stop = (np.ceil(ends[:, 1]).clip(0, height).astype(np.intp) for ends in (upper, lower))
-        edges = np.repeat(np.arange(len(start)), stop - first)  # an entry for each row that an edge crosses
-        rows = np.arange(len(edges)) - np.repeat(np.cumsum(stop - first) - stop, stop - first)
-        x, y = upper[edges].T
-        dx, dy = (lower - upper)[edges].T
+        edge_starts = np.frombuffer(self.packed, "<f8").reshape(-1, 2) - 0.5  # pixel centres become whole numbers
+        edge_ends = np.roll(edge_starts, -1, axis=0)
+        runs_downwards = edge_starts[:, 1:] <= edge_ends[:, 1:]
+        upper_ends = np.where(runs_downwards, edge_starts, edge_ends)
+        lower_ends = np.where(runs_downwards, edge_ends, edge_starts)
+
+        # List the crossings, each an edge and a row. An edge crosses the rows from its first row to before its stop.
+        first_rows = np.ceil(upper_ends[:, 1]).clip(0, height).astype(np.intp)
+        stop_rows = np.ceil(lower_ends[:, 1]).clip(0, height).astype(np.intp)
+        rows_per_edge = stop_rows - first_rows
+        edge_indices = np.repeat(np.arange(len(edge_starts)), rows_per_edge)
+        first_crossing_of_edge = np.cumsum(rows_per_edge) - rows_per_edge
+        steps_along_edge = np.arange(len(edge_indices)) - first_crossing_of_edge[edge_indices]
+        rows = first_rows[edge_indices] + steps_along_edge
+
+        # Find the first pixel to the right of each crossing.
+        x, y = upper_ends[edge_indices].T
+        dx, dy = (lower_ends - upper_ends)[edge_indices].T
         columns = np.ceil(x + (rows - y) * dx / dy).clip(0, width).astype(np.intp)
-        crossed = np.zeros((height, width + 1), bool)
-        np.logical_xor.at(crossed, (rows, columns), True)
-        return np.logical_xor.accumulate(crossed, axis=1)[:, :width]
+
+        # Even-odd rule: along a row, each crossing switches between outside and inside.
+        switches = np.zeros((height, width + 1), bool)
+        np.logical_xor.at(switches, (rows, columns), True)
+        return np.logical_xor.accumulate(switches, axis=1)[:, :width]
 
 
 @dataclass(frozen=True)
@@ -92,7 +102,7 @@ class Box:
         xs, ys = zip(*self.corners, strict=True)
         return Box(min(xs), min(ys), max(xs), max(ys)) if self.degrees else self
 
-    def pixels(self, size: Size) -> Pixels:
+    def pixels(self, size: Size) -> BinaryMask:
         """Return the pixels [H,W] that it covers."""
         return Polygon(self.corners).pixels(size)
 
@@ -107,15 +117,17 @@ class Ellipse:
     radius_y: float
     degrees: float = 0.0
 
-    def pixels(self, size: Size) -> Pixels:
+    def pixels(self, size: Size) -> BinaryMask:
         """Return the pixels [H,W] that it covers."""
         cos = math.cos(math.radians(self.degrees))
         sin = math.sin(math.radians(self.degrees))
-        dy = np.arange(size[0])[:, None] + 0.5 - self.y
-        dx = np.arange(size[1]) + 0.5 - self.x
-        along = (dx * cos + dy * sin) * self.radius_y
-        across = (dy * cos - dx * sin) * self.radius_x
-        inside: Pixels = along**2 + across**2 < (self.radius_x * self.radius_y) ** 2
+        height, width = size
+        dy = np.arange(height)[:, None] + 0.5 - self.y
+        dx = np.arange(width) + 0.5 - self.x
+        # (u / radius_x)² + (v / radius_y)² < 1 in the ellipse's own axes, multiplied out since a radius may be 0.
+        scaled_u = (dx * cos + dy * sin) * self.radius_y
+        scaled_v = (dy * cos - dx * sin) * self.radius_x
+        inside: BinaryMask = scaled_u**2 + scaled_v**2 < (self.radius_x * self.radius_y) ** 2
         return inside
 
 
@@ -138,26 +150,34 @@ class Mask:
     runs: bytes
 
     @classmethod
-    def from_pixels(cls, pixels: Pixels) -> Mask:
+    def from_pixels(cls, pixels: BinaryMask) -> Mask:
         """Encode a boolean array [H,W]."""
         rows = np.flatnonzero(pixels.any(1))
         columns = np.flatnonzero(pixels.any(0))
         if not len(rows):
-            return cls(0, 0, 0, 0, b"")
-        inside = pixels[rows[0] : rows[-1] + 1, columns[0] : columns[-1] + 1].astype(bool)
-        changes = np.flatnonzero(np.diff(inside.ravel(), prepend=False))
-        runs = np.diff(changes, prepend=0, append=inside.size).astype("<u4")
-        return cls(int(rows[0]), int(columns[0]), inside.shape[0], inside.shape[1], runs.tobytes())
+            return cls(top=0, left=0, height=0, width=0, runs=b"")
+        cropped = pixels[rows[0] : rows[-1] + 1, columns[0] : columns[-1] + 1].astype(bool)
+        run_boundaries = np.flatnonzero(np.diff(cropped.ravel(), prepend=False))
+        runs = np.diff(run_boundaries, prepend=0, append=cropped.size).astype("<u4")
+        height, width = cropped.shape
+        return cls(top=int(rows[0]), left=int(columns[0]), height=height, width=width, runs=runs.tobytes())
 
-    def pixels(self, size: Size) -> Pixels:
+    def pixels(self, size: Size) -> BinaryMask:
         """Return the pixels [H,W] that it covers; what lies outside the image is cut off."""
         runs = np.frombuffer(self.runs, "<u4")
-        inside = np.repeat(np.arange(len(runs)) % 2 == 1, runs).reshape(self.height, self.width)
+        is_foreground_run = np.arange(len(runs)) % 2 == 1
+        decoded = np.repeat(is_foreground_run, runs).reshape(self.height, self.width)
+
+        # Paste it into the image. Its rectangle may extend past any edge.
         top = max(self.top, 0)
         left = max(self.left, 0)
+        bottom = max(self.top + self.height, 0)
+        right = max(self.left + self.width, 0)
         canvas = np.zeros(size, bool)
-        window = canvas[top : max(self.top + self.height, 0), left : max(self.left + self.width, 0)]
-        window[:] = inside[top - self.top :, left - self.left :][: window.shape[0], : window.shape[1]]
+        window = canvas[top:bottom, left:right]
+        window_height, window_width = window.shape
+        visible = decoded[top - self.top :, left - self.left :]
+        window[:] = visible[:window_height, :window_width]
         return canvas
 
 
@@ -168,7 +188,7 @@ class Clicks:
     inside: tuple[Point, ...] = ()
     outside: tuple[Point, ...] = ()
 
-    def pixels(self, size: Size) -> Pixels:
+    def pixels(self, size: Size) -> BinaryMask:
         """Return the pixels [H,W] that it covers: none."""
         return np.zeros(size, bool)
 
@@ -182,7 +202,7 @@ class Shape:
 
     Attributes:
         label: the name of its class.
-        geometry: its position and form.
+        geometry: the region or points that it marks.
         track: the id of the object, the same on all frames; empty if the file has none.
         origin: who made it.
         order: its z-order in the file, such as CVAT's ``z_order``; higher is nearer to the front.
@@ -201,7 +221,7 @@ class Shape:
         match self.geometry:
             case Polygon(packed=packed):
                 x, y = np.frombuffer(packed, "<f8").reshape(-1, 2).T
-                return abs(float(x @ np.roll(y, 1) - y @ np.roll(x, 1))) / 2
+                return abs(float(x @ np.roll(y, 1) - y @ np.roll(x, 1))) / 2  # the shoelace formula
             case Ellipse(radius_x=radius_x, radius_y=radius_y):
                 return math.pi * abs(radius_x * radius_y)
             case Mask(runs=runs):
@@ -222,10 +242,12 @@ def interpolate_geometry(start: Geometry, end: Geometry, fraction: float) -> Geo
     if isinstance(start, Polygon) and isinstance(end, Polygon):
         return _interpolate_polygon(start, end, fraction)
     if isinstance(start, Box | Ellipse) and isinstance(end, type(start)):
-        coordinate_pairs = zip(astuple(start)[:4], astuple(end)[:4], strict=True)
+        *start_coordinates, start_degrees = astuple(start)
+        *end_coordinates, end_degrees = astuple(end)
+        coordinate_pairs = zip(start_coordinates, end_coordinates, strict=True)
         coordinates = [first + (last - first) * fraction for first, last in coordinate_pairs]
-        rotation = (end.degrees - start.degrees + 180) % 360 - 180
-        coordinates.append((start.degrees + rotation * fraction) % 360)
+        shortest_rotation = (end_degrees - start_degrees + 180) % 360 - 180
+        coordinates.append((start_degrees + shortest_rotation * fraction) % 360)
         return type(start)(*coordinates)
     if isinstance(start, Clicks) and isinstance(end, Clicks):
         if len(start.inside) != 1 or len(end.inside) != 1:
@@ -241,12 +263,17 @@ def _interpolate_polygon(start: Polygon, end: Polygon, fraction: float) -> Polyg
 
     CVAT then merges vertices that lie close together; they are kept here.
     """
-    start_points = np.array((*start.points, start.points[0]))
+    start_points = np.array((*start.points, start.points[0]))  # closed: the first vertex is also the last
     end_points = np.array((*end.points, end.points[0]))
     distances = np.abs(_arc_length_fractions(start_points)[:, None] - _arc_length_fractions(end_points))
-    partners = distances.argmin(1)
-    unpaired = np.setdiff1d(np.arange(len(end_points)), partners)
-    pairs = sorted([*enumerate(partners.tolist()), *zip(distances.argmin(0)[unpaired], unpaired, strict=True)])
+
+    # Pair each start vertex with its nearest end vertex, and each remaining end vertex with its nearest start vertex.
+    nearest_ends = distances.argmin(axis=1)
+    nearest_starts = distances.argmin(axis=0)
+    unpaired_ends = np.setdiff1d(np.arange(len(end_points)), nearest_ends)
+    extra_pairs = zip(nearest_starts[unpaired_ends], unpaired_ends, strict=True)
+    pairs = sorted([*enumerate(nearest_ends.tolist()), *extra_pairs])
+
     start_indices, end_indices = np.array(pairs[:-1]).T  # the last pair closes the outline
     points = start_points[start_indices] + (end_points[end_indices] - start_points[start_indices]) * fraction
     return Polygon(tuple(map(tuple, points.tolist())))

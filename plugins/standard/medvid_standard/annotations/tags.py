@@ -123,7 +123,9 @@ def _select_tags(
     videos: Sequence[AnnotatedVideo], names: Sequence[str], config: AnnotationsConfig, notes: list[Note]
 ) -> list[list[Tag]]:
     """Return the tags of each video that have one of these names, with their ranges in video frames."""
-    has_timeline_labels = any(tag.by_player and tag.label in names for video in videos for tag in video.drawing.tags)
+    has_timeline_labels = any(
+        tag.counts_player_frames and tag.label in names for video in videos for tag in video.drawing.tags
+    )
     is_rate_set = config.timeline_fps >= 0
     default_fps = 0.0
     if not has_timeline_labels:
@@ -159,7 +161,11 @@ def _detect_player_rate(videos: Sequence[AnnotatedVideo], notes: list[Note]) -> 
     """
     timelines = []
     for video in videos:
-        ends = [tag.frames.stop for tag in video.drawing.tags if tag.frames and tag.by_player and not tag.player_fps]
+        ends = [
+            tag.frames.stop
+            for tag in video.drawing.tags
+            if tag.frames and tag.counts_player_frames and not tag.player_fps
+        ]
         if ends and video.case.fps:
             timelines.append(_Timeline(max(ends), video.case.frames, video.case.fps))
     error_by_rate = {}
@@ -183,7 +189,7 @@ def _to_video_frames(tag: Tag, case: Case, config: AnnotationsConfig, default_fp
         track = Track([Span(*tag.seconds, tag.label, f"the label {tag.label!r} of the sound track")], "bout")
         (mark,) = convert_track_to_marks(track, CineInfo(case.frames, case.fps, times_s=case.times_s), case.case_id, [])
         return replace(tag, frames=range(mark.first, mark.last + 1))
-    if tag.frames is None or not tag.by_player:
+    if tag.frames is None or not tag.counts_player_frames:
         return tag
     rate = config.timeline_fps if config.timeline_fps >= 0 else tag.player_fps or default_fps
     ratio = case.fps / rate if case.fps and rate else 1.0  # video frames per player frame
@@ -202,7 +208,7 @@ def _are_video_labels(tags: Sequence[Tag], video: AnnotatedVideo) -> bool:
     """Whether all tags of a video are on the same single frame, or each is on nearly all frames that were shown."""
     frames_by_label: dict[str, set[int]] = {}
     for tag in tags:
-        if tag.by_player or tag.seconds:
+        if tag.counts_player_frames or tag.seconds:
             return False
         if tag.frames is not None:
             frames_by_label.setdefault(tag.label, set()).update(tag.frames)
@@ -275,7 +281,9 @@ def _mark_frames(case: Case, tags: Sequence[Tag], shown: Sequence[int], config: 
         for name in labels_by_frame.get(frame, untagged)
     )
     video = MarkedVideo(len(shown), marks, case.case_id, is_blank=not marks)
-    is_timeline = config.unmarked == "auto" and all(tag.by_player or tag.seconds for tag in tags if tag.frames)
+    is_timeline = config.unmarked == "auto" and all(
+        tag.counts_player_frames or tag.seconds for tag in tags if tag.frames
+    )
     allows_overlaps = not config.untagged and (is_timeline or config.unmarked == "background")
     overlaps = video.list_overlaps()
     if overlaps and not allows_overlaps:

@@ -24,7 +24,7 @@ from medvid_core.data.readers import image_size
 from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.remarks import Note
 from medvid_standard.annotations.config import AnnotationsConfig
-from medvid_standard.annotations.drawings import NO_CLASSES, Drawing, normalise_label
+from medvid_standard.annotations.drawings import NON_OBJECT_LABELS, Drawing, normalise_label
 from medvid_standard.annotations.evidence import match_by_pixels
 from medvid_standard.annotations.files import (
     FORMATS,
@@ -92,7 +92,7 @@ def read_annotated_videos(listing: Listing, config: AnnotationsConfig) -> list[A
         files = _list_given_files(_locate_annotations(config.annotations, root) if config.annotations else root)
     elif is_one_video:
         unreported_listing = Listing(root.parent, listing.layout)
-        files = _find_files(iter_candidate_files(root.parent, deep=False), unreported_listing)
+        files = _find_files(iter_candidate_files(root.parent, recursive=False), unreported_listing)
     else:
         files = _find_files(iter_candidate_files(root), listing)
 
@@ -136,7 +136,7 @@ def _merge_matches(
             sizes[video_index] = image_size(case.streams["video"])
 
     matched_by_name = _group_by_video(match for match in matches if match.video in sizes)
-    trusts_numbers = matcher.first_frame >= 0
+    trusts_numbers = matcher.first_frame_number >= 0
     matched_by_pixels = []
     for video_index, video_matches in matched_by_name.items():
         matched_by_pixels += match_by_pixels(video_matches, matcher.cases[video_index], trusts_numbers)
@@ -172,7 +172,7 @@ def _choose_spellings(drawings: Sequence[Drawing], requested: Sequence[str], not
     """
     canonical: dict[str, str] = {}
     shape_labels = [shape.label for drawing in drawings for shape in drawing.shapes]
-    shape_labels = [label for label in shape_labels if normalise_label(label) not in NO_CLASSES]
+    shape_labels = [label for label in shape_labels if normalise_label(label) not in NON_OBJECT_LABELS]
     class_labels = [*shape_labels, *_list_classes(drawings)]
     tag_labels = [tag.label for drawing in drawings for tag in drawing.tags]
     for labels in (class_labels, tag_labels):
@@ -291,7 +291,7 @@ def _locate_annotations(text: str, root: Path) -> Path:
 
 def _list_given_files(source: Path) -> list[RecognisedFile]:
     """Return the annotation files in a file, archive or folder that the user has named."""
-    paths = iter_candidate_files(source, results=True) if source.is_dir() else [source]
+    paths = iter_candidate_files(source, include_outputs=True) if source.is_dir() else [source]
     if files := [file for path in paths for file in iter_annotation_files(path)]:
         return files
     raise DataError(f"{source} holds no annotations in a known format ({', '.join(FORMATS)}).")
@@ -350,4 +350,6 @@ def _list_classes(drawings: Sequence[Drawing]) -> tuple[str, ...]:
     """Return the declared classes in the order of their files, then all others in alphabetical order."""
     declared = [name for classes in dict.fromkeys(drawing.classes for drawing in drawings) for name in classes]
     used = {shape.label for drawing in drawings for shape in drawing.shapes}
-    return tuple(name for name in dict.fromkeys((*declared, *sorted(used))) if normalise_label(name) not in NO_CLASSES)
+    return tuple(
+        name for name in dict.fromkeys((*declared, *sorted(used))) if normalise_label(name) not in NON_OBJECT_LABELS
+    )
