@@ -12,7 +12,7 @@ from medvid.measuring.vocabulary import find_term, fold_name
 
 
 @dataclass(frozen=True)
-class Quantity:
+class EchoQuantity:
     """An echocardiographic quantity, such as the ejection fraction.
 
     Attributes:
@@ -36,18 +36,18 @@ _TEICHHOLZ_CODES = {"teichholz": "77891-0", "teichholz_m_mode": "18049-7"}
 _EDV_CODES = {"": "18026-5", "a4c": "79999-9", "a2c": "79998-1", "biplane": "79996-5", "3d": "79995-7"}
 _ESV_CODES = {"": "18148-7", "a4c": "80004-5", "a2c": "80003-7", "biplane": "80001-1", "3d": "80000-3"}
 
-EF = Quantity("ejection_fraction", "%", "lv", _EF_CODES | _TEICHHOLZ_CODES, (10, 90))
-EDV = Quantity("edv", "mL", "lv", _EDV_CODES, (5, 500))
-ESV = Quantity("esv", "mL", "lv", _ESV_CODES, (2, 400))
+EF = EchoQuantity("ejection_fraction", "%", "lv", _EF_CODES | _TEICHHOLZ_CODES, (10, 90))
+EDV = EchoQuantity("edv", "mL", "lv", _EDV_CODES, (5, 500))
+ESV = EchoQuantity("esv", "mL", "lv", _ESV_CODES, (2, 400))
 QUANTITIES = (
     EF,
     EDV,
     ESV,
-    Quantity("lvidd", "cm", "lv", {"": "29436-3", "2d": "80007-8", "m_mode": "80008-6"}, (1, 9)),
-    Quantity("lvids", "cm", "lv", {"": "29438-9", "2d": "80011-0", "m_mode": "80012-8"}, (0.8, 7)),
-    Quantity("lvpwd", "cm", "lv", {"": "18152-9", "2d": "80032-6", "m_mode": "80031-8"}, (0.3, 2.5)),
-    Quantity("ivsd", "cm", "septum", {"": "18154-5", "2d": "79969-2", "m_mode": "79968-4"}, (0.3, 2.5)),
-    Quantity("la_volume", "mL", "la", {"a4c": "79986-6", "a2c": "79985-8", "biplane": "79983-3"}, (2, 300)),
+    EchoQuantity("lvidd", "cm", "lv", {"": "29436-3", "2d": "80007-8", "m_mode": "80008-6"}, (1, 9)),
+    EchoQuantity("lvids", "cm", "lv", {"": "29438-9", "2d": "80011-0", "m_mode": "80012-8"}, (0.8, 7)),
+    EchoQuantity("lvpwd", "cm", "lv", {"": "18152-9", "2d": "80032-6", "m_mode": "80031-8"}, (0.3, 2.5)),
+    EchoQuantity("ivsd", "cm", "septum", {"": "18154-5", "2d": "79969-2", "m_mode": "79968-4"}, (0.3, 2.5)),
+    EchoQuantity("la_volume", "mL", "la", {"a4c": "79986-6", "a2c": "79985-8", "biplane": "79983-3"}, (2, 300)),
 )
 
 QUANTITIES_BY_CODE = {code: (quantity, method) for quantity in QUANTITIES for method, code in quantity.codes.items()}
@@ -64,7 +64,7 @@ METHOD_CODES = {
 
 
 @functools.cache
-def find_quantity(name: str) -> Quantity | None:
+def find_quantity(name: str) -> EchoQuantity | None:
     """Return the quantity with this name or alias, or None. Its unit may follow the name, as in ``EDV (mL)``."""
     for quantity in QUANTITIES:
         name_without_unit = fold_name(re.sub(r"\W", "", name)).removesuffix(quantity.unit.lower())

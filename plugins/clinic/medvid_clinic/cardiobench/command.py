@@ -51,17 +51,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``cardiobench``."""
-    from medvid_clinic.cardiobench import predictions as answers
+    from medvid_clinic.cardiobench.predictions import (
+        get_binary_predictions,
+        get_numeric_predictions,
+        get_view_predictions,
+        read_results,
+    )
 
     dataset, task = _parse_task(arguments)
     table_format = TABLE_FORMATS[dataset][task]
-    results = answers.read_results(arguments.results, table_format.is_per_study)
+    results = read_results(arguments.results, table_format.is_per_study)
     if task == VIEW:
-        predictions = answers.get_view_predictions(results, arguments.column)
+        predictions = get_view_predictions(results, arguments.column)
     elif task in FINDINGS:
-        predictions = answers.get_binary_predictions(results, task, arguments.column, arguments.threshold)
+        predictions = get_binary_predictions(results, task, arguments.column, arguments.threshold)
     else:
-        predictions = answers.get_numeric_predictions(results, task, arguments.column)
+        predictions = get_numeric_predictions(results, task, arguments.column)
     rows = _build_rows(predictions, table_format, results)
     results.notes.extend(_describe_coverage(rows, table_format, arguments.truth))
     files: dict[Path, Rows] = {}
@@ -119,7 +124,7 @@ def _build_rows(predictions: Predictions, table_format: TableFormat, results: Re
                     else "Keep one of them"
                 )
                 raise DataError(
-                    f"{join_truncated(names)} have the same {table_format.key}, {key}, which takes one answer. "
+                    f"{join_truncated(names)} have the same {table_format.key}, {key}, which takes one prediction. "
                     f"{advice}."
                 )
             cells = {column: statistics.fmean(predictions[name][column] for name in names) for column in cells}
@@ -128,7 +133,7 @@ def _build_rows(predictions: Predictions, table_format: TableFormat, results: Re
             row[VIEW] = view
         rows.append(row)
     if len(rows) < len(predictions):
-        results.notes.append("the answer for a patient is the mean over the patient's videos")
+        results.notes.append("the prediction for a patient is the mean over the patient's videos")
     return rows
 
 
@@ -153,7 +158,7 @@ def _describe_coverage(rows: Rows, table_format: TableFormat, truth: Path | None
             f"({join_truncated(sorted(test_keys), 2)}). Score the test cases, with these names as case_id."
         )
     missing = f"; missing: {join_truncated(sorted(test_keys - keys))}" if test_keys - keys else ""
-    yield f"{len(keys & test_keys)} of the {len(test_keys)} test keys of {truth.name} have an answer{missing}"
+    yield f"{len(keys & test_keys)} of the {len(test_keys)} test keys of {truth.name} have a prediction{missing}"
 
 
 def _build_file_list(results: ResultTable, truth: Path | None, copy_path: Path) -> Mapping[Path, Rows]:

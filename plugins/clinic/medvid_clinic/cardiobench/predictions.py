@@ -50,14 +50,14 @@ class ResultTable:
         folder: the folder of results.
         record: the JSON record of the run or evaluation; empty for the output of ``predict``.
         rows: one for each video or study that has a prediction.
-        unpooled: whether the rows are the single videos from which per-study predictions were pooled.
+        is_unpooled: whether the rows are the single videos from which per-study predictions were pooled.
         notes: messages for the user, collected while predictions are extracted.
     """
 
     folder: Path
     record: Mapping[str, Any]
     rows: Sequence[Mapping[str, str]]
-    unpooled: bool
+    is_unpooled: bool
     notes: list[str] = field(default_factory=list)
 
     def list_columns(self, prefix: str) -> list[str]:
@@ -84,14 +84,18 @@ def read_results(folder: Path, is_per_study: bool) -> ResultTable:
     table = next((path for path in (run / run.CASES, folder / "predictions.csv") if path.is_file()), None)
     rows = [row for row in read_rows(table) if not row.get("problem")] if table else []
     if not rows:
-        raise DataError(f"{folder} holds no answers. Name the folder of a finished run, of evaluate or of predict.")
+        raise DataError(f"{folder} holds no predictions. Name the folder of a finished run, of evaluate or of predict.")
     if len({row.get("model") for row in rows}) > 1:
         raise DataError(f"{table} mixes the predictions of several models. Predict again with a new --out.")
-    clip_tables = dict.fromkeys(folder / row.get("folder", "") / "clips.csv" for row in rows)
-    clips = [row for path in clip_tables if not is_per_study and path.is_file() for row in read_rows(path)]
+    video_rows = []
+    if not is_per_study:  # the videos of a pooled study are listed in clips.csv
+        video_tables = dict.fromkeys(folder / row.get("folder", "") / "clips.csv" for row in rows)
+        video_rows = [row for path in video_tables if path.is_file() for row in read_rows(path)]
     record = run.evaluation_record or run.training_record
-    notes = ["each video has its own, uncalibrated answer, not that of its study"] if clips else []
-    return ResultTable(folder, record, clips or rows, bool(clips), notes)
+    if video_rows:
+        note = "each video has its own, uncalibrated prediction, not that of its study"
+        return ResultTable(folder, record, video_rows, is_unpooled=True, notes=[note])
+    return ResultTable(folder, record, rows, is_unpooled=False)
 
 
 def _find_task_column(results: ResultTable, task: str) -> str:
@@ -106,15 +110,16 @@ def _find_task_column(results: ResultTable, task: str) -> str:
             matches.append(column)
     if len(matches) != 1:
         raise ConfigError(
-            f"It is not clear which column of {results.folder} answers {task}. Name it with --column; several classes "
-            f"are added up. The model's answers: {join_truncated(candidates, 20) or 'none of this kind'}."
+            f"It is not clear which column of {results.folder} predicts {task}. Name it with --column; several classes "
+            f"are added up. The model's predictions: {join_truncated(candidates, 20) or 'none of this kind'}."
         )
     return matches[0]
 
 
 def get_numeric_predictions(results: ResultTable, task: str, columns: Sequence[str]) -> Predictions:
     """Return a predicted number or, from a model of points on EchoNet-LVH, the length of a line in cm."""
-    if not columns and f"{task}_start" in POINTS.classes and "mm/row" in results.rows[0]:
+    has_line_endpoints = f"{task}_start" in POINTS.classes and "mm/row" in results.rows[0]
+    if has_line_endpoints and not columns:
         values = _measure_lengths(results, task)
     else:
         values = _convert_units(results, task, results.sum_columns(columns or [_find_task_column(results, task)]))
@@ -124,7 +129,7 @@ def get_numeric_predictions(results: ResultTable, task: str, columns: Sequence[s
         num_implausible = sum(bool(gate.validate_value(known_quantity.name, value).reason) for value in values.values())
     if num_implausible:
         results.notes.append(
-            f"{num_implausible} of {len(values)} answers are implausible; they stay, so that they are scored"
+            f"{num_implausible} of {len(values)} predictions are implausible; they stay, so that they are scored"
         )
     return {name: {f"{task}_pred": value} for name, value in values.items()}
 
@@ -135,7 +140,7 @@ def _convert_units(results: ResultTable, task: str, values: Mapping[str, float])
     unit, factor = infer_unit_from_range(task, median)
     if factor != 1:
         results.notes.append(
-            f"judged by their median, {median:.3g}, the answers' unit is {unit}: multiplied by {factor:g}"
+            f"judged by their median, {median:.3g}, the predictions' unit is {unit}: multiplied by {factor:g}"
         )
     return {name: value * factor for name, value in values.items()}
 
@@ -170,25 +175,27 @@ def get_binary_predictions(
     origin = f"{YOUDEN} on validation cases" if threshold is None else "--threshold"
     cutoff = _find_calibrated_threshold(results, columns) if threshold is None else threshold
     results.notes.append(f"positive if {' + '.join(columns)} is at least {cutoff:.4g} ({origin})")
-    word = task.lower()
-    return {name: {f"{word}_pred": int(p >= cutoff), f"prob_{word}": min(p, 1.0)} for name, p in values.items()}
+    column_name = task.lower()
+    return {
+        name: {f"{column_name}_pred": int(p >= cutoff), f"prob_{column_name}": min(p, 1.0)}
+        for name, p in values.items()
+    }
 
 
 def _find_calibrated_threshold(results: ResultTable, columns: Sequence[str]) -> float:
     """Return the threshold that ``calibrate`` chose on validation cases for exactly these probabilities."""
     model = results.record.get("model", {})
-    calibrations = () if results.unpooled else model.get("calibration", ())
+    calibrations = () if results.is_unpooled else model.get("calibration", ())
     for fit in calibrations:
         for label, threshold in _get_thresholds(results.record, fit).items():
             # A threshold applies only to its own column, and only if the videos are pooled as they were for the fit.
-            if [f"p/{fit['output']}/{label}"] == list(columns) and fit["answers"] == describe_prediction_unit(
-                model["pooling"]
-            ):
+            is_for_column = [f"p/{fit['output']}/{label}"] == list(columns)
+            if is_for_column and fit["answers"] == describe_prediction_unit(model["pooling"]):
                 return threshold
     if model.get("calibration"):
         raise ConfigError(
             f"The model has no threshold from validation for {' + '.join(columns)}: merged classes and differently "
-            "pooled answers have none. Choose one on validation cases, and give it with --threshold."
+            "pooled predictions have none. Choose one on validation cases, and give it with --threshold."
         )
     raise ConfigError(
         "CardioBench scores only the decision, 0 or 1, and these results hold no threshold from validation. Give one "
@@ -225,9 +232,11 @@ def get_view_predictions(results: ResultTable, columns: Sequence[str]) -> Predic
         raise ConfigError(
             f"The task view needs one output with classes such as {', '.join(VIEWS)}, not {len(outputs)}."
         )
-    if other_columns := [
-        column for column, view in column_views.items() if not view and column.split("/")[1] in outputs
-    ]:
+    (view_output,) = outputs
+    other_columns = [
+        column for column, view in column_views.items() if not view and column.split("/")[1] == view_output
+    ]
+    if other_columns:
         results.notes.append(f"counted as Other: {', '.join(other_columns)}")
     sums = {
         view: results.sum_columns([column for column in column_views if column_views[column] == view]) for view in VIEWS

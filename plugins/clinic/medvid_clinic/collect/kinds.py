@@ -19,6 +19,7 @@ from medvid_standard.formats import M_MODE, RENDERING, SPECTRAL, mode, mode_bits
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
 
+_DICOMDIR_SOP_CLASS = "1.2.840.10008.1.3.10"
 _STORAGE_UID_PREFIX = "1.2.840.10008.5.1.4.1.1."
 _ULTRASOUND_UID_SUFFIXES = ("3.1", "6.1", "3", "6")  # the last two are retired
 _KINDS_BY_UID_SUFFIX = {
@@ -48,7 +49,7 @@ MAX_B_MODE_FLOW_FRACTION = 0.005
 def classify_dicom(dataset: Dataset, frames: int) -> tuple[str, str]:
     """Return the kind of a file by its header, and the reason to exclude it (empty for a B-mode cine)."""
     sop_class = str(dataset.get("SOPClassUID") or dataset.file_meta.get("MediaStorageSOPClassUID") or "")
-    if sop_class == "1.2.840.10008.1.3.10":
+    if sop_class == _DICOMDIR_SOP_CLASS:
         return "directory", "a DICOMDIR"
     suffix = sop_class.removeprefix(_STORAGE_UID_PREFIX)
     if kind_and_reason := _KINDS_BY_UID_SUFFIX.get(suffix) or _KINDS_BY_UID_SUFFIX.get(suffix.partition(".")[0]):
@@ -65,17 +66,20 @@ def _classify_ultrasound(dataset: Dataset, frames: int) -> tuple[str, str]:
         return _KINDS_BY_MODE[imaging_mode], imaging_mode
     regions = list(dataset.get("SequenceOfUltrasoundRegions") or ())
     image_type = dataset.get("ImageType") or ""
-    # The values of ImageType, padded so that the third one always exists.
-    values = [*([image_type] if isinstance(image_type, str) else image_type), "", "", ""]
+    image_type_values = [image_type] if isinstance(image_type, str) else list(image_type)
+    is_marked_invalid = image_type_values[2:3] == ["INVALID"]
     has_flow_region = any(region.get("RegionDataType") == _FLOW for region in regions)
-    # Each rule is (whether it applies, kind, reason). The first one that applies decides.
-    rules = (
-        (frames < 2, "still", "one frame"),
-        (values[2] == "INVALID", "invalid", "the machine marked it as invalid"),
-        (has_flow_region or mode_bits(dataset) & _COLOUR_BITS, "colour", "colour Doppler, by its header"),
-        (_has_side_by_side_regions(regions), "colour", "two sectors side by side"),
-    )
-    return next(((kind, reason) for applies, kind, reason in rules if applies), ("cine", ""))
+    is_colour_doppler = has_flow_region or mode_bits(dataset) & _COLOUR_BITS
+    is_split_screen = _has_side_by_side_regions(regions)
+    if frames < 2:
+        return "still", "one frame"
+    if is_marked_invalid:
+        return "invalid", "the machine marked it as invalid"
+    if is_colour_doppler:
+        return "colour", "colour Doppler, by its header"
+    if is_split_screen:
+        return "colour", "two sectors side by side"
+    return "cine", ""
 
 
 def _has_side_by_side_regions(regions: list[Dataset]) -> bool:
@@ -85,7 +89,8 @@ def _has_side_by_side_regions(regions: list[Dataset]) -> bool:
         for region in regions
         if (region.get("RegionSpatialFormat"), region.get("RegionDataType")) == (_REGION_2D, _TISSUE)
     ]
-    return any(a[0] < a[1] <= b[0] < b[1] for a, b in itertools.permutations(filter(None, spans), 2))
+    span_pairs = itertools.permutations(filter(None, spans), 2)
+    return any(left[0] < left[1] <= right[0] < right[1] for left, right in span_pairs)
 
 
 def measure_flow_fraction(images: Array) -> float:
@@ -106,13 +111,14 @@ def measure_flow_fraction(images: Array) -> float:
         sector = np.ones(grey.shape[1:], bool)
     chroma = rgb - grey
     # Machines may show B-mode in a tinted palette, such as sepia. Its tint is the median chroma per unit of brightness.
-    lit = sector & (brightness > _CHROMA_THRESHOLD)
-    tint = np.median(chroma[:, lit] / brightness[lit], axis=1) if lit.any() else np.zeros(3)
+    is_bright = sector & (brightness > _CHROMA_THRESHOLD)
+    tint = np.median(chroma[:, is_bright] / brightness[is_bright], axis=1) if is_bright.any() else np.zeros(3)
     # Project each pixel's chroma onto the tint. A palette keeps its hue, but its saturation varies with brightness, so
     # up to twice the usual amount is removed. What remains is real colour.
-    amount = np.clip(np.tensordot(tint, chroma, 1) / max(float(tint @ tint), 1e-9), 0, 2 * brightness)
-    coloured = np.ptp(chroma - np.multiply.outer(tint, amount), axis=0) > _CHROMA_THRESHOLD
-    coloured &= sector & (np.ptp(rgb, axis=1).max(0) > _MOTION_THRESHOLD)
+    tint_strength = np.clip(np.tensordot(tint, chroma, 1) / max(float(tint @ tint), 1e-9), 0, 2 * brightness)
+    is_coloured = np.ptp(chroma - np.multiply.outer(tint, tint_strength), axis=0) > _CHROMA_THRESHOLD
+    is_moving = np.ptp(rgb, axis=1).max(0) > _MOTION_THRESHOLD
+    is_coloured &= sector & is_moving
     kernel = np.ones((3, 3), np.uint8)
-    counts = [cv2.morphologyEx(frame, cv2.MORPH_OPEN, kernel).sum() for frame in coloured.view(np.uint8)]
-    return float(statistics.median_high(counts) / sector.sum())
+    flow_pixel_counts = [cv2.morphologyEx(frame, cv2.MORPH_OPEN, kernel).sum() for frame in is_coloured.view(np.uint8)]
+    return float(statistics.median_high(flow_pixel_counts) / sector.sum())

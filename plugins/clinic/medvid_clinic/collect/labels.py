@@ -24,6 +24,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from medvid.formatting import counted
 from medvid_clinic.collect.records import LOOSE_PREFIX, hash_join_key
@@ -70,11 +71,27 @@ _JOIN_COLUMN_NAMES = {
 _ID_KINDS = ("accession", "patient")
 _DEFAULT_LABEL_COLUMNS = ("label", "anomaly", "split", "view", "stratum")
 _RESERVED_COLUMNS = ("file", "cine", "case_id", "group_id", "study_id", "visit_time")
+_NUM_ROWS_PROBED_FOR_DATES = 20
 
-Key = tuple[str, ...]
+JoinKey = tuple[str, ...]
 """A join key: one value for each kind in `LabelTable.on`, in that order."""
 Cells = dict[str, str]
 """The cells of one row, by the name of their column in the manifest."""
+
+
+class _Row(NamedTuple):
+    """A row of the table, with its number for messages."""
+
+    number: int
+    cells: Cells
+
+
+class _FileKeys(NamedTuple):
+    """What identifies a file of the export: its exact join key, its loose key, and the pseudonym of its patient."""
+
+    exact: JoinKey
+    loose: JoinKey
+    patient: str
 
 
 @dataclass(frozen=True)
@@ -96,8 +113,8 @@ class LabelTable:
     on: dict[str, str]
     columns: dict[str, str]
     unused_columns: list[str]
-    rows: dict[Key, list[tuple[int, Cells]]]
-    loose_keys: dict[Key, Key] = field(default_factory=dict)
+    rows: dict[JoinKey, list[_Row]]
+    loose_keys: dict[JoinKey, JoinKey] = field(default_factory=dict)
     has_leading_zeros: bool = False
     notes: list[Note] = field(default_factory=list)
 
@@ -115,48 +132,59 @@ def read_labels(table: Path, on: Sequence[str] = (), columns: Sequence[str] = ()
         DataError: a column is missing or a cell is unreadable.
         ConfigError: an argument is invalid.
     """
-    explicit_columns = [argument.partition("=")[2] for argument in on if "=" in argument]
     # The table is opened twice: first for its header, from which the columns are chosen, and then for their cells.
-    header = open_table(
-        table,
-        (),
-        {kind: names for kind, names in _JOIN_COLUMN_NAMES.items() if kind != "date"}
-        | {name: (name,) for name in explicit_columns},
-        literal=True,
-    ).header
-    if not (keys := _find_join_columns(header, on)):
+    header = _read_header(table, on)
+    if not (join_columns := _find_join_columns(header, on)):
         raise DataError(
             f"{table} has no column for {' and '.join(on) or 'StudyInstanceUID, AccessionNumber, PatientID or file'}. "
             f"Say which column names the study, as in --on accession=COLUMN; kinds: {', '.join(_JOIN_COLUMN_NAMES)}."
         )
     label_columns = _select_label_columns(table, header, columns)
-    used_columns = (*keys.values(), *label_columns.values())
+    used_columns = (*join_columns.values(), *label_columns.values())
     contents = open_table(table, used_columns)
-    ids = {kind: _read_ids(kind, contents.column(column)) for kind, column in keys.items()}
-    values = {name: _read_values(name, contents.column(column)) for name, column in label_columns.items()}
+    ids_by_kind = {kind: _read_ids(kind, contents.column(column)) for kind, column in join_columns.items()}
+    values_by_name = {name: _read_values(name, contents.column(column)) for name, column in label_columns.items()}
+
     rows = defaultdict(list)
     loose_keys = {}
     for row_number, _ in contents.rows:
-        texts = {kind: ids_by_row.get(row_number, "") for kind, ids_by_row in ids.items()}
-        key = tuple(_hash_if_identifying(kind, text) for kind, text in texts.items())
-        loose_keys[key] = tuple(
-            _hash_if_identifying(kind, id_key(text) if kind in _ID_KINDS else text) for kind, text in texts.items()
-        )
-        rows[key].append(
-            (row_number, {name: values_by_row.get(row_number, "") for name, values_by_row in values.items()})
-        )
-    has_leading_zeros = any(re.fullmatch(r"0\d+", text) for kind in _ID_KINDS for text in ids.get(kind, {}).values())
+        row_ids = {kind: ids.get(row_number, "") for kind, ids in ids_by_kind.items()}
+        key, loose_key = _build_row_keys(row_ids)
+        loose_keys[key] = loose_key
+        cells = {name: values.get(row_number, "") for name, values in values_by_name.items()}
+        rows[key].append(_Row(row_number, cells))
+
+    id_texts = (text for kind in _ID_KINDS for text in ids_by_kind.get(kind, {}).values())
+    has_leading_zeros = any(re.fullmatch(r"0\d+", text) for text in id_texts)
     unused_columns = [name for name in header if name not in used_columns]
     notes = list(contents.notes)
-    if list(keys) == ["patient"]:
+    if list(join_columns) == ["patient"]:
         notes.extend(_warn_of_ignored_dates(contents, unused_columns))
-    return LabelTable(table, keys, label_columns, unused_columns, dict(rows), loose_keys, has_leading_zeros, notes)
+    return LabelTable(
+        table, join_columns, label_columns, unused_columns, dict(rows), loose_keys, has_leading_zeros, notes
+    )
+
+
+def _read_header(table: Path, on: Sequence[str]) -> Header:
+    """Return the header of the table. It is recognised by the usual names of join columns, and those in ``--on``."""
+    usual_names = {kind: names for kind, names in _JOIN_COLUMN_NAMES.items() if kind != "date"}
+    explicit_columns = [argument.partition("=")[2] for argument in on if "=" in argument]
+    explicit_names = {name: (name,) for name in explicit_columns}
+    return open_table(table, (), usual_names | explicit_names, literal=True).header
+
+
+def _build_row_keys(id_by_kind: Mapping[str, str]) -> tuple[JoinKey, JoinKey]:
+    """Return the exact join key of a row, and its loose key, which ignores case and leading zeros."""
+    loose_id_by_kind = {kind: id_key(text) if kind in _ID_KINDS else text for kind, text in id_by_kind.items()}
+    exact_key = tuple(_hash_if_identifying(kind, text) for kind, text in id_by_kind.items())
+    loose_key = tuple(_hash_if_identifying(kind, text) for kind, text in loose_id_by_kind.items())
+    return exact_key, loose_key
 
 
 def _warn_of_ignored_dates(table: Table, unused_columns: Sequence[str]) -> list[str]:
     """Return a note if rows are joined on the patient alone although a column may hold the day of the study."""
     for name in unused_columns:
-        cells = [row[name] for _, row in table.rows[:20] if row.get(name)]
+        cells = [row[name] for _, row in table.rows[:_NUM_ROWS_PROBED_FOR_DATES] if row.get(name)]
         is_date_column = re.search("date|datum", column_key(name)) or (cells and all(map(parse_date_candidates, cells)))
         if is_date_column and not re.search("birth|born|dob|geb|naiss", column_key(name)):
             return [
@@ -256,136 +284,157 @@ def _read_values(name: str, column: TableColumn) -> dict[int, str]:
 def join_labels(labels: LabelTable, files: Sequence[ExportFile]) -> tuple[dict[str, Cells], list[Note]]:
     """Return the label cells of each used file that matches a row, by path, and notes on the join.
 
-    Labels apply to a unit: a file if the table is joined on files, and otherwise a study. A row matches a study if it
+    Labels apply to a *unit*: a file if the table is joined on files, and otherwise a study. A row matches a study if it
     matches any of its files.
 
     Raises:
         DataError: no row fits, rows contradict each other, or an id stands for several patients.
     """
-    units_by_key: dict[Key, dict[str, str]] = defaultdict(dict)  # key → study or file → patient
+    file_keys = [_build_file_keys(file, labels) for file in files]
+    complete_file_keys = {keys.exact: keys for keys in file_keys if all(keys.exact)}
+    row_keys_by_file_key, loose_match_notes = _match_keys(labels, complete_file_keys)
 
-    def get_unit(file: ExportFile) -> str:
-        return (file.copy_of or file.name) if "file" in labels.on else file.study
+    units_by_row_key: dict[JoinKey, dict[str, str]] = defaultdict(dict)  # key of a row → unit → its patient
+    for file, keys in zip(files, file_keys, strict=True):
+        for row_key in row_keys_by_file_key.get(keys.exact, ()):
+            units_by_row_key[row_key][_get_unit(file, labels)] = file.group
+    cells_by_unit = _collect_unit_cells(labels, units_by_row_key)
 
-    # First match the keys of the files with those of the rows, then collect and merge the rows of each unit.
-    file_keys = [(file, *_build_file_keys(file, labels)) for file in files]
-    row_keys, notes = _match_keys(labels, {key: (loose, file.group) for file, key, loose in file_keys if all(key)})
-    for file, key, _ in file_keys:
-        for row_key in row_keys.get(key, ()):
-            units_by_key[row_key][get_unit(file)] = file.group
-    rows: dict[str, list[tuple[int, Cells]]] = defaultdict(list)
-    for key, units in units_by_key.items():
-        if (patients := len(set(units.values()))) > 1:
-            raise DataError(
-                f"{labels.table}, row {labels.rows[key][0][0]} fits {patients} patients. Remove the row, or join on "
-                "more, as in --on accession patient."
-            )
-        for name in units:
-            rows[name] += labels.rows[key]
-    cells = {name: _merge_rows(labels, unit_rows) for name, unit_rows in rows.items()}
-    cells_by_path = {file.name: cells[get_unit(file)] for file in files if not file.reason and get_unit(file) in cells}
+    cells_by_path = {}
+    for file in files:
+        unit = _get_unit(file, labels)
+        is_used = not file.reason
+        if is_used and unit in cells_by_unit:
+            cells_by_path[file.name] = cells_by_unit[unit]
     if not cells_by_path:
         raise DataError(
             f"No row of {labels.table} fits a usable cine by {' and '.join(labels.on.values())}. Ids must match, "
             "and an anonymised export has new ones. Choose another column with "
             "--on KIND=COLUMN."
         )
-    return cells_by_path, [
-        *_describe_join(labels, units_by_key, [key for _, key, _ in file_keys]),
-        *notes,
-        *map(str, labels.notes),
-    ]
+    join_notes = _describe_join(labels, units_by_row_key, [keys.exact for keys in file_keys])
+    return cells_by_path, [*join_notes, *loose_match_notes, *map(str, labels.notes)]
 
 
-def _build_file_keys(file: ExportFile, labels: LabelTable) -> tuple[Key, Key]:
-    """Return the exact join key of a file, and its loose key, which ignores case and leading zeros."""
+def _get_unit(file: ExportFile, labels: LabelTable) -> str:
+    """Return what a file shares its labels with: its study or, if the table is joined on files, its kept copy."""
+    return (file.copy_of or file.name) if "file" in labels.on else file.study
+
+
+def _collect_unit_cells(labels: LabelTable, units_by_row_key: Mapping[JoinKey, Mapping[str, str]]) -> dict[str, Cells]:
+    """Return the merged cells of each study or file. DataError: a row fits several patients, or rows disagree."""
+    rows_by_unit: dict[str, list[_Row]] = defaultdict(list)
+    for row_key, patient_by_unit in units_by_row_key.items():
+        rows = labels.rows[row_key]
+        num_patients = len(set(patient_by_unit.values()))
+        if num_patients > 1:
+            raise DataError(
+                f"{labels.table}, row {rows[0].number} fits {num_patients} patients. Remove the row, or join on "
+                "more columns, as in --on accession patient."
+            )
+        for unit in patient_by_unit:
+            rows_by_unit[unit] += rows
+    return {unit: _merge_rows(labels, rows) for unit, rows in rows_by_unit.items()}
+
+
+def _build_file_keys(file: ExportFile, labels: LabelTable) -> _FileKeys:
+    """Return the keys by which a file is matched with the rows of this table."""
     ids = {**file.record.ids, "study": file.study, "file": _normalise_path(file.name)}
-    return (
-        tuple(ids.get(kind, "") for kind in labels.on),
-        tuple(ids.get(LOOSE_PREFIX + kind if kind in _ID_KINDS else kind, "") for kind in labels.on),
+    loose_kinds = [LOOSE_PREFIX + kind if kind in _ID_KINDS else kind for kind in labels.on]
+    return _FileKeys(
+        exact=tuple(ids.get(kind, "") for kind in labels.on),
+        loose=tuple(ids.get(kind, "") for kind in loose_kinds),
+        patient=file.group,
     )
 
 
-def _match_keys(labels: LabelTable, export: Mapping[Key, tuple[Key, str]]) -> tuple[dict[Key, list[Key]], list[str]]:
-    """Return the matching row keys for each key of the export, and notes on inexact matches.
+def _match_keys(
+    labels: LabelTable, file_keys: Mapping[JoinKey, _FileKeys]
+) -> tuple[dict[JoinKey, list[JoinKey]], list[str]]:
+    """Return the keys of the matching rows for each exact key in ``file_keys``, and notes on inexact matches.
 
-    ``export`` maps each exact key to its loose key and patient. Ids that differ in case or leading zeros match if
-    there is only one candidate patient, unless the table evidently spells ids as the export does, zeros included.
+    Ids that differ in case or leading zeros match if there is only one candidate patient, unless the table evidently
+    spells ids as the export does, zeros included.
 
     Raises:
         DataError: the table has no leading zeros, and the export has ids that differ only in these.
     """
-    keys_by_loose_key: dict[Key, list[Key]] = defaultdict(list)
-    for key, (loose, _) in export.items():
-        keys_by_loose_key[loose].append(key)
+    exact_keys_by_loose_key: dict[JoinKey, list[JoinKey]] = defaultdict(list)
+    for keys in file_keys.values():
+        exact_keys_by_loose_key[keys.loose].append(keys.exact)
     # If the table has kept leading zeros and some of its keys match exactly, a near match is probably another patient.
-    has_exact_ids = labels.has_leading_zeros and any(key in export for key in labels.rows)
-    row_keys: dict[Key, list[Key]] = defaultdict(list)
-    joined_rows = []
-    unjoined_rows = []
-    for key, rows in labels.rows.items():
-        candidates = keys_by_loose_key.get(labels.loose_keys.get(key, key), [])
-        patients = {export[candidate][1] for candidate in candidates}
-        # Ids that differ only in their zeros are no problem if each of them has a row of its own.
-        if len(patients) > 1 and not has_exact_ids and not all(candidate in labels.rows for candidate in candidates):
+    has_exact_ids = labels.has_leading_zeros and any(row_key in file_keys for row_key in labels.rows)
+
+    row_keys_by_file_key: dict[JoinKey, list[JoinKey]] = defaultdict(list)
+    joined_row_numbers = []
+    unjoined_row_numbers = []
+    for row_key, rows in labels.rows.items():
+        candidates = exact_keys_by_loose_key.get(labels.loose_keys.get(row_key, row_key), [])
+        num_patients = len({file_keys[candidate].patient for candidate in candidates})
+        has_row_per_candidate = all(candidate in labels.rows for candidate in candidates)
+        is_ambiguous = num_patients > 1 and not has_exact_ids and not has_row_per_candidate
+        if is_ambiguous:
             raise DataError(
-                f"{labels.table}, row {rows[0][0]} fits {len(patients)} patients whose ids differ only in case or "
+                f"{labels.table}, row {rows[0].number} fits {num_patients} patients whose ids differ only in case or "
                 "leading zeros. Export the table again with the ids as text, or join on another column with --on."
             )
-        if key in export:
-            row_keys[key].append(key)
-        elif len(patients) == 1 and not has_exact_ids:
+        if row_key in file_keys:
+            row_keys_by_file_key[row_key].append(row_key)
+        elif num_patients == 1 and not has_exact_ids:
             for candidate in candidates:
-                row_keys[candidate].append(key)
-            joined_rows += [number for number, _ in rows]
+                row_keys_by_file_key[candidate].append(row_key)
+            joined_row_numbers += [row.number for row in rows]
         elif candidates:
-            unjoined_rows += [number for number, _ in rows]
+            unjoined_row_numbers += [row.number for row in rows]
+    return row_keys_by_file_key, _describe_loose_matches(joined_row_numbers, unjoined_row_numbers)
+
+
+def _describe_loose_matches(joined_row_numbers: list[int], unjoined_row_numbers: list[int]) -> list[str]:
+    """Return notes on the rows whose ids match only if case and leading zeros are ignored."""
     outcomes = (
-        (joined_rows, "they were joined"),
-        (unjoined_rows, "they were not joined, since other rows keep their zeros"),
+        (joined_row_numbers, "they were joined"),
+        (unjoined_row_numbers, "they were not joined, since other rows keep their zeros"),
     )
-    return row_keys, [
+    return [
         f"ids in {format_rows(rows)} of the table differ from the export's only in case or leading zeros: {outcome}"
         for rows, outcome in outcomes
         if rows
     ]
 
 
-def _merge_rows(labels: LabelTable, rows: Sequence[tuple[int, Cells]]) -> Cells:
+def _merge_rows(labels: LabelTable, rows: Sequence[_Row]) -> Cells:
     """Merge the rows that label the same unit. DataError: two non-empty cells disagree."""
-    first_cells: dict[str, tuple[int, str]] = {}
-    for number, cells in rows:
-        for name, cell in cells.items():
-            if cell and first_cells.setdefault(name, (number, cell))[1] != cell:
+    first_row_by_column: dict[str, _Row] = {}
+    for row in rows:
+        for name, cell in row.cells.items():
+            if not cell:
+                continue
+            first_row = first_row_by_column.setdefault(name, row)
+            if first_row.cells[name] != cell:
                 raise DataError(
-                    f"{labels.table}: rows {first_cells[name][0]} and {number} fit the same cines but differ in "
+                    f"{labels.table}: rows {first_row.number} and {row.number} fit the same cines but differ in "
                     f"{labels.columns[name]}. Remove one, or tell them apart, as in --on patient date=COLUMN."
                 )
-    return {name: cell for name, (_, cell) in first_cells.items()}
+    return {name: row.cells[name] for name, row in first_row_by_column.items()}
 
 
 def _describe_join(
-    labels: LabelTable, units_by_key: Mapping[Key, Mapping[str, str]], export: Sequence[Key]
+    labels: LabelTable, units_by_key: Mapping[JoinKey, Mapping[str, str]], file_keys: Sequence[JoinKey]
 ) -> list[str]:
     """Return notes on unmatched rows, rows that label several studies, and unused columns."""
     notes = [f"labels joined on {' and '.join(labels.on.values())}"]
-    if unmatched_rows := sorted(
-        number for key, rows in labels.rows.items() if key not in units_by_key for number, _ in rows
-    ):
+    unmatched_keys = [key for key in labels.rows if key not in units_by_key]
+    if unmatched_rows := sorted(row.number for key in unmatched_keys for row in labels.rows[key]):
         row_list = join_truncated([str(number) for number in unmatched_rows])
         notes.append(f"no file fits {counted(len(unmatched_rows), 'row')} of the table ({row_list})")
     if list(labels.on) == ["patient", "date"]:
-        patients = {patient for patient, _ in export if patient}
-        wrong_day_rows = [
-            number
-            for key, rows in labels.rows.items()
-            if key not in units_by_key and key[0] in patients
-            for number, _ in rows
-        ]
+        exported_patients = {patient for patient, _ in file_keys if patient}
+        wrong_day_keys = [(patient, date) for patient, date in unmatched_keys if patient in exported_patients]
+        wrong_day_rows = [row.number for key in wrong_day_keys for row in labels.rows[key]]
         if wrong_day_rows:
             notes.append(f"the export has the patient of {format_rows(wrong_day_rows)}, but no study of that day")
     if num_shared_rows := sum(len(units) > 1 for units in units_by_key.values()):
         notes.append(f"several studies of a patient share the labels of {counted(num_shared_rows, 'row')}")
     if labels.unused_columns:
-        notes.append(f"not copied (see --columns): {join_truncated(labels.unused_columns, 40)}")
+        notes.append(f"these columns were not copied (see --columns): {join_truncated(labels.unused_columns, 40)}")
     return notes

@@ -6,7 +6,7 @@ of a cine for a frozen image or colour Doppler. The reasons to exclude the file 
 
     {}                                              a usable cine
     {"colour": "colour Doppler, by its pixels"}     used only with --include colour
-    {"": "not a DICOM file"}                        never used
+    {"": "not a DICOM file"}                        never used; the key is `ALWAYS_EXCLUDED`
 """
 
 import datetime
@@ -42,6 +42,10 @@ ID_ELEMENTS = {"uid": "StudyInstanceUID", "accession": "AccessionNumber", "patie
 LOOSE_PREFIX = "~"
 """Prefix for a key of `ID_ELEMENTS`; it marks the variant of the id that ignores case and leading zeros."""
 
+ALWAYS_EXCLUDED = ""
+"""The key in `Record.against` of a reason that no value of ``--include`` overrides."""
+
+_INCLUDE_OPTION_BY_KIND = {"colour": "colour", "other modality": "other"}
 _KEYWORDS = (
     *("SOPClassUID", "SOPInstanceUID", "Modality", "SeriesNumber", "AccessionNumber", "StudyDate", "Manufacturer"),
     *("ManufacturerModelName", "PatientSex", "PatientAge", "PatientBirthDate", "StageCodeSequence", "StageName"),
@@ -60,7 +64,7 @@ class Record:
     Attributes:
         kind: such as ``cine``, ``colour``, ``still`` or ``report``.
         against: the reasons to exclude the file. The key is the value of ``--include`` that overrides the reason, or
-            ``""`` if none does.
+            `ALWAYS_EXCLUDED` if none does.
         patient: a pseudonym, as are ``study``, ``instance`` and ``stage`` (of a stress protocol).
         unissued: the pseudonym that the patient has in files without IssuerOfPatientID.
         person: a pseudonym of PatientID and birth date, regardless of the issuer.
@@ -101,6 +105,11 @@ class Record:
     regions: tuple[Region, ...] = ()
 
 
+def make_excluded_record(kind: str, reason: str) -> Record:
+    """Return the record of a file that is never used, and of which nothing else is known."""
+    return Record(kind, against={ALWAYS_EXCLUDED: reason})
+
+
 def hash_join_key(text: str) -> str:
     """Return the keyed hash of an id or a date, by which files and table rows are matched."""
     return pseudonym("join", text)
@@ -112,18 +121,18 @@ def read_record(path: Path) -> Record:
     try:
         with path.open("rb") as file:
             if not file.read(1):
-                return Record("damaged", {"": "the file is empty"})
+                return make_excluded_record("damaged", "the file is empty")
     except OSError as error:
-        return Record("damaged", {"": f"it cannot be opened: {error.strerror}"})
+        return make_excluded_record("damaged", f"it cannot be opened: {error.strerror}")
     if path.name.upper() != "DICOMDIR" and not dicom.recognises(path):
         if path.suffix.lower() in (".zip", ".7z", ".rar", ".tar", ".gz", ".tgz", ".iso"):
-            return Record("archive", {"": "an archive: unpack it if it holds studies"})
-        return Record("not dicom", {"": "not a DICOM file"})
-    record = Record("damaged", {})
+            return make_excluded_record("archive", "an archive: unpack it if it holds studies")
+        return make_excluded_record("not dicom", "not a DICOM file")
+    record = Record("damaged", against={})  # in case not even the header can be read
     try:
         with dicom.open_elements(str(path), _KEYWORDS) as dataset:
             record = _read_header_record(dataset, path)
-            if "" not in record.against:
+            if ALWAYS_EXCLUDED not in record.against:
                 record.pixels = _hash_pixels(path, dataset)
         if record.pixels:
             inspect_frames(Media("dicom", (path,)), record)
@@ -134,29 +143,31 @@ def read_record(path: Path) -> Record:
 
 def mark_damaged(record: Record, error: DataError) -> Record:
     """Return a copy of a record that is excluded as damaged, with the error as the reason."""
-    return replace(record, kind="damaged", against={"": str(error)}, pixels="", placed=False)
+    return replace(record, kind="damaged", against={ALWAYS_EXCLUDED: str(error)}, pixels="", placed=False)
 
 
 def _read_header_record(dataset: Dataset, path: Path) -> Record:
-    # A single image has rows but no NumberOfFrames, and counts as one frame. A file without an image has none.
-    frames = int(dataset.get("NumberOfFrames") or "Rows" in dataset)
+    """Summarise a file by its header alone, replacing every id by a pseudonym or a keyed hash."""
+    frames = int(dataset.get("NumberOfFrames") or 0)
+    if not frames and "Rows" in dataset:  # a single image has no NumberOfFrames
+        frames = 1
     kind, reason = kinds.classify_dicom(dataset, frames)
     has_positions = kind in ("other modality", "still", "cine") and _has_frame_positions(dataset, path, frames)
-    # The value of --include that can admit the file; empty if none can, as for a single frame.
-    option = {"colour": "colour", "other modality": "other"}.get(kind, "") if frames > 1 else ""
+    # The value of --include that can admit the file. None admits a single frame.
+    option = _INCLUDE_OPTION_BY_KIND.get(kind, ALWAYS_EXCLUDED) if frames > 1 else ALWAYS_EXCLUDED
     exclusions = {option: reason} if reason else {}
     stage, is_rest = read_stage(dataset)
     if not is_rest:
         exclusions["stress"] = "a stage other than rest"
     date = parse_date(header.read_text(dataset, "StudyDate"))
     birth_date = parse_date(header.read_text(dataset, "PatientBirthDate"))
-    ids = {name: header.read_text(dataset, keyword) for name, keyword in ID_ELEMENTS.items()} | {
-        "date": str(date or "")
-    }
+    ids = {name: header.read_text(dataset, keyword) for name, keyword in ID_ELEMENTS.items()}
+    ids["date"] = str(date or "")
     ids |= {LOOSE_PREFIX + name: id_key(ids[name]) for name in ("accession", "patient")}
+    may_be_used = ALWAYS_EXCLUDED not in exclusions or has_positions
     return Record(
-        kind,
-        exclusions,
+        kind=kind,
+        against=exclusions,
         patient="" if header.is_placeholder(dataset) else header.patient_pseudonym(dataset),
         unissued=header.unissued_patient(dataset),
         person=hash_join_key(f"{ids['patient']} {birth_date}") if ids["patient"] and birth_date else "",
@@ -164,16 +175,21 @@ def _read_header_record(dataset: Dataset, path: Path) -> Record:
         instance=pseudonym("file", header.read_text(dataset, "SOPInstanceUID")),
         stage=pseudonym("stage", stage),
         ids={name: hash_join_key(text) for name, text in ids.items() if text},
-        # The secret offset hides the date, but keeps the intervals between studies.
-        day=date.toordinal() + int(pseudonym("date", "origin")[:6], 16) if date else None,
+        day=_conceal_date(date) if date else None,
         series=max(parse_numbers(dataset.get("SeriesNumber")), default=0),
         frames=frames,
         view=read_view(dataset),
-        metadata={} if "" in exclusions and not has_positions else _read_metadata(dataset, date),
+        metadata=_read_metadata(dataset, date) if may_be_used else {},
         measured=tuple(extract_measurements(dataset, {})) if kind == "report" else (),
         placed=has_positions,
         is_mr=modality(dataset) == "MR",
     )
+
+
+def _conceal_date(date: datetime.date) -> int:
+    """Return a day number with a secret offset, which hides the date but keeps the intervals between studies."""
+    secret_offset = int(pseudonym("date", "origin")[:6], 16)
+    return date.toordinal() + secret_offset
 
 
 def _has_frame_positions(dataset: Dataset, path: Path, frames: int) -> bool:
@@ -201,13 +217,14 @@ def inspect_frames(media: Media, record: Record) -> Array:
     record.spacing = info.spacing
     record.times_s = info.times_s
     record.regions = info.regions
-    if info.frames < _MIN_FRAMES and not (info.fps and info.frames / info.fps >= _MIN_DURATION_S):
+    lasts_long_enough = info.fps and info.frames / info.fps >= _MIN_DURATION_S
+    if info.frames < _MIN_FRAMES and not lasts_long_enough:
         record.against["short"] = f"under {_MIN_FRAMES} frames and {_MIN_DURATION_S} s"
     frame_indices = np.linspace(0, info.frames - 1, min(info.frames, _NUM_INSPECTED_FRAMES), dtype=int).tolist()
     images = read_images(replace(media.source(), as_recorded=True), frame_indices)
     if all(np.array_equal(images[0], image) for image in images[1:]):
         record.kind = "still"
-        record.against = {"": "a frozen or blank picture"}
+        record.against = {ALWAYS_EXCLUDED: "a frozen or blank image"}
         record.pixels = ""
     elif record.kind == "cine" and kinds.measure_flow_fraction(images) > kinds.MAX_B_MODE_FLOW_FRACTION:
         record.kind = "colour"
@@ -248,4 +265,5 @@ def _get_age_band(dataset: Dataset, date: datetime.date | None) -> str:
             years -= 1
     else:
         return ""
-    return "90 and over" if years >= 90 else f"{years // 10 * 10} to {years // 10 * 10 + 9}"
+    decade = years // 10 * 10
+    return "90 and over" if years >= 90 else f"{decade} to {decade + 9}"

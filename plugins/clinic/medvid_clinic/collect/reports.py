@@ -29,6 +29,7 @@ _SELECTED = "121404"
 _ALGORITHM = "111001"
 
 _UNIT_FACTORS = {"%": {"%": 1.0}, "cm": {"cm": 1.0, "mm": 0.1, "m": 100.0}, "mL": {"ml": 1.0, "cm3": 1.0, "l": 1000.0}}
+"""Unit of a quantity → unit in a report → the factor that converts the latter to the former."""
 _METHODS_BY_CODE = {
     "": "",
     METHOD_CODES["biplane"]: "biplane",
@@ -43,7 +44,7 @@ class ReportMeasurement(NamedTuple):
     """One measurement in a structured report.
 
     Attributes:
-        name: the name of its `medvid_clinic.measurements.Quantity`.
+        name: the name of its `medvid_clinic.measurements.EchoQuantity`.
         method: the measurement method; empty if the report names none.
         value: in the unit of the quantity.
         selected: whether the report marks it as the one chosen among several.
@@ -77,10 +78,11 @@ def extract_measurements(item: Dataset, inherited: Mapping[str, Dataset]) -> Ite
             # diameter was measured, so the method modifier of a length is ignored.
             method = method or ("" if quantity.unit == "cm" else _find_method(context))
             for value in parse_numbers(measured.get("NumericValue")):
-                unusable = (
-                    _find_exclusion_reason(context, value * factor, quantity.unit) if factor else "in an unknown unit"
+                converted = value * factor
+                reason = _find_exclusion_reason(context, converted, quantity.unit) if factor else "in an unknown unit"
+                yield ReportMeasurement(
+                    quantity.name, method, converted, selected=_SELECTED in modifiers, unusable=reason
                 )
-                yield ReportMeasurement(quantity.name, method, value * factor, _SELECTED in modifiers, unusable)
 
 
 def _find_method(context: Mapping[str, Dataset]) -> str:

@@ -22,7 +22,7 @@ import msgspec
 
 from medvid.cohort.pseudonyms import pseudonym
 from medvid.system.progress import Progress
-from medvid_clinic.collect.records import VERSION, Record, read_record
+from medvid_clinic.collect.records import VERSION, Record, make_excluded_record, read_record
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.io.files import NoLocksError, hold_lock
 from medvid_core.io.json import parse_json
@@ -32,6 +32,8 @@ from medvid_standard.prepare import get_default_cache_root
 
 FILES_PER_WORKER = 200
 """The minimum number of files per worker process; for fewer, starting a process costs more than it saves."""
+
+_MAX_FILES_TO_PROBE = 500
 
 
 def walk(root: Path) -> Iterator[str]:
@@ -50,8 +52,8 @@ def walk(root: Path) -> Iterator[str]:
 
 
 def has_dicom(root: Path) -> bool:
-    """Whether one of the first 500 files below a folder is a DICOM file."""
-    paths = (root / name for name in itertools.islice(walk(root), 500))
+    """Whether one of the first files below a folder is a DICOM file."""
+    paths = (root / name for name in itertools.islice(walk(root), _MAX_FILES_TO_PROBE))
     return root.is_dir() and any(path.is_file() and dicom.recognises(path) for path in paths)
 
 
@@ -63,18 +65,18 @@ def scan(root: Path, names: Sequence[str], progress: Progress, workers: int = 1)
         cache = _open_cache(root, stack, progress)
         cached_records = dict(_read_cache(cache)) if cache else {}
         for name in progress.track(names, "listing"):
-            key = _get_cache_key(root, name)
-            if isinstance(key, Record):
-                records_by_name[name] = key
-            elif key in cached_records:
-                records_by_name[name] = cached_records[key]
+            key_or_record = _get_cache_key(root, name)
+            if isinstance(key_or_record, Record):  # there is nothing to read
+                records_by_name[name] = key_or_record
+            elif key_or_record in cached_records:
+                records_by_name[name] = cached_records[key_or_record]
             else:
-                uncached_keys[name] = key
+                uncached_keys[name] = key_or_record
         paths = (root / name for name in uncached_keys)
         records: Iterator[Record] = map(read_record, paths)
         workers = min(workers, len(uncached_keys) // FILES_PER_WORKER)
         if workers > 1:
-            pool = ProcessPoolExecutor(workers, multiprocessing.get_context("spawn"), end_with_parent)
+            pool = ProcessPoolExecutor(workers, multiprocessing.get_context("spawn"), initializer=end_with_parent)
             stack.callback(pool.shutdown, cancel_futures=True)
             records = pool.map(read_record, paths, chunksize=16)
         for name, record in zip(progress.track(list(uncached_keys), "reading"), records, strict=True):
@@ -91,13 +93,13 @@ def _get_cache_key(root: Path, name: str) -> str | Record:
     try:
         status = (root / name).stat()
     except FileNotFoundError:
-        return Record("missing", {"": "the file is missing"})
+        return make_excluded_record("missing", "the file is missing")
     except OSError as error:
-        return Record("damaged", {"": f"it cannot be opened: {error.strerror}"})
+        return make_excluded_record("damaged", f"it cannot be opened: {error.strerror}")
     if stat.S_ISDIR(status.st_mode):
-        return Record("damaged", {"": "a folder that cannot be listed"})
+        return make_excluded_record("damaged", "a folder that cannot be listed")
     if not stat.S_ISREG(status.st_mode):  # reading a pipe would never end
-        return Record("not dicom", {"": "not a DICOM file"})
+        return make_excluded_record("not dicom", "not a DICOM file")
     return pseudonym("file", f"{status.st_size} {name} {status.st_mtime_ns}")
 
 
@@ -138,14 +140,13 @@ def read_dicomdirs(root: Path, records: dict[str, Record]) -> set[str]:
     for name in [name for name, record in records.items() if record.kind == "directory"]:
         try:
             with dicom.open_elements(str(root / name), ["DirectoryRecordSequence"]) as dataset:
-                for components in filter(
-                    None, (item.get("ReferencedFileID") for item in dataset.DirectoryRecordSequence)
-                ):
-                    path_components = [components] if isinstance(components, str) else components
+                file_ids = (item.get("ReferencedFileID") for item in dataset.DirectoryRecordSequence)
+                for file_id in filter(None, file_ids):
+                    path_components = [file_id] if isinstance(file_id, str) else file_id
                     path = str(PurePosixPath(name).parent.joinpath(*path_components))
                     listed[normalise_dicomdir_path(path)] = path
         except DataError:
-            records[name] = Record("damaged", {"": "a DICOMDIR that cannot be read"})
+            records[name] = make_excluded_record("damaged", "a DICOMDIR that cannot be read")
     for missing in sorted(listed.keys() - set(map(normalise_dicomdir_path, records))):
-        records[listed[missing]] = Record("missing", {"": "listed in the DICOMDIR, but not there"})
+        records[listed[missing]] = make_excluded_record("missing", "listed in the DICOMDIR, but not there")
     return set(listed)

@@ -2,8 +2,11 @@
 
 An ultrasound cine is one file. Cardiac MR is usually stored as one file per frame, or as one file with the frames of
 several slices. ``data collect`` calls `find_slices` to regroup such frames by their position in the patient, with the
-same functions that other commands use. Each `Slice` then replaces the entries of its files, and is one row of the
-manifest. Files that belong to no cine also become a `Slice`, whose record gives the reason to exclude them.
+same functions that other commands use. Each `SliceCine` then replaces the entries of its files, and is one row of the
+manifest. Files that belong to no cine also become a `SliceCine`, whose record gives the reason to exclude them.
+
+In a file's `Record`, ``against`` holds the reasons to exclude it, ``placed`` is whether its header gives the positions
+of its frames, and ``pixels`` is the hash of its pixel data.
 """
 
 import hashlib
@@ -14,7 +17,7 @@ from pathlib import Path
 from medvid.cohort.pseudonyms import pseudonym
 from medvid.system.progress import Progress
 from medvid_clinic.collect.kinds import NOT_ULTRASOUND
-from medvid_clinic.collect.records import Record, inspect_frames, mark_damaged
+from medvid_clinic.collect.records import ALWAYS_EXCLUDED, Record, inspect_frames, mark_damaged
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard.datasets import Media, group_into_clips, join_folders, list_clips
@@ -22,7 +25,7 @@ from medvid_standard.formats import dicom, series
 
 
 @dataclass(frozen=True)
-class Slice:
+class SliceCine:
     """The frames of one slice, which may be spread over several files or be some of the frames of one file.
 
     Attributes:
@@ -47,10 +50,10 @@ def admit_mr(records: dict[str, Record]) -> None:
             record.kind = "cine" if record.frames > 1 else "still"
             record.against = {option: why for option, why in record.against.items() if why != NOT_ULTRASOUND}
             if record.frames < 2:
-                record.against.setdefault("", "one frame")
+                record.against.setdefault(ALWAYS_EXCLUDED, "one frame")
 
 
-def find_slices(root: Path, records: Mapping[str, Record], include_other: bool, progress: Progress) -> list[Slice]:
+def find_slices(root: Path, records: Mapping[str, Record], include_other: bool, progress: Progress) -> list[SliceCine]:
     """Group frames into slices by the positions in their headers. Other modalities need ``include_other``."""
     names = {
         root / name: name
@@ -77,7 +80,7 @@ def _group_folders(study_by_path: Mapping[Path, str]) -> list[list[Path]]:
 
 def _find_slices_in_folders(
     folders: list[Path], names: Mapping[Path, str], records: Mapping[str, Record]
-) -> list[Slice]:
+) -> list[SliceCine]:
     """Return the slices in a batch of folders. ``names`` maps each candidate file to its path relative to the root."""
     files: list[Path] = []
     clips: list[Media] = []
@@ -91,11 +94,13 @@ def _find_slices_in_folders(
     # A candidate file that ended up in no clip repeats a frame of another file.
     used = {path for media in clips for path in media.paths}
     copies = (names[path] for path in files if path in names and path not in used)
-    exclusions = {"": "a copy of another frame"}
-    return slices + [Slice((name,), "", replace(records[name], against=exclusions, pixels="")) for name in copies]
+    for name in copies:
+        record = replace(records[name], against={ALWAYS_EXCLUDED: "a copy of another frame"}, pixels="")
+        slices.append(SliceCine((name,), cine="", record=record))
+    return slices
 
 
-def _make_slice(media: Media, names: Mapping[Path, str], records: Mapping[str, Record]) -> Slice | None:
+def _make_slice(media: Media, names: Mapping[Path, str], records: Mapping[str, Record]) -> SliceCine | None:
     """Return the slice for a clip, or None if the record of its single file already describes it."""
     first_path = media.paths[0]
     if first_path not in names:
@@ -103,7 +108,8 @@ def _make_slice(media: Media, names: Mapping[Path, str], records: Mapping[str, R
     files = tuple(names[path] for path in dict.fromkeys(media.paths) if path in names)
     record = records[names[first_path]]
     if media.fault:
-        return Slice(files, "", replace(record, kind="no cine", against={"": media.fault}, pixels=""))
+        record = replace(record, kind="no cine", against={ALWAYS_EXCLUDED: media.fault}, pixels="")
+        return SliceCine(files, cine="", record=record)
     if media.reader == series.READER:
         # "frame-3" is the slice that begins with the third frame of the first file. "-up-1" is added if its files are
         # spread over the folders below the parent of that file's folder.
@@ -112,9 +118,10 @@ def _make_slice(media: Media, names: Mapping[Path, str], records: Mapping[str, R
         levels_up = len(first_path.parent.parts) - len(media.origin.parts)
         if levels_up > 0:
             cine += f"-up-{levels_up}"
-        return Slice(files, cine, _build_slice_record(media, record), media.notes)
+        return SliceCine(files, cine, _build_slice_record(media, record), media.notes)
     if record.frames == 1:
-        return Slice(files, "", replace(record, kind="still", against={"": "one frame"}))
+        record = replace(record, kind="still", against={ALWAYS_EXCLUDED: "one frame"})
+        return SliceCine(files, cine="", record=record)
     return None
 
 
@@ -122,18 +129,19 @@ def _make_slice(media: Media, names: Mapping[Path, str], records: Mapping[str, R
 def _build_slice_record(media: Media, first_record: Record) -> Record:
     """Return the record of a cine, given that of the file of its first frame."""
     # The reasons that the single file could not be used or was too short do not apply to the whole slice.
-    exclusions = {option: reason for option, reason in first_record.against.items() if option not in ("", "short")}
+    exclusions = {
+        option: reason for option, reason in first_record.against.items() if option not in (ALWAYS_EXCLUDED, "short")
+    }
     if first_record.kind == "other modality":
         exclusions = {"other": NOT_ULTRASOUND, **exclusions}
-    record = replace(
-        first_record, kind="cine" if first_record.kind == "still" else first_record.kind, against=exclusions, pixels=""
-    )
+    kind = "cine" if first_record.kind == "still" else first_record.kind
+    record = replace(first_record, kind=kind, against=exclusions, pixels="")
     try:
         frame = series.list_frames_metadata(media.source())[0]
         record.instance = pseudonym("file", f"{first_record.instance} {frame.stored} {frame.number} {frame.position}")
         images = inspect_frames(media, record)
     except DataError as error:
         return mark_damaged(record, error)
-    if "" not in record.against:
+    if ALWAYS_EXCLUDED not in record.against:
         record.pixels = hashlib.sha256(f"{record.frames} ".encode() + images.tobytes()).hexdigest()[:32]
     return record

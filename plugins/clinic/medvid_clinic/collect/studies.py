@@ -10,6 +10,9 @@ summarises each file by itself as a `Record`. `select_files` then takes four ste
 4. Assign patients. Two ids count as one patient if they share a study or a recording, or the PatientID and the birth
    date.
 
+In a `Record`, ``pixels`` is the hash of the pixel data, ``person`` that of PatientID and birth date, and ``unissued``
+the pseudonym that the patient would have without an IssuerOfPatientID.
+
 In the manifest (``tables.py``), each stage of a stress protocol then becomes a study of its own, with the labels of the
 original one. Its measurements come only from a table that names its files.
 """
@@ -24,7 +27,7 @@ from medvid.cohort.pseudonyms import pseudonym
 from medvid.formatting import counted
 from medvid_clinic.collect.records import Record
 from medvid_clinic.collect.scan import normalise_dicomdir_path
-from medvid_clinic.collect.slices import Slice
+from medvid_clinic.collect.slices import SliceCine
 
 
 @dataclass(slots=True)
@@ -49,7 +52,7 @@ class ExportFile:
     copy_of: str = ""
     study: str = ""
     group: str = ""
-    cine_slice: Slice | None = None
+    cine_slice: SliceCine | None = None
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -61,7 +64,7 @@ def select_files(
     records: Mapping[str, Record],
     include: Collection[str],
     dicomdir_paths: Collection[str] = (),
-    slices: Sequence[Slice] = (),
+    slices: Sequence[SliceCine] = (),
 ) -> list[ExportFile]:
     """Decide which files are used, and assign them to studies and patients.
 
@@ -78,7 +81,8 @@ def select_files(
         exclusions = ((option, reason) for option, reason in file.record.against.items() if option not in include)
         file.option, file.reason = next(exclusions, ("", ""))
         # A single frame of another modality is no cine, but --include other may join it with others into a slice.
-        if file.record.placed and file.record.kind == "other modality" and "other" not in include:
+        may_join_slice = file.record.placed and file.record.kind == "other modality"
+        if may_join_slice and "other" not in include:
             file.option = "other"
     _assign_studies(files)
     _mark_copies(files, dicomdir_paths)
@@ -132,36 +136,51 @@ def _mark_copies(files: Sequence[ExportFile], dicomdir_paths: Collection[str]) -
             file.copy_of = original.copy_of or original.name
 
 
+class _DisjointSets:
+    """A union-find structure over strings. Each string starts in a set of its own."""
+
+    def __init__(self) -> None:
+        self._parents: dict[str, str] = {}
+
+    def find_root(self, name: str) -> str:
+        """Return the string that represents the set of ``name``."""
+        while (parent := self._parents.get(name, name)) != name:
+            self._parents[name] = self._parents.get(parent, parent)  # shortens later searches
+            name = parent
+        return name
+
+    def merge(self, first: str, second: str) -> None:
+        """Merge the sets of two strings."""
+        self._parents[self.find_root(first)] = self.find_root(second)
+
+
 def _join_patients(files: Sequence[ExportFile]) -> None:
     """Set the patient of each file, merging ids that share a study or a recording (union-find).
 
     Merging is the safe choice: a wrong merge costs little, whereas a missed one leaks a patient across splits.
     """
-    parents: dict[str, str] = {}
-
-    def find_root(name: str) -> str:
-        while (parent := parents.get(name, name)) != name:
-            parents[name] = parents.get(parent, parent)
-            name = parent
-        return name
-
+    identities = _DisjointSets()
     # Link each study to its patient ids and to the hashes of its pixels. Studies that share any of these are merged.
     for file in files:
-        for shared in filter(None, (file.record.patient, file.record.person, file.record.pixels)):
-            parents[find_root(file.study)] = find_root(shared)
+        for identifier in filter(None, (file.record.patient, file.record.person, file.record.pixels)):
+            identities.merge(file.study, identifier)
+
     # An id without an issuer matches that id from any issuer. If both birth dates are known, `person` decides instead.
-    has_birth_date = {file.record.patient for file in files if file.record.person}
-    patients = {file.record.patient for file in files if file.record.patient}
-    for record in (file.record for file in files):
-        pair = {record.patient, record.unissued}
-        if pair <= patients and not pair <= has_birth_date:
-            parents[find_root(record.unissued)] = find_root(record.patient)
-    counts = Counter(file.record.patient for file in files if file.record.patient)
-    names: dict[str, str] = {}
-    for patient, _ in counts.most_common():  # the most frequent id names the group
-        names.setdefault(find_root(patient), patient)
+    num_files_by_id = Counter(file.record.patient for file in files if file.record.patient)
+    ids_with_birth_date = {file.record.patient for file in files if file.record.person}
     for file in files:
-        file.group = names.setdefault(find_root(file.study), file.study)
+        id_variants = {file.record.patient, file.record.unissued}
+        do_both_occur = id_variants <= num_files_by_id.keys()
+        have_both_birth_dates = id_variants <= ids_with_birth_date
+        if do_both_occur and not have_both_birth_dates:
+            identities.merge(file.record.unissued, file.record.patient)
+
+    # Each patient is named after their most frequent id or, without any, after a study.
+    name_by_root: dict[str, str] = {}
+    for patient_id, _ in num_files_by_id.most_common():
+        name_by_root.setdefault(identities.find_root(patient_id), patient_id)
+    for file in files:
+        file.group = name_by_root.setdefault(identities.find_root(file.study), file.study)
 
 
 def list_identity_warnings(files: Sequence[ExportFile]) -> list[str]:
@@ -173,7 +192,7 @@ def list_identity_warnings(files: Sequence[ExportFile]) -> list[str]:
         (
             [file for file in files if file.record.is_mr and file.option == "other"],
             "MR file",
-            "left out, as the export also holds ultrasound: for a row for each slice, add --include other --overwrite",
+            "excluded, as the export also holds ultrasound: for a row for each slice, add --include other --overwrite",
         ),
         (
             {file.group for file in files if file.record.patient not in ("", file.group)},

@@ -38,14 +38,14 @@ def describe_counts(files: Sequence[ExportFile], rows: Sequence[Cells]) -> Itera
     cohort = f"{counted(num_studies, 'study')} and {counted(num_patients, 'patient')}"
     yield f"used     {counted(len(rows), 'cine')} of {cohort}"
     reasons = Counter((file.record.kind, file.reason, file.option) for file in files if file.reason for _ in file.names)
-    yield f"left out {counted(reasons.total(), 'file')}"
+    yield f"excluded {counted(reasons.total(), 'file')}"
     for (kind, reason, option), count in reasons.most_common():
         yield f"{count:8} {kind}: {reason}" + (f" (--include {option})" if option else "")
     unusable = Counter(
         measurement.unusable for file in files for measurement in file.record.measured if measurement.unusable
     )
     for reason, count in unusable.items():
-        yield f"note     left out {counted(count, 'measurement')} of reports: {reason}"
+        yield f"note     excluded {counted(count, 'measurement')} of reports: {reason}"
 
 
 def describe_label_coverage(rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
@@ -53,8 +53,9 @@ def describe_label_coverage(rows: Sequence[Cells], columns: Sequence[str]) -> It
     total = len({row["study_id"] for row in rows})
     quantities = {quantity.name: quantity for quantity in QUANTITIES}
     names = dict.fromkeys([*columns, *(name for row in rows for name in row)])
-    # Visit the user's labels, and the columns from structured reports: measurements, and their "..._method".
-    for name in (name for name in names if name in columns or name.startswith(tuple(quantities))):
+    # The user's labels, and the columns from structured reports: measurements, and their "..._method".
+    label_names = [name for name in names if name in columns or name.startswith(tuple(quantities))]
+    for name in label_names:
         values = list({row["study_id"]: row[name] for row in rows if row.get(name)}.values())
         if name in columns or not name.endswith("_method"):
             source = "the table" if name in columns else "reports"
@@ -67,7 +68,8 @@ def describe_label_coverage(rows: Sequence[Cells], columns: Sequence[str]) -> It
             yield "classes  " + join_truncated([f"{label} ({counted(count, 'cine')})" for label, count in classes], 12)
         if values and (quantity := quantities.get(name)):
             median_value = median(map(float, values))
-            if not quantity.typical[0] <= median_value <= quantity.typical[1]:
+            low, high = quantity.typical
+            if not low <= median_value <= high:
                 yield f"note     the median {name} is {median_value:g}: is it in {quantity.unit}?"
 
 
@@ -85,14 +87,14 @@ def suggest_next_steps(root: Path, out: Path, rows: Sequence[Cells], columns: Se
         yield "next     to train, repeat this with --labels TABLE --overwrite (classes: --columns label=COLUMN)"
         yield f"or       medvid-run predict RUN {shell_quote(out)} --out predictions"
         return
-    name = targets[0]
+    target = targets[0]
     if "label" in targets and len({row["label"] for row in rows if row.get("label")}) < 2:
         yield "next     all labels are the same: add studies of another class to train"
-    elif (patients := len({row["group_id"] for row in rows if row.get(name)})) < 3:
-        yield f"next     {name} is known for {counted(patients, 'patient')}: to train, add --labels TABLE --overwrite"
+    elif (num_patients := len({row["group_id"] for row in rows if row.get(target)})) < 3:
+        yield f"next     {target} is known for {counted(num_patients, 'patient')}: to train, add --labels TABLE --overwrite"
         yield f"or       medvid-run predict RUN {shell_quote(out)} --out predictions"
     else:
-        setting = "" if name in _CLASS_COLUMNS else f" {quote_setting('dataset.targets', [name])}"
+        setting = "" if target in _CLASS_COLUMNS else f" {quote_setting('dataset.targets', [target])}"
         yield f"next     medvid-run data check {shell_quote(out)}{setting}"
         if "cnn-mamba" in registry().names("model"):
             yield f"then     medvid-run --model cnn-mamba --data {shell_quote(out)}{setting} preset=small"

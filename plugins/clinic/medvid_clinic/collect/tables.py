@@ -13,7 +13,7 @@ from pathlib import Path
 
 from medvid.cohort.pseudonyms import pseudonym
 from medvid_clinic.collect.labels import Cells, LabelTable, join_labels
-from medvid_clinic.collect.records import Record
+from medvid_clinic.collect.records import ALWAYS_EXCLUDED, Record
 from medvid_clinic.collect.reports import ReportMeasurement, build_measurement_columns
 from medvid_clinic.collect.studies import ExportFile
 from medvid_clinic.measurements import find_quantity
@@ -26,13 +26,14 @@ _USED_REASON_BY_IS_MR = {False: "B-mode at rest", True: "an MR cine"}
 def exclude_unusable_names(root: Path, records: Mapping[str, Record]) -> None:
     """Exclude cines whose file names would prevent reading them through a manifest."""
     for name, record in records.items():
-        if not record.pixels and not record.placed:
+        may_be_used = record.pixels or record.placed  # it has a pixel hash, or may be a frame of an MR slice
+        if not may_be_used:
             continue
-        # Surrogate code points (D800 to DFFF) are how Python represents the bytes of a name that is not valid UTF-8.
         has_misleading_suffix = Path(name).suffix[1:2].isalpha() and clip_reader(root / name) != "dicom"
+        # Surrogate code points (D800 to DFFF) are how Python represents the bytes of a name that is not valid UTF-8.
         if has_misleading_suffix or re.search(r"[\ud800-\udfff]|\s$", name):
             reason = "rename it: its path is not UTF-8, or ends in a space or like another format"
-            record.against = {"": reason}
+            record.against = {ALWAYS_EXCLUDED: reason}
             record.pixels = ""
             record.placed = False
 
@@ -54,9 +55,7 @@ def build_file_rows(files: Sequence[ExportFile]) -> list[Cells]:
             "path": name,
             "kind": file.record.kind,
             "used": "no" if file.reason else "yes",
-            "reason": file.reason
-            or ", ".join(file.record.against.values())
-            or _USED_REASON_BY_IS_MR[file.record.is_mr],
+            "reason": _explain_decision(file),
             "copy_of": file.copy_of,
             "frames": str(file.record.frames or ""),
             "case_id": "" if file.reason else make_case_id(file),
@@ -66,6 +65,12 @@ def build_file_rows(files: Sequence[ExportFile]) -> list[Cells]:
         for file in files
         for name in file.names
     ]
+
+
+def _explain_decision(file: ExportFile) -> str:
+    """Return why a file is excluded; for a used one, the reasons that ``--include`` overrode, or else what it is."""
+    overridden_reasons = ", ".join(file.record.against.values())
+    return file.reason or overridden_reasons or _USED_REASON_BY_IS_MR[file.record.is_mr]
 
 
 def build_manifest_rows(
@@ -116,10 +121,12 @@ def _get_relative_root(root: Path, folder: Path) -> str:
 def compute_visit_days(files: Sequence[ExportFile]) -> dict[str, str]:
     """Return for each study the days since the patient's first study."""
     first_day_by_patient: dict[str, int] = {}
-    days: dict[str, str] = {}
-    for day, group, study in sorted({(file.record.day, file.group, file.study) for file in files if file.record.day}):
-        days.setdefault(study, str(day - first_day_by_patient.setdefault(group, day)))
-    return days
+    days_by_study: dict[str, str] = {}
+    visits = {(file.record.day, file.group, file.study) for file in files if file.record.day}
+    for day, patient, study in sorted(visits):
+        first_day = first_day_by_patient.setdefault(patient, day)
+        days_by_study.setdefault(study, str(day - first_day))
+    return days_by_study
 
 
 def _collect_report_cells(files: Sequence[ExportFile], label_columns: Sequence[str]) -> dict[str, Cells]:

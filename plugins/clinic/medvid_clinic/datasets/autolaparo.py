@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from medvid_clinic.datasets.operations import PartsConfig, attach_labels, index_operations, open_video, read_labels
+from medvid_clinic.datasets.operations import VideoSplitConfig, attach_labels, index_operations, open_video, read_labels
 from medvid_clinic.datasets.reading import find_videos
 from medvid_core.data.cases import Case, Index
 from medvid_core.specs import OutputSpec
@@ -18,8 +18,8 @@ PHASE = OutputSpec(name="phase", task="frame_classification", classes=PHASES)
 
 
 @dataclass(frozen=True, kw_only=True)
-class AutoLaparoConfig(PartsConfig):
-    """See `PartsConfig`."""
+class AutoLaparoConfig(VideoSplitConfig):
+    """See `VideoSplitConfig`."""
 
     val: tuple[str, ...] = ("11-14",)
     test: tuple[str, ...] = ("15-21",)

@@ -10,7 +10,7 @@ from pathlib import Path
 from medvid.media.frames import SUFFIXES
 from medvid_clinic.datasets import operations
 from medvid_clinic.datasets.operations import (
-    PartsConfig,
+    VideoSplitConfig,
     attach_labels,
     index_operations,
     open_video,
@@ -34,7 +34,7 @@ FPS = 25
 
 
 @dataclass(frozen=True, kw_only=True)
-class Cholec80Config(PartsConfig):
+class Cholec80Config(VideoSplitConfig):
     """What is read, and which videos are held out.
 
     Attributes:
@@ -75,9 +75,11 @@ def index(root: Path | None, config: Cholec80Config) -> Index:
             else open_video(paths, name, config)
         )
         case = replace(case, split=config.get_split(name), public_name=get_public_name(name))
-        labels = dict(read_labels(folder / "phase_annotations" / f"{name}-phase.txt", ["phase"], PHASES, 0, FPS))
+        phase_table = folder / "phase_annotations" / f"{name}-phase.txt"
+        labels = dict(read_labels(phase_table, ["phase"], PHASES, first_frame=0, fps=FPS))
         if config.tools:
-            labels |= read_labels(folder / "tool_annotations" / f"{name}-tool.txt", TOOLS, ("0", "1"), 0, FPS)
+            tool_table = folder / "tool_annotations" / f"{name}-tool.txt"
+            labels |= read_labels(tool_table, TOOLS, class_tokens=("0", "1"), first_frame=0, fps=FPS)
         return attach_labels(case, labels)
 
     tools = [replace(PHASE, name=tool, classes=("absent", "present")) for tool in TOOLS if config.tools]
@@ -102,6 +104,6 @@ def open_frame_folder(folder: Path, first_number: int) -> Case:
     )
     if not paths or gap is not None:
         raise DataError(
-            f"{folder} must hold one picture a second, but {gap or first_number:06d} is not next. Unpack it again."
+            f"{folder} must hold one image a second, but {gap or first_number:06d} is not next. Unpack it again."
         )
     return replace(Media("frames", tuple(paths)).case(folder.name), fps=1.0)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from medvid_clinic.datasets import operations
 from medvid_clinic.datasets.cholec80 import PHASE, PHASES, get_public_name, open_frame_folder
-from medvid_clinic.datasets.operations import PartsConfig, attach_labels, index_operations
+from medvid_clinic.datasets.operations import VideoSplitConfig, attach_labels, index_operations
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError, raise_if_unavailable
 from medvid_core.io.json import parse_json
@@ -25,7 +25,7 @@ def can_read(root: Path) -> bool:
     return any(root.glob("labels/VID*.json"))
 
 
-def index(root: Path | None, config: PartsConfig) -> Index:
+def index(root: Path | None, config: VideoSplitConfig) -> Index:
     """List the operations without opening any image. Output: ``phase``, with Cholec80's class names.
 
     Raises:
@@ -42,7 +42,7 @@ def index(root: Path | None, config: PartsConfig) -> Index:
     return index_operations(folder, LAYOUT, names, make_case, (PHASE,))
 
 
-def unlabelled(root: Path | None, config: PartsConfig) -> Index:
+def unlabelled(root: Path | None, config: VideoSplitConfig) -> Index:
     """List the data set itself, or else new videos at one frame a second. DataError: there are none."""
     if root is None or not can_read(root):
         return operations.unlabelled(root, config)

@@ -10,7 +10,7 @@ Reports are joined by ``measurement_id`` alone: the report nearest in date may b
 data set's own ids, so that results can be joined with the rest of MIMIC-IV.
 
 The ejection fraction is the biplane value at rest, or else the next usable field in ``mimic_tables.FIELDS``.
-Implausible numbers are left out, and a wall thickness above 3 is taken to be in mm.
+Implausible numbers are excluded, and a wall thickness above 3 is taken to be in mm.
 """
 
 import hashlib
@@ -53,7 +53,7 @@ class MimicConfig:
             ``la_volume``, or any field of the reports. Default: ``ejection_fraction``, unless ``label`` is set.
         label: a text field of the reports to predict, such as ``mitral_regurg``.
         grades: a CSV file with the columns ``result`` and ``label``, which maps each wording of that field to a class.
-            A wording with an empty ``label`` is left out. Default: every wording is a class.
+            A wording with an empty ``label`` is excluded. Default: every wording is a class.
         ordinal: the classes are grades, which rise in the order in which the file ``grades`` lists them.
         test_types: the kinds of examination whose reports are used.
         include: cines to use besides B-mode at rest, as for ``data collect``: ``colour``, ``short``.
@@ -99,33 +99,34 @@ def index(root: Path | None, config: MimicConfig) -> Index:
         DataError: a table, a column or a field is missing, or no study has a label and a usable cine.
     """
     root = require_folder(root, LAYOUT)
-    names = tuple(dict.fromkeys(config.targets)) or (() if config.label else ("ejection_fraction",))
-    reports, notes = _read_reports(root, config, (*names, config.label))
-    targets: dict[str, dict[str, Target]] = defaultdict(dict)
-    outputs = [OutputSpec(name=name, task="regression", classes=(name,)) for name in names]
-    for name in names:
+    target_names = tuple(dict.fromkeys(config.targets)) or (() if config.label else ("ejection_fraction",))
+    reports, notes = _read_reports(root, config, (*target_names, config.label))
+    targets_by_study: dict[str, dict[str, Target]] = defaultdict(dict)
+    outputs = [OutputSpec(name=name, task="regression", classes=(name,)) for name in target_names]
+    for name in target_names:
         values = {study: get_measurement(report, name) for study, report in reports.items()}
         notes.append(f"{name} of studies: {_format_counts(Counter(source for _, source in values.values()))}")
         for study, (value, _) in values.items():
             if value is not None:
-                targets[study][name] = value
+                targets_by_study[study][name] = value
     if config.label:
         output, labels, note = _build_class_labels(reports, config)
         outputs.insert(0, output)
         notes.append(note)
         for study, label in labels.items():
-            targets[study][output.name] = label
-    if empty_outputs := [
-        spec.name for spec in outputs if not any(spec.name in study_targets for study_targets in targets.values())
-    ]:
+            targets_by_study[study][output.name] = label
+    labelled_names = {name for study_targets in targets_by_study.values() for name in study_targets}
+    if empty_outputs := [spec.name for spec in outputs if spec.name not in labelled_names]:
         raise DataError(
-            f"No study in {root} has a {empty_outputs[0]}: {'; '.join(notes)}. For words, use dataset.label."
+            f"No study in {root} has a {empty_outputs[0]}: {'; '.join(notes)}. For text fields, use dataset.label."
         )
-    cine_index = _index_cines(root, config, targets)
+    cine_index = _index_cines(root, config, targets_by_study)
     cases = []
     for case in cine_index.cases:
         quality = reports[case.study_id].get("technical_quality", "")
-        cases.append(replace(case, targets=targets[case.study_id], metadata={**case.metadata, "quality": quality}))
+        cases.append(
+            replace(case, targets=targets_by_study[case.study_id], metadata={**case.metadata, "quality": quality})
+        )
     return replace(
         cine_index, cases=tuple(cases), outputs=tuple(outputs), notes=(*make_remarks("note", notes), *cine_index.notes)
     )
@@ -182,7 +183,8 @@ def _read_reports(root: Path, config: MimicConfig, required_fields: Collection[s
         for study, report_id in report_id_by_study.items()
         if study not in reports
     )
-    return reports, [f"studies left out: {_format_counts(exclusion_counts)}"] if exclusion_counts else []
+    notes = [f"studies excluded: {_format_counts(exclusion_counts)}"] if exclusion_counts else []
+    return reports, notes
 
 
 def _build_class_labels(reports: Reports, config: MimicConfig) -> tuple[OutputSpec, dict[str, int], str]:
@@ -200,18 +202,16 @@ def _build_class_labels(reports: Reports, config: MimicConfig) -> tuple[OutputSp
         note = "; ".join([note, *map(str, grades.notes)])
         if unknown := sorted({*text_by_study.values()} - {*class_by_text}):
             raise DataError(f"{config.grades} lacks {unknown}. Add a row for each; an empty label leaves it out.")
-        note += "; " + ", ".join(f"{text} → {label or 'left out'}" for text, label in class_by_text.items())
+        note += "; " + ", ".join(f"{text} → {label or 'excluded'}" for text, label in class_by_text.items())
     classes = tuple(dict.fromkeys(filter(None, class_by_text.values())))
     if len(classes) < 2:
         raise DataError(
             f"There must be two classes or more, not {list(classes)}: {note}. Choose another dataset.label."
         )
     output = OutputSpec(name="label", task="ordinal" if config.ordinal else "classification", classes=classes)
-    return (
-        output,
-        {study: classes.index(class_by_text[text]) for study, text in text_by_study.items() if class_by_text[text]},
-        note,
-    )
+    class_by_study = {study: class_by_text[text] for study, text in text_by_study.items()}
+    class_index_by_study = {study: classes.index(name) for study, name in class_by_study.items() if name}
+    return output, class_index_by_study, note
 
 
 def _get_stem(path: str) -> str:
@@ -241,7 +241,9 @@ def _index_cines(root: Path, config: MimicConfig, studies: Collection[str] | Non
         folder + path.lstrip("/").removeprefix("files/"): (strip_decimal_zeros(subject), strip_decimal_zeros(study))
         for subject, study, path in iterate_rows(root, RECORDS, "subject_id", "study_id", "dicom_filepath")
     }
-    selected_files = {name: ids for name, ids in all_files.items() if studies is None or ids[1] in studies}
+    selected_files = {
+        name: (subject, study) for name, (subject, study) in all_files.items() if studies is None or study in studies
+    }
     notes: list[Note] = []
     views = _read_views(config.views, selected_files, notes) if config.views else {}
     with Progress(enabled=os.environ.get("RANK", "0") == "0") as progress:
@@ -272,7 +274,7 @@ def _index_cines(root: Path, config: MimicConfig, studies: Collection[str] | Non
     ]
     skipped = {_get_stem(file.name): file.reason for file in files if file.record.kind == "damaged"}
     exclusion_counts = Counter(f"({file.reason})" for file in files if file.reason and file.record.kind != "damaged")
-    note = f"files left out: {_format_counts(exclusion_counts)}"
+    note = f"files excluded: {_format_counts(exclusion_counts)}"
     if not cases and not skipped:
         raise DataError(f"No usable cine in {root}; {note}. Download more of files/.")
     # Why each file is not used. The selected files get no reason here, since the note above counts theirs.

@@ -34,7 +34,7 @@ FrameLabels = Mapping[str, Mapping[int, int]]
 
 
 @dataclass(frozen=True, kw_only=True)
-class PartsConfig:
+class VideoSplitConfig:
     """Which videos are held out; all others are trained on.
 
     Attributes:
@@ -61,9 +61,10 @@ class PartsConfig:
 
     def get_split(self, name: str) -> str:
         """Return the split of a video: ``train``, ``val`` or ``test``."""
-        return next(
-            (split for split in ("val", "test") if parse_video_number(name) in self._parse_numbers(split)), "train"
-        )
+        for split in ("val", "test"):
+            if parse_video_number(name) in self._parse_numbers(split):
+                return split
+        return "train"
 
 
 def parse_video_number(name: str) -> int | None:
@@ -161,9 +162,11 @@ def attach_labels(case: Case, labels: FrameLabels) -> Case:
     Raises:
         DataError: there are no labels, or they go on after the video has ended.
     """
-    seconds = max((max(by_time) + 1 for by_time in labels.values() if by_time), default=0)
-    if not seconds or seconds > case.frames + LABEL_TOLERANCE_S:
-        raise DataError(f"the labels cover {seconds} s, but the video lasts {case.frames} s. Download both again.")
+    num_labelled_seconds = max((max(by_time) + 1 for by_time in labels.values() if by_time), default=0)
+    if not num_labelled_seconds or num_labelled_seconds > case.frames + LABEL_TOLERANCE_S:
+        raise DataError(
+            f"the labels cover {num_labelled_seconds} s, but the video lasts {case.frames} s. Download both again."
+        )
     targets = {
         name: tuple(by_time.get(second, math.nan) for second in range(case.frames)) for name, by_time in labels.items()
     }
@@ -180,28 +183,28 @@ def index_operations(
     """
     listing = Listing(root, layout)
     cases = open_cases(sorted(names, key=natural_key), make_case, listing)
-    gaps = []
+    videos_with_gaps = []
     for case in cases:
         unlabelled_seconds = [sum(map(math.isnan, targets)) for targets in case.frame_targets.values()]
         if any(count > LABEL_TOLERANCE_S for count in unlabelled_seconds):
-            gaps.append(case.case_id)
+            videos_with_gaps.append(case.case_id)
     note = (
-        f"seconds without a label are neither learnt nor scored, in {counted(len(gaps), 'video')}: "
-        f"{join_truncated(gaps)}"
+        f"seconds without a label are neither trained on nor scored, in {counted(len(videos_with_gaps), 'video')}: "
+        f"{join_truncated(videos_with_gaps)}"
     )
-    if gaps:
+    if videos_with_gaps:
         listing.inform(note)
     return listing.make_index(cases, outputs)
 
 
-def open_video(paths: Mapping[str, Path], name: str, config: PartsConfig) -> Case:
+def open_video(paths: Mapping[str, Path], name: str, config: VideoSplitConfig) -> Case:
     """Return a video as a case at one frame a second, with its split. DataError: it is missing or damaged."""
     if name not in paths:
         raise DataError("it has labels, but is not in the folder videos")
     return replace(subsample_to_one_fps(paths[name]), split=config.get_split(name))
 
 
-def unlabelled(root: Path | None, config: PartsConfig) -> Index:
+def unlabelled(root: Path | None, config: VideoSplitConfig) -> Index:
     """List a video, or those in a folder or its ``videos``, at one frame a second. DataError: there are none."""
     layout = "videos, or a folder videos/"
     if root and root.is_file():

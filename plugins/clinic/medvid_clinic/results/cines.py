@@ -1,6 +1,6 @@
 """The original DICOM headers of a cine (a video), from which its DICOM results take their patient and study.
 
-`read_cine` reads the headers of a predicted video again, and `Cine` answers what the writers need to know: its source
+`read_cine` reads the headers of a predicted video again, and `SourceCine` provides what the writers need: its source
 files and frames, view, stress stage and pixel size. The headers identify the patient, and must never reach a message or
 a file name.
 """
@@ -44,7 +44,7 @@ _ELEMENTS_TO_READ = (
 
 
 @dataclass(frozen=True, repr=False)
-class Cine:
+class SourceCine:
     """A video with its DICOM headers.
 
     Attributes:
@@ -62,10 +62,11 @@ class Cine:
         numbers_by_file: dict[int, list[int]] = {id(file): [] for file in self.files}
         for file, frame in self.frames:
             numbers_by_file[id(file)].append(frame.stored + 1)
-        return [
-            (file, frame_numbers if 0 < len(frame_numbers) < int(file.get("NumberOfFrames") or 1) else None)
-            for file, frame_numbers in zip(self.files, numbers_by_file.values(), strict=True)
-        ]
+        source_frames: list[tuple[Dataset, list[int] | None]] = []
+        for file, frame_numbers in zip(self.files, numbers_by_file.values(), strict=True):
+            uses_some_frames_only = 0 < len(frame_numbers) < int(file.get("NumberOfFrames") or 1)
+            source_frames.append((file, frame_numbers if uses_some_frames_only else None))
+        return source_frames
 
     @property
     def header(self) -> Dataset:
@@ -127,7 +128,7 @@ def is_dicom(video: Case) -> bool:
     return video.streams["video"].reader in ("dicom", series.READER)
 
 
-def read_cine(video: Case) -> Cine:
+def read_cine(video: Case) -> SourceCine:
     """Read the headers of a DICOM video.
 
     Raises:
@@ -147,9 +148,8 @@ def read_cine(video: Case) -> Cine:
                 "original export, or leave --format out."
             )
         files[path] = header
-    return Cine(
-        video, list(files.values()), [(files[frame.path], frame) for frame in series.list_frames_metadata(source)]
-    )
+    frames = [(files[frame.path], frame) for frame in series.list_frames_metadata(source)]
+    return SourceCine(video, list(files.values()), frames)
 
 
 def _repair_header(header: Dataset) -> None:

@@ -20,7 +20,7 @@ from medvid.prediction.colours import name_foreground_classes
 from medvid.prediction.results import Predicted
 from medvid.prediction.writing import read_mask
 from medvid.reports.biplane import list_discs
-from medvid_clinic.results.cines import Cine
+from medvid_clinic.results.cines import SourceCine
 from medvid_core import Value
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
@@ -29,7 +29,7 @@ from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 
 
 @dataclass
-class Findings:
+class StoredFindings:
     """The findings for one video, or for the pooled videos of a study. The field names are stored in JSON.
 
     Attributes:
@@ -55,53 +55,66 @@ class Findings:
     cautions: list[str] = field(default_factory=list)
 
     @staticmethod
-    def from_dict(stored: Mapping[str, Any]) -> Findings:
+    def from_dict(stored: Mapping[str, Any]) -> StoredFindings:
         """Rebuild the findings from their stored JSON."""
-        return replace(Findings(**stored), values=[Value(**value) for value in stored["values"]])
+        return replace(StoredFindings(**stored), values=[Value(**value) for value in stored["values"]])
 
 
-def extract_findings(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -> Findings:
-    """Extract the findings from a prediction; ``names`` are the pseudonyms of the case's cines."""
-    prediction = predicted.prediction
-    findings = Findings(
-        names, _list_used_cines(predicted, cines), cautions=list(prediction.cautions), comments=list_notes(predicted)
+def extract_findings(predicted: Predicted, cines: Sequence[SourceCine], cine_pseudonyms: list[str]) -> StoredFindings:
+    """Extract the findings from the prediction for a case, which consists of these cines."""
+    findings = StoredFindings(
+        cines=cine_pseudonyms,
+        used=_list_used_cines(predicted, cines),
+        cautions=list(predicted.prediction.cautions),
+        comments=list_notes(predicted),
     )
     for output in list_non_mask_outputs(predicted.outputs):
-        assert predicted.scored is not None
-        task = task_of(output)
-        values = predicted.scored.predicted[output.name]
-        if task.belongs_to != "clip" or not (task.numeric or task.exclusive or task.several):
-            findings.comments += task.words(output, predicted.scored) or [f"{output.name}: not part of this report."]
-        elif not np.isfinite(values).any():
-            findings.comments.append(f"{output.name}: the model gave no answer.")
-        else:
-            findings.answers[output.name] = [float(value) if np.isfinite(value) else None for value in values]
-            if not task.numeric:
-                decisions = [decision for decision in prediction.decisions if decision.output == output.name]
-                findings.decided[output.name] = _decide_classes(
-                    output, predicted.scored.get_weighted(output.name), decisions
-                )
-                findings.comments += [f"{output.name}, {decision}." for decision in decisions]
-    if masks := find_mask_output(predicted.outputs):
-        classes = name_foreground_classes(masks.classes)
-        histograms = np.array([Image.fromarray(read_mask(path)).histogram() for path in predicted.masks])
-        frame_counts = np.count_nonzero(histograms, 0)
-        findings.comments += [
-            f"{name}: in {frame_counts[n]} of {len(predicted.masks)} frames." for n, name in classes.items()
-        ]
+        _add_output(findings, predicted, output)
+    if mask_output := find_mask_output(predicted.outputs):
+        findings.comments += _describe_masks(predicted, mask_output)
         _add_ventricle_measurements(findings, predicted, cines[0].case_from_header)
     return findings
 
 
-def _add_ventricle_measurements(findings: Findings, predicted: Predicted, header_case: Case) -> None:
+def _add_output(findings: StoredFindings, predicted: Predicted, output: OutputSpec) -> None:
+    """Add the prediction of one output: as structured values if the report can hold it, and otherwise as text."""
+    scored = predicted.scored
+    assert scored is not None
+    task = task_of(output)
+    values = scored.predicted[output.name]
+    is_number_or_class = task.numeric or task.exclusive or task.several
+    if task.belongs_to != "clip" or not is_number_or_class:
+        findings.comments += task.words(output, scored) or [f"{output.name}: not part of this report."]
+        return
+    if not np.isfinite(values).any():
+        findings.comments.append(f"{output.name}: the model gave no prediction.")
+        return
+    findings.answers[output.name] = [float(value) if np.isfinite(value) else None for value in values]
+    if not task.numeric:
+        decisions = [decision for decision in predicted.prediction.decisions if decision.output == output.name]
+        findings.decided[output.name] = _decide_classes(output, scored.get_weighted(output.name), decisions)
+        findings.comments += [f"{output.name}, {decision}." for decision in decisions]
+
+
+def _describe_masks(predicted: Predicted, mask_output: OutputSpec) -> list[str]:
+    """Return a sentence for each class of the masks, with the number of frames that contain it."""
+    histograms = np.array([Image.fromarray(read_mask(path)).histogram() for path in predicted.masks])  # [T,256]
+    num_frames_by_class = np.count_nonzero(histograms, axis=0)
+    return [
+        f"{name}: in {num_frames_by_class[class_index]} of {len(predicted.masks)} frames."
+        for class_index, name in name_foreground_classes(mask_output.classes).items()
+    ]
+
+
+def _add_ventricle_measurements(findings: StoredFindings, predicted: Predicted, header_case: Case) -> None:
     """Add the measurements of the left ventricle, if the cine's header allows standard codes for them."""
     prediction = predicted.prediction
     # Measure again if the masks are annotations, which have no measurements yet, or if the header has another view.
     if prediction.pixels is None or gate.get_view(header_case) != gate.get_view(predicted.case):
-        unmeasured = Prediction(
+        header_prediction = Prediction(
             case=header_case, outputs=predicted.outputs, quality=prediction.quality, agreement=prediction.agreement
         ).add_remarks(prediction.remarks)
-        prediction = unmeasured.add_measurements(lambda frame: read_mask(predicted.masks[frame]))
+        prediction = header_prediction.add_measurements(lambda frame: read_mask(predicted.masks[frame]))
     ef = next((value for value in prediction.values if value.name == "ejection_fraction"), None)
     if ef is None:
         return
@@ -119,31 +132,37 @@ def list_notes(predicted: Predicted) -> list[str]:
 
 
 def _decide_classes(output: OutputSpec, values: Floats, decisions: Sequence[Decision]) -> list[int]:
-    """Return the index of the class or grade, or 0 or 1 for each label; a label's first threshold decides.
+    """Return the index of the predicted class or grade; for a multilabel output, 0 or 1 for each label.
 
-    Thresholds of several classes, each against all others, may choose none or many: the most probable one stays.
+    ``decisions`` are the results of calibrated thresholds, and overrule the task's default rule. With more than two
+    exclusive classes they are ignored, since one-against-all thresholds may choose no class or several.
     """
     task = task_of(output)
     labels = task.labels(output)
     default_decision = np.atleast_1d(task.decide(values)).tolist()
-    # By label: whether it passes its threshold. The list is reversed so that a label's first threshold wins.
-    positive = {decision.label: decision.positive for decision in reversed(decisions)}
-    if not positive:
+    # The list is reversed so that a label's first threshold wins.
+    is_positive = {decision.label: decision.positive for decision in reversed(decisions)}
+    if not is_positive:
         return [int(value) for value in default_decision]
-    if task.several:
-        return [int(positive.get(label, default)) for label, default in zip(labels, default_decision, strict=True)]
-    if labels != output.classes:  # an ordinal output: each label means "above this grade"
-        above = [n for n, label in enumerate(labels, 1) if positive.get(label, n <= default_decision[0])]
-        return [max(above, default=0)]
-    # With two classes, a threshold for one of them also decides the other.
-    if len(labels) == 2:
-        chosen = [n for n, label in enumerate(labels) if positive.get(label, not positive.get(labels[1 - n]))]
-        if len(chosen) == 1:
-            return chosen
-    return [int(default_decision[0])]
+    is_multilabel = task.several
+    if is_multilabel:
+        return [int(is_positive.get(label, default)) for label, default in zip(labels, default_decision, strict=True)]
+
+    default_class = default_decision[0]
+    is_ordinal = labels != output.classes  # then each label means "above this grade"
+    if is_ordinal:
+        reached = [grade for grade, label in enumerate(labels, 1) if is_positive.get(label, grade <= default_class)]
+        return [max(reached, default=0)]
+    if len(labels) == 2:  # a threshold for one of two classes also decides the other
+        first, second = labels
+        is_first = is_positive.get(first, not is_positive.get(second))
+        is_second = is_positive.get(second, not is_positive.get(first))
+        if is_first != is_second:
+            return [0 if is_first else 1]
+    return [int(default_class)]
 
 
-def _list_used_cines(predicted: Predicted, cines: Sequence[Cine]) -> list[int]:
+def _list_used_cines(predicted: Predicted, cines: Sequence[SourceCine]) -> list[int]:
     """Return the indices of the cines that could be prepared and read."""
     if not predicted.scored or not predicted.scored.clips:
         return list(range(len(cines)))

@@ -17,7 +17,7 @@ from pydicom.valuerep import CUSTOMIZABLE_CHARSET_VR, TEXT_VR_DELIMS
 
 from medvid.measuring.vocabulary import Term
 from medvid.system.hashes import hash_value
-from medvid_clinic.results.cines import OPTIONAL_ELEMENTS, REQUIRED_ELEMENTS, Cine
+from medvid_clinic.results.cines import OPTIONAL_ELEMENTS, REQUIRED_ELEMENTS, SourceCine
 from medvid_core import __version__
 from medvid_core.io.files import atomic_write
 
@@ -107,7 +107,7 @@ def make_source_reference(file: Dataset, **elements: Any) -> Dataset:
     )
 
 
-def make_derived_image_elements(cine: Cine, size: tuple[int, int], frames: int, bits: int) -> Dataset:
+def make_derived_image_elements(cine: SourceCine, size: tuple[int, int], frames: int, bits: int) -> Dataset:
     """Return the elements of any image derived from a cine; ``size`` is its rows and columns."""
     files = [make_reference(file) for file in cine.files]
     series = make_item(SeriesInstanceUID=cine.header.SeriesInstanceUID, ReferencedInstanceSequence=files)

@@ -21,7 +21,7 @@ from medvid.prediction.results import Predicted
 from medvid.prediction.writing import read_mask
 from medvid.reports.render.captions import draw_marks, list_tracks, make_captions, stack_images
 from medvid.reports.render.draw import compute_display_size, font
-from medvid_clinic.results.cines import Cine, is_dicom
+from medvid_clinic.results.cines import SourceCine, is_dicom
 from medvid_clinic.results.objects import (
     ModelIdentity,
     create_result_object,
@@ -42,7 +42,7 @@ _FONT_SIZE = 12
 _JPEG_QUALITY = 95
 
 
-def build_overlay(cine: Cine, video: Case, predicted: Predicted, model: ModelIdentity) -> Dataset:
+def build_overlay(cine: SourceCine, video: Case, predicted: Predicted, model: ModelIdentity) -> Dataset:
     """Return the overlay of a cine. ``video`` is the model's input, which may be a preprocessed version of the cine.
 
     Raises:
@@ -93,7 +93,7 @@ def _make_timing_elements(video: Case) -> Dataset:
     return timing
 
 
-def _render_frames(cine: Cine, video: Case, predicted: Predicted) -> Iterator[Image.Image]:
+def _render_frames(cine: SourceCine, video: Case, predicted: Predicted) -> Iterator[Image.Image]:
     """Yield each frame below its captions and legend, resampled to square pixels so that no viewer has to do so."""
     scored = predicted.scored
     masks = find_mask_output(predicted.outputs)
@@ -102,25 +102,33 @@ def _render_frames(cine: Cine, video: Case, predicted: Predicted) -> Iterator[Im
     # Points are drawn at `size`. The image is then stretched along one axis to `display_size`, for square pixels.
     size = compute_display_size(*image_size(video.streams["video"]), _MIN_SIDE)
     display_size = round(size[0] * pixel_size[0] / min(pixel_size)), round(size[1] * pixel_size[1] / min(pixel_size))
-    caption_lines = [
+    caption_lines = _list_caption_lines(cine, predicted)
+    tracks = list_tracks(scored, other_outputs) if scored else []
+    captions = make_captions(caption_lines, tracks, display_size)
+    legend = _render_legend(masks.classes if masks else (), captions.width)
+    for frame_index, image in enumerate(iterate_redacted_frames(video, range(video.frames))):
+        marked = np.asarray(draw_marks(image, frame_index, scored, other_outputs, size)) if scored else image
+        rendered = resize_image(marked, display_size)
+        if masks:
+            rendered = overlay_prediction(rendered, read_mask(predicted.masks[frame_index]), len(masks.classes))
+        banner = stack_images(captions.render_at(frame_index), legend)
+        yield stack_images(banner, Image.fromarray(rendered))
+
+
+def _list_caption_lines(cine: SourceCine, predicted: Predicted) -> list[str]:
+    """Return the text above every frame: warnings, what the cine shows, and the predictions other than masks."""
+    lines = [
         "AI overlay, not for diagnosis",
         *predicted.prediction.cautions,
         *filter(None, (cine.stage, cine.non_sector_content)),  # the machine's own captions are blacked out
     ]
     if len(predicted.case.clips) > 1:
-        caption_lines.append("From several cines together:")
-    if scored:
-        caption_lines += [line for output in other_outputs for line in task_of(output).words(output, scored)]
-        caption_lines += map(str, predicted.prediction.decisions)
-    captions = make_captions(caption_lines, list_tracks(scored, other_outputs) if scored else [], display_size)
-    legend = _render_legend(masks.classes if masks else (), captions.width)
-    for frame_index, image in enumerate(iterate_redacted_frames(video, range(video.frames))):
-        rendered = resize_image(
-            np.asarray(draw_marks(image, frame_index, scored, other_outputs, size)) if scored else image, display_size
-        )
-        if masks:
-            rendered = overlay_prediction(rendered, read_mask(predicted.masks[frame_index]), len(masks.classes))
-        yield stack_images(stack_images(captions.render_at(frame_index), legend), Image.fromarray(rendered))
+        lines.append("From several cines together:")
+    if predicted.scored:
+        for output in list_non_mask_outputs(predicted.outputs):
+            lines += task_of(output).words(output, predicted.scored)
+        lines += map(str, predicted.prediction.decisions)
+    return lines
 
 
 def _render_legend(classes: tuple[str, ...], width: int) -> Image.Image:

@@ -32,15 +32,15 @@ from medvid.measuring.ventricle import NUM_DISCS
 from medvid.measuring.vocabulary import find_term, fold_name
 from medvid.prediction.agreement import Agreement, find_biases, warn_of_measurements
 from medvid.prediction.withholding import Withheld
-from medvid_clinic.measurements import EDV, EF, ESV, METHOD_CODES, Quantity, find_quantity
-from medvid_clinic.results.cines import Cine
-from medvid_clinic.results.findings import Findings
+from medvid_clinic.measurements import EDV, EF, ESV, METHOD_CODES, EchoQuantity, find_quantity
+from medvid_clinic.results.cines import SourceCine
+from medvid_clinic.results.findings import StoredFindings
 from medvid_clinic.results.objects import ModelIdentity, create_result_object, make_code, make_item, make_reference
 from medvid_core import Value
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import list_column_suffixes, task_of
 
-CaseFindings = tuple[Findings, Sequence[Cine]]
+CaseFindings = tuple[StoredFindings, Sequence[SourceCine]]
 """The findings of a case, and the cines that contributed to them."""
 
 _UNKNOWN_UNIT = Code("[arb'U]", "UCUM", "arbitrary unit")
@@ -62,7 +62,7 @@ class _MeasurementGroup:
     """
 
     title: str
-    cines: Sequence[Cine]
+    cines: Sequence[SourceCine]
     algorithm: sr.AlgorithmIdentification
     comments: list[str] = field(default_factory=list)
     numbers: list[sr.Measurement] = field(default_factory=list)
@@ -74,7 +74,7 @@ class _MeasurementGroup:
         rounded = float(f"{value:.4g}")
         self.numbers.append(sr.Measurement(name, rounded, unit, method=method, algorithm_id=self.algorithm))
 
-    def add_coded(self, quantity: Quantity, value: float, method: str = "") -> None:
+    def add_coded(self, quantity: EchoQuantity, value: float, method: str = "") -> None:
         """Add a known quantity with its standard LOINC code, which depends on the method of measurement."""
         method_code = _load_coding_scheme("DCM")[METHOD_CODES[method]] if method else None
         self.add(
@@ -173,20 +173,25 @@ def _build_prediction_group(
         if output.name in findings.decided:
             _add_classes(group, output, findings)
         elif output.name in findings.answers:
-            for index, value in enumerate(findings.answers[output.name]):
-                if value is None:  # withheld; a warning gives the reason
-                    continue
-                quantity = identify_quantity(output, index)
-                is_sector_scan = all(cine.is_ultrasound and not cine.non_sector_content for cine in cines)
-                # An implausible value suggests another unit, so it gets no standard code.
-                if quantity and is_sector_scan and not gate.validate_value(quantity.name, value).reason:
-                    group.add_coded(quantity, value)
-                else:
-                    group.add(make_code(list_column_suffixes(output)[index]), value, _UNKNOWN_UNIT)
+            _add_numbers(group, output, findings.answers[output.name])
     return group
 
 
-def identify_quantity(output: OutputSpec, index: int) -> Quantity | None:
+def _add_numbers(group: _MeasurementGroup, output: OutputSpec, values: Sequence[float | None]) -> None:
+    """Add the predicted values of a regression output, with standard codes where their meaning is certain."""
+    for index, value in enumerate(values):
+        if value is None:  # withheld; a warning gives the reason
+            continue
+        quantity = identify_quantity(output, index)
+        is_sector_scan = all(cine.is_ultrasound and not cine.non_sector_content for cine in group.cines)
+        # An implausible value suggests another unit, so it gets no standard code.
+        if quantity and is_sector_scan and not gate.validate_value(quantity.name, value).reason:
+            group.add_coded(quantity, value)
+        else:
+            group.add(make_code(list_column_suffixes(output)[index]), value, _UNKNOWN_UNIT)
+
+
+def identify_quantity(output: OutputSpec, index: int) -> EchoQuantity | None:
     """Return the quantity that a regression target represents; None if its meaning or unit is uncertain.
 
     A model does not record units, so the mean over its training cases must be typical in the quantity's unit.
@@ -194,12 +199,15 @@ def identify_quantity(output: OutputSpec, index: int) -> Quantity | None:
     quantity = find_quantity(output.classes[index])
     if quantity is None or "" not in quantity.codes or not output.center:
         return None
-    return quantity if quantity.typical[0] <= output.center[index] <= quantity.typical[1] else None
+    low, high = quantity.typical
+    training_mean = output.center[index]
+    return quantity if low <= training_mean <= high else None
 
 
-def _add_classes(group: _MeasurementGroup, output: OutputSpec, findings: Findings) -> None:
+def _add_classes(group: _MeasurementGroup, output: OutputSpec, findings: StoredFindings) -> None:
     """Add the chosen class or the presence of each label, and all probabilities."""
-    task, decided = task_of(output), findings.decided[output.name]
+    task = task_of(output)
+    decided = findings.decided[output.name]
     probabilities = findings.answers[output.name]
     if task.exclusive:
         group.classes.append(
@@ -231,7 +239,7 @@ def _iterate_view_sets(entries: Sequence[CaseFindings]) -> Iterator[list[CaseFin
 
     The values of one cine are those of the tables. Those of a pair are computed as for ``biplane.csv``.
     """
-    yield from ([entry] for entry in entries if entry[0].values)
+    yield from ([(findings, cines)] for findings, cines in entries if findings.values)
     stages: dict[str, list[CaseFindings]] = {}
     for findings, cines in entries:
         if findings.discs:
@@ -253,13 +261,16 @@ def _build_volume_group(
     group = _MeasurementGroup("Measured in masks", cines, algorithm, list(cautions))
     if len(views) == 1:
         method = cines[0].view
-        values = views[0][0].values
+        findings, _ = views[0]
+        values = findings.values
         other_values = [value for value in values if value.name not in ("edv", "esv")]
         group.comments += [f"{value.title}: {value.describe()}." for value in other_values]
     else:
         method = "biplane"
-        measured = join_views(*(np.array(findings.discs) for findings, _ in views))
-        values = list(Withheld(find_biases(agreement, biplane=True)).erase_values(measured).values)
+        biplane_measurements = join_views(*(np.array(findings.discs) for findings, _ in views))
+        # Values that were biased when the model was tested are withheld.
+        withholding = Withheld(find_biases(agreement, biplane=True))
+        values = list(withholding.erase_values(biplane_measurements).values)
     group.comments += dict.fromkeys(text for value in values for text in (*value.caveats, value.caution) if text)
     prefix = "biplane/" if len(views) > 1 else ""
     reported_columns = [f"{prefix}{value.column}" for value in values if not value.withheld]

@@ -27,7 +27,7 @@ from pydicom.valuerep import format_number_as_ds
 from medvid.measuring.vocabulary import find_term
 from medvid.prediction.colours import name_foreground_classes, palette
 from medvid.prediction.writing import read_mask
-from medvid_clinic.results.cines import Cine
+from medvid_clinic.results.cines import SourceCine
 from medvid_clinic.results.objects import (
     ModelIdentity,
     create_result_object,
@@ -43,10 +43,11 @@ from medvid_standard.formats import in_one_plane
 
 _LABEL_MAP_SOP_CLASS = "1.2.840.10008.5.1.4.1.1.66.7"
 _MAX_PIXEL_DATA_BITS = 8 * (2**32 - 2)
+_ALL_CLASSES_SEGMENT = 0
 
 
 def build_segmentation(
-    cine: Cine, masks: Sequence[Path], classes: Sequence[str], model: ModelIdentity, label_map: bool
+    cine: SourceCine, masks: Sequence[Path], classes: Sequence[str], model: ModelIdentity, label_map: bool
 ) -> Dataset:
     """Return the Segmentation of a cine. Empty frames are kept, to record that the model found nothing there.
 
@@ -61,14 +62,13 @@ def build_segmentation(
         DataError: the bits exceed the 4 GB that DICOM allows.
     """
     size = (cine.header.Rows, cine.header.Columns)
-    segments = [0] if label_map else list(name_foreground_classes(classes))
+    segments = [_ALL_CLASSES_SEGMENT] if label_map else list(name_foreground_classes(classes))
     frames = [(segment, frame) for segment in segments for frame in range(len(masks))]
     if not label_map and len(frames) * size[0] * size[1] > _MAX_PIXEL_DATA_BITS:
         raise DataError("Its masks exceed the 4 GB of a binary Segmentation. Use --format dicom-labelmap.")
-    dataset = create_result_object(
-        "segmentation", _LABEL_MAP_SOP_CLASS if label_map else uid.SegmentationStorage, cine.header, model
-    )
-    dataset.update(make_derived_image_elements(cine, size, len(frames), 8 if label_map else 1))
+    sop_class = _LABEL_MAP_SOP_CLASS if label_map else uid.SegmentationStorage
+    dataset = create_result_object("segmentation", sop_class, cine.header, model)
+    dataset.update(make_derived_image_elements(cine, size, frames=len(frames), bits=8 if label_map else 1))
     dataset.ImageType = ["DERIVED", "PRIMARY"]
     dataset.SamplesPerPixel = 1
     dataset.PhotometricInterpretation = "MONOCHROME2"
@@ -126,7 +126,7 @@ def _describe_segments(classes: Sequence[str], model: ModelIdentity) -> list[Dat
     return segments
 
 
-def _make_frame_groups(cine: Cine, segment: int, frame: int) -> Dataset:
+def _make_frame_groups(cine: SourceCine, segment: int, frame: int) -> Dataset:
     """Return the functional groups of a frame, counted from 0; segment 0 stands for a label map."""
     file, source_frame = cine.frames[frame]
     source = make_source_reference(file, SpatialLocationsPreserved="YES")
@@ -137,7 +137,7 @@ def _make_frame_groups(cine: Cine, segment: int, frame: int) -> Dataset:
         DerivationCodeSequence=codes.cid7203.SegmentationImageDerivation, SourceImageSequence=[source]
     )
     groups = make_item(FrameContentSequence=[content], DerivationImageSequence=[derivation])
-    if segment:
+    if segment != _ALL_CLASSES_SEGMENT:
         content.DimensionIndexValues = [segment, frame + 1]
         groups.SegmentIdentificationSequence = [make_item(ReferencedSegmentNumber=segment)]
     return groups
@@ -155,7 +155,7 @@ def _make_dimension_elements(label_map: bool) -> Dataset:
     return make_item(DimensionOrganizationSequence=[make_item(**shared)], DimensionIndexSequence=indices)
 
 
-def _make_position_elements(cine: Cine) -> Dataset:
+def _make_position_elements(cine: SourceCine) -> Dataset:
     """Return the position of the frames in the patient, if the source has one, as a slice of cardiac MR does."""
     source, first = cine.frames[0]
     has_position = source.get("FrameOfReferenceUID") and first.position and first.orientation and first.thickness

@@ -27,8 +27,8 @@ from medvid.prediction.results import Predicted, PredictRequest
 from medvid.reports.studies import choose_leading_video
 from medvid.system.folder import remove_partial_writes
 from medvid.system.hashes import hash_value
-from medvid_clinic.results.cines import REQUIRED_ELEMENTS, Cine, is_dicom, read_cine
-from medvid_clinic.results.findings import Findings, extract_findings, list_notes
+from medvid_clinic.results.cines import REQUIRED_ELEMENTS, SourceCine, is_dicom, read_cine
+from medvid_clinic.results.findings import StoredFindings, extract_findings, list_notes
 from medvid_clinic.results.objects import ModelIdentity, save_dicom, to_long_string
 from medvid_clinic.results.overlay import build_overlay
 from medvid_clinic.results.report import CaseFindings, build_report, identify_quantity, supersede
@@ -54,13 +54,13 @@ class _Study:
 
     Attributes:
         cases: each with its output folder.
-        ids: the values of PatientID.
+        patient_ids: the values of PatientID.
         persons: the pairs of name and birth date.
         files: the values of SOPInstanceUID.
     """
 
     cases: list[tuple[Case, Path]] = field(default_factory=list)
-    ids: set[str] = field(default_factory=set, repr=False)
+    patient_ids: set[str] = field(default_factory=set, repr=False)
     persons: set[tuple[str, str]] = field(default_factory=set, repr=False)
     files: set[str] = field(default_factory=set, repr=False)
 
@@ -132,18 +132,20 @@ class DicomWriter:
     def finish(self) -> None:
         """Write the report of each study that has none, or has gained cines."""
         progress = self.request.progress
-        unmeasured = Counter[str]()
-        reported = 0
+        num_cines_by_unmeasured_reason = Counter[str]()
+        num_reports = 0
         with progress:
             for name in progress.track(list(self.studies), "reports"):
                 if entries := self._load_findings(name):
                     self._write_report(name, entries)
-                    unmeasured.update(findings.unmeasured for findings, _ in entries if findings.unmeasured)
-                    reported += 1
-        for reason, count in unmeasured.items():
+                    num_cines_by_unmeasured_reason.update(
+                        findings.unmeasured for findings, _ in entries if findings.unmeasured
+                    )
+                    num_reports += 1
+        for reason, count in num_cines_by_unmeasured_reason.items():
             progress.note(f"left ventricle not measured in {counted(count, 'cine')}: {reason}")
         progress.say(
-            f"dicom    {counted(reported, 'report')} in {self._get_study_folder('')}; the files there identify patients"
+            f"dicom    {counted(num_reports, 'report')} in {self._get_study_folder('')}; the files there identify patients"
         )
 
     def _get_video_key(self, video: Case) -> tuple[str, ...]:
@@ -153,7 +155,7 @@ class DicomWriter:
     def _get_study_folder(self, study: str) -> Path:
         return self.request.out / FOLDER / study
 
-    def _make_cine_pseudonym(self, cine: Cine) -> str:
+    def _make_cine_pseudonym(self, cine: SourceCine) -> str:
         """Return a pseudonym of a cine that changes with anything that changes its results."""
         identity = [
             str(cine.header.get(keyword)) for keyword in (*REQUIRED_ELEMENTS, "SeriesInstanceUID", "SOPInstanceUID")
@@ -169,7 +171,8 @@ class DicomWriter:
         for noun, values in (("studies", studies), ("stress stages", stages)):
             if len(values) > 1:
                 raise DataError(
-                    f"The answer for {case.case_id} would mix {len(values)} {noun}, say the DICOM headers. Give each "
+                    f"The prediction for {case.case_id} would mix {len(values)} {noun}, say the DICOM headers. Give "
+                    "each "
                     "its own study_id, or set study.pool=none."
                 )
         modes = [cine.unexpected_mode for cine in cines]
@@ -178,46 +181,52 @@ class DicomWriter:
             return
         if any(modes):
             raise DataError(
-                f"The answer for {case.case_id} would mix cines with {max(modes)}. Predict on a manifest from data "
+                f"The prediction for {case.case_id} would mix cines with {max(modes)}. Predict on a manifest from data "
                 "collect, or set study.pool=none."
             )
-        # When a run is resumed, the stored findings of a finished case must still belong to the same cines.
-        table = folder / "prediction.csv"
-        rows = read_rows(table) if table.is_file() else ()
-        has_prediction = folder.exists() and not any(row.get("refused") for row in rows)
-        if has_prediction and read_json(folder / FINDINGS).get("cines") != [
-            self._make_cine_pseudonym(cine) for cine in cines
-        ]:
-            raise DataError(
-                f"{folder} was predicted with another header, view, spacing or pseudonym key. Choose another --out."
-            )
+        self._check_stored_findings(folder, cines)
         study = self.studies.setdefault(cines[0].study, _Study())
         study.cases.append((case, folder))
         for file in (file for cine in cines for file in cine.files):
-            study.ids.add(str(file.get("PatientID") or "").strip())
+            study.patient_ids.add(str(file.get("PatientID") or "").strip())
             name = str(file.get("PatientName") or "").rstrip("^ ").casefold()
             study.persons.add((name, str(file.get("PatientBirthDate") or "")))
             study.files.add(str(file.SOPInstanceUID))
 
+    def _check_stored_findings(self, folder: Path, cines: Sequence[SourceCine]) -> None:
+        """When a command is resumed, check that the findings of a finished case still belong to the same cines."""
+        table = folder / "prediction.csv"
+        rows = read_rows(table) if table.is_file() else ()
+        has_prediction = folder.exists() and not any(row.get("refused") for row in rows)
+        if not has_prediction:
+            return
+        stored_pseudonyms = read_json(folder / FINDINGS).get("cines")
+        if stored_pseudonyms != [self._make_cine_pseudonym(cine) for cine in cines]:
+            raise DataError(
+                f"{folder} was predicted with another header, view, spacing or pseudonym key. Choose another --out."
+            )
+
     def _check_study(self, name: str) -> None:
         """Reject a study with several patients, or one whose report would replace a report on other cines."""
         study = self.studies[name]
-        if len(study.ids) > 1:
+        if len(study.patient_ids) > 1:
             # Several ids are accepted only if all files have the same name and birth date, and not both are empty.
-            if len(study.persons) > 1 or not any(*study.persons):
+            is_one_person = len(study.persons) == 1 and any(next(iter(study.persons)))
+            if not is_one_person:
                 raise DataError(
                     f"The videos {join_truncated([case.case_id for case, _ in study.cases])} name one study but "
                     "several patients. Predict on each patient's videos separately, each with its own --out."
                 )
             self.request.progress.note(
-                f"study {name} has {len(study.ids)} patient ids; its report takes the most frequent one"
+                f"study {name} has {len(study.patient_ids)} patient ids; its report takes the most frequent one"
             )
         if earlier := self._read_earlier_report(name):
             series = earlier[_EVIDENCE][0].ReferencedSeriesSequence
-            covered = {
+            reported_uids = {
                 file.ReferencedSOPInstanceUID for one_series in series for file in one_series.ReferencedSOPSequence
             }
-            if earlier.SeriesInstanceUID != self.model_identity.make_uid("reports", name) or not covered <= study.files:
+            is_by_this_model = earlier.SeriesInstanceUID == self.model_identity.make_uid("reports", name)
+            if not is_by_this_model or not reported_uids <= study.files:
                 raise DataError(
                     f"{self._get_study_folder(name) / REPORT} covers other cines of its study, or is by another "
                     "model or with other settings. Predict on the whole study at once, or choose another --out."
@@ -236,7 +245,7 @@ class DicomWriter:
         entries: dict[tuple[str, ...], CaseFindings] = {}
         for case, folder in self.studies[study].cases:
             if stored := read_json(folder / FINDINGS):
-                findings = Findings.from_dict(stored)
+                findings = StoredFindings.from_dict(stored)
                 cines = _read_cines(case)
                 entries[tuple(findings.cines)] = findings, [cines[index] for index in findings.used]
         return list(entries.values())
@@ -265,7 +274,7 @@ class LabelMapWriter(DicomWriter):
     label_map = True
 
 
-def _read_cines(case: Case) -> list[Cine]:
+def _read_cines(case: Case) -> list[SourceCine]:
     return [read_cine(video) for video in case.videos]
 
 

@@ -40,6 +40,12 @@ from medvid_standard.annotations.skeletons import split_coco_skeletons
 
 JsonObject = Mapping[str, Any]
 
+# In a compressed RLE, each character minus `_RLE_ZERO` is a group of six bits.
+_RLE_ZERO = ord("0")
+_RLE_VALUE_MASK = 0b011111
+_RLE_SIGN_BIT = 0b010000
+_RLE_CONTINUATION_BIT = 0b100000
+
 MODEL_LABELLED = "model_labelled"
 """A key of images and of the ``attributes`` of annotations: true if a model made them."""
 
@@ -202,15 +208,15 @@ def _fit_to_video(video: Drawing, images: Sequence[_VideoImage], case: Case) -> 
     """Map a video's images to its frames: by file name if they are its frame files, else by their frame numbers."""
     source = case.streams["video"]
     numbers = [image.number for image in images]
-    notes = tuple(dict.fromkeys(note for _, image in images for note in image.notes))
-    frame_by_name = (
-        {Path(path).stem: frame for frame, path in enumerate(source.paths)} if source.reader == "frames" else {}
-    )
-    names = [PurePosixPath(image.image).stem for _, image in images]
+    notes = tuple(dict.fromkeys(note for image in images for note in image.drawing.notes))
+    frame_by_name = {}
+    if source.reader == "frames":
+        frame_by_name = {Path(path).stem: frame for frame, path in enumerate(source.paths)}
+    names = [PurePosixPath(image.drawing.image).stem for image in images]
     if all(name in frame_by_name for name in names):
         numbers = [frame_by_name[name] for name in names]
     elif min(numbers) > 0 and max(numbers) == case.frames:  # they can only count from 1
-        numbers = [frame - 1 for frame in numbers]
+        numbers = [number - 1 for number in numbers]
     elif min(numbers) > 0:
         notes += (_COUNTED_FROM_0_NOTE,)
     size = images[0].drawing.size
@@ -292,18 +298,20 @@ def unpack_runs(text: str) -> list[int]:
     difference to the run before the last.
     """
     counts: list[int] = []
-    value = shift = 0
+    value = 0
+    shift = 0
     for code in text.encode("ascii"):
-        bits = code - 48
+        bits = code - _RLE_ZERO
         if not 0 <= bits < 64 or shift > 60:
             raise ValueError("the runs of a mask are not in COCO's encoding")
-        value |= (bits & 31) << shift
+        value |= (bits & _RLE_VALUE_MASK) << shift
         shift += 5
-        if not bits & 32:
-            if bits & 16:  # the sign bit
+        if not bits & _RLE_CONTINUATION_BIT:
+            if bits & _RLE_SIGN_BIT:
                 value -= 1 << shift
             counts.append(value + (counts[-2] if len(counts) > 2 else 0))
-            value = shift = 0
+            value = 0
+            shift = 0
     if shift:
         raise ValueError("the runs of a mask are cut short")
     return counts

@@ -31,7 +31,7 @@ class AnnotationsConfig:
         mask_first_frame: the number that a video's first frame has in the names of its images; -1: detect whether the
             numbers start at 0 or at 1.
         landmarks: learn the points and skeletons, and no outlines or tags. ``unet-points`` sets it.
-        stills: whether the pictures of a folder are separate stills, or the frames of a video. By default, their sizes,
+        stills: whether the images of a folder are separate stills, or the frames of a video. By default, their sizes,
             names and content decide. With ``by-name``, each numbered folder is a video of a patient of its own.
         accept_guesses: read ambiguous labels by medvid's guess, with a note, instead of refusing them.
     """

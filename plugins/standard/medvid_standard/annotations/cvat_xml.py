@@ -107,7 +107,7 @@ def read_geometry(element: Element) -> Geometry | None:
 
 def _parse_coordinate(text: str) -> float:
     if not math.isfinite(number := float(text)) or abs(number) > _MAX_COORDINATE:
-        raise ValueError(f"{text[:20]} is no position in a picture")
+        raise ValueError(f"{text[:20]} is not a position in an image")
     return number
 
 

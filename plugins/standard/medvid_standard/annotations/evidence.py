@@ -63,38 +63,40 @@ def match_by_pixels(matches: Sequence[DrawingMatch], case: Case, trusts_numbers:
     number_only_matches = [
         match for match in matches if match.is_frame_from_name and (match.drawing.is_blank or not match.image_file)
     ]
-    settled_matches = [match for match in matches if not match.is_frame_from_name]
+    already_assigned = [match for match in matches if not match.is_frame_from_name]
     numbers = [match.frame or 0 for match in comparable_matches]
     frames = find_frames([match.image_file for match in comparable_matches if match.image_file], numbers, case)
 
     if None not in frames:
-        placed_matches = [_place(match, frame) for match, frame in zip(comparable_matches, frames, strict=True)]
+        assigned_by_pixels = [
+            _assign_frame(match, frame) for match, frame in zip(comparable_matches, frames, strict=True)
+        ]
         offsets = {number - (frame or 0) for number, frame in zip(numbers, frames, strict=True)}
-        return [*settled_matches, *placed_matches, *_place_by_number(number_only_matches, offsets, case)]
+        return [*already_assigned, *assigned_by_pixels, *_assign_frames_by_number(number_only_matches, offsets, case)]
 
     # Some image is no frame of this video.
     can_form_image_clip = all(
         match.image_clip_match for match in matches if match.is_frame_from_name and not match.drawing.is_blank
     )
     if can_form_image_clip:
-        note = f"its pictures differ from the frames of the video {case.case_id}, so they are a clip of their own"
+        note = f"its images differ from the frames of the video {case.case_id}, so they are a clip of their own"
         clip_matches = [match.image_clip_match for match in (*comparable_matches, *number_only_matches)]
-        return [*settled_matches, *(replace(match, notes=(note,)) for match in clip_matches if match)]
+        return [*already_assigned, *(replace(match, notes=(note,)) for match in clip_matches if match)]
     if trusts_numbers:
         return list(matches)
     failed_match = comparable_matches[frames.index(None)]
     raise DataError(
-        f"{failed_match.file}: the picture {failed_match.drawing.image} is no frame of the video {case.case_id}. "
-        "Unpack the pictures to train on them; or, if the numbers in their names are frames all the same, say from "
+        f"{failed_match.file}: the image {failed_match.drawing.image} is no frame of the video {case.case_id}. "
+        "Unpack the images to train on them; or, if the numbers in their names are frames all the same, say from "
         "where they count with dataset.mask_first_frame=0 or 1."
     )
 
 
-def _place(match: DrawingMatch, frame: int | None) -> DrawingMatch:
+def _assign_frame(match: DrawingMatch, frame: int | None) -> DrawingMatch:
     return replace(match, frame=frame, is_frame_from_name=False, is_frame_from_pixels=True)
 
 
-def _place_by_number(matches: Sequence[DrawingMatch], offsets: set[int], case: Case) -> list[DrawingMatch]:
+def _assign_frames_by_number(matches: Sequence[DrawingMatch], offsets: set[int], case: Case) -> list[DrawingMatch]:
     """Assign frames to the images that were not compared, if those that were show that numbers are frame numbers.
 
     ``offsets`` are the differences between number and frame of the compared images.
@@ -104,11 +106,11 @@ def _place_by_number(matches: Sequence[DrawingMatch], offsets: set[int], case: C
     """
     if offsets in ({0}, {1}):
         (offset,) = offsets
-        return [_place(match, (match.frame or 0) - offset) for match in matches]
-    if unplaced := [match for match in matches if not match.drawing.is_blank]:
+        return [_assign_frame(match, (match.frame or 0) - offset) for match in matches]
+    if annotated_matches := [match for match in matches if not match.drawing.is_blank]:
         raise DataError(
-            f"{unplaced[0].file}: the picture {unplaced[0].drawing.image} is not there, and the numbers of the others "
-            f"are not those of their frames in {case.case_id}. Add the picture."
+            f"{annotated_matches[0].file}: the image {annotated_matches[0].drawing.image} is missing, and the numbers "
+            f"of the others are not those of their frames in {case.case_id}. Add the image."
         )
     return []
 
@@ -208,10 +210,8 @@ def _read_thumbnails(image_files: Sequence[AnnotationFile], size: tuple[int, int
                     else:
                         yield np.full(THUMBNAIL_SIDE**2, np.nan, np.float32)
             except (OSError, ValueError, SyntaxError, zipfile.BadZipFile, Image.DecompressionBombError) as error:
-                raise_if_unavailable(error, f"The picture {image_file}")
-                raise DataError(
-                    f"The picture {image_file} cannot be read ({error}). Export or copy it again."
-                ) from error
+                raise_if_unavailable(error, f"The image {image_file}")
+                raise DataError(f"The image {image_file} cannot be read ({error}). Export or copy it again.") from error
 
 
 def _open_image(image_file: AnnotationFile, stream: IO[bytes]) -> Image.Image:

@@ -56,7 +56,7 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
             label = str(entry["label"])
             group = entry.get("group_id")
             if entry.get("shape_type") in _LINE_TYPES:
-                notes.append(f"the lines of {label!r} enclose no pixels, and are left out")
+                notes.append(f"the lines of {label!r} enclose no pixels, and are ignored")
                 continue
             shapes.append(Shape(label, _read_geometry(file, entry), track="" if group is None else str(group)))
     frames = {0: tuple(shapes)} if shapes or is_empty else {}
@@ -90,7 +90,7 @@ def _read_geometry(file: AnnotationFile, entry: Mapping[str, Any]) -> Geometry:
             return Clicks(tuple(points))
         case "mask", [(left, top), _]:
             mask = Mask.from_pixels(np.asarray(decode_png(file, entry["mask"]).convert("L")) > 0)
-            return Mask(mask.top + int(top), mask.left + int(left), mask.height, mask.width, mask.runs)
+            return replace(mask, top=mask.top + int(top), left=mask.left + int(left))
     raise ValueError(f"labelme has no shape {kind!r} of {len(points)} point(s)")
 
 

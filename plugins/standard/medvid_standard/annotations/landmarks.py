@@ -19,7 +19,7 @@ from medvid_standard.datasets.manifest_parts.points import drop_points_outside
 
 WHAT_LANDMARKS_ARE = "Landmarks are skeletons, named keypoints, or single points with a label each."
 _PREDICTED_POINTS_NOTE = (
-    "points that a model has placed are learnt and scored like all others: check them in the annotation tool"
+    "points that a model has placed are trained on and scored like all others: check them in the annotation tool"
 )
 
 

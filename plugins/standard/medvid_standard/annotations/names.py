@@ -36,7 +36,7 @@ from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note, Remark
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
-from medvid_standard.annotations.picture_clips import CONTAINERS, UPLOAD_PREFIX, parse_image_name
+from medvid_standard.annotations.picture_clips import GENERIC_FOLDERS, UPLOAD_PREFIX, parse_image_name
 from medvid_standard.datasets.masks import mask_numbers
 from medvid_standard.formats import series
 
@@ -45,7 +45,7 @@ PathParts = tuple[str, ...]
 
 _CVAT_ARCHIVE = re.compile(r"task_(.+?)(?:_annotations|_dataset)?[-_][0-9]{4}(?:_[0-9]{2}){5}[-_].*")
 _CVAT_FRAME = re.compile(r"frame_[0-9]{6}")
-_EXPORT_FOLDERS = frozenset(("annotations", "labels", *CONTAINERS))
+_EXPORT_FOLDERS = frozenset(("annotations", "labels", *GENERIC_FOLDERS))
 """Generic folders inside an export. The export's name is that of the folder above them."""
 _ANNOTATION_SUFFIX = re.compile(
     r"[-_. ](xml|json|zip|nrrd|seg|segmentation|annotations?|label(map)?s?|masks?|gt|cvat|coco)$"

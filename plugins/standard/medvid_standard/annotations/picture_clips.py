@@ -24,7 +24,7 @@ from medvid_standard.datasets.manifest_parts.manifest_rows import SPLITS
 from medvid_standard.datasets.recordings import are_named_videos, group_series
 from medvid_standard.datasets.stills import ADDED_BY_ROBOFLOW, VIDEO_ENDING, find_numbered_folder
 
-CONTAINERS = frozenset(("images", "image", "imgs", "img", "frames", "pictures", "default", "data", *SPLITS))
+GENERIC_FOLDERS = frozenset(("images", "image", "imgs", "img", "frames", "pictures", "default", "data", *SPLITS))
 """Generic folder names, which identify neither a video nor a patient."""
 
 _NUMBERED = re.compile(r"(.*?)[-_. ]*(?:(?<![a-z])(?:frame|frm|image|img)[-_ ]?)?([0-9]{1,9})", re.IGNORECASE)
@@ -51,27 +51,29 @@ def divide_folder(media: Media) -> list[Media]:
     are_most_unnumbered = 2 * parsed.count(None) > len(parsed)
     if are_most_unnumbered:
         return [media]
-    tasks = _list_cvat_tasks(folder)
+    frames_by_cvat_video = _list_cvat_tasks(folder)
     video_by_path = {}
     sort_key_by_path = {}
     for path, name, video_and_number in zip(media.paths, names, parsed, strict=True):
         video, number = video_and_number or (re.sub(ADDED_BY_ROBOFLOW, "", name), 0)
-        video = video or next((task for task, frames in tasks.items() if number in frames), "")
+        video = video or next((task for task, frames in frames_by_cvat_video.items() if number in frames), "")
         video_by_path[path] = video
         sort_key_by_path[path] = (natural_key(video), number, path)
-    videos = group_series(sorted(media.paths, key=sort_key_by_path.__getitem__), video_by_path)
-    may_mix_videos = tasks or _is_split_folder(folder) or are_named_videos(videos)
-    has_no_video_names = list(videos) == [""]
+    paths_by_video = group_series(sorted(media.paths, key=sort_key_by_path.__getitem__), video_by_path)
+    may_mix_videos = frames_by_cvat_video or _is_split_folder(folder) or are_named_videos(paths_by_video)
+    has_no_video_names = list(paths_by_video) == [""]
     if not may_mix_videos or has_no_video_names:
         return [media]
     index_by_path = {path: index for index, path in enumerate(media.paths)}
-    clips = [replace(media, paths=tuple(paths), label=video) for video, paths in videos.items()]
+    clips = [replace(media, paths=tuple(paths), label=video) for video, paths in paths_by_video.items()]
     return sorted(clips, key=lambda clip: min(map(index_by_path.__getitem__, clip.paths)))
 
 
 def _is_split_folder(folder: Path) -> bool:
     """Whether a folder holds the images of a split, such as ``train`` or ``train/images``."""
-    return folder.name.lower() in SPLITS or (folder.name.lower() in CONTAINERS and folder.parent.name.lower() in SPLITS)
+    return folder.name.lower() in SPLITS or (
+        folder.name.lower() in GENERIC_FOLDERS and folder.parent.name.lower() in SPLITS
+    )
 
 
 def _list_cvat_tasks(folder: Path) -> dict[str, range]:
@@ -101,7 +103,7 @@ def join_splits(cases: Sequence[Case], root: Path) -> list[Case]:
 
 
 def _strip_generic_folders(name: str) -> str:
-    return "/".join(part for part in name.split("/") if part.lower() not in CONTAINERS)
+    return "/".join(part for part in name.split("/") if part.lower() not in GENERIC_FOLDERS)
 
 
 def _assign_split_and_patient(case: Case, root: Path) -> Case:
@@ -113,7 +115,7 @@ def _assign_split_and_patient(case: Case, root: Path) -> Case:
         patient = find_numbered_folder(folder, root)
         return replace(case, split=split, group_id=patient.relative_to(root).as_posix() if patient else case.group_id)
     was_divided = source.reader == "frames" and case.group_id != case.case_id
-    if was_divided and (folder == root or folder.name.lower() in CONTAINERS):
+    if was_divided and (folder == root or folder.name.lower() in GENERIC_FOLDERS):
         return replace(case, split=split, group_id=_strip_generic_folders(case.case_id) or root.name)
     return replace(case, split=split, group_id=_strip_generic_folders(case.group_id) or root.name) if split else case
 
@@ -122,11 +124,7 @@ def _merge_clips(cases: list[Case], name: str, existing_ids: set[str]) -> list[C
     """Merge clips into one, unless a frame number occurs in two of them, which are then different videos."""
     if len(cases) == 1 or any(case.split is None for case in cases):
         return cases
-    parsed = [
-        {path: parse_image_name(strip_media_suffix(Path(path))) for path in case.streams["video"].paths}
-        for case in cases
-    ]
-    numbers_by_clip = [{path: name[1] for path, name in clip_names.items() if name} for clip_names in parsed]
+    numbers_by_clip = [_read_frame_numbers(case) for case in cases]
     number_by_path = {path: number for numbers in numbers_by_clip for path, number in numbers.items()}
     are_disjoint = len(set(number_by_path.values())) == sum(len(set(numbers.values())) for numbers in numbers_by_clip)
     are_all_numbered = len(number_by_path) >= sum(case.frames for case in cases)
@@ -135,3 +133,12 @@ def _merge_clips(cases: list[Case], name: str, existing_ids: set[str]) -> list[C
     paths = sorted(number_by_path, key=lambda path: (number_by_path[path], os.path.basename(path)))
     case_id = cases[0].case_id if name in existing_ids else name
     return [Media("frames", tuple(map(Path, paths))).case(case_id, cases[0].group_id)]
+
+
+def _read_frame_numbers(case: Case) -> dict[str, int]:
+    """Return the number in the name of each image of a clip, by path. Images without a number are omitted."""
+    number_by_path = {}
+    for path in case.streams["video"].paths:
+        if video_and_number := parse_image_name(strip_media_suffix(Path(path))):
+            _, number_by_path[path] = video_and_number
+    return number_by_path
