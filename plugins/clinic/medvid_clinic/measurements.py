@@ -21,14 +21,14 @@ class EchoQuantity:
         site: the structure, as `medvid.measuring.vocabulary` names it.
         codes: method → LOINC code. The empty string is an unspecified method; ``a4c``, ``a2c`` and ``biplane`` are
             the method of discs.
-        typical: range of a population's mean in that unit; narrow enough to tell cm from mm, and % from a fraction.
+        typical_range: range of a population's mean in that unit; narrow enough to tell cm from mm, and % from a fraction.
     """
 
     name: str
     unit: str
     site: str
     codes: Mapping[str, str]
-    typical: tuple[float, float]
+    typical_range: tuple[float, float]
 
 
 _EF_CODES = {"": "18043-0", "a4c": "79993-2", "a2c": "79992-4", "biplane": "79991-6", "3d": "79990-8"}

@@ -89,7 +89,7 @@ def run(arguments: argparse.Namespace) -> None:
     if not rows:
         raise DataError(f"No cine can be used; {file_table} says why. To try other options, add --overwrite.")
     write_rows(out, rows, private=True)
-    columns = list(labels.columns) if labels else []
+    columns = list(labels.label_columns) if labels else []
     lines = [
         *summary.describe_label_coverage(rows, columns),
         *(f"note     {note}" for note in (*notes, *studies.list_identity_warnings(files))),

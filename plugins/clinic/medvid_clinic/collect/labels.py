@@ -74,7 +74,7 @@ _RESERVED_COLUMNS = ("file", "cine", "case_id", "group_id", "study_id", "visit_t
 _NUM_ROWS_PROBED_FOR_DATES = 20
 
 JoinKey = tuple[str, ...]
-"""A join key: one value for each kind in `LabelTable.on`, in that order."""
+"""A join key: one value for each kind in `LabelTable.join_columns`, in that order."""
 Cells = dict[str, str]
 """The cells of one row, by the name of their column in the manifest."""
 
@@ -99,9 +99,9 @@ class LabelTable:
     """A table of labels.
 
     Attributes:
-        table: the path of the file.
-        on: kind of join key → the column that holds it.
-        columns: column of the manifest → column of the table.
+        path: the path of the file.
+        join_columns: kind of join key → the column that holds it.
+        label_columns: column of the manifest → column of the table.
         unused_columns: the columns that are neither join keys nor labels.
         rows: join key, with hashed ids → the row number and cells of each row with that key.
         loose_keys: join key → the same key, ignoring case and leading zeros.
@@ -109,9 +109,9 @@ class LabelTable:
         notes: messages for the user about the table.
     """
 
-    table: Path
-    on: dict[str, str]
-    columns: dict[str, str]
+    path: Path
+    join_columns: dict[str, str]
+    label_columns: dict[str, str]
     unused_columns: list[str]
     rows: dict[JoinKey, list[_Row]]
     loose_keys: dict[JoinKey, JoinKey] = field(default_factory=dict)
@@ -297,18 +297,18 @@ def join_labels(labels: LabelTable, files: Sequence[ExportFile]) -> tuple[dict[s
     units_by_row_key: dict[JoinKey, dict[str, str]] = defaultdict(dict)  # key of a row → unit → its patient
     for file, keys in zip(files, file_keys, strict=True):
         for row_key in row_keys_by_file_key.get(keys.exact, ()):
-            units_by_row_key[row_key][_get_unit(file, labels)] = file.group
+            units_by_row_key[row_key][_get_unit(file, labels)] = file.patient_id
     cells_by_unit = _collect_unit_cells(labels, units_by_row_key)
 
     cells_by_path = {}
     for file in files:
         unit = _get_unit(file, labels)
-        is_used = not file.reason
+        is_used = not file.exclusion_reason
         if is_used and unit in cells_by_unit:
             cells_by_path[file.name] = cells_by_unit[unit]
     if not cells_by_path:
         raise DataError(
-            f"No row of {labels.table} fits a usable cine by {' and '.join(labels.on.values())}. Ids must match, "
+            f"No row of {labels.path} fits a usable cine by {' and '.join(labels.join_columns.values())}. Ids must match, "
             "and an anonymised export has new ones. Choose another column with "
             "--on KIND=COLUMN."
         )
@@ -318,7 +318,7 @@ def join_labels(labels: LabelTable, files: Sequence[ExportFile]) -> tuple[dict[s
 
 def _get_unit(file: ExportFile, labels: LabelTable) -> str:
     """Return what a file shares its labels with: its study or, if the table is joined on files, its kept copy."""
-    return (file.copy_of or file.name) if "file" in labels.on else file.study
+    return (file.copy_of or file.name) if "file" in labels.join_columns else file.study
 
 
 def _collect_unit_cells(labels: LabelTable, units_by_row_key: Mapping[JoinKey, Mapping[str, str]]) -> dict[str, Cells]:
@@ -329,7 +329,7 @@ def _collect_unit_cells(labels: LabelTable, units_by_row_key: Mapping[JoinKey, M
         num_patients = len(set(patient_by_unit.values()))
         if num_patients > 1:
             raise DataError(
-                f"{labels.table}, row {rows[0].number} fits {num_patients} patients. Remove the row, or join on "
+                f"{labels.path}, row {rows[0].number} fits {num_patients} patients. Remove the row, or join on "
                 "more columns, as in --on accession patient."
             )
         for unit in patient_by_unit:
@@ -340,11 +340,11 @@ def _collect_unit_cells(labels: LabelTable, units_by_row_key: Mapping[JoinKey, M
 def _build_file_keys(file: ExportFile, labels: LabelTable) -> _FileKeys:
     """Return the keys by which a file is matched with the rows of this table."""
     ids = {**file.record.ids, "study": file.study, "file": _normalise_path(file.name)}
-    loose_kinds = [LOOSE_PREFIX + kind if kind in _ID_KINDS else kind for kind in labels.on]
+    loose_kinds = [LOOSE_PREFIX + kind if kind in _ID_KINDS else kind for kind in labels.join_columns]
     return _FileKeys(
-        exact=tuple(ids.get(kind, "") for kind in labels.on),
+        exact=tuple(ids.get(kind, "") for kind in labels.join_columns),
         loose=tuple(ids.get(kind, "") for kind in loose_kinds),
-        patient=file.group,
+        patient=file.patient_id,
     )
 
 
@@ -375,7 +375,7 @@ def _match_keys(
         is_ambiguous = num_patients > 1 and not has_exact_ids and not has_row_per_candidate
         if is_ambiguous:
             raise DataError(
-                f"{labels.table}, row {rows[0].number} fits {num_patients} patients whose ids differ only in case or "
+                f"{labels.path}, row {rows[0].number} fits {num_patients} patients whose ids differ only in case or "
                 "leading zeros. Export the table again with the ids as text, or join on another column with --on."
             )
         if row_key in file_keys:
@@ -412,8 +412,8 @@ def _merge_rows(labels: LabelTable, rows: Sequence[_Row]) -> Cells:
             first_row = first_row_by_column.setdefault(name, row)
             if first_row.cells[name] != cell:
                 raise DataError(
-                    f"{labels.table}: rows {first_row.number} and {row.number} fit the same cines but differ in "
-                    f"{labels.columns[name]}. Remove one, or tell them apart, as in --on patient date=COLUMN."
+                    f"{labels.path}: rows {first_row.number} and {row.number} fit the same cines but differ in "
+                    f"{labels.label_columns[name]}. Remove one, or tell them apart, as in --on patient date=COLUMN."
                 )
     return {name: row.cells[name] for name, row in first_row_by_column.items()}
 
@@ -422,12 +422,12 @@ def _describe_join(
     labels: LabelTable, units_by_key: Mapping[JoinKey, Mapping[str, str]], file_keys: Sequence[JoinKey]
 ) -> list[str]:
     """Return notes on unmatched rows, rows that label several studies, and unused columns."""
-    notes = [f"labels joined on {' and '.join(labels.on.values())}"]
+    notes = [f"labels joined on {' and '.join(labels.join_columns.values())}"]
     unmatched_keys = [key for key in labels.rows if key not in units_by_key]
     if unmatched_rows := sorted(row.number for key in unmatched_keys for row in labels.rows[key]):
         row_list = join_truncated([str(number) for number in unmatched_rows])
         notes.append(f"no file fits {counted(len(unmatched_rows), 'row')} of the table ({row_list})")
-    if list(labels.on) == ["patient", "date"]:
+    if list(labels.join_columns) == ["patient", "date"]:
         exported_patients = {patient for patient, _ in file_keys if patient}
         wrong_day_keys = [(patient, date) for patient, date in unmatched_keys if patient in exported_patients]
         wrong_day_rows = [row.number for key in wrong_day_keys for row in labels.rows[key]]

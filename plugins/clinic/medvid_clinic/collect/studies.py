@@ -37,21 +37,21 @@ class ExportFile:
     Attributes:
         name: its path relative to the root.
         record: its summary.
-        reason: why it is excluded; empty if it is used.
-        option: the value of ``--include`` that overrides this reason, if any.
+        exclusion_reason: why it is excluded; empty if it is used.
+        include_option: the value of ``--include`` that overrides this reason, if any.
         copy_of: for a duplicate, the file that is kept instead.
         study: pseudonym of its study.
-        group: pseudonym of its patient.
+        patient_id: pseudonym of its patient.
         cine_slice: set if this entry represents a slice instead of a whole file; ``name`` is then its first file.
     """
 
     name: str
     record: Record
-    reason: str = ""
-    option: str = ""
+    exclusion_reason: str = ""
+    include_option: str = ""
     copy_of: str = ""
     study: str = ""
-    group: str = ""
+    patient_id: str = ""
     cine_slice: SliceCine | None = None
 
     @property
@@ -79,11 +79,11 @@ def select_files(
     files += [ExportFile(cine_slice.files[0], cine_slice.record, cine_slice=cine_slice) for cine_slice in slices]
     for file in files:
         exclusions = ((option, reason) for option, reason in file.record.against.items() if option not in include)
-        file.option, file.reason = next(exclusions, ("", ""))
+        file.include_option, file.exclusion_reason = next(exclusions, ("", ""))
         # A single frame of another modality is no cine, but --include other may join it with others into a slice.
         may_join_slice = file.record.placed and file.record.kind == "other modality"
         if may_join_slice and "other" not in include:
-            file.option = "other"
+            file.include_option = "other"
     _assign_studies(files)
     _mark_copies(files, dicomdir_paths)
     _join_patients(files)
@@ -131,8 +131,8 @@ def _mark_copies(files: Sequence[ExportFile], dicomdir_paths: Collection[str]) -
             original = first_by_pixels.setdefault(record.pixels, file)
             reason = "the same pixels as another file"
         if original is not file:
-            file.reason = reason
-            file.option = ""
+            file.exclusion_reason = reason
+            file.include_option = ""
             file.copy_of = original.copy_of or original.name
 
 
@@ -180,22 +180,22 @@ def _join_patients(files: Sequence[ExportFile]) -> None:
     for patient_id, _ in num_files_by_id.most_common():
         name_by_root.setdefault(identities.find_root(patient_id), patient_id)
     for file in files:
-        file.group = name_by_root.setdefault(identities.find_root(file.study), file.study)
+        file.patient_id = name_by_root.setdefault(identities.find_root(file.study), file.study)
 
 
 def list_identity_warnings(files: Sequence[ExportFile]) -> list[str]:
     """Return one-line warnings about uncertain patients and studies."""
-    used = [file for file in files if not file.reason]
+    used = [file for file in files if not file.exclusion_reason]
     study_of = {file.name: file.study for file in files}
     # Each check is (the affected items, the noun by which they are counted, the rest of the warning).
     checks = (
         (
-            [file for file in files if file.record.is_mr and file.option == "other"],
+            [file for file in files if file.record.is_mr and file.include_option == "other"],
             "MR file",
             "excluded, as the export also holds ultrasound: for a row for each slice, add --include other --overwrite",
         ),
         (
-            {file.group for file in files if file.record.patient not in ("", file.group)},
+            {file.patient_id for file in files if file.record.patient not in ("", file.patient_id)},
             "patient",
             "with several ids or issuers: joined by study, recording, or id",
         ),
@@ -205,7 +205,7 @@ def list_identity_warnings(files: Sequence[ExportFile]) -> list[str]:
             "whose StudyInstanceUID is missing or shared by many patients: grouped by patient and day, or by folder",
         ),
         (
-            [file for file in used if file.group == file.study],
+            [file for file in used if file.patient_id == file.study],
             "cine",
             "without PatientID: each study counts as a patient, so correct group_id if somebody came twice",
         ),

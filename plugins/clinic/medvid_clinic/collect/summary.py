@@ -37,7 +37,12 @@ def describe_counts(files: Sequence[ExportFile], rows: Sequence[Cells]) -> Itera
     num_patients = len({row["group_id"] for row in rows})
     cohort = f"{counted(num_studies, 'study')} and {counted(num_patients, 'patient')}"
     yield f"used     {counted(len(rows), 'cine')} of {cohort}"
-    reasons = Counter((file.record.kind, file.reason, file.option) for file in files if file.reason for _ in file.names)
+    reasons = Counter(
+        (file.record.kind, file.exclusion_reason, file.include_option)
+        for file in files
+        if file.exclusion_reason
+        for _ in file.names
+    )
     yield f"excluded {counted(reasons.total(), 'file')}"
     for (kind, reason, option), count in reasons.most_common():
         yield f"{count:8} {kind}: {reason}" + (f" (--include {option})" if option else "")
@@ -68,7 +73,7 @@ def describe_label_coverage(rows: Sequence[Cells], columns: Sequence[str]) -> It
             yield "classes  " + join_truncated([f"{label} ({counted(count, 'cine')})" for label, count in classes], 12)
         if values and (quantity := quantities.get(name)):
             median_value = median(map(float, values))
-            low, high = quantity.typical
+            low, high = quantity.typical_range
             if not low <= median_value <= high:
                 yield f"note     the median {name} is {median_value:g}: is it in {quantity.unit}?"
 

@@ -54,13 +54,13 @@ def build_file_rows(files: Sequence[ExportFile]) -> list[Cells]:
         {
             "path": name,
             "kind": file.record.kind,
-            "used": "no" if file.reason else "yes",
+            "used": "no" if file.exclusion_reason else "yes",
             "reason": _explain_decision(file),
             "copy_of": file.copy_of,
             "frames": str(file.record.frames or ""),
-            "case_id": "" if file.reason else make_case_id(file),
+            "case_id": "" if file.exclusion_reason else make_case_id(file),
             "study_id": make_study_id(file),
-            "group_id": file.group,
+            "group_id": file.patient_id,
         }
         for file in files
         for name in file.names
@@ -70,7 +70,7 @@ def build_file_rows(files: Sequence[ExportFile]) -> list[Cells]:
 def _explain_decision(file: ExportFile) -> str:
     """Return why a file is excluded; for a used one, the reasons that ``--include`` overrode, or else what it is."""
     overridden_reasons = ", ".join(file.record.against.values())
-    return file.reason or overridden_reasons or _USED_REASON_BY_IS_MR[file.record.is_mr]
+    return file.exclusion_reason or overridden_reasons or _USED_REASON_BY_IS_MR[file.record.is_mr]
 
 
 def build_manifest_rows(
@@ -83,18 +83,18 @@ def build_manifest_rows(
     Raises:
         DataError: see `join_labels`.
     """
-    used = [file for file in files if not file.reason]
+    used = [file for file in files if not file.exclusion_reason]
     label_cells, notes = join_labels(labels, files) if labels and used else ({}, [])
     if any("split" in cells for cells in label_cells.values()):
         for file in used:
-            file.reason = "" if "split" in label_cells.get(file.name, {}) else "the table gives it no split"
-        used = [file for file in used if not file.reason]
-    report_cells = _collect_report_cells(files, tuple(labels.columns) if labels else ())
+            file.exclusion_reason = "" if "split" in label_cells.get(file.name, {}) else "the table gives it no split"
+        used = [file for file in used if not file.exclusion_reason]
+    report_cells = _collect_report_cells(files, tuple(labels.label_columns) if labels else ())
     days = compute_visit_days(used)
     base = _get_relative_root(root, folder)
     rows = []
     for file in used:
-        row = {"file": f"{base}/{file.name}", "case_id": make_case_id(file), "group_id": file.group}
+        row = {"file": f"{base}/{file.name}", "case_id": make_case_id(file), "group_id": file.patient_id}
         if file.cine_slice:
             row["cine"] = file.cine_slice.cine
         row |= {"study_id": make_study_id(file), "visit_time": days.get(file.study, ""), "view": file.record.view}
@@ -102,7 +102,7 @@ def build_manifest_rows(
         cells = label_cells.get(file.name, {})
         # A study's measurements were taken at rest, so a stress cine gets them only from a row that names its file.
         if "stress" in file.record.against:
-            is_joined_on_file = labels is not None and "file" in labels.on
+            is_joined_on_file = labels is not None and "file" in labels.join_columns
             row["stage"] = "stress"
             cells = {name: cell for name, cell in cells.items() if is_joined_on_file or not find_quantity(name)}
         rows.append(row | report_cells.get(make_study_id(file), {}) | cells)
@@ -122,7 +122,7 @@ def compute_visit_days(files: Sequence[ExportFile]) -> dict[str, str]:
     """Return for each study the days since the patient's first study."""
     first_day_by_patient: dict[str, int] = {}
     days_by_study: dict[str, str] = {}
-    visits = {(file.record.day, file.group, file.study) for file in files if file.record.day}
+    visits = {(file.record.day, file.patient_id, file.study) for file in files if file.record.day}
     for day, patient, study in sorted(visits):
         first_day = first_day_by_patient.setdefault(patient, day)
         days_by_study.setdefault(study, str(day - first_day))

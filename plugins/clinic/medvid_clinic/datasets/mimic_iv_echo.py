@@ -251,7 +251,7 @@ def _index_cines(root: Path, config: MimicConfig, studies: Collection[str] | Non
     for name, record in records.items():  # the ids in the tables override those in the headers
         record.patient, record.study = selected_files[name]
     files = select_files(records, config.include)
-    used = [file for file in files if not file.reason]
+    used = [file for file in files if not file.exclusion_reason]
     days = compute_visit_days(used)
     cases = [
         Case(
@@ -272,8 +272,10 @@ def _index_cines(root: Path, config: MimicConfig, studies: Collection[str] | Non
         )
         for file in used
     ]
-    skipped = {_get_stem(file.name): file.reason for file in files if file.record.kind == "damaged"}
-    exclusion_counts = Counter(f"({file.reason})" for file in files if file.reason and file.record.kind != "damaged")
+    skipped = {_get_stem(file.name): file.exclusion_reason for file in files if file.record.kind == "damaged"}
+    exclusion_counts = Counter(
+        f"({file.exclusion_reason})" for file in files if file.exclusion_reason and file.record.kind != "damaged"
+    )
     note = f"files excluded: {_format_counts(exclusion_counts)}"
     if not cases and not skipped:
         raise DataError(f"No usable cine in {root}; {note}. Download more of files/.")

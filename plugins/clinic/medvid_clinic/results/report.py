@@ -199,7 +199,7 @@ def identify_quantity(output: OutputSpec, index: int) -> EchoQuantity | None:
     quantity = find_quantity(output.classes[index])
     if quantity is None or "" not in quantity.codes or not output.center:
         return None
-    low, high = quantity.typical
+    low, high = quantity.typical_range
     training_mean = output.center[index]
     return quantity if low <= training_mean <= high else None
 

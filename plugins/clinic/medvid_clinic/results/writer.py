@@ -55,14 +55,14 @@ class _Study:
     Attributes:
         cases: each with its output folder.
         patient_ids: the values of PatientID.
-        persons: the pairs of name and birth date.
-        files: the values of SOPInstanceUID.
+        names_and_birth_dates: the pairs of name and birth date.
+        instance_uids: the values of SOPInstanceUID.
     """
 
     cases: list[tuple[Case, Path]] = field(default_factory=list)
     patient_ids: set[str] = field(default_factory=set, repr=False)
-    persons: set[tuple[str, str]] = field(default_factory=set, repr=False)
-    files: set[str] = field(default_factory=set, repr=False)
+    names_and_birth_dates: set[tuple[str, str]] = field(default_factory=set, repr=False)
+    instance_uids: set[str] = field(default_factory=set, repr=False)
 
 
 class DicomWriter:
@@ -190,8 +190,8 @@ class DicomWriter:
         for file in (file for cine in cines for file in cine.files):
             study.patient_ids.add(str(file.get("PatientID") or "").strip())
             name = str(file.get("PatientName") or "").rstrip("^ ").casefold()
-            study.persons.add((name, str(file.get("PatientBirthDate") or "")))
-            study.files.add(str(file.SOPInstanceUID))
+            study.names_and_birth_dates.add((name, str(file.get("PatientBirthDate") or "")))
+            study.instance_uids.add(str(file.SOPInstanceUID))
 
     def _check_stored_findings(self, folder: Path, cines: Sequence[SourceCine]) -> None:
         """When a command is resumed, check that the findings of a finished case still belong to the same cines."""
@@ -211,7 +211,7 @@ class DicomWriter:
         study = self.studies[name]
         if len(study.patient_ids) > 1:
             # Several ids are accepted only if all files have the same name and birth date, and not both are empty.
-            is_one_person = len(study.persons) == 1 and any(next(iter(study.persons)))
+            is_one_person = len(study.names_and_birth_dates) == 1 and any(next(iter(study.names_and_birth_dates)))
             if not is_one_person:
                 raise DataError(
                     f"The videos {join_truncated([case.case_id for case, _ in study.cases])} name one study but "
@@ -226,7 +226,7 @@ class DicomWriter:
                 file.ReferencedSOPInstanceUID for one_series in series for file in one_series.ReferencedSOPSequence
             }
             is_by_this_model = earlier.SeriesInstanceUID == self.model_identity.make_uid("reports", name)
-            if not is_by_this_model or not reported_uids <= study.files:
+            if not is_by_this_model or not reported_uids <= study.instance_uids:
                 raise DataError(
                     f"{self._get_study_folder(name) / REPORT} covers other cines of its study, or is by another "
                     "model or with other settings. Predict on the whole study at once, or choose another --out."

@@ -109,8 +109,8 @@ def read(file: AnnotationFile, *, landmarks: bool = False) -> Iterator[Drawing]:
         with report_damage_in(file, f"the video {video_name}"):
             length = videos[video_id].get("length")
             num_frames = None if length is None else round(parse_number(length))
-        video_drawing = replace(base, task="", video=video_name, length=num_frames)
-        yield replace(video_drawing, fit=functools.partial(_fit_to_video, video_drawing, video_images))
+        video_drawing = replace(base, task="", video=video_name, num_frames=num_frames)
+        yield replace(video_drawing, fit_to_video=functools.partial(_fit_to_video, video_drawing, video_images))
 
 
 def _group_annotations(data: JsonObject, images: Mapping[Any, JsonObject]) -> dict[Any, list[JsonObject]]:

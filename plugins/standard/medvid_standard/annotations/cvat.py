@@ -100,7 +100,7 @@ class _Task:
         is_video: whether it was made of a video file, and not of images; None if unknown.
         size: height and width of the video.
         shown: the frames that CVAT displayed; None if unknown.
-        offset: what a project export adds to the numbers of these frames.
+        frame_offset: what a project export adds to the numbers of these frames.
         job_stops: the first frame after each job, where CVAT itself ends tracks.
         subset: the subset of its project, such as Train.
         is_written_by_cvat: whether CVAT itself wrote the file, so that a missing frame was deleted.
@@ -116,7 +116,7 @@ class _Task:
     is_video: bool | None = None
     size: Size | None = None
     shown: range | None = None
-    offset: int = 0
+    frame_offset: int = 0
     job_stops: frozenset[int] = frozenset()
     subset: str = ""
     is_written_by_cvat: bool = False
@@ -176,7 +176,7 @@ def _make_task_drawing(file: AnnotationFile, task: _Task, classes: tuple[str, ..
     base = Drawing(file=str(file), video=task.source, task=task.name, size=task.size, classes=classes)
     has_annotations = any(task.tracks) or task.is_predicted_by_empty_frame or task.tags
     if has_annotations:
-        return replace(base, fit=functools.partial(_fit_to_video, _remove_offset(file, task), base))
+        return replace(base, fit_to_video=functools.partial(_fit_to_video, _remove_offset(file, task), base))
     return replace(base, notes=tuple(task.notes)) if task.notes else None
 
 
@@ -205,7 +205,7 @@ def list_saved_frames(file: AnnotationFile, subset: str) -> dict[str, range]:
         if task.shown:
             is_unique = bool(video_name) and video_names.count(video_name) == 1
             name = video_name if is_unique else task.name
-            frames_by_name[name] = range(task.offset, task.offset + task.shown.stop)
+            frames_by_name[name] = range(task.frame_offset, task.frame_offset + task.shown.stop)
     return frames_by_name
 
 
@@ -216,14 +216,14 @@ def _remove_offset(file: AnnotationFile, task: _Task) -> _Task:
         *(frame_shape.frame for track in task.tracks for frame_shape in track if not frame_shape.outside),
     ]
     frames += [frame for frame, _ in task.tags]
-    first_frame = min(frames, default=task.offset)
-    has_video_numbering = first_frame < task.offset and all(frame in (task.shown or ()) for frame in frames)
-    offset = 0 if has_video_numbering else task.offset
+    first_frame = min(frames, default=task.frame_offset)
+    has_video_numbering = first_frame < task.frame_offset and all(frame in (task.shown or ()) for frame in frames)
+    offset = 0 if has_video_numbering else task.frame_offset
     if first_frame < offset:
         raise DataError(f"{file}: frame {first_frame} lies before the first frame of its task. Export it again.")
     return replace(
         task,
-        offset=offset,
+        frame_offset=offset,
         listed_frames={frame - offset for frame in task.listed_frames},
         tags=[(frame - offset, label) for frame, label in task.tags],
         tracks=[
@@ -276,7 +276,7 @@ def _read_tasks(meta: Element) -> dict[str, _Task]:
             is_video=_IS_VIDEO_BY_MODE.get(element.findtext("mode", "")),
             size=_read_video_size(element, meta),
             shown=shown_frames,
-            offset=offset,
+            frame_offset=offset,
             job_stops=frozenset(start + (end + 1) * stride for end in job_ends),
             subset=subset or "",
             is_written_by_cvat=meta.find("dumped") is not None,
@@ -402,7 +402,7 @@ def _fit_to_video(task: _Task, base: Drawing, case: Case) -> Drawing:
     drawing = replace(
         _combine_tracks(tracks, task, base),
         shown=task.shown,
-        unseen=frozenset(_find_deleted_frames(task, shown)),
+        hidden_frames=frozenset(_find_deleted_frames(task, shown)),
         tags=tuple(Tag(label, range(frame, frame + 1)) for frame, label in task.tags),
         notes=tuple(notes),
     )
@@ -474,7 +474,7 @@ def _renumber_frames(drawing: Drawing, task: _Task, index_by_frame: Mapping[int,
     return replace(
         drawing,
         shown=None,
-        unseen=frozenset(index_by_frame[frame] for frame in drawing.unseen if frame in index_by_frame),
+        hidden_frames=frozenset(index_by_frame[frame] for frame in drawing.hidden_frames if frame in index_by_frame),
         frames={index_by_frame[frame]: shapes for frame, shapes in drawing.frames.items()},
         tags=tuple(Tag(label, range(index_by_frame[frame], index_by_frame[frame] + 1)) for frame, label in task.tags),
         empty_by_model=frozenset(index_by_frame[frame] for frame in drawing.empty_by_model),
@@ -506,7 +506,7 @@ def _index_exported_frames(task: _Task, base: Drawing, case: Case) -> Mapping[in
     if source.reader != "frames":
         return {}
     names = [Path(path).name for path in source.paths]
-    numbers = [int(match[1]) - task.offset for match in map(_FRAME_IMAGE_NAME.fullmatch, names) if match]
+    numbers = [int(match[1]) - task.frame_offset for match in map(_FRAME_IMAGE_NAME.fullmatch, names) if match]
     are_all_numbered = len(numbers) == len(names)
     if task.is_video and are_all_numbered and task.shown and set(numbers) <= set(task.shown):
         return {number: index for index, number in enumerate(numbers)}

@@ -54,7 +54,7 @@ LAYOUT = "videos or folders of frames, and the files that an annotation tool has
 
 _MAX_FILES_TO_PROBE = 1000
 """How many files `can_read` opens, upper folders first. It is limited because it is called for every data folder."""
-_NOT_ANNOTATED_REASON = "no frame was drawn on"
+_NOT_ANNOTATED_REASON = "no frame is annotated"
 _UNUSABLE_SPLITS_NOTE = (
     "the folders train, valid and test are no splits, since a video or patient lies in two of them or in none"
 )
@@ -159,7 +159,7 @@ def _add_labels_if_usable(
         wants_tags = config.tags or config.labels or config.untagged
         if wants_tags or not has_masks:
             raise
-        listing.notes.append(Remark("finding", f"the tags are left out. {str(error).rstrip('.')}"))
+        listing.notes.append(Remark("finding", f"the tags are ignored. {str(error).rstrip('.')}"))
         return videos, []
 
 

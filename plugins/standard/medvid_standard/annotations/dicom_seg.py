@@ -46,7 +46,7 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
         segmentation = dicom_seg.read_segmentation_header(str(file.path))
     classes = tuple(dict.fromkeys(segmentation.labels.values()))
     base = Drawing(file=str(file), uids=tuple(sorted(segmentation.instances)), classes=classes)
-    yield replace(base, fit=functools.partial(_fit_to_video, file, base))
+    yield replace(base, fit_to_video=functools.partial(_fit_to_video, file, base))
 
 
 def _fit_to_video(file: AnnotationFile, base: Drawing, case: Case) -> Drawing:

@@ -39,7 +39,7 @@ class Tag:
     Attributes:
         label: the name of its class.
         frames: the frames that it labels; None for the video as a whole.
-        counts_player_frames: whether ``frames`` count at the rate of Label Studio's video player, which the tag does not store.
+        counts_player_frames: whether ``frames`` count at the rate of Label Studio's video player, not the video's.
         player_fps: that rate, if it can be derived from its task; else 0.
         seconds: its start and end, if it was marked on a sound track; the file then gives no ``frames``.
     """
@@ -64,46 +64,52 @@ class Drawing:
             neither this nor ``image`` nor ``uids``, it is matched by the file's own name and folder.
         image: instead, the name of its one image, whose shapes are those of frame 0. That is a file in a folder of
             frames, or a frame of a video file that was saved as ``NAME/000012.png`` or ``NAME_000012.png``.
-        embeds_image: whether the file holds a copy of that image, as labelme's do.
         uids: instead, the pseudonyms of the SOP Instance UIDs of the annotated DICOM files.
         task: the tool's name for the video or its folder of frames; used if the other names match several or none.
-        shown: the frames that the tool displayed, if known; the video must have them all.
-        unseen: the frames among these that were not displayed after all, such as deleted ones.
+        embeds_image: whether the file holds a copy of ``image``, as labelme's do.
         size: height and width according to the file; None if unknown.
-        length: the number of frames of the video according to the file; None if unknown.
+        num_frames: the number of frames of the video according to the file; None if unknown.
+        shown: the frames that the tool displayed, if known; the video must have them all.
+        hidden_frames: the frames among these that were not displayed after all, such as deleted ones.
         classes: the names that the file declares, in its order, whether they are used or not.
         frames: frame, from 0 → its shapes, which `merge_drawings` sorts from the back to the front. A frame without
             shapes was marked as showing no object; a frame that is missing here is unlabelled.
         tags: the labels of its frames and of the whole video.
         empty_by_model: the frames without shapes on which a model, not a person, found nothing.
-        ended_track_labels: frame that has no shapes only because tracks end there → their labels. Other labels are unknown there.
+        ended_track_labels: for each frame that is empty only because tracks end on it, the labels of those tracks.
+            Whether the frame shows objects of other labels is unknown.
         notes: what was assumed or skipped, see `Case.notes`.
-        fit: for files that can be read only once the video is known, such as volumes that are matched by position:
-            given the video, returns the finished drawing, and may raise `DataError`.
+        fit_to_video: set for files that can be read only once the video is known, such as volumes that are matched by
+            position. Given the video, it returns the finished drawing, and may raise `DataError`.
     """
 
+    # Which video or image is annotated.
     file: str
     video: str = ""
     image: str = ""
     uids: tuple[str, ...] = ()
     task: str = ""
-    shown: range | None = None
-    unseen: frozenset[int] = frozenset()
-    embeds_image: bool = field(default=False, kw_only=True)
+    embeds_image: bool = False
+
+    # What the file says about that video.
     size: Size | None = None
-    length: int | None = None
+    num_frames: int | None = None
+    shown: range | None = None
+    hidden_frames: frozenset[int] = frozenset()
+
+    # The annotations.
     classes: tuple[str, ...] = ()
     frames: Mapping[int, tuple[Shape, ...]] = field(default_factory=dict)
     tags: tuple[Tag, ...] = ()
     empty_by_model: frozenset[int] = frozenset()
     ended_track_labels: Mapping[int, frozenset[str]] = field(default_factory=dict)
     notes: tuple[Note, ...] = ()
-    fit: Callable[[Case], Drawing] | None = None
+    fit_to_video: Callable[[Case], Drawing] | None = None
 
     @property
     def is_blank(self) -> bool:
         """Whether the file only lists this video or image, without annotating it."""
-        return not self.frames and not self.tags and self.fit is None
+        return not self.frames and not self.tags and self.fit_to_video is None
 
     @property
     def shapes(self) -> list[Shape]:
@@ -112,8 +118,8 @@ class Drawing:
 
     def list_seen_frames(self) -> list[int]:
         """Return the frames that the annotator could see."""
-        shown = range(self.length or 0) if self.shown is None else self.shown
-        return [frame for frame in shown if frame not in self.unseen]
+        shown = range(self.num_frames or 0) if self.shown is None else self.shown
+        return [frame for frame in shown if frame not in self.hidden_frames]
 
     def rename(self, names: Mapping[str, str]) -> Drawing:
         """Return the drawing with other labels for some of its shapes and tags."""
@@ -139,8 +145,8 @@ class Drawing:
         return replace(
             self,
             shown=shown,
-            unseen=frozenset(index_by_frame[frame] for frame in self.unseen if frame in index_by_frame),
-            length=len(frames),
+            hidden_frames=frozenset(index_by_frame[frame] for frame in self.hidden_frames if frame in index_by_frame),
+            num_frames=len(frames),
             frames={index_by_frame[frame]: shapes for frame, shapes in self.frames.items() if frame in index_by_frame},
             tags=(),
             empty_by_model=frozenset(index_by_frame[frame] for frame in self.empty_by_model if frame in index_by_frame),

@@ -31,7 +31,7 @@ FORMATS: dict[str, tuple[str, ...]] = {
     "seg_nrrd": (".nrrd",),
     "dicom_seg": (".dcm", ".dicom", ""),
 }
-"""The module of each format in this package (see `Format`) → the endings of its files, in lower case.
+"""The module of each format in this package (see `FormatReader`) → the endings of its files, in lower case.
 
 The ending ``""`` stands for files without a known one, as DICOM files often are.
 """
@@ -84,7 +84,7 @@ def report_damage_in(file: AnnotationFile, location: str = "") -> Iterator[None]
         ) from error
 
 
-class Format(Protocol):
+class FormatReader(Protocol):
     """The interface of a format's module. It imports its library only when it reads."""
 
     def recognises(self, file: AnnotationFile, head: bytes) -> bool:
@@ -101,9 +101,9 @@ class Format(Protocol):
         """
 
 
-def import_format(name: str) -> Format:
+def import_format(name: str) -> FormatReader:
     """Return the module of one of `FORMATS`."""
-    return cast(Format, importlib.import_module(f"{__package__}.{name}"))
+    return cast(FormatReader, importlib.import_module(f"{__package__}.{name}"))
 
 
 RecognisedFile = tuple[AnnotationFile, str]

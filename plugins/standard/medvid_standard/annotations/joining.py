@@ -48,30 +48,32 @@ def merge_drawings(
         for frame in sorted(drawings_by_frame)
     }
     empty_by_model = []
-    ended = {}
+    ended_labels_by_frame = {}
     for frame, frame_drawings in drawings_by_frame.items():
         if not frames[frame] and all(frame in drawing.empty_by_model for drawing in frame_drawings):
             empty_by_model.append(frame)
         if all(frame in drawing.ended_track_labels for drawing in frame_drawings):
-            ended[frame] = frozenset(label for drawing in frame_drawings for label in drawing.ended_track_labels[frame])
+            ended_labels_by_frame[frame] = frozenset(
+                label for drawing in frame_drawings for label in drawing.ended_track_labels[frame]
+            )
 
-    unseen = set[int]().union(*(drawing.unseen for drawing in drawings))
+    hidden_frames = set[int]().union(*(drawing.hidden_frames for drawing in drawings))
     saved_frames = {match.frame for match in matches if match.is_frame_from_name or match.is_frame_from_pixels}
     if saved_frames:  # only these frames were saved as images, so nobody saw the others
-        unseen |= {frame for frame in range(case.frames) if frame not in saved_frames}
+        hidden_frames |= {frame for frame in range(case.frames) if frame not in saved_frames}
     notes = [*(note for drawing in drawings for note in drawing.notes), *_warn_of_hidden_shapes(frames, size)]
     return Drawing(
         file=join_truncated(list(dict.fromkeys(str(match.file) for match in matches))),
         video=case.case_id,
         shown=_merge_shown_ranges(drawings),
-        unseen=frozenset(unseen),
+        hidden_frames=frozenset(hidden_frames),
         size=size,
-        length=case.frames,
+        num_frames=case.frames,
         classes=tuple(dict.fromkeys(itertools.chain.from_iterable(drawing.classes for drawing in drawings))),
         frames=frames,
         tags=tuple(dict.fromkeys(tag for drawing in drawings for tag in drawing.tags)),
         empty_by_model=frozenset(empty_by_model),
-        ended_track_labels=ended,
+        ended_track_labels=ended_labels_by_frame,
         notes=tuple(dict.fromkeys(notes)),
     )
 
@@ -146,11 +148,11 @@ def _drop_label_maps(drawings: Sequence[Drawing], size: Size) -> list[Drawing]:
 
 def _fit_to_video(match: DrawingMatch, case: Case, size: Size) -> Drawing:
     """Return a drawing with the frame indices of its video, after checking its size and frame range."""
-    drawing = match.drawing.fit(case) if match.drawing.fit else match.drawing
+    drawing = match.drawing.fit_to_video(case) if match.drawing.fit_to_video else match.drawing
     if match.frame is not None:
         drawing = _move_to_frame(drawing, match.frame)
     if not drawing.frames and not drawing.tags:
-        return replace(drawing, frames={}, notes=(), fit=None)
+        return replace(drawing, frames={}, notes=(), fit_to_video=None)
     _check_against_video(drawing, case, size, is_of_image=match.frame is not None)
     frames = {frame: tuple(map(_normalise_shape, shapes)) for frame, shapes in drawing.frames.items()}
     return replace(drawing, frames=frames, notes=(*drawing.notes, *match.notes))
@@ -175,18 +177,19 @@ def _check_against_video(drawing: Drawing, case: Case, size: Size, is_of_image: 
     if drawing.size and tuple(drawing.size) != size:
         location = drawing.image or f"frame {min(annotated_frames, default=0)}"
         raise DataError(
-            f"{drawing.file}, {location}: it was drawn on {drawing.size[1]} x {drawing.size[0]} pixels, but {video} "
+            f"{drawing.file}, {location}: the annotation is for {drawing.size[1]} x {drawing.size[0]} pixels, "
+            f"but {video} "
             f"has {size[1]} x {size[0]}. {_SAME_VIDEO_ADVICE}"
         )
     frame_range = f"{video} has frames 0 to {case.frames - 1}"
     if outside_frames := [frame for frame in annotated_frames if not 0 <= frame < case.frames]:
         raise DataError(
-            f"{drawing.file}: frame {min(outside_frames)} was drawn on, but {frame_range}. {_SAME_VIDEO_ADVICE}"
+            f"{drawing.file}: frame {min(outside_frames)} is annotated, but {frame_range}. {_SAME_VIDEO_ADVICE}"
         )
     last_shown = drawing.shown[-1] if drawing.shown else 0
-    has_other_length = last_shown >= case.frames or drawing.length not in (None, case.frames)
+    has_other_length = last_shown >= case.frames or drawing.num_frames not in (None, case.frames)
     if has_other_length and not is_of_image:
-        last = last_shown if drawing.length is None else drawing.length - 1
+        last = last_shown if drawing.num_frames is None else drawing.num_frames - 1
         raise DataError(
             f"{drawing.file} is of a video that ends with frame {last}, but {frame_range}. {_SAME_VIDEO_ADVICE}"
         )

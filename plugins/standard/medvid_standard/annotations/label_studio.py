@@ -18,7 +18,7 @@ kind of result it is:
   They become tags too.
 
 Label Studio's video player numbers frames from 1, at a configured rate that need not be the video's. Tracks are
-therefore converted only once their video is known; see `Drawing.fit`.
+therefore converted only once their video is known; see `Drawing.fit_to_video`.
 
 label-studio-sdk is not used: it is a server client with dozens of dependencies, and only `_decode_brush` would need it.
 """
@@ -199,15 +199,15 @@ def _iter_empty_drawings(base: Drawing, names: Sequence[str], is_prediction: boo
 
 
 def _make_shape_drawing(file: AnnotationFile, base: Drawing, name: str, regions: Sequence[_Region]) -> Drawing:
-    """Return the drawing of the image or video ``name``. What depends on the video is deferred to `Drawing.fit`."""
+    """Return the drawing of the image or video ``name``. What depends on the video is deferred to `Drawing.fit_to_video`."""
     if tracks := [region for region in regions if "sequence" in region.value]:
         video_drawing = replace(base, video=name, classes=tuple(dict.fromkeys(track.label for track in tracks)))
-        return replace(video_drawing, fit=functools.partial(_read_video_tracks, file, video_drawing, tracks))
+        return replace(video_drawing, fit_to_video=functools.partial(_read_video_tracks, file, video_drawing, tracks))
     image_drawing = replace(base, image=name)
     has_size = all(region.result.get("original_width") for region in regions)  # the API and some backends store none
     if has_size:
         return _read_image_regions(file, image_drawing, regions)
-    return replace(image_drawing, fit=functools.partial(_read_image_regions, file, image_drawing, regions))
+    return replace(image_drawing, fit_to_video=functools.partial(_read_image_regions, file, image_drawing, regions))
 
 
 def _read_regions(results: Sequence[JsonObject], is_prediction: bool) -> tuple[list[_Region], list[Note]]:

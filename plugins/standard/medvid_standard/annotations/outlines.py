@@ -68,7 +68,7 @@ def choose_classes(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig, 
         advice = (
             f"This was found: {notes_text}" if notes_text else "Name the exported file with dataset.annotations=PATH"
         )
-        raise DataError(f"No outline or label was drawn on the videos at {listing.root}. {advice}.")
+        raise DataError(f"The videos at {listing.root} have no annotated outline or label. {advice}.")
 
     class_by_label = map_requested_labels(config, declared_labels, outlined_labels)
     if not class_by_label and not config.mask_nonzero:

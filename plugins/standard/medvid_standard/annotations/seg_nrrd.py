@@ -56,7 +56,7 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
         image_drawing = replace(base, image=f"{name}.png")
         yield _read_masks(image_drawing, file_header, Source(reader="frames", paths=()), num_frames=1, size=size)
     else:
-        yield replace(base, fit=functools.partial(_fit_to_video, base, str(file.path)))
+        yield replace(base, fit_to_video=functools.partial(_fit_to_video, base, str(file.path)))
 
 
 def file_stem(case_id: str) -> str:

@@ -97,15 +97,7 @@ def read_annotated_videos(listing: Listing, config: AnnotationsConfig) -> list[A
         files = _find_files(iter_candidate_files(root), listing)
 
     matcher = VideoMatcher(index.cases, config.mask_first_frame, has_all_videos=are_files_named or not is_one_video)
-    matches: list[DrawingMatch] = []
-    unmatched: list[tuple[AnnotationFile, Drawing]] = []
-    for file, format_name in files:
-        drawings = read_drawings(file, format_name, landmarks=config.landmarks)
-        blank_notes = dict.fromkeys(note for drawing in drawings if drawing.is_blank for note in drawing.notes)
-        listing.notes += [note for note in blank_notes if note not in listing.notes]
-        file_matches, unmatched_drawings = matcher.match_drawings(file, drawings)
-        matches += file_matches
-        unmatched += [(file, drawing) for drawing in unmatched_drawings]
+    matches, unmatched = _read_and_match(files, matcher, listing, landmarks=config.landmarks)
     has_matched_annotations = any(not match.drawing.is_blank for match in matches)
     if unmatched and matcher.has_all_videos and not has_matched_annotations:
         _, first_unmatched = unmatched[0]
@@ -117,9 +109,34 @@ def read_annotated_videos(listing: Listing, config: AnnotationsConfig) -> list[A
     requested_labels = (*config.classes, *config.labels)
     canonical_labels = _choose_spellings([match.drawing for match in matches], requested_labels, listing.notes)
     videos = _merge_matches(matches, matcher, canonical_labels, listing)
+    return _unify_labels(videos, requested_labels, canonical_labels, listing.notes)
+
+
+def _read_and_match(
+    files: Sequence[RecognisedFile], matcher: VideoMatcher, listing: Listing, *, landmarks: bool
+) -> tuple[list[DrawingMatch], list[tuple[AnnotationFile, Drawing]]]:
+    """Read the annotation files. Return the drawings that match a video, and the others with their files."""
+    matches: list[DrawingMatch] = []
+    unmatched: list[tuple[AnnotationFile, Drawing]] = []
+    for file, format_name in files:
+        drawings = read_drawings(file, format_name, landmarks=landmarks)
+        blank_notes = dict.fromkeys(note for drawing in drawings if drawing.is_blank for note in drawing.notes)
+        listing.notes += [note for note in blank_notes if note not in listing.notes]
+        file_matches, unmatched_drawings = matcher.match_drawings(file, drawings)
+        matches += file_matches
+        unmatched += [(file, drawing) for drawing in unmatched_drawings]
+    return matches, unmatched
+
+
+def _unify_labels(
+    videos: Sequence[AnnotatedVideo], requested: Sequence[str], known_spellings: dict[str, str], notes: list[Note]
+) -> list[AnnotatedVideo]:
+    """Give all videos the same list of classes, with one spelling for each label.
+
+    ``known_spellings`` may be incomplete, since some drawings have labels only after they are fitted to their video.
+    """
     drawings = [video.drawing for video in videos]
-    # Again, since some drawings have labels only after they are fitted to their video.
-    canonical_labels |= _choose_spellings(drawings, [*requested_labels, *canonical_labels.values()], listing.notes)
+    canonical_labels = known_spellings | _choose_spellings(drawings, [*requested, *known_spellings.values()], notes)
     classes = tuple(dict.fromkeys(canonical_labels.get(name, name) for name in _list_classes(drawings)))
     return [
         replace(video, drawing=replace(video.drawing.rename(canonical_labels), classes=classes)) for video in videos
@@ -335,7 +352,7 @@ def _explain_unmatched(drawing: Drawing, index: Index, path: Path) -> str:
         if strip_media_suffix(Path(video)) in names:
             return f"{drawing.file} has shapes on {annotated_path.name}, whose video cannot be read: {reason}"
     if drawing.uids:
-        return f"{drawing.file} was drawn on DICOM files that are not at {path}. Add them."
+        return f"{drawing.file} annotates DICOM files that are not at {path}. Add them."
     if drawing.image:
         return (
             f"{drawing.file} has shapes on the image {drawing.image}, which is no frame of a video at {path}. Add the "
