@@ -21,7 +21,8 @@ class EchoQuantity:
         site: the structure, as `medvid.measuring.vocabulary` names it.
         codes: method → LOINC code. The empty string is an unspecified method; ``a4c``, ``a2c`` and ``biplane`` are
             the method of discs.
-        typical_range: range of a population's mean in that unit; narrow enough to tell cm from mm, and % from a fraction.
+        typical_range: range of a population's mean in that unit; narrow enough to tell cm from mm, and % from a
+            fraction.
     """
 
     name: str

@@ -55,7 +55,7 @@ PUBLIC_DATASETS = (
         _PHASE_TASKS,
         "CholecT50: videos/VID*/*.png, labels/VID*.json; phases, divided like Cholec80.",
         folders="videos labels",
-        config="datasets.operations:PartsConfig",
+        config="datasets.operations:VideoSplitConfig",
         unlabelled="datasets.cholect50:unlabelled",
     ),
     _make_dataset_spec(

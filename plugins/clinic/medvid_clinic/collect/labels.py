@@ -308,9 +308,8 @@ def join_labels(labels: LabelTable, files: Sequence[ExportFile]) -> tuple[dict[s
             cells_by_path[file.name] = cells_by_unit[unit]
     if not cells_by_path:
         raise DataError(
-            f"No row of {labels.path} fits a usable cine by {' and '.join(labels.join_columns.values())}. Ids must match, "
-            "and an anonymised export has new ones. Choose another column with "
-            "--on KIND=COLUMN."
+            f"No row of {labels.path} fits a usable cine by {' and '.join(labels.join_columns.values())}. Ids must "
+            "match, and an anonymised export has new ones. Choose another column with --on KIND=COLUMN."
         )
     join_notes = _describe_join(labels, units_by_row_key, [keys.exact for keys in file_keys])
     return cells_by_path, [*join_notes, *loose_match_notes, *map(str, labels.notes)]

@@ -96,7 +96,8 @@ def suggest_next_steps(root: Path, out: Path, rows: Sequence[Cells], columns: Se
     if "label" in targets and len({row["label"] for row in rows if row.get("label")}) < 2:
         yield "next     all labels are the same: add studies of another class to train"
     elif (num_patients := len({row["group_id"] for row in rows if row.get(target)})) < 3:
-        yield f"next     {target} is known for {counted(num_patients, 'patient')}: to train, add --labels TABLE --overwrite"
+        patients = counted(num_patients, "patient")
+        yield f"next     {target} is known for {patients}: to train, add --labels TABLE --overwrite"
         yield f"or       medvid-run predict RUN {shell_quote(out)} --out predictions"
     else:
         setting = "" if target in _CLASS_COLUMNS else f" {quote_setting('dataset.targets', [target])}"

@@ -144,9 +144,8 @@ class DicomWriter:
                     num_reports += 1
         for reason, count in num_cines_by_unmeasured_reason.items():
             progress.note(f"left ventricle not measured in {counted(count, 'cine')}: {reason}")
-        progress.say(
-            f"dicom    {counted(num_reports, 'report')} in {self._get_study_folder('')}; the files there identify patients"
-        )
+        folder = self.request.out / FOLDER
+        progress.say(f"dicom    {counted(num_reports, 'report')} in {folder}; the files there identify patients")
 
     def _get_video_key(self, video: Case) -> tuple[str, ...]:
         """Return the key that maps a predicted video to its original case. Single files may share a case id."""
@@ -172,8 +171,7 @@ class DicomWriter:
             if len(values) > 1:
                 raise DataError(
                     f"The prediction for {case.case_id} would mix {len(values)} {noun}, say the DICOM headers. Give "
-                    "each "
-                    "its own study_id, or set study.pool=none."
+                    "each its own study_id, or set study.pool=none."
                 )
         modes = [cine.unexpected_mode for cine in cines]
         if all(modes):

@@ -178,8 +178,7 @@ def _check_against_video(drawing: Drawing, case: Case, size: Size, is_of_image: 
         location = drawing.image or f"frame {min(annotated_frames, default=0)}"
         raise DataError(
             f"{drawing.file}, {location}: the annotation is for {drawing.size[1]} x {drawing.size[0]} pixels, "
-            f"but {video} "
-            f"has {size[1]} x {size[0]}. {_SAME_VIDEO_ADVICE}"
+            f"but {video} has {size[1]} x {size[0]}. {_SAME_VIDEO_ADVICE}"
         )
     frame_range = f"{video} has frames 0 to {case.frames - 1}"
     if outside_frames := [frame for frame in annotated_frames if not 0 <= frame < case.frames]:

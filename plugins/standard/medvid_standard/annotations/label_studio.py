@@ -199,7 +199,7 @@ def _iter_empty_drawings(base: Drawing, names: Sequence[str], is_prediction: boo
 
 
 def _make_shape_drawing(file: AnnotationFile, base: Drawing, name: str, regions: Sequence[_Region]) -> Drawing:
-    """Return the drawing of the image or video ``name``. What depends on the video is deferred to `Drawing.fit_to_video`."""
+    """Return the drawing of the image or video ``name``. What needs the video waits for `Drawing.fit_to_video`."""
     if tracks := [region for region in regions if "sequence" in region.value]:
         video_drawing = replace(base, video=name, classes=tuple(dict.fromkeys(track.label for track in tracks)))
         return replace(video_drawing, fit_to_video=functools.partial(_read_video_tracks, file, video_drawing, tracks))
