@@ -165,7 +165,7 @@ def read_labels(table: Path, on: Sequence[str] = (), columns: Sequence[str] = ()
     )
 
 
-def _read_header(table: Path, on: Sequence[str]) -> Header:
+def _read_header(table: Path, on: Sequence[str]) -> list[str]:
     """Return the header of the table. It is recognised by the usual names of join columns, and those in ``--on``."""
     usual_names = {kind: names for kind, names in _JOIN_COLUMN_NAMES.items() if kind != "date"}
     explicit_columns = [argument.partition("=")[2] for argument in on if "=" in argument]
