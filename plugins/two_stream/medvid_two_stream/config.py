@@ -1,31 +1,50 @@
 """Settings of the two-stream networks, of their baselines and of their loss. Nothing here imports torch.
 
-A network stream consists of a trunk (its backbone) and a classifier. Its input is one cue, such as ``rgb`` or ``flow``,
-or several cues joined as channels. Cues are computed from sample streams: the arrays that the loader puts in a batch.
+A *stream* is one branch of a network: a backbone (the setting ``trunk``) and a classifier. Its *input* is one
+*modality*, or several that are concatenated as channels. Each modality is computed from tensors of the batch.
+For example, ``model.inputs=[masked-rgb,flow+mask]`` gives two streams:
+
+| the stream's input | modalities | channels | batch keys |
+| --- | --- | --- | --- |
+| ``masked-rgb`` | ``masked-rgb`` | 3 | ``video``, ``person_mask`` |
+| ``flow+mask`` | ``flow``, ``mask`` | 2 + 1 | ``flow``, ``person_mask`` |
+
+"The original" is the published code of the two-stream paper, Two_Stream_PyTorch.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 from medvid_core.config.settings import check_setting, require_choice
 from medvid_core.errors import ConfigError, did_you_mean
 
 PAIRED_JOINTS = ("shoulder", "elbow", "wrist", "hip", "knee", "ankle", "heel", "toe")
 JOINTS = ("nose", *(f"{side} {name}" for name in PAIRED_JOINTS for side in ("left", "right")))
-"""The points of the stream ``joints``, in order."""
+"""The order of the body joints in ``batch["joints"]``."""
 
-CUES: Mapping[str, tuple[tuple[str, ...], int]] = MappingProxyType(
+
+class Modality(NamedTuple):
+    """One kind of network input: the keys of the batch from which it is computed, and its number of channels."""
+
+    batch_keys: tuple[str, ...]
+    num_channels: int
+
+
+MODALITIES: Mapping[str, Modality] = MappingProxyType(
     {
-        "rgb": (("video",), 3),
-        "masked-rgb": (("video", "person_mask"), 3),
-        "mask": (("person_mask",), 1),
-        "flow": (("flow",), 2),
-        "skeleton": (("joints",), 1 + len(PAIRED_JOINTS)),
+        "rgb": Modality(batch_keys=("video",), num_channels=3),
+        "masked-rgb": Modality(batch_keys=("video", "person_mask"), num_channels=3),
+        "mask": Modality(batch_keys=("person_mask",), num_channels=1),
+        "flow": Modality(batch_keys=("flow",), num_channels=2),
+        "skeleton": Modality(batch_keys=("joints",), num_channels=1 + len(PAIRED_JOINTS)),
     }
 )
-"""For each cue: the sample streams from which it is computed, and its number of channels."""
+RGB_MODALITIES = frozenset({"rgb", "masked-rgb"})
+
+PUBLISHED_WIDTH = 64
+"""The number of stem channels in the published weights of the slow networks."""
 
 SLOW_BLOCKS: Mapping[str, tuple[int, ...]] = MappingProxyType(
     {"slow_r50": (3, 4, 6, 3), "slow_r101": (3, 4, 23, 3), "slow_r152": (3, 8, 36, 3)}
@@ -45,20 +64,23 @@ ORIGINAL_TRUNKS = ("slow_r50", "resnet50")
 FUSIONS = ("separate", "sum", "concat", "learnt")
 
 
-def split_cues(name: str) -> tuple[str, ...]:
-    """Return the cues that an input joins as channels: ``rgb+flow`` gives ``rgb`` and ``flow``."""
-    return tuple(name.split("+"))
+def split_modalities(input_name: str) -> tuple[str, ...]:
+    """Return the modalities of an input: ``rgb+flow`` gives ``rgb`` and ``flow``."""
+    return tuple(input_name.split("+"))
 
 
-def count_channels(name: str) -> int:
+def count_channels(input_name: str) -> int:
     """Return the number of channels of an input."""
-    return sum(CUES[cue][1] for cue in split_cues(name))
+    return sum(MODALITIES[modality].num_channels for modality in split_modalities(input_name))
 
 
-def list_needed_streams(inputs: Sequence[str]) -> tuple[str, ...]:
-    """Return the sample streams that inputs are made of; the loader always gives ``video``."""
-    streams = [stream for name in inputs for cue in split_cues(name) for stream in CUES[cue][0]]
-    return tuple(dict.fromkeys(("video", *streams)))
+def list_batch_keys(inputs: Sequence[str]) -> tuple[str, ...]:
+    """Return the keys that a batch must have for these inputs, without repeats. It always has ``video``."""
+    batch_keys = ["video"]
+    for input_name in inputs:
+        for modality in split_modalities(input_name):
+            batch_keys += MODALITIES[modality].batch_keys
+    return tuple(dict.fromkeys(batch_keys))
 
 
 def is_image_trunk(trunk: str) -> bool:
@@ -80,17 +102,19 @@ def _check_trunk(key: str, trunk: str, builtin_trunks: Sequence[str]) -> None:
         )
 
 
-def _check_input(key: str, name: str) -> None:
-    """Raise a `ConfigError` unless the input consists of known cues, none of them twice."""
-    cues = split_cues(name)
-    for cue in cues:
-        if cue not in CUES:
+def _check_input(key: str, input_name: str) -> None:
+    """Raise a `ConfigError` unless the input consists of known modalities, none of them twice."""
+    modalities = split_modalities(input_name)
+    for modality in modalities:
+        if modality not in MODALITIES:
             raise ConfigError(
-                f"model.{key}: {cue!r} is not a known input.{did_you_mean(cue, CUES)} Known: {', '.join(CUES)}, "
-                "or several of them joined by '+', channel by channel."
+                f"model.{key}: {modality!r} is not a known input.{did_you_mean(modality, MODALITIES)} "
+                f"Known: {', '.join(MODALITIES)}, or several of them joined by '+', channel by channel."
             )
-    if len(set(cues)) != len(cues) or {"rgb", "masked-rgb"} <= set(cues):
-        raise ConfigError(f"model.{key}: {name!r} names the same input twice.")
+    has_duplicates = len(set(modalities)) != len(modalities)
+    has_rgb_twice = RGB_MODALITIES.issubset(modalities)
+    if has_duplicates or has_rgb_twice:
+        raise ConfigError(f"model.{key}: {input_name!r} names the same input twice.")
 
 
 @dataclass
@@ -113,7 +137,7 @@ class TrunkConfig:
     """
 
     trunk: str = "slow_r50"
-    width: int = 64
+    width: int = PUBLISHED_WIDTH
     blocks: tuple[int, ...] = ()
     scratch: bool = False
     dropout: float = 0.5
@@ -125,8 +149,9 @@ class TrunkConfig:
         if self.blocks and (len(self.blocks) != 4 or min(self.blocks) < 1):
             raise ConfigError(f"model.blocks={self.blocks} cannot be used: it must be four numbers of at least 1.")
         check_setting(0 <= self.dropout < 1, "model.dropout", self.dropout, "from 0 to below 1")
-        slow_trunks = [trunk for trunk in self.active_trunks if trunk in SLOW_BLOCKS]
-        if not slow_trunks and (self.width != 64 or self.blocks or self.scratch):
+        has_slow_trunk = any(trunk in SLOW_BLOCKS for trunk in self.active_trunks)
+        sets_slow_options = self.width != PUBLISHED_WIDTH or self.blocks or self.scratch
+        if sets_slow_options and not has_slow_trunk:
             raise ConfigError(
                 f"model.width, model.blocks and model.scratch apply to slow networks only; {self.trunk} "
                 "cannot be changed. Set model.width=64, model.blocks=[] and model.scratch=false."
@@ -182,7 +207,7 @@ class TwoStreamConfig(TrunkConfig):
         if self.flow_trunk:
             _check_trunk("flow_trunk", self.flow_trunk, self.builtin_trunks)
             if "flow" not in self.inputs:
-                raise ConfigError("model.flow_trunk is set and model.inputs has no 'flow'. Leave it out.")
+                raise ConfigError("model.flow_trunk is set, but model.inputs has no 'flow'. Leave it out.")
         require_choice("model.fusion", self.fusion, FUSIONS)
         if self.compat and self.fusion not in ("separate", "sum"):
             raise ConfigError(f"model.fusion={self.fusion} does not exist in the original. Set model.compat=false.")
@@ -197,9 +222,11 @@ class TwoStreamConfig(TrunkConfig):
         """The trunk of each stream."""
         return tuple(self.get_trunk(name) for name in self.inputs)
 
-    def get_trunk(self, name: str) -> str:
-        """Return the trunk for an input."""
-        return self.flow_trunk if name == "flow" and self.flow_trunk else self.trunk
+    def get_trunk(self, input_name: str) -> str:
+        """Return the trunk of the stream that reads an input."""
+        if input_name == "flow" and self.flow_trunk:
+            return self.flow_trunk
+        return self.trunk
 
 
 @dataclass
@@ -275,18 +302,18 @@ class TwoStreamLossConfig:
 
 
 def list_two_stream_inputs(config: TwoStreamConfig) -> tuple[str, ...]:
-    """Return the sample streams that the network reads."""
-    return list_needed_streams(config.inputs)
+    """Return the batch keys that the two-stream network reads."""
+    return list_batch_keys(config.inputs)
 
 
 def list_single_stream_inputs(config: AttentionBranchConfig | CNNLSTMConfig) -> tuple[str, ...]:
-    """Return the sample streams that a network of one input reads."""
-    return list_needed_streams((config.input,))
+    """Return the batch keys that a single-stream network reads."""
+    return list_batch_keys((config.input,))
 
 
 def list_cross_attention_inputs(config: CrossAttentionConfig) -> tuple[str, ...]:
-    """Return the sample streams that the network and its context are made of."""
-    return list_needed_streams((config.input, config.context))
+    """Return the batch keys that the cross-attention network reads, for its input and its context."""
+    return list_batch_keys((config.input, config.context))
 
 
 UPSTREAM_MODELS: Mapping[str, tuple[str, str]] = MappingProxyType(
@@ -328,7 +355,7 @@ def from_upstream(arguments: Mapping[str, Any]) -> TwoStreamConfig:
 def describe_variant(config: Mapping[str, Any]) -> str:
     """Describe how a network differs from the published two-stream network; see `ModelSpec.variant`."""
     trunk = config.get("trunk", TrunkConfig.trunk)
-    has_published_size = config.get("width", 64) == 64 and not config.get("blocks")
+    has_published_size = config.get("width", PUBLISHED_WIDTH) == PUBLISHED_WIDTH and not config.get("blocks")
     if trunk == TrunkConfig.trunk and has_published_size:
         return ""
     difference = f"with the trunk {trunk}" + ("" if has_published_size else " at another size")

@@ -1,4 +1,15 @@
-"""Checkpoint import: Kinetics and ImageNet weights for the trunks, and checkpoints of the original implementation."""
+"""Checkpoint import: Kinetics and ImageNet weights for the trunks, and checkpoints of the original implementation.
+
+A model has one or more streams, each a backbone (trunk) with a classifier. A trunk's first convolution is its stem.
+"Slow" trunks are the 3D ResNets of SlowFast's slow pathway. Keys are renamed like this:
+
+| importer | key in the file | key in the model |
+| --- | --- | --- |
+| `import_slow` | ``blocks.0.conv.weight`` | ``streams.rgb.blocks.0.conv.weight`` |
+| `import_torchvision` | ``conv1.weight`` | ``streams.rgb.body.conv1.weight`` |
+| `import_timm`, into a slow trunk | ``conv1.weight`` | ``streams.rgb.blocks.0.conv.weight`` |
+| `import_upstream` | ``model_flow.blocks.0.conv.weight`` | ``streams.flow.blocks.0.conv.weight`` |
+"""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,13 +25,14 @@ from medvid_core.errors import CheckpointError
 from medvid_core.weights import ImportReport, load_strictly
 from medvid_standard.layers import create_backbone, match_backbone, prune_backbone
 from medvid_two_stream.config import (
-    CUES,
+    MODALITIES,
+    RGB_MODALITIES,
     SLOW_BLOCKS,
     TORCHVISION_IMAGE,
     TrunkConfig,
     count_channels,
     is_image_trunk,
-    split_cues,
+    split_modalities,
 )
 from medvid_two_stream.network.attention import OneStream
 from medvid_two_stream.network.recurrent import CNNLSTM
@@ -51,8 +63,8 @@ class _TrunkInfo:
     Attributes:
         trunk: the architecture's name.
         prefix: the prefix of its keys in the model's state dict.
-        input: the name of its input, such as ``rgb``.
-        published: the layout of this architecture's published checkpoints.
+        input_name: the name of its input, such as ``rgb``.
+        layout: the layout of this architecture's published checkpoints.
         is_slow: whether it is a slow 3D ResNet.
         classifier_keys: a pattern for the keys of its classifier, which keeps its random initialisation.
         keeps_stem: whether the pretrained first convolution is loaded.
@@ -60,8 +72,8 @@ class _TrunkInfo:
 
     trunk: str
     prefix: str
-    input: str
-    published: CheckpointLayout
+    input_name: str
+    layout: CheckpointLayout
     is_slow: bool
     classifier_keys: str
     keeps_stem: bool = True
@@ -70,9 +82,14 @@ class _TrunkInfo:
 def _list_trunks(model: nn.Module) -> Iterator[_TrunkInfo]:
     """Yield the trunks of a model. Streams that a user has replaced are skipped."""
     if isinstance(model, CNNLSTM):
-        published = _RESNET_LAYOUT if model.config.trunk in TORCHVISION_IMAGE else model.cnn.body.published
+        layout = _RESNET_LAYOUT if model.config.trunk in TORCHVISION_IMAGE else model.cnn.body.published
         yield _TrunkInfo(
-            model.config.trunk, f"cnn.{published.key_prefix}", model.config.input, published, False, "cnn.fc.*"
+            trunk=model.config.trunk,
+            prefix=f"cnn.{layout.key_prefix}",
+            input_name=model.config.input,
+            layout=layout,
+            is_slow=False,
+            classifier_keys="cnn.fc.*",
         )
         return
     if not isinstance(model, TwoStream | OneStream):
@@ -83,31 +100,34 @@ def _list_trunks(model: nn.Module) -> Iterator[_TrunkInfo]:
             yield _TrunkInfo(
                 trunk=model.config.get_trunk(name) if isinstance(model, TwoStream) else model.config.trunk,
                 prefix=stream_prefix + stream.published.key_prefix,
-                input=name,
-                published=stream.published,
+                input_name=name,
+                layout=stream.published,
                 is_slow=isinstance(stream, SlowResNet),
                 classifier_keys=f"{stream_prefix}{stream.head_name}.*",
                 keeps_stem=not model.config.compat,
             )
 
 
-def fit_stem_to_input(weight: Tensor, name: str) -> Tensor:
+def fit_stem_to_input(weight: Tensor, input_name: str) -> Tensor:
     """Adapt a first convolution [O,3,…] for RGB images to another input.
 
     RGB keeps its weights. Channels joined to RGB start at 0, so that the network's features are unchanged at first. For
     an input of n channels without RGB, each channel gets the mean over RGB times 3/n, which keeps the scale (for flow:
     3/2).
     """
-    cues = split_cues(name)
-    if not {"rgb", "masked-rgb"} & set(cues):
-        channels = count_channels(name)
-        shape = (weight.shape[0], channels, *weight.shape[2:])
-        return (weight.mean(1, keepdim=True) * 3 / channels).expand(shape).contiguous()
-    cue_weights = [
-        weight if CUES[cue][1] == 3 else weight.new_zeros(weight.shape[0], CUES[cue][1], *weight.shape[2:])
-        for cue in cues
-    ]
-    return torch.cat(cue_weights, 1)
+    modalities = split_modalities(input_name)
+    out_channels, _, *kernel_size = weight.shape
+    if RGB_MODALITIES.isdisjoint(modalities):
+        in_channels = count_channels(input_name)
+        channel_weight = weight.mean(1, keepdim=True) * 3 / in_channels
+        return channel_weight.expand(out_channels, in_channels, *kernel_size).contiguous()
+    modality_weights = []
+    for modality in modalities:
+        if modality in RGB_MODALITIES:
+            modality_weights.append(weight)
+        else:
+            modality_weights.append(weight.new_zeros(out_channels, MODALITIES[modality].num_channels, *kernel_size))
+    return torch.cat(modality_weights, dim=1)
 
 
 def import_slow(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
@@ -137,14 +157,14 @@ def import_torchvision(state: Mapping[str, Tensor], model: nn.Module) -> ImportR
         CheckpointError: no stream is of that kind, or keys are missing, unexpected or of another shape; the model is
             unchanged.
     """
-    targets = [target for target in _list_trunks(model) if not target.is_slow and target.published.stem in state]
+    targets = [target for target in _list_trunks(model) if not target.is_slow and target.layout.stem in state]
     if not targets:
         raise CheckpointError("No network of the model fits this torchvision file. Set model.trunk.")
     return _load_trunks(state, model, targets, "torchvision", "model.trunk must name the network of the file.")
 
 
 def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
-    """Load an image network into every stream that it fits, from a checkpoint that holds it anywhere.
+    """Load a 2D backbone into every stream that it fits. The checkpoint may hold it under any key prefix.
 
     A 2D network loads the weights unchanged. A slow network is a ResNet-50, -101 or -152 with some convolutions over
     time, and loads them inflated: the middle frame of each kernel gets the weights and the others 0, so that it
@@ -166,13 +186,14 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
     if not targets:
         raise CheckpointError(f"No network of the model fits this file. {hint}")
     matches = {target.trunk: match_backbone(state, _build_reference(target, model)) for target in targets}
-    closest = min(targets, key=lambda target: matches[target.trunk].faults)
+    num_mismatches = {trunk: match.faults for trunk, match in matches.items()}
+    closest = min(targets, key=lambda target: num_mismatches[target.trunk])
     match = matches[closest.trunk]
-    targets = [target for target in targets if target is closest or not matches[target.trunk].faults]
+    # The closest trunk is kept even if it does not fit, so that loading reports what differs.
+    targets = [target for target in targets if target is closest or not num_mismatches[target.trunk]]
     is_resnet = closest.is_slow or closest.trunk in TORCHVISION_IMAGE
-    report = _load_trunks(
-        match.tensors, model, targets, "timm", hint, _RESNET_LAYOUT if is_resnet else closest.published
-    )
+    file_layout = _RESNET_LAYOUT if is_resnet else closest.layout
+    report = _load_trunks(match.tensors, model, targets, source="timm", hint=hint, file_layout=file_layout)
     return replace(report, dropped=(*match.dropped.items(), *report.dropped))
 
 
@@ -191,10 +212,12 @@ def _build_reference(target: _TrunkInfo, model: nn.Module) -> nn.Module:
 def _inflate_entry(key: str, value: Tensor, model_state: Mapping[str, Tensor], prefix: str) -> tuple[str, Tensor]:
     """Convert one entry of a 2D ResNet's state dict to its key and value in the slow network under ``prefix``."""
     module, _, entry = key.rpartition(".")
-    if block := re.fullmatch(r"layer(\d)\.(\d+)\.(.+)", module):
-        module = f"blocks.{block[1]}.res_blocks.{block[2]}.{_SLOW_BLOCK_NAMES.get(block[3], block[3])}"
+    if block_match := re.fullmatch(r"layer(\d)\.(\d+)\.(.+)", module):
+        stage, block, layer = block_match.groups()
+        module = f"blocks.{stage}.res_blocks.{block}.{_SLOW_BLOCK_NAMES.get(layer, layer)}"
     key = f"{_SLOW_STEM_NAMES.get(module, module)}.{entry}"
-    if value.ndim != 4 or prefix + key not in model_state:
+    is_conv_weight = value.ndim == 4
+    if not is_conv_weight or prefix + key not in model_state:
         return key, value
     temporal_padding = model_state[prefix + key].shape[2] // 2
     return key, F.pad(value[:, :, None], (0, 0, 0, 0, temporal_padding, temporal_padding))
@@ -206,32 +229,45 @@ def _load_trunks(
     targets: Sequence[_TrunkInfo],
     source: str,
     hint: str,
-    published: CheckpointLayout | None = None,
+    file_layout: CheckpointLayout | None = None,
 ) -> ImportReport:
-    """Load one state dict into several trunks. ``published`` gives its layout, if that is not the trunks' own."""
-    published = published or targets[0].published
+    """Load one state dict into several trunks. ``file_layout`` is its layout, if that is not the trunks' own."""
+    file_layout = file_layout or targets[0].layout
+    keeps_stem = targets[0].keeps_stem
     model_state = model.state_dict()
+    trunk_prefixes = tuple(target.prefix for target in targets)
+    unloaded_keys = [key for key in model_state if not key.startswith(trunk_prefixes)]
+    unloaded_keys += [BATCH_COUNTER_KEYS, *(target.classifier_keys for target in targets)]
+
     converted_state: dict[str, Tensor] = {}
     dropped: list[tuple[str, str]] = []
-    new_keys = [name for name in model_state if not any(name.startswith(target.prefix) for target in targets)]
-    new_keys += [BATCH_COUNTER_KEYS, *(target.classifier_keys for target in targets)]
     for key, value in state.items():
-        if key.startswith(f"{published.classifier}."):
+        if key.startswith(f"{file_layout.classifier}."):
             dropped.append((key, "the classifier of the published network"))
-        elif key == published.stem and not targets[0].keeps_stem:
+        elif key == file_layout.stem and not keeps_stem:
             dropped.append((key, "the original discards the published stem, and so does model.compat=true"))
-            new_keys += [target.prefix + target.published.stem for target in targets]
+            unloaded_keys += [target.prefix + target.layout.stem for target in targets]
         else:
             for target in targets:
-                name = key
-                weight = fit_stem_to_input(value, target.input) if key == published.stem else value
-                if target.is_slow and published is _RESNET_LAYOUT:
-                    name, weight = _inflate_entry(key, weight, model_state, target.prefix)
-                converted_state[target.prefix + name] = weight
-    report = load_strictly(model, converted_state, source=source, dead={}, fresh=new_keys, hint=hint)
-    if targets[0].keeps_stem:
-        record_normalisation(model, published.mean, published.std)
+                model_key, weight = _convert_pretrained_entry(key, value, target, file_layout, model_state)
+                converted_state[model_key] = weight
+
+    report = load_strictly(model, converted_state, source=source, dead={}, fresh=unloaded_keys, hint=hint)
+    if keeps_stem:
+        record_normalisation(model, file_layout.mean, file_layout.std)
     return replace(report, dropped=(*dropped, *report.dropped))
+
+
+def _convert_pretrained_entry(
+    key: str, value: Tensor, target: _TrunkInfo, file_layout: CheckpointLayout, model_state: Mapping[str, Tensor]
+) -> tuple[str, Tensor]:
+    """Convert one entry of a pretrained state dict to its key in the model, and its value for one trunk."""
+    if key == file_layout.stem:
+        value = fit_stem_to_input(value, target.input_name)
+    needs_inflation = target.is_slow and file_layout is _RESNET_LAYOUT
+    if needs_inflation:
+        key, value = _inflate_entry(key, value, model_state, target.prefix)
+    return target.prefix + key, value
 
 
 def import_upstream(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
@@ -249,18 +285,10 @@ def import_upstream(state: Mapping[str, Tensor], model: nn.Module) -> ImportRepo
             "Checkpoints of the original are for the model two-stream with two classes and model.fusion=separate, sum "
             "or learnt."
         )
-    appearance_inputs = [name for name in model.streams if name != "flow"]
-    flow_inputs = [name for name in model.streams if name == "flow"]
-    if len(appearance_inputs) > 1:
-        raise CheckpointError(
-            f"The original has one stream beside flow, and the model has {', '.join(appearance_inputs)}."
-        )
+    input_by_prefix = _match_upstream_streams(model)
     unused_keys = {"optical_flow_model.*": "RAFT, which preprocessing runs, not the network"}
-    input_by_prefix = {}
-    for upstream_prefix, input_names in (("model_rgb.", appearance_inputs), ("model_flow.", flow_inputs)):
-        if input_names:
-            input_by_prefix[upstream_prefix] = input_names[0]
-        else:
+    for upstream_prefix in _UPSTREAM_STREAMS:
+        if upstream_prefix not in input_by_prefix:
             unused_keys[f"{upstream_prefix}*"] = "the model has no such stream"
     converted_state: dict[str, Tensor] = {}
     for key, value in state.items():
@@ -273,7 +301,7 @@ def import_upstream(state: Mapping[str, Tensor], model: nn.Module) -> ImportRepo
         converted_state[f"streams.{input_name}.{name}"] = weight
     hint = (
         "model.trunk and model.flow_trunk must be those of the checkpoint: slow_r50 for 3D, resnet50 for 2D; "
-        "model.scratch=true where it was trained from nothing."
+        "model.scratch=true if it was trained from scratch."
     )
     return load_strictly(
         model,
@@ -283,6 +311,21 @@ def import_upstream(state: Mapping[str, Tensor], model: nn.Module) -> ImportRepo
         fresh=[BATCH_COUNTER_KEYS, "weights"],
         hint=hint,
     )
+
+
+def _match_upstream_streams(model: TwoStream) -> dict[str, str]:
+    """Map the key prefix of each of the original's streams to the input name of the model's stream, if it has one."""
+    appearance_inputs = [name for name in model.streams if name != "flow"]
+    if len(appearance_inputs) > 1:
+        raise CheckpointError(
+            f"The original has one stream beside flow, and the model has {', '.join(appearance_inputs)}."
+        )
+    input_by_prefix = {}
+    if appearance_inputs:
+        input_by_prefix["model_rgb."] = appearance_inputs[0]
+    if "flow" in model.streams:
+        input_by_prefix["model_flow."] = "flow"
+    return input_by_prefix
 
 
 def _convert_upstream_entry(key: str, value: Tensor, stream: Stream) -> tuple[str, Tensor]:

@@ -97,7 +97,7 @@ METHODS = (
                 "preprocess.name": "gait"
             },
             "validation judges the whole network and not its RGB stream, and scored clips are not mirrored": {},
-            "a video gets one answer, the mean of its clips, whereas the paper scores each clip": {},
+            "a video gets one prediction, the mean of its clips, whereas the paper scores each clip": {},
         },
     ),
 )

@@ -73,16 +73,19 @@ _INSPECT = "medvid_two_stream.preprocess.planning:choose_framing"
 _DOWNLOADS = "medvid_two_stream.preprocess.planning:find_missing_network"
 
 
+_CONFIG_MODULE = "medvid_two_stream.config"
+
+
 def _make_candidates(
     num_streams: int, shared_settings: Settings, small_settings: Settings = _PLANNED_TRUNK, small_cost: float = 0.4
 ) -> tuple[Candidate, ...]:
-    """Return three candidates for ``preset=auto``: one for a GPU, one for a CPU, and one that needs no download.
+    """Return three networks for ``preset=auto`` to choose from: for a GPU, for a CPU, and one that needs no download.
 
     Args:
-        num_streams: the number of trunks; costs are those of one.
+        num_streams: the number of backbones, by which the time cost and the memory are multiplied.
         shared_settings: settings of all three.
         small_settings: settings of the network without a download.
-        small_cost: its cost.
+        small_cost: the time cost of one of its streams.
     """
     from medvid.planning.authors import SpecialCandidate
 
@@ -133,26 +136,34 @@ _WEIGHTS_LICENSE = (
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """Register the two-stream network and its baselines. All read the same clips, and have the same recipe."""
-    from medvid_two_stream.backbones import LSTM_BACKBONES, STREAM_BACKBONES
-    from medvid_two_stream.methods import METHODS, ORIGINAL, RECIPE
-    from medvid_two_stream.pretrained import KINETICS
-    from medvid_two_stream.tables import TABLES
+    attention_branch = _make_attention_branch_spec()
+    return [
+        _make_two_stream_spec(base=attention_branch),
+        _make_cnn_lstm_spec(base=attention_branch),
+        attention_branch,
+        _make_cross_attention_spec(base=attention_branch),
+    ]
 
-    config_module = "medvid_two_stream.config"
-    attention_branch = ModelSpec(
+
+def _make_attention_branch_spec() -> ModelSpec:
+    """Return the spec of ``attention-branch``. The other models' specs are copies of it with some fields replaced."""
+    from medvid_two_stream.backbones import STREAM_BACKBONES
+    from medvid_two_stream.methods import RECIPE
+
+    return ModelSpec(
         name="attention-branch",
         tasks=("classification",),
         build="medvid_two_stream.network.attention:AttentionBranch",
-        config=f"{config_module}:AttentionBranchConfig",
+        config=f"{_CONFIG_MODULE}:AttentionBranchConfig",
         heads=(Head(name="attention branch", output="*/branch", trained_by=({"loss": "two-stream"},)),),
         presets=_SLOW_PRESETS,
-        candidates=_make_candidates(1, {}),
+        candidates=_make_candidates(num_streams=1, shared_settings={}),
         clip=_CLIP,
         inherits_clips=False,
-        streams=f"{config_module}:list_single_stream_inputs",
+        streams=f"{_CONFIG_MODULE}:list_single_stream_inputs",
         recipe={"dataset": "gait-phantom", **RECIPE},
         embedded=_PHANTOM_SETTINGS,
-        implies=f"{config_module}:get_implied_settings",
+        implies=f"{_CONFIG_MODULE}:get_implied_settings",
         importers=_TRUNK_IMPORTERS,
         recognises="medvid_two_stream.backbones:recognise_for_streams",
         shard_units=("Block",),
@@ -167,23 +178,31 @@ def medvid_models() -> list[ModelSpec]:
             reproduced="number and shapes of the parameters of the upstream code",
         ),
     )
-    two_stream = replace(
-        attention_branch,
+
+
+def _make_two_stream_spec(base: ModelSpec) -> ModelSpec:
+    """Return the spec of ``two-stream``."""
+    from medvid_two_stream.backbones import STREAM_BACKBONES
+    from medvid_two_stream.methods import METHODS, ORIGINAL
+    from medvid_two_stream.pretrained import KINETICS
+    from medvid_two_stream.tables import TABLES
+
+    candidates = _make_candidates(num_streams=2, shared_settings={}, small_settings=_COMPACT_TRUNK, small_cost=0.35)
+    *_, small_slow_network = _make_candidates(num_streams=2, shared_settings={})
+    return replace(
+        base,
         name="two-stream",
         build="medvid_two_stream.network.two_stream:TwoStream",
-        config=f"{config_module}:TwoStreamConfig",
+        config=f"{_CONFIG_MODULE}:TwoStreamConfig",
         heads=(),
         presets={**_SLOW_PRESETS, "original": ORIGINAL},
-        candidates=(
-            *_make_candidates(2, {}, _COMPACT_TRUNK, 0.35),
-            replace(_make_candidates(2, {})[-1], is_fallback=True),
-        ),
+        candidates=(*candidates, replace(small_slow_network, is_fallback=True)),
         methods=METHODS,
-        variant=f"{config_module}:describe_variant",
-        streams=f"{config_module}:list_two_stream_inputs",
+        variant=f"{_CONFIG_MODULE}:describe_variant",
+        streams=f"{_CONFIG_MODULE}:list_two_stream_inputs",
         tables=TABLES,
         importers={**_TRUNK_IMPORTERS, "upstream": "medvid_two_stream.importer:import_upstream"},
-        upstream_config=f"{config_module}:from_upstream",
+        upstream_config=f"{_CONFIG_MODULE}:from_upstream",
         trainable={"heads": ("streams.*.head.*", "streams.*.blocks.5.*", "joint", "weights")},
         card=Card(
             summary=(
@@ -202,11 +221,17 @@ def medvid_models() -> list[ModelSpec]:
             ),
         ),
     )
-    cnn_lstm = replace(
-        attention_branch,
+
+
+def _make_cnn_lstm_spec(base: ModelSpec) -> ModelSpec:
+    """Return the spec of ``cnn-lstm``."""
+    from medvid_two_stream.backbones import LSTM_BACKBONES
+
+    return replace(
+        base,
         name="cnn-lstm",
         build="medvid_two_stream.network.recurrent:CNNLSTM",
-        config=f"{config_module}:CNNLSTMConfig",
+        config=f"{_CONFIG_MODULE}:CNNLSTMConfig",
         heads=(),
         presets={
             "tiny": {
@@ -220,12 +245,17 @@ def medvid_models() -> list[ModelSpec]:
             "small": {**_SMALL_PRESET, "model.trunk": "resnet18", **_SMALL_LSTM},
             "full": {},
         },
-        candidates=_make_candidates(1, _SMALL_LSTM, {"model.trunk": "resnet18", "optimizer.lr": 1e-3}, 4.2),
+        candidates=_make_candidates(
+            num_streams=1,
+            shared_settings=_SMALL_LSTM,
+            small_settings={"model.trunk": "resnet18", "optimizer.lr": 1e-3},
+            small_cost=4.2,
+        ),
         importers={source: _TRUNK_IMPORTERS[source] for source in ("torchvision", "timm")},
         recognises="medvid_two_stream.backbones:recognise_for_lstm",
         shard_units=(),
         card=Card(
-            summary="An image network on each frame and an LSTM, which answers for every frame: a baseline.",
+            summary="An image network on each frame and an LSTM, with a prediction for every frame: a baseline.",
             paper="Donahue et al., CVPR 2015",
             upstream=_BASELINES_UPSTREAM,
             code_license="Apache-2.0",
@@ -234,14 +264,20 @@ def medvid_models() -> list[ModelSpec]:
             reproduced="logits of the upstream code on random weights",
         ),
     )
-    cross_attention = replace(
-        attention_branch,
+
+
+def _make_cross_attention_spec(base: ModelSpec) -> ModelSpec:
+    """Return the spec of ``cross-attention``."""
+    from medvid_two_stream.backbones import STREAM_BACKBONES
+
+    return replace(
+        base,
         name="cross-attention",
         build="medvid_two_stream.network.attention:CrossAttention",
-        config=f"{config_module}:CrossAttentionConfig",
+        config=f"{_CONFIG_MODULE}:CrossAttentionConfig",
         heads=(),
-        candidates=_make_candidates(1, {"model.context": "flow"}),
-        streams=f"{config_module}:list_cross_attention_inputs",
+        candidates=_make_candidates(num_streams=1, shared_settings={"model.context": "flow"}),
+        streams=f"{_CONFIG_MODULE}:list_cross_attention_inputs",
         card=Card(
             summary="A 3D network with cross-attention to the person's mask or optical flow.",
             paper="Vaswani et al., NeurIPS 2017 (attention)",
@@ -252,7 +288,6 @@ def medvid_models() -> list[ModelSpec]:
             reproduced="output of the upstream fusion module, which there attends to a clinician's map instead",
         ),
     )
-    return [two_stream, cnn_lstm, attention_branch, cross_attention]
 
 
 @hookimpl

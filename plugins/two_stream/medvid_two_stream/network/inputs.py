@@ -1,4 +1,4 @@
-"""The inputs of a network's streams, made from a batch."""
+"""Builds the input tensors of a network's streams from a batch: RGB frames, masks, optical flow and joint heatmaps."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -8,41 +8,44 @@ from torch import Tensor
 
 from medvid_core import send
 from medvid_core.errors import DataError
-from medvid_two_stream.config import PAIRED_JOINTS, split_cues
+from medvid_two_stream.config import PAIRED_JOINTS, split_modalities
 
 JOINT_SIGMA = 0.015
 """The standard deviation of a joint's Gaussian heatmap, as a fraction of the clip's height."""
 
 
-def build_input(batch: Mapping[str, Any], name: str) -> Tensor:
-    """Return an input [B,C,T,H,W] from a batch.
+def build_input(batch: Mapping[str, Any], input_name: str) -> Tensor:
+    """Return the input [B,C,T,H,W] with a name such as ``rgb``, or ``rgb+flow`` for concatenated modalities.
 
     Flow alone has one field fewer than there are frames, each from one frame to the next; a single frame keeps its only
-    field, which is 0. When flow is joined with other cues, the last field is repeated, so that every frame has one.
+    field, which is 0. When flow is joined with other modalities, the last field is repeated, so that every frame has
+    one.
 
     A masked image is multiplied by the mask after normalisation: the background becomes the mean colour, the same as
     the padding that convolutions see beyond the border. (The original's is black, which is the same without
     normalisation.)
 
     Raises:
-        DataError: the batch lacks a stream.
+        DataError: the batch lacks a tensor that the input needs.
     """
-    if name == "flow":
+    if input_name == "flow":
         return _get_flow(batch).transpose(1, 2)
-    return torch.cat([_build_cue(batch, cue) for cue in split_cues(name)], 2).transpose(1, 2)
+    modalities = [_build_modality(batch, modality) for modality in split_modalities(input_name)]
+    return torch.cat(modalities, dim=2).transpose(1, 2)
 
 
-def _build_cue(batch: Mapping[str, Any], cue: str) -> Tensor:
-    """Return one cue, [B,T,C,H,W], for every frame."""
-    if cue == "masked-rgb":
-        return _get_stream(batch, "video") * _get_stream(batch, "person_mask")
-    if cue == "flow":
+def _build_modality(batch: Mapping[str, Any], modality: str) -> Tensor:
+    """Return one modality, [B,T,C,H,W], for every frame."""
+    if modality == "masked-rgb":
+        return _get_tensor(batch, "video") * _get_tensor(batch, "person_mask")
+    if modality == "flow":
         flow = _get_flow(batch)
-        return torch.cat([flow, flow[:, -1:]], 1) if _get_stream(batch, "flow").shape[1] > 1 else flow
-    if cue == "skeleton":
-        height, width = _get_stream(batch, "video").shape[-2:]
-        return render_joint_heatmaps(_get_stream(batch, "joints"), height, width)
-    return _get_stream(batch, "video" if cue == "rgb" else "person_mask")
+        num_frames = _get_tensor(batch, "flow").shape[1]
+        return torch.cat([flow, flow[:, -1:]], dim=1) if num_frames > 1 else flow
+    if modality == "skeleton":
+        height, width = _get_tensor(batch, "video").shape[-2:]
+        return render_joint_heatmaps(_get_tensor(batch, "joints"), height, width)
+    return _get_tensor(batch, "video" if modality == "rgb" else "person_mask")
 
 
 def render_joint_heatmaps(joints: Tensor, height: int, width: int) -> Tensor:
@@ -62,24 +65,25 @@ def render_joint_heatmaps(joints: Tensor, height: int, width: int) -> Tensor:
         profiles.append(torch.exp(-0.5 * (distance / JOINT_SIGMA) ** 2).nan_to_num(0))
     x_profile, y_profile = profiles
     maps = y_profile[..., None] * x_profile[..., None, :]
-    pairs = torch.unflatten(maps[:, :, 1:], 2, (len(PAIRED_JOINTS), 2)).amax(3)
-    return torch.cat([maps[:, :, :1], pairs], 2)
+    nose_map = maps[:, :, :1]
+    left_right_maps = torch.unflatten(maps[:, :, 1:], 2, (len(PAIRED_JOINTS), 2))
+    return torch.cat([nose_map, left_right_maps.amax(3)], dim=2)
 
 
 def _get_flow(batch: Mapping[str, Any]) -> Tensor:
     """Return the flow between frames, without the last frame, which has no next one."""
-    flow = _get_stream(batch, "flow")
+    flow = _get_tensor(batch, "flow")
     return flow[:, :-1] if flow.shape[1] > 1 else flow
 
 
-def _get_stream(batch: Mapping[str, Any], name: str) -> Tensor:
+def _get_tensor(batch: Mapping[str, Any], name: str) -> Tensor:
     if name not in batch:
         raise DataError(
             f"The network reads the stream {name!r}, and the batch holds none. "
-            "Prepare the data (preprocess=gait), or choose model.inputs that do without."
+            "Prepare the data (preprocess=gait), or choose model.inputs that do not need it."
         )
-    stream: Tensor = batch[name]
-    return stream
+    tensor: Tensor = batch[name]
+    return tensor
 
 
 def mark_real_steps(frame_real: Tensor, num_steps: int) -> Tensor:
@@ -117,8 +121,8 @@ def _sample_order(is_real: Tensor, generator: torch.Generator | None) -> Tensor:
     return torch.where(is_real, sort_keys, 2.0).argsort(dim=1, stable=True)
 
 
-def _reorder(stream: Tensor, order: Tensor) -> Tensor:
-    return torch.stack([clip[indices] for clip, indices in zip(stream, order, strict=True)])
+def _reorder(clips: Tensor, order: Tensor) -> Tensor:
+    return torch.stack([clip[indices] for clip, indices in zip(clips, order, strict=True)])
 
 
 def uniform_temporal_subsample(num_frames: int, count: int) -> list[int]:

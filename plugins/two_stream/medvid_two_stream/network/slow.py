@@ -35,7 +35,7 @@ class PlanarConv(nn.Conv3d):
         return super().forward(x)
 
 
-class Stem(nn.Module):
+class SlowStem(nn.Module):
     """The first convolution and max pooling, [B,C,T,H,W] -> [B,width,T,H/4,W/4].
 
     Args:
@@ -89,12 +89,12 @@ class Block(nn.Module):
         if is_first:
             self.branch1_conv = PlanarConv(in_channels, out_channels, 1, (1, stride, stride), bias=False)
             self.branch1_norm = nn.BatchNorm3d(out_channels)
-        self.first = is_first
+        self.has_projection = is_first
         self.branch2 = Bottleneck3d(in_channels, out_channels // 4, out_channels, temporal_kernel, stride)
 
     def forward(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> [B,C',T,H/stride,W/stride]."""
-        shortcut = self.branch1_norm(self.branch1_conv(x)) if self.first else x
+        shortcut = self.branch1_norm(self.branch1_conv(x)) if self.has_projection else x
         return F.relu(shortcut + self.branch2(x), inplace=True)
 
 
@@ -118,7 +118,9 @@ class SlowResNet(Stream):
         scratch: whether the stem spans three frames, as in PyTorchVideo's network without published weights.
     """
 
-    published = CheckpointLayout("blocks.0.conv.weight", "blocks.5.proj", "", SLOW_MEAN, SLOW_STD)
+    published = CheckpointLayout(
+        stem="blocks.0.conv.weight", classifier="blocks.5.proj", key_prefix="", mean=SLOW_MEAN, std=SLOW_STD
+    )
     head_name = "blocks.5"
 
     def __init__(
@@ -133,7 +135,8 @@ class SlowResNet(Stream):
                 _make_stage(in_channels, out_channels, num_blocks, TEMPORAL_KERNELS[level], SPATIAL_STRIDES[level])
             )
             in_channels = out_channels
-        self.blocks = nn.ModuleList([Stem(channels, width, 3 if scratch else 1), *stages, head])
+        stem = SlowStem(channels, width, temporal_kernel=3 if scratch else 1)
+        self.blocks = nn.ModuleList([stem, *stages, head])
         for module in self.modules():
             if isinstance(module, nn.Conv3d):
                 nn.init.kaiming_normal_(module.weight, mode="fan_out", nonlinearity="relu")
@@ -141,7 +144,7 @@ class SlowResNet(Stream):
 
     def run_trunk(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> [B,D,T,H/32,W/32]."""
-        for block in self.blocks[:5]:
+        for block in self.blocks[:5]:  # the stem and the four stages, without the classifier
             x = block(x)
         return x
 

@@ -12,6 +12,7 @@ from torchvision.ops import Permute
 from medvid_standard.layers import compute_last_maps, create_backbone, list_stems, prune_backbone, try_backbone
 from medvid_two_stream.config import (
     COMPACT,
+    RGB_MODALITIES,
     SLOW_BLOCKS,
     TORCHVISION_IMAGE,
     TORCHVISION_VIDEO,
@@ -19,7 +20,7 @@ from medvid_two_stream.config import (
     count_channels,
 )
 from medvid_two_stream.network.compact import COMPACT_WIDTH, CompactNet
-from medvid_two_stream.network.slow import SlowResNet, Stem, get_head_window
+from medvid_two_stream.network.slow import SlowResNet, SlowStem, get_head_window
 from medvid_two_stream.network.stream import CheckpointLayout, ClipStream, FrameStream, Head, Stream
 
 # The mean and the standard deviation of each colour channel, for images in [0, 1].
@@ -64,7 +65,11 @@ class TimmTrunk(nn.Module):
         pretrained_config = self.net.pretrained_cfg
         stem = next(iter(list_stems(self.net)), "")
         self.published = CheckpointLayout(
-            stem, "", "body.net.", tuple(pretrained_config["mean"]), tuple(pretrained_config["std"])
+            stem=stem,
+            classifier="",
+            key_prefix="body.net.",
+            mean=tuple(pretrained_config["mean"]),
+            std=tuple(pretrained_config["std"]),
         )
         prune_backbone(self.net)
         with try_backbone(self.net, channels) as frame:
@@ -113,54 +118,57 @@ def _build_torchvision_video(trunk: str, channels: int) -> tuple[nn.Module, int,
     if trunk == "swin3d_t":
         net = swin3d_t(weights=None)
         _set_input_channels(net.patch_embed, "proj", channels)
-        body = _collect_layers(net, excluded=("avgpool", "head")).append(
-            Permute([0, 4, 1, 2, 3])
-        )  # its channels come last
-        return (
-            body,
-            net.num_features,
-            CheckpointLayout("patch_embed.proj.weight", "head", "body.", *IMAGENET_NORMALISATION),
-        )
+        body = _collect_layers(net, excluded=("avgpool", "head"))
+        body.append(Permute([0, 4, 1, 2, 3]))  # Swin's channels come last
+        layout = CheckpointLayout("patch_embed.proj.weight", "head", "body.", *IMAGENET_NORMALISATION)
+        return body, net.num_features, layout
     net = {"r3d_18": r3d_18, "r2plus1d_18": r2plus1d_18}[trunk](weights=None)
     _set_input_channels(net.stem, "0", channels)
     return _collect_layers(net, excluded=("avgpool", "fc")), 512, CheckpointLayout("stem.0.weight", "fc")
 
 
-def make_stream(config: TrunkConfig, trunk: str, name: str, num_classes: int) -> Stream:
+def make_stream(config: TrunkConfig, trunk: str, input_name: str, num_classes: int) -> Stream:
     """Build a stream: a trunk and its classifier.
 
     Args:
         config: the model's settings.
         trunk: the trunk's architecture.
-        name: the name of the stream's input, such as ``rgb``.
+        input_name: the name of the stream's input, such as ``rgb``.
         num_classes: K; 0 for features alone.
     """
-    channels = count_channels(name)
+    channels = count_channels(input_name)
     if trunk == COMPACT:
-        is_rgb = name in ("rgb", "masked-rgb")
-        return CompactNet(channels, Head(COMPACT_WIDTH, num_classes, config.dropout, peak=True), is_rgb)
+        head = Head(COMPACT_WIDTH, num_classes, config.dropout, peak=True)
+        return CompactNet(channels, head, is_rgb=input_name in RGB_MODALITIES)
     if trunk in SLOW_BLOCKS:
-        window = get_head_window(config.scratch) if config.compat else None
-        head = Head(32 * config.width, num_classes, config.dropout, window, one_logit=config.compat)
-        net = SlowResNet(channels, head, config.blocks or SLOW_BLOCKS[trunk], config.width, config.scratch)
-        if config.compat:  # the original replaces the stem by one with torch's initialisation
-            stem = cast(Stem, net.blocks[0]).conv
-            stem.to(memory_format=torch.contiguous_format).reset_parameters()  # random values follow the layout
-            stem.to(memory_format=torch.channels_last_3d)
-        return net
+        return _make_slow_stream(config, trunk, channels, num_classes)
     if trunk in TORCHVISION_IMAGE:
-        net = build_image_network(trunk, channels)
-        # the original's head has no dropout
-        dropout = 0.0 if config.compat else config.dropout
-        head = Head(net.fc.in_features, num_classes, dropout, one_logit=config.compat, per_frame=True)
-        frame_layers = _collect_layers(net, excluded=("avgpool", "fc"))
-        return FrameStream(
-            frame_layers, head, CheckpointLayout("conv1.weight", "fc", "body.", *IMAGENET_NORMALISATION), config.compat
-        )
-    if trunk not in TORCHVISION_VIDEO:
-        backbone = TimmTrunk(trunk, channels)
-        return FrameStream(
-            backbone, Head(backbone.width, num_classes, config.dropout, per_frame=True), backbone.published
-        )
-    body, width, published = _build_torchvision_video(trunk, channels)
-    return ClipStream(body, Head(width, num_classes, config.dropout), published)
+        return _make_resnet_stream(config, trunk, channels, num_classes)
+    if trunk in TORCHVISION_VIDEO:
+        body, width, layout = _build_torchvision_video(trunk, channels)
+        return ClipStream(body, Head(width, num_classes, config.dropout), layout)
+    backbone = TimmTrunk(trunk, channels)
+    head = Head(backbone.width, num_classes, config.dropout, per_frame=True)
+    return FrameStream(backbone, head, backbone.published)
+
+
+def _make_slow_stream(config: TrunkConfig, trunk: str, channels: int, num_classes: int) -> SlowResNet:
+    """Build a stream on a slow 3D ResNet."""
+    window = get_head_window(config.scratch) if config.compat else None
+    head = Head(32 * config.width, num_classes, config.dropout, window, one_logit=config.compat)
+    net = SlowResNet(channels, head, config.blocks or SLOW_BLOCKS[trunk], config.width, config.scratch)
+    if config.compat:  # the original code replaces the stem by one with torch's initialisation
+        stem = cast(SlowStem, net.blocks[0]).conv
+        stem.to(memory_format=torch.contiguous_format).reset_parameters()  # random values follow the memory layout
+        stem.to(memory_format=torch.channels_last_3d)
+    return net
+
+
+def _make_resnet_stream(config: TrunkConfig, trunk: str, channels: int, num_classes: int) -> FrameStream:
+    """Build a stream on torchvision's 2D ResNet, which classifies each frame."""
+    net = build_image_network(trunk, channels)
+    dropout = 0.0 if config.compat else config.dropout  # the original code's head has no dropout
+    head = Head(net.fc.in_features, num_classes, dropout, one_logit=config.compat, per_frame=True)
+    body = _collect_layers(net, excluded=("avgpool", "fc"))
+    layout = CheckpointLayout("conv1.weight", "fc", "body.", *IMAGENET_NORMALISATION)
+    return FrameStream(body, head, layout, scrambled=config.compat)

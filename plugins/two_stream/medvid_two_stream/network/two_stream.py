@@ -27,8 +27,8 @@ COMPAT_FRAMES = 16
 class TwoStream(nn.Module):
     """Any number of streams, and the late fusion of their predictions.
 
-    The output ``NAME`` [B,K] is the decision: its softmax is the probability. Trained logits are called ``NAME/…``, and
-    the loss ``two-stream`` uses all of them; if there are none, the decision itself is trained.
+    For an output called ``NAME``, the entry ``NAME`` [B,K] is the decision: logits whose softmax is the predicted
+    probability. The loss ``two-stream`` trains all entries ``NAME/…``, or the decision itself if there are none.
 
     | fusion | trained | decision |
     | --- | --- | --- |
@@ -76,17 +76,20 @@ class TwoStream(nn.Module):
         if self.config.shuffled:  # a new order for every training step, and a fixed one in evaluation
             batch = shuffle_clip_frames(batch, None if self.training else torch.Generator().manual_seed(0))
         inputs = {name: build_input(batch, name) for name in self.streams}
-        is_2d = {name: is_image_trunk(self.config.get_trunk(name)) for name in inputs}
-        if "flow" not in inputs or len(inputs) == 1:
+        if "flow" not in inputs:
             return inputs
-        for name, clip in inputs.items():
-            if name == "flow" or clip.shape[2] == 1:
-                continue
-            if is_2d[name]:
-                inputs[name] = clip[:, :, :-1]
-            elif self.config.compat and is_2d["flow"]:
-                inputs[name] = clip[:, :, uniform_temporal_subsample(clip.shape[2] - 1, COMPAT_FRAMES)]
-        return inputs
+        return {name: self._align_with_flow(name, clip) for name, clip in inputs.items()}
+
+    def _align_with_flow(self, input_name: str, clip: Tensor) -> Tensor:
+        """Select the frames of a clip [B,C,T,H,W] that a stream sees if the network also has a flow stream."""
+        num_frames = clip.shape[2]
+        if input_name == "flow" or num_frames == 1:
+            return clip
+        if is_image_trunk(self.config.get_trunk(input_name)):
+            return clip[:, :, :-1]  # no flow field starts at the last frame
+        if self.config.compat and is_image_trunk(self.config.get_trunk("flow")):
+            return clip[:, :, uniform_temporal_subsample(num_frames - 1, COMPAT_FRAMES)]
+        return clip
 
     def features(self, video: Video) -> dict[str, Tensor]:
         """Return the last maps [B,T',D,h,w] of each stream, which its classifier reads, by the name of its input."""
@@ -100,7 +103,7 @@ class TwoStream(nn.Module):
         """Return the decision [B,K] and the trained logits.
 
         Args:
-            batch: with ``frame_real`` [B,T] and the streams that `list_two_stream_inputs` names.
+            batch: with ``frame_real`` [B,T] and the keys that `list_two_stream_inputs` names.
         """
         inputs = self.build_inputs(batch)
         is_real = batch["frame_real"]

@@ -30,7 +30,7 @@ from medvid_two_stream.walk.measures import (
     measure_walk,
     trace_angles,
 )
-from medvid_two_stream.walk.steps import Activity, Walk, find_steps
+from medvid_two_stream.walk.steps import Activity, GaitAnalysis, find_steps
 
 POSE_RATE = 30
 """The approximate rate of pose estimation, in frames per second, if the video has that many frames."""
@@ -104,7 +104,7 @@ class _Person:
     """One tracked person: the entry of ``people`` from `describe_people`, and the gait analysis of its joints."""
 
     record: Mapping[str, Any]
-    walk: Walk
+    walk: GaitAnalysis
 
     @property
     def height(self) -> float:
@@ -230,7 +230,7 @@ def _warn_of_others(patient: _Person, others: Sequence[_Person], clock: FrameTim
             yield f"Another person {span_text} may be the patient. {advice}"
 
 
-def _list_strikes(walk: Walk, frames: Sequence[int]) -> Iterator[tuple[str, int, float]]:
+def _list_strikes(walk: GaitAnalysis, frames: Sequence[int]) -> Iterator[tuple[str, int, float]]:
     """Yield the label, the frame index and the time of each heel strike."""
     for bout in walk.bouts:
         for time_s, side in zip(bout.strikes_s, bout.sides, strict=True):

@@ -6,24 +6,24 @@ import numpy as np
 
 from medvid_core.arrays import Array
 from medvid_two_stream.walk.body import ANKLES, HIPS, KNEES, SHOULDERS
-from medvid_two_stream.walk.steps import GRID_RATE_HZ, Bout, Walk, smooth
+from medvid_two_stream.walk.steps import GRID_RATE_HZ, Bout, GaitAnalysis, smooth
 
 _ANGLE_CUTOFF_HZ = 10  # a lower cutoff would flatten the peak of knee extension
 _FILTER_MARGIN_S = 0.2  # the filter needs some time before and after a bout
 
 
-def select_frames(walk: Walk, strikes_s: Array | Sequence[float]) -> Array:
+def select_frames(walk: GaitAnalysis, strikes_s: Array | Sequence[float]) -> Array:
     """Return a mask [T] of the frames between the first and the last of the given heel strikes."""
     return np.asarray((strikes_s[0] <= walk.times_s) & (walk.times_s <= strikes_s[-1]))
 
 
-def measure_tilt(walk: Walk) -> Array:
+def measure_tilt(walk: GaitAnalysis) -> Array:
     """Return the clockwise tilt of the trunk in the image, in degrees, [T]."""
     right, down = (walk.joints[:, SHOULDERS] - walk.joints[:, HIPS]).mean(1).T
     return np.asarray(np.degrees(np.arctan2(right, -down)))
 
 
-def measure_lean(walk: Walk) -> Array:
+def measure_lean(walk: GaitAnalysis) -> Array:
     """Return the forward lean against the path in degrees, [T]; NaN unless a bout is seen from the side."""
     tilts_deg = measure_tilt(walk)
     leans_deg = np.full(len(tilts_deg), np.nan)
@@ -35,7 +35,7 @@ def measure_lean(walk: Walk) -> Array:
     return leans_deg
 
 
-def measure_bend(walk: Walk) -> Array:
+def measure_bend(walk: GaitAnalysis) -> Array:
     """Return the clockwise angle from the thigh to the shank in degrees, [T,2]."""
     # As complex numbers x + iy, so that the angle between two segments is that of one times the other's conjugate.
     thighs = (walk.joints[:, KNEES] - walk.joints[:, HIPS]) @ [1, 1j]
@@ -43,7 +43,7 @@ def measure_bend(walk: Walk) -> Array:
     return np.asarray(np.degrees(np.angle(shanks * np.conj(thighs))))
 
 
-def measure_range(walk: Walk, angles_deg: Array, bouts: Sequence[Bout]) -> tuple[float, list[float]]:
+def measure_range(walk: GaitAnalysis, angles_deg: Array, bouts: Sequence[Bout]) -> tuple[float, list[float]]:
     """Return the range of motion of an angle in the mean stride, which noise inflates less, and in each stride.
 
     Each stride is resampled to 101 points of the gait cycle. Strides of the same bout and side are averaged.

@@ -1,6 +1,8 @@
 """Clinical gait parameters: cadence, step times, trunk angles and the knees' range of motion.
 
 Only straight walking counts. A parameter that the video cannot show is withheld: it has a reason in place of a value.
+A bout is an uninterrupted run of steps, and a stride is two steps. A merged step is a pair of steps that was detected
+as one, because one foot only catches up with the other.
 """
 
 import itertools
@@ -15,7 +17,7 @@ from medvid_core import Event, Measurements, Value
 from medvid_core.arrays import Array
 from medvid_two_stream.walk.angles import measure_bend, measure_lean, measure_range, measure_tilt, select_frames
 from medvid_two_stream.walk.body import KNEES, SIDES
-from medvid_two_stream.walk.steps import Activity, Bout, Walk
+from medvid_two_stream.walk.steps import Activity, Bout, GaitAnalysis
 
 MIN_WALK_STEPS = 2
 """The smallest number of whole steps that counts as a walk."""
@@ -38,9 +40,9 @@ COLUMNS = tuple(value.column for value in _VALUE_TEMPLATES.values())
 """The columns that the table of measurements always has."""
 
 _TEMPORAL_PARAMETERS = tuple(name for name in _VALUE_TEMPLATES if name.startswith(("cadence", "step_time")))
-_MIN_KNEE_VISIBILITY = (
-    0.85  # the mean visibility of a knee; below it, networks place the far leg too much like the near one
-)
+_MIN_KNEE_VISIBILITY = 0.85  # below this mean, networks place the far leg too much like the near one
+_MIN_REPORTED_SLOPE_DEG = 2
+_MIN_DOMINANT_FRACTION = 0.9  # an activity in more than this fraction of the visible frames describes the whole video
 _MIN_STEPS_FOR_VARIATION = 4  # steps of a side
 
 # The reasons for withheld values, and the warnings.
@@ -67,7 +69,7 @@ class Step(Event):
     duration_s: float | None
 
 
-def explain_no_walk(walk: Walk) -> str:
+def explain_no_walk(walk: GaitAnalysis) -> str:
     """Return why a person's movement does not count as a walk; empty if it does."""
     if walk.steps >= MIN_WALK_STEPS:
         return ""
@@ -75,7 +77,7 @@ def explain_no_walk(walk: Walk) -> str:
     if not visible_activities:
         return "No walk is shown: nobody is in view from the shoulders to the feet."
     for activity in (Activity.STANDING, Activity.SITTING):
-        if visible_activities.count(activity) > 0.9 * len(visible_activities):
+        if visible_activities.count(activity) > _MIN_DOMINANT_FRACTION * len(visible_activities):
             return f"No walk is shown: the person is {activity}."
     return f"Too few steps: {MIN_WALK_STEPS} whole ones in straight walking are needed, and it shows {walk.steps}."
 
@@ -99,7 +101,7 @@ class FrameTimes:
         return "from frame {} to {}".format(*self.find_frames(span_s))
 
 
-def measure_walk(walk: Walk, frames: Sequence[int], is_timed: bool = True) -> Measurements:
+def measure_walk(walk: GaitAnalysis, frames: Sequence[int], is_timed: bool = True) -> Measurements:
     """Compute the gait parameters of a walk in the given frames. If ``is_timed`` is false, times are withheld."""
     step_count = replace(_VALUE_TEMPLATES["steps"], value=walk.steps)
     if not walk.steps:
@@ -112,31 +114,38 @@ def measure_walk(walk: Walk, frames: Sequence[int], is_timed: bool = True) -> Me
     else:
         values = [step_count, *(_withhold(name, _NO_RATE) for name in _TEMPORAL_PARAMETERS)]
     values += [*_measure_trunk(walk), *_measure_knees(walk), Value("stops", len(walk.stops_s))]
-    clock = FrameTimes(walk.times_s, frames, is_timed)
-    findings = [f"The person stops {clock.describe(stop_s)}." for stop_s in walk.stops_s]
-    for before, after in itertools.pairwise(walk.bouts):
-        between_s = before.strikes_s[-1], after.strikes_s[0]
-        if Activity.UNSEEN in itertools.compress(walk.activities, select_frames(walk, between_s)):
-            findings.append(f"The person is hidden {clock.describe(between_s)}, and no step counts there.")
+    frame_times = FrameTimes(walk.times_s, frames, is_timed)
+    findings = _describe_interruptions(walk, frame_times)
     if not all(bout.has_known_sides or bout.is_merged.any() for bout in walk.bouts):
         findings.append("Where the legs cannot be told apart, no step counts for a side.")
-    return Measurements(values, list(_list_steps(walk, clock)), findings)
+    return Measurements(values, list(_list_steps(walk, frame_times)), findings)
 
 
-def _list_steps(walk: Walk, clock: FrameTimes) -> Iterator[Step]:
+def _describe_interruptions(walk: GaitAnalysis, frame_times: FrameTimes) -> list[str]:
+    """Return a sentence for each stop, and for each gap between bouts in which the person is hidden."""
+    sentences = [f"The person stops {frame_times.describe(stop_s)}." for stop_s in walk.stops_s]
+    for bout, next_bout in itertools.pairwise(walk.bouts):
+        gap_s = (bout.strikes_s[-1], next_bout.strikes_s[0])
+        gap_activities = itertools.compress(walk.activities, select_frames(walk, gap_s))
+        if Activity.UNSEEN in gap_activities:
+            sentences.append(f"The person is hidden {frame_times.describe(gap_s)}, and no step counts there.")
+    return sentences
+
+
+def _list_steps(walk: GaitAnalysis, frame_times: FrameTimes) -> Iterator[Step]:
     """Yield one row of the table of steps for each step that is not a merged pair."""
     for bout_number, bout in enumerate(walk.bouts, 1):
         steps = zip(bout.sides[1:], itertools.pairwise(bout.strikes_s.round(3).tolist()), strict=True)
-        for side, strikes_s in itertools.compress(steps, ~bout.is_merged):
-            start_frame, end_frame = clock.find_frames(strikes_s)
+        for side, (start_s, end_s) in itertools.compress(steps, ~bout.is_merged):
+            start_frame, end_frame = frame_times.find_frames((start_s, end_s))
             yield Step(
                 label=SIDES[side] if bout.has_known_sides else "unknown",
                 start_frame=start_frame,
                 end_frame=end_frame,
                 bout=bout_number,
-                start_s=strikes_s[0] if clock.is_timed else None,
-                end_s=strikes_s[1] if clock.is_timed else None,
-                duration_s=round(strikes_s[1] - strikes_s[0], 3) if clock.is_timed else None,
+                start_s=start_s if frame_times.is_timed else None,
+                end_s=end_s if frame_times.is_timed else None,
+                duration_s=round(end_s - start_s, 3) if frame_times.is_timed else None,
             )
 
 
@@ -159,14 +168,11 @@ def _add_spread(mean: Value, samples: Sequence[float], noun: str) -> list[Value]
     return [replace(mean, remark=f"({', '.join(filter(None, annotations))})"), *extra_values]
 
 
-def _measure_times(walk: Walk) -> Iterator[Value]:
+def _measure_times(walk: GaitAnalysis) -> Iterator[Value]:
     """Yield the cadence, and the mean, asymmetry and coefficient of variation of the step times."""
     yield from _measure_cadence(walk)
     bouts = [bout for bout in walk.bouts if bout.has_known_sides]
-    times_s = {
-        side: [time_s for bout in bouts for time_s in np.diff(bout.strikes_s)[bout.sides[1:] == side_index]]
-        for side_index, side in enumerate(SIDES)
-    }
+    times_s = {side: _list_step_times(bouts, side_index) for side_index, side in enumerate(SIDES)}
     missing_reason = "not both sides show a whole step" if bouts else _NO_SIDES
     for side, side_times_s in times_s.items():
         name = f"step_time_{side}"
@@ -187,41 +193,59 @@ def _measure_times(walk: Walk) -> Iterator[Value]:
             yield _withhold(f"step_time_variation_{side}", too_few if bouts else _NO_SIDES)
 
 
-def _measure_cadence(walk: Walk) -> list[Value]:
+def _list_step_times(bouts: Sequence[Bout], side_index: int) -> list[float]:
+    """Return the duration in seconds of each step that ends with a heel strike of one side."""
+    durations_s: list[float] = []
+    for bout in bouts:
+        ends_on_side = bout.sides[1:] == side_index
+        durations_s.extend(np.diff(bout.strikes_s)[ends_on_side])
+    return durations_s
+
+
+def _measure_cadence(walk: GaitAnalysis) -> list[Value]:
     """Return the cadence in steps per minute, with its spread over the strides. A stride is two steps."""
     if walk.steps < MIN_WALK_STEPS:
         return [_withhold("cadence", f"it needs {MIN_WALK_STEPS} steps")]
     minutes = sum((len(bout.strikes_s) - 1) / bout.cadence for bout in walk.bouts)
     strides_s = np.concatenate([bout.strikes_s[2:] - bout.strikes_s[:-2] for bout in walk.bouts])
     cadence = _make_value("cadence", walk.steps / minutes)
-    return _add_spread(cadence, (120 / strides_s).tolist(), "stride") if len(strides_s) else [cadence]
+    if not len(strides_s):
+        return [cadence]
+    stride_cadences = 120 / strides_s  # 2 steps per stride, times 60 seconds per minute
+    return _add_spread(cadence, stride_cadences.tolist(), "stride")
 
 
-def _measure_trunk(walk: Walk) -> Iterator[Value]:
+def _measure_trunk(walk: GaitAnalysis) -> Iterator[Value]:
     """Yield the trunk's forward lean, from lateral views, and its sideways sway, from frontal views."""
-    if bouts := [bout for bout in walk.bouts if bout.is_lateral]:
-        leans_deg = measure_lean(walk)
-        steps = (select_frames(walk, strikes_s) for bout in bouts for strikes_s in itertools.pairwise(bout.strikes_s))
-        step_leans_deg = [float(np.nanmean(leans_deg[step])) for step in steps if not np.isnan(leans_deg[step]).all()]
-        lean = _make_value("trunk_lean", float(np.nanmean(leans_deg)))
-        slopes = [bout.slope_deg for bout in bouts]
-        caveats = [_UNVALIDATED_WARNING]
-        steepest_deg = max((abs(slope) for slope in slopes if slope), default=0)
-        if steepest_deg >= 2:
-            caveats.append(
-                f"The path slopes by {steepest_deg:.0f}°. The lean is corrected for it, as for a tilted camera."
-            )
-        direction = "forward" if lean.value >= 0 else "backward"
-        lean = replace(lean, remark=direction, caution=_CAMERA_TILT_WARNING if None in slopes else "", caveats=caveats)
-        yield from _add_spread(lean, step_leans_deg, "step")
+    lateral_bouts = [bout for bout in walk.bouts if bout.is_lateral]
+    if lateral_bouts:
+        yield from _measure_trunk_lean(walk, lateral_bouts)
     else:
         yield _withhold("trunk_lean", _NO_SIDE_VIEW)
     missing_reason = "no whole stride is seen from the front or from behind"
-    frontal = [bout for bout in walk.bouts if bout.is_frontal]
-    yield from _measure_range_value("trunk_sway", walk, measure_tilt(walk), frontal, missing_reason)
+    frontal_bouts = [bout for bout in walk.bouts if bout.is_frontal]
+    yield from _measure_range_value("trunk_sway", walk, measure_tilt(walk), frontal_bouts, missing_reason)
 
 
-def _measure_knees(walk: Walk) -> Iterator[Value]:
+def _measure_trunk_lean(walk: GaitAnalysis, bouts: Sequence[Bout]) -> list[Value]:
+    """Return the trunk's mean forward lean, with its spread over the steps of these lateral bouts."""
+    leans_deg = measure_lean(walk)
+    steps = (select_frames(walk, strikes_s) for bout in bouts for strikes_s in itertools.pairwise(bout.strikes_s))
+    step_leans_deg = [float(np.nanmean(leans_deg[step])) for step in steps if not np.isnan(leans_deg[step]).all()]
+    lean = _make_value("trunk_lean", float(np.nanmean(leans_deg)))
+
+    slopes_deg = [bout.slope_deg for bout in bouts]
+    steepest_deg = max((abs(slope) for slope in slopes_deg if slope), default=0)
+    caveats = [_UNVALIDATED_WARNING]
+    if steepest_deg >= _MIN_REPORTED_SLOPE_DEG:
+        caveats.append(f"The path slopes by {steepest_deg:.0f}°. The lean is corrected for it, as for a tilted camera.")
+    tilt_warning = _CAMERA_TILT_WARNING if None in slopes_deg else ""
+    direction = "forward" if lean.value >= 0 else "backward"
+    lean = replace(lean, remark=direction, caution=tilt_warning, caveats=caveats)
+    return _add_spread(lean, step_leans_deg, "step")
+
+
+def _measure_knees(walk: GaitAnalysis) -> Iterator[Value]:
     """Yield each knee's range of motion, from lateral views."""
     lateral = [bout for bout in walk.bouts if bout.is_lateral]
     for side_index, side in enumerate(SIDES):
@@ -237,7 +261,9 @@ def _measure_knees(walk: Walk) -> Iterator[Value]:
         )
 
 
-def _measure_range_value(name: str, walk: Walk, angles_deg: Array, bouts: Sequence[Bout], reason: str) -> list[Value]:
+def _measure_range_value(
+    name: str, walk: GaitAnalysis, angles_deg: Array, bouts: Sequence[Bout], reason: str
+) -> list[Value]:
     """Return the range of an angle in the mean stride, or withhold it for this reason if there is no stride."""
     range_deg, stride_ranges_deg = measure_range(walk, angles_deg, bouts)
     if not stride_ranges_deg:
@@ -247,7 +273,7 @@ def _measure_range_value(name: str, walk: Walk, angles_deg: Array, bouts: Sequen
     )
 
 
-def trace_angles(walk: Walk) -> dict[str, dict[str, Array]]:
+def trace_angles(walk: GaitAnalysis) -> dict[str, dict[str, Array]]:
     """Return the angle curves to plot, by axis label and by name. They are NaN where an angle cannot be measured."""
     frontal = [select_frames(walk, bout.strikes_s) for bout in walk.bouts if bout.is_frontal]
     flexions_deg = np.full((len(SIDES), len(walk.times_s)), np.nan)
@@ -268,7 +294,7 @@ def trace_angles(walk: Walk) -> dict[str, dict[str, Array]]:
     return measured_curves
 
 
-def _list_visible_knee_bouts(walk: Walk, side: int) -> list[Bout]:
+def _list_visible_knee_bouts(walk: GaitAnalysis, side: int) -> list[Bout]:
     """Return the lateral bouts in which the knee of one side is clearly visible."""
     visibility = walk.visibility[:, KNEES][:, side]
     bouts = (bout for bout in walk.bouts if bout.is_lateral and bout.has_known_sides)

@@ -1,6 +1,7 @@
 """Gait event detection: the heel strikes of straight walking, as opposed to standing, sitting and turning.
 
-A bout is an uninterrupted run of steps. Distances "in heights" are fractions of the person's body height.
+A bout is an uninterrupted run of steps. Distances "in heights" are fractions of the person's body height. The "lead" is
+the signed distance by which the left ankle is ahead of the right one; its absolute value peaks once per step.
 
 Pose networks often swap the legs. So a step is detected where the ankles are farthest apart, whichever of them leads.
 Seen from the side or obliquely, the heel strikes when it is farthest ahead of the hips (Zeni et al., Gait & Posture
@@ -35,13 +36,16 @@ _MIN_SIDE_AGREEMENT = 0.7  # the fraction of the time in which the pose network 
 _MAX_GAP_S = 0.3
 _MIN_STEP_S = 0.25  # quicker steps do not pass the filter against jitter
 _MIN_MERGED_STEP_S = 0.85  # of two steps in a step-to gait; single steps of healthy people take up to 0.7 s
-_SPURIOUS_MERGED_FRACTION = (
-    0.1  # up to this fraction, merged steps are errors of the pose network, and not a feature of the gait
-)
+# Up to this fraction, merged steps are errors of the pose network, and not a feature of the gait.
+_SPURIOUS_MERGED_FRACTION = 0.1
 _STRIKE_ERROR_S = 0.15  # by how much a heel strike of a small or blurred person may be misplaced
 _MARGIN_S = 0.06  # nearer to the first or the last pose, a peak may be cut off
 _MIN_ANKLE_SWING = 0.06  # of the height: how far the ankles must part in a step
 _TURN_DEG_S = 35  # a heading that changes by more degrees per second is a turn
+_TURN_WINDOW_S = 0.6  # the time over which the change of the heading is measured
+_MIN_RELATIVE_PROMINENCE = 0.4  # of a peak of the ankle distance, as a fraction of its value
+_DEFAULT_SWAP_COST = 0.02  # per frame outside bouts in which the legs are swapped
+_LEAD_SWAP_WEIGHT = 4  # inside bouts, the weight of the agreement between the expected and the observed lead
 _MAX_SLOPE_ERROR_DEG = 2
 # In heights, as pose networks estimate them.
 _FOOT_LENGTH = 0.11
@@ -94,7 +98,7 @@ class Bout:
 
 
 @dataclass(frozen=True)
-class Walk:
+class GaitAnalysis:
     """The gait analysis of one person in T frames.
 
     Attributes:
@@ -119,32 +123,41 @@ class Walk:
         return sum(len(bout.strikes_s) - 1 for bout in self.bouts)
 
 
-def find_steps(times_s: Array, joints: Array, visibility: Array) -> Walk:
+def find_steps(times_s: Array, joints: Array, visibility: Array) -> GaitAnalysis:
     """Detect the steps and activities in one person's joints [T,17,2], which are NaN where they are not visible."""
     joints = joints.copy()
     is_seen = ~np.isnan(joints[:, ANKLES] + joints[:, KNEES] + joints[:, HIPS] + joints[:, SHOULDERS]).any((1, 2))
     activities = np.array([Activity.UNSEEN] * len(times_s), object)
-    bouts: list[Bout] = []
-    visible_frames = np.flatnonzero(is_seen)
     rests_s: list[tuple[float, float]] = []
-    for frames in np.split(visible_frames, np.flatnonzero(np.diff(times_s[visible_frames]) > _MAX_GAP_S) + 1):
-        if len(frames) < 3 or np.ptp(times_s[frames]) < _MIN_STEP_S:
-            continue
+    for frames in _split_at_gaps(np.flatnonzero(is_seen), times_s):
         signals = _GaitSignals(times_s[frames], joints[frames])
         segment_bouts = list(signals.find_bouts())
-        exchanged = frames[signals.find_leg_swaps(segment_bouts)]
-        for pair in (KNEES, ANKLES, HEELS, TOES):
-            joints[exchanged, pair] = joints[exchanged, pair][:, ::-1]
-        span = slice(frames[0], frames[-1] + 1)
-        activities[span] = signals.classify_activities(segment_bouts)[
-            np.searchsorted(signals.grid_s[:-1], times_s[span])
-        ]
         bouts += segment_bouts
-        inner_rests = (rest for rest in signals.rests if rest.start > 0 and rest.stop < len(signals.grid_s))
-        rests_s += [(signals.grid_s[rest.start], signals.grid_s[rest.stop - 1]) for rest in inner_rests]
-    ends_s = np.array([bout.strikes_s[[0, -1]] for bout in bouts]).reshape(-1, 1)
-    stops_s = [rest_s for rest_s in rests_s if (abs(ends_s - rest_s) < MIN_STOP_S).any()]
-    return Walk(times_s, joints, visibility, activities.tolist(), bouts, stops_s)
+        rests_s += signals.list_inner_rests()
+
+        swapped_frames = frames[signals.find_leg_swaps(segment_bouts)]
+        for pair in (KNEES, ANKLES, HEELS, TOES):
+            joints[swapped_frames, pair] = joints[swapped_frames, pair][:, ::-1]
+
+        span = slice(frames[0], frames[-1] + 1)
+        grid_indices = np.searchsorted(signals.grid_s[:-1], times_s[span])
+        activities[span] = signals.classify_activities(segment_bouts)[grid_indices]
+    return GaitAnalysis(times_s, joints, visibility, activities.tolist(), bouts, _select_stops(rests_s, bouts))
+
+
+def _split_at_gaps(visible_frames: Array, times_s: Array) -> Iterator[Array]:
+    """Yield the frame indices of each segment that has no long gap, and is long enough for a step."""
+    segment_starts = np.flatnonzero(np.diff(times_s[visible_frames]) > _MAX_GAP_S) + 1
+    for frames in np.split(visible_frames, segment_starts):
+        is_too_short = len(frames) < 3 or np.ptp(times_s[frames]) < _MIN_STEP_S
+        if not is_too_short:
+            yield frames
+
+
+def _select_stops(rests_s: list[tuple[float, float]], bouts: list[Bout]) -> list[tuple[float, float]]:
+    """Return the rests that begin or end close to the first or the last heel strike of a bout."""
+    bout_limits_s = np.array([bout.strikes_s[[0, -1]] for bout in bouts]).reshape(-1, 1)
+    return [rest_s for rest_s in rests_s if (abs(bout_limits_s - rest_s) < MIN_STOP_S).any()]
 
 
 def smooth(times_s: Array, values: Array, grid_s: Array, cutoff_hz: float = 5) -> Array:
@@ -169,30 +182,44 @@ class _GaitSignals:
     def __init__(self, times_s: Array, joints: Array) -> None:
         self.times_s = times_s
         self.grid_s = np.arange(times_s[0], times_s[-1], 1 / GRID_RATE_HZ)
-        heights = np.interp(times_s, self.grid_s, self._average(measure_height(joints), 0.3))
+        self.heights = np.interp(times_s, self.grid_s, self._average(measure_height(joints), seconds=0.3))
         self.hip_path = joints[:, HIPS].mean(1)
-        self.heights = heights
-        joints = (joints - joints[:, HIPS].mean(1, keepdims=True)) / heights[:, None, None]
-        self.joints = joints
-        self.ankle_offset = joints[:, ANKLES.start] - joints[:, ANKLES.start + 1]
-        self.shoulder_width = (
-            joints[:, SHOULDERS.start, 0] - joints[:, SHOULDERS.start + 1, 0]
-        )  # positive from the front
-        # The feet look longest from the side, and the shoulders widest from the front. Their ratio gives the heading.
-        foot_length = self._average((joints[:, TOES, 0] - joints[:, HEELS, 0]).mean(1), 0.3)
-        shoulder_span = self._average(abs(self.shoulder_width), 0.3)
-        self.heading_deg = np.degrees(np.arctan2(foot_length / _FOOT_LENGTH, shoulder_span / _SHOULDER_WIDTH))
-        self.is_turning = _measure_moving_range(self.heading_deg, 0.6) > 0.6 * _TURN_DEG_S
-        knees = self._average(joints[:, KNEES, 1].max(1), 0.2)
-        ankles = self._average(joints[:, ANKLES, 1].max(1), 0.2)
-        self.is_sitting = (knees < ankles / 3) | (ankles < 0.2)  # in standing, the knees are halfway down
+        self.joints = (joints - joints[:, HIPS].mean(1, keepdims=True)) / self.heights[:, None, None]
+
+        left_ankle, right_ankle = self.joints[:, ANKLES].swapaxes(0, 1)
+        self.ankle_offset = left_ankle - right_ankle  # [T,2]: x and y
+        left_shoulder_x, right_shoulder_x = self.joints[:, SHOULDERS, 0].T
+        self.shoulder_width = left_shoulder_x - right_shoulder_x  # positive from the front
+
+        self.heading_deg = self._estimate_heading()
+        self.is_turning = _measure_moving_range(self.heading_deg, _TURN_WINDOW_S) > _TURN_WINDOW_S * _TURN_DEG_S
+        self.is_sitting = self._detect_sitting()
         self.step_width = self._estimate_step_width()
         self.rests = _find_rests([self._smooth(abs(offset)) for offset in self.ankle_offset.T])
+
+    def _estimate_heading(self) -> Array:
+        """Return the heading in degrees: feet look longest from the side, and shoulders widest from the front."""
+        foot_length = self._average((self.joints[:, TOES, 0] - self.joints[:, HEELS, 0]).mean(1), seconds=0.3)
+        shoulder_span = self._average(abs(self.shoulder_width), seconds=0.3)
+        return np.asarray(np.degrees(np.arctan2(foot_length / _FOOT_LENGTH, shoulder_span / _SHOULDER_WIDTH)))
+
+    def _detect_sitting(self) -> Array:
+        """Return a mask of the grid points at which the knees or the ankles are almost as high as the hips."""
+        knee_drop = self._average(self.joints[:, KNEES, 1].max(1), seconds=0.2)
+        ankle_drop = self._average(self.joints[:, ANKLES, 1].max(1), seconds=0.2)
+        has_raised_knees = knee_drop < ankle_drop / 3  # in standing, the knees are halfway down
+        is_crouching = ankle_drop < 0.2
+        return np.asarray(has_raised_knees | is_crouching)
+
+    def list_inner_rests(self) -> list[tuple[float, float]]:
+        """Return the start and end time of each rest that touches neither end of the segment."""
+        inner_rests = (rest for rest in self.rests if rest.start > 0 and rest.stop < len(self.grid_s))
+        return [(self.grid_s[rest.start], self.grid_s[rest.stop - 1]) for rest in inner_rests]
 
     def _estimate_step_width(self) -> Array:
         """Return by how much the left foot stays to the right of the other one, which hides steps in oblique views."""
         max_width = _SHOULDER_WIDTH * np.cos(np.radians(self.heading_deg)) ** 2  # more can only come from swapped legs
-        step_width = self._average(self.ankle_offset[:, 0], 0.6).clip(-max_width, max_width)
+        step_width = self._average(self.ankle_offset[:, 0], seconds=0.6).clip(-max_width, max_width)
         return np.asarray(np.interp(self.times_s, self.grid_s, step_width))
 
     def _average(self, values: Array, seconds: float) -> Array:
@@ -203,21 +230,26 @@ class _GaitSignals:
         return smooth(self.times_s, values, self.grid_s)
 
     def find_bouts(self) -> Iterator[Bout]:
-        """Yield the bouts of each segment without a turn. A stop or a missed heel strike ends one, but no long step."""
-        for (segment,) in ndimage.find_objects(ndimage.label(~self.is_turning & ~self.is_sitting)[0]):
-            heading_deg = float(np.median(self.heading_deg[segment]))
+        """Yield the bouts of each interval in which the person neither turns nor sits."""
+        for interval in _find_true_runs(~self.is_turning & ~self.is_sitting):
+            heading_deg = float(np.median(self.heading_deg[interval]))
             lead = self._measure_lead(heading_deg)
             peaks = _find_peaks(self._smooth(abs(lead)))
-            peaks = peaks[(segment.start <= peaks) & (peaks < segment.stop)]
-            rest_middles = [(rest.start + rest.stop) // 2 for rest in self.rests]
+            peaks = peaks[(interval.start <= peaks) & (peaks < interval.stop)]
             strikes = self._locate_strikes(peaks, lead, heading_deg)
-            is_merged = self._find_merged_steps(strikes, lead)
-            cuts = np.searchsorted(strikes, rest_middles).tolist()
-            if is_merged.sum() <= _SPURIOUS_MERGED_FRACTION * len(is_merged):
-                cuts += (np.flatnonzero(is_merged) + 1).tolist()
-            for bout_strikes in np.split(strikes, sorted(cuts)):
+            for bout_strikes in self._split_into_bouts(strikes, lead):
                 if len(bout_strikes) > 1:
                     yield self._make_bout(bout_strikes, lead, heading_deg)
+
+    def _split_into_bouts(self, strikes: Array, lead: Array) -> list[Array]:
+        """Split heel strikes at every rest and at every missed strike. A step that is merely long splits nothing."""
+        rest_middles = [(rest.start + rest.stop) // 2 for rest in self.rests]
+        split_indices = np.searchsorted(strikes, rest_middles).tolist()
+        is_merged = self._find_merged_steps(strikes, lead)
+        are_missed_strikes = is_merged.sum() <= _SPURIOUS_MERGED_FRACTION * len(is_merged)
+        if are_missed_strikes:
+            split_indices += (np.flatnonzero(is_merged) + 1).tolist()
+        return np.split(strikes, sorted(split_indices))
 
     def _measure_lead(self, heading_deg: float) -> Array:
         """Return how far the left ankle is ahead of the right one in each frame, by the pose network's labels."""
@@ -230,28 +262,32 @@ class _GaitSignals:
         if len(peaks) < 2:
             return peaks
         heels = (self.joints[:, HEELS, 0] - np.outer(self.step_width, [0.5, -0.5])) * np.sign(heading_deg)
-        ahead = abs(lead) if abs(heading_deg) < _FRONTAL_DEG else heels.max(1)
-        ahead = smooth(self.times_s, ahead, self.grid_s, cutoff_hz=10)
-        spread = self._smooth(abs(lead))
-        ends = [max(0, 2 * peaks[0] - peaks[1]), *peaks, min(len(ahead), 2 * peaks[-1] - peaks[-2])]
-        troughs = [start + spread[start:stop].argmin() for start, stop in itertools.pairwise(ends)]
+        heel_lead = abs(lead) if abs(heading_deg) < _FRONTAL_DEG else heels.max(1)
+        heel_lead = smooth(self.times_s, heel_lead, self.grid_s, cutoff_hz=10)
+        ankle_distance = self._smooth(abs(lead))
+        # Each peak lies between two troughs. The outer ones are sought within one step of the first and the last peak.
+        search_bounds = [max(0, 2 * peaks[0] - peaks[1]), *peaks, min(len(heel_lead), 2 * peaks[-1] - peaks[-2])]
+        troughs = [start + ankle_distance[start:stop].argmin() for start, stop in itertools.pairwise(search_bounds)]
         strikes = []
         for peak, (start, stop) in zip(peaks, itertools.pairwise(troughs), strict=True):
-            top = start + int(ahead[start : (peak + stop) // 2 + 1].argmax())  # later, the other heel comes ahead
-            if top > 0:
-                strikes.append(start + _refine_peak(ahead[start : stop + 1], int(top - start)))
+            maximum = start + int(
+                heel_lead[start : (peak + stop) // 2 + 1].argmax()
+            )  # later, the other heel comes ahead
+            if maximum > 0:
+                strikes.append(start + _refine_peak(heel_lead[start : stop + 1], int(maximum - start)))
         return np.array(strikes, int)
 
     def _find_merged_steps(self, strikes: Array, lead: Array) -> Array:
-        """Return `Bout.is_merged`."""
-        has_same_leader = np.diff(np.sign(self._average(lead, 0.1)[strikes])) == 0
+        """Return whether each step is probably two: it is long, and the same foot leads at both of its ends."""
+        has_same_leader = np.diff(np.sign(self._average(lead, seconds=0.1)[strikes])) == 0
         return np.asarray(has_same_leader & (np.diff(self.grid_s[strikes]) >= _MIN_MERGED_STEP_S))
 
     def _make_bout(self, strikes: Array, lead: Array, heading_deg: float) -> Bout:
         """Build a bout from the grid indices of its heel strikes. The sides alternate, and frames vote on the first."""
+        # A frame votes positively if its lead agrees with a bout that begins with the left heel.
         votes = self._compute_expected_lead(self.grid_s[strikes], lead) * lead
         agreement = float(votes[votes > 0].sum() / abs(votes).sum())
-        first_side = 1 if agreement < 0.5 else 0
+        first_side = 1 if agreement < 0.5 else 0  # 0 is left, and 1 is right
         sides = (np.arange(len(strikes)) + first_side) % 2
         strikes_s = self.grid_s[strikes]
         is_inside = (strikes_s[0] <= self.times_s) & (self.times_s <= strikes_s[-1])
@@ -266,13 +302,18 @@ class _GaitSignals:
 
         It crosses 0 where the ankles pass each other, which in a hesitant step is far from the middle.
         """
-        spread = self._smooth(abs(lead))
-        knots_s = [1.5 * strikes_s[0] - 0.5 * strikes_s[1], strikes_s[0]]
-        for start, stop in itertools.pairwise(np.searchsorted(self.grid_s, strikes_s)):
-            knots_s += [self.grid_s[start + spread[start : stop + 1].argmin()], self.grid_s[stop]]
-        knots_s.append(1.5 * strikes_s[-1] - 0.5 * strikes_s[-2])
+        ankle_distance = self._smooth(abs(lead))
+        start_s = 1.5 * strikes_s[0] - 0.5 * strikes_s[1]  # half a step before the first strike
+        end_s = 1.5 * strikes_s[-1] - 0.5 * strikes_s[-2]  # half a step after the last strike
+        # The knots are half a step apart in phase: zero crossings and heel strikes alternate.
+        knots_s = [start_s, strikes_s[0]]
+        for strike, next_strike in itertools.pairwise(np.searchsorted(self.grid_s, strikes_s)):
+            crossing = strike + ankle_distance[strike : next_strike + 1].argmin()
+            knots_s += [self.grid_s[crossing], self.grid_s[next_strike]]
+        knots_s.append(end_s)
         phases = np.interp(self.times_s, knots_s, np.arange(len(knots_s)) / 2 - 0.5)
-        return np.where((knots_s[0] < self.times_s) & (self.times_s < knots_s[-1]), np.cos(np.pi * phases), 0)
+        is_inside = (start_s < self.times_s) & (self.times_s < end_s)
+        return np.where(is_inside, np.cos(np.pi * phases), 0)
 
     def find_leg_swaps(self, bouts: list[Bout]) -> Array:
         """Return a mask of the frames in which the legs must be swapped, so that they move smoothly and alternate.
@@ -284,29 +325,21 @@ class _GaitSignals:
         stay_costs = np.linalg.norm(legs[1:] - legs[:-1], axis=2).sum(1)
         change_costs = np.linalg.norm(legs[1:] - legs[:-1, ::-1], axis=2).sum(1)
         # Being swapped costs a little by default. In a bout, the cost depends on which leg is expected to lead.
-        swap_costs = np.full(len(legs), 0.02)
+        swap_costs = np.full(len(legs), _DEFAULT_SWAP_COST)
         for bout in bouts:
             if bout.is_frontal:
                 continue
             lead = self._measure_lead(bout.heading_deg)
-            expected = self._compute_expected_lead(bout.strikes_s, lead) * (1 - 2 * bout.sides[0])
-            swap_costs = np.where(expected != 0, 4 * expected * lead, swap_costs)
-        costs = np.array([0.0, swap_costs[0]])
-        backpointers = []
-        for stay_cost, change_cost, swap_cost in zip(stay_costs, change_costs, swap_costs[1:], strict=True):
-            path_costs = costs + np.array([[stay_cost, change_cost], [change_cost, stay_cost]])
-            backpointers.append(path_costs.argmin(1))
-            costs = path_costs.min(1) + np.array([0, swap_cost])
-        states = [costs.argmin()]
-        for previous_states in reversed(backpointers):
-            states.append(previous_states[states[-1]])
-        return np.array(states[::-1], bool)
+            first_sign = 1 - 2 * bout.sides[0]  # 1 if the left heel strikes first, else -1
+            expected_lead = self._compute_expected_lead(bout.strikes_s, lead) * first_sign
+            swap_costs = np.where(expected_lead != 0, _LEAD_SWAP_WEIGHT * expected_lead * lead, swap_costs)
+        return _decode_swaps(stay_costs, change_costs, swap_costs)
 
     def classify_activities(self, bouts: list[Bout]) -> Array:
         """Return the `Activity` at each time of the grid. A bout reaches one step beyond its heel strikes."""
         activities = np.array([Activity.STANDING] * len(self.grid_s), object)
-        spread = self._smooth(np.linalg.norm(self.ankle_offset, axis=1))
-        activities[_measure_moving_range(spread, 1.0) > _MIN_ANKLE_SWING] = Activity.OTHER
+        ankle_distance = self._smooth(np.linalg.norm(self.ankle_offset, axis=1))
+        activities[_measure_moving_range(ankle_distance, seconds=1.0) > _MIN_ANKLE_SWING] = Activity.OTHER
         for bout in bouts:
             step_s = np.diff(bout.strikes_s).mean()
             is_inside = (bout.strikes_s[0] - step_s < self.grid_s) & (self.grid_s < bout.strikes_s[-1] + step_s)
@@ -322,42 +355,78 @@ class _GaitSignals:
         return np.asarray(np.array(list(Activity), object)[np.argmax(fractions, axis=0)])
 
 
+def _decode_swaps(stay_costs: Array, change_costs: Array, swap_costs: Array) -> Array:
+    """Return the cheapest sequence of states [T], True for swapped, by the Viterbi algorithm.
+
+    Args:
+        stay_costs: of keeping the state from one frame to the next, [T-1].
+        change_costs: of changing it, [T-1].
+        swap_costs: of being in the swapped state in each frame, [T].
+    """
+    costs = np.array([0.0, swap_costs[0]])
+    backpointers = []
+    for stay_cost, change_cost, swap_cost in zip(stay_costs, change_costs, swap_costs[1:], strict=True):
+        path_costs = costs + np.array([[stay_cost, change_cost], [change_cost, stay_cost]])
+        backpointers.append(path_costs.argmin(1))
+        costs = path_costs.min(1) + np.array([0, swap_cost])
+    states = [costs.argmin()]
+    for previous_states in reversed(backpointers):
+        states.append(previous_states[states[-1]])
+    return np.array(states[::-1], bool)
+
+
+def _find_true_runs(mask: Array) -> list[slice]:
+    """Return a slice for each run of consecutive true values."""
+    labels, _ = ndimage.label(mask)
+    return [run for (run,) in ndimage.find_objects(labels)]
+
+
 def _measure_moving_range(values: Array, seconds: float) -> Array:
     """Return the range of some values on the grid within a moving window."""
     window = round(seconds * GRID_RATE_HZ)
     return np.asarray(ndimage.maximum_filter1d(values, window) - ndimage.minimum_filter1d(values, window))
 
 
-def _find_peaks(spread: Array) -> Array:
-    """Return where the ankles are farthest apart, if they come close to each other between such moments."""
+def _find_peaks(ankle_distance: Array) -> Array:
+    """Return the grid indices at which the ankles are farthest apart, if they come close to each other in between."""
     peaks, properties = signal.find_peaks(
-        np.pad(spread, 1), prominence=_MIN_ANKLE_SWING, distance=_MIN_STEP_S * GRID_RATE_HZ
+        np.pad(ankle_distance, 1), prominence=_MIN_ANKLE_SWING, distance=_MIN_STEP_S * GRID_RATE_HZ
     )
-    peaks -= 1
-    is_inside = (peaks >= _MARGIN_S * GRID_RATE_HZ) & (peaks < len(spread) - _MARGIN_S * GRID_RATE_HZ)
-    return np.asarray(peaks[is_inside & (properties["prominences"] > 0.4 * spread[peaks])])
+    peaks -= 1  # undo the padding
+    margin = _MARGIN_S * GRID_RATE_HZ
+    is_inside = (peaks >= margin) & (peaks < len(ankle_distance) - margin)
+    is_prominent = properties["prominences"] > _MIN_RELATIVE_PROMINENCE * ankle_distance[peaks]
+    return np.asarray(peaks[is_inside & is_prominent])
 
 
-def _refine_peak(values: Array, top: int) -> int:
+def _refine_peak(values: Array, peak_index: int) -> int:
     """Refine the index of a wave's peak. Its flanks locate it better than its flat and noisy top.
 
     Where a quick step meets a slow one, the top lies nearer to the steep flank. A pause there belongs to the next step.
     """
-    flanks = values[: top + 1][::-1], values[top:]
-    depth = values[top] - max(flank.min() for flank in flanks)
-    if not depth:
-        return top
-    # Count the samples on each flank that lie within 10 % and within 40 % of the depth below the top.
-    levels = values[top] - depth * np.array([[0.1], [0.4]])
-    (before, rise), (after, fall) = ((flank[: flank.argmin() + 1] > levels).sum(1) - 0.5 for flank in flanks)
-    rise -= before
-    fall -= after
-    # The plateau spans before + after samples. Divide it in proportion to the durations of the rise and the fall.
-    offset = (before + after) * (rise + 0.5) / (rise + fall + 1)
-    return round(float(top - before + min(offset, 2 * rise + 1)))
+    left_flank = values[: peak_index + 1][::-1]
+    right_flank = values[peak_index:]
+    prominence = values[peak_index] - max(left_flank.min(), right_flank.min())
+    if not prominence:
+        return peak_index
+    plateau_level = values[peak_index] - prominence * 0.1
+    slope_level = values[peak_index] - prominence * 0.4
+    plateau_before = _measure_width_above(left_flank, plateau_level)
+    plateau_after = _measure_width_above(right_flank, plateau_level)
+    rise = _measure_width_above(left_flank, slope_level) - plateau_before
+    fall = _measure_width_above(right_flank, slope_level) - plateau_after
+    # Divide the plateau in proportion to the durations of the rise and the fall.
+    offset = (plateau_before + plateau_after) * (rise + 0.5) / (rise + fall + 1)
+    return round(float(peak_index - plateau_before + min(offset, 2 * rise + 1)))
 
 
-def _fit_cadence(times_s: Array, spread: Array, strikes_s: Array) -> float:
+def _measure_width_above(flank: Array, level: float) -> float:
+    """Return how many samples of a flank, from the peak to its minimum, exceed a level. The peak counts half."""
+    descent = flank[: flank.argmin() + 1]
+    return float((descent > level).sum() - 0.5)
+
+
+def _fit_cadence(times_s: Array, ankle_distance: Array, strikes_s: Array) -> float:
     """Return the cadence in steps per minute. Both legs have equal weight, even if one of them has one more step.
 
     If a sinusoid explains the spread of the ankles, its frequency refines the estimate. That fit uses every frame, so a
@@ -365,23 +434,26 @@ def _fit_cadence(times_s: Array, spread: Array, strikes_s: Array) -> float:
     """
     steps_s = np.diff(strikes_s)
     mean_s = np.mean([side_steps_s.mean() for side_steps_s in (steps_s[::2], steps_s[1::2]) if len(side_steps_s)])
+    # Try the cadences that are possible if the strikes are misplaced, and fit a sinusoid for each by least squares.
     cadences = 60 / (mean_s + np.linspace(-_STRIKE_ERROR_S, _STRIKE_ERROR_S, 81) / len(steps_s))
     is_inside = (strikes_s[0] - mean_s < times_s) & (times_s < strikes_s[-1] + mean_s)
+    observed = ankle_distance[is_inside]
     phases = 2 * np.pi / 60 * cadences[:, None] * times_s[is_inside]
-    waves = np.stack([np.cos(phases), np.sin(phases), np.ones_like(phases)], axis=-1)
-    errors = [np.var(spread[is_inside] - basis @ np.linalg.lstsq(basis, spread[is_inside])[0]) for basis in waves]
-    is_regular = min(errors) < np.var(spread[is_inside]) / 2 and np.ptp(steps_s) < 2 * _STRIKE_ERROR_S
-    return float(cadences[np.argmin(errors)] if is_regular else 60 / mean_s)
+    bases = np.stack([np.cos(phases), np.sin(phases), np.ones_like(phases)], axis=-1)
+    residual_variances = [np.var(observed - basis @ np.linalg.lstsq(basis, observed)[0]) for basis in bases]
+    is_sinusoidal = min(residual_variances) < np.var(observed) / 2
+    has_even_steps = np.ptp(steps_s) < 2 * _STRIKE_ERROR_S
+    if is_sinusoidal and has_even_steps:
+        return float(cadences[np.argmin(residual_variances)])
+    return float(60 / mean_s)
 
 
 def _find_rests(distances: list[Array]) -> list[slice]:
     """Return the grid slices in which the feet's x and y distances stay constant for at least `MIN_STOP_S`."""
-    is_middle = (
-        np.max([_measure_moving_range(distance, MIN_STOP_S) for distance in distances], axis=0) < _MIN_ANKLE_SWING
-    )
-    is_resting = ndimage.maximum_filter1d(is_middle, round(MIN_STOP_S * GRID_RATE_HZ))
-    rests = (rest for (rest,) in ndimage.find_objects(ndimage.label(is_resting)[0]))
-    return [rest for rest in rests if rest.stop - rest.start >= MIN_STOP_S * GRID_RATE_HZ]
+    movement = np.max([_measure_moving_range(distance, MIN_STOP_S) for distance in distances], axis=0)
+    is_centre_of_rest = movement < _MIN_ANKLE_SWING
+    is_resting = ndimage.maximum_filter1d(is_centre_of_rest, round(MIN_STOP_S * GRID_RATE_HZ))
+    return [rest for rest in _find_true_runs(is_resting) if rest.stop - rest.start >= MIN_STOP_S * GRID_RATE_HZ]
 
 
 def _measure_slope(hips: Array, heights: Array) -> float | None:
