@@ -3,15 +3,20 @@
 A candidate is a network configuration with its training settings and its estimated cost in time and memory. Candidates
 are listed in order of preference. A network has up to two paths: an image encoder for the appearance of each frame,
 and a small motion network. "Memory" means a memory bank of normal features, for nearest-neighbour anomaly detection.
+
+Besides its ``settings``, a candidate states the frame sizes (``sides``) and the number of ``frames`` that it may use,
+its time ``cost`` per million pixels, and the training steps and patients that it needs (``least_…``); see `Candidate`.
 """
 
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from types import MappingProxyType
+from typing import NamedTuple
 
 from medvid.planning.authors import FEW_PATIENTS, MIN_VALIDATION_PATIENTS, SpecialCandidate
 from medvid_cnn_mamba.config import NO_ENCODER
-from medvid_core.specs import Settings
+from medvid_core.specs import Settings, Weights
 from medvid_standard.pretrained import BACKBONES, DINOV2_S, RESNET18, RESNET50
 
 _DINOV2_SETTINGS: Settings = {
@@ -44,18 +49,37 @@ _MEMORY_SETTINGS: Settings = {"loss.name": "normal-only", "train.max_steps": 0, 
 _SLOW_APPEARANCE_SETTINGS: Settings = {"optimizer.lr_scale": {"frames.project.*": 0.02}}
 """A low learning rate for the projection of frozen appearance features, which would otherwise mask the motion."""
 
-_CLIP_TASK_ENCODERS = (("DINOv2-S", DINOV2_S, (224,), 4.4), ("ResNet-18", RESNET18, (112, 160, 224), 1.6))
-"""The name, weights, frame sizes and cost of each frozen encoder."""
+
+class _FrozenEncoder(NamedTuple):
+    """A pretrained image encoder that is not trained, with its frame sizes and its cost per million pixels."""
+
+    name: str
+    weights: Weights
+    sides: tuple[int, ...]
+    cost: float
+    size_settings: Settings = MappingProxyType({})
+
+
+_CLIP_TASK_ENCODERS = (
+    _FrozenEncoder("DINOv2-S", DINOV2_S, sides=(224,), cost=4.4),
+    _FrozenEncoder("ResNet-18", RESNET18, sides=(112, 160, 224), cost=1.6),
+)
 
 _FRAME_TASK_ENCODERS = (
-    ("DINOv2-S", DINOV2_S, (168,), 4.4, {"model.encoder_size": 168}),
-    ("DINOv2-S at 224 pixels", DINOV2_S, (224,), 4.4, {"model.encoder_size": 224}),  # for users who set that size
-    ("ResNet-18", RESNET18, (112, 160, 224), 1.6, dict[str, int]()),
+    _FrozenEncoder("DINOv2-S", DINOV2_S, sides=(168,), cost=4.4, size_settings={"model.encoder_size": 168}),
+    # for users who set this size
+    _FrozenEncoder(
+        "DINOv2-S at 224 pixels", DINOV2_S, sides=(224,), cost=4.4, size_settings={"model.encoder_size": 224}
+    ),
+    _FrozenEncoder("ResNet-18", RESNET18, sides=(112, 160, 224), cost=1.6),
 )
-"""The same, plus extra settings, for frame classification, which needs many frames more than large ones."""
+"""The encoders for frame classification, which needs many frames more than large ones."""
 
-_MOTION_SIDES = ((96, 5000), (64, 500))
-"""The input sizes of the motion network, each with the number of training steps that the budget must allow."""
+_MIN_STEPS_BY_MOTION_SIDE = {96: 5000, 64: 500}
+"""For each input size of the motion network, the number of training steps that the budget must allow."""
+
+_PROBE_STRIDES = (4, 12)
+"""A linear probe beside the motion network reads only every n-th frame."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,15 +87,15 @@ class CnnCandidate(SpecialCandidate):
     """A candidate of this plugin. ``choices.py`` selects among them, and ``schedules.py`` estimates their run time.
 
     Attributes:
-        segments: the kind of labelled segments (`Demand.segments`) that it is designed for, or ``normal`` for anomaly
-            detection without frame labels.
+        segments: the frame labels that it is designed for: ``long`` phases, ``short`` actions or ``instants``; or
+            ``normal`` for anomaly detection without frame labels. Empty for a general candidate.
         trained_side: if set, the trained layers read their own augmented frames with this side length, in addition to
             the frozen encoder's frames. ``cost`` then refers to those pixels.
         encoder_stride: if set, the frozen encoder processes only every n-th frame, and is not needed in training.
-        encoder_share: the largest fraction of the budget that may be spent on ``encoder_cost``; 0 for the default.
-        least_passes: if set, the candidate is chosen only if the budget allows ``least_steps``, and also this many
+        max_encoder_fraction: the largest fraction of the budget for ``encoder_cost``; 0 for the default.
+        min_passes: if set, the candidate is chosen only if the budget allows ``least_steps``, and also this many
             passes over the clips. The steps for these passes are capped at twice ``least_steps``.
-        least_windows: if set, a video with one label is scored on all its windows or, if time is short, on this many.
+        min_windows: if set, a video with one label is scored on all its windows or, if time is short, on this many.
     """
 
     select: str = "medvid_cnn_mamba.choices:select_candidates"
@@ -79,9 +103,9 @@ class CnnCandidate(SpecialCandidate):
     segments: str = ""
     trained_side: int = 0
     encoder_stride: int = 0
-    encoder_share: float = 0.0
-    least_passes: int = 0
-    least_windows: int = 0
+    max_encoder_fraction: float = 0.0
+    min_passes: int = 0
+    min_windows: int = 0
 
     @property
     def is_specialised(self) -> bool:
@@ -115,23 +139,8 @@ def list_encoder_candidates(temporal_settings: Settings, has_decoder: bool = Fal
         temporal_settings: the settings of the model's temporal network, at its small size.
         has_decoder: whether the model supports sequence decoders and memory banks, as only CNN-Mamba does.
     """
-    fine_tuned = CnnCandidate(
-        summary="ResNet-18, fine-tuned",
-        settings={
-            **temporal_settings,
-            **_SHORT_RUN_SETTINGS,
-            "optimizer.lr_scale": {"frames.encoder": 0.2},
-            "train.calibrate": True,
-        },
-        weights=RESNET18.name,
-        sides=(112, 160, 224),
-        frames=16,
-        cost=4.6,
-        least_steps=800,
-        least_patients=FEW_PATIENTS,
-        memory=0.65,
-    )
-    untrained = make_scratch_candidate({"model.encoder": "test_resnet", **temporal_settings}, 0.75)
+    fine_tuned = _make_fine_tuned_candidate(temporal_settings)
+    untrained = make_scratch_candidate({"model.encoder": "test_resnet", **temporal_settings}, cost=0.75)
     single_path_candidates = (
         _switch_to_resnet50(fine_tuned),
         fine_tuned,
@@ -147,13 +156,57 @@ def list_encoder_candidates(temporal_settings: Settings, has_decoder: bool = Fal
             _configure_for_visits(untrained),
         )
 
-    two_path = replace(
+    two_path = _add_motion_path(fine_tuned)
+    motion_only = _make_motion_candidate(temporal_settings)
+    if has_decoder:
+        segment_candidates = _list_cnn_mamba_candidates(segment_candidates, two_path, motion_only)
+    return (
+        *segment_candidates,
+        _switch_to_resnet50(two_path),
+        two_path,
+        *_list_two_path_candidates(motion_only),
+        _configure_for_whole_videos(motion_only),
+        motion_only,
+        _configure_for_frames(motion_only),
+        *(replace(candidate, is_fallback=True) for candidate in single_path_candidates),
+        _configure_for_visits(two_path),
+        _configure_for_visits(motion_only),
+    )
+
+
+def _make_fine_tuned_candidate(temporal_settings: Settings) -> CnnCandidate:
+    """Return a pretrained ResNet-18 that is trained together with the temporal network."""
+    return CnnCandidate(
+        summary="ResNet-18, fine-tuned",
+        settings={
+            **temporal_settings,
+            **_SHORT_RUN_SETTINGS,
+            "optimizer.lr_scale": {"frames.encoder": 0.2},
+            "train.calibrate": True,
+        },
+        weights=RESNET18.name,
+        sides=(112, 160, 224),
+        frames=16,
+        cost=4.6,
+        least_steps=800,
+        least_patients=FEW_PATIENTS,
+        memory=0.65,
+    )
+
+
+def _add_motion_path(fine_tuned: CnnCandidate) -> CnnCandidate:
+    """Return the fine-tuned network with a motion network beside its encoder."""
+    return replace(
         fine_tuned,
         summary="ResNet-18, fine-tuned, and a network for motion",
         settings={**fine_tuned.settings, "model.motion_size": 96},
         span_s=1.0,
     )
-    motion_only = CnnCandidate(
+
+
+def _make_motion_candidate(temporal_settings: Settings) -> CnnCandidate:
+    """Return the motion network alone, without an image encoder."""
+    return CnnCandidate(
         summary="a network for motion, from random weights",
         settings={
             **temporal_settings,
@@ -170,27 +223,20 @@ def list_encoder_candidates(temporal_settings: Settings, has_decoder: bool = Fal
         least_steps=300,
         memory=0.1,
     )
-    if has_decoder:
-        action_candidates = list(_list_action_candidates(two_path, motion_only))
-        segment_candidates = [
-            *map(_add_decoder, _list_single_frame_candidates(segment_candidates)),
-            *map(_add_decoder, action_candidates),
-            *map(_make_bidirectional, action_candidates),
-            *(replace(candidate, is_fallback=True) for candidate in segment_candidates),
-            *_list_memory_candidates(),
-        ]
-    return (
-        *segment_candidates,
-        _switch_to_resnet50(two_path),
-        two_path,
-        *_list_two_path_candidates(motion_only),
-        _configure_for_whole_videos(motion_only),
-        motion_only,
-        _configure_for_frames(motion_only),
-        *(replace(candidate, is_fallback=True) for candidate in single_path_candidates),
-        _configure_for_visits(two_path),
-        _configure_for_visits(motion_only),
-    )
+
+
+def _list_cnn_mamba_candidates(
+    phase_candidates: Sequence[CnnCandidate], two_path: CnnCandidate, motion_only: CnnCandidate
+) -> list[CnnCandidate]:
+    """Return CNN-Mamba's candidates for phases, actions, instants and anomalies."""
+    action_candidates = list(_list_action_candidates(two_path, motion_only))
+    return [
+        *map(_add_decoder, _list_single_frame_candidates(phase_candidates)),
+        *map(_add_decoder, action_candidates),
+        *map(_make_bidirectional, action_candidates),
+        *(replace(candidate, is_fallback=True) for candidate in phase_candidates),
+        *_list_memory_candidates(),
+    ]
 
 
 def _switch_to_resnet50(fine_tuned: CnnCandidate) -> CnnCandidate:
@@ -212,24 +258,24 @@ def _list_phase_candidates(temporal_settings: Settings) -> list[CnnCandidate]:
     """Return candidates for long phases: temporal layers on the frozen features of widely spaced frames."""
     return [
         CnnCandidate(
-            summary=f"{name}, frozen",
+            summary=f"{encoder.name}, frozen",
             settings={
                 **temporal_settings,
                 **_FROZEN_SETTINGS,
-                **size_settings,
+                **encoder.size_settings,
                 "model.motion": False,
                 "model.linear_probe": False,
             },
-            weights=weights.name,
-            sides=sides,
+            weights=encoder.weights.name,
+            sides=encoder.sides,
             frames=128,
             cost=0.003,
-            encoder_cost=cost,
+            encoder_cost=encoder.cost,
             least_steps=300,
-            encoder_share=0.65,
+            max_encoder_fraction=0.65,
             segments="long",
         )
-        for name, weights, sides, cost, size_settings in _FRAME_TASK_ENCODERS
+        for encoder in _FRAME_TASK_ENCODERS
     ]
 
 
@@ -258,30 +304,29 @@ def _list_single_frame_candidates(frozen_candidates: Sequence[CnnCandidate]) -> 
             frames=32,
             least_steps=1,
         )
-    yield replace(
-        make_scratch_candidate({**trained_settings, "model.encoder": "test_resnet"}, 0.75), frames=1, segments="long"
-    )
+    untrained = make_scratch_candidate({**trained_settings, "model.encoder": "test_resnet"}, cost=0.75)
+    yield replace(untrained, frames=1, segments="long")
 
 
-def _list_action_candidates(fine_tuned: CnnCandidate, motion: CnnCandidate) -> Iterator[CnnCandidate]:
+def _list_action_candidates(fine_tuned: CnnCandidate, motion_only: CnnCandidate) -> Iterator[CnnCandidate]:
     """Yield candidates for short actions, which use both the appearance and the motion in a clip."""
     yield replace(_switch_to_resnet50(fine_tuned), segments="short")
     yield replace(fine_tuned, segments="short")
-    motion = replace(_configure_for_frames(motion), segments="short")
-    motion_settings = {key: value for key, value in motion.settings.items() if key != "model.encoder"}
-    for name, weights, sides, cost, size_settings in _FRAME_TASK_ENCODERS:
+    motion_only = replace(_configure_for_frames(motion_only), segments="short")
+    motion_settings = {key: value for key, value in motion_only.settings.items() if key != "model.encoder"}
+    for encoder in _FRAME_TASK_ENCODERS:
         yield replace(
-            motion,
-            summary=f"{name}, frozen, and a network for motion",
-            settings={**motion_settings, **size_settings, **_SLOW_APPEARANCE_SETTINGS, "model.frozen": True},
-            weights=weights.name,
-            sides=sides,
-            encoder_cost=cost,
+            motion_only,
+            summary=f"{encoder.name}, frozen, and a network for motion",
+            settings={**motion_settings, **encoder.size_settings, **_SLOW_APPEARANCE_SETTINGS, "model.frozen": True},
+            weights=encoder.weights.name,
+            sides=encoder.sides,
+            encoder_cost=encoder.cost,
             trained_side=motion_settings["model.motion_size"],
-            encoder_share=0.5,
-            least_passes=10,
+            max_encoder_fraction=0.5,
+            min_passes=10,
         )
-    yield motion
+    yield motion_only
 
 
 def _list_memory_candidates() -> Iterator[CnnCandidate]:
@@ -296,20 +341,20 @@ def _list_memory_candidates() -> Iterator[CnnCandidate]:
         cost=0.3,
         encoder_cost=0.05,
         least_steps=1,
-        encoder_share=0.65,
+        max_encoder_fraction=0.65,
         segments="normal",
         selected_by=("model.anomaly",),
         schedule="medvid_cnn_mamba.schedules:MemorySchedule",
         inspect="medvid_cnn_mamba.choices:prepare_memory",
     )
-    for name, weights, sides, cost, size_settings in _FRAME_TASK_ENCODERS:
+    for encoder in _FRAME_TASK_ENCODERS:
         yield replace(
             motion,
-            summary=f"a memory of normal motion and looks ({name})",
-            settings={**settings, **size_settings, "model.frozen": True},
-            weights=weights.name,
-            sides=sides[:1],
-            encoder_cost=0.4 * cost,  # only its first layers run
+            summary=f"a memory of normal motion and appearance ({encoder.name})",
+            settings={**settings, **encoder.size_settings, "model.frozen": True},
+            weights=encoder.weights.name,
+            sides=encoder.sides[:1],
+            encoder_cost=0.4 * encoder.cost,  # only its first layers run
         )
     yield motion
 
@@ -335,40 +380,50 @@ def _make_bidirectional(base: CnnCandidate) -> CnnCandidate:
     )
 
 
-def _list_two_path_candidates(motion: CnnCandidate) -> Iterator[CnnCandidate]:
+def _list_two_path_candidates(motion_only: CnnCandidate) -> Iterator[CnnCandidate]:
     """Yield the motion network paired with each frozen encoder, the best pair first."""
-    for name, weights, sides, cost in _CLIP_TASK_ENCODERS:
-        motion_settings = {
-            key: value for key, value in motion.settings.items() if key not in ("model.encoder", "train.calibrate")
-        }
-        for side, least_steps in _MOTION_SIDES:
-            motion_summary = f"a network for motion at {side} pixels"
-            two_path = replace(
-                motion,
-                summary=f"{name}, frozen, and {motion_summary}",
-                settings={**motion_settings, "model.frozen": True, "model.motion_size": side},
-                weights=weights.name,
-                sides=sides,
-                encoder_cost=cost,
-                trained_side=side,
-                inspect="medvid_cnn_mamba.choices:choose_validation",
-                least_steps=least_steps,
-                encoder_share=0.35,  # the motion network needs the rest of the budget
-                least_passes=10,
-                least_windows=4,  # with fewer windows, the motion network alone is more accurate
-            )
-            with_probe = replace(two_path, settings={**two_path.settings, "model.linear_probe": True})
-            for stride in (4, 12):
+    for encoder in _CLIP_TASK_ENCODERS:
+        for side in _MIN_STEPS_BY_MOTION_SIDE:
+            two_path = _add_frozen_encoder(motion_only, encoder, side)
+            with_probe = _override(two_path, {"model.linear_probe": True})
+            for stride in _PROBE_STRIDES:
                 yield replace(
-                    with_probe,
-                    summary=f"a linear probe of {name} on every {stride}th frame, and {motion_summary}",
-                    settings={**with_probe.settings, "model.probe_stride": stride},
+                    _override(with_probe, {"model.probe_stride": stride}),
+                    summary=f"a linear probe of {encoder.name} on every {stride}th frame, and {_describe_motion(side)}",
                     encoder_stride=stride,
                 )
-            yield _configure_for_frames(replace(two_path, settings={**two_path.settings, **_SLOW_APPEARANCE_SETTINGS}))
-            yield _configure_for_whole_videos(
-                replace(with_probe, settings={**with_probe.settings, **_SLOW_APPEARANCE_SETTINGS})
-            )
+            yield _configure_for_frames(_override(two_path, _SLOW_APPEARANCE_SETTINGS))
+            yield _configure_for_whole_videos(_override(with_probe, _SLOW_APPEARANCE_SETTINGS))
+
+
+def _add_frozen_encoder(motion_only: CnnCandidate, encoder: _FrozenEncoder, side: int) -> CnnCandidate:
+    """Return the motion network, at an input size of ``side`` pixels, with a frozen encoder beside it."""
+    motion_settings = {
+        key: value for key, value in motion_only.settings.items() if key not in ("model.encoder", "train.calibrate")
+    }
+    return replace(
+        motion_only,
+        summary=f"{encoder.name}, frozen, and {_describe_motion(side)}",
+        settings={**motion_settings, "model.frozen": True, "model.motion_size": side},
+        weights=encoder.weights.name,
+        sides=encoder.sides,
+        encoder_cost=encoder.cost,
+        trained_side=side,
+        inspect="medvid_cnn_mamba.choices:choose_validation",
+        least_steps=_MIN_STEPS_BY_MOTION_SIDE[side],
+        max_encoder_fraction=0.35,  # the motion network needs the rest of the budget
+        min_passes=10,
+        min_windows=4,  # with fewer windows, the motion network alone is more accurate
+    )
+
+
+def _describe_motion(side: int) -> str:
+    return f"a network for motion at {side} pixels"
+
+
+def _override(base: CnnCandidate, settings: Settings) -> CnnCandidate:
+    """Return a copy of a candidate with some settings added or replaced."""
+    return replace(base, settings={**base.settings, **settings})
 
 
 def _configure_for_frames(base: CnnCandidate) -> CnnCandidate:
@@ -407,16 +462,16 @@ def _list_frozen_candidates(temporal_settings: Settings) -> list[CnnCandidate]:
     """Return candidates on a frozen encoder: linear probes for video labels, then temporal layers for frame labels."""
     frozen_candidates = [
         CnnCandidate(
-            summary=f"{name}, frozen",
+            summary=f"{encoder.name}, frozen",
             settings={**temporal_settings, **_FROZEN_SETTINGS},
-            weights=weights.name,
-            sides=sides,
+            weights=encoder.weights.name,
+            sides=encoder.sides,
             frames=16,
             cost=0.03,
-            encoder_cost=cost,
+            encoder_cost=encoder.cost,
             least_steps=300,
         )
-        for name, weights, sides, cost in _CLIP_TASK_ENCODERS
+        for encoder in _CLIP_TASK_ENCODERS
     ]
     probe_candidates = [
         replace(

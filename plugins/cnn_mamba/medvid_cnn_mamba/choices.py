@@ -1,6 +1,7 @@
 """CNN-Mamba's data-dependent choices under ``preset=auto``: the candidate networks, and the use of a validation split.
 
-The planner calls these functions through `SpecialCandidate.select` and `Candidate.inspect`.
+The planner calls these functions through `SpecialCandidate.select` and `Candidate.inspect`. A `Demand` describes the
+data and the user's settings, an `Outline` is the plan so far, and a `Choice` is one decision with its reason.
 """
 
 from collections.abc import Iterator
@@ -11,6 +12,12 @@ from medvid.planning.authors import MIN_VALIDATION_PATIENTS, Demand, Outline
 from medvid_cnn_mamba.candidates import CnnCandidate
 from medvid_core.plan import Choice
 from medvid_core.specs import Candidate
+
+_GENERAL = ""
+"""`CnnCandidate.segments` of a candidate that is not designed for one kind of frame labels."""
+
+_MEMORY_BANK = "normal"
+"""`CnnCandidate.segments` of a memory bank of normal videos, for anomaly detection."""
 
 _NO_VALIDATION = Choice("validation", "none: the training patients are left out in turn", {"split.val": 0.0})
 
@@ -29,20 +36,15 @@ def select_candidates(candidates: list[Candidate], demand: Demand) -> list[Candi
     """Return the candidates that suit the data: memory banks, networks for segments or visits, or general ones."""
     user_settings = demand.given
     if demand.is_trained:
-        return candidates if demand.data.segments_s else _filter_by_segments(candidates, "", "normal")
+        return candidates if demand.data.segments_s else _filter_by_segments(candidates, _GENERAL, _MEMORY_BANK)
     eligible = candidates
     if not demand.chooses_weights or "model.encoder" in user_settings:
-        # Drop the GPU-only candidates. The remaining ones accept any encoder, and may freeze it.
-        eligible = [
-            candidate for candidate in eligible if not (isinstance(candidate, CnnCandidate) and candidate.needs_gpu)
-        ]
-    if user_settings.get("model.anomaly") == "memory":
-        eligible = _filter_by_segments(eligible, "normal")
-    elif "model.anomaly" in user_settings:
-        eligible = [candidate for candidate in eligible if _get_segments(candidate) != "normal"] or eligible
-    segment_kind = "normal" if _suits_memory(demand) else demand.segments
-    eligible = _filter_by_segments(eligible, "", segment_kind)
-    eligible = _filter_by_segments(eligible, "normal")  # if any memory bank is left, it takes precedence
+        # The candidates that also run on a CPU accept any encoder, and may freeze it.
+        eligible = [candidate for candidate in eligible if not _needs_gpu(candidate)]
+    eligible = _filter_by_anomaly_setting(eligible, demand)
+    segment_kind = _MEMORY_BANK if _suits_memory(demand) else demand.segments
+    eligible = _filter_by_segments(eligible, _GENERAL, segment_kind)
+    eligible = _filter_by_segments(eligible, _MEMORY_BANK)  # if any memory bank is left, it takes precedence
     eligible = _filter_by_history(eligible, demand)
     if user_settings.get("model.frozen") is False:
         # The settings for a frozen encoder would ruin one that is trained, so fine-tune however few the patients are.
@@ -51,8 +53,21 @@ def select_candidates(candidates: list[Candidate], demand: Demand) -> list[Candi
     return eligible
 
 
+def _needs_gpu(candidate: Candidate) -> bool:
+    return isinstance(candidate, CnnCandidate) and candidate.needs_gpu
+
+
 def _get_segments(candidate: Candidate) -> str:
-    return candidate.segments if isinstance(candidate, CnnCandidate) else ""
+    return candidate.segments if isinstance(candidate, CnnCandidate) else _GENERAL
+
+
+def _filter_by_anomaly_setting(candidates: list[Candidate], demand: Demand) -> list[Candidate]:
+    """If the user has set ``model.anomaly``, keep only the memory banks, or only the others."""
+    if "model.anomaly" not in demand.given:
+        return candidates
+    if demand.given["model.anomaly"] == "memory":
+        return _filter_by_segments(candidates, _MEMORY_BANK)
+    return [candidate for candidate in candidates if _get_segments(candidate) != _MEMORY_BANK] or candidates
 
 
 def _filter_by_segments(candidates: list[Candidate], *kinds: str) -> list[Candidate]:
@@ -100,15 +115,17 @@ def prepare_decoder(outline: Outline) -> Iterator[Choice]:
     settings = outline.settings
     needs_steps = settings["model.motion"] or settings["model.layers"] or not settings["model.frozen"]
     num_val_patients = round(data.val * data.patients)
-    min_val_patients = (
-        MIN_VALIDATION_PATIENTS if settings["model.motion"] else 2
-    )  # fewer patients are more useful in training
+    # A smaller number of patients is more useful in training.
+    min_val_patients = MIN_VALIDATION_PATIENTS if settings["model.motion"] else 2
     if not (needs_steps or outline.fixed & {"train.epochs", "train.max_steps"}):
-        yield Choice("probe", "it is solved exactly, so no steps are needed", {"train.max_steps": 0})
+        yield Choice(
+            "probe", "the linear probe is solved exactly, so no training steps are needed", {"train.max_steps": 0}
+        )
         yield _NO_VALIDATION
     elif num_val_patients >= min_val_patients:
         reason = (
-            f"about {counted(num_val_patients, 'validation patient')} show the decoder how far to trust the network"
+            "the decoder fits the weight of the network's predictions on about "
+            f"{counted(num_val_patients, 'validation patient')}"
         )
         yield Choice("validation", reason, {"train.refit_probe": bool(data.test) and not settings["train.calibrate"]})
 
@@ -123,7 +140,7 @@ def choose_validation(outline: Outline) -> Iterator[Choice]:
     patients_text = counted(num_val_patients, "validation patient")
     reason = f"appearance and motion are both trained, and then weighed on about {patients_text}"
     if num_val_patients < MIN_VALIDATION_PATIENTS and not settings["train.calibrate"]:
-        reason += ". Afterwards, the linear probe also learns from them"
+        reason += ". Afterwards, the linear probe is also fitted on them"
         yield Choice("validation", reason, {"train.refit_probe": True})
     else:
         yield Choice("validation", reason)

@@ -110,21 +110,27 @@ class CNNMambaConfig(VideoNetConfig):
     def __post_init__(self) -> None:
         super().__post_init__()
         require_choice("model.anomaly", self.anomaly, ("head", "forecast", "memory"))
-        if self.anomaly == "forecast" and self.history:
-            raise ConfigError("model.anomaly=forecast scores frames; it cannot use model.history=true.")
-        if self.anomaly == "forecast" and (self.encoder == NO_ENCODER or self.probe_stride):
-            raise ConfigError(
-                "model.anomaly=forecast predicts the encoder's features of every frame. Name a model.encoder, such as "
-                "resnet18, and set model.probe_stride=0."
-            )
-        if self.anomaly == "forecast" and self.bidirectional:
-            raise ConfigError("model.anomaly=forecast predicts the next frame, so model.bidirectional must be false.")
-        if self.decoder and (self.bidirectional or self.history or self.linear_probe or self.anomaly != "head"):
+        if self.anomaly == "forecast":
+            self._check_forecast()
+        conflicts_with_decoder = self.bidirectional or self.history or self.linear_probe or self.anomaly != "head"
+        if self.decoder and conflicts_with_decoder:
             raise ConfigError(
                 "model.decoder=true needs model.bidirectional=false, model.history=false, model.linear_probe=false and "
                 "model.anomaly=head."
             )
         check_setting(self.state_size >= 1, "model.state_size", self.state_size, "at least 1")
+
+    def _check_forecast(self) -> None:
+        """Check that the other settings allow ``model.anomaly=forecast``."""
+        if self.history:
+            raise ConfigError("model.anomaly=forecast scores frames; it cannot use model.history=true.")
+        if self.encoder == NO_ENCODER or self.probe_stride:
+            raise ConfigError(
+                "model.anomaly=forecast predicts the encoder's features of every frame. Name a model.encoder, such as "
+                "resnet18, and set model.probe_stride=0."
+            )
+        if self.bidirectional:
+            raise ConfigError("model.anomaly=forecast predicts the next frame, so model.bidirectional must be false.")
 
 
 @dataclass

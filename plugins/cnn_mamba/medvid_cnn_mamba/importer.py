@@ -35,7 +35,7 @@ def import_other_task(state: Mapping[str, Tensor], model: nn.Module) -> ImportRe
     """
     shared_state = {key: value for key, value in state.items() if not key.startswith(TASK_SPECIFIC_PREFIXES)}
     new_keys = [*(f"{name}*" for name in TASK_SPECIFIC_PREFIXES), POOLING_KEYS]
-    unused_keys = {POOLING_KEYS: "weights of frames, for answers about whole clips"}
+    unused_keys = {POOLING_KEYS: "the attention pooling over frames, which only clip-level outputs need"}
     hint = "Both runs must have the same settings of the model, except model.history."
     return load_strictly(
         model, shared_state, source="a network trained for another task", dead=unused_keys, fresh=new_keys, hint=hint
@@ -76,7 +76,7 @@ def import_echonet(state: Mapping[str, Tensor], model: nn.Module) -> ImportRepor
     # the original trains with DataParallel, which puts "module." in front of every name
     unprefixed_state = {key.removeprefix("module."): value for key, value in state.items()}
     if len(unprefixed_state) != len(state):
-        raise CheckpointError("Some keys occur with and without the prefix 'module.'; which ones count?")
+        raise CheckpointError("The checkpoint is ambiguous: some keys occur with and without the prefix 'module.'.")
     if "fc.weight" in unprefixed_state and "fc.bias" in unprefixed_state:
         center = torch.tensor(output.center or (0.0,)).double()
         scale = torch.tensor(output.scale or (1.0,)).double()

@@ -225,7 +225,7 @@ def medvid_models() -> list[ModelSpec]:
                 "full": {},
                 "echonet": _ECHONET_PRESET,
             },
-            candidates=(make_scratch_candidate(_SMALL_R2PLUS1D, 1.8),),
+            candidates=(make_scratch_candidate(_SMALL_R2PLUS1D, cost=1.8),),
             shard_units=_SHARD_UNITS,
             clip=_CLIP,
             recipe=_RECIPE,
@@ -235,6 +235,6 @@ def medvid_models() -> list[ModelSpec]:
             },
             card=_R2PLUS1D_CARD,
         ),
-        _make_spiking_spec("snn", "SNNConfig", 0.45, _SNN_CARD),
-        _make_spiking_spec("cnn-snn", "CNNSNNConfig", 0.4, _CNN_SNN_CARD),
+        _make_spiking_spec("snn", "SNNConfig", cost=0.45, card=_SNN_CARD),
+        _make_spiking_spec("cnn-snn", "CNNSNNConfig", cost=0.4, card=_CNN_SNN_CARD),
     ]

@@ -33,7 +33,9 @@ class CnnSchedule(Schedule):
     @property
     def training_pixels(self) -> int:
         """The number of pixels in a training clip. A motion network has its own frame size."""
-        return self.frames * self.candidate.trained_side**2 or super().training_pixels
+        if self.candidate.trained_side:
+            return self.frames * self.candidate.trained_side**2
+        return super().training_pixels
 
     @property
     def scoring_megapixels(self) -> float:
@@ -59,33 +61,33 @@ class CnnSchedule(Schedule):
     @property
     def max_encoder_fraction(self) -> float:
         """The largest fraction of the budget that may be spent on the frozen encoder."""
-        return self.candidate.encoder_share or super().max_encoder_fraction
+        return self.candidate.max_encoder_fraction or super().max_encoder_fraction
 
     @property
     def training_minutes(self) -> float:
         """The budget, in minutes, for the minimum steps and passes that the candidate needs."""
-        if not self.candidate.least_passes:
+        if not self.candidate.min_passes:
             return super().training_minutes
         min_steps = self.candidate.least_steps
-        steps_for_passes = self.candidate.least_passes * self.epoch_steps
+        steps_for_passes = self.candidate.min_passes * self.epoch_steps
         steps = min(2 * min_steps, max(min_steps, steps_for_passes))
         return (self.non_training_s + steps * self.step_s) / 60
 
     @property
     def may_overrun(self) -> bool:
         """Whether the candidate stays eligible over budget: if it has ``least_passes``, the budget must allow them."""
-        return not self.candidate.least_passes or self.training_minutes <= self.machine.minutes
+        return not self.candidate.min_passes or self.training_minutes <= self.machine.minutes
 
     def limit_windows(self) -> Schedule:
         """Return a schedule that scores all windows if that is affordable, else the candidate's ``least_windows``."""
-        if not self.candidate.least_windows:
+        if not self.candidate.min_windows:
             return super().limit_windows()
-        return self if self.affordable else replace(self, max_windows=self.candidate.least_windows)
+        return self if self.affordable else replace(self, max_windows=self.candidate.min_windows)
 
     @property
     def is_reduced(self) -> bool:
         """Whether the number of windows has been reduced to the candidate's minimum."""
-        return self.max_windows == self.candidate.least_windows
+        return self.max_windows == self.candidate.min_windows
 
     def is_outdone_by(self, other: Schedule) -> bool:
         """Return whether ``other`` trains the same network on more videos, by encoding fewer frames of each."""

@@ -1,4 +1,8 @@
-"""The embedding of frames as the tokens that the temporal network reads."""
+"""The embedding of frames as the tokens that the temporal network reads.
+
+Shapes: B clips, T frames, D features of a token, E features of the image encoder. A `ClipPlan` tells the data loader
+what a clip contains; with a frozen encoder, that can be cached features in place of frames.
+"""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -83,11 +87,12 @@ class FrameEmbedding(nn.Module):
         """Return a plan whose clips hold the features of a frozen encoder, and frames only if they are still needed."""
         if not self.encoder.frozen:
             return clips
-        settings = {"encoder": f"timm {self.encoder.name}", "motion": self.motion is not None}
-        if not self.motion_size:
-            return CachedFeatures(self.encoder, self._compute_cache_entry, clips, settings).plan()
-        settings["motion"] = False  # the entries hold no downsized frames
-        return CachedFeatures(self.encoder, self.encoder, clips, settings, every=self.probe_stride).plan(pixels=True)
+        caches_small_frames = self.motion is not None and not self.motion_size
+        cache_settings = {"encoder": f"timm {self.encoder.name}", "motion": caches_small_frames}
+        if self.motion_size:  # the motion network reads the frames themselves
+            cache = CachedFeatures(self.encoder, self.encoder, clips, cache_settings, every=self.probe_stride)
+            return cache.plan(pixels=True)
+        return CachedFeatures(self.encoder, self._compute_cache_entry, clips, cache_settings).plan()
 
     def training_clips(self, clips: ClipPlan) -> ClipPlan | None:
         """Return a plan that loads frames at the motion network's size; None if the trained layers need the full size.
@@ -96,9 +101,10 @@ class FrameEmbedding(nn.Module):
         """
         if not (self.encoder.frozen and self.motion_size):
             return None
-        clips = clips if self.probe_stride else self.cached_clips(clips)
-        if clips.features is None and not self.probe_stride:  # the encoder has been changed, and reads full frames
-            return None
+        if not self.probe_stride:  # the temporal network reads the encoder's features, so they must come from the cache
+            clips = self.cached_clips(clips)
+            if clips.features is None:  # the encoder has been changed, and reads full frames
+                return None
         return replace(clips, config=replace(clips.config, size=(self.motion_size, self.motion_size)))
 
     def _compute_cache_entry(self, video: Tensor) -> Tensor:

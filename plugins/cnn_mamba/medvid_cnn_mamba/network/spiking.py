@@ -67,8 +67,10 @@ class LIF(nn.Module):
         """
         if voltage is None:
             voltage = torch.zeros_like(current[0], dtype=torch.promote_types(current.dtype, torch.float32))
+        decay_input = False
+        reset_voltage = 0.0
         spikes, new_voltage, _ = self._run(
-            current, voltage, self.tau, False, THRESHOLD, 0.0, self.surrogate, detach_reset=True
+            current, voltage, self.tau, decay_input, THRESHOLD, reset_voltage, self.surrogate, detach_reset=True
         )
         return spikes, new_voltage
 
@@ -209,7 +211,8 @@ class SpikingNet(nn.Module):
     def initial_state(self, batch: int) -> SpikingState:
         """Return the state from which ``batch`` streams start: all neurons at rest."""
         reference_parameter = next(self.heads.parameters())
-        return SpikingState((None,) * len(self.body), None, None, self.pool.initial_state(batch, reference_parameter))
+        pool_state = self.pool.initial_state(batch, reference_parameter)
+        return SpikingState(voltages=(None,) * len(self.body), last=None, membrane=None, pool=pool_state)
 
     def step(self, frames: Mapping[str, Any], state: SpikingState) -> tuple[dict[str, Tensor], SpikingState]:
         """Continue a stream by one or more frames. Chunk by chunk, this equals `forward` of the whole clip.

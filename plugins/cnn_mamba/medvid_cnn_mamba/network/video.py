@@ -1,6 +1,7 @@
 """The network that CNN-Mamba and its baselines share: frame embedding, temporal network, pooling and task heads.
 
-Shapes: B clips, T frames, D features of the temporal network, E features of the image encoder.
+Shapes: B clips, T frames, D features of the temporal network, E features of the image encoder, and up to 8 earlier
+visits, the latest first. A frame is "real" if it is not padding. A "stream" is a video processed chunk by chunk.
 """
 
 from collections.abc import Callable, Mapping
@@ -29,6 +30,22 @@ MAX_VISIT_DISTANCE_DAYS = 0.5
 
 MAX_EXTRAPOLATION = 5
 """The limit, in standard deviations, of how far a linear trend may lead away from the mean."""
+
+
+class _Visits(NamedTuple):
+    """The N earlier visits that have frames, in a batch of B clips.
+
+    Attributes:
+        clip_indices: the clip that each visit belongs to, [N].
+        visit_indices: the measurement that each visit belongs to, [N].
+        batch: one clip for each visit.
+        has_frames: which measurements have frames, [B,8].
+    """
+
+    clip_indices: Tensor
+    visit_indices: Tensor
+    batch: dict[str, Tensor]
+    has_frames: Tensor
 
 
 class VisitForecaster(nn.Module):
@@ -79,41 +96,46 @@ class VisitForecaster(nn.Module):
         measured = (history[..., 0] - self.center) / self.scale
         is_measured = measured.isfinite()
         measured = measured.nan_to_num(0)
-        clip_indices, visit_indices, visit_batch, has_frames = _split_into_visits(batch, on_host(history)[..., 1])
-        predictions = predict_visits(visit_batch)[self.output][:, 0].to(measured)
+        visits = _split_into_visits(batch, days_ago=on_host(history)[..., 1])
+        predictions = predict_visits(visits.batch)[self.output][:, 0].to(measured)
+        estimated = measured.index_put((visits.clip_indices, visits.visit_indices), predictions)
         # For a visit without frames, the measurement replaces the estimate.
-        estimated = torch.where(has_frames, measured.index_put((clip_indices, visit_indices), predictions), measured)
-        last_measured = measured[:, :1]
-        summaries = (
-            *_fit_linear_trend(measured, years_ago, is_measured),
-            estimated[:, :1],
-            *_fit_linear_trend(estimated, years_ago, is_measured),
-        )
-        context = [last_measured, years_ago[:, :1].sqrt(), is_measured.sum(1, keepdim=True).to(last_measured)]
-        differences = [summary - last_measured for summary in summaries]
-        outputs = {self.output: last_measured + self.correct(torch.cat([*differences, *context], 1))}
+        estimated = torch.where(visits.has_frames, estimated, measured)
+        outputs = {self.output: self._forecast(measured, estimated, years_ago, is_measured)}
         if self.training:
-            outputs[f"{self.output}/visits"] = estimated.where(has_frames, torch.nan)
+            outputs[f"{self.output}/visits"] = estimated.where(visits.has_frames, torch.nan)
         return outputs
 
+    def _forecast(self, measured: Tensor, estimated: Tensor, years_ago: Tensor, is_measured: Tensor) -> Tensor:
+        """Return the last measurement plus the MLP's correction, [B,1]. All arguments are [B,8]."""
+        last_measured = measured[:, :1]
+        measured_mean, measured_trend = _fit_linear_trend(measured, years_ago, is_measured)
+        last_estimated = estimated[:, :1]
+        estimated_mean, estimated_trend = _fit_linear_trend(estimated, years_ago, is_measured)
+        summaries = (measured_mean, measured_trend, last_estimated, estimated_mean, estimated_trend)
+        num_measurements = is_measured.sum(1, keepdim=True).to(last_measured)
+        context = [last_measured, years_ago[:, :1].sqrt(), num_measurements]
+        differences = [summary - last_measured for summary in summaries]
+        correction: Tensor = self.correct(torch.cat([*differences, *context], dim=1))
+        return last_measured + correction
 
-def _split_into_visits(batch: Batch, days: Tensor) -> tuple[Tensor, Tensor, Outputs, Tensor]:
+
+def _split_into_visits(batch: Batch, days_ago: Tensor) -> _Visits:
     """Cut clips into visits. A frame belongs to the nearest measurement, at most half a day away.
 
     The visits are found on the CPU, because reading their number from a GPU would force a synchronisation.
 
     Args:
         batch: the clips.
-        days: from each measurement to the visit to be forecast [B,8], on the host; NaN where there is none.
+        days_ago: from each measurement to the visit to be forecast [B,8], on the host; NaN where there is none.
 
     Returns:
-        The clip [N] and measurement [N] that each visit belongs to; a batch of the visits; and which measurements have
-        frames [B,8]. If none has any, the batch holds the first clip, so that distributed training still gets
-        gradients from this process.
+        The visits. If no measurement has frames, the first clip stands in as one visit, so that distributed training
+        still gets gradients from this process.
     """
     frame_days_ago = -on_host(batch["time_s"]) / SECONDS_PER_DAY
     frame_real = on_host(batch["frame_real"])
-    distance_days = (frame_days_ago[:, None] - days[..., None].to(frame_days_ago)).abs()  # [B,8,T]
+    distance_days = (frame_days_ago[:, None] - days_ago[..., None].to(frame_days_ago)).abs()  # [B,8,T]
     distance_days = distance_days.nan_to_num(torch.inf)
     nearest_visit = distance_days.argmin(1, keepdim=True)
     is_nearest = torch.zeros_like(distance_days, dtype=torch.bool).scatter(1, nearest_visit, True)
@@ -134,19 +156,19 @@ def _split_into_visits(batch: Batch, days: Tensor) -> tuple[Tensor, Tensor, Outp
     }
     device = batch["video"].device
     visit_batch["frame_real"] = send(is_real.gather(1, frame_indices), device)
-    return send(clip_indices, device), send(visit_indices, device), visit_batch, send(has_frames, device)
+    return _Visits(send(clip_indices, device), send(visit_indices, device), visit_batch, send(has_frames, device))
 
 
-def _fit_linear_trend(values: Tensor, years: Tensor, is_measured: Tensor) -> tuple[Tensor, Tensor]:
+def _fit_linear_trend(values: Tensor, years_ago: Tensor, is_measured: Tensor) -> tuple[Tensor, Tensor]:
     """Return the mean of past values [B,8], and their least-squares line extrapolated to the present, each [B,1].
 
-    ``years`` [B,8] is the age of each value.
+    ``years_ago`` [B,8] is the age of each value.
     """
     weight = is_measured.to(values)
     count = weight.sum(1, keepdim=True).clamp(min=1)
     mean = (values * weight).sum(1, keepdim=True) / count
-    mean_years = (years * weight).sum(1, keepdim=True) / count
-    centred_years = (years - mean_years) * weight
+    mean_years = (years_ago * weight).sum(1, keepdim=True) / count
+    centred_years = (years_ago - mean_years) * weight
     sum_of_products = (centred_years * (values - mean)).sum(1, keepdim=True)
     sum_of_squares = (centred_years * centred_years).sum(1, keepdim=True)
     slope = sum_of_products / sum_of_squares.clamp(min=1e-3)
@@ -271,7 +293,9 @@ class VideoNet(SequenceNet):
             raise ConfigError("A network with model.history=true forecasts from whole histories, so it cannot stream.")
         reference_parameter = next(self.heads.parameters())
         return StreamState(
-            None, _start_stream(self.sequence, batch), _start_stream(self.pool, batch, reference_parameter)
+            frames=None,
+            sequence=_start_stream(self.sequence, batch),
+            pool=_start_stream(self.pool, batch, reference_parameter),
         )
 
     def step(self, frames: Mapping[str, Any], state: StreamState) -> tuple[dict[str, Tensor], StreamState]:
@@ -292,13 +316,14 @@ class VideoNet(SequenceNet):
         outputs = self.heads(features, pooled)
         sums = state.sums
         if self.linear is not None:
-            previous_sums, frame_count = sums or (None, is_real.new_zeros((), dtype=torch.long))
+            previous_sums, num_earlier_frames = state.sums or (None, is_real.new_zeros((), dtype=torch.long))
             if stride := self.frames.probe_stride:
                 encoder_features = self.frames.encoder(video)
-                frame_indices = frame_count + torch.arange(video.shape[1], device=video.device)
+                frame_indices = num_earlier_frames + torch.arange(video.shape[1], device=video.device)
                 is_real = is_real & (frame_indices % stride == 0)
-            sums = (self.linear.sums(encoder_features, is_real, previous_sums), frame_count + video.shape[1])
-            outputs = self.linear(outputs, sums[0])
+            probe_sums = self.linear.sums(encoder_features, is_real, previous_sums)
+            sums = (probe_sums, num_earlier_frames + video.shape[1])
+            outputs = self.linear(outputs, probe_sums)
         return outputs, StreamState(self.frames.remember(frames), sequence_state, pool_state, sums)
 
 
@@ -327,10 +352,10 @@ class MultiStageNet(VideoNet):
                 previous_logits = outputs[name]
                 if self.training:
                     outputs[f"{name}/stage{stage_number}"] = previous_logits
-                logits = stage(
-                    previous_logits[..., None] if previous_logits.ndim == 2 else previous_logits, batch["frame_real"]
-                )
-                outputs[name] = logits[..., 0] if previous_logits.ndim == 2 else logits
+                if previous_logits.ndim == 2:  # an anomaly score [B,T] has no class axis
+                    outputs[name] = stage(previous_logits[..., None], batch["frame_real"])[..., 0]
+                else:
+                    outputs[name] = stage(previous_logits, batch["frame_real"])
         return outputs
 
 
@@ -373,7 +398,7 @@ class ForecastNet(SequenceNet):
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the score [B,T]."""
         features, encoder_features = self._encode(batch)
-        return {self.output: self._score(encoder_features, self.foresee(features), None)}
+        return {self.output: self._score(encoder_features, self.foresee(features), previous_forecast=None)}
 
     def _score(self, encoder_features: Tensor, forecast: Tensor, previous_forecast: Tensor | None) -> Tensor:
         """Return the cosine distance [B,T] between each frame's features and their forecast from the frame before."""
@@ -382,7 +407,7 @@ class ForecastNet(SequenceNet):
 
     def initial_state(self, batch: int) -> ForecastState:
         """Return the initial state of ``batch`` streams."""
-        return ForecastState(None, _start_stream(self.sequence, batch), None)
+        return ForecastState(frames=None, sequence=_start_stream(self.sequence, batch), forecast=None)
 
     def step(self, frames: Mapping[str, Any], state: ForecastState) -> tuple[dict[str, Tensor], ForecastState]:
         """Continue a stream by one or more frames, as `VideoNet.step` does."""

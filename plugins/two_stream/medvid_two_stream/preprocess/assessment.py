@@ -5,7 +5,6 @@ A "walk" is the analysed movement of one person. Distances "in heights" are frac
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,12 +14,13 @@ from medvid.formatting import counted
 from medvid_core import Remark
 from medvid_core.arrays import Array
 from medvid_standard.prepare import Made, Work
+from medvid_standard.prepare.stages import Display
 from medvid_two_stream.config import JOINTS
 from medvid_two_stream.preprocess.config import GaitConfig
 from medvid_two_stream.preprocess.landmarker import Landmarker
-from medvid_two_stream.preprocess.pose_tracking import track_poses
+from medvid_two_stream.preprocess.pose_tracking import PoseTrack, track_poses
 from medvid_two_stream.preprocess.timing import read_times, subsample_frames
-from medvid_two_stream.preprocess.tracks import pick_patient
+from medvid_two_stream.preprocess.tracks import PatientCandidate, pick_patient
 from medvid_two_stream.walk.body import ANKLES, SIDES, measure_height
 from medvid_two_stream.walk.measures import (
     COLUMNS,
@@ -38,6 +38,10 @@ POSE_RATE = 30
 _CHUNK_FRAMES = 10  # frames that are read together
 _EDGE_MARGIN = 0.15  # in heights: nearer to the side of the frame, a leg or the trunk may be cut off
 _FOOT_LENGTH = 0.15  # in heights
+_MAX_UNREPORTED_S = 0.2  # if the patient's track is shorter than the video by more, a finding says so
+_MIN_RIVAL_FRACTION = (
+    0.3  # somebody with more than this fraction of the patient's score times height may be the patient
+)
 _OTHERS_LABEL = "not measured"
 _SKELETON_JOINTS = ("wrist", "elbow", "shoulder", "hip", "knee", "ankle", "heel", "toe")
 _SKELETON_INDICES = [[JOINTS.index(f"{side} {name}") for name in _SKELETON_JOINTS] for side in SIDES]
@@ -55,48 +59,56 @@ def describe_people(
 ) -> dict[str, Any]:
     """Track everybody through the given frames, and return their poses as JSON-serialisable data.
 
-    In each entry of ``people``, ``places`` holds the indices into ``frames`` at which that person has a pose.
+    For example, with one person who has a pose in frames 2 and 4::
+
+        {"frames": [0, 2, 4], "times_s": [0.0, 0.033, 0.067], "size": (640, 480),
+         "people": [{"places": [1, 2], "joints": …, "visibility": …, "boxes": …, "outlines": …}]}
+
+    ``places`` holds indices into ``frames``. A person's other lists have one entry for each of these indices.
     """
-    with _read_ahead(read, frames) as read_frame:
-        size = read_frame(0).shape[1::-1]
-        trails = track_poses(landmarker.detect, read_frame, times_s)
-    people = [
-        {
-            "places": np.searchsorted(times_s, list(trail.poses)).tolist(),
-            "joints": [pose.joints.round(2).tolist() for pose in trail.poses.values()],
-            "visibility": [pose.visibility.round(2).tolist() for pose in trail.poses.values()],
-            "boxes": [pose.box.round(2).tolist() for pose in trail.poses.values()],
-            "outlines": [
-                [outline.round(1).ravel().tolist() for outline in pose.outlines] for pose in trail.poses.values()
-            ],
-        }
-        for trail in trails
-    ]
-    return {"frames": frames, "times_s": times_s, "size": size, "people": people}
+    with ThreadPoolExecutor(1, "medvid-poses") as executor:
+        reader = _PrefetchingReader(read, frames, executor)
+        height, width = reader.read_frame(0).shape[:2]
+        tracks = track_poses(landmarker.detect, reader.read_frame, times_s)
+    people = [_serialise_track(track, times_s) for track in tracks]
+    return {"frames": frames, "times_s": times_s, "size": (width, height), "people": people}
 
 
-@contextmanager
-def _read_ahead(read: Callable[[Sequence[int]], Array], frames: list[int]) -> Iterator[Callable[[int], Array]]:
-    """Yield a function that returns a frame by its index into ``frames``. A thread prefetches the next chunk."""
-    chunks: dict[int, Future[Array]] = {}
-    previous_index = -1
+def _serialise_track(track: PoseTrack, times_s: list[float]) -> dict[str, Any]:
+    """Return one entry of ``people``; see `describe_people`."""
+    poses = track.poses.values()
+    return {
+        "places": np.searchsorted(times_s, list(track.poses)).tolist(),
+        "joints": [pose.joints.round(2).tolist() for pose in poses],
+        "visibility": [pose.visibility.round(2).tolist() for pose in poses],
+        "boxes": [pose.box.round(2).tolist() for pose in poses],
+        "outlines": [[outline.round(1).ravel().tolist() for outline in pose.outlines] for pose in poses],
+    }
 
-    def submit_chunk(chunk_index: int) -> Future[Array]:
-        return reader.submit(read, frames[chunk_index * _CHUNK_FRAMES : (chunk_index + 1) * _CHUNK_FRAMES])
 
-    def read_frame(index: int) -> Array:
-        nonlocal chunks, previous_index
-        current_chunk = index // _CHUNK_FRAMES
-        needed_chunks = [current_chunk]
-        is_forward = index > previous_index
-        if is_forward and (current_chunk + 1) * _CHUNK_FRAMES < len(frames):
-            needed_chunks.append(current_chunk + 1)
-        chunks = {chunk_index: chunks.get(chunk_index) or submit_chunk(chunk_index) for chunk_index in needed_chunks}
-        previous_index = index
-        return np.asarray(chunks[current_chunk].result()[index % _CHUNK_FRAMES])
+class _PrefetchingReader:
+    """Reads frames in chunks. While the caller moves forward, a thread prefetches the next chunk."""
 
-    with ThreadPoolExecutor(1, "medvid-poses") as reader:
-        yield read_frame
+    def __init__(self, read: Callable[[Sequence[int]], Array], frames: list[int], executor: ThreadPoolExecutor) -> None:
+        self._read = read
+        self._frames = frames
+        self._executor = executor
+        self._chunks: dict[int, Future[Array]] = {}
+        self._previous_index = -1
+
+    def read_frame(self, index: int) -> Array:
+        """Return the frame ``frames[index]``, and release the chunks that are no longer needed."""
+        chunk_index, index_in_chunk = divmod(index, _CHUNK_FRAMES)
+        is_forward = index > self._previous_index
+        has_next_chunk = (chunk_index + 1) * _CHUNK_FRAMES < len(self._frames)
+        needed_chunks = [chunk_index, chunk_index + 1] if is_forward and has_next_chunk else [chunk_index]
+        self._chunks = {needed: self._chunks.get(needed) or self._submit_chunk(needed) for needed in needed_chunks}
+        self._previous_index = index
+        return np.asarray(self._chunks[chunk_index].result()[index_in_chunk])
+
+    def _submit_chunk(self, chunk_index: int) -> Future[Array]:
+        start = chunk_index * _CHUNK_FRAMES
+        return self._executor.submit(self._read, self._frames[start : start + _CHUNK_FRAMES])
 
 
 @dataclass(frozen=True)
@@ -107,6 +119,12 @@ class _Person:
     walk: GaitAnalysis
 
     @property
+    def frame_indices(self) -> list[int]:
+        """The indices of the analysed frames in which the person has a pose."""
+        indices: list[int] = self.record["places"]
+        return indices
+
+    @property
     def height(self) -> float:
         """The median body height in pixels."""
         return float(np.median(measure_height(np.array(self.record["joints"]))))
@@ -114,18 +132,18 @@ class _Person:
     @property
     def feet_y(self) -> float:
         """The median lower edge of the person's box, in pixels. It is larger for people nearer to the camera."""
-        return float(np.median([box[3] for box in self.record["boxes"]]))
+        return float(np.median([bottom for *_, bottom in self.record["boxes"]]))
 
     @property
     def span_s(self) -> Array:
         """The times of the first and the last pose."""
-        return np.asarray(self.walk.times_s[np.take(self.record["places"], [0, -1])])
+        return np.asarray(self.walk.times_s[np.take(self.frame_indices, [0, -1])])
 
     @property
     def score(self) -> float:
         """The amount of walking, in frames. A frame of other movement counts a fifth, and one at rest hardly at all."""
         weights = {Activity.WALKING: 1.0, Activity.TURNING: 0.2, Activity.OTHER: 0.2}
-        return sum(weights.get(self.walk.activities[index], 0.01) for index in self.record["places"])
+        return sum(weights.get(self.walk.activities[index], 0.01) for index in self.frame_indices)
 
 
 def analyse_people(poses: Mapping[str, Any], aspect: float = 1.0) -> list[_Person]:
@@ -134,20 +152,27 @@ def analyse_people(poses: Mapping[str, Any], aspect: float = 1.0) -> list[_Perso
     width, height = poses["size"]
     people = []
     for record in poses["people"]:
-        detected_joints = np.array(record["joints"])
-        centres_x = np.median(detected_joints[..., 0], axis=1)
-        margin = _EDGE_MARGIN * np.median(measure_height(detected_joints))
-        # Discard unreliable poses and joints: merged legs, people at the frame's side, and joints below the frame.
-        detected_joints[_find_merged_legs(detected_joints, record["outlines"])] = np.nan
-        if width > 6 * margin:  # in a narrower frame, people are near its sides all the time
-            detected_joints[np.minimum(centres_x, width - centres_x) < margin] = np.nan
-        detected_joints[detected_joints[..., 1] > height] = np.nan
+        frame_indices = record["places"]
         joints = np.full((len(times_s), len(JOINTS), 2), np.nan)
-        joints[record["places"]] = detected_joints * (aspect, 1)
+        joints[frame_indices] = _read_reliable_joints(record, width, height) * (aspect, 1)
         visibility = np.full(joints.shape[:2], np.nan)
-        visibility[record["places"]] = record["visibility"]
+        visibility[frame_indices] = record["visibility"]
         people.append(_Person(record, find_steps(times_s, joints, visibility)))
     return people
+
+
+def _read_reliable_joints(record: Mapping[str, Any], frame_width: int, frame_height: int) -> Array:
+    """Return a person's joints [N,17,2], with NaN for merged legs, near the frame's sides, and below the frame."""
+    joints = np.array(record["joints"])
+    centres_x = np.median(joints[..., 0], axis=1)
+    margin = _EDGE_MARGIN * np.median(measure_height(joints))
+    joints[_find_merged_legs(joints, record["outlines"])] = np.nan
+    if frame_width > 6 * margin:  # in a narrower frame, people are near its sides all the time
+        is_near_side = np.minimum(centres_x, frame_width - centres_x) < margin
+        joints[is_near_side] = np.nan
+    is_below_frame = joints[..., 1] > frame_height
+    joints[is_below_frame] = np.nan
+    return joints
 
 
 def _find_merged_legs(joints: Array, outlines: Sequence[Any]) -> Array:
@@ -156,12 +181,14 @@ def _find_merged_legs(joints: Array, outlines: Sequence[Any]) -> Array:
     The person's mask then still shows both feet, and so exceeds the span of the foot joints by more than usual.
     """
     height = np.median(measure_height(joints))
-    excess = []
+    excess_widths = []
     for foot_joints, polygons in zip(joints[:, ANKLES.start :], outlines, strict=True):
-        x, y = np.concatenate(polygons).reshape(-1, 2).T
-        is_low = abs(y - foot_joints[:, 1].mean()) < _FOOT_LENGTH * height
-        excess.append(np.ptp([*x[is_low], *foot_joints[:, 0]]) - np.ptp(foot_joints[:, 0]))
-    return np.asarray(excess > np.median(excess) + _FOOT_LENGTH * height)
+        foot_x, foot_y = foot_joints.T
+        outline_x, outline_y = np.concatenate(polygons).reshape(-1, 2).T
+        is_at_foot_level = abs(outline_y - foot_y.mean()) < _FOOT_LENGTH * height
+        mask_width = np.ptp([*outline_x[is_at_foot_level], *foot_x])
+        excess_widths.append(mask_width - np.ptp(foot_x))
+    return np.asarray(excess_widths > np.median(excess_widths) + _FOOT_LENGTH * height)
 
 
 def assess_walk(config: GaitConfig, work: Work) -> Made:
@@ -171,44 +198,51 @@ def assess_walk(config: GaitConfig, work: Work) -> Made:
     people = analyse_people(poses, aspect)
     if not people:
         return Made(measurements=dict.fromkeys(COLUMNS), refusal="No walk is shown: nobody is in view.")
-    patient_index = pick_patient([(person.score, person.height, person.feet_y) for person in people], config.who)
-    patient = people[patient_index]
-    others = [person for person in people if person is not patient]
-    measured = measure_walk(patient.walk, poses["frames"], work.case.is_timed)
-    clock = FrameTimes(patient.walk.times_s, poses["frames"], work.case.is_timed)
+    candidates = [PatientCandidate(person.score, person.height, person.feet_y) for person in people]
+    patient = people[pick_patient(candidates, config.who)]
+    bystanders = [person for person in people if person is not patient]
+    gait_parameters = measure_walk(patient.walk, poses["frames"], work.case.is_timed)
+    frame_times = FrameTimes(patient.walk.times_s, poses["frames"], work.case.is_timed)
     no_walk_reason = explain_no_walk(patient.walk)
-    cautions = list(_warn_of_others(patient, others, clock))
+    warnings = list(_warn_of_others(patient, bystanders, frame_times))
     if no_walk_reason and not config.needs_walk:
-        cautions.insert(0, no_walk_reason)
+        warnings.insert(0, no_walk_reason)
+    patient_frames = np.take(poses["frames"], patient.frame_indices).tolist()
     return Made(
-        details={**patient.record, "frames": np.take(poses["frames"], patient.record["places"]).tolist()},
+        details={**patient.record, "frames": patient_frames},
         measurements=dict.fromkeys(COLUMNS),
-        measured=measured,
-        findings=[*_describe_tracking(patient, others, clock), *_describe_timing(work)],
-        cautions=cautions,
+        measured=gait_parameters,
+        findings=[*_describe_tracking(patient, bystanders, frame_times), *_describe_timing(work)],
+        cautions=warnings,
         refusal=no_walk_reason if config.needs_walk else "",
-        display={
-            "frames": poses["frames"],
-            "numbers": [],
-            # later colours are less distinct, so the common activities come first
-            "colours": [*SIDES, _OTHERS_LABEL, Activity.WALKING, Activity.UNSEEN, Activity.STANDING, *Activity],
-            "lines": _list_overlay_lines(patient, others, aspect),
-            "classes": list(Activity),
-            "activities": patient.walk.activities,
-            "events": list(_list_strikes(patient.walk, poses["frames"])),
-            "curves": {
-                axis: {name: curve.round(1).tolist() for name, curve in curves.items()}
-                for axis, curves in trace_angles(patient.walk).items()
-            },
-        },
+        display=_build_display(patient, bystanders, poses["frames"], aspect),
     )
 
 
-def _describe_tracking(patient: _Person, others: Sequence[_Person], clock: FrameTimes) -> Iterator[str]:
-    if np.ptp(patient.span_s) < np.ptp(clock.times_s) - 0.2:
-        yield f"The person is followed {clock.describe(patient.span_s)}, and the rest of the video is left out."
+def _build_display(patient: _Person, bystanders: Sequence[_Person], frames: list[int], aspect: float) -> Display:
+    """Return what the result page shows: skeleton overlays, activities, heel strikes and angle curves."""
+    return {
+        "frames": frames,
+        "numbers": [],
+        # later colours are less distinct, so the common activities come first
+        "colours": [*SIDES, _OTHERS_LABEL, Activity.WALKING, Activity.UNSEEN, Activity.STANDING, *Activity],
+        "lines": _list_overlay_lines(patient, bystanders, aspect),
+        "classes": list(Activity),
+        "activities": patient.walk.activities,
+        "events": list(_list_strikes(patient.walk, frames)),
+        "curves": {
+            axis: {name: curve.round(1).tolist() for name, curve in curves.items()}
+            for axis, curves in trace_angles(patient.walk).items()
+        },
+    }
+
+
+def _describe_tracking(patient: _Person, others: Sequence[_Person], frame_times: FrameTimes) -> Iterator[str]:
+    """Yield a sentence each on the time and on the people that are excluded from the measurement."""
+    if np.ptp(patient.span_s) < np.ptp(frame_times.times_s) - _MAX_UNREPORTED_S:
+        yield f"The person is followed {frame_times.describe(patient.span_s)}, and the rest of the video is excluded."
     if others:
-        yield f"Left out: {counted(len(others), 'sighting')} of other people."
+        yield f"The measurement excludes {counted(len(others), 'sighting')} of other people."
 
 
 def _describe_timing(work: Work) -> Iterator[str]:
@@ -216,17 +250,19 @@ def _describe_timing(work: Work) -> Iterator[str]:
         yield f"The file is tagged as slow motion or time lapse. Times count {work.case.fps:.4g} frames a second."
 
 
-def _warn_of_others(patient: _Person, others: Sequence[_Person], clock: FrameTimes) -> Iterator[str]:
+def _warn_of_others(patient: _Person, others: Sequence[_Person], frame_times: FrameTimes) -> Iterator[str]:
     """Yield a warning for each other person who may be the patient, such as one who has left and come back."""
     advice = "Check on the page that the skeleton lies on the patient."
     for other in others:
         start_s, end_s = other.span_s
-        span_text = clock.describe(other.span_s)
-        if other.walk.steps >= MIN_WALK_STEPS and start_s < patient.span_s[1] and patient.span_s[0] < end_s:
+        span_text = frame_times.describe(other.span_s)
+        is_walking = other.walk.num_steps >= MIN_WALK_STEPS
+        is_seen_with_patient = start_s < patient.span_s[1] and patient.span_s[0] < end_s
+        if is_walking and is_seen_with_patient:
             yield f"Several people walk: another one {span_text}. {advice}"
-        elif other.walk.steps >= MIN_WALK_STEPS:
-            yield f"The walk {span_text} may be another person's, and is left out. {advice}"
-        elif other.score * other.height > 0.3 * patient.score * patient.height:
+        elif is_walking:
+            yield f"The walk {span_text} may be another person's, and is excluded. {advice}"
+        elif other.score * other.height > _MIN_RIVAL_FRACTION * patient.score * patient.height:
             yield f"Another person {span_text} may be the patient. {advice}"
 
 
@@ -241,12 +277,12 @@ def _list_strikes(walk: GaitAnalysis, frames: Sequence[int]) -> Iterator[tuple[s
 def _list_overlay_lines(patient: _Person, others: Sequence[_Person], aspect: float) -> list[list[tuple[str, Any]]]:
     """Return the labelled polylines of each frame: the patient's skeleton, and a box around everybody else."""
     lines: list[list[tuple[str, Any]]] = [[] for _ in patient.walk.times_s]
-    for index, detected_joints in zip(patient.record["places"], patient.record["joints"], strict=True):
+    for index, detected_joints in zip(patient.frame_indices, patient.record["joints"], strict=True):
         corrected_joints = patient.walk.joints[index] / (aspect, 1)
         joints = np.where(np.isnan(corrected_joints), detected_joints, corrected_joints).round(1)
         lines[index] += [(side, joints[limb].tolist()) for side, limb in zip(SIDES, _SKELETON_INDICES, strict=True)]
     for other in others:
-        for index, (left, top, right, bottom) in zip(other.record["places"], other.record["boxes"], strict=True):
+        for index, (left, top, right, bottom) in zip(other.frame_indices, other.record["boxes"], strict=True):
             corners = [(left, top), (right, top), (right, bottom), (left, bottom), (left, top)]
             lines[index].append((_OTHERS_LABEL, corners))
     return lines

@@ -3,6 +3,8 @@
 The background is the per-pixel median over the video, which works if nobody stands in one place for more than half of
 the time. Differences above the noise are cleaned by morphological opening and closing, and grouped into connected
 components, or blobs (Piccardi, "Background subtraction techniques", IEEE SMC 2004, section 2.2, the median model).
+
+A box is (left, top, right, bottom) in pixels.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,13 +27,14 @@ MAX_SIDE = 640
 _NUM_SAMPLES = 45  # number of frames for the median
 _MIN_THRESHOLD = 12.0  # grey levels: smaller differences always count as noise
 _NOISE_FACTOR = 4.0  # a pixel's threshold is this multiple of its median difference
-_LIGHTING_CHANGE_FRACTION = (
-    0.15  # if a larger fraction of a frame differs, and far more than usual, the lighting has changed
-)
-_MAX_CHANGING_FRACTION = (
-    0.35  # if a larger fraction differs in the median frame, the camera moves or the lighting keeps changing
-)
+# If a larger fraction of a frame differs, and far more than usual, the lighting has changed.
+_LIGHTING_CHANGE_FRACTION = 0.15
+# If a larger fraction differs in the median frame, the camera moves or the lighting keeps changing.
+_MAX_CHANGING_FRACTION = 0.35
 _MIN_PERSON_AREA = 0.004  # fraction of the frame: smaller blobs are not people
+_MIN_BLOB_AREA = 0.1 * _MIN_PERSON_AREA  # smaller blobs are not even parts of people
+_MAX_STACKED_GAP = 0.06  # fraction of the frame's height: largest vertical gap between two parts of one person
+_MIN_STACKED_OVERLAP = 0.3  # fraction of the narrower box by which two parts of one person overlap horizontally
 _SIMILAR_HEIGHT_RATIO = 0.6  # two adjacent blobs whose heights have at least this ratio are two people
 _BODY_COLUMN_FILL = 0.5  # columns that are this full, relative to a blob's fullest column, belong to a body
 _LIMB_REACH = 0.25  # fraction of the height by which arms and legs reach beyond those columns
@@ -55,18 +58,13 @@ class BackgroundModel:
         self._read = read
         self._max_side = max_side
         self.scale = 1.0
-        indices = np.unique(np.linspace(0, num_frames - 1, min(num_frames, _NUM_SAMPLES)).round().astype(int)).tolist()
-        chunks = [
-            self.read_downscaled(indices[start : start + _CHUNK_FRAMES])
-            for start in range(0, len(indices), _CHUNK_FRAMES)
-        ]
-        samples = np.concatenate(chunks)
+        samples = self._read_samples(num_frames)
         self._background = _blur(np.median(samples, axis=0).astype(np.uint8))
         self._exposure_varies = False
-        changing_fraction = self._measure_noise(samples)
+        changing_fraction = self._fit_noise_thresholds(samples)
         if changing_fraction > _MAX_CHANGING_FRACTION:
             self._exposure_varies = True  # many cameras adjust their exposure when somebody enters
-            changing_fraction = self._measure_noise(samples)
+            changing_fraction = self._fit_noise_thresholds(samples)
         if changing_fraction > _MAX_CHANGING_FRACTION:
             raise DataError(
                 f"{100 * changing_fraction:.0f} % of the frame differs from the median of the video: "
@@ -76,9 +74,20 @@ class BackgroundModel:
                 "from a tripod, or train a model with preprocess.person=pose_landmarker_full and "
                 "preprocess.mask=pose_landmarker_full."
             )
-        self._has_shadows = sum(_shows_long_shadow(self.segment_foreground(sample)) for sample in samples[::4]) >= 2
+        num_with_shadow = sum(_shows_long_shadow(self.segment_foreground(sample)) for sample in samples[::4])
+        self._has_shadows = num_with_shadow >= 2
 
-    def _measure_noise(self, samples: Array) -> float:
+    def _read_samples(self, num_frames: int) -> Array:
+        """Return downscaled frames that are spread evenly over the video."""
+        positions = np.linspace(0, num_frames - 1, min(num_frames, _NUM_SAMPLES))
+        indices = np.unique(positions.round().astype(int)).tolist()
+        chunks = [
+            self.read_downscaled(indices[start : start + _CHUNK_FRAMES])
+            for start in range(0, len(indices), _CHUNK_FRAMES)
+        ]
+        return np.concatenate(chunks)
+
+    def _fit_noise_thresholds(self, samples: Array) -> float:
         """Set each pixel's threshold, and return the fraction of a frame that usually differs from the background."""
         differences = np.stack([_max_over_channels(self._subtract_background(sample)) for sample in samples])
         # Changes that a pixel shows most of the time, such as leaves in the wind or a screen, are noise.
@@ -110,17 +119,20 @@ class BackgroundModel:
         If far more differs than usual, the lighting has changed, and the low-frequency difference is subtracted.
         """
         difference = self._subtract_background(image)
-        mask = (_max_over_channels(difference) > self._threshold).astype(np.uint8)
-        if mask.mean() > max(_LIGHTING_CHANGE_FRACTION, 3 * self._usual_foreground_fraction):
-            mask = (_max_over_channels(difference - _estimate_illumination(difference)) > self._threshold).astype(
-                np.uint8
-            )
-        kernel_size = max(3, round(0.008 * max(mask.shape))) | 1  # it must be odd
-        mask = cv2.morphologyEx(mask, cv2.MORPH_OPEN, cv2.getStructuringElement(cv2.MORPH_ELLIPSE, (3, 3)))
-        closed = cv2.morphologyEx(
-            mask, cv2.MORPH_CLOSE, cv2.getStructuringElement(cv2.MORPH_ELLIPSE, (kernel_size, kernel_size))
-        )
+        mask = self._apply_threshold(difference)
+        has_lighting_changed = mask.mean() > max(_LIGHTING_CHANGE_FRACTION, 3 * self._usual_foreground_fraction)
+        if has_lighting_changed:
+            mask = self._apply_threshold(difference - _estimate_illumination(difference))
+        closing_size = max(3, round(0.008 * max(mask.shape))) | 1  # it must be odd
+        opening_kernel = cv2.getStructuringElement(cv2.MORPH_ELLIPSE, (3, 3))
+        closing_kernel = cv2.getStructuringElement(cv2.MORPH_ELLIPSE, (closing_size, closing_size))
+        opened = cv2.morphologyEx(mask, cv2.MORPH_OPEN, opening_kernel)
+        closed = cv2.morphologyEx(opened, cv2.MORPH_CLOSE, closing_kernel)
         return np.asarray(closed, np.uint8)
+
+    def _apply_threshold(self, difference: Floats) -> npt.NDArray[np.uint8]:
+        """Return 1 where a difference [h,w,3] exceeds the pixel's noise threshold in any channel, and else 0."""
+        return np.asarray(_max_over_channels(difference) > self._threshold, np.uint8)
 
     def detect_people(self, image: Array) -> Boxes:
         """Return the boxes of person-sized blobs, [N,4], in pixels of the video.
@@ -129,11 +141,13 @@ class BackgroundModel:
         one person in two, but two people may also appear like this. Tracking decides between the two.
         """
         mask = self.segment_foreground(image)
-        blobs = _find_blobs(mask, self._has_shadows)
+        blobs = _find_blobs(mask, without_shadows=self._has_shadows)
         joined_blobs = _join_stacked_boxes(blobs, mask.shape[0])
         unique_boxes = {tuple(box): box for box in (*blobs, *joined_blobs)}.values()
         large_boxes = [
-            box for box in unique_boxes if (box[2] - box[0]) * (box[3] - box[1]) >= _MIN_PERSON_AREA * mask.size
+            (left, top, right, bottom)
+            for left, top, right, bottom in unique_boxes
+            if (right - left) * (bottom - top) >= _MIN_PERSON_AREA * mask.size
         ]
         return np.array(large_boxes, np.float64).reshape(-1, 4) / self.scale
 
@@ -154,9 +168,8 @@ def _estimate_illumination(difference: Floats) -> Floats:
     """Return the low-frequency component of a difference [h,w,3]: its running median over a third of the height."""
     height, width = difference.shape[:2]
     downscaled = cv2.resize(difference, (max(1, width // 4), max(1, height // 4)), interpolation=cv2.INTER_AREA)
-    as_bytes = np.clip(downscaled / 2 + 128, 0, 255).astype(
-        np.uint8
-    )  # OpenCV's median over large windows takes only bytes
+    # OpenCV's median over large windows takes only bytes.
+    as_bytes = np.clip(downscaled / 2 + 128, 0, 255).astype(np.uint8)
     median = cv2.medianBlur(as_bytes, max(3, height // 12) | 1)
     upscaled = cv2.resize(median, (width, height), interpolation=cv2.INTER_LINEAR)
     illumination: Floats = (upscaled.astype(np.float32) - 128) * 2
@@ -168,7 +181,7 @@ def _find_blobs(mask: npt.NDArray[np.uint8], without_shadows: bool = False) -> l
     _, labels, stats, _ = cv2.connectedComponentsWithStats(mask, connectivity=8)
     boxes: list[Boxes] = []
     for label, (x, y, width, height, area) in enumerate(stats[1:], 1):  # label 0 is the background
-        if area < 0.1 * _MIN_PERSON_AREA * mask.size:
+        if area < _MIN_BLOB_AREA * mask.size:
             continue
         if without_shadows:
             blob = labels[y : y + height, x : x + width] == label
@@ -180,10 +193,14 @@ def _find_blobs(mask: npt.NDArray[np.uint8], without_shadows: bool = False) -> l
 
 def _shows_long_shadow(mask: npt.NDArray[np.uint8]) -> bool:
     """Whether the tallest blob is an upright body from which something flat reaches far to the side."""
-    pairs = zip(_find_blobs(mask), _find_blobs(mask, without_shadows=True), strict=True)
-    blob_box, body_box = max(pairs, key=lambda pair: pair[0][3] - pair[0][1], default=(np.zeros(4), np.zeros(4)))
+    blob_boxes = _find_blobs(mask)
+    if not blob_boxes:
+        return False
+    tallest = int(np.argmax([bottom - top for _, top, _, bottom in blob_boxes]))
+    blob_left, _, blob_right, _ = blob_boxes[tallest]
+    body_box = _find_blobs(mask, without_shadows=True)[tallest]
     body_width, body_height = body_box[2:] - body_box[:2]
-    shadow_length = blob_box[2] - blob_box[0] - body_width
+    shadow_length = blob_right - blob_left - body_width
     return bool(body_width < body_height and shadow_length > _LONG_SHADOW_LENGTH * body_height)
 
 
@@ -202,25 +219,32 @@ def _cut_off_shadow(blob: npt.NDArray[np.bool_]) -> Boxes:
 def _join_stacked_boxes(boxes: list[Boxes], height: int) -> list[Boxes]:
     """Repeatedly merge boxes that lie one above the other. ``height`` is that of the frame."""
     boxes = list(boxes)
-    max_gap = 0.06 * height
-    for _ in range(len(boxes)):
-        pairs = ((i, j) for i, a in enumerate(boxes) for j, b in enumerate(boxes[:i]) if _are_stacked(a, b, max_gap))
-        pair = next(pairs, None)
-        if pair is None:
-            break
-        a = boxes.pop(pair[0])
-        b = boxes.pop(pair[1])
+    while pair := _find_stacked_pair(boxes, max_gap=_MAX_STACKED_GAP * height):
+        later, earlier = pair
+        a = boxes.pop(later)
+        b = boxes.pop(earlier)
         boxes.append(np.concatenate([np.minimum(a[:2], b[:2]), np.maximum(a[2:], b[2:])]))
     return boxes
 
 
+def _find_stacked_pair(boxes: list[Boxes], max_gap: float) -> tuple[int, int] | None:
+    """Return the indices of the first two boxes that are parts of one person, the larger index first."""
+    for later in range(len(boxes)):
+        for earlier in range(later):
+            if _are_stacked(boxes[later], boxes[earlier], max_gap):
+                return later, earlier
+    return None
+
+
 def _are_stacked(a: Boxes, b: Boxes, max_gap: float) -> bool:
     """Return whether two boxes are parts of one person. Two of similar height side by side are two people."""
-    horizontal_overlap = min(a[2], b[2]) - max(a[0], b[0])
-    if horizontal_overlap <= 0.3 * min(a[2] - a[0], b[2] - b[0]):
+    a_left, a_top, a_right, a_bottom = a
+    b_left, b_top, b_right, b_bottom = b
+    horizontal_overlap = min(a_right, b_right) - max(a_left, b_left)
+    if horizontal_overlap <= _MIN_STACKED_OVERLAP * min(a_right - a_left, b_right - b_left):
         return False
-    vertical_overlap = min(a[3], b[3]) - max(a[1], b[1])
-    smaller_height, larger_height = sorted((a[3] - a[1], b[3] - b[1]))
+    vertical_overlap = min(a_bottom, b_bottom) - max(a_top, b_top)
+    smaller_height, larger_height = sorted((a_bottom - a_top, b_bottom - b_top))
     are_side_by_side = (
         smaller_height > _SIMILAR_HEIGHT_RATIO * larger_height and vertical_overlap > 0.5 * smaller_height
     )

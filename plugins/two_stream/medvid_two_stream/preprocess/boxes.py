@@ -56,7 +56,8 @@ def compute_centres(boxes: Boxes) -> Boxes:
 
 def map_boxes_to_crops(person_details: Mapping[str, Any], size: int) -> Boxes:
     """Return the tracked boxes [N,4] in pixels of the square crops, given the details of the step ``person``."""
-    boxes, squares = np.array(person_details["boxes"]), np.array(person_details["squares"])
+    boxes = np.array(person_details["boxes"])
+    squares = np.array(person_details["squares"])
     scale = size / (squares[:, 2:3] - squares[:, :1])
     cropped_boxes: Boxes = (boxes - np.tile(squares[:, :2], 2)) * scale
     return cropped_boxes

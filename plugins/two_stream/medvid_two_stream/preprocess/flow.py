@@ -29,7 +29,7 @@ def make_flow(config: GaitConfig, flow_model: TorchvisionModel, work: Work) -> M
     Raises:
         DataError: a vector is too long to be stored.
     """
-    if flow_model.needed:
+    if flow_model.needs_weights:
         fields = _estimate_with_raft(flow_model.load_network(work.device), work)
     else:
         fields = _estimate_with_opencv(config.flow, work)

@@ -35,7 +35,7 @@ _MASK_SUPERSAMPLING = 3  # masks are rendered this many times as large and then 
 
 
 @dataclass(frozen=True)
-class Person:
+class DetectedPerson:
     """A person in a frame.
 
     Attributes:
@@ -62,7 +62,7 @@ class Landmarker:
     key: str
     name: str
     alternative_advice: str
-    needed: ClassVar[bool] = True  # the same property as that of `TorchvisionModel`
+    needs_weights: ClassVar[bool] = True  # whether the method needs weights, as in `TorchvisionModel`
 
     def find(self) -> Path:
         """Return the published file.
@@ -106,35 +106,36 @@ class Landmarker:
         except OSError as error:
             raise DataError(f"MediaPipe has failed on a frame ({error}). Repeat the command.") from error
 
-    def detect_people(self, image: Array, border_fraction: float = 0.0) -> list[Person]:
+    def detect_people(self, image: Array, border_fraction: float = 0.0) -> list[DetectedPerson]:
         """Return the people in a frame, uint8 [H,W,3], after padding it by ``border_fraction`` of its height."""
         border = round(border_fraction * image.shape[0])
         image = np.pad(image, ((border, border), (border, border), (0, 0)))
         height, width = image.shape[:2]
         people = []
         for landmarks, confidence in self.detect(image):
-            rows = np.flatnonzero((confidence > 0.5).any(1))
-            columns = np.flatnonzero((confidence > 0.5).any(0))
+            is_foreground = confidence > 0.5
+            rows = np.flatnonzero(is_foreground.any(1))
+            columns = np.flatnonzero(is_foreground.any(0))
             if not len(rows):
                 continue
-            joints = np.array([landmarks[index][:2] for index in LANDMARK_INDICES], np.float32)
-            is_hidden = [landmarks[index][2] < _MIN_VISIBILITY for index in LANDMARK_INDICES]
+            joint_landmarks = [landmarks[index] for index in LANDMARK_INDICES]
+            joints = np.array([(x, y) for x, y, _ in joint_landmarks], np.float32)  # as fractions of the padded image
+            is_hidden = [visibility < _MIN_VISIBILITY for _, _, visibility in joint_landmarks]
             joints = joints * np.array([width, height], np.float32) - np.float32(border + 0.5)
             joints[is_hidden] = np.nan
             box = np.array([columns[0], rows[0], columns[-1] + 1, rows[-1] + 1], np.float64) - border
-            people.append(Person(box, confidence[border : height - border, border : width - border], joints))
+            people.append(DetectedPerson(box, confidence[border : height - border, border : width - border], joints))
         return people
 
-    def detect_patient(self, work: Work) -> Iterator[Person | None]:
+    def detect_patient(self, work: Work) -> Iterator[DetectedPerson | None]:
         """Yield the tracked person in every frame of the prepared video; None where no pose matches."""
         person_details = work.details["person"]
         size = work.read([0]).shape[1]
         side = max(size, _MIN_CROP_SIDE)
         boxes = map_boxes_to_crops(person_details, side)
         for frame, square, box in zip(person_details["frames"], person_details["squares"], boxes, strict=True):
-            people = self.detect_people(
-                crop(work.read_source([frame])[0], np.array(square), side), border_fraction=_BORDER_FRACTION
-            )
+            cropped_image = crop(work.read_source([frame])[0], np.array(square), side)
+            people = self.detect_people(cropped_image, border_fraction=_BORDER_FRACTION)
             ious = compute_iou(box[None], np.reshape([person.box for person in people], (-1, 4)))[0]
             if ious.max(initial=0.0) < MIN_MATCH_IOU:
                 yield None
@@ -142,7 +143,7 @@ class Landmarker:
             person = people[int(ious.argmax())]
             scale = size / side
             mask = cv2.resize(person.mask, (size, size), interpolation=cv2.INTER_AREA)
-            yield Person(person.box * scale, mask, (person.joints + 0.5) * scale - 0.5)
+            yield DetectedPerson(person.box * scale, mask, (person.joints + 0.5) * scale - 0.5)
 
 
 _processes: dict[Path, PoseProcess] = {}
@@ -160,7 +161,7 @@ def _start_network(file: Path) -> PoseProcess:
     return _processes[file]
 
 
-def load_patient_poses(work: Work) -> Iterator[Person | None]:
+def load_patient_poses(work: Work) -> Iterator[DetectedPerson | None]:
     """Yield the same as `Landmarker.detect_patient`, but from the stored poses of the step ``walk``."""
     person_details = work.details["person"]
     patient = work.details["walk"]
@@ -177,13 +178,16 @@ def load_patient_poses(work: Work) -> Iterator[Person | None]:
         scale = size / (square[2] - square[0])
         joints = ((patient["joints"][nearest] - corner) * scale - 0.5).astype(np.float32)
         joints[np.less(patient["visibility"][nearest], _MIN_VISIBILITY)] = np.nan
-        outlines = [
-            (np.reshape(outline, (-1, 2)) - corner) * scale * _MASK_SUPERSAMPLING - 0.5
-            for outline in patient["outlines"][nearest]
-        ]
-        mask = np.zeros((size * _MASK_SUPERSAMPLING,) * 2, np.float32)
-        cv2.fillPoly(mask, [outline.round().astype(np.int32) for outline in outlines], (1.0,))
-        yield Person(box, cv2.resize(mask, (size, size), interpolation=cv2.INTER_AREA), joints)
+        outlines = [(np.reshape(outline, (-1, 2)) - corner) * scale for outline in patient["outlines"][nearest]]
+        yield DetectedPerson(box, _render_mask(outlines, size), joints)
+
+
+def _render_mask(outlines: Sequence[Array], size: int) -> Array:
+    """Fill polygons [N,2] into a mask with soft edges, float32 [size,size]."""
+    polygons = [(outline * _MASK_SUPERSAMPLING - 0.5).round().astype(np.int32) for outline in outlines]
+    large_mask = np.zeros((size * _MASK_SUPERSAMPLING,) * 2, np.float32)
+    cv2.fillPoly(large_mask, polygons, color=(1.0,))
+    return cv2.resize(large_mask, (size, size), interpolation=cv2.INTER_AREA)
 
 
 def make_joints(config: GaitConfig, landmarker: Landmarker, work: Work) -> Made:

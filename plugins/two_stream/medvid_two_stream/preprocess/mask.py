@@ -15,14 +15,14 @@ from medvid_standard.prepare import Made, Work
 from medvid_two_stream.preprocess.background import BackgroundModel
 from medvid_two_stream.preprocess.boxes import MIN_MATCH_IOU, Boxes, compute_iou, crop, map_boxes_to_crops
 from medvid_two_stream.preprocess.config import GaitConfig
-from medvid_two_stream.preprocess.landmarker import Landmarker, Person, load_patient_poses
+from medvid_two_stream.preprocess.landmarker import DetectedPerson, Landmarker, load_patient_poses
 from medvid_two_stream.preprocess.weights import TorchvisionModel
 
 _CHUNK_FRAMES = 8  # frames in memory at once
 _BOX_MARGIN = 0.06  # fraction of the box's height by which the person may reach beyond the tracked box
-_LARGE_COMPONENT_AREA = (
-    0.25  # fraction of the box: a component this large belongs to the person, even if it extends to somebody else
-)
+# As a fraction of the box. A component this large belongs to the person, even if it extends to somebody else.
+_LARGE_COMPONENT_AREA = 0.25
+_MIN_DETECTION_SCORE = 0.5
 _MAX_HOLE_AREA = 0.004  # fraction of the box: smaller holes are closed
 _MIN_MASKED_FRACTION = 0.5  # the smallest fraction of frames that must have a mask of the person
 
@@ -37,7 +37,7 @@ def make_masks(config: GaitConfig, segmenter: TorchvisionModel | Landmarker, wor
     if isinstance(segmenter, Landmarker):
         people = load_patient_poses(work) if config.mask == config.person else segmenter.detect_patient(work)
         masks = _segment_by_pose(people, config.size)
-    elif segmenter.needed:
+    elif segmenter.needs_weights:
         masks = _segment_by_network(segmenter, work, person_details)
     else:
         masks = _segment_by_background(work, person_details, config.size)
@@ -51,9 +51,9 @@ def make_masks(config: GaitConfig, segmenter: TorchvisionModel | Landmarker, wor
 
     work.write("person_mask", "mask", record_empty_masks())
     if len(empty_frames) > (1 - _MIN_MASKED_FRACTION) * work.case.frames:
-        alternative = "background" if segmenter.needed else "maskrcnn_resnet50_fpn_v2"
+        alternative = "background" if segmenter.needs_weights else "maskrcnn_resnet50_fpn_v2"
         raise DataError(
-            f"preprocess.mask={config.mask} does not tell the person from the rest in {len(empty_frames)} of "
+            f"preprocess.mask={config.mask} cannot segment the person in {len(empty_frames)} of "
             f"{work.case.frames} frames. Try preprocess.mask={alternative}."
         )
     return Made(note=f"no mask in {len(empty_frames)} of {work.case.frames} frames" if empty_frames else "")
@@ -79,18 +79,26 @@ def select_person_components(mask: npt.NDArray[np.uint8], box: Boxes) -> npt.NDA
 
     A component that lies mostly outside is kept only if it fills much of the box: two people who touch form one.
     """
+    left, top, right, bottom = box
+    box_width = right - left
+    box_height = bottom - top
     near_box = _mask_around_box(box, mask.shape)
     labels: Array = cv2.connectedComponents(mask, connectivity=8)[1]
     component_areas = np.bincount(labels.ravel())
     areas_near_box = np.bincount((labels * near_box).ravel(), minlength=len(component_areas))
     is_mostly_near = areas_near_box > 0.5 * component_areas
-    is_large = areas_near_box > _LARGE_COMPONENT_AREA * (box[2] - box[0]) * (box[3] - box[1])
+    is_large = areas_near_box > _LARGE_COMPONENT_AREA * box_width * box_height
     is_kept = is_mostly_near | is_large
     is_kept[0] = False  # the background
     person = (is_kept[labels] & (near_box > 0)).astype(np.uint8)
-    num_labels, hole_labels, stats, _ = cv2.connectedComponentsWithStats(1 - person, connectivity=4)
-    is_small = stats[:, cv2.CC_STAT_AREA] < _MAX_HOLE_AREA * (box[2] - box[0]) * (box[3] - box[1])
-    return np.where(is_small[hole_labels] & (num_labels > 1), 1, person).astype(np.uint8)
+    return _fill_holes(person, max_area=_MAX_HOLE_AREA * box_width * box_height)
+
+
+def _fill_holes(mask: npt.NDArray[np.uint8], max_area: float) -> npt.NDArray[np.uint8]:
+    """Return a binary mask [h,w] in which the holes of fewer than ``max_area`` pixels are filled."""
+    num_labels, hole_labels, stats, _ = cv2.connectedComponentsWithStats(1 - mask, connectivity=4)
+    is_small = stats[:, cv2.CC_STAT_AREA] < max_area
+    return np.where(is_small[hole_labels] & (num_labels > 1), 1, mask).astype(np.uint8)
 
 
 def _mask_around_box(box: Boxes, shape: tuple[int, ...]) -> npt.NDArray[np.uint8]:
@@ -103,7 +111,7 @@ def _mask_around_box(box: Boxes, shape: tuple[int, ...]) -> npt.NDArray[np.uint8
     return region
 
 
-def _segment_by_pose(people: Iterator[Person | None], size: int) -> Iterator[Array]:
+def _segment_by_pose(people: Iterator[DetectedPerson | None], size: int) -> Iterator[Array]:
     """Yield the pose network's soft mask of the tracked person, uint8 [size,size]."""
     empty_mask = np.zeros((size, size), np.uint8)
     for person in people:
@@ -150,7 +158,7 @@ def select_matching_mask(detections: Mapping[str, Tensor], person_class: int, bo
         person_class: the index of the class "person".
         box: box of the tracked person.
     """
-    is_person = (detections["labels"] == person_class) & (detections["scores"] >= 0.5)
+    is_person = (detections["labels"] == person_class) & (detections["scores"] >= _MIN_DETECTION_SCORE)
     masks = detections["masks"][is_person, 0]
     if not len(masks):
         return detections["masks"].new_zeros(detections["masks"].shape[-2:])

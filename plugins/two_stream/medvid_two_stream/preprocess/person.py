@@ -6,7 +6,7 @@ a second in the track. The selected frames may be at most a quarter of a second 
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -35,10 +35,17 @@ _CHUNK_FRAMES = 8  # frames in memory at once
 MIN_WALK_DISTANCE = 0.5  # in body heights
 MIN_WALK_DURATION_S = 1.0
 _MIN_DISTINCT_FRACTION = 0.75  # of the sampled frames; the others are repeats
-_MAX_INTERVAL_DEVIATION = (
-    0.3  # fraction of the median time between frames: a larger deviation means that the frame rate varies
-)
+# As a fraction of the median time between frames. A larger deviation means that the frame rate varies.
+_MAX_INTERVAL_DEVIATION = 0.3
 _MAX_INTERVAL_S = 0.25  # longest time between sampled frames: half a walking step; beyond it the direction is ambiguous
+
+
+class _Tracking(NamedTuple):
+    """The frames that show the walker, a box [N,4] for each, and any note, warnings or rejection of the video."""
+
+    frames: list[int]
+    boxes: Boxes
+    result: Made
 
 
 def crop_person(config: GaitConfig, detector: TorchvisionModel | Landmarker, work: Work) -> Made:
@@ -48,31 +55,46 @@ def crop_person(config: GaitConfig, detector: TorchvisionModel | Landmarker, wor
         DataError: the frames are too few or too far apart, nobody walks, or (without a detector) the camera moves.
     """
     times_s = read_times(work)
-    cautions = [] if work.case.is_timed else [f"The frame rate is unknown: {DEFAULT_FPS:.0f} per second are assumed."]
     sampled_frames, step_s, notes = sample_even_frames(times_s, config.stride, config.rate)
-    if len(set(sampled_frames)) < _MIN_DISTINCT_FRACTION * len(sampled_frames) and config.rate:
-        cautions.append(f"The model expects {config.rate:.3g} frames a second, and the video has fewer.")
-    result = Made()
     if config.person == WHOLE_FRAME:
-        frames = sampled_frames
-        boxes, squares = _make_whole_frame_boxes(work, len(frames))
+        boxes, squares = _make_whole_frame_boxes(work, len(sampled_frames))
+        tracking = _Tracking(sampled_frames, boxes, Made())
     else:
         _check_frames(config, work, len(sampled_frames), step_s)
-        if isinstance(detector, Landmarker):
-            frames, boxes = _interpolate_pose_boxes(work.details["walk"], sampled_frames)
-        else:
-            frames, boxes, result = _track_walker(config, detector, work, sampled_frames, step_s)
-        if result.refusal:
-            return result
-        squares = smooth_squares(boxes, step_s)
-        # With a pose network, the step ``walk`` has already reported this.
-        if len(frames) < len(sampled_frames) and not isinstance(detector, Landmarker):
-            notes.append(f"shows frames {frames[0]} to {frames[-1]} of {work.case.frames}, where the walker is seen")
+        tracking = _locate_walker(config, detector, work, sampled_frames, step_s)
+        if tracking.result.refusal:
+            return tracking.result
+        squares = smooth_squares(tracking.boxes, step_s)
+    frames, boxes, result = tracking
+    is_trimmed = len(frames) < len(sampled_frames)
+    if is_trimmed and not isinstance(detector, Landmarker):  # with a pose network, the step ``walk`` reports this
+        notes.append(f"shows frames {frames[0]} to {frames[-1]} of {work.case.frames}, where the walker is seen")
+
     work.write("video", "image", _read_crops(work, frames, squares, config.size))
     details = {"frames": frames, "boxes": boxes.tolist(), "squares": squares.tolist(), "step_s": step_s}
     details["gaps"] = (np.diff(np.take(times_s, frames)) / step_s).tolist()
     note = "; ".join(filter(None, [*notes, result.note]))
-    return replace(result, frames=tuple(frames), details=details, note=note, cautions=[*cautions, *result.cautions])
+    warnings = [*_describe_rate_problems(config, work, sampled_frames), *result.cautions]
+    return replace(result, frames=tuple(frames), details=details, note=note, cautions=warnings)
+
+
+def _describe_rate_problems(config: GaitConfig, work: Work, sampled_frames: Sequence[int]) -> Iterator[str]:
+    """Yield a warning if the frame rate is unknown, and one if it is lower than the model expects."""
+    if not work.case.is_timed:
+        yield f"The frame rate is unknown: {DEFAULT_FPS:.0f} per second are assumed."
+    has_many_repeats = len(set(sampled_frames)) < _MIN_DISTINCT_FRACTION * len(sampled_frames)
+    if has_many_repeats and config.rate:
+        yield f"The model expects {config.rate:.3g} frames a second, and the video has fewer."
+
+
+def _locate_walker(
+    config: GaitConfig, detector: TorchvisionModel | Landmarker, work: Work, sampled_frames: list[int], step_s: float
+) -> _Tracking:
+    """Take the walker's boxes from the poses of the step ``walk`` or, without a pose network, detect and track them."""
+    if isinstance(detector, Landmarker):
+        frames, boxes = _interpolate_pose_boxes(work.details["walk"], sampled_frames)
+        return _Tracking(frames, boxes, Made())
+    return _track_walker(config, detector, work, sampled_frames, step_s)
 
 
 def _check_frames(config: GaitConfig, work: Work, num_frames: int, step_s: float) -> None:
@@ -103,36 +125,36 @@ def _interpolate_pose_boxes(patient: Mapping[str, Any], sampled_frames: Sequence
 
 def _track_walker(
     config: GaitConfig, detector: TorchvisionModel, work: Work, sampled_frames: Sequence[int], step_s: float
-) -> tuple[list[int], Boxes, Made]:
-    """Return the frames and the boxes of the walker, and a step result with any note, warnings or rejection."""
+) -> _Tracking:
+    """Detect people with a network or by background subtraction, link them into tracks, and choose the patient's."""
     width = work.read([0]).shape[2]
     max_missing = round(MAX_GAP_S / step_s)
-    if detector.needed:
+    if detector.needs_weights:
         detections = _detect_by_network(config, detector, work, sampled_frames)
     else:
         detections = _detect_by_background(work, sampled_frames)
     tracks = link_detections(detections, max_missing)
     if config.needs_walk and all(len(track.frames) < MIN_TRACK_FRAMES for track in tracks):
-        return [], np.zeros((0, 4)), Made(refusal="No walk is shown: nobody is in view.")
+        return _Tracking(frames=[], boxes=np.zeros((0, 4)), result=Made(refusal="No walk is shown: nobody is in view."))
     track = choose_patient_track(tracks, config.who, len(sampled_frames), width)
     cautions = []
     note = ""
     no_walk_reason = ""
     if any(_is_other_walker(other, track, step_s) for other in tracks):
         cautions.append("Several people walk. Check on the page that the patient is shown.")
-    if not detector.needed:
+    if not detector.needs_weights:
         if not is_walk(track, step_s):
             no_walk_reason = "No walk is shown: nobody stays in view for a second and covers half a body height."
         stationary_track = stabilise_stationary_track(track, detections)
         if stationary_track is not track:
             track = stationary_track
-            note = "the walker stays in place: masks by background miss parts that hardly move"
+            note = "the walker stays in place, so background subtraction misses body parts that hardly move"
     if no_walk_reason and not config.needs_walk:
         cautions.append(f"{no_walk_reason} On a treadmill, that is to be expected.")
     indices, boxes = interpolate_track(track, max_missing)
     indices, boxes = trim_truncated_frames(indices, boxes, width)
     result = Made(note=note, cautions=cautions, refusal=no_walk_reason if config.needs_walk else "")
-    return [sampled_frames[index] for index in indices], boxes, result
+    return _Tracking([sampled_frames[index] for index in indices], boxes, result)
 
 
 def is_walk(track: BoxTrack, step_s: float) -> bool:
@@ -179,31 +201,42 @@ def sample_even_frames(times_s: Sequence[float], stride: int, rate: float = 0.0)
     median_interval_s = float(np.median(intervals_s)) if len(intervals_s) else 0.0
     if median_interval_s <= 0:
         return list(range(0, len(times_s), stride)), stride / DEFAULT_FPS, []
-    pauses = np.flatnonzero(intervals_s > max(MAX_GAP_S, (1 + _MAX_INTERVAL_DEVIATION) * median_interval_s)) + 1
-    segment = max(np.split(np.arange(len(times_s)), pauses), key=len)
+    segment, has_pauses = _find_longest_segment(intervals_s, median_interval_s)
     first = int(segment[0])
     last = int(segment[-1])
     notes = []
-    if len(pauses):
+    if has_pauses:
         notes.append(
             f"the recording has pauses: only frames {first} to {last}, the longest stretch without one, are used"
         )
-    segment_times_s = np.asarray(times_s)[segment]
-    intervals_s = intervals_s[first:last]
-    is_even = (
-        not len(intervals_s)
-        or np.abs(intervals_s - median_interval_s).max() <= _MAX_INTERVAL_DEVIATION * median_interval_s
-    )
     step_s = 1 / rate if rate else median_interval_s * stride
-    if not len(intervals_s) or (is_even and not rate):
+    if first == last:
+        return [first], step_s, notes
+    max_deviation_s = np.abs(intervals_s[first:last] - median_interval_s).max()
+    has_constant_rate = max_deviation_s <= _MAX_INTERVAL_DEVIATION * median_interval_s
+    if has_constant_rate and not rate:
         return list(range(first, last + 1, stride)), step_s, notes
-    grid_s = np.arange(segment_times_s[0], segment_times_s[-1] + 0.5 * median_interval_s, step_s)
-    later = np.clip(np.searchsorted(segment_times_s, grid_s), 1, len(segment_times_s) - 1)
-    is_earlier_nearer = grid_s - segment_times_s[later - 1] < segment_times_s[later] - grid_s
-    nearest = first + np.where(is_earlier_nearer, later - 1, later)
-    if not is_even:
+    if not has_constant_rate:
         notes.append(f"the frame rate varies: the frames nearest to every {1000 * step_s:.1f} ms are used")
-    return nearest.tolist(), step_s, notes
+    segment_times_s = np.asarray(times_s)[segment]
+    grid_s = np.arange(segment_times_s[0], segment_times_s[-1] + 0.5 * median_interval_s, step_s)
+    frames = first + _find_nearest(segment_times_s, grid_s)
+    return frames.tolist(), step_s, notes
+
+
+def _find_longest_segment(intervals_s: Array, median_interval_s: float) -> tuple[Array, bool]:
+    """Return the frame indices of the longest segment without a pause, and whether the recording has any pause."""
+    min_pause_s = max(MAX_GAP_S, (1 + _MAX_INTERVAL_DEVIATION) * median_interval_s)
+    segment_starts = np.flatnonzero(intervals_s > min_pause_s) + 1
+    segments = np.split(np.arange(len(intervals_s) + 1), segment_starts)
+    return max(segments, key=len), len(segments) > 1
+
+
+def _find_nearest(times_s: Array, grid_s: Array) -> Array:
+    """Return the index of the nearest time for each point of a grid."""
+    later = np.clip(np.searchsorted(times_s, grid_s), 1, len(times_s) - 1)
+    is_earlier_nearer = grid_s - times_s[later - 1] < times_s[later] - grid_s
+    return np.where(is_earlier_nearer, later - 1, later)
 
 
 def trim_truncated_frames(frames: list[int], boxes: Boxes, width: int) -> tuple[list[int], Boxes]:

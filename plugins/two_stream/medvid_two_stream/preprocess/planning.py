@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -50,6 +50,22 @@ _MIN_REVISITED_FRACTION = 0.9
 _SWING_S = 1.0
 
 
+class _TrackingChoice(NamedTuple):
+    """A value for ``preprocess.person``, whether the videos show walks, and the evidence as sentences."""
+
+    method: str
+    shows_walks: bool
+    reasons: list[str]
+
+
+class _PoseSurvey(NamedTuple):
+    """What the pose network finds in some videos. ``heights`` has the tallest person of each that shows any."""
+
+    num_videos: int
+    num_walks: int
+    heights: list[float]
+
+
 def choose_framing(
     cases: Sequence[Case],
     settings: Settings,
@@ -67,15 +83,25 @@ def choose_framing(
     requested_method = settings.get("preprocess.person")
     if only_measures and requested_method and requested_method not in POSE_MODELS:
         return None
-    landmarker = Landmarker("person", requested_method or POSE.name, "")
-    obstacle = ""
+    landmarker = Landmarker(key="person", name=requested_method or POSE.name, alternative_advice="")
+    unavailable_reason = ""
     if landmarker.name in POSE_MODELS:
-        obstacle = _explain_unavailability(landmarker, (lacking or {}).get(landmarker.name))
-    if only_measures and not obstacle:
+        download_errors = lacking or {}
+        unavailable_reason = _explain_unavailability(landmarker, download_errors.get(landmarker.name))
+    if only_measures and not unavailable_reason:
         return Choice("walker", "a pose network follows the patient", {"preprocess.person": landmarker.name})
     sample = _sample_evenly(cases, _NUM_VIDEOS)
-    method, needs_walk, reasons = _choose_method(sample, landmarker, bool(requested_method), obstacle)
-    needs_walk = bool(settings.get("preprocess.needs_walk", needs_walk))
+    if requested_method:
+        tracking = _inspect_requested_method(sample, landmarker, unavailable_reason)
+    else:
+        tracking = _choose_method(sample, landmarker, unavailable_reason)
+    return _make_choice(tracking, cases, settings)
+
+
+def _make_choice(tracking: _TrackingChoice, cases: Sequence[Case], settings: Settings) -> Choice:
+    """Return the preprocessing settings that go with a tracking method, and the sentences that explain them."""
+    method = tracking.method
+    needs_walk = bool(settings.get("preprocess.needs_walk", tracking.shows_walks))
     overrides: dict[str, Any] = {"preprocess.person": method}
     if needs_walk:
         overrides["preprocess.needs_walk"] = True
@@ -83,42 +109,69 @@ def choose_framing(
         overrides["preprocess.mask"] = method
     if method in POSE_MODELS:
         overrides["preprocess.joints"] = method
-    summary = "the network sees whole frames" if method == WHOLE_FRAME else "the network follows the walker"
-    if "preprocess.stride" not in settings and (rate := _choose_rate(cases, method == WHOLE_FRAME)):
+    keeps_whole_frame = method == WHOLE_FRAME
+    if "preprocess.stride" not in settings and (rate := _choose_rate(cases, keeps_whole_frame)):
         overrides["preprocess.rate"] = settings.get("preprocess.rate", rate)
+
+    summary = "the network sees whole frames" if keeps_whole_frame else "the network follows the walker"
+    if "preprocess.rate" in overrides:
         summary += f", {overrides['preprocess.rate']:.3g} times a second"
     if needs_walk:
-        summary += ". A video without a walk gets no class"
-    return Choice("walker", ". ".join([summary, *reasons]), overrides)
+        summary += ". A video without a walk is not classified"
+    return Choice("walker", ". ".join([summary, *tracking.reasons]), overrides)
 
 
-def _choose_method(
-    sample: Sequence[Case], landmarker: Landmarker, is_given: bool, obstacle: str
-) -> tuple[str, bool, list[str]]:
-    """Return ``preprocess.person``, whether the videos show walks, and the evidence.
+def _inspect_requested_method(
+    sample: Sequence[Case], landmarker: Landmarker, unavailable_reason: str
+) -> _TrackingChoice:
+    """Keep the user's method. If it is a pose network that can run, find out whether the videos show walks."""
+    if unavailable_reason or landmarker.name not in POSE_MODELS:
+        return _TrackingChoice(landmarker.name, shows_walks=False, reasons=[])
+    return _make_pose_choice(landmarker, _count_people(landmarker, sample))
 
-    ``is_given`` is true if the user has chosen the method. ``obstacle`` is why the pose network cannot run, if so.
+
+def _choose_method(sample: Sequence[Case], landmarker: Landmarker, unavailable_reason: str) -> _TrackingChoice:
+    """Choose the pose network if it finds large people in most videos. Otherwise, try background subtraction."""
+    if unavailable_reason:
+        return _choose_by_motion(sample, pose_reason=f"No walk is measured: {unavailable_reason}")
+    survey = _count_people(landmarker, sample)
+    finds_people_in_most = 2 * len(survey.heights) > survey.num_videos
+    if not finds_people_in_most:
+        return _choose_by_motion(sample, pose_reason=_describe_survey(survey))
+    pose_choice = _make_pose_choice(landmarker, survey)
+    if statistics.median(survey.heights) >= _MIN_POSE_HEIGHT:
+        return pose_choice
+    pose_reason = f"{_describe_survey(survey)}, but it often loses people of under {_MIN_POSE_HEIGHT} pixels"
+    motion_choice = _choose_by_motion(sample, pose_reason)
+    return motion_choice if motion_choice.method == BACKGROUND else pose_choice
+
+
+def _make_pose_choice(landmarker: Landmarker, survey: _PoseSurvey) -> _TrackingChoice:
+    """Return the choice of the pose network. The data show walks if at least a third of the videos do."""
+    shows_walks = survey.num_videos > 0 and 3 * survey.num_walks >= survey.num_videos
+    return _TrackingChoice(landmarker.name, shows_walks, reasons=[_describe_survey(survey)])
+
+
+def _describe_survey(survey: _PoseSurvey) -> str:
+    return (
+        f"A pose network finds people in {len(survey.heights)} of {survey.num_videos} videos, "
+        f"and a walk in {survey.num_walks}"
+    )
+
+
+def _choose_by_motion(sample: Sequence[Case], pose_reason: str) -> _TrackingChoice:
+    """Choose background subtraction if a person crosses the scene in most videos, and else whole frames.
+
+    ``pose_reason`` is the sentence that says why the pose network is not preferred.
     """
-    if is_given and (obstacle or landmarker.name not in POSE_MODELS):
-        return landmarker.name, False, []
-    reason = f"No walk is measured: {obstacle}"
-    pose_choice = None
-    if not obstacle:
-        num_videos, heights, num_walks = _count_people(landmarker, sample)
-        reason = f"A pose network finds people in {len(heights)} of {num_videos} videos, and a walk in {num_walks}"
-        if is_given or 2 * len(heights) > num_videos:
-            shows_walks = num_videos > 0 and 3 * num_walks >= num_videos
-            pose_choice = landmarker.name, shows_walks, [reason]
-            if is_given or statistics.median(heights) >= _MIN_POSE_HEIGHT:
-                return pose_choice
-            reason += f", but it often loses people of under {_MIN_POSE_HEIGHT} pixels"
     motions = [_classify_motion(case) for case in sample]
-    evidence = f"In {motions.count('crosses')} of {len(sample)} videos, an upright figure crosses a still scene"
-    if 2 * motions.count("crosses") > len(sample):
-        return BACKGROUND, True, [evidence, reason]
+    num_crossing = motions.count("crosses")
+    evidence = f"In {num_crossing} of {len(sample)} videos, an upright figure crosses a still scene"
+    if 2 * num_crossing > len(sample):
+        return _TrackingChoice(BACKGROUND, shows_walks=True, reasons=[evidence, pose_reason])
     if num_stationary := motions.count("stays"):
         evidence += f", and in {num_stationary}, what moves stays in place, as on a treadmill"
-    return pose_choice or (WHOLE_FRAME, False, [evidence, reason])
+    return _TrackingChoice(WHOLE_FRAME, shows_walks=False, reasons=[evidence, pose_reason])
 
 
 def _sample_evenly(cases: Sequence[Case], max_count: int) -> list[Case]:
@@ -147,8 +200,8 @@ def _explain_unavailability(landmarker: Landmarker, download_error: CheckpointEr
     return ""
 
 
-def _count_people(landmarker: Landmarker, sample: Sequence[Case]) -> tuple[int, list[float], int]:
-    """Return the number of videos read, the tallest person's height in each that has any, and the number of walks."""
+def _count_people(landmarker: Landmarker, sample: Sequence[Case]) -> _PoseSurvey:
+    """Run the pose network on the middle of a few videos, and count those with people and those with a walk."""
     num_videos = 0
     num_walks = 0
     heights = []
@@ -162,18 +215,18 @@ def _count_people(landmarker: Landmarker, sample: Sequence[Case]) -> tuple[int, 
             num_videos += 1
             if people:
                 heights.append(max(person.height for person in people))
-            if any(person.walk.steps >= MIN_WALK_STEPS for person in people):
+            if any(person.walk.num_steps >= MIN_WALK_STEPS for person in people):
                 num_walks += 1
-    return num_videos, heights, num_walks
+    return _PoseSurvey(num_videos, num_walks, heights)
 
 
-def _choose_rate(cases: Sequence[Case], is_whole: bool) -> float:
-    """Return a rate that takes every n-th frame of the median video; 0 if rates are unknown, or frames are visits."""
+def _choose_rate(cases: Sequence[Case], keeps_whole_frame: bool) -> float:
+    """Return a rate that takes every n-th frame of the median video; 0 unless most have a known rate of 1 or more."""
     rates = [case.fps for case in cases if case.fps and case.fps >= 1]
     if 2 * len(rates) <= len(cases):
         return 0.0
     median_fps = statistics.median_low(rates)
-    stride = GaitConfig.stride if is_whole else max(1, round(median_fps / _WALK_FPS))
+    stride = GaitConfig.stride if keeps_whole_frame else max(1, round(median_fps / _WALK_FPS))
     return round(median_fps / stride, 3)
 
 
@@ -188,9 +241,8 @@ def _classify_motion(case: Case) -> Literal["crosses", "stays", "other"]:
     try:
         background = BackgroundModel(read, case.frames)
         detections = [background.detect_people(background.read_downscaled([frame])[0]) for frame in frames]
-        track = choose_patient_track(
-            link_detections(detections, max_missing), "walker", len(frames), read([0]).shape[2]
-        )
+        tracks = link_detections(detections, max_missing)
+        track = choose_patient_track(tracks, who="walker", num_frames=len(frames), width=read([0]).shape[2])
     except DataError:  # the camera moves, nothing is tracked, or the file is damaged
         return "other"
     _, boxes = interpolate_track(track, max_missing)

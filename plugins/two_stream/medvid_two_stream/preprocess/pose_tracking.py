@@ -2,14 +2,15 @@
 
 Windows of three sizes search the frame for new people, so that distant ones are found too. Each person is tracked to
 the end of the video, and then backwards to its beginning. A pose continues a track only if its position, height and
-colours match. Distances "in heights" are fractions of the person's body height.
+colours match. Distances "in heights" are fractions of the person's body height. A "view" is the image inside a window,
+resized for the pose network.
 """
 
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import cv2
 import numpy as np
@@ -26,9 +27,7 @@ MAX_OCCLUSION_S = 1.0
 
 _MAX_PEOPLE = 5
 _WINDOW_SIDE = 1.8  # the side of a person's window, in heights of the person
-_WINDOW_UPDATE_RATE = (
-    0.3  # the fraction of the way to its target that a window moves per frame; more makes the joints jitter
-)
+_WINDOW_UPDATE_RATE = 0.3  # the fraction of the way to its target that a window moves per frame; more causes jitter
 _SEARCH_PERIOD_S = 1.0  # between two searches of the whole frame; it doubles for each smaller size of window
 _IDLE_SEARCH_SPEEDUP = 4  # while nobody is tracked, searches are this many times as frequent
 _MIN_WINDOW_SIDE = 80  # pixels of the recording
@@ -41,6 +40,18 @@ _MIN_PERSON_HEIGHT = 0.15  # as a fraction of a window's side: smaller people ar
 _NUM_RECENT_POSES = 10
 _GRACE_S = 0.1  # a lost person is searched for this long, plus the duration of the track so far
 _MIN_TRACK_S = 0.4
+
+
+class _SearchWindow(NamedTuple):
+    """A square that is searched for new people once per period. Its phase, 0 to 1, staggers the searches."""
+
+    box: Boxes
+    period_s: float
+    phase: float
+
+    def is_due(self, previous_clock_s: float, clock_s: float) -> bool:
+        """Return whether a new period has begun between two readings of the search clock."""
+        return (clock_s / self.period_s + self.phase) // 1 > (previous_clock_s / self.period_s + self.phase) // 1
 
 
 @dataclass(eq=False)
@@ -60,6 +71,11 @@ class PoseTrack:
         """The time of the pose that was found last."""
         return next(reversed(self.poses))
 
+    @property
+    def duration_s(self) -> float:
+        """The time from the earliest to the latest pose."""
+        return max(self.poses) - min(self.poses)
+
     def predict(self, time_s: float) -> tuple[Array, float, Array]:
         """Predict the person's centre (at constant velocity), height and colours from the recent poses."""
         times_s = list(itertools.islice(reversed(self.poses), _NUM_RECENT_POSES))
@@ -75,11 +91,8 @@ class PoseTrack:
         max_distance = height * (_POSITION_TOLERANCE + _TOLERANCE_GROWTH_PER_S * abs(time_s - self.latest_s))
         is_near = np.linalg.norm(pose.centre - centre) < max_distance
         has_similar_height = 1 / _MAX_HEIGHT_RATIO < pose.height / height < _MAX_HEIGHT_RATIO
-        return bool(
-            is_near
-            and has_similar_height
-            and np.linalg.norm(pose.colours - colours, axis=1).max() < _MAX_COLOUR_DISTANCE
-        )
+        has_similar_colours = np.linalg.norm(pose.colours - colours, axis=1).max() < _MAX_COLOUR_DISTANCE
+        return bool(is_near and has_similar_height and has_similar_colours)
 
 
 def track_poses(detect: Detector, read: Callable[[int], Array], times_s: Sequence[float]) -> list[PoseTrack]:
@@ -91,24 +104,30 @@ def track_poses(detect: Detector, read: Callable[[int], Array], times_s: Sequenc
         times_s: when the frames were taken, rising.
     """
     tracker = _PoseTracker(detect)
+    _track_forwards(tracker, read, times_s)
+    _track_backwards(tracker, read, times_s)
+    long_tracks = (track for track in tracker.tracks if track.duration_s >= _MIN_TRACK_S)
+    return [PoseTrack(dict(sorted(track.poses.items()))) for track in long_tracks]
+
+
+def _track_forwards(tracker: _PoseTracker, read: Callable[[int], Array], times_s: Sequence[float]) -> None:
+    """Continue the active tracks frame by frame, and search each window whenever its period has elapsed."""
     windows = list(_list_windows(*read(0).shape[:2]))
-    search_clock_s = 0.0
-    # The forward pass continues the active tracks, and searches each window whenever its period has elapsed.
+    search_clock_s = 0.0  # it runs faster than the video while nobody is tracked
     for index, time_s in enumerate(times_s):
         previous_clock_s = search_clock_s
         speedup = 1 if tracker.active_tracks else _IDLE_SEARCH_SPEEDUP
         search_clock_s += (time_s - times_s[max(0, index - 1)]) * speedup
-        due_windows = [
-            window
-            for window, period_s, phase in windows
-            if index == 0 or (search_clock_s / period_s + phase) // 1 > (previous_clock_s / period_s + phase) // 1
-        ]
+        due_windows = [window for window in windows if index == 0 or window.is_due(previous_clock_s, search_clock_s)]
         if due_windows or tracker.active_tracks:
             image = read(index)
             tracker.advance(image, time_s)
             for window in due_windows:
-                tracker.search(image, time_s, window)
-    # The backward pass extends each track from its earliest pose towards the start of the video.
+                tracker.search(image, time_s, window.box)
+
+
+def _track_backwards(tracker: _PoseTracker, read: Callable[[int], Array], times_s: Sequence[float]) -> None:
+    """Extend each track from its earliest pose towards the start of the video."""
     tracker.reverse_time()
     for index, time_s in reversed(list(enumerate(times_s))):
         if tracker.active_tracks:
@@ -116,19 +135,18 @@ def track_poses(detect: Detector, read: Callable[[int], Array], times_s: Sequenc
         for track in tracker.tracks:
             if track.latest_s == time_s and track not in tracker.active_tracks.values():
                 tracker.start(track)
-    long_tracks = (track for track in tracker.tracks if max(track.poses) - min(track.poses) >= _MIN_TRACK_S)
-    return [PoseTrack(dict(sorted(track.poses.items()))) for track in long_tracks]
 
 
-def _list_windows(height: int, width: int) -> Iterator[tuple[Boxes, float, float]]:
-    """Yield the overlapping search windows, each with its period and its phase, which staggers the searches."""
+def _list_windows(height: int, width: int) -> Iterator[_SearchWindow]:
+    """Yield overlapping search windows of up to three sizes: the whole frame, a half and a quarter of its side."""
     for level in range(3):
         side = max(height, width) / 2**level
         if level and side < _MIN_WINDOW_SIDE:
             return
         corners = list(itertools.product(_list_window_starts(width, side), _list_window_starts(height, side)))
         for index, (left, top) in enumerate(corners):
-            yield np.array([left, top, left + side, top + side]), _SEARCH_PERIOD_S * 2**level, index / len(corners)
+            box = np.array([left, top, left + side, top + side])
+            yield _SearchWindow(box, period_s=_SEARCH_PERIOD_S * 2**level, phase=index / len(corners))
 
 
 def _list_window_starts(length: int, side: float) -> list[float]:
@@ -173,34 +191,41 @@ class _PoseTracker:
         bodies = [detection for detection in self._detect(view, None) if shows_body(*detection)]
         for pose in read_poses(bodies, view, window):
             is_plausible = pose.is_upright or side >= max(image.shape[:2])  # close up, furniture can look like a body
-            if not is_plausible or pose.height < _MIN_PERSON_HEIGHT * side or self._find_owner(pose, time_s):
-                continue
-            lost_tracks = (track for track in self.active_tracks.values() if time_s not in track.poses)
-            matching_track = next((track for track in lost_tracks if track.matches(pose, time_s)), PoseTrack())
-            if not matching_track.poses:
-                self.tracks.append(matching_track)
-                self.start(matching_track)
-            matching_track.poses[time_s] = pose
+            is_too_small = pose.height < _MIN_PERSON_HEIGHT * side
+            if is_plausible and not is_too_small and not self._find_owner(pose, time_s):
+                self._assign(pose, time_s)
+
+    def _assign(self, pose: Pose, time_s: float) -> None:
+        """Add a pose to the first lost track that it matches, or start a new track with it."""
+        for track in self.active_tracks.values():
+            is_lost = time_s not in track.poses
+            if is_lost and track.matches(pose, time_s):
+                track.poses[time_s] = pose
+                return
+        new_track = PoseTrack({time_s: pose})
+        self.tracks.append(new_track)
+        self.start(new_track)
 
     def advance(self, image: Array, time_s: float) -> None:
         """Find each active track's pose in the next frame. A track that meets an inactive one is merged into it."""
-        for tracker, track in list(self.active_tracks.items()):
-            pose = self._track(tracker, image, time_s)
+        for tracker_index, track in list(self.active_tracks.items()):
+            pose = self._track(tracker_index, image, time_s)
             owner = self._find_owner(pose, time_s) if pose else None
             if pose and not owner:
                 track.poses[time_s] = pose
                 continue
             track.window = None
+            max_lost_s = min(MAX_OCCLUSION_S, _GRACE_S + max(track.poses) - min(track.poses))
             if owner and owner not in self.active_tracks.values():
                 new_poses = {pose_s: track.poses[pose_s] for pose_s in track.poses if pose_s not in owner.poses}
                 owner.poses = new_poses | owner.poses
-                self.tracks.remove(self.active_tracks.pop(tracker))
-            elif abs(time_s - track.latest_s) > min(MAX_OCCLUSION_S, _GRACE_S + max(track.poses) - min(track.poses)):
-                del self.active_tracks[tracker]
+                self.tracks.remove(self.active_tracks.pop(tracker_index))
+            elif abs(time_s - track.latest_s) > max_lost_s:
+                del self.active_tracks[tracker_index]
 
-    def _track(self, tracker: int, image: Array, time_s: float) -> Pose | None:
+    def _track(self, tracker_index: int, image: Array, time_s: float) -> Pose | None:
         """Move a track's window towards the predicted position, and return the matching pose in it, if any."""
-        track = self.active_tracks[tracker]
+        track = self.active_tracks[tracker_index]
         centre, height, _ = track.predict(time_s)
         window = np.tile(centre, 2) + _WINDOW_SIDE / 2 * height * np.array([-1, -1, 1, 1])
         is_lost = track.window is None
@@ -210,25 +235,24 @@ class _PoseTracker:
         view = cut_view(image, window)
         if is_lost:
             view[:, : VIEW_SIDE // 4] = view[:, -VIEW_SIDE // 4 :] = cv2.mean(view)[:3]  # this hides any neighbour
-            if tracker not in self._idle_trackers:
-                self._detect(np.zeros_like(view), tracker)  # a black frame resets MediaPipe's tracker
-        detections = self._detect(view, tracker)
+            if tracker_index not in self._idle_trackers:
+                self._detect(np.zeros_like(view), tracker_index)  # a black frame resets MediaPipe's tracker
+        detections = self._detect(view, tracker_index)
         poses = read_poses(detections, view, window)
         if detections:
-            self._idle_trackers.discard(tracker)
+            self._idle_trackers.discard(tracker_index)
         else:
-            self._idle_trackers.add(tracker)
+            self._idle_trackers.add(tracker_index)
         return next((pose for pose in poses if track.matches(pose, time_s)), None)
 
     def _find_owner(self, pose: Pose, time_s: float) -> PoseTrack | None:
         """Return the track that already has this pose, if any."""
         for track in self.tracks:
             known_pose = track.poses.get(time_s)
-            if (
-                known_pose
-                and np.median(np.linalg.norm(known_pose.joints - pose.joints, axis=1))
-                < _DUPLICATE_POSE_DISTANCE * known_pose.height
-            ):
+            if known_pose is None:
+                continue
+            joint_distance = np.median(np.linalg.norm(known_pose.joints - pose.joints, axis=1))
+            if joint_distance < _DUPLICATE_POSE_DISTANCE * known_pose.height:
                 return track
         return None
 

@@ -76,7 +76,8 @@ def cut_view(image: Array, window: Boxes) -> Array:
 
 def shows_body(landmarks: Any, mask: Array) -> bool:
     """Return whether trunk and knees lie on the mask. This rejects partial people, and objects that resemble a face."""
-    x, y, _ = np.take(landmarks, [LANDMARK_INDICES[pair] for pair in (SHOULDERS, HIPS, KNEES)], axis=0).T * len(mask)
+    torso_and_knees = [LANDMARK_INDICES[pair] for pair in (SHOULDERS, HIPS, KNEES)]
+    x, y, _ = np.take(landmarks, torso_and_knees, axis=0).T * len(mask)
     return bool(ndimage.map_coordinates(mask, [y, x], order=0).mean() > 0.6)
 
 
@@ -90,9 +91,13 @@ def read_poses(detections: Sequence[tuple[Any, Array]], image: Array, window: Bo
         if outlines:
             joint_landmarks = np.take(landmarks, LANDMARK_INDICES, axis=0)
             joints = joint_landmarks[:, :2] * len(image)
-            poses.append(
-                Pose(window[:2] + scale * joints, joint_landmarks[:, 2], outlines, _sample_colours(image, joints))
+            pose = Pose(
+                joints=window[:2] + scale * joints,
+                visibility=joint_landmarks[:, 2],
+                outlines=outlines,
+                colours=_sample_colours(image, joints),
             )
+            poses.append(pose)
     return poses
 
 

@@ -3,7 +3,10 @@
 It is a pipeline of cached steps, each a `Stage`. With MediaPipe, ``poses`` tracks everybody, and ``walk`` chooses the
 patient and measures the gait. ``person`` crops a square around the walker from the sampled frames, ``mask`` segments
 the person, ``flow`` is the motion of each pixel to the next frame, and ``joints`` are the points of the skeleton. Only
-the steps whose streams a network reads are run.
+the steps whose outputs a network reads are run.
+
+A step's cache key includes its ``settings``, its ``version``, and the result of ``ready``, which checks that the
+weights exist and returns their hash. ``details_of`` names the earlier steps whose stored results it reads.
 """
 
 from collections.abc import Sequence
@@ -38,14 +41,14 @@ _PERSON_SETTING_KEYS = ("person", "score", "who", "size", "stride", "rate", "nee
 
 def list_steps(config: GaitConfig) -> Sequence[Stage]:
     """Return the pipeline steps that compute ``video``, ``person_mask``, ``flow`` and ``joints``."""
-    person = _make_detector("person", config.person)
-    mask = _make_detector("mask", config.mask)
-    joints = Landmarker(
+    detector = _make_detector("person", config.person)
+    segmenter = _make_detector("mask", config.mask)
+    joint_detector = Landmarker(
         "joints", config.joints, f"If the data have joints, use them: preprocess.joints={DATASET_JOINTS}."
     )
-    flow = TorchvisionModel("flow", config.flow, FLOW_METHODS)
+    flow_estimator = TorchvisionModel("flow", config.flow, FLOW_METHODS)
     changed_settings = to_plain_data(config)  # so future options do not invalidate videos prepared without them
-    assessment_steps = _list_assessment_steps(config, person) if isinstance(person, Landmarker) else ()
+    assessment_steps = _list_assessment_steps(config, detector) if isinstance(detector, Landmarker) else ()
     walk_dependency = ("walk",) if assessment_steps else ()
     return (
         *assessment_steps,
@@ -53,12 +56,12 @@ def list_steps(config: GaitConfig) -> Sequence[Stage]:
             name="person",
             provides=("video",),
             requires=("video",),
-            run=partial(crop_person, config, person),
+            run=partial(crop_person, config, detector),
             settings={
                 **{key: changed_settings[key] for key in _PERSON_SETTING_KEYS if key in changed_settings},
-                "libraries": _get_library_versions(person, av, PIL),
+                "libraries": _get_library_versions(detector, av, PIL),
             },
-            ready=None if assessment_steps else person.settings,
+            ready=None if assessment_steps else detector.settings,
             version="4",
             details_of=walk_dependency,
         ),
@@ -66,9 +69,9 @@ def list_steps(config: GaitConfig) -> Sequence[Stage]:
             name="mask",
             provides=("person_mask",),
             requires=("video",),
-            run=partial(make_masks, config, mask),
-            settings={"mask": config.mask, "libraries": _get_library_versions(mask, av, PIL)},
-            ready=None if assessment_steps and config.mask == config.person else mask.settings,
+            run=partial(make_masks, config, segmenter),
+            settings={"mask": config.mask, "libraries": _get_library_versions(segmenter, av, PIL)},
+            ready=None if assessment_steps and config.mask == config.person else segmenter.settings,
             version="3",
             details_of=("person", *walk_dependency),
         ),
@@ -76,18 +79,18 @@ def list_steps(config: GaitConfig) -> Sequence[Stage]:
             name="flow",
             provides=("flow",),
             requires=("video",),
-            run=partial(make_flow, config, flow),
-            settings={"flow": config.flow, "libraries": _get_library_versions(flow)},
-            ready=flow.settings,
+            run=partial(make_flow, config, flow_estimator),
+            settings={"flow": config.flow, "libraries": _get_library_versions(flow_estimator)},
+            ready=flow_estimator.settings,
             details_of=("person",) if config.rate else (),
         ),
         Stage(
             name="joints",
             provides=("joints",),
             requires=("video", "joints") if config.joints == DATASET_JOINTS else ("video",),
-            run=partial(make_joints, config, joints),
+            run=partial(make_joints, config, joint_detector),
             settings={"joints": config.joints},
-            ready=None if config.joints in (DATASET_JOINTS, config.person) else joints.settings,
+            ready=None if config.joints in (DATASET_JOINTS, config.person) else joint_detector.settings,
             version="2",
             details_of=("person", *walk_dependency),
         ),
@@ -144,5 +147,5 @@ def _get_library_versions(model: TorchvisionModel | Landmarker, *other_libraries
     if isinstance(model, Landmarker):  # its settings contain MediaPipe's version
         model_libraries: tuple[ModuleType, ...] = ()
     else:
-        model_libraries = (torch, torchvision) if model.needed else (cv2,)
+        model_libraries = (torch, torchvision) if model.needs_weights else (cv2,)
     return {library.__name__: library.__version__.partition("+")[0] for library in (*model_libraries, *other_libraries)}

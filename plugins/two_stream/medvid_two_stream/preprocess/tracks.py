@@ -1,8 +1,12 @@
-"""Tracking by detection: the boxes of successive frames are linked into tracks, and the patient's track is chosen."""
+"""Tracking by detection: the boxes of successive frames are linked into tracks, and the patient's track is chosen.
+
+A box is (left, top, right, bottom) in pixels. A "merged" box is one detection that contains two people.
+"""
 
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -30,6 +34,29 @@ _STATIONARY_FRACTION = 0.8  # a person is stationary if some image column is cov
 _WHOLE_BODY_FRACTION = 0.7  # a track that contains this fraction of the nearby motion shows the whole person
 _COMPANION_RATIO = 0.6  # people with this fraction of the best score and height walk about as far and as long
 _FEET_TOLERANCE = 0.03  # fraction of the height: if feet differ by less, people are equally near to the camera
+_NUM_VELOCITY_BOXES = 6  # number of recent boxes from which the velocity is estimated
+_MIN_LINK_IOU = 0.1  # a box with more overlap may continue a track, however far its centre is
+_MAX_SPLIT_OVERLAP = 0.3  # fraction of the narrower box: two boxes that overlap less stand side by side
+_MIN_STACKED_OVERLAP = 0.2  # fraction of the narrower box by which two stacked boxes overlap horizontally
+_MAX_STACKED_GAP = 0.3  # fraction of the taller box: largest vertical gap between two stacked boxes
+
+
+class PatientCandidate(NamedTuple):
+    """A tracked person: a score for the amount of walking, and the body height and the y of the feet in pixels."""
+
+    score: float
+    height: float
+    feet_y: float
+
+
+def _get_width(box: Boxes) -> float:
+    left, _, right, _ = box
+    return float(right - left)
+
+
+def _get_height(box: Boxes) -> float:
+    _, top, _, bottom = box
+    return float(bottom - top)
 
 
 @dataclass(eq=False)
@@ -54,24 +81,25 @@ class BoxTrack:
     @property
     def heights(self) -> Boxes:
         """The height of every box."""
-        return np.array([box[3] - box[1] for box in self.boxes])
+        return np.array([_get_height(box) for box in self.boxes])
 
     @property
     def feet_y(self) -> float:
         """The median lower edge of the boxes. It is larger for people nearer to the camera."""
-        return float(np.median([box[3] for box in self.boxes]))
+        return float(np.median([bottom for *_, bottom in self.boxes]))
 
     def estimate_size(self) -> tuple[float, float]:
         """Return the median width and height of the recent boxes."""
         recent_boxes = self.boxes[-_NUM_RECENT_BOXES:]  # for so few, NumPy's median takes many times as long
-        width, height = (statistics.median(box[axis + 2] - box[axis] for box in recent_boxes) for axis in (0, 1))
+        width = statistics.median(box[2] - box[0] for box in recent_boxes)
+        height = statistics.median(box[3] - box[1] for box in recent_boxes)
         return float(width), float(height)
 
     def predict_box(self, frame: int) -> Boxes:
         """Predict the box in a frame, assuming that the velocity of the last few frames stays constant."""
         if len(self.frames) < 2:
             return self.boxes[-1]
-        earlier = max(0, len(self.frames) - 6)
+        earlier = max(0, len(self.frames) - _NUM_VELOCITY_BOXES)
         num_frames = self.frames[-1] - self.frames[earlier]
         displacement = (compute_centres(self.boxes[-1][None]) - compute_centres(self.boxes[earlier][None]))[0]
         predicted_box: Boxes = self.boxes[-1] + np.tile(displacement / num_frames * (frame - self.frames[-1]), 2)
@@ -98,7 +126,8 @@ def link_detections(detections: Sequence[Boxes], max_missing: int) -> list[BoxTr
     for frame, boxes in enumerate(detections):
         continuing_tracks = []
         for track in active_tracks:
-            if frame - track.last_frame > max_missing + 1 or _has_split(track, boxes, frame):
+            is_lost = frame - track.last_frame > max_missing + 1
+            if is_lost or _has_split(track, boxes, frame):
                 ended_tracks.append(track)
             else:
                 continuing_tracks.append(track)
@@ -115,7 +144,7 @@ def link_detections(detections: Sequence[Boxes], max_missing: int) -> list[BoxTr
 def _has_split(track: BoxTrack, boxes: Boxes, frame: int) -> bool:
     """Return whether a track's predicted box now contains two narrower, equally tall people side by side."""
     predicted = track.predict_box(frame)
-    is_narrow = boxes[:, 2] - boxes[:, 0] < _SPLIT_WIDTH_RATIO * (predicted[2] - predicted[0])
+    is_narrow = boxes[:, 2] - boxes[:, 0] < _SPLIT_WIDTH_RATIO * _get_width(predicted)
     is_contained = compute_containment(boxes, predicted[None])[:, 0] > _MIN_CONTAINMENT
     inner_boxes = boxes[is_narrow & is_contained & _match_heights([track], boxes)[0]]
     inner_boxes = inner_boxes[np.argsort(inner_boxes[:, 0])]
@@ -123,7 +152,7 @@ def _has_split(track: BoxTrack, boxes: Boxes, frame: int) -> bool:
     for right in range(len(inner_boxes)):
         for left in range(right):
             overlap = inner_boxes[left, 2] - inner_boxes[right, 0]
-            if overlap < 0.3 * min(widths[left], widths[right]):
+            if overlap < _MAX_SPLIT_OVERLAP * min(widths[left], widths[right]):
                 return True
     return False
 
@@ -134,19 +163,13 @@ def _extend_tracks(tracks: Sequence[BoxTrack], boxes: Boxes, frame: int) -> list
     The matrices below are [tracks, boxes].
     """
     predicted = np.array([track.predict_box(frame) for track in tracks])
-    height_ratios = _compute_height_ratios(tracks, boxes)
     has_similar_height = _match_heights(tracks, boxes)
     is_contained = has_similar_height & (compute_containment(predicted, boxes) > _MIN_CONTAINMENT)
     is_merged = np.array(
         [_is_merged_box(box, tracks, predicted, is_contained[:, index]) for index, box in enumerate(boxes)]
     )
-    ious = compute_iou(predicted, boxes)
-    max_distances = _MAX_CENTRE_DISTANCE * np.array([track.estimate_size()[1] for track in tracks])[:, None]
-    distances = np.linalg.norm(compute_centres(predicted)[:, None] - compute_centres(boxes)[None], axis=-1)
-    relative_distances = distances / np.maximum(max_distances, 1e-9)
-    is_feasible = ((ious > 0.1) | (relative_distances < 1)) & has_similar_height & ~is_merged
-    # The offset of 3 makes every feasible pair score higher than an infeasible one.
-    scores = 3 + ious - 0.5 * np.minimum(relative_distances, 1) - _HEIGHT_CHANGE_WEIGHT * np.abs(np.log(height_ratios))
+    scores, is_near = _score_matches(tracks, predicted, boxes)
+    is_feasible = is_near & has_similar_height & ~is_merged
     scores = np.where(is_feasible, scores, 0.0)
     used_indices = np.flatnonzero(is_merged).tolist()
     for track_index, box_index in zip(*linear_sum_assignment(-scores), strict=True):
@@ -158,6 +181,19 @@ def _extend_tracks(tracks: Sequence[BoxTrack], boxes: Boxes, frame: int) -> list
         if track.frames[-1] != frame and (is_inside_box & is_merged).any():
             track.merged_frames.append(frame)
     return used_indices
+
+
+def _score_matches(tracks: Sequence[BoxTrack], predicted: Boxes, boxes: Boxes) -> tuple[Boxes, npt.NDArray[np.bool_]]:
+    """Return how well each box matches each track's predicted box, and whether it is near enough; [tracks, boxes]."""
+    ious = compute_iou(predicted, boxes)
+    max_distances = _MAX_CENTRE_DISTANCE * np.array([track.estimate_size()[1] for track in tracks])[:, None]
+    distances = np.linalg.norm(compute_centres(predicted)[:, None] - compute_centres(boxes)[None], axis=-1)
+    relative_distances = distances / np.maximum(max_distances, 1e-9)
+    is_near = (ious > _MIN_LINK_IOU) | (relative_distances < 1)
+    distance_penalty = 0.5 * np.minimum(relative_distances, 1)
+    height_penalty = _HEIGHT_CHANGE_WEIGHT * np.abs(np.log(_compute_height_ratios(tracks, boxes)))
+    # The offset of 3 keeps the score of every feasible pair above 0, which is the score of an infeasible one.
+    return 3 + ious - distance_penalty - height_penalty, is_near
 
 
 def _compute_height_ratios(tracks: Sequence[BoxTrack], boxes: Boxes) -> Boxes:
@@ -174,25 +210,25 @@ def _match_heights(tracks: Sequence[BoxTrack], boxes: Boxes) -> npt.NDArray[np.b
 
 
 def _is_merged_box(
-    box: Boxes, tracks: Sequence[BoxTrack], expected: Boxes, is_contained: npt.NDArray[np.bool_]
+    box: Boxes, tracks: Sequence[BoxTrack], predicted: Boxes, is_contained: npt.NDArray[np.bool_]
 ) -> bool:
     """Return whether a box shows two people detected as one. ``is_contained`` marks the tracks that lie in it."""
     if is_contained.sum() < 2:
         return False
     sizes = [track.estimate_size() for track, is_inside in zip(tracks, is_contained, strict=True) if is_inside]
     person_width, person_height = np.median(sizes, axis=0)
-    are_side_by_side = np.ptp(compute_centres(expected[is_contained])[:, 0]) > _MERGED_CENTRE_DISTANCE * person_height
-    return bool(are_side_by_side and box[2] - box[0] > _MERGED_WIDTH_RATIO * person_width)
+    are_side_by_side = np.ptp(compute_centres(predicted[is_contained])[:, 0]) > _MERGED_CENTRE_DISTANCE * person_height
+    return bool(are_side_by_side and _get_width(box) > _MERGED_WIDTH_RATIO * person_width)
 
 
 def choose_patient_track(tracks: Sequence[BoxTrack], who: str, num_frames: int, width: int) -> BoxTrack:
     """Return the track of the patient.
 
-    The score of a track is the fraction of the video in which it is seen, times its distance: the sideways travel as a
-    fraction of the frame's width, or the growth of somebody who comes nearer (plus a tenth, because nobody moves
-    forward on a treadmill). The best track has the largest product of score and height, because parts of a person, and
-    people passing behind, move just as far. Tracks with at least 60 % of its score and of its height walk along: one of
-    them is the patient, the others assist.
+    1. Each track is scored by how long and how far the person walks.
+    2. The best track has the largest product of score and height. The height counts because single limbs, and people
+       who pass in the background, move just as far.
+    3. Tracks with at least 60 % of the best one's score and height walk along with it. ``who`` decides which of them
+       is the patient; the others are assistants.
 
     Args:
         tracks: all tracks.
@@ -212,13 +248,16 @@ def choose_patient_track(tracks: Sequence[BoxTrack], who: str, num_frames: int, 
             f"{MIN_TRACK_FRAMES} of the {num_frames} frames that are looked at."
         )
     people = [
-        (_score_track(track, num_frames, width), float(np.median(track.heights)), track.feet_y) for track in long_tracks
+        PatientCandidate(
+            score=_score_track(track, num_frames, width), height=float(np.median(track.heights)), feet_y=track.feet_y
+        )
+        for track in long_tracks
     ]
     return long_tracks[pick_patient(people, who)]
 
 
-def pick_patient(people: Sequence[tuple[float, float, float]], who: str) -> int:
-    """Return the index of the patient, given each person's score, height and y of the feet.
+def pick_patient(people: Sequence[PatientCandidate], who: str) -> int:
+    """Return the index of the patient among the tracked people.
 
     `choose_patient_track` describes the rule.
     """
@@ -228,15 +267,22 @@ def pick_patient(people: Sequence[tuple[float, float, float]], who: str) -> int:
         (scores >= _COMPANION_RATIO * scores[best]) & (heights >= _COMPANION_RATIO * heights[best])
     )
     if who == "walker":
-        companions = companions[feet[companions] >= feet[companions].max() - _FEET_TOLERANCE * heights[best]]
+        lowest_feet = feet[companions].max()
+        is_nearest_to_camera = feet[companions] >= lowest_feet - _FEET_TOLERANCE * heights[best]
+        companions = companions[is_nearest_to_camera]
     return int(companions[np.argmin(heights[companions])])
 
 
 def _score_track(track: BoxTrack, num_frames: int, width: int) -> float:
-    """Return how long and how far a person walks; see `choose_patient_track`."""
+    """Return the fraction of the video in which a person is seen, times the distance that the person covers.
+
+    The distance is the sideways travel as a fraction of the frame's width, or the change in size of somebody who comes
+    nearer. A tenth is added, because nobody moves forward on a treadmill.
+    """
     centres_x = compute_centres(np.array(track.boxes))[:, 0]
     travel = float(np.ptp(np.percentile(centres_x, [5, 95]))) / width
-    return (len(track.frames) + len(track.merged_frames)) / num_frames * (0.1 + max(travel, _measure_approach(track)))
+    visible_fraction = (len(track.frames) + len(track.merged_frames)) / num_frames
+    return visible_fraction * (0.1 + max(travel, _measure_approach(track)))
 
 
 def _measure_approach(track: BoxTrack) -> float:
@@ -267,10 +313,14 @@ def stabilise_stationary_track(track: BoxTrack, detections: Sequence[Boxes]) -> 
     positions_x = np.linspace(unions[:, 0].min(), unions[:, 2].max(), 200)
     is_covered = (unions[:, 0] <= positions_x[:, None]) & (positions_x[:, None] <= unions[:, 2])
     tracked_fraction = float(np.median(compute_areas(np.array(track.boxes)) / compute_areas(unions)))
-    if is_covered.mean(1).max() < _STATIONARY_FRACTION or tracked_fraction > _WHOLE_BODY_FRACTION:
+    moves_on = is_covered.mean(1).max() < _STATIONARY_FRACTION
+    shows_whole_body = tracked_fraction > _WHOLE_BODY_FRACTION
+    if moves_on or shows_whole_body:
         return track
-    edges = np.concatenate([np.percentile(unions, 30, axis=0)[:2], np.percentile(unions, 70, axis=0)[2:]])
-    return BoxTrack(track.frames, [edges] * len(track.frames))
+    top_left = np.percentile(unions, 30, axis=0)[:2]
+    bottom_right = np.percentile(unions, 70, axis=0)[2:]
+    fixed_box = np.concatenate([top_left, bottom_right])
+    return BoxTrack(track.frames, [fixed_box] * len(track.frames))
 
 
 def _join_stacked(box: Boxes, others: Boxes) -> Boxes:
@@ -283,8 +333,11 @@ def _join_stacked(box: Boxes, others: Boxes) -> Boxes:
 
 def _are_stacked(a: Boxes, b: Boxes) -> bool:
     """Whether one box stands on, or within, the other."""
-    are_side_by_side = min(a[2], b[2]) - max(a[0], b[0]) < 0.2 * min(a[2] - a[0], b[2] - b[0])
-    return not are_side_by_side and bool(max(a[1], b[1]) - min(a[3], b[3]) < 0.3 * max(a[3] - a[1], b[3] - b[1]))
+    horizontal_overlap = min(a[2], b[2]) - max(a[0], b[0])
+    if horizontal_overlap < _MIN_STACKED_OVERLAP * min(_get_width(a), _get_width(b)):
+        return False
+    vertical_gap = max(a[1], b[1]) - min(a[3], b[3])
+    return bool(vertical_gap < _MAX_STACKED_GAP * max(_get_height(a), _get_height(b)))
 
 
 def interpolate_track(track: BoxTrack, max_missing: int) -> tuple[list[int], Boxes]:
@@ -298,4 +351,5 @@ def interpolate_track(track: BoxTrack, max_missing: int) -> tuple[list[int], Box
     longest_segment = max(filter(len, boxed_frames), key=np.ptp)
     boxes = np.array([box for frame, box in zip(track.frames, track.boxes, strict=True) if frame in longest_segment])
     frames = np.arange(longest_segment[0], longest_segment[-1] + 1)
-    return frames.tolist(), np.stack([np.interp(frames, longest_segment, boxes[:, side]) for side in range(4)], axis=1)
+    edges = [np.interp(frames, longest_segment, edge) for edge in boxes.T]
+    return frames.tolist(), np.stack(edges, axis=1)

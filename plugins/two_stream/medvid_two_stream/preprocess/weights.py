@@ -48,7 +48,7 @@ class TorchvisionModel:
         return {**self.__dict__, "_built": {}}
 
     @property
-    def needed(self) -> bool:
+    def needs_weights(self) -> bool:
         """Whether the method is a network, and so needs weights."""
         return self.name not in self.weightless_methods
 
@@ -85,7 +85,7 @@ class TorchvisionModel:
         Raises:
             ConfigError: the file is missing.
         """
-        if not self.needed:
+        if not self.needs_weights:
             return {}
         with open(self.find(), "rb") as file:
             return {"weights": hashlib.file_digest(file, "sha256").hexdigest()}
@@ -97,23 +97,28 @@ class TorchvisionModel:
             ConfigError: the file is missing. CheckpointError: it is damaged, or does not fit.
         """
         if device not in self._built:
-            path = self.find()
-            state = read_state(path)
-            options: dict[str, Any] = {}
-            if self.name not in ("raft_large", "raft_small"):
-                options["weights_backbone"] = None
-            if self.name in _AUXILIARY_HEAD_MODELS:
-                options["aux_loss"] = True
-            model: nn.Module = torchvision.models.get_model(self.name, weights=None, **options)
-            for module in model.modules():
-                if self.name in _ZERO_EPSILON_MODELS and isinstance(module, nn.BatchNorm2d):
-                    module.eps = torch.finfo(torch.float32).tiny  # it is rounded away, and PyTorch 2.10 refuses 0
-            try:
-                model.load_state_dict(state)
-            except RuntimeError as error:
-                raise CheckpointError(f"The weights in {path} do not fit {self.name}: {error}") from error
-            self._built[device] = model.to(device).eval().requires_grad_(False)
+            self._built[device] = self._build_pretrained().to(device).eval().requires_grad_(False)
         return self._built[device]
+
+    def _build_pretrained(self) -> nn.Module:
+        """Build the network, and load its published weights from the download folder."""
+        path = self.find()
+        state = read_state(path)
+        options: dict[str, Any] = {}
+        has_backbone = self.name not in ("raft_large", "raft_small")
+        if has_backbone:
+            options["weights_backbone"] = None
+        if self.name in _AUXILIARY_HEAD_MODELS:
+            options["aux_loss"] = True
+        model: nn.Module = torchvision.models.get_model(self.name, weights=None, **options)
+        for module in model.modules():
+            if self.name in _ZERO_EPSILON_MODELS and isinstance(module, nn.BatchNorm2d):
+                module.eps = torch.finfo(torch.float32).tiny  # it is rounded away, and PyTorch 2.10 refuses 0
+        try:
+            model.load_state_dict(state)
+        except RuntimeError as error:
+            raise CheckpointError(f"The weights in {path} do not fit {self.name}: {error}") from error
+        return model
 
     def get_class_index(self, label: str) -> int:
         """Return the index of the network's class with this name."""

@@ -71,7 +71,7 @@ class Step(Event):
 
 def explain_no_walk(walk: GaitAnalysis) -> str:
     """Return why a person's movement does not count as a walk; empty if it does."""
-    if walk.steps >= MIN_WALK_STEPS:
+    if walk.num_steps >= MIN_WALK_STEPS:
         return ""
     visible_activities = [activity for activity in walk.activities if activity != Activity.UNSEEN]
     if not visible_activities:
@@ -79,7 +79,7 @@ def explain_no_walk(walk: GaitAnalysis) -> str:
     for activity in (Activity.STANDING, Activity.SITTING):
         if visible_activities.count(activity) > _MIN_DOMINANT_FRACTION * len(visible_activities):
             return f"No walk is shown: the person is {activity}."
-    return f"Too few steps: {MIN_WALK_STEPS} whole ones in straight walking are needed, and it shows {walk.steps}."
+    return f"Too few steps: {MIN_WALK_STEPS} whole ones in straight walking are needed, and it shows {walk.num_steps}."
 
 
 @dataclass(frozen=True)
@@ -103,8 +103,8 @@ class FrameTimes:
 
 def measure_walk(walk: GaitAnalysis, frames: Sequence[int], is_timed: bool = True) -> Measurements:
     """Compute the gait parameters of a walk in the given frames. If ``is_timed`` is false, times are withheld."""
-    step_count = replace(_VALUE_TEMPLATES["steps"], value=walk.steps)
-    if not walk.steps:
+    step_count = replace(_VALUE_TEMPLATES["steps"], value=walk.num_steps)
+    if not walk.num_steps:
         withheld = [_withhold(name, _NO_STEP) for name in _VALUE_TEMPLATES if name != "steps"]
         return Measurements([step_count, *withheld], findings=[f"Nothing is measured, because {_NO_STEP}."])
     if any(bout.is_merged.any() for bout in walk.bouts):
@@ -204,11 +204,11 @@ def _list_step_times(bouts: Sequence[Bout], side_index: int) -> list[float]:
 
 def _measure_cadence(walk: GaitAnalysis) -> list[Value]:
     """Return the cadence in steps per minute, with its spread over the strides. A stride is two steps."""
-    if walk.steps < MIN_WALK_STEPS:
+    if walk.num_steps < MIN_WALK_STEPS:
         return [_withhold("cadence", f"it needs {MIN_WALK_STEPS} steps")]
     minutes = sum((len(bout.strikes_s) - 1) / bout.cadence for bout in walk.bouts)
     strides_s = np.concatenate([bout.strikes_s[2:] - bout.strikes_s[:-2] for bout in walk.bouts])
-    cadence = _make_value("cadence", walk.steps / minutes)
+    cadence = _make_value("cadence", walk.num_steps / minutes)
     if not len(strides_s):
         return [cadence]
     stride_cadences = 120 / strides_s  # 2 steps per stride, times 60 seconds per minute

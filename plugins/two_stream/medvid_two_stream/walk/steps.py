@@ -118,7 +118,7 @@ class GaitAnalysis:
     stops_s: list[tuple[float, float]]
 
     @property
-    def steps(self) -> int:
+    def num_steps(self) -> int:
         """The number of whole steps, each from one heel strike to the next."""
         return sum(len(bout.strikes_s) - 1 for bout in self.bouts)
 
@@ -128,6 +128,7 @@ def find_steps(times_s: Array, joints: Array, visibility: Array) -> GaitAnalysis
     joints = joints.copy()
     is_seen = ~np.isnan(joints[:, ANKLES] + joints[:, KNEES] + joints[:, HIPS] + joints[:, SHOULDERS]).any((1, 2))
     activities = np.array([Activity.UNSEEN] * len(times_s), object)
+    bouts: list[Bout] = []
     rests_s: list[tuple[float, float]] = []
     for frames in _split_at_gaps(np.flatnonzero(is_seen), times_s):
         signals = _GaitSignals(times_s[frames], joints[frames])
