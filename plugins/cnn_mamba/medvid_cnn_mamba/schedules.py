@@ -75,11 +75,11 @@ class CnnSchedule(Schedule):
 
     @property
     def may_overrun(self) -> bool:
-        """Whether the candidate stays eligible over budget: if it has ``least_passes``, the budget must allow them."""
+        """Whether the candidate stays eligible over budget: if it has ``min_passes``, the budget must allow them."""
         return not self.candidate.min_passes or self.training_minutes <= self.machine.minutes
 
     def limit_windows(self) -> Schedule:
-        """Return a schedule that scores all windows if that is affordable, else the candidate's ``least_windows``."""
+        """Return a schedule that scores all windows if that is affordable, else the candidate's ``min_windows``."""
         if not self.candidate.min_windows:
             return super().limit_windows()
         return self if self.affordable else replace(self, max_windows=self.candidate.min_windows)

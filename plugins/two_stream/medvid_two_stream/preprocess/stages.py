@@ -42,58 +42,79 @@ _PERSON_SETTING_KEYS = ("person", "score", "who", "size", "stride", "rate", "nee
 def list_steps(config: GaitConfig) -> Sequence[Stage]:
     """Return the pipeline steps that compute ``video``, ``person_mask``, ``flow`` and ``joints``."""
     detector = _make_detector("person", config.person)
-    segmenter = _make_detector("mask", config.mask)
-    joint_detector = Landmarker(
-        "joints", config.joints, f"If the data have joints, use them: preprocess.joints={DATASET_JOINTS}."
-    )
-    flow_estimator = TorchvisionModel("flow", config.flow, FLOW_METHODS)
-    changed_settings = to_plain_data(config)  # so future options do not invalidate videos prepared without them
     assessment_steps = _list_assessment_steps(config, detector) if isinstance(detector, Landmarker) else ()
-    walk_dependency = ("walk",) if assessment_steps else ()
     return (
         *assessment_steps,
-        Stage(
-            name="person",
-            provides=("video",),
-            requires=("video",),
-            run=partial(crop_person, config, detector),
-            settings={
-                **{key: changed_settings[key] for key in _PERSON_SETTING_KEYS if key in changed_settings},
-                "libraries": _get_library_versions(detector, av, PIL),
-            },
-            ready=None if assessment_steps else detector.settings,
-            version="4",
-            details_of=walk_dependency,
-        ),
-        Stage(
-            name="mask",
-            provides=("person_mask",),
-            requires=("video",),
-            run=partial(make_masks, config, segmenter),
-            settings={"mask": config.mask, "libraries": _get_library_versions(segmenter, av, PIL)},
-            ready=None if assessment_steps and config.mask == config.person else segmenter.settings,
-            version="3",
-            details_of=("person", *walk_dependency),
-        ),
-        Stage(
-            name="flow",
-            provides=("flow",),
-            requires=("video",),
-            run=partial(make_flow, config, flow_estimator),
-            settings={"flow": config.flow, "libraries": _get_library_versions(flow_estimator)},
-            ready=flow_estimator.settings,
-            details_of=("person",) if config.rate else (),
-        ),
-        Stage(
-            name="joints",
-            provides=("joints",),
-            requires=("video", "joints") if config.joints == DATASET_JOINTS else ("video",),
-            run=partial(make_joints, config, joint_detector),
-            settings={"joints": config.joints},
-            ready=None if config.joints in (DATASET_JOINTS, config.person) else joint_detector.settings,
-            version="2",
-            details_of=("person", *walk_dependency),
-        ),
+        _make_person_step(config, detector),
+        _make_mask_step(config),
+        _make_flow_step(config),
+        _make_joints_step(config),
+    )
+
+
+def _tracks_poses(config: GaitConfig) -> bool:
+    """Return whether the pipeline has the steps ``poses`` and ``walk``, whose results later steps can reuse."""
+    return config.person in POSE_MODELS
+
+
+def _make_person_step(config: GaitConfig, detector: TorchvisionModel | Landmarker) -> Stage:
+    changed_settings = to_plain_data(config)  # so future options do not invalidate videos prepared without them
+    settings = {key: changed_settings[key] for key in _PERSON_SETTING_KEYS if key in changed_settings}
+    reuses_poses = _tracks_poses(config)
+    return Stage(
+        name="person",
+        provides=("video",),
+        requires=("video",),
+        run=partial(crop_person, config, detector),
+        settings={**settings, "libraries": _get_library_versions(detector, av, PIL)},
+        ready=None if reuses_poses else detector.settings,
+        version="4",
+        details_of=("walk",) if reuses_poses else (),
+    )
+
+
+def _make_mask_step(config: GaitConfig) -> Stage:
+    segmenter = _make_detector("mask", config.mask)
+    reuses_poses = _tracks_poses(config) and config.mask == config.person
+    return Stage(
+        name="mask",
+        provides=("person_mask",),
+        requires=("video",),
+        run=partial(make_masks, config, segmenter),
+        settings={"mask": config.mask, "libraries": _get_library_versions(segmenter, av, PIL)},
+        ready=None if reuses_poses else segmenter.settings,
+        version="3",
+        details_of=("person", "walk") if _tracks_poses(config) else ("person",),
+    )
+
+
+def _make_flow_step(config: GaitConfig) -> Stage:
+    flow_estimator = TorchvisionModel("flow", config.flow, weightless_methods=FLOW_METHODS)
+    return Stage(
+        name="flow",
+        provides=("flow",),
+        requires=("video",),
+        run=partial(make_flow, config, flow_estimator),
+        settings={"flow": config.flow, "libraries": _get_library_versions(flow_estimator)},
+        ready=flow_estimator.settings,
+        details_of=("person",) if config.rate else (),
+    )
+
+
+def _make_joints_step(config: GaitConfig) -> Stage:
+    advice = f"If the data have joints, use them: preprocess.joints={DATASET_JOINTS}."
+    landmarker = Landmarker("joints", config.joints, alternative_advice=advice)
+    uses_dataset_joints = config.joints == DATASET_JOINTS
+    reuses_poses = config.joints == config.person
+    return Stage(
+        name="joints",
+        provides=("joints",),
+        requires=("video", "joints") if uses_dataset_joints else ("video",),
+        run=partial(make_joints, config, landmarker),
+        settings={"joints": config.joints},
+        ready=None if uses_dataset_joints or reuses_poses else landmarker.settings,
+        version="2",
+        details_of=("person", "walk") if _tracks_poses(config) else ("person",),
     )
 
 
