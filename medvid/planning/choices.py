@@ -36,7 +36,7 @@ _MAX_LR_FACTOR = 2.5
 
 _LESION_CHOICE = Choice(
     "lesions",
-    "Dice is computed only on frames with a lesion, and the detection threshold is fitted on the validation split",
+    "Dice is computed only on frames with a lesion, and any validation cases set the detection threshold",
     {"metrics": ("dice-present", "auto"), "train.lesion_threshold": None},
 )
 
