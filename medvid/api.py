@@ -23,7 +23,6 @@ from medvid.own.network import Network
 from medvid.own.training_components import RATES, GivenOptimizer, Transform, register_optimizer_and_transform
 from medvid.settings.launcher import reject_launcher_sharding
 from medvid.settings.parsing import GivenSettings, parse_overrides, to_overrides
-from medvid.settings.wording import reword_for_python
 from medvid.system.console import open_console
 from medvid.system.device_scope import on_device
 from medvid.system.environment import record_command_as
@@ -32,7 +31,8 @@ from medvid.system.isolation import capture_output, isolate_global_state
 from medvid.system.open_files import release_files
 from medvid.training.request import TrainingRequest
 from medvid.training.scaling.launch import command_context
-from medvid_core.errors import ConfigError, MedvidError, StoppedError
+from medvid_core.caller import address_python_caller
+from medvid_core.errors import ConfigError, StoppedError
 from medvid_core.runs.stored import StoredRun
 
 if TYPE_CHECKING:
@@ -311,16 +311,13 @@ def run_as_command(
 
 @contextmanager
 def _isolate_call(verbose: bool) -> Iterator[list[str]]:
-    """Isolate a call from the caller's global state, and reword its errors for Python. Yield its captured output."""
+    """Isolate a call from the caller's global state, and word its errors for Python. Yield its captured output."""
     try:
-        with isolate_global_state(), ExitStack() as stack:
+        with address_python_caller(), isolate_global_state(), ExitStack() as stack:
             stack.callback(release_files)
             yield [] if verbose else stack.enter_context(capture_output())
     except StoppedError as error:  # not an Exception any more, so that a sweep that catches errors stops too
-        raise KeyboardInterrupt(reword_for_python(str(error))) from None
-    except MedvidError as error:
-        error.args = (reword_for_python(str(error)),)
-        raise
+        raise KeyboardInterrupt(str(error)) from None
 
 
 def expand_to_text(name: str, value: PathArgument | None) -> str | None:

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 _is_visitor = ContextVar("is_visitor", default=False)
+_setting_option = ContextVar("setting_option", default="")
 
 
 @contextmanager
@@ -26,6 +27,22 @@ def for_commands(text: str, for_visitors: str = "") -> str:
     Call it when the message is created, not in a module-level constant, which would be evaluated only once.
     """
     return for_visitors if _is_visitor.get() else text
+
+
+@contextmanager
+def take_settings_with(option: str) -> Iterator[None]:
+    """Make `spell_setting` put ``option`` before each setting inside this block."""
+    token = _setting_option.set(option)
+    try:
+        yield
+    finally:
+        _setting_option.reset(token)
+
+
+def spell_setting(key: str) -> str:
+    """Return a setting's key as the user must give it: alone, or after the option of `take_settings_with`."""
+    option = _setting_option.get()
+    return f"{option} {key}" if option else key
 
 
 def name_file(noun: str, path: object) -> str:

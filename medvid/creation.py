@@ -10,10 +10,9 @@ from torch import nn
 from medvid.api import PathArgument, expand_to_path
 from medvid.own.changes import require_modified_network
 from medvid.own.models import register_model_temporarily
-from medvid.settings.wording import reword_for_python
 from medvid.training.pretrained import build_from_weights
 from medvid.training.request import TrainingRequest
-from medvid_core.errors import MedvidError
+from medvid_core.caller import address_python_caller
 from medvid_core.models import build
 from medvid_core.specs import RANDOM, ModelSpec, OutputSpec, resolve
 
@@ -64,11 +63,8 @@ def create_model(
             return network
         overrides = [f"preset={preset}"] if preset else []
         request = TrainingRequest(model=model_name, settings=overrides, weights=path, source=source, yes=accept_terms)
-        try:
+        with address_python_caller():
             return _build_pretrained(request, outputs, preset, config)
-        except MedvidError as error:
-            error.args = (reword_for_python(str(error)),)
-            raise
 
 
 def _build_pretrained(

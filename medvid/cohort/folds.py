@@ -25,6 +25,7 @@ from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.strata import PatientPool, list_contents, order_cases, separate_patients
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools
+from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated, raise_if_unavailable
 from medvid_core.io.json import parse_json
@@ -321,7 +322,7 @@ def require_groups(groups: Iterable[object], num_folds: int, config: SplitConfig
     num_groups = len(set(groups))
     if num_groups < num_folds:
         unit = "cases" if config.group == "none" else "patients"
-        remedy = "Choose fewer with --folds." if num_groups > 1 else "Add others."
+        remedy = f"Choose fewer with {spell_option('folds')}." if num_groups > 1 else "Add others."
         if annotation_advice:
             unit += " with manual masks"
             remedy += f" {annotation_advice}"

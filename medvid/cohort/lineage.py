@@ -22,6 +22,7 @@ from medvid.runs.records import read_identities, read_unlabelled
 from medvid.settings.parsing import read_config_file
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import RunConfig
+from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.io import checkpoint
@@ -177,7 +178,11 @@ class Lineage:
         """Raise a `NamesakesError` if some ``tested`` cases match a patient of this lineage by their id alone."""
         if tested and config.split.same_ids is None and not config.split.allows_shared_patients:
             has_model_labels = bool(Lineage.from_masks(config.data_root).ancestors)
-            model_source = "--weights or the model that made the masks" if has_model_labels else "--weights"
+            model_source = (
+                f"{spell_option('weights')} or the model that made the masks"
+                if has_model_labels
+                else spell_option("weights")
+            )
             recognition = Lineage((*self.ancestors, *self.unlabelled)).recognise(cases, config)
             recognition.reject_namesakes(tested, f"{model_source} was trained on")
 

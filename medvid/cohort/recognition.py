@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass
 
+from medvid.audience import spell_setting
 from medvid.cohort.duplicate_verification import find_copied_sketches
 from medvid.cohort.header_aliases import UNISSUED, list_ids, list_traits, list_unissued_ids
 from medvid.cohort.identity import has_patient_id
@@ -75,7 +76,8 @@ def explain_namesakes(namesakes: Sequence[Case], situation: str, if_others: str,
     return NamesakesError(
         f"{len(patients)} patient(s) {situation}: {join_truncated(patients)}. "
         "The files do not show whether they are the same people. If they are others, "
-        f"set {SAME_IDS}=false to {if_others}. If they are the same, set {SAME_IDS}=true to {if_same}."
+        f"set {spell_setting(SAME_IDS)}=false to {if_others}. If they are the same, "
+        f"set {spell_setting(SAME_IDS)}=true to {if_same}."
     )
 
 

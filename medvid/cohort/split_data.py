@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from medvid.settings.parsing import quote_setting
+from medvid_core.caller import spell_argument
 from medvid_core.cases import Case, Index
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
@@ -94,7 +95,8 @@ def require_abnormal_cases(training: Sequence[Case], outputs: Sequence[OutputSpe
             return
     raise DataError(
         f"All training videos are normal, so labels cannot teach {outputs[0].name!r}. Add abnormal ones, or use "
-        "--model cnn-mamba with preset=auto and loss=normal-only, which learns from normal videos alone."
+        f"{spell_argument('model', 'cnn-mamba')} with preset=auto and loss=normal-only, "
+        "which learns from normal videos alone."
     )
 
 

@@ -30,6 +30,7 @@ from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import NO_PREPROCESSOR
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools
+from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note
@@ -385,7 +386,8 @@ def drop_seen_test_patients(splits: Splits, resolved: ResolvedConfig, cases: Seq
     if unseen_cases := [case for case in splits["test"] if case.case_id not in seen_ids]:
         return {**splits, "test": unseen_cases}
     raise DataError(
-        f"No patient can be tested: --weights, or the model that made the masks, was trained on the patients of all "
+        f"No patient can be tested: {spell_option('weights')}, or the model that made the masks, "
+        "was trained on the patients of all "
         f"{len(splits['test'])} test case(s). Add new patients, hold none out "
         "(split.test=0), or test on these anyway (split.keep_shared=true), which makes the result optimistic."
     )

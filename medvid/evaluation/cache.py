@@ -17,6 +17,7 @@ from medvid.cohort.recordings import CaseFiles
 from medvid.media.fan import find_fan_mask
 from medvid.system.folder import broadcast_from_main
 from medvid.system.hashes import hash_value
+from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import CaseRow
@@ -59,7 +60,9 @@ class RowCache(UserDict[str, CaseRow]):
         """Return the cached rows that are still valid. A cache of a different request is cleared first."""
         if read_json(self.folder / _REQUEST_FILE) != record:
             if (self.folder.parent / StoredRun.SUMMARY).exists():
-                raise DataError(f"{self.folder.parent} already holds another evaluation. Choose another --out.")
+                raise DataError(
+                    f"{self.folder.parent} already holds another evaluation. Choose another {spell_option('out')}."
+                )
             remove_row_cache(self.folder.parent)
             self.folder.mkdir()
             write_json(self.folder / _REQUEST_FILE, record)

@@ -71,6 +71,7 @@ from medvid.system.folder import broadcast_from_main, reserve_folder
 from medvid.system.header import format_preparation_lines, format_weights_lines, show_notes, show_scan_backend
 from medvid.system.nvidia import format_gpu_warning
 from medvid.system.progress import Progress
+from medvid_core.caller import spell_invocation, spell_option
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_core.evaluation.scoring import CaseRow, list_unreadable_cases, score_cases, summarise
@@ -162,7 +163,7 @@ def score_model(
                 _write_results(scored, accelerator, show, is_step)
         except KeyboardInterrupt as error:
             raise StoppedError(
-                "Stopped. The scored cases are kept, and the same command resumes from there."
+                f"Stopped. The scored cases are kept, and the same {spell_invocation()} resumes from there."
             ) from error
     return scored
 
@@ -660,6 +661,6 @@ def require_free(folder: Path) -> None:
     if (folder / ROW_CACHE_FOLDER).exists():  # the tables may be written already, but not the report
         return
     if (folder / StoredRun.SUMMARY).exists() or (folder / StoredRun.CASES).exists():
-        raise DataError(f"{folder} already holds an evaluation. Choose another --out.")
+        raise DataError(f"{folder} already holds an evaluation. Choose another {spell_option('out')}.")
     if not is_empty(folder):
-        raise DataError(f"{folder} is not empty. Choose another --out.")
+        raise DataError(f"{folder} is not empty. Choose another {spell_option('out')}.")

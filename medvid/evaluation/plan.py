@@ -35,6 +35,7 @@ from medvid.runs.model_warnings import SYNTHETIC_WARNING
 from medvid.settings.inference_overrides import TEMPORAL_STAGE_KEY, expand_stage_setting
 from medvid.settings.parsing import parse_overrides
 from medvid.settings.resolved import ResolvedConfig
+from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.models.build import get_model_info
@@ -286,7 +287,9 @@ def _resolve_config(loaded: LoadedModel, data: str | None, settings: Sequence[st
     info = get_model_info(loaded.model)
     config_file = StoredRun.of_model(loaded.file).config_file
     if config_file is None and data is None:
-        raise ConfigError(f"{loaded.file} has no run beside it, so its data are unknown. Name them with --data.")
+        raise ConfigError(
+            f"{loaded.file} has no run beside it, so its data are unknown. Name them with {spell_option('data')}."
+        )
     # The model's own clip length comes first, so that an overlap is validated against it and not against a preset's.
     overlap = (f"clip.overlap={info.overlap}",) if info.overlap else ()
     clip_overrides = (f"clip.frames={info.frames}", f"clip.blend={info.blend}", *overlap)

@@ -21,6 +21,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from medvid.audience import spell_setting
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import index_data, scan_contents
 from medvid.cohort.lineage import Lineage
@@ -37,6 +38,7 @@ from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw
 from medvid.runs.records import read_identities, read_unlabelled
 from medvid.settings.parsing import parse_overrides, read_config_file
 from medvid.settings.resolved import ResolvedConfig
+from medvid_core.caller import spell_argument, spell_option
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.models.build import get_model_info
@@ -204,7 +206,12 @@ def select_cases(
         )
     if not selected:
         raise DataError(
-            "\n".join([f"The data set has no {candidates.split} cases. Choose another --split.", *map(str, notes)])
+            "\n".join(
+                [
+                    f"The data set has no {candidates.split} cases. Choose another {spell_option('split')}.",
+                    *map(str, notes),
+                ]
+            )
         )
 
     # Masks that a model has labelled (pseudo-labels) are no ground truth, unless the settings allow them.
@@ -319,10 +326,11 @@ def check_patient_id_collisions(training: ResolvedConfig, resolved: ResolvedConf
 def _create_no_cases_error(loaded: LoadedModel, is_training_data: bool) -> DataError:
     elsewhere = f" Results on unseen cases are in {loaded.home / 'cv.md'}." if loaded.runs else ""
     error_class = NoUnseenCasesError if is_training_data else DataError
-    override = "--split all" if is_training_data else "split.keep_shared=true"
+    override = spell_argument("split", "all") if is_training_data else "split.keep_shared=true"
     return error_class(
         f"{loaded.home} was trained or validated on every one of these recordings, on copies of them, or on their "
-        f"patients: the result would be too optimistic.{elsewhere} Score other data (--data), or these anyway "
+        f"patients: the result would be too optimistic.{elsewhere} Score other data ({spell_option('data')}), "
+        "or these anyway "
         f"({override})."
     )
 
@@ -347,7 +355,8 @@ def _keep_scored_masks(cases: list[Case], is_manual_only: bool) -> tuple[list[Ca
         )
     if len(pseudo_labelled_ids) == len(cases):
         raise DataError(
-            f"None of these {len(cases)} case(s) has a manually annotated mask. Choose another --split, "
+            f"None of these {len(cases)} case(s) has a manually annotated mask. "
+            f"Choose another {spell_option('split')}, "
             f"or {SCORE_MODEL_LABELS_ADVICE}."
         )
     return [case.drop_model_labels() for case in cases if not case.only_model_labelled], notes
@@ -432,8 +441,9 @@ def _match_recordings(run_recordings: Sequence[CaseMemory], cases: Sequence[Case
 def _create_replaced_data_error(loaded: LoadedModel) -> NamesakesError:
     return NamesakesError(
         f"These cases have the same ids and the same folder as those of {loaded.home}, but none shows one of its "
-        f"recordings. If they are of other patients, set {SAME_IDS}=false to score them all. If you have edited the "
-        f"videos, set {SAME_IDS}=true to score the run's test cases."
+        f"recordings. If they are of other patients, set {spell_setting(SAME_IDS)}=false to score them all. "
+        "If you have edited the "
+        f"videos, set {spell_setting(SAME_IDS)}=true to score the run's test cases."
     )
 
 

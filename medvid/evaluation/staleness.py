@@ -55,6 +55,7 @@ from medvid.settings.loss_terms import parse_loss
 from medvid.settings.parsing import quote_setting
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.hashes import hash_value
+from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case, Index, drop_masks
 from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.io.json import read_json, write_json
@@ -273,8 +274,14 @@ def _advise_new_series(directory: Path) -> str:
     folders = (directory, directory.parent)
     seed_folder = next((folder for folder in folders if re.fullmatch(r"seed\d+", folder.name)), None)
     if seed_folder is None:
-        return "Choose another --out, or remove this run and all others from before the change to train them again."
-    return f"Choose another --out. Or keep the other rows: give this row a new name, or remove {seed_folder.parent}."
+        return (
+            f"Choose another {spell_option('out')}, "
+            "or remove this run and all others from before the change to train them again."
+        )
+    return (
+        f"Choose another {spell_option('out')}. Or keep the other rows: give this row a new name, "
+        f"or remove {seed_folder.parent}."
+    )
 
 
 def _describe_changed_training(run: StoredRun, inputs: ResultInputs) -> Iterator[str]:
@@ -517,7 +524,7 @@ def check_video_files(out: Path, cases: Sequence[Case]) -> None:
     if changed := _list_changed_files(recorded_files, files):
         raise DataError(
             f"The runs in {out} were trained on other frames of {join_truncated(changed)}. Restore them, "
-            "or choose another --out."
+            f"or choose another {spell_option('out')}."
         )
 
 

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 
 from medvid.cohort.identity import keep_alphanumeric
 from medvid.evaluation.cells import unify_cells
+from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, did_you_mean
 
@@ -35,7 +36,7 @@ def get_subgroup_values(column: str, cases: Sequence[Case], splits: Mapping[str,
     column = similar_names[0] if len(similar_names) == 1 else column
     if column not in names:
         raise ConfigError(
-            f"--by {column}: no case has it.{did_you_mean(column, names)} "
+            f"{spell_option('by')} {column}: no case has it.{did_you_mean(column, names)} "
             f"The cases can be divided by: {', '.join(names)}."
         )
     cells = [attributes.get(column, "") for attributes in case_attributes]
@@ -46,7 +47,8 @@ def get_subgroup_values(column: str, cases: Sequence[Case], splits: Mapping[str,
     values = [cell or UNKNOWN for cell in cells]
     if (count := len(set(values))) > MAX_SUBGROUPS:
         raise ConfigError(
-            f"--by {column}: the {len(cases)} cases have {count} different values, but at most {MAX_SUBGROUPS} "
+            f"{spell_option('by')} {column}: the {len(cases)} cases have {count} different values, "
+            f"but at most {MAX_SUBGROUPS} "
             "subgroups are allowed. Add a column with a few bands to the manifest, and name that."
         )
     return values

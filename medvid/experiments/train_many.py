@@ -33,6 +33,7 @@ from medvid.training.default_loss import compose_for_outputs
 from medvid.training.rescoring import score_again
 from medvid.training.setup import check_data, require_trained_heads_early
 from medvid.training.weights import PlanAndWeights
+from medvid_core.caller import spell_invocation, spell_option
 from medvid_core.errors import ConfigError, StoppedError
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
@@ -109,7 +110,7 @@ def train_or_resume(
             log(f"scoring  run {name} again, {cause}")
             score_again(directory, compose_for_resuming(directory, resolved))
     except StoppedError as error:
-        advice = "Resume with the same command: what is finished is kept."
+        advice = f"Resume with the same {spell_invocation()}: what is finished is kept."
         raise StoppedError(f"Stopped in {directory}. {advice}") from error
 
 
@@ -182,7 +183,7 @@ def train_rows(
 def list_seeds(rows: Sequence[TrainingRow], count: int) -> range:
     """Return the seeds of each row, which start at the setting ``seed``."""
     if count < 1:
-        raise ConfigError(f"--seeds {count} cannot be used: it must be at least 1.")
+        raise ConfigError(f"{spell_option('seeds')} {count} cannot be used: it must be at least 1.")
     first_seed = parse_overrides(rows[0].settings).get("seed", 0)
     return range(first_seed, first_seed + count)
 

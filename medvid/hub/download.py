@@ -16,6 +16,7 @@ from huggingface_hub.errors import HfHubHTTPError, LocalEntryNotFoundError
 from medvid.hub.timeouts import limit_timeouts
 from medvid.system.abandoned import remove_abandoned
 from medvid_core import limits
+from medvid_core.caller import spell_option
 from medvid_core.errors import CheckpointError
 from medvid_core.io.files import scratch, sha256
 from medvid_core.specs import Weights
@@ -51,7 +52,7 @@ def explain_manual_download(weights: Weights, path: Path) -> str:
     """Explain how to download a file by hand. ``--weights`` is suggested only for weights that have an importer."""
     archive_member = f"{weights.file} from " if not weights.address or weights.address.endswith(".zip") else ""
     address = weights.address or weights.page
-    alternative = ", or give your copy with --weights FILE" if weights.source else ""
+    alternative = f", or give your copy with {spell_option('weights', 'FILE')}" if weights.source else ""
     return f"Get {archive_member}{address} and save it as {path}{alternative}."
 
 

@@ -31,6 +31,7 @@ from medvid.runs.weights import (
 )
 from medvid.system.progress import Progress
 from medvid_core import plugins
+from medvid_core.caller import for_caller, spell_argument
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean, join_truncated, shell_quote
 from medvid_core.io import checkpoint
 from medvid_core.io.files import NoLocksError, hold_lock, sha256
@@ -195,7 +196,8 @@ def _describe_best_match(file: Path, matches: Sequence[Weights], has_known_check
     if not _are_interchangeable(matches):
         raise ConfigError(
             f"{file} may hold {' or '.join(weights.name for weights in matches)}: their files have the same keys, "
-            f"but their settings or training data differ. Say which, for example: --source {first.name}"
+            "but their settings or training data differ. Say which, for example: "
+            f"{spell_argument('source', first.name)}"
         )
     is_verified = has_known_checksum if first.sha256 else first.file == file_name
     return first if len(matches) == 1 and is_verified else _describe_key_match(file, matches)
@@ -408,7 +410,10 @@ def _confirm_download(weights: Weights, path: Path, agreed: bool) -> None:
         print("Accept the terms and download? [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() in ("y", "yes"):
             return
-    refusal = CheckpointError(f"{weights.name} was not downloaded. To accept its terms and download it, add --yes.")
+    refusal = CheckpointError(
+        f"{weights.name} was not downloaded. To accept its terms and download it, "
+        f"add {for_caller('--yes', 'accept_terms=True')}."
+    )
     refusal.add_note(terms)  # a call from Python has not printed them
     raise refusal
 

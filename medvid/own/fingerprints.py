@@ -60,8 +60,9 @@ from medvid.own.stored_fingerprints import (
 from medvid.own.transforms import probe_transform
 from medvid.settings.loss_terms import LossTerm, is_sum
 from medvid.system.packages import PACKAGES
+from medvid_core.caller import spell_argument
 from medvid_core.config.sections import build_section
-from medvid_core.errors import CheckpointError, MedvidError, shell_quote
+from medvid_core.errors import CheckpointError, MedvidError
 from medvid_core.io import checkpoint
 from medvid_core.losses.base import build_loss
 from medvid_core.models.build import build_model, get_model_info, load_model
@@ -288,7 +289,7 @@ def require_same_network(network: nn.Module, file: Path) -> None:
     if changes:
         raise CheckpointError(
             f"The code has changed since {file} was trained: {changes[0]}. Restore the code. To train with the edited "
-            f"code from these weights, start a new run with --weights {shell_quote(file)}."
+            f"code from these weights, start a new run with {spell_argument('weights', file)}."
         )
 
 

@@ -16,7 +16,8 @@ from medvid.planning.machine import Machine
 from medvid.planning.options import LENGTH_SETTINGS, PlanOption, fit_option
 from medvid.planning.request import PlanRequest
 from medvid.settings.parsing import quote_setting
-from medvid_core.errors import CheckpointError, shell_quote
+from medvid_core.caller import spell_argument
+from medvid_core.errors import CheckpointError
 from medvid_core.plan import Choice
 from medvid_core.specs import RANDOM, Candidate, Settings, Weights
 
@@ -139,7 +140,7 @@ def require_method_files(request: PlanRequest, candidates: Sequence[Candidate]) 
         substitute = method.substitutes.get(key, RANDOM)
         if substitute == candidates[0].weights:
             substitute = RANDOM
-        arguments.append(f"--weights {shell_quote(substitute)}" if key == "weights" else quote_setting(key, substitute))
+        arguments.append(spell_argument("weights", substitute) if key == "weights" else quote_setting(key, substitute))
     lines = [
         f"train.method={method.name} needs files that could not be downloaded.",
         *(str(request.download_errors[name]) for name in missing.values()),

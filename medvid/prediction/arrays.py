@@ -21,6 +21,7 @@ from torch import Tensor
 
 from medvid.settings.parsing import to_plain_value
 from medvid.system.hashes import hash_value
+from medvid_core.caller import address_python_caller
 from medvid_core.data.cases import Array, Case, Source
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.io.json import write_json
@@ -182,10 +183,11 @@ def read_prompt_input[T](prompts: PromptInput, file: Path, read: Callable[[Path 
     if not isinstance(prompts, Path | str):
         _write_prompts(prompts, file)
     try:
-        return read(prompts if isinstance(prompts, Path | str) else file)
+        with address_python_caller():
+            return read(prompts if isinstance(prompts, Path | str) else file)
     except (ConfigError, DataError) as error:
-        # The message should name the Python argument, and neither the temporary file nor the command's option.
-        raise type(error)(str(error).replace(str(file), "prompts").replace("--prompts", "prompts")) from None
+        # Conceal the temporary file, which the caller has never seen.
+        raise type(error)(str(error).replace(str(file), "prompts")) from None
 
 
 def _write_prompts(prompts: Sequence[Mapping[str, Any]], file: Path) -> None:

@@ -93,6 +93,7 @@ from medvid.system.header import show_scan_backend
 from medvid.system.open_files import release_files
 from medvid.system.private import open_private_folder
 from medvid.system.progress import Progress
+from medvid_core.caller import spell_option
 from medvid_core.config.settings import require_choice
 from medvid_core.data.batches import to_device
 from medvid_core.data.cases import Array, Batch, Case
@@ -695,7 +696,9 @@ class Videos:
         output = find_mask_output(info.outputs)
         module = info.spec.prompts
         if output is None or not module:
-            raise ConfigError(f"{info.name} takes no prompts: leave --prompts out, or choose a model that does.")
+            raise ConfigError(
+                f"{info.name} takes no prompts: leave {spell_option('prompts')} out, or choose a model that does."
+            )
         return cast(Pointing, load_module(module)).read(Path(file), self.found, output)
 
     def write_folders(

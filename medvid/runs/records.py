@@ -4,6 +4,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from medvid_core.caller import spell_option
 from medvid_core.errors import DataError
 from medvid_core.io.files import write_text
 from medvid_core.io.json import read_json
@@ -23,7 +24,7 @@ def require_resumable(run: StoredRun) -> StoredRun:
     if run.training_record and is_unreleased(run.training_record):
         raise DataError(
             f"{run} was begun by an earlier version of medvid. It can be evaluated and used for predictions, but "
-            "not resumed or joined by new runs. Start a new run in another folder (--out)."
+            f"not resumed or joined by new runs. Start a new run in another folder ({spell_option('out')})."
         )
     return run
 

@@ -9,8 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from medvid_core.caller import spell_argument
 from medvid_core.config.model import get_implied_settings
-from medvid_core.errors import shell_quote
 from medvid_core.models.info import ModelInfo
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM, ModelSpec, Weights
@@ -122,4 +122,4 @@ def suggest_weights_option(directory: Path) -> str:
     """Return the option ``--weights FILE`` that starts a new run from a run's best weights; empty if there are none."""
     run = StoredRun(directory)
     best = run.model_file if run.model_file.is_file() else run / run.BEST
-    return f"--weights {shell_quote(best)}" if best.is_file() else ""
+    return spell_argument("weights", best) if best.is_file() else ""

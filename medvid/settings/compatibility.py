@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 
+from medvid_core.caller import spell_argument
 from medvid_core.errors import shell_quote
 from medvid_core.plugins import registry
 from medvid_core.specs import LossSpec, MetricSpec, ModelSpec, OutputSpec, check_tasks
@@ -58,4 +59,4 @@ def _suggest_model(rejected_model: ModelSpec, outputs: Sequence[OutputSpec]) -> 
         models,
         key=lambda spec: (supports_outputs(spec, outputs), not spec.recipe.get("preprocess"), len(spec.candidates)),
     )
-    return f"Choose another model, such as --model {installed.name_of('model', best)}"
+    return f"Choose another model, such as {spell_argument('model', installed.name_of('model', best))}"

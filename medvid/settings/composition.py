@@ -44,6 +44,7 @@ from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import AUTO_PRESET, NO_PREPROCESSOR, SECTIONS, TOP_LEVEL, ComponentConfig, RunConfig
 from medvid.settings.stored import is_method_name
 from medvid_core import remedies
+from medvid_core.caller import spell_option, spell_origin
 from medvid_core.config.model import get_implied_settings, get_preset_settings
 from medvid_core.config.sections import build_section, build_typed_section
 from medvid_core.config.settings import COMPONENT_SECTIONS, DEFAULT_PRESET, FULL_PRESET, PRESETS, check_setting
@@ -99,14 +100,17 @@ def _check_keys(layers: Layers, classes: Mapping[str, type]) -> None:
             component_name = layers.get(f"{section}.name") if section in COMPONENT_SECTIONS else None
             owner = f" with {section}={component_name}" if component_name else ""
             remedy = remedies.advise_on_key(key, value, known_keys)
-            raise ConfigError(f"Unknown key {key!r} (value {value!r}, {origin}){owner}. {remedy}")
+            raise ConfigError(f"Unknown key {key!r} (value {value!r}, {spell_origin(origin)}){owner}. {remedy}")
 
 
 def choose_model(registry: Registry, model: str | None, user: Layers) -> ModelSpec:
     """Return the model that ``--model`` names, or else the user's settings."""
     name = model or user.get("model.name")
     if not name:
-        raise ConfigError("No model is named. Choose one with --model NAME; medvid-run plugins list shows all models.")
+        raise ConfigError(
+            f"No model is named. Choose one with {spell_option('model', 'NAME')}; "
+            "medvid-run plugins list shows all models."
+        )
     return registry.get(ModelSpec, str(name))
 
 
@@ -142,7 +146,7 @@ def _check_file_overrides(model: ModelSpec, user: UserLayers, required_settings:
     if overridden:
         raise ConfigError(
             f"{user.file_origin} would override settings that go with the weights or settings you gave. "
-            f"Leave --config out, or set them yourself: {' '.join(overridden)}"
+            f"Leave {spell_option('config')} out, or set them yourself: {' '.join(overridden)}"
         )
 
 
@@ -538,7 +542,9 @@ def _reject_fan_crop_with_preprocessor(fan_crop: str, preprocessor: str) -> None
 def _read_seed(layers: Layers) -> int:
     seed = convert_value(layers.get("seed"), int)
     if type(seed) is not int:
-        raise ConfigError(f"seed={seed!r} ({layers.origin('seed')}) cannot be used: it must be an integer.")
+        raise ConfigError(
+            f"seed={seed!r} ({spell_origin(layers.origin('seed'))}) cannot be used: it must be an integer."
+        )
     check_setting(0 <= seed < 2**63, "seed", seed, "from 0 to 2**63 - 1")
     return seed
 

@@ -26,7 +26,8 @@ from medvid.settings.origins import COMMAND_LINE
 from medvid.settings.parsing import parse_overrides
 from medvid.system.reuse import get_or_compute
 from medvid_core import remedies
-from medvid_core.errors import ConfigError, did_you_mean, shell_quote
+from medvid_core.caller import spell_argument, spell_option
+from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.plugins import PluginProblem, Registry, normalise_name
 from medvid_core.specs import DatasetSpec, resolve
 
@@ -79,7 +80,9 @@ def detect_dataset(registry: Registry, root: Path | str) -> DatasetSpec:
         lines = [problem, *hints] if hints else [f"{problem} {suggest_layout(root)}"]
         raise ConfigError("\n".join([*lines, *map(str, problems)]))
     reader_names = ", ".join(spec.name for spec in readers)
-    raise ConfigError(f"--data {root} can be read as {reader_names}. Say which: dataset={readers[0].name}.")
+    raise ConfigError(
+        f"{spell_option('data')} {root} can be read as {reader_names}. Say which: dataset={readers[0].name}."
+    )
 
 
 def find_matching_datasets(registry: Registry, root: Path | str, needs_labels: bool = True) -> list[DatasetSpec]:
@@ -138,7 +141,7 @@ def reject_dataset_subfolder(registry: Registry, root: Path, specs: Sequence[Dat
 
 
 def _make_folder_error(registry: Registry, root: Path, problem: str, folder: Path) -> ConfigError:
-    lines = [f"{root} {problem}: --data {shell_quote(folder)}"]
+    lines = [f"{root} {problem}: {spell_argument('data', folder)}"]
     if readers := _list_readers(registry, root, []):
         lines.append(f"To read {root} without that data set's patients and split, add dataset={readers[0].name}.")
     return ConfigError("\n".join(lines))
@@ -213,7 +216,9 @@ def _read_name_and_root(registry: Registry, data: str | None, user: Layers) -> t
     if data is None:
         return name, root
     if not data.strip():  # probably an unset shell variable: the phantom must not replace the user's data
-        raise ConfigError("--data is empty. Name a data set, or a folder or file of your own; or leave it out.")
+        raise ConfigError(
+            f"{spell_option('data')} is empty. Name a data set, or a folder or file of your own; or leave it out."
+        )
     is_dataset_name = normalise_name(data) in registry.names("dataset") and not Path(data).exists()
     if not is_dataset_name:
         if user.origin("dataset.name") != COMMAND_LINE:
@@ -222,7 +227,8 @@ def _read_name_and_root(registry: Registry, data: str | None, user: Layers) -> t
     named_spec = registry.find("dataset", data).spec
     if isinstance(named_spec, DatasetSpec) and named_spec.can_read and not root:
         raise ConfigError(
-            f"--data {data}: there is no such folder or file here. {named_spec.name!r} is also the name of a "
+            f"{spell_option('data')} {data}: there is no such folder or file here. "
+            f"{named_spec.name!r} is also the name of a "
             "data set layout: give the folder that holds the data."
         )
     return data, ""

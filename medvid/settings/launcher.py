@@ -17,6 +17,7 @@ from typing import Any
 import psutil
 
 from medvid.settings.origins import FROM_LAUNCHER, Origin
+from medvid_core.caller import spell_origin
 from medvid_core.errors import ConfigError, shell_quote
 from medvid_core.specs import Settings
 
@@ -89,7 +90,8 @@ def check_launcher(settings: Settings, origin: Callable[[str], Origin]) -> None:
         if value != launcher_value:
             raise ConfigError(
                 f"{LAUNCHER} is set to {_format_option(key, launcher_value)}, which contradicts "
-                f"{key}={str(value).lower()} ({origin(key)}). Give the launcher {_format_option(key, value)} or, for a "
+                f"{key}={str(value).lower()} ({spell_origin(origin(key))}). "
+                f"Give the launcher {_format_option(key, value)} or, for a "
                 f"new run, set {key}={str(launcher_value).lower()}."
             )
 

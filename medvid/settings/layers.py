@@ -23,6 +23,7 @@ from medvid.settings.launcher import read_launcher_settings
 from medvid.settings.origins import COMMAND_LINE, DEFAULT, FROM_LAUNCHER, Origin, OriginKind
 from medvid.settings.parsing import parse_overrides, read_config_file
 from medvid.settings.run import AUTO_PRESET, TOP_LEVEL
+from medvid_core.caller import spell_option
 from medvid_core.config.settings import check_setting
 from medvid_core.errors import ConfigError
 from medvid_core.specs import ModelSpec, Settings
@@ -118,7 +119,7 @@ class UserLayers(Layers):
             raise ConfigError(
                 f"preset={override_values['preset']} has no effect with {self.file_origin}, which was made with preset "
                 f"{self.file_settings['preset']!r}: the values in the file override every preset. "
-                "Set the values you mean, or leave --config out."
+                f"Set the values you mean, or leave {spell_option('config')} out."
             )
         self.add(override_values, COMMAND_LINE)
         root = self.get("dataset.root")

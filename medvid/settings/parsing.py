@@ -29,6 +29,7 @@ from medvid.settings.run import SECTIONS
 from medvid.settings.stored import upgrade_config
 from medvid.settings.yaml import MAX_YAML_BYTES, parse_yaml
 from medvid_core import remedies
+from medvid_core.caller import spell_origin
 from medvid_core.config.legacy_defaults import FORMAT
 from medvid_core.config.settings import COMPONENT_SECTIONS
 from medvid_core.config.values import convert_settings, flatten, map_strings
@@ -80,7 +81,8 @@ def _reject_interpolation(settings: Settings, origin: str, literal_texts: Collec
     for key, value in settings.items():
         if "${" in str(map_strings(value, blank_if_literal)):
             raise ConfigError(
-                f"{key}={value!r} ({origin}) contains '${{': configurations hold values, not expressions. "
+                f"{key}={value!r} ({spell_origin(origin)}) contains "
+                f"'${{': configurations hold values, not expressions. "
                 "Write the value itself. If it is a name, mark it as text: !!str '${name}'."
             )
 
@@ -223,15 +225,19 @@ def check_text(key: str, value: Any, origin: str) -> None:
             backslashes.
     """
     if "\xa0" in key:
-        raise ConfigError(f"{key!r} ({origin}) has no-break spaces, as text copied from a page does. Use plain spaces.")
+        raise ConfigError(
+            f"{key!r} ({spell_origin(origin)}) has no-break spaces, as text copied from a page does. Use plain spaces."
+        )
     values = value if isinstance(value, list) else [value]
     for text in values:
         if not isinstance(text, str):
             continue
         if len(text) > 1 and text[0] in SMART_QUOTES and text[-1] in SMART_QUOTES:
-            raise ConfigError(f"{key}={text} ({origin}) has typographic quotes. Use straight quotes, or none.")
+            raise ConfigError(
+                f"{key}={text} ({spell_origin(origin)}) has typographic quotes. Use straight quotes, or none."
+            )
         if _MANGLED_PATH.match(text) or (_PATH_KEY.search(key) and re.search("[\x00-\x1f\x85\u2028\u2029]", text)):
-            raise ConfigError(f"{key}={text!r} ({origin}) cannot be used: {BACKSLASH_ADVICE}.")
+            raise ConfigError(f"{key}={text!r} ({spell_origin(origin)}) cannot be used: {BACKSLASH_ADVICE}.")
 
 
 def format_override(key: str, value: Any) -> str:

@@ -3,6 +3,7 @@
 import os
 import re
 
+from medvid_core.caller import spell_option
 from medvid_core.errors import ConfigError
 
 DEVICE = "MEDVID_DEVICE"
@@ -18,12 +19,15 @@ def get_requested_device() -> str:
     name = os.environ.get(DEVICE, "").strip().lower() or "auto"
     if not re.fullmatch(r"auto|cpu|mps|cuda(:[0-9]+)?", name):
         raise ConfigError(
-            f"There is no device {os.environ[DEVICE]!r}. Give --device one of auto, cpu, cuda, cuda:N or mps."
+            f"There is no device {os.environ[DEVICE]!r}. Give {spell_option('device')} one of auto, cpu, cuda, "
+            "cuda:N or mps."
         )
     if not _is_launched_on_cpu():
         return name
     if name not in ("auto", "cpu"):
-        raise ConfigError(f"Unset ACCELERATE_USE_CPU, or leave out --device {name}: they contradict each other.")
+        raise ConfigError(
+            f"Unset ACCELERATE_USE_CPU, or leave out {spell_option('device')} {name}: they contradict each other."
+        )
     return "cpu"
 
 

@@ -17,6 +17,7 @@ from medvid.system.groups import destroy_process_groups
 from medvid.system.nvidia import disable_triton_without_compiler, explain_unusable_gpu, is_cuda_usable
 from medvid.system.spinning import limit_spinning_under_load
 from medvid.system.workers import limit_threads
+from medvid_core.caller import spell_argument, spell_option
 from medvid_core.errors import ConfigError, MedvidError
 from medvid_core.optional_methods import find_optional_methods
 from medvid_core.runtime.processes import Accelerator
@@ -86,7 +87,7 @@ def _require_gpu_per_process() -> None:
             f"{os.environ['LOCAL_WORLD_SIZE']} processes were started on this machine, but PyTorch finds only "
             f"{counted(num_gpus, 'GPU')}, and each needs its own. Give torchrun --nproc_per_node {num_gpus}, or "
             f"accelerate launch --num_processes {num_gpus}{' without --multi_gpu' if num_gpus == 1 else ''}. Or add "
-            "--device cpu."
+            f"{spell_argument('device', 'cpu')}."
         )
 
 
@@ -115,19 +116,24 @@ def require_device(name: str) -> None:
     kind, _, index = name.partition(":")
     if (index or kind == "mps") and int(os.environ.get("WORLD_SIZE", "1")) > 1:
         alternative = "cuda, and choose the GPUs with CUDA_VISIBLE_DEVICES" if index else "cpu"
-        raise ConfigError(f"Several processes cannot share {name}. Use --device {alternative}.")
+        raise ConfigError(f"Several processes cannot share {name}. Use {spell_option('device')} {alternative}.")
     if kind == "mps" and not torch.backends.mps.is_available():
-        raise ConfigError("PyTorch finds no Apple GPU (mps) here. Use --device auto or cpu.")
+        raise ConfigError(f"PyTorch finds no Apple GPU (mps) here. Use {spell_argument('device', 'auto')} or cpu.")
     if kind == "cuda" and not torch.cuda.is_available():
-        raise ConfigError("PyTorch finds no CUDA GPU here. Use --device auto or cpu. For the reason: medvid-run doctor")
+        raise ConfigError(
+            f"PyTorch finds no CUDA GPU here. Use {spell_argument('device', 'auto')} or cpu. For the reason: "
+            "medvid-run doctor"
+        )
     if index and int(index) >= (num_gpus := torch.cuda.device_count()):
         valid_names = "cuda:0" if num_gpus == 1 else f"cuda:0 to cuda:{num_gpus - 1}"
         raise ConfigError(
-            f"PyTorch finds {counted(num_gpus, 'GPU')}, so there is no {name}. Use --device {valid_names}."
+            f"PyTorch finds {counted(num_gpus, 'GPU')}, so there is no {name}. "
+            f"Use {spell_option('device')} {valid_names}."
         )
     if kind == "cuda" and not is_cuda_usable(int(index or 0)):
         raise ConfigError(
-            f"This PyTorch has no kernels for {name}. Use another --device. {explain_unusable_gpu()}".strip()
+            f"This PyTorch has no kernels for {name}. Use another {spell_option('device')}. "
+            f"{explain_unusable_gpu()}".strip()
         )
 
 

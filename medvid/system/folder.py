@@ -13,6 +13,7 @@ from accelerate import Accelerator
 from torch import distributed
 
 from medvid.system.abandoned import LOCK, is_empty, remove_abandoned
+from medvid_core.caller import spell_option
 from medvid_core.errors import DataError, MedvidError
 from medvid_core.io.files import NoLocksError, hold_lock
 from medvid_core.runs.stored import StoredRun
@@ -113,17 +114,22 @@ def make_folder(requested: Path, new: bool = False) -> Path:
             if blocking_parent := _find_non_folder_parent(folder):
                 description = _describe_non_folder(blocking_parent)
                 raise DataError(
-                    f"{folder} cannot be made, as {blocking_parent} is {description}. Choose another --out."
+                    f"{folder} cannot be made, as {blocking_parent} is {description}. "
+                    f"Choose another {spell_option('out')}."
                 ) from error
             if new:  # try the next number
                 continue
             if folder.is_dir():
                 return folder
             description = _describe_non_folder(folder)
-            raise DataError(f"{folder} is {description}; it must be a folder. Choose another --out.") from None
+            raise DataError(
+                f"{folder} is {description}; it must be a folder. Choose another {spell_option('out')}."
+            ) from None
         except OSError as error:
-            raise DataError(f"The folder {folder} cannot be made: {error.strerror}. Choose another --out.") from error
-    raise DataError(f"The folder {requested} cannot be made. Choose another --out.")
+            raise DataError(
+                f"The folder {folder} cannot be made: {error.strerror}. Choose another {spell_option('out')}."
+            ) from error
+    raise DataError(f"The folder {requested} cannot be made. Choose another {spell_option('out')}.")
 
 
 def _find_non_folder_parent(path: Path) -> Path | None:
@@ -152,7 +158,9 @@ def hold_write_lock(lock: Path) -> Iterator[None]:
                 stacklevel=2,
             )
         except OSError as error:
-            raise DataError(f"{lock.parent} cannot be written to: {error.strerror}. Choose another --out.") from error
+            raise DataError(
+                f"{lock.parent} cannot be written to: {error.strerror}. Choose another {spell_option('out')}."
+            ) from error
         if not is_acquired:
             raise DataError(
                 f"{lock.parent} is in use: {describe_lock_holder(lock)} is writing there. "
@@ -182,7 +190,9 @@ def require_no_run(folder: Path) -> None:
         return
     has_output = any((run / name).exists() for name in (run.LOG, run.LAST, run.MODEL))
     if has_output or run.status != "failed":
-        raise DataError(f"{folder} already holds a run. Choose another --out, or resume it: {run.resume_command}")
+        raise DataError(
+            f"{folder} already holds a run. Choose another {spell_option('out')}, or resume it: {run.resume_hint}"
+        )
 
 
 def describe_lock_holder(path: Path) -> str:

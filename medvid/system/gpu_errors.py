@@ -1,9 +1,10 @@
 """Recognise out-of-memory and cuDNN errors, and suggest remedies. Imports torch only when such an error occurs."""
 
+from medvid_core.caller import spell_argument
+
 _NO_ENGINE_MESSAGE = "unable to find an engine"
 """PyTorch's error for a convolution if no cuDNN workspace fits into memory, but also if cuDNN is broken."""
 
-FREE_MEMORY_ADVICE = "Close other programs that use it, or add --device cpu."
 
 _FIX_CUDNN_ADVICE = (
     "remove other installations of CUDA and cuDNN from LD_LIBRARY_PATH (on Windows, PATH), or install PyTorch again"
@@ -33,7 +34,12 @@ def _is_cudnn_broken() -> bool:
     return False
 
 
-def explain_gpu_error(error: BaseException, occasion: str = "", remedy: str = FREE_MEMORY_ADVICE) -> str:
+def suggest_freeing_memory() -> str:
+    """Return the general advice for a GPU whose memory is full."""
+    return f"Close other programs that use it, or add {spell_argument('device', 'cpu')}."
+
+
+def explain_gpu_error(error: BaseException, occasion: str = "", remedy: str = "") -> str:
     """Return advice for an out-of-memory or cuDNN error, quoting PyTorch's message; empty for any other error.
 
     Args:
@@ -52,6 +58,6 @@ def explain_gpu_error(error: BaseException, occasion: str = "", remedy: str = FR
     if finds_no_engine:
         return (
             "cuDNN does not work: even the smallest convolution fails. That happens if two of its versions are mixed, "
-            f"so {_FIX_CUDNN_ADVICE}. Until then, add --device cpu. {quotation}"
+            f"so {_FIX_CUDNN_ADVICE}. Until then, add {spell_argument('device', 'cpu')}. {quotation}"
         )
     return ""

@@ -26,6 +26,7 @@ from medvid.runs.records import truncate_log
 from medvid.runs.weights import hash_tensors
 from medvid.training.pretrained import OWN_WEIGHTS, read_weights
 from medvid.training.run_setup import RunSetup
+from medvid_core.caller import spell_option
 from medvid_core.errors import CheckpointError, shell_quote
 from medvid_core.io.checkpoint import read, read_header, write
 from medvid_core.io.json import restore_dataclass
@@ -91,7 +92,9 @@ def load_training(
     """
     tensors, header = read(path)
     if header.get("kind") != "training":
-        raise CheckpointError(f"{path} is not a training checkpoint; give the run directory to --resume.")
+        raise CheckpointError(
+            f"{path} is not a training checkpoint; give the run directory to {spell_option('resume')}."
+        )
     if _is_stub(header):  # no step follows, so the best weights can replace the last
         best = read_weights(path.parent.parent / StoredRun.BEST)
         tensors |= {f"{prefix}/{name}": tensor for prefix in ("model", "average") for name, tensor in best.items()}

@@ -182,7 +182,7 @@ class BatchDivider:
 
     def _build_resumable_error(self, error: RuntimeError, occasion: str, remedy: str) -> ResumableError:
         explanation = explain_gpu_error(error, occasion, remedy)
-        return ResumableError(f"{explanation} To resume: {self.session.run.stored.resume_command}")
+        return ResumableError(f"{explanation} To resume: {self.session.run.stored.resume_hint}")
 
     def _set_limit(self, step: int, limit: int | None) -> None:
         """Set the limit from a step on, and drop the entries of later steps.

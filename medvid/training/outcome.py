@@ -108,7 +108,7 @@ def supervise(session: Session, trainer: Trainer) -> Iterator[None]:
     except (CheckpointError, OSError, RuntimeError, MemoryError) as error:
         if not (explanation := _explain_system_error(error, run.directory)):
             raise
-        raise ResumableError(f"{explanation} Then resume: {run.stored.resume_command}") from error
+        raise ResumableError(f"{explanation} Then resume: {run.stored.resume_hint}") from error
 
 
 @contextlib.contextmanager
@@ -186,12 +186,12 @@ def _record_outcome(session: Session, trainer: Trainer) -> Iterator[None]:
 
 
 def _format_stop_message(trainer: Trainer) -> str:
-    return f"Stopped at step {trainer.state.step}. Resume with: {trainer.run.stored.resume_command}"
+    return f"Stopped at step {trainer.state.step}. Resume with: {trainer.run.stored.resume_hint}"
 
 
 def _save_hanging_run(trainer: Trainer, is_between_steps: bool) -> None:
     """Record that a run hangs after a stop request, and save it if it is between steps. Its process then exits."""
-    message = f"Stopped: the run did not react. Resume from its last checkpoint: {trainer.run.stored.resume_command}"
+    message = f"Stopped: the run did not react. Resume from its last checkpoint: {trainer.run.stored.resume_hint}"
     try:
         if is_between_steps:
             trainer.save()

@@ -28,6 +28,7 @@ from medvid.settings.run import AUTO_PRESET
 from medvid.system.reuse import cache_indexing
 from medvid.training.request import TrainingRequest
 from medvid.training.weights import PlanAndWeights
+from medvid_core.caller import spell_argument, spell_option
 from medvid_core.errors import CheckpointError, ConfigError, DataError
 from medvid_core.plan import Choice
 from medvid_core.runs.stored import StoredRun
@@ -269,7 +270,8 @@ def _repeat_plan(config_file: Path, needs_weights: bool) -> Plan:
     if earlier_plan is None:
         raise ConfigError(
             f"{config_file} is of a planned run, and the {StoredRun.RECORD} that names its weights is not beside it. "
-            "Name the weights to start from with --weights NAME, or --weights random."
+            f"Name the weights to start from with {spell_option('weights', 'NAME')}, "
+            f"or {spell_argument('weights', 'random')}."
         )
     plan = Plan((Choice("settings", f"those of {config_file}"),), earlier_plan.weights)
     if needs_weights and not earlier_plan.weights and StoredRun(config_file.parent).training_record.get("begun_from"):

@@ -36,6 +36,7 @@ from medvid.settings.origins import COMMAND_LINE, DEFAULT, Origin, OriginKind
 from medvid.settings.resolved import ResolvedConfig
 from medvid.training.run_setup import RunSetup
 from medvid.training.transfer import TransferReport, are_outputs_equivalent, build_for_outputs, transfer_weights
+from medvid_core.caller import spell_argument, spell_option
 from medvid_core.errors import (
     CheckpointError,
     ConfigError,
@@ -243,7 +244,9 @@ def load_initial_weights(model: nn.Module, weights: Path, source: str | None) ->
             return _load_plain_state(model, weights)
         raise CheckpointError(_explain_unknown_file(model, weights))
     if header.get("kind") == "training":
-        raise CheckpointError(f"{weights} is for --resume alone. Give the folder of its run to --weights.")
+        raise CheckpointError(
+            f"{weights} is for {spell_option('resume')} alone. Give the folder of its run to {spell_option('weights')}."
+        )
     tensors = read_weights(weights)
     trained = model  # the network with the stored outputs, into which the file is loaded
     if isinstance(header.get("model"), dict):
@@ -270,7 +273,7 @@ def _explain_unknown_file(model: nn.Module, weights: Path) -> str:
     keys = join_truncated(list(read_state(weights)))
     spec = get_model_info(model).spec
     importers = ", ".join(spec.importers)
-    source_hint = f", or say what it holds with --source KIND: {importers}" if importers else ""
+    source_hint = f", or say what it holds with {spell_option('source', 'KIND')}: {importers}" if importers else ""
     settings = list_backbone_settings(spec) if find_backbone_importer(spec) else []
     backbone_hint = f" If it holds a network of timm, name that with {settings[0]}=NAME." if settings else ""
     return (
@@ -321,14 +324,14 @@ def _explain_mismatch(model: nn.Module, tensors: dict[str, torch.Tensor], error:
     """Return advice on a model file that does not fit a network, to replace PyTorch's list of every key."""
     importers = get_model_info(model).spec.importers
     if "encoder" in importers:
-        return "its outputs or settings differ. To take only the encoder, add --source encoder"
+        return f"its outputs or settings differ. To take only the encoder, add {spell_argument('source', 'encoder')}"
     if not str(error).startswith("Error(s) in loading state_dict"):  # the network has its own explanation
         return str(error)
     mismatches = compare(model, tensors, source="", dead={}).problems(MAX_EXAMPLE_KEYS)
     if is_custom_name(get_model_info(model).name):
-        remedy = "Give the network that they were trained in, or leave out --weights."
+        remedy = f"Give the network that they were trained in, or leave out {spell_option('weights')}."
         return "\n".join([f"its layers or outputs differ. {remedy}", *mismatches])
-    remedy = "Leave out --model and the model.… settings, so that the file's apply."
+    remedy = f"Leave out {spell_option('model')} and the model.… settings, so that the file's apply."
     return "\n".join([f"its outputs or settings differ. {remedy}", *mismatches])
 
 
@@ -351,7 +354,8 @@ def describe_frozen_base(setup: RunSetup, model: nn.Module, import_report: Impor
     if import_report is None or weights is None or source is None or not frozen:
         raise ConfigError(
             "train.save=trained leaves out frozen weights that can be obtained again: start from published weights "
-            "(--weights FILE --source KIND) and freeze a part of the model (train.trainable), or set train.save=all."
+            f"({spell_option('weights', 'FILE')} {spell_option('source', 'KIND')}) and "
+            "freeze a part of the model (train.trainable), or set train.save=all."
         )
     former_names = get_changes(model).former_names
     if missing := sorted({former_names.get(name, name) for name in frozen} - set(import_report.loaded)):
@@ -377,7 +381,7 @@ def describe_weights_file(weights: Path | None, source: str | None) -> dict[str,
     if weights is None:
         return None
     if not weights.is_file():
-        raise CheckpointError(f"There is no model file {weights}. Give another with --weights.")
+        raise CheckpointError(f"There is no model file {weights}. Give another with {spell_option('weights')}.")
     return {"file": weights.name, "sha256": sha256(weights), "source": source}
 
 

@@ -33,6 +33,7 @@ from medvid.settings.run import AUTO_PRESET
 from medvid.training.default_loss import compose_for_outputs
 from medvid.training.weights import PlanAndWeights, add_clip_settings
 from medvid_core import plugins
+from medvid_core.caller import spell_option
 from medvid_core.config.model import convert_model_settings
 from medvid_core.errors import CheckpointError, ConfigError, shell_quote
 from medvid_core.runs.stored import StoredRun, advise_on_run_path
@@ -119,7 +120,9 @@ class TrainingRequest:
         """Locate ``--weights`` without downloading; None if not given. Raises a MedvidError if they do not exist."""
         if self.weights is None:
             if self.source:
-                raise ConfigError("--source names the kind of the --weights file; give both.")
+                raise ConfigError(
+                    f"{spell_option('source')} names the kind of the {spell_option('weights')} file; give both."
+                )
             return None
         model = self.model_spec
         from medvid.hub.published import find_backbone, find_weights
@@ -217,7 +220,8 @@ class TrainingRequest:
         forbidden_overrides = [override for override in self.settings if not override.startswith(allowed)]
         if self.model or self.config or forbidden_overrides or self.out or self.weights or self.source:
             raise ConfigError(
-                "A resumed run uses its own settings. Give --resume alone, or with --data, --device, cache=DIR, "
+                f"A resumed run uses its own settings. Give {spell_option('resume')} alone, "
+                f"or with {spell_option('data')}, {spell_option('device')}, cache=DIR, "
                 "train.cache_gb=N, train.workers=N, train.unlabelled_data=DIR, train.precision=no or "
                 "train.feature_precision=no. To train its model longer, start a new run: "
                 f"medvid-run --weights {shell_quote(run)} train.epochs=N"

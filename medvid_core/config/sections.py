@@ -18,6 +18,7 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from medvid_core import remedies
+from medvid_core.caller import spell_origin
 from medvid_core.config.values import convert_value, explain_type_mismatch, map_strings
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.specs import Settings, resolve
@@ -63,7 +64,9 @@ def build_typed_section[C](config_class: type[C], section: str, values: Mapping[
             value = ""
         value = convert_value(value, types[key])
         if types[key] is bool and value not in (True, False):  # OmegaConf takes any number for true
-            raise ConfigError(f"{section}.{key}={value!r} ({origin}) cannot be used: it must be true or false.")
+            raise ConfigError(
+                f"{section}.{key}={value!r} ({spell_origin(origin)}) cannot be used: it must be true or false."
+            )
         try:
             plain = _validate(node, key, value)
         except OmegaConfBaseException as error:
@@ -74,9 +77,11 @@ def build_typed_section[C](config_class: type[C], section: str, values: Mapping[
             if value == "???":
                 reason = "it stands for a missing value. Give the value itself"
             cause = explain_type_mismatch(value, types[key])
-            raise ConfigError(f"{section}.{key}={value!r} ({origin}) cannot be used: {reason}.{cause}") from error
+            raise ConfigError(
+                f"{section}.{key}={value!r} ({spell_origin(origin)}) cannot be used: {reason}.{cause}"
+            ) from error
         if _contains_nan(plain):
-            raise ConfigError(f"{section}.{key}={value!r} ({origin}) cannot be used: it is not a number.")
+            raise ConfigError(f"{section}.{key}={value!r} ({spell_origin(origin)}) cannot be used: it is not a number.")
         needs_tuple = isinstance(plain, list) and typing.get_origin(types[key]) is tuple
         arguments[key] = tuple(plain) if needs_tuple else plain
     return config_class(**arguments)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from safetensors import SafetensorError, safe_open
 
+from medvid_core.caller import spell_option
 from medvid_core.errors import CheckpointError, find_remedy, raise_if_unavailable
 from medvid_core.io.files import atomic_write
 from medvid_core.io.json import parse_json
@@ -68,7 +69,8 @@ def read(path: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
         header = parse_json(metadata[HEADER_KEY])
     except (KeyError, ValueError) as error:
         raise CheckpointError(
-            f"{path} was not written by medvid. To start from weights published elsewhere, add --source KIND; to "
+            f"{path} was not written by medvid. To start from weights published elsewhere, "
+            f"add {spell_option('source', 'KIND')}; to "
             "convert them: medvid-run import."
         ) from error
     header = upgrade_header(

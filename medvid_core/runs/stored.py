@@ -26,6 +26,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from medvid_core.caller import spell_resume
 from medvid_core.errors import CheckpointError, DataError, shell_quote
 from medvid_core.io.json import parse_json, read_json
 from medvid_core.io.tables import parse_numeric_columns, read_rows
@@ -157,14 +158,19 @@ class StoredRun:
         return f"{self.program} train --resume {shell_quote(self.path)}"
 
     @property
+    def resume_hint(self) -> str:
+        """What resumes the run, for an error message: `resume_command`, or the call for a caller in Python."""
+        return spell_resume(self.path, self.resume_command)
+
+    @property
     def how_to_resume(self) -> str:
         """The sentence that says how to resume the run."""
-        return f"Resume with: {self.resume_command}"
+        return f"Resume with: {self.resume_hint}"
 
     @property
     def how_to_rescore(self) -> str:
         """The sentence that says how to get new tables: resuming a finished run scores it again."""
-        return f"Score the run again with: {self.resume_command}"
+        return f"Score the run again with: {self.resume_hint}"
 
     # -- Records
 

@@ -36,6 +36,7 @@ from medvid.formatting import counted
 from medvid.measuring.names import term_key
 from medvid.settings.origins import COMMAND_LINE
 from medvid.settings.resolved import ResolvedConfig
+from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case, Index, drop_masks
 from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated
 from medvid_core.evaluation.scoring import CaseRow
@@ -236,7 +237,7 @@ class DatasetMapping:
         }
         self.cases: Sequence[Case] = [case for case in mapped_cases if case.case_id not in excluded_ids]
         if not self.cases:
-            problem = "No case is annotated with what the model predicts. Try another --split or rule."
+            problem = f"No case is annotated with what the model predicts. Try another {spell_option('split')} or rule."
             raise DataError("\n".join([problem, *notes]))
         self.metrics, inapplicable = self._choose_metrics(resolved)
         self._excluded_ids = sorted(excluded_ids)

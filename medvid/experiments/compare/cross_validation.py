@@ -32,6 +32,7 @@ from medvid.experiments.train_many import (
 from medvid.settings.parsing import format_override
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.progress import Progress
+from medvid_core.caller import spell_option
 from medvid_core.errors import ConfigError
 from medvid_core.runs.stored import StoredRun
 
@@ -47,9 +48,15 @@ class _CrossValidationJob(NamedTuple):
 def check_same_design(out: Path, folds: int | None) -> None:
     """Raise a `ConfigError` if ``out`` holds runs on a single split and folds are requested, or the reverse."""
     if folds is None and StoredRun.find(out, "*/seed*/fold*"):
-        raise ConfigError(f"{out} holds cross-validations. Give the same --folds again, or choose another --out.")
+        raise ConfigError(
+            f"{out} holds cross-validations. Give the same {spell_option('folds')} again, "
+            f"or choose another {spell_option('out')}."
+        )
     if folds is not None and StoredRun.find(out, "*/seed*"):
-        raise ConfigError(f"{out} holds runs on a single split. Leave --folds out, or choose another --out.")
+        raise ConfigError(
+            f"{out} holds runs on a single split. Leave {spell_option('folds')} out, "
+            f"or choose another {spell_option('out')}."
+        )
 
 
 def cross_validate_rows(

@@ -59,6 +59,7 @@ from medvid.system.devices import create_accelerator
 from medvid.system.folder import reserve_folder
 from medvid.system.progress import Progress
 from medvid.training.request import TrainingRequest
+from medvid_core.caller import spell_option
 from medvid_core.errors import ConfigError, MedvidError
 from medvid_core.models.info import ModelInfo
 from medvid_core.remarks import make_remarks
@@ -253,14 +254,17 @@ def _check_costs_only_options(options: CompareOptions, num_processes: int) -> No
     """Raise a `ConfigError` for options that make no sense if nothing is trained or scored."""
     if options.test_data or options.folds or not options.measures_cost or num_processes > 1:
         raise ConfigError(
-            "This table only measures costs. Run it in one process, without --folds, --test-data or --no-cost."
+            f"This table only measures costs. Run it in one process, without {spell_option('folds')}, "
+            "--test-data or --no-cost."
         )
 
 
 def _check_options(request: TrainingRequest, options: CompareOptions) -> None:
     """Raise a `ConfigError` for options that are invalid or cannot be combined."""
     if not options.models and (options.table or options.rows or request.weights):
-        raise ConfigError("--table, --row and --weights need --models, which names the model of the rows.")
+        raise ConfigError(
+            f"--table, --row and {spell_option('weights')} need --models, which names the model of the rows."
+        )
     if options.test_settings and not options.test_data:
         raise ConfigError("--test-setting is for the data that --test-data names. Give both.")
     if bool(options.models) == bool(options.runs):
@@ -272,9 +276,10 @@ def _check_options(request: TrainingRequest, options: CompareOptions) -> None:
     has_training_options = bool(request.data) or options.seeds != 1 or options.folds is not None
     if options.runs and (has_training_settings or has_training_options):
         raise ConfigError(
-            "Finished runs have their settings and data; --data, --folds, --seeds and key=value are for --models. "
+            f"Finished runs have their settings and data; {spell_option('data')}, {spell_option('folds')}, "
+            f"{spell_option('seeds')} and key=value are for --models. "
             f"They can only be scored with other {', '.join(SCORING_KEYS)}."
         )
     if options.folds is not None and options.folds < 2:
-        raise ConfigError(f"--folds {options.folds} cannot be used: it must be at least 2.")
+        raise ConfigError(f"{spell_option('folds')} {options.folds} cannot be used: it must be at least 2.")
     check_resamples(options.resamples)

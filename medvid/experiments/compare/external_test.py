@@ -1,12 +1,12 @@
 """External validation: evaluate the runs of a comparison on another data set, such as that of another hospital."""
 
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from medvid.cohort.recognition import SAME_IDS, NamesakesError
+from medvid.audience import take_settings_with
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import score_model
 from medvid.evaluation.metric_choice import find_directions, resolve_metric_names
@@ -80,13 +80,9 @@ class ExternalTestData:
         return folder, is_reused
 
 
-@contextmanager
-def _suggest_test_setting() -> Iterator[None]:
+def _suggest_test_setting() -> AbstractContextManager[None]:
     """Make the advice of a `NamesakesError` use ``--test-setting``, which is how ``compare`` takes that setting."""
-    try:
-        yield
-    except NamesakesError as error:
-        raise NamesakesError(str(error).replace(SAME_IDS, f"--test-setting {SAME_IDS}")) from error
+    return take_settings_with("--test-setting")
 
 
 def _segments_left_ventricle(info: ModelInfo) -> bool:

@@ -45,6 +45,7 @@ from medvid.system.folder import reserve_folder
 from medvid.system.progress import Progress
 from medvid.training.request import TrainingRequest
 from medvid.training.setup import check_data
+from medvid_core.caller import spell_option
 from medvid_core.errors import ConfigError, MedvidError
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
@@ -176,7 +177,8 @@ def check_split(resolved: ResolvedConfig) -> None:
     """Raise a `ConfigError` for split settings that a cross-validation would ignore."""
     if resolved.origins.get("split.test") == COMMAND_LINE:
         raise ConfigError(
-            "split.test has no meaning here: every fold is the test split once. Say how many with --folds."
+            "split.test has no meaning here: every fold is the test split once. "
+            f"Say how many with {spell_option('folds')}."
         )
     if resolved.config.split.fold is not None:
         raise ConfigError("split.fold has no meaning here: every fold is tested once. Leave it out.")
@@ -217,7 +219,7 @@ def _train_folds(trainer: _FoldTrainer) -> dict[GridPoint, list[FinishedRun]]:
     if is_grid_search and not all(trainer.cv_data.folds.val[fold] for fold in trainer.fold_indices):
         raise ConfigError(
             "Settings are chosen by validation cases, and a fold has none. Give it some (a larger split.val, in "
-            "another --out), or give one value each."
+            f"another {spell_option('out')}), or give one value each."
         )
     runs = {
         trainer.get_run_folder(point, fold): _FoldRun(point, fold) for point in points for fold in trainer.fold_indices

@@ -28,6 +28,7 @@ from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import broadcast_from_main
 from medvid.system.progress import Progress
+from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.io.json import read_json, write_json
@@ -106,7 +107,7 @@ def _load_or_create_on_main(
     if has_stored_folds or is_imported:
         folds = Folds.read(source_path, index.cases)
         if num_folds not in (None, len(folds.test)):
-            advice = "Leave --folds out" if is_imported else "Choose another --out"
+            advice = f"Leave {spell_option('folds')} out" if is_imported else f"Choose another {spell_option('out')}"
             raise ConfigError(f"{source_path} holds {len(folds.test)} folds, not {num_folds}. {advice}.")
         if has_stored_folds:
             _check_same_split(folds, folds_path, resolved, index.cases)
@@ -244,7 +245,8 @@ def _reject_edited_training_masks(out: Path, edited_ids: Sequence[str]) -> None:
         if conflicts := [case_id for case_id in edited_ids if case_id in frozen_ids]:
             raise DataError(
                 f"The masks of {len(conflicts)} case(s), e.g. {conflicts[0]!r}, are not those on which {run} was "
-                "trained, and results on different masks cannot be pooled. Choose another --out, or restore the files "
+                "trained, and results on different masks cannot be pooled. "
+                f"Choose another {spell_option('out')}, or restore the files "
                 "and the settings. If these are unchanged, this release of medvid reads the masks differently."
             )
 
@@ -273,14 +275,16 @@ def _check_same_split(folds: Folds, path: Path, resolved: ResolvedConfig, cases:
     for key, requested in get_fold_settings(split).items():
         stored = folds.made_with.get(key, requested)
         if stored != requested:
-            raise ConfigError(f"{path} was made with split.{key}={stored}, not {requested}. Choose another --out.")
+            raise ConfigError(
+                f"{path} was made with split.{key}={stored}, not {requested}. Choose another {spell_option('out')}."
+            )
     if not split.file:
         return
     requested_folds = Folds.read(Path(split.file), cases)
     if requested_folds.lacks_validation:
         requested_folds = replace(requested_folds, val=folds.val)
     if _list_id_sets(requested_folds) != _list_id_sets(folds):
-        raise ConfigError(f"{path} holds other folds than {split.file}. Choose another --out.")
+        raise ConfigError(f"{path} holds other folds than {split.file}. Choose another {spell_option('out')}.")
 
 
 def _list_id_sets(folds: Folds) -> list[set[str]]:
@@ -294,5 +298,5 @@ def require_test_result(directory: Path, cv_data: FoldedData, fold: int | None) 
         raise DataError(
             f"Fold {fold} has no result: none of its {len(cv_data.folds.test[fold])} test cases can be used "
             f"(see 'skipped' in {run / run.RECORD}). Repair them, or remove them from the data and "
-            "choose another --out."
+            f"choose another {spell_option('out')}."
         )

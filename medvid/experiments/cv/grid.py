@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.file_names import make_safe_names
+from medvid_core.caller import spell_option
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.limits import GRID_POINTS
 
@@ -155,7 +156,8 @@ def choose_point(scores: Mapping[GridPoint, PointScore]) -> GridPoint:
     if not candidates:
         raise DataError(
             f"No point of the grid has a validation {first_score.metric} in every fold, so none can be chosen. Choose "
-            "another first metric (metrics=[…]) or more validation cases (split.val), in another --out."
+            "another first metric (metrics=[…]) or more validation cases (split.val), "
+            f"in another {spell_option('out')}."
         )
     choose = max if first_score.higher_is_better else min
     return choose(candidates, key=lambda point: scores[point].validation)

@@ -16,6 +16,7 @@ from medvid.cohort.folds import Folds, require_groups, sample_validation_ids
 from medvid.cohort.strata import PatientPool, list_group_ids
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools, Floats, Integers
+from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.specs import OutputSpec
@@ -112,7 +113,7 @@ def make_folds(
         DataError: fewer groups than folds.
     """
     if num_folds < 2:
-        raise ConfigError(f"--folds {num_folds} cannot be used: it must be at least 2.")
+        raise ConfigError(f"{spell_option('folds')} {num_folds} cannot be used: it must be at least 2.")
     is_training_only = _find_training_only(cases, num_folds, config, model_labelled, seen_ids)
     training_only = tuple(case.case_id for case in compress(cases, is_training_only))
     cases = list(compress(cases, ~is_training_only))
@@ -149,8 +150,10 @@ def _find_training_only(
     if config.allows_shared_patients:
         return is_unscorable
     raise DataError(
-        f"Fewer than {num_folds} patients can be tested: --weights, or the model that made the masks, was trained on "
-        "the others. Add new patients, choose fewer --folds, or test on all anyway (split.keep_shared=true), "
+        f"Fewer than {num_folds} patients can be tested: {spell_option('weights')}, "
+        "or the model that made the masks, was trained on "
+        f"the others. Add new patients, choose fewer {spell_option('folds')}, "
+        "or test on all anyway (split.keep_shared=true), "
         "which makes the result optimistic."
     )
 

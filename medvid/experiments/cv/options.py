@@ -15,6 +15,7 @@ from medvid.statistics.intervals import RESAMPLES
 from medvid.training.planner import Planner
 from medvid.training.request import TrainingRequest
 from medvid.training.weights import PlanAndWeights
+from medvid_core.caller import spell_option
 from medvid_core.errors import ConfigError
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
@@ -108,7 +109,10 @@ def _complete_request(request: TrainingRequest) -> TrainingRequest:
         request = replace(request, model=replace(request, settings=()).complete_from_weights().model)
     names_data = request.data or request.config or _has_override(request, "dataset")
     if request.weights and not names_data and StoredRun(request.weights).is_run:
-        raise ConfigError("cv does not take the data of the run in --weights, which has trained on them. Add --data.")
+        raise ConfigError(
+            f"cv does not take the data of the run in {spell_option('weights')}, which has trained on them. "
+            f"Add {spell_option('data')}."
+        )
     if data_set_name := _find_stored_data_set(request):
         return replace(request, settings=[f"dataset={data_set_name}", *request.settings])
     return request

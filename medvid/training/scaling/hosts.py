@@ -24,6 +24,7 @@ from medvid.formatting import counted
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import broadcast_from_main
 from medvid.system.progress import Progress
+from medvid_core.caller import spell_invocation, spell_option
 from medvid_core.errors import ConfigError, join_truncated
 from medvid_core.plugins import registry
 
@@ -66,7 +67,7 @@ def join_processes(arguments: Namespace) -> None:
     if is_multi_host():
         _require_matching_hosts(processes)
         if folder := _find_output_folder(arguments):
-            require_shared(accelerator, folder, "--out DIR")
+            require_shared(accelerator, folder, spell_option("out", "DIR"))
 
 
 def _choose_network_interface() -> str:
@@ -111,7 +112,7 @@ def _require_matching_hosts(processes: Sequence[ProcessInfo]) -> None:
             if main_value != other_value:
                 raise ConfigError(
                     f"The hosts differ in {name}: {main_value} on {main.host}, {other_value} on {other.host}. Start "
-                    "the same command, with the same versions installed, on all hosts."
+                    f"the same {spell_invocation()}, with the same versions installed, on all hosts."
                 )
 
 
