@@ -74,10 +74,9 @@ def explain_namesakes(namesakes: Sequence[Case], situation: str, if_others: str,
     """
     patients = list(dict.fromkeys(case.group_id for case in namesakes))
     return NamesakesError(
-        f"{len(patients)} patient(s) {situation}: {join_truncated(patients)}. "
-        "The files do not show whether they are the same people. If they are others, "
-        f"set {spell_setting(SAME_IDS)}=false to {if_others}. If they are the same, "
-        f"set {spell_setting(SAME_IDS)}=true to {if_same}."
+        f"{len(patients)} patient(s) {situation}: {join_truncated(patients)}. The files do not show whether they are "
+        f"the same people. If they are others, set {spell_setting(SAME_IDS)}=false to {if_others}. If they are the "
+        f"same, set {spell_setting(SAME_IDS)}=true to {if_same}."
     )
 
 

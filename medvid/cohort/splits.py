@@ -386,10 +386,9 @@ def drop_seen_test_patients(splits: Splits, resolved: ResolvedConfig, cases: Seq
     if unseen_cases := [case for case in splits["test"] if case.case_id not in seen_ids]:
         return {**splits, "test": unseen_cases}
     raise DataError(
-        f"No patient can be tested: {spell_option('weights')}, or the model that made the masks, "
-        "was trained on the patients of all "
-        f"{len(splits['test'])} test case(s). Add new patients, hold none out "
-        "(split.test=0), or test on these anyway (split.keep_shared=true), which makes the result optimistic."
+        f"No patient can be tested: {spell_option('weights')}, or the model that made the masks, was trained on the "
+        f"patients of all {len(splits['test'])} test case(s). Add new patients, hold none out (split.test=0), or test "
+        "on these anyway (split.keep_shared=true), which makes the result optimistic."
     )
 
 

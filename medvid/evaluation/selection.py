@@ -329,9 +329,8 @@ def _create_no_cases_error(loaded: LoadedModel, is_training_data: bool) -> DataE
     override = spell_argument("split", "all") if is_training_data else "split.keep_shared=true"
     return error_class(
         f"{loaded.home} was trained or validated on every one of these recordings, on copies of them, or on their "
-        f"patients: the result would be too optimistic.{elsewhere} Score other data ({spell_option('data')}), "
-        "or these anyway "
-        f"({override})."
+        f"patients: the result would be too optimistic.{elsewhere} Score other data ({spell_option('data')}), or these "
+        f"anyway ({override})."
     )
 
 
@@ -355,9 +354,8 @@ def _keep_scored_masks(cases: list[Case], is_manual_only: bool) -> tuple[list[Ca
         )
     if len(pseudo_labelled_ids) == len(cases):
         raise DataError(
-            f"None of these {len(cases)} case(s) has a manually annotated mask. "
-            f"Choose another {spell_option('split')}, "
-            f"or {SCORE_MODEL_LABELS_ADVICE}."
+            f"None of these {len(cases)} case(s) has a manually annotated mask. Choose another "
+            f"{spell_option('split')}, or {SCORE_MODEL_LABELS_ADVICE}."
         )
     return [case.drop_model_labels() for case in cases if not case.only_model_labelled], notes
 
@@ -441,9 +439,8 @@ def _match_recordings(run_recordings: Sequence[CaseMemory], cases: Sequence[Case
 def _create_replaced_data_error(loaded: LoadedModel) -> NamesakesError:
     return NamesakesError(
         f"These cases have the same ids and the same folder as those of {loaded.home}, but none shows one of its "
-        f"recordings. If they are of other patients, set {spell_setting(SAME_IDS)}=false to score them all. "
-        "If you have edited the "
-        f"videos, set {spell_setting(SAME_IDS)}=true to score the run's test cases."
+        f"recordings. If they are of other patients, set {spell_setting(SAME_IDS)}=false to score them all. If you "
+        f"have edited the videos, set {spell_setting(SAME_IDS)}=true to score the run's test cases."
     )
 
 

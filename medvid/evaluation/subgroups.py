@@ -47,9 +47,8 @@ def get_subgroup_values(column: str, cases: Sequence[Case], splits: Mapping[str,
     values = [cell or UNKNOWN for cell in cells]
     if (count := len(set(values))) > MAX_SUBGROUPS:
         raise ConfigError(
-            f"{spell_option('by')} {column}: the {len(cases)} cases have {count} different values, "
-            f"but at most {MAX_SUBGROUPS} "
-            "subgroups are allowed. Add a column with a few bands to the manifest, and name that."
+            f"{spell_option('by')} {column}: the {len(cases)} cases have {count} different values, but at most "
+            f"{MAX_SUBGROUPS} subgroups are allowed. Add a column with a few bands to the manifest, and name that."
         )
     return values
 

@@ -195,9 +195,8 @@ def _describe_best_match(file: Path, matches: Sequence[Weights], has_known_check
     first = matches[0]
     if not _are_interchangeable(matches):
         raise ConfigError(
-            f"{file} may hold {' or '.join(weights.name for weights in matches)}: their files have the same keys, "
-            "but their settings or training data differ. Say which, for example: "
-            f"{spell_argument('source', first.name)}"
+            f"{file} may hold {' or '.join(weights.name for weights in matches)}: their files have the same keys, but "
+            f"their settings or training data differ. Say which, for example: {spell_argument('source', first.name)}"
         )
     is_verified = has_known_checksum if first.sha256 else first.file == file_name
     return first if len(matches) == 1 and is_verified else _describe_key_match(file, matches)

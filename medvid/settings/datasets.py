@@ -227,9 +227,8 @@ def _read_name_and_root(registry: Registry, data: str | None, user: Layers) -> t
     named_spec = registry.find("dataset", data).spec
     if isinstance(named_spec, DatasetSpec) and named_spec.can_read and not root:
         raise ConfigError(
-            f"{spell_option('data')} {data}: there is no such folder or file here. "
-            f"{named_spec.name!r} is also the name of a "
-            "data set layout: give the folder that holds the data."
+            f"{spell_option('data')} {data}: there is no such folder or file here. {named_spec.name!r} is also the "
+            "name of a data set layout: give the folder that holds the data."
         )
     return data, ""
 

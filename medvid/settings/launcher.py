@@ -90,9 +90,8 @@ def check_launcher(settings: Settings, origin: Callable[[str], Origin]) -> None:
         if value != launcher_value:
             raise ConfigError(
                 f"{LAUNCHER} is set to {_format_option(key, launcher_value)}, which contradicts "
-                f"{key}={str(value).lower()} ({spell_origin(origin(key))}). "
-                f"Give the launcher {_format_option(key, value)} or, for a "
-                f"new run, set {key}={str(launcher_value).lower()}."
+                f"{key}={str(value).lower()} ({spell_origin(origin(key))}). Give the launcher "
+                f"{_format_option(key, value)} or, for a new run, set {key}={str(launcher_value).lower()}."
             )
 
 

@@ -115,8 +115,9 @@ def require_device(name: str) -> None:
     """
     kind, _, index = name.partition(":")
     if (index or kind == "mps") and int(os.environ.get("WORLD_SIZE", "1")) > 1:
-        alternative = "cuda, and choose the GPUs with CUDA_VISIBLE_DEVICES" if index else "cpu"
-        raise ConfigError(f"Several processes cannot share {name}. Use {spell_option('device')} {alternative}.")
+        alternative = spell_argument("device", "cuda" if index else "cpu")
+        selection = ", and choose the GPUs with CUDA_VISIBLE_DEVICES" if index else ""
+        raise ConfigError(f"Several processes cannot share {name}. Use {alternative}{selection}.")
     if kind == "mps" and not torch.backends.mps.is_available():
         raise ConfigError(f"PyTorch finds no Apple GPU (mps) here. Use {spell_argument('device', 'auto')} or cpu.")
     if kind == "cuda" and not torch.cuda.is_available():

@@ -45,7 +45,7 @@ def explain_gpu_error(error: BaseException, occasion: str = "", remedy: str = ""
     Args:
         error: any error.
         occasion: continues "The GPU's memory is full", such as " at step 3".
-        remedy: sentences that say what to do about a lack of memory.
+        remedy: sentences that say what to do about a lack of memory; empty for the general advice.
     """
     if not isinstance(error, RuntimeError):
         return ""
@@ -53,6 +53,7 @@ def explain_gpu_error(error: BaseException, occasion: str = "", remedy: str = ""
     quotation = f"PyTorch said: {first_line}."
     finds_no_engine = _NO_ENGINE_MESSAGE in str(error)
     if is_out_of_memory(error):
+        remedy = remedy or suggest_freeing_memory()
         other_cause = f" It says the same if cuDNN is broken. If the GPU has room, {_FIX_CUDNN_ADVICE}."
         return f"The GPU's memory is full{occasion}. {remedy} {quotation}{other_cause if finds_no_engine else ''}"
     if finds_no_engine:

@@ -220,11 +220,10 @@ class TrainingRequest:
         forbidden_overrides = [override for override in self.settings if not override.startswith(allowed)]
         if self.model or self.config or forbidden_overrides or self.out or self.weights or self.source:
             raise ConfigError(
-                f"A resumed run uses its own settings. Give {spell_option('resume')} alone, "
-                f"or with {spell_option('data')}, {spell_option('device')}, cache=DIR, "
-                "train.cache_gb=N, train.workers=N, train.unlabelled_data=DIR, train.precision=no or "
-                "train.feature_precision=no. To train its model longer, start a new run: "
-                f"medvid-run --weights {shell_quote(run)} train.epochs=N"
+                f"A resumed run uses its own settings. Give {spell_option('resume')} alone, or with "
+                f"{spell_option('data')}, {spell_option('device')}, cache=DIR, train.cache_gb=N, train.workers=N, "
+                "train.unlabelled_data=DIR, train.precision=no or train.feature_precision=no. To train its model "
+                f"longer, start a new run: medvid-run --weights {shell_quote(run)} train.epochs=N"
             )
         if not (config_file := run / StoredRun.CONFIG).is_file():
             raise ConfigError(f"There is no {config_file}. {advise_on_run_path(run)}")

@@ -69,9 +69,8 @@ def read(path: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
         header = parse_json(metadata[HEADER_KEY])
     except (KeyError, ValueError) as error:
         raise CheckpointError(
-            f"{path} was not written by medvid. To start from weights published elsewhere, "
-            f"add {spell_option('source', 'KIND')}; to "
-            "convert them: medvid-run import."
+            f"{path} was not written by medvid. To start from weights published elsewhere, add "
+            f"{spell_option('source', 'KIND')}; to convert them: medvid-run import."
         ) from error
     header = upgrade_header(
         "checkpoint", header if isinstance(header, dict) else {}, FORMAT, path, CheckpointError, tensors

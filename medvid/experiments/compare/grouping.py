@@ -31,16 +31,12 @@ from medvid.own.stored_fingerprints import list_differing_metrics
 from medvid.runs.flaws import Flaw, read_flaws
 from medvid.settings.parsing import quote_setting
 from medvid.system.abandoned import LOCK, is_empty
+from medvid_core.caller import spell_option
 from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.tasks import task_of
 
 _MAX_LABEL_LENGTH = 60
 """The most characters of distinguishing settings in a row's name. Beyond that, its folder distinguishes the row."""
-
-_SCORE_AGAIN = (
-    "To score a run with today's metric, give it to --resume, or repeat its cross-validation. If that is its first "
-    "metric, which chose the checkpoint, train it again."
-)
 
 NON_RECIPE_KEYS = (
     "seed",
@@ -107,7 +103,16 @@ def check_metrics_unchanged(runs: Sequence[FinishedRun]) -> None:
     for training in (training for run in runs for training in run.trainings):
         fingerprints = training.record.get("fingerprints", {}).get("metrics", {})
         if changes := find_changed_metrics(fingerprints, training.info.outputs, allows_upgrade=True):
-            raise DataError(f"{training.directory} was scored with other code: now {changes[0]}. {_SCORE_AGAIN}")
+            raise DataError(
+                f"{training.directory} was scored with other code: now {changes[0]}. {_suggest_scoring_again()}"
+            )
+
+
+def _suggest_scoring_again() -> str:
+    return (
+        f"To score a run with today's metric, give it to {spell_option('resume')}, or repeat its cross-validation. If "
+        "that is its first metric, which chose the checkpoint, train it again."
+    )
 
 
 def check_comparable(runs: Sequence[FinishedRun]) -> None:
@@ -124,7 +129,9 @@ def _describe_differences(run: FinishedRun, other_run: FinishedRun) -> Iterator[
         yield _describe_setup_mismatch(fold, other_fold)
         yield _describe_case_mismatch(fold, other_fold)
         for name in list_differing_metrics(fold.record, other_fold.record):
-            yield f"they were scored with different code for the metric {shorten_name(name)}. {_SCORE_AGAIN}"
+            yield (
+                f"they were scored with different code for the metric {shorten_name(name)}. {_suggest_scoring_again()}"
+            )
 
 
 def _describe_fold_mismatch(first: FinishedRun, second: FinishedRun) -> str:
@@ -138,7 +145,10 @@ def _describe_fold_mismatch(first: FinishedRun, second: FinishedRun) -> str:
         return f"only {cv_folder} is a cross-validation. Cross-validate the other model with {folds_setting}."
     test_folds = [[set(names) for names in Folds.read(run.stored.folds_file).test] for run in cv_runs]
     if test_folds[0] != test_folds[1]:
-        return f"they have other folds. Cross-validate the second again, in another --out, with {folds_setting}."
+        return (
+            f"they have other folds. Cross-validate the second again, in another {spell_option('out')}, "
+            f"with {folds_setting}."
+        )
     shorter = min(cv_runs, key=lambda run: len(run.trainings))
     if len(first.trainings) != len(second.trainings):
         trained = f"{len(shorter.trainings)} of its {len(test_folds[0])} folds"

@@ -150,11 +150,9 @@ def _find_training_only(
     if config.allows_shared_patients:
         return is_unscorable
     raise DataError(
-        f"Fewer than {num_folds} patients can be tested: {spell_option('weights')}, "
-        "or the model that made the masks, was trained on "
-        f"the others. Add new patients, choose fewer {spell_option('folds')}, "
-        "or test on all anyway (split.keep_shared=true), "
-        "which makes the result optimistic."
+        f"Fewer than {num_folds} patients can be tested: {spell_option('weights')}, or the model that made the masks, "
+        f"was trained on the others. Add new patients, choose fewer {spell_option('folds')}, or test on all anyway "
+        "(split.keep_shared=true), which makes the result optimistic."
     )
 
 

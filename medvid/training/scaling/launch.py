@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 
 from medvid.system.console import Printer
 from medvid.system.error_reporting import is_distributed_launch
-from medvid.system.gpu_errors import FREE_MEMORY_ADVICE, explain_gpu_error
+from medvid.system.gpu_errors import explain_gpu_error, suggest_freeing_memory
 from medvid.system.workers import limit_threads
 from medvid_core.errors import MedvidError
 
@@ -25,8 +25,7 @@ _SINGLE_PROCESS_COMMANDS = (
 )
 
 _SAVE_MEMORY = (
-    f"{FREE_MEMORY_ADVICE} In training, you can also raise train.accumulate, "
-    "or use train.checkpointing=true or a smaller clip.size."
+    "In training, you can also raise train.accumulate, or use train.checkpointing=true or a smaller clip.size."
 )
 
 # Parameters of glibc's allocator; see mallopt(3).
@@ -64,7 +63,8 @@ def command_context(arguments: Namespace, printer: Printer) -> Iterator[None]:
                 yield
                 accelerator.wait_for_everyone()  # the main process may still fail while it writes the results
         except RuntimeError as error:
-            if not (explanation := explain_gpu_error(error, remedy=_SAVE_MEMORY)):
+            remedy = f"{suggest_freeing_memory()} {_SAVE_MEMORY}"
+            if not (explanation := explain_gpu_error(error, remedy=remedy)):
                 raise
             raise MedvidError(explanation) from error
 

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, fields, replace
 from typing import Any
 
+from medvid_core.caller import spell_option
 from medvid_core.config.sections import build_section
 from medvid_core.config.settings import check_setting, require_choice
 from medvid_core.errors import ConfigError, did_you_mean
@@ -235,7 +236,10 @@ def probe_implies(settings: Settings) -> Settings:
         return implied
     implied |= {"clip.frames": len(config.views) * config.clips * config.frames, "clip.stride": 1}
     if settings.get("dataset.name", "studies") != "studies":
-        raise ConfigError("model.views needs a table with the columns study_id and view: --data TABLE dataset=studies")
+        raise ConfigError(
+            "model.views needs a table with the columns study_id and view: "
+            f"{spell_option('data', 'TABLE')} dataset=studies"
+        )
     return implied | {f"dataset.{key}": value for key, value in config.layout.items()}
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from medvid_core.caller import spell_option
 from medvid_core.errors import CheckpointError, join_truncated
 from medvid_core.weights import ImportReport, load_strictly
 from medvid_encoders.backbones import Encoder, StateDict, add_key_prefix, build_encoder, rename_keys
@@ -15,8 +16,6 @@ from medvid_encoders.catalogue import GENERIC_TIMM_BACKBONE
 from medvid_encoders.weights import adapt_backbone
 from medvid_standard.layers import adopt_normalisation, match_backbone, recognise_backbone
 from medvid_standard.pretrained import Backbone
-
-_ADVICE = "Give the file without encoder=… and --source, so that its keys decide; or see: medvid-run plugins weights"
 
 
 def import_encoder(state: StateDict, model: Any) -> ImportReport:
@@ -30,7 +29,7 @@ def import_encoder(state: StateDict, model: Any) -> ImportReport:
     if _has_adapters(state) and not _has_adapters(model_state):
         raise CheckpointError("The file's encoder has low-rank adapters, which would be lost. Set model.tuning=lora.")
     mismatch_error = CheckpointError(
-        f"The file does not hold the encoder {name}: its keys are {join_truncated(list(state))}. {_ADVICE}"
+        f"The file does not hold the encoder {name}: its keys are {join_truncated(list(state))}. {_suggest_detection()}"
     )
     try:
         encoder_state, dropped = _extract_encoder_state(state, model)
@@ -39,7 +38,9 @@ def import_encoder(state: StateDict, model: Any) -> ImportReport:
     encoder_state = _rename_adapted_layers(encoder_state, model_state)
     if not _mostly_matches(encoder_state, model_state):
         raise mismatch_error  # one sentence helps more than the list of hundreds of keys from `load_strictly`
-    report = load_strictly(model, encoder_state, source=name, dead={}, fresh=("head.*", "*.lora_*"), hint=_ADVICE)
+    report = load_strictly(
+        model, encoder_state, source=name, dead={}, fresh=("head.*", "*.lora_*"), hint=_suggest_detection()
+    )
     if model.encoder.design.backbone == GENERIC_TIMM_BACKBONE:
         adopt_normalisation(model, model.encoder.network)
     return replace(report, dropped=tuple(dropped.items()))
@@ -143,3 +144,10 @@ def _choose_network(state: StateDict, target_encoder: bool) -> str:
         other_choice = "false" if target_encoder else "true"
         raise CheckpointError(f"The file has no {network_name}. Set model.target_encoder={other_choice}.")
     return network_name
+
+
+def _suggest_detection() -> str:
+    return (
+        f"Give the file without encoder=… and {spell_option('source')}, so that its keys decide; or see: "
+        "medvid-run plugins weights"
+    )

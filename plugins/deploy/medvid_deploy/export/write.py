@@ -28,6 +28,7 @@ from torch import Tensor, nn
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.videos import plan_clips
 from medvid_core import plugins
+from medvid_core.caller import spell_option
 from medvid_core.errors import ConfigError, DataError, MedvidError
 from medvid_core.models.build import get_model_info
 from medvid_core.models.info import ModelInfo
@@ -107,7 +108,7 @@ def export(model: nn.Module, out: Path, tolerance: float = TOLERANCE) -> ExportR
     """
     if not 0 < tolerance < 1:
         raise ConfigError(f"--tolerance must be between 0 and 1, not {tolerance}.")
-    with create_folder_atomically(out, "Remove it, or choose another --out.") as temporary:
+    with create_folder_atomically(out, f"Remove it, or choose another {spell_option('out')}.") as temporary:
         predictor = load_cpu_predictor(model)
         try:
             describe_publicly(model)  # raises now, before the slow conversion, if a name looks like an identifier

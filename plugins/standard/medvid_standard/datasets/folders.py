@@ -10,6 +10,7 @@ from medvid.faults import SettingNeededError
 from medvid.media.frames import SUFFIXES
 from medvid.system.file_names import DIGITS
 from medvid.system.file_names import natural_key as natural_key
+from medvid_core.caller import spell_option
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import DatasetSpec, resolve
@@ -95,10 +96,10 @@ def require_folder(root: Path | None, layout: str) -> Path:
         DataError: if none was named, it does not exist, or it is empty.
     """
     if root is None:
-        raise DataError(f"No folder was given. Name one with --data PATH; it must hold {layout}.")
+        raise DataError(f"No folder was given. Name one with {spell_option('data', 'PATH')}; it must hold {layout}.")
     if not root.is_dir():
         problem = "is a file" if root.exists() else "does not exist"
-        raise DataError(f"The folder {root} {problem}. Name with --data a folder that holds {layout}.")
+        raise DataError(f"The folder {root} {problem}. Name with {spell_option('data')} a folder that holds {layout}.")
     if not any(root.iterdir()):
         raise DataError(f"The folder {root} is empty. Put the data there: it must hold {layout}.")
     return root

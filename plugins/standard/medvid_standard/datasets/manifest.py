@@ -34,10 +34,11 @@ from medvid.faults import collect_data_errors
 from medvid.measuring.vocabulary import find_term
 from medvid.media.formats import strip_media_suffix
 from medvid.statistics.forecasting import SERIES
+from medvid_core.caller import spell_argument, spell_option
 from medvid_core.data.cases import Case, Index, Source, Target
 from medvid_core.data.readers import image_size
 from medvid_core.data.readers.info import CineInfo
-from medvid_core.errors import ConfigError, DataError, join_truncated, shell_quote
+from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.remarks import Note, Remark
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.clips import Media
@@ -123,7 +124,7 @@ def hint(root: Path) -> str:
     path = tables[0].path
     return (
         f"If {path.name} in it lists the clips, "
-        f"call it manifest{path.suffix.lower()} or give --data {shell_quote(path)}. It needs a column file, "
+        f"call it manifest{path.suffix.lower()} or give {spell_argument('data', path)}. It needs a column file, "
         f"and mask, label, frame_labels, anomaly, points or numbers (dataset.targets); it has {tables[0].listing()}."
     )
 
@@ -349,7 +350,7 @@ def _read_manifest(
 ) -> tuple[list[Row], Table, ManifestConfig]:
     """Read the table, which is the root itself or the manifest in it; also return the settings that apply to it."""
     if root is None:
-        raise DataError(f"No table was given. Name one with --data PATH: {LAYOUT}.")
+        raise DataError(f"No table was given. Name one with {spell_option('data', 'PATH')}: {LAYOUT}.")
     if (config.horizon or config.series_column) and not config.progression:
         raise ConfigError("dataset.horizon and dataset.series_column are for forecasts. Set dataset.progression too.")
     if nnunet_folder.can_read(root):
@@ -359,7 +360,10 @@ def _read_manifest(
     candidates = (find_manifests(root) or [root / "manifest.csv"]) if root.is_dir() else [root]
     path = candidates[0]
     if not path.is_file():
-        raise DataError(f"The table {path} does not exist. Name with --data {LAYOUT}, or a folder with manifest.csv.")
+        raise DataError(
+            f"The table {path} does not exist. Name with {spell_option('data')} {LAYOUT}, "
+            "or a folder with manifest.csv."
+        )
     if trained_model := NewData.get_current():
         config = _choose_columns(path, config, trained_model)
     rows, table = read_rows(path, config, annotated)

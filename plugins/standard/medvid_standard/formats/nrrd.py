@@ -26,6 +26,7 @@ import numpy as np
 from medvid.audience import for_commands, name_file
 from medvid.media.files import check_limits, check_range, hash_sampled_blocks
 from medvid_core.arrays import Array
+from medvid_core.caller import spell_option
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError
 from medvid_standard.formats.damage import find_extremes, require_integers, scale_to_bytes
@@ -151,7 +152,7 @@ def read(path: str, frames: Sequence[int]) -> Array:
     """Read the requested frames, in any order and with repeats, as uint8 [T,H,W,3]. A segmentation is refused."""
     file_header = header(path)
     if is_segmentation(path):
-        advice = for_commands("Give --data its folder, with the clip.", "Give the clip itself.")
+        advice = for_commands(f"Give {spell_option('data')} its folder, with the clip.", "Give the clip itself.")
         raise DataError(f"{for_commands(path, 'The file')} holds the masks of 3D Slicer, and is no clip. {advice}")
     images = np.empty((len(frames), *size(path), 3), np.uint8)
     for image, values in zip(images, _iter_frames(file_header, frames), strict=True):

@@ -8,6 +8,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from medvid_core.caller import spell_argument
 from medvid_core.errors import ConfigError, did_you_mean
 
 _TRIAL_SIDE = 128
@@ -30,7 +31,9 @@ def create_backbone(name: str, channels: int = 3, setting: str = "model.encoder"
     import timm  # takes seconds, and networks without a backbone do not need it
 
     if "/" in name:  # timm would download the configuration of a repository
-        raise ConfigError(f"{setting}={name} names weights, not a network. Replace it by --weights {name}")
+        raise ConfigError(
+            f"{setting}={name} names weights, not a network. Replace it by {spell_argument('weights', name)}"
+        )
     if not timm.is_model(name):
         raise ConfigError(f"{setting}={name!r}: timm has no such model.{did_you_mean(name, timm.list_models())}")
     options |= {"pretrained": False, "in_chans": channels}

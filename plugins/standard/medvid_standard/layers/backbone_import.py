@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid.runs.weights import list_prefixes, record_normalisation
+from medvid_core.caller import spell_argument
 from medvid_core.errors import CheckpointError
 from medvid_core.weights import ImportReport, load_strictly
 from medvid_standard.layers.backbone import create_backbone
@@ -125,7 +126,7 @@ def _describe_ambiguity(matches: Sequence[BackboneMatch], source: str) -> str:
     names = sorted(match.prefix.removesuffix(".") for match in matches if match.prefix)
     has_top_level_match = len(names) < len(matches)
     locations = " and ".join(["at its top level", *names] if has_top_level_match else names)
-    options = " or ".join(f"--source {source}:{name}" for name in names)
+    options = " or ".join(spell_argument("source", f"{source}:{name}") for name in names)
     return f"The file holds {len(matches)} encoders that fit: {locations}. Choose one with {options}"
 
 

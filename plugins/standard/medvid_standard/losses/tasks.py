@@ -12,6 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid.prediction.capabilities import detect_capabilities
+from medvid_core.caller import spell_argument
 from medvid_core.data.cases import Batch, Case
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
@@ -215,8 +216,8 @@ class NormalOnly:
         if not detect_capabilities(model).scores_error:
             raise ConfigError(
                 "The loss 'normal-only' is for networks whose anomaly score is a reconstruction or forecast error, "
-                "and this network's is not. Set model.anomaly=forecast where the model has it, as --model cnn-mamba "
-                "does, or learn from the labels with loss=by-task."
+                "and this network's is not. Set model.anomaly=forecast where the model has it, as "
+                f"{spell_argument('model', 'cnn-mamba')} does, or learn from the labels with loss=by-task."
             )
         if not any(self._may_be_normal(case) for case in cases):
             raise DataError(

@@ -19,6 +19,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from medvid.media import frames as frame_files
+from medvid_core.caller import spell_option
 from medvid_core.data.cases import Source
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError
@@ -104,7 +105,7 @@ def _find_columns(
 
 def find_frames(images: Mapping[int, Path], video: Source, location: str) -> dict[int, int]:
     """Return the frame index of each row's image: by file name for a folder, by the number in the name for a video."""
-    advice = "Give the folder of the project to --data, which uses the images themselves."
+    advice = f"Give the folder of the project to {spell_option('data')}, which uses the images themselves."
     if len({image.parent for image in images.values()}) > 1 or len(set(images.values())) < len(images):
         raise DataError(f"{location}: it lists the images of several videos, or one image twice. {advice}")
     if video.reader == "frames":

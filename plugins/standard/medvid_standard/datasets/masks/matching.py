@@ -20,6 +20,7 @@ from medvid.faults import SettingNeededError
 from medvid.formatting import counted
 from medvid.media import frames as frame_files
 from medvid.media.formats import strip_media_suffix
+from medvid_core.caller import spell_option
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.readers import image_size, read_masks
 from medvid_core.data.readers.formats import get_format_spec, load_format
@@ -263,7 +264,8 @@ def _match_nrrd(video: Source, num_frames: int, path: str, plan: MaskPlan) -> _M
     segments = nrrd_segments.read_segment_list(header)
     if any(segment.layer for segment in segments):
         raise DataError(
-            f"The segments of {path} overlap, so their values are no classes. Give --data a folder without a "
+            f"The segments of {path} overlap, so their values are no classes. "
+            f"Give {spell_option('data')} a folder without a "
             "manifest, in which each segmentation has the name of its clip: each segment's name is then a class."
         )
     volume = NrrdMaskVolume(plan.source("nrrd", ()), size, placement=place_nrrd(header, video, num_frames, size))
