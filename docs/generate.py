@@ -129,7 +129,7 @@ INTERNAL_MEMBERS = {
     "Lesion": "TABLE list_columns name row describe_size calipers",
     "Source": "configured",
     "StoredRun": "of_model is_run require_run require_finished how_to_resume how_to_rescore "
-    "program resume_command "
+    "program resume_command resume_hint "
     "training_record evaluation_record synthetic folds_file "
     "model_name config_file",
     "Task": "outlines_objects is_instant alarms shrink choose_metrics adapt_to may_mirror axes fits list_findings "

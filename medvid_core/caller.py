@@ -4,8 +4,9 @@ Call these functions when the error is created. A module-level constant would be
 is stored must read the same for everyone.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 from medvid_core.errors import shell_quote
 
@@ -21,6 +22,16 @@ def address_python_caller() -> Iterator[None]:
         yield
     finally:
         _python_calls.pop()
+
+
+def bind_caller[T](function: Callable[[], T]) -> Callable[[], T]:
+    """Return ``function`` in a form that addresses the current caller also if it runs in a worker process."""
+    return partial(_call_for_python, function) if _python_calls else function
+
+
+def _call_for_python[T](function: Callable[[], T]) -> T:
+    with address_python_caller():
+        return function()
 
 
 def for_caller(command: str, python: str) -> str:

@@ -48,11 +48,26 @@ def find_in_hub_cache(weights: Weights) -> Path | None:
     return Path(path) if isinstance(path, str) else None
 
 
-def explain_manual_download(weights: Weights, path: Path) -> str:
-    """Explain how to download a file by hand. ``--weights`` is suggested only for weights that have an importer."""
+class DownloadError(CheckpointError):
+    """Weights were not downloaded. A planned run goes on without them, and stores ``stored_text`` in a note."""
+
+    def __init__(self, message: str, stored_text: str = "") -> None:
+        super().__init__(message)
+        self.stored_text = stored_text or message
+
+
+def create_download_error(problem: str, weights: Weights, path: Path) -> DownloadError:
+    """Return the error that states ``problem`` and explains how to download the file by hand."""
+    remedy = explain_manual_download(weights, path, spell_option("weights", "FILE"))
+    stored_remedy = explain_manual_download(weights, path, "--weights FILE")
+    return DownloadError(f"{problem} {remedy}", f"{problem} {stored_remedy}")
+
+
+def explain_manual_download(weights: Weights, path: Path, argument: str) -> str:
+    """Explain how to download a file by hand. ``argument`` is suggested only for weights that have an importer."""
     archive_member = f"{weights.file} from " if not weights.address or weights.address.endswith(".zip") else ""
     address = weights.address or weights.page
-    alternative = f", or give your copy with {spell_option('weights', 'FILE')}" if weights.source else ""
+    alternative = f", or give your copy with {argument}" if weights.source else ""
     return f"Get {archive_member}{address} and save it as {path}{alternative}."
 
 
@@ -85,10 +100,8 @@ def download(weights: Weights, path: Path) -> None:
                 raise CheckpointError("its checksum is wrong")
             file.replace(path)
     except Exception as error:  # the Hub's client raises the errors of its HTTP library, which varies by version
-        remedy = explain_manual_download(weights, path)
-        raise CheckpointError(
-            f"The download of {weights.name} failed: {_describe_download_error(error)}. {remedy}"
-        ) from error
+        problem = f"The download of {weights.name} failed: {_describe_download_error(error)}."
+        raise create_download_error(problem, weights, path) from error
 
 
 def _download_from_hub(weights: Weights, hub_file: _HubFile) -> Path:

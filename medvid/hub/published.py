@@ -21,7 +21,7 @@ from typing import Any
 
 from torch import Tensor
 
-from medvid.hub.download import download, explain_manual_download, find_in_hub_cache, has_wrong_checksum
+from medvid.hub.download import DownloadError, create_download_error, download, find_in_hub_cache, has_wrong_checksum
 from medvid.runs.weights import (
     describe_as_weights,
     find_backbone_importer,
@@ -396,8 +396,7 @@ def _confirm_download(weights: Weights, path: Path, agreed: bool) -> None:
         CheckpointError: there is nothing to download, or the user has not agreed.
     """
     if not weights.address:
-        remedy = explain_manual_download(weights, path)
-        raise CheckpointError(f"medvid cannot download {weights.name} ({weights.terms}). {remedy}")
+        raise create_download_error(f"medvid cannot download {weights.name} ({weights.terms}).", weights, path)
     size = f"{weights.megabytes:,} MB" if weights.megabytes else "size unknown"
     terms = f"{weights.name}: {weights.address} ({size})\nterms: {weights.terms}"
     print(terms, file=sys.stderr)
@@ -409,10 +408,9 @@ def _confirm_download(weights: Weights, path: Path, agreed: bool) -> None:
         print("Accept the terms and download? [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() in ("y", "yes"):
             return
-    refusal = CheckpointError(
-        f"{weights.name} was not downloaded. To accept its terms and download it, "
-        f"add {for_caller('--yes', 'accept_terms=True')}."
-    )
+    explanation = f"{weights.name} was not downloaded. To accept its terms and download it, add"
+    argument = for_caller("--yes", "accept_terms=True")
+    refusal = DownloadError(f"{explanation} {argument}.", stored_text=f"{explanation} --yes.")
     refusal.add_note(terms)  # a call from Python has not printed them
     raise refusal
 

@@ -18,6 +18,7 @@ from dataclasses import replace
 from functools import partial
 
 from medvid.formatting import counted
+from medvid.hub.download import DownloadError
 from medvid.planning.benchmarking import Timer, measure_machine
 from medvid.planning.budget import Schedule
 from medvid.planning.choices import build_plan
@@ -146,7 +147,9 @@ def _find_available(request: PlanRequest, ranked: Sequence[PlanOption]) -> tuple
         name = option.schedule.candidate.weights
         if name not in download_errors:
             return option, list(skip_notes.values())
-        skip_notes[name] = f"could not get the weights {name}, so expect a worse model. {download_errors[name]}"
+        error = download_errors[name]
+        reason = error.stored_text if isinstance(error, DownloadError) else str(error)
+        skip_notes[name] = f"could not get the weights {name}, so expect a worse model. {reason}"
     raise download_errors[ranked[0].schedule.candidate.weights]
 
 

@@ -8,7 +8,9 @@ import signal
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -21,10 +23,11 @@ import medvid_core
 from medvid import api
 from medvid.cohort import index
 from medvid.hub import published
+from medvid.hub.download import create_download_error
 from medvid.settings.parsing import parse_overrides
-from medvid.settings.wording import reword_for_python
 from medvid.system.isolation import capture_output
 from medvid.system.progress import Progress
+from medvid_core.caller import address_python_caller, bind_caller, spell_argument, spell_option
 
 TINY = {
     "preset": "tiny",
@@ -140,19 +143,29 @@ def test_a_wrong_argument_gets_a_sentence(call, said):
 
 
 @pytest.mark.parametrize(
-    ("command", "call"),
+    ("spell", "command", "call"),
     [
-        ('Resume with: medvid-run train --resume "a b"', "Resume with: medvid.train(resume='a b')"),
-        ("runs/a--out is not empty. Choose another --out.", "runs/a--out is not empty. Choose another `out`."),
-        ("Use --model cnn-mamba. Leave out --model and more.", "Use model='cnn-mamba'. Leave out `model` and more."),
-        ("Use --device cpu, or --weights FILE.", "Use device='cpu', or weights=FILE."),
-        ('Start with --weights "a b/model.safetensors".', "Start with weights='a b/model.safetensors'."),
-        ("(--weights r/best.safetensors takes over)", "(weights='r/best.safetensors' takes over)"),
-        ("See: medvid-run data --data x. Or add --yes.", "See: medvid-run data --data x. Or add accept_terms=True."),
+        (lambda: spell_option("out"), "--out", "`out`"),
+        (lambda: spell_option("weights", "FILE"), "--weights FILE", "weights=FILE"),
+        (lambda: spell_argument("weights", "a b/c.pt"), '--weights "a b/c.pt"', "weights='a b/c.pt'"),
+        (spell_invocation, "command", "call"),
     ],
 )
-def test_messages_name_arguments(command, call):
-    assert reword_for_python(command) == call
+def test_messages_name_arguments(spell, command, call):
+    with address_python_caller(), ThreadPoolExecutor(1) as pool:
+        assert spell() == call
+        assert pool.submit(spell).result() == call
+        for_worker = bind_caller(spell)
+    assert for_worker() == call
+    assert spell() == command
+
+
+def test_a_failed_download_is_stored_alike_for_every_caller(tmp_path):
+    weights = SimpleNamespace(file="a.pt", address="", page="its page", source="upstream")
+    with address_python_caller():
+        error = create_download_error("It failed.", weights, tmp_path)
+    assert "weights=FILE" in str(error)
+    assert error.stored_text == str(create_download_error("It failed.", weights, tmp_path))
 
 
 def test_nobody_is_asked_a_question_that_is_not_shown(monkeypatch, tmp_path):

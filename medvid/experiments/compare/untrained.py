@@ -8,6 +8,7 @@ The key ``ended`` marks a file as complete, and a repeated command does not meas
 import multiprocessing
 from collections.abc import Sequence
 from concurrent.futures.process import BrokenProcessPool, ProcessPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from medvid.system.memory import measure_peak_bytes
 from medvid.system.progress import Progress
 from medvid.training.benchmark import TrialStep
 from medvid.training.weights import PlanAndWeights
+from medvid_core.caller import bind_caller
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.sampling import ClipKey
 from medvid_core.errors import describe_system_error
@@ -69,7 +71,7 @@ def _measure_in_subprocess(row: TrainingRow, data: str | None, file: Path) -> No
     """Measure a row in another process. If its memory runs out, the file keeps what it has measured by then."""
     try:
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-            pool.submit(_measure, row, data, file).result()
+            pool.submit(bind_caller(partial(_measure, row, data, file))).result()
     except (RuntimeError, MemoryError) as error:
         # A process that dies after it has written its file was most likely killed for lack of memory.
         is_memory_failure = file.exists() if isinstance(error, BrokenProcessPool) else describe_system_error(error)

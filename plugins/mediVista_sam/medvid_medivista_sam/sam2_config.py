@@ -76,7 +76,7 @@ class SAM2Config:
         if self.weights and self.variant:
             raise ConfigError(
                 f"model.weights={self.weights} determines the network, so it cannot be combined with published "
-                "--weights or model.variant. Leave out one or the other."
+                "weights or model.variant. Leave out one or the other."
             )
         require_choice("model.prompt_from", self.prompt_from, PROMPTS)
 
@@ -94,7 +94,7 @@ def implies(settings: Settings) -> Settings:
     variant = settings.get("model.variant")
     if settings.get("weights") and not (folder or variant):
         raise ConfigError(
-            "The file given with --weights has the keys of no SAM 2.1 for video that medvid knows. Give Meta's "
+            "The file given as weights has the keys of no SAM 2.1 for video that medvid knows. Give Meta's "
             "sam2.1_hiera_*.pt, MedSAM2's file, or model.safetensors of transformers' Sam2VideoModel."
         )
     side = settings.get("model.image_size", SAM2Config.image_size)

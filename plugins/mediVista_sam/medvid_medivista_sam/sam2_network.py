@@ -18,8 +18,9 @@ from medvid_medivista_sam.sam2_savings import remove_redundant_work
 from medvid_medivista_sam.wrapping import CHECKPOINT_FILES, Network
 
 _ADVICE = (
-    "Use --weights medsam2, --weights sam2.1-tiny or --weights FILE.pt; or set model.weights=FOLDER, with config.json "
-    "and model.safetensors (no pickled weights), e.g. those of facebook/sam2.1-hiera-tiny."
+    "Use --weights medsam2, --weights sam2.1-tiny or --weights FILE.pt (in Python: weights=…); "
+    "or set model.weights=FOLDER, with config.json and model.safetensors (no pickled weights), "
+    "e.g. those of facebook/sam2.1-hiera-tiny."
 )
 
 
@@ -55,7 +56,7 @@ def _load_published(weights: Weights, side: int | None) -> Network:
     if not downloaded:
         raise CheckpointError(
             f"model.weights={weights.name} has not been downloaded to {get_download_folder()}. "
-            f"Use --weights {weights.name} instead, which downloads it."
+            f"Use --weights {weights.name} instead (in Python: weights={weights.name!r}), which downloads it."
         )
     side = side or weights.settings.get("model.image_size", SAM2Config.image_size)
     net = _build_untrained(HIERA_SIZES[weights.settings["model.variant"]], side)

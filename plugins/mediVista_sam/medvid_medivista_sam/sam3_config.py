@@ -26,6 +26,6 @@ def implies(settings: Settings) -> Settings:
     if settings.get("weights") and not settings.get("model.weights"):
         raise ConfigError(
             "One file is not enough for SAM 3, which reads config.json and tokenizer.json beside model.safetensors. "
-            "Give model.weights=FOLDER instead of --weights."
+            "Give model.weights=FOLDER instead of --weights (in Python: `weights`)."
         )
     return {}

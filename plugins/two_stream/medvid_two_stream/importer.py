@@ -176,7 +176,7 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
     if any(key.startswith(_UPSTREAM_STREAMS) for key in state):
         raise CheckpointError(
             "This is a checkpoint of the original two-stream network. Add --source upstream, or take one of its image "
-            "networks with --source timm:model_rgb"
+            "networks with --source timm:model_rgb (in Python: source=…)"
         )
     hint = (
         "Set model.trunk=resnet18 for a ResNet-18; resnet50, or slow_r50 with model.width=64, for a ResNet-50; and "

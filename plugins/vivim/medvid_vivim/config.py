@@ -186,7 +186,7 @@ class VivimConfig:
         if self.encoder and self.details:
             raise ConfigError(
                 f"model.encoder={self.encoder} needs no detail branch. Set model.details=0, or leave model.encoder "
-                "out. If the plan has set it, add --weights segformer-b3."
+                "out. If the plan has set it, add --weights segformer-b3 (in Python: weights='segformer-b3')."
             )
 
     def _check_sizes(self) -> None:

@@ -14,9 +14,10 @@ from types import SimpleNamespace
 import pytest
 
 from medvid.settings.parsing import format_value, parse_overrides, quote_setting
-from medvid.settings.wording import reword_for_python
 from medvid_core import errors
+from medvid_core.caller import address_python_caller
 from medvid_core.errors import shell_quote
+from medvid_core.runs.stored import StoredRun
 
 PARTS = [*" !\"#$%&'()*+,-./:;<=>?@[\\]^_`{|}~\t", *"ab7é患’“", "$HOME", "%PATH%", "$(echo x)", "${a}", "\\\\", ": "]
 NAMES = ["007", "no", "1e3", "1.0e+3", "-.inf", "1.10", "null", "~", "", " a", "a ", "- a", "ab\tc\n", "a\x85", "#${a}"]
@@ -173,7 +174,5 @@ def test_no_command_holds_an_unquoted_word():
 
 @pytest.mark.parametrize("run", ["a b", "Jane's $5", "a"])
 def test_python_is_told_the_folder_and_not_its_quotes(run):
-    assert (
-        reword_for_python(f"Type: medvid-run train --resume {shell_quote(run)}")
-        == f"Type: medvid.train(resume={run!r})"
-    )
+    with address_python_caller():
+        assert StoredRun(run).resume_hint == f"medvid.train(resume={run!r})"

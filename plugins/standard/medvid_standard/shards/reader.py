@@ -14,6 +14,7 @@ from PIL import Image
 
 from medvid.media.files import check_range
 from medvid_core.arrays import Array
+from medvid_core.caller import for_caller, spell_invocation
 from medvid_core.data.cases import UNLABELLED, Source
 from medvid_core.errors import DataError
 from medvid_core.io.json import parse_json
@@ -24,11 +25,6 @@ MERGE_GAP_BYTES = 2**16
 """Frames that lie fewer bytes apart are fetched together: a request costs more than these bytes."""
 
 _REPACK_ADVICE = "repeat medvid-run data pack, which writes it again"
-_RESUME_ADVICE = "Then repeat the command, or resume the run: medvid-run train --resume RUN"
-_ADVICE = (
-    "No case is counted as damaged. Check the store, the connection and your credentials; if the shard is missing, "
-    f"{_REPACK_ADVICE}. {_RESUME_ADVICE}"
-)
 
 
 def read_packed(source: Source, frames: Sequence[int]) -> Array:
@@ -106,7 +102,7 @@ def _fetch_intact(
         if size not in (None, location.size):
             raise StoreError(
                 f"{url} is truncated or replaced: it has {size} bytes, but the index says {location.size}. No case is "
-                f"counted as damaged. To mend it, {_REPACK_ADVICE}. {_RESUME_ADVICE}"
+                f"counted as damaged. To mend it, {_REPACK_ADVICE}. {_suggest_resuming()}"
             ) from None
 
     try:
@@ -119,8 +115,8 @@ def _fetch_intact(
         raise
     if is_intact(contents):
         return contents
-    if (size := retry(url, fetch_size, _ADVICE)) is None:
-        raise StoreError(f"{url} gave wrong bytes, and the store does not tell its size. {_ADVICE}")
+    if (size := retry(url, fetch_size, _suggest_checking_store())) is None:
+        raise StoreError(f"{url} gave wrong bytes, and the store does not tell its size. {_suggest_checking_store()}")
     require_size(size)
     contents = _fetch_ranges(url, byte_ranges)
     if is_intact(contents):
@@ -138,7 +134,7 @@ def _fetch_ranges(url: str, byte_ranges: Sequence[ByteRange]) -> list[bytes]:
         if merged_ranges and start - merged_ranges[-1][1] < MERGE_GAP_BYTES:
             start, _ = merged_ranges.pop()
         merged_ranges.append((start, end))
-    chunks = read_ranges(url, merged_ranges, _ADVICE) if merged_ranges else []
+    chunks = read_ranges(url, merged_ranges, _suggest_checking_store()) if merged_ranges else []
     chunk_starts = [start for start, _ in merged_ranges]
     contents = []
     for start, end in byte_ranges:
@@ -156,3 +152,15 @@ def _decode(file: bytes, kind: str) -> Array:
     except (OSError, ValueError, EOFError, Image.DecompressionBombError) as error:
         raise DataError(f"A packed frame cannot be decoded ({error}). Pack the data again.") from error
     return array
+
+
+def _suggest_resuming() -> str:
+    resume = for_caller("medvid-run train --resume RUN", "medvid.train(resume=RUN)")
+    return f"Then repeat the {spell_invocation()}, or resume the run: {resume}"
+
+
+def _suggest_checking_store() -> str:
+    return (
+        "No case is counted as damaged. Check the store, the connection and your credentials; if the shard is missing, "
+        f"{_REPACK_ADVICE}. {_suggest_resuming()}"
+    )
