@@ -27,7 +27,7 @@ from medvid.hub.download import create_download_error
 from medvid.settings.parsing import parse_overrides
 from medvid.system.isolation import capture_output
 from medvid.system.progress import Progress
-from medvid_core.caller import address_python_caller, bind_caller, spell_argument, spell_option
+from medvid_core.caller import address_python_caller, bind_caller, spell_argument, spell_invocation, spell_option
 
 TINY = {
     "preset": "tiny",

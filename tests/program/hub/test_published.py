@@ -182,5 +182,5 @@ def test_a_model_file_does_not_bring_the_scan_backend_of_its_machine(tmp_path):
 @pytest.mark.parametrize(("source", "is_offered"), [("s", True), ("", False)])
 def test_a_copy_can_be_given_as_weights_only_if_it_has_an_importer(theirs, source, is_offered):
     assert (
-        "--weights FILE" in explain_manual_download(replace(theirs, source=source), Path("theirs.pt"))
+        "--weights FILE" in explain_manual_download(replace(theirs, source=source), Path("theirs.pt"), "--weights FILE")
     ) == is_offered
