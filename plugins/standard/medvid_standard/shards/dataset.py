@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from medvid.cohort.contents import CaseContent
-from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError
 from medvid_core.io.json import parse_json
@@ -98,9 +97,7 @@ def unlabelled(root: Path | str | None, config: object) -> Index:
 
 def _require_header(root: Path | str | None) -> ShardsHeader:
     if root is None:
-        raise DataError(
-            f"No shards were given. Name the folder or URL that medvid-run data pack wrote with {spell_option('data')}."
-        )
+        raise DataError("No shards were given. Name the folder or URL that medvid-run data pack wrote with --data.")
     if advice := _advise_on_single_file(str(root)):
         raise DataError(advice)
     if (header := read_header(str(root))) is None:
