@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from measuring import machine, seconds, table
 
-from medvid.media.augmenting.clips import RandomChanges
+from medvid.media.augmenting.clips import RandomAugmentation
 from medvid.media.augmenting.settings import AUGMENT_PRESETS, AugmentConfig
 from medvid_core.box import Box
 from medvid_core.data.loader import Clip, DecodedClip
@@ -33,7 +33,7 @@ def measure(config: AugmentConfig, calls: int) -> float:
     real = np.ones(FRAMES, bool)
     decoded = DecodedClip(video, masks, real, Box(0, 0, SIDE, SIDE), (SIDE, SIDE))
     clips = (Clip(video, masks, {}, {}, {}, real, decoded) for _ in range(calls))
-    change = RandomChanges(config).change
+    change = RandomAugmentation(config).change
     return statistics.median(seconds(partial(change, clip, seed), CPU) for seed, clip in enumerate(clips))
 
 

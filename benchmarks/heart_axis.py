@@ -11,7 +11,7 @@ import numpy as np
 from scipy import ndimage
 
 from medvid.measuring.shapes import keep_largest_component
-from medvid.measuring.surroundings import Sector, find_frame_surroundings
+from medvid.measuring.surroundings import ImagingSector, find_frame_surroundings
 from medvid.measuring.ventricle import find_landmarks
 from medvid_core import OutputSpec
 from medvid_core.arrays import Array
@@ -47,7 +47,7 @@ def list_variants(mask: Array, rng: np.random.Generator) -> dict[str, Array]:
     }
 
 
-def is_missed(drawn: Array, mask: Array, sector: Sector | None) -> bool:
+def is_missed(drawn: Array, mask: Array, sector: ImagingSector | None) -> bool:
     """Whether the base in a mask is a quarter of the length away from where the drawn cavity meets the atrium."""
     cavity = keep_largest_component(drawn == CAVITY)
     base = np.argwhere(cavity & ndimage.binary_dilation(drawn == ATRIUM, iterations=2)).mean(0)
@@ -63,7 +63,7 @@ def main() -> None:
     misses: dict[str, list[list[bool]]] = {}
     for path in sorted(parser.parse_args().folder.glob("*/*_half_sequence_gt.nii.gz")):
         for drawn in np.ascontiguousarray(np.asarray(nibabel.Nifti1Image.from_filename(path).dataobj, np.uint8).T):
-            sector = Sector(drawn.size, np.zeros(drawn.shape, bool), np.array([1.0, 0.0]))
+            sector = ImagingSector(drawn.size, np.zeros(drawn.shape, bool), np.array([1.0, 0.0]))
             for name, mask in list_variants(drawn, rng).items():
                 misses.setdefault(name, []).append([is_missed(drawn, mask, each) for each in (sector, None)])
     for name, found in misses.items():

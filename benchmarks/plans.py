@@ -126,10 +126,10 @@ def list_simulated(patients: Path) -> Iterator[list[str]]:
         compute_dataset_statistics(draft),
         length=20,
         mean_length=20,
-        labelled=20,
+        labelled_frames=20,
         lengths=(),
         size=(512, 624),
-        compressed=True,
+        is_compressed=True,
     )
     for speed, memory, cores in itertools.product((5, 50, 500), (4, 8, 24), (2, 32)):
         card = Machine(device="cuda", processes=1, cores=cores, minutes=120, memory_gb=memory, is_experimental=True)

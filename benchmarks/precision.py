@@ -53,7 +53,7 @@ def time_networks(seconds: float) -> Iterator[list[str]]:
         settings = [*itertools.starmap(format_override, candidate.settings.items()), *sizes.split()]
         composed = resolve_config(registry(), model, None, settings, None, weights, Plan())
         say(f"{model}: {candidate.summary}")
-        costs = benchmark_run(composed, compute_dataset_statistics(composed).typical, seconds)
+        costs = benchmark_run(composed, compute_dataset_statistics(composed).benchmark_cases, seconds)
         for work, name in (("training", "a clip in training"), ("encoding", "the features of a frame")):
             if f"{work}_bf16_s" in costs:
                 yield format_row(f"{model}, {candidate.summary}: {name}", costs[f"{work}_s"], costs[f"{work}_bf16_s"])

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from measuring import RIVALS, measured, table
 
-from medvid.evaluation.analysis.contrast import Scores, build_common_metrics, collect_case_results
+from medvid.evaluation.analysis.contrast import ModelScores, build_common_metrics, collect_case_results
 from medvid.evaluation.analysis.finished import read_finished
 from medvid.formatting import format_with_interval
 
@@ -160,7 +160,7 @@ def list_rows(out: Path, key: str, budget: str) -> Iterator[list[str]]:
             continue
         runs = [read_finished(file.with_name("run")) for file in files]
         metrics = [each for each in build_common_metrics(runs) if each.name == question.metric.split("/")[0]]
-        scores = Scores(collect_case_results(runs, metrics), metrics, runs[0].record["metrics"], RESAMPLES)
+        scores = ModelScores(collect_case_results(runs, metrics), metrics, runs[0].record["metrics"], RESAMPLES)
         value = scores.estimate_values()[question.metric]
         cpu_s = statistics.fmean(json.loads(file.read_text())["cpu_s"] for file in files)
         yield [entrant, str(len(runs)), format_with_interval(value.value, value.low, value.high), f"{cpu_s / 60:.1f}"]

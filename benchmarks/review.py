@@ -19,7 +19,7 @@ from measuring import table
 
 from medvid_annotate.drawings import Drawing
 from medvid_annotate.fusion import Fusion
-from medvid_annotate.model import DEFAULT_IMAGE_SIZE, DEFAULT_WEIGHTS, Tracker
+from medvid_annotate.model import DEFAULT_IMAGE_SIZE, DEFAULT_WEIGHTS, Sam2Loader
 from medvid_annotate.plan import Keyframe, PropagationPlan
 from medvid_annotate.tracking import TrackingResult, count_pass_frames, read_step, track_objects, write_pass
 from medvid_core.data.readers import read_images
@@ -47,7 +47,7 @@ def expected_loss(probability: np.ndarray, mask: np.ndarray) -> float:
 class Followed:
     """The passes of SAM 2 through a clip, or through its mirror image."""
 
-    def __init__(self, clip: Clip, tracker: Tracker, folder: Path, mirrored: bool) -> None:
+    def __init__(self, clip: Clip, tracker: Sam2Loader, folder: Path, mirrored: bool) -> None:
         self.clip, self.folder = clip, folder
         self.view: Callable[[np.ndarray], np.ndarray] = lambda each: each[:, ::-1].copy() if mirrored else each
         self.drawings = {at: Drawing(mask=self.view(clip.truth[at]).astype(np.uint8)) for at in clip.drawn(max(COUNTS))}
@@ -82,7 +82,7 @@ def measure_frames(plain: Followed, mirrored: Followed, count: int) -> Signals:
     clip, plan, rows = plain.clip, plain.plan(count), []
     (masks, doubts), (others, _) = plain.fuse(count), mirrored.fuse(count)
     for frame in (frame for frame in range(len(masks)) if frame not in plan.keyframes):
-        mask, origins = masks[frame], plan.origins((1, 0), frame)
+        mask, origins = masks[frame], plan.list_track_starts((1, 0), frame)
         starts = [(each.keyframe.frame, each.direction) for each in origins if each.sources]
         steps = np.array([abs(frame - start) for start, _ in starts])
         sides = [plain.found(*start, step) for start, step in zip(starts, steps, strict=True)]
@@ -111,7 +111,7 @@ def keep(path: Path, measure: Callable[[], Signals]) -> Signals:
 
 
 def rank_frames(data: Path, work: Path) -> str:
-    tracker, runs = Tracker(DEFAULT_WEIGHTS, DEFAULT_IMAGE_SIZE, agreed=True), {}
+    tracker, runs = Sam2Loader(DEFAULT_WEIGHTS, DEFAULT_IMAGE_SIZE, agreed=True), {}
     for name in CLIPS:
         clip, folder = Clip(data, name, slice(0, None, 3 if name == "polyp" else 2)), work / name
         views = [Followed(clip, tracker, folder / view, view == "mirrored") for view in ("plain", "mirrored")]

@@ -21,7 +21,7 @@ from triton.backends.compiler import GPUTarget
 from triton.runtime.jit import JITFunction
 
 from medvid_scan import mamba, scan_op, scan_triton
-from medvid_scan.backends import Choice
+from medvid_scan.backends import BackendChoice
 
 
 def vivim(width: int, side: int) -> Callable[[], torch.Tensor]:
@@ -77,7 +77,7 @@ def usage(case: str) -> dict[str, int]:
 
     def launcher(kernel: Any, grid: tuple[int, ...]) -> Callable[..., None]:
         def launch(*given: Any, **options: Any) -> None:
-            if kernel is scan_triton.gradients:
+            if kernel is scan_triton.compute_gradients:
                 compiled.append(kernel.run(*given, grid=grid, warmup=True, **options))
 
         return launch
@@ -86,7 +86,7 @@ def usage(case: str) -> dict[str, int]:
     torch.set_default_dtype(getattr(torch, dtype))
     with (
         mock.patch.object(JITFunction, "__getitem__", launcher),
-        mock.patch("medvid_scan.scan.choose_backend", return_value=Choice("triton", "")),
+        mock.patch("medvid_scan.scan.choose_backend", return_value=BackendChoice("triton", "")),
         torch.device("meta"),
         Launching(),
     ):

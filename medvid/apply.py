@@ -51,14 +51,14 @@ from medvid.prediction.predictor import CLIP_OVERRIDE_PREFIXES, CollectedMasks, 
 from medvid.prediction.prompts import Prompts
 from medvid.prediction.results import Predicted, PredictRequest, Writer
 from medvid.prediction.studies import note_unreadable_clips
-from medvid.prediction.videos import OpenedVideos
+from medvid.prediction.videos import VideoListing
 from medvid.prediction.windows import Windows
 from medvid.prediction.writing import CASE_TABLE, read_mask, write_masks, write_summary_table
 from medvid.remarks import merge_remarks
 from medvid.reports.about_model import describe_outputs, describe_training
 from medvid.reports.assessment import write_assessment
 from medvid.reports.biplane import write_biplane
-from medvid.reports.card import Card, make_assessment_card
+from medvid.reports.card import ResultCard, make_assessment_card
 from medvid.reports.gallery import write_gallery
 from medvid.reports.show import show_predicted
 from medvid.runs.model_warnings import POSITION_WARNING, describe_prediction_unit
@@ -172,13 +172,13 @@ def predict(
     if writer_spec:
         recorded_options["format"] = writer_spec.name
     case_folders = videos.folders(out, "prediction", recorded_options)
-    folder_names = [folder_name for _, folder_name in case_folders.opened.cases]
+    folder_names = [folder_name for _, folder_name in case_folders.listing.cases]
     pending_videos = case_folders.find_remaining(predictor.accelerator)
     writer = _build_writer(writer_spec, case_folders, predictor) if writer_spec else None
     _log_start(predictor, num_cases=len(folder_names), num_pending=len(pending_videos.cases))
 
     # Preprocess. A video that the preprocessor refuses stays in the list, because it gets a folder with the reason.
-    prepared_videos = videos.prepare(pending_videos.keep_refused())
+    prepared_videos = videos.prepare(pending_videos.keep_rejected())
     if not prompts_by_case:
         accepted_cases = [case for case, _ in prepared_videos.cases if not _is_refused(case)]
         check_positions(predictor, accepted_cases, videos.windows)
@@ -186,7 +186,7 @@ def predict(
     # Predict case by case, and then write the overview.
     job = _PredictionJob(
         predictor=predictor,
-        windows=replace(videos.windows, watch=predictor.progress.frames),
+        windows=replace(videos.windows, report_progress=predictor.progress.frames),
         prompts_by_case=prompts_by_case,
         writer=writer,
         writes_overlay=video,
@@ -247,7 +247,7 @@ class _PredictionJob:
         """
         if self.prompts_by_case or any(case.assessment for case in cases):
             return [math.inf] * len(cases)
-        return measure_loads(self.predictor.abilities, self.predictor.info.outputs, cases, self.windows)
+        return measure_loads(self.predictor.capabilities, self.predictor.info.outputs, cases, self.windows)
 
     def write(self, case: Case, folder: Path) -> None:
         """Fill the folder of a case, and let plugins add to it. Raises `DataError` if the case cannot be read."""
@@ -424,7 +424,7 @@ def _read_prompts(videos: Videos, file: Path | str) -> Mapping[str, Prompts]:
 
 def check_positions(predictor: Predictor, cases: Sequence[Case], windows: Windows) -> None:
     """Warn if predictions depend on a frame's position in its window, unless training has already tested that."""
-    if predictor.info.depends_on_position is None and depends_on_position(predictor.abilities, cases, windows):
+    if predictor.info.depends_on_position is None and depends_on_position(predictor.capabilities, cases, windows):
         update_model_info(predictor.model, depends_on_position=True)
         predictor.say("caution", [POSITION_WARNING])
 
@@ -440,19 +440,19 @@ def _log_start(predictor: Predictor, num_cases: int, num_pending: int) -> None:
     show_scan_backend(predictor.progress, predictor.scan)
 
 
-def _load_earlier_warnings(case_folders: CaseFolders, pending_videos: OpenedVideos) -> dict[str, list[Remark]]:
+def _load_earlier_warnings(case_folders: CaseFolders, pending_videos: VideoListing) -> dict[str, list[Remark]]:
     """Return by case id the warnings of the predictions that are reused, as stored in their report cards."""
     pending_folder_names = {folder_name for _, folder_name in pending_videos.cases}
     return {
-        case.case_id: Card.read(case_folders.out / folder_name, {}).cautions
-        for case, folder_name in case_folders.opened.cases
+        case.case_id: ResultCard.read(case_folders.out / folder_name, {}).cautions
+        for case, folder_name in case_folders.listing.cases
         if folder_name not in pending_folder_names
     }
 
 
 def _build_writer(spec: WriterSpec, case_folders: CaseFolders, predictor: Predictor) -> Writer:
     """Build a plugin's writer for an extra output format. The writer rejects requests that it cannot write."""
-    all_videos = case_folders.opened  # including those that an earlier call has finished
+    all_videos = case_folders.listing  # including those that an earlier call has finished
     request = PredictRequest(
         out=case_folders.out,
         cases=[(case, case_folders.out / folder_name) for case, folder_name in all_videos.cases],

@@ -70,7 +70,7 @@ class Batch(TypedDict, total=False):
             `Case.history`, they count from the visit to be forecast, and are negative. Apple's GPU has no float64, so
             there the tensor stays on the CPU: subtract first, and then move the result with ``gaps.to(features)``.
         spacing: mm per pixel of the video (row, column), float [B,2]; NaN if unknown.
-        prompts: the objects that the user has marked; see `medvid.prediction.prompts.Pointing`.
+        prompts: the objects that the user has marked; see `medvid.prediction.prompts.PromptReader`.
         features: the cached features of a frozen encoder, float [B,…]; see `medvid_core.data.loader.ClipPlan.adapt_to`.
         problem: in training, why a clip could not be read, or an empty text. No model learns from such a clip.
         is_unavailable: in training, whether the file system caused that problem, so that it may be temporary.

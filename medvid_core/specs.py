@@ -412,7 +412,7 @@ class ModelSpec:
         variant: ``(config: Mapping) -> str`` says in one line how a network differs from the published one of this
             name, and returns an empty text if it does not. The console, the report and the model card show that line.
         prompts: the module that reads the points, boxes and masks with which users mark an object; see
-            `medvid.prediction.prompts.Pointing`. It is empty if the model takes no prompts.
+            `medvid.prediction.prompts.PromptReader`. It is empty if the model takes no prompts.
         methods: the methods of its papers.
         tables: the comparisons of its papers, by name.
         base: set by ``medvid.derive``: the full name of the installed model that this one is derived from.
@@ -619,7 +619,7 @@ class ReaderSpec:
         notes: ``(cases: Sequence[Case], black_out: bool) -> list[str]``: what a user should know about the files of
             this format among the cases, given ``clip.black_out``. Shown as a command starts.
         recorded: the module that reads what such files hold beyond 8-bit images, such as 16-bit grey values; see
-            `medvid.media.recorded.Recorded`.
+            `medvid.media.recorded.MetadataReader`.
     """
 
     name: str

@@ -302,7 +302,7 @@ def open_data(
     # 4. Add the videos without annotation, which are indexed only if the loss learns from them.
     splits["train"] += _select_unlabelled(index, splits, prepared, recorded_splits)
     return SplitData(
-        index, splits, unusable_ids, tuple(notes), scores_manual_only=scores_manual_only, shared=overlap_ids
+        index, splits, unusable_ids, tuple(notes), scores_manual_only=scores_manual_only, overlap_ids=overlap_ids
     )
 
 

@@ -36,26 +36,27 @@ class Recognition:
     """The cases whose patients a model was trained on. Both sets contain the ids of all cases of such a patient.
 
     Attributes:
-        known: the cases of the patients that it was trained on.
+        known_ids: the cases of the patients that it was trained on.
         namesakes: the cases that match such a patient only by id, as long as ``split.same_ids`` is not set.
-        is_replaced: whether the data are at the path of the training data, but share no file with them, even as a copy.
+        is_data_replaced: whether the data are at the path of the training data, but share no file with them, even as a
+            copy.
     """
 
-    known: Set[str] = frozenset()
+    known_ids: Set[str] = frozenset()
     namesakes: Set[str] = frozenset()
-    is_replaced: bool = False
+    is_data_replaced: bool = False
 
     @property
     def suspected(self) -> set[str]:
         """The cases whose patients the model was, or may have been, trained on."""
-        return {*self.known, *self.namesakes}
+        return {*self.known_ids, *self.namesakes}
 
     @classmethod
     def join(cls, recognitions: Sequence[Recognition]) -> Recognition:
         """Return the union of the results for several models."""
-        known = {case_id for recognition in recognitions for case_id in recognition.known}
+        known = {case_id for recognition in recognitions for case_id in recognition.known_ids}
         namesakes = {case_id for recognition in recognitions for case_id in recognition.namesakes}
-        return cls(known, namesakes - known, any(recognition.is_replaced for recognition in recognitions))
+        return cls(known, namesakes - known, any(recognition.is_data_replaced for recognition in recognitions))
 
     def reject_namesakes(self, tested: Iterable[Case], learner_clause: str) -> None:
         """Raise a `NamesakesError` if namesakes may be tested. ``learner_clause`` is like "RUN was trained on"."""

@@ -33,7 +33,7 @@ class SplitData:
             whose labels the model does not predict. None is of a validation or test patient.
         omitted: the ids of the cases that stay in their split, but are neither trained on nor scored; see
             ``train.max_train_cases``.
-        shared: the ids of the cases that are in no split, because their patients would be in two splits.
+        overlap_ids: the ids of the cases that are in no split, because their patients would be in two splits.
     """
 
     index: Index
@@ -45,7 +45,7 @@ class SplitData:
     scores_manual_only: bool = False
     unlabelled: Sequence[Case] = ()
     omitted: frozenset[str] = frozenset()
-    shared: tuple[str, ...] = ()
+    overlap_ids: tuple[str, ...] = ()
 
     def list_used(self, split: str) -> list[Case]:
         """Return the cases of a split without the omitted ones."""

@@ -30,7 +30,7 @@ class PatientPool:
 
     Attributes:
         groups: the index of each case's group (usually its patient), which stays in one split, [N].
-        labels: the stratum of each case, [N].
+        strata: the stratum of each case, [N].
         has_class: which of K classes occur in each case, [N,K].
         balance_features: J features from 0 to 1 whose means should be equal in all splits, [N,J].
         weights: the weight of each case in those means, [N].
@@ -38,7 +38,7 @@ class PatientPool:
     """
 
     groups: Integers
-    labels: Sequence[str]
+    strata: Sequence[str]
     has_class: Bools
     balance_features: Floats
     weights: Floats
@@ -67,7 +67,7 @@ class PatientPool:
         _, group_indices = _encode_labels(groups)
         return cls(
             groups=group_indices,
-            labels=list(map("_".join, case_strata)),
+            strata=list(map("_".join, case_strata)),
             has_class=set_has_class[class_set_indices],
             balance_features=_build_balance_features(case_strata, contents),
             weights=np.array([content.annotated for content in contents], np.float64).clip(1),

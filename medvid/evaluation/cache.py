@@ -102,7 +102,13 @@ def _write_row(path: Path, row: CaseRow) -> None:
             return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
         return value.item()  # a scalar of NumPy
 
-    tree = {"row": row, "scored": row.scored, "pixels": row.pixels, "holding": row.holding, "classes": [*row.classes]}
+    tree = {
+        "row": row,
+        "scored": row.scored,
+        "pixels": row.rasterise,
+        "holding": row.frames_per_class,
+        "classes": [*row.classes],
+    }
     text = json.dumps(tree, default=encode)
     with atomic_write(path) as temporary, open(temporary, "wb") as file:
         np.savez(file, tree=np.frombuffer(text.encode(), np.uint8), **arrays)
@@ -113,8 +119,8 @@ def _read_row(path: Path) -> CaseRow:
         decoder = json.JSONDecoder(object_hook=lambda entry: stored[entry[""]] if entry.keys() == {""} else entry)
         tree = decoder.decode(stored["tree"].tobytes().decode())
     row = CaseRow(tree["row"])
-    row.pixels = tree["pixels"]
-    row.holding = tree["holding"]
+    row.rasterise = tree["pixels"]
+    row.frames_per_class = tree["holding"]
     row.classes = frozenset(tree["classes"])
     if scored := tree["scored"]:
         row.scored = ScoredCase(**scored | {"spacing": tuple(scored["spacing"])})

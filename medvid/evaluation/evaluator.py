@@ -315,7 +315,7 @@ def _run_evaluation(evaluation: _Evaluation, predictor: Predictor, folder: Path)
     cases = plan.group_into_studies(videos)
     alarm_thresholds = plan.info.alarms or StoredRun(loaded.home).training_record.get("alarm_thresholds") or {}
     notes = [*plan.notes, *_describe_preprocessing_failures(prepared), *describe_alarms(plan.info)]
-    if warning := describe_in_sample_thresholds(scorer.metrics, scorer.others, alarm_thresholds, plan.split):
+    if warning := describe_in_sample_thresholds(scorer.metrics, scorer.non_mask_outputs, alarm_thresholds, plan.split):
         notes.append(warning)
     request = _record_request(plan, loaded, scorer)
     cache = _open_row_cache(plan, request, folder, predictor.accelerator)
@@ -517,14 +517,14 @@ def _score_baselines(
     progress: Progress,
 ) -> dict[str, dict[str, float]]:
     """Score the trivial baselines. Without ``training_cases``, they are fitted to the scored cases."""
-    scorer = dataclasses.replace(drop_extra_metrics(scorer, plan.resolved.config.metrics), matching=None)
+    scorer = dataclasses.replace(drop_extra_metrics(scorer, plan.resolved.config.metrics), class_mapping=None)
 
     def score(baseline: nn.Module, name: str) -> dict[str, float]:
         track = functools.partial(progress.track, title=f"{name} baseline")
         return scorer.summarise(score_cases(baseline, cases, scorer, accelerator, track))
 
     fitting_cases = training_cases or [video for case in cases for video in case.videos]
-    data = fitting_cases, cases, scorer.outputs, scorer.clips.config
+    data = fitting_cases, cases, scorer.outputs, scorer.clip_plan.config
     with progress:
         return score_baselines(accelerator, data, score, progress.note)
 
@@ -542,12 +542,12 @@ def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer,
     scorer = Scorer(
         outputs=plan.outputs,
         metrics=metrics,
-        clips=clip_plan,
+        clip_plan=clip_plan,
         device=predictor.device,
         settings=config.evaluate,
-        pointing=prompter,
-        watch=progress.frames,
-        matching=plan.class_mapping,
+        prompter=prompter,
+        on_progress=progress.frames,
+        class_mapping=plan.class_mapping,
     )
     if preparation is None:
         return scorer, plan.cases, PreparedCases({}, {}, {})
@@ -562,7 +562,7 @@ def _describe_preprocessing_failures(prepared: PreparedCases) -> list[Note]:
 def _record_request(plan: EvaluationPlan, loaded: LoadedModel, scorer: Scorer) -> dict[str, Any]:
     """Return the entries of ``summary.json`` that are known before scoring: the model, the data and the settings."""
     config = plan.resolved.config
-    clip = scorer.clips.config
+    clip = scorer.clip_plan.config
     return {
         "model": describe_for_record(plan.info, loaded),
         "weights_hash": hash_weights(loaded.model),

@@ -60,7 +60,7 @@ def describe_input_checks(checks: Mapping[str, InputCheck], rows: Sequence[CaseR
     """Return notes on the results of `compare_with_training_data`. Cases with the same problem get one joint note."""
     normalisation_notes = group_remarks({case_id: check.normalisation_warnings for case_id, check in checks.items()})
     # A shift is a plain note, not a warning, if the model predicts only masks and estimates their quality itself.
-    estimates_quality = not scorer.others and any("estimated_dice" in row for row in rows)
+    estimates_quality = not scorer.non_mask_outputs and any("estimated_dice" in row for row in rows)
     shifts = {case_id: check.shift for case_id, check in checks.items() if check.shift}
     shift_notes = group_remarks(
         {case_id: [shift.note if estimates_quality else shift.caution] for case_id, shift in shifts.items()}

@@ -1,8 +1,8 @@
 """Tables of results, whose rows are runs, folds or models. Every table of metrics in a report is built from these.
 
 A value is named after its metric, such as ``dice``. A sub-value adds a suffix for a class, unit or output, such as
-``dice/lv``. The first value is the "headline", the main result. For example, this `Results` has one `Row` and one
-baseline, and each cell is a `Value`::
+``dice/lv``. The first value is the "headline", the main result. For example, this `Results` has one `ResultRow` and one
+baseline, and each cell is a `MetricValue`::
 
                           dice               dice/lv            hd95
     model                 0.91 (0.89-0.93)   0.94 (0.93-0.95)   4.1 (3.6-4.7)
@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 
 from medvid.formatting import as_float
-from medvid.statistics.intervals import Estimate, has_width, sample_std
+from medvid.statistics.intervals import StatisticalEstimate, has_width, sample_std
 from medvid_core.specs import OutputSpec
 
 BASELINES = {
@@ -42,7 +42,7 @@ SMALL_SAMPLE_PATIENTS = 10
 
 
 @dataclass(frozen=True)
-class Value(Estimate):
+class MetricValue(StatisticalEstimate):
     """The result of a row in one metric. Whatever is unknown or undefined is NaN.
 
     Attributes:
@@ -70,7 +70,7 @@ class Value(Estimate):
 
 
 @dataclass(frozen=True)
-class Difference(Estimate):
+class Difference(StatisticalEstimate):
     """A row's value minus that of the reference row, on the same cases.
 
     Attributes:
@@ -93,7 +93,7 @@ class Difference(Estimate):
 
 
 @dataclass(frozen=True)
-class Row:
+class ResultRow:
     """The results of a run, a fold, a model or a baseline. ``row[name]`` is undefined if it lacks that value.
 
     Attributes:
@@ -103,11 +103,11 @@ class Row:
     """
 
     label: str
-    values: Mapping[str, Value]
+    values: Mapping[str, MetricValue]
     differences: Mapping[str, Difference] = field(default_factory=dict)
 
-    def __getitem__(self, name: str) -> Value:
-        return self.values.get(name, Value())
+    def __getitem__(self, name: str) -> MetricValue:
+        return self.values.get(name, MetricValue())
 
     @property
     def numbers(self) -> dict[str, float]:
@@ -121,7 +121,7 @@ class Row:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Results[RowT_co: Row]:
+class Results[RowT_co: ResultRow]:
     """Rows of results in the same metrics.
 
     Attributes:
@@ -134,14 +134,14 @@ class Results[RowT_co: Row]:
     """
 
     rows: Sequence[RowT_co]
-    baselines: Mapping[str, Row] = field(default_factory=dict)
+    baselines: Mapping[str, ResultRow] = field(default_factory=dict)
     metrics: Mapping[str, bool]
     outputs: Sequence[OutputSpec]
     cases: int
     patients: int
 
     @property
-    def rows_and_baselines(self) -> list[Row]:
+    def rows_and_baselines(self) -> list[ResultRow]:
         """The rows, followed by the baselines."""
         return [*self.rows, *self.baselines.values()]
 
@@ -151,7 +151,7 @@ class Results[RowT_co: Row]:
         return [name for metric in self.metrics for name in self.rows[0].values if get_metric_name(name) == metric]
 
     @functools.cached_property
-    def main(self) -> list[str]:
+    def top_level_names(self) -> list[str]:
         """The names of the top-level values. A metric of several outputs has one per output, such as ``mae/ef``."""
         per_output_metrics = [metric for metric in self.metrics if metric not in self.names]
         per_output_names = {f"{metric}/{output.name}" for metric in per_output_metrics for output in self.outputs}
@@ -160,7 +160,7 @@ class Results[RowT_co: Row]:
     @property
     def headline(self) -> str:
         """The name of the first value; empty if there is none."""
-        return next(iter(self.main), "")
+        return next(iter(self.top_level_names), "")
 
     @property
     def classes(self) -> list[str]:
@@ -191,11 +191,11 @@ class Results[RowT_co: Row]:
         """Return whether larger is better for a metric or one of its sub-values."""
         return self.metrics.get(get_metric_name(name), True)
 
-    def beats(self, row: Row, other: Row) -> bool:
+    def beats(self, row: ResultRow, other: ResultRow) -> bool:
         """Whether one row has a better headline value than another; false if either is undefined."""
         return is_better(row[self.headline].value, other[self.headline].value, self.is_higher_better(self.headline))
 
-    def beats_clearly(self, row: Row, baseline: Row) -> bool:
+    def beats_clearly(self, row: ResultRow, baseline: ResultRow) -> bool:
         """Whether the whole interval of a row's headline value is better than a baseline's value.
 
         Without an interval, as when all patients score alike, the value decides if there are enough patients.
@@ -207,7 +207,7 @@ class Results[RowT_co: Row]:
             return self.patients >= SMALL_SAMPLE_PATIENTS
         return not value.low <= baseline[self.headline].value <= value.high
 
-    def describe_weak_lead(self, row: Row, baseline: Row) -> str:
+    def describe_weak_lead(self, row: ResultRow, baseline: ResultRow) -> str:
         """Return the phrase of a warning that a row does not clearly beat a baseline; "" if it does or is undefined."""
         if not (row[self.headline].is_defined and baseline[self.headline].is_defined):
             return ""
@@ -216,7 +216,7 @@ class Results[RowT_co: Row]:
         return "" if self.beats_clearly(row, baseline) else "may be no better than"
 
     @property
-    def strongest_baseline(self) -> Row | None:
+    def strongest_baseline(self) -> ResultRow | None:
         """The baseline with the best headline value; None if none has one."""
         scored_baselines = [row for row in self.baselines.values() if row[self.headline].is_defined]
         choose = max if self.is_higher_better(self.headline) else min
@@ -235,27 +235,29 @@ def get_metric_name(name: str) -> str:
     return name.partition("/")[0]
 
 
-def average_rows(label: str, rows: Sequence[Row]) -> Row:
+def average_rows(label: str, rows: Sequence[ResultRow]) -> ResultRow:
     """Return the mean of some rows with its standard deviation. A row counts where its value is defined."""
     names = dict.fromkeys(name for row in rows for name in row.values)
-    return Row(label, {name: _average([row[name].value for row in rows if row[name].is_defined]) for name in names})
+    return ResultRow(
+        label, {name: _average([row[name].value for row in rows if row[name].is_defined]) for name in names}
+    )
 
 
-def _average(numbers: Sequence[float]) -> Value:
-    return Value(float(np.mean(numbers)), deviation=sample_std(numbers)) if numbers else Value()
+def _average(numbers: Sequence[float]) -> MetricValue:
+    return MetricValue(float(np.mean(numbers)), deviation=sample_std(numbers)) if numbers else MetricValue()
 
 
-def read_row(label: str, scores: Mapping[str, Any], intervals: Mapping[str, Sequence[Any]] | None = None) -> Row:
+def read_row(label: str, scores: Mapping[str, Any], intervals: Mapping[str, Sequence[Any]] | None = None) -> ResultRow:
     """Return stored scores as a row; ``intervals`` has the two ends for some of them."""
     bounds = {name: tuple(map(as_float, interval)) for name, interval in (intervals or {}).items() if interval}
     values = {}
     for name, score in scores.items():
         low, high = bounds.get(name, (math.nan, math.nan))
-        values[name] = Value(as_float(score), low, high)
-    return Row(label, values)
+        values[name] = MetricValue(as_float(score), low, high)
+    return ResultRow(label, values)
 
 
-def read_baselines(record: Mapping[str, Any]) -> dict[str, Row]:
+def read_baselines(record: Mapping[str, Any]) -> dict[str, ResultRow]:
     """Return the baselines in the record of a run or an evaluation, in the order of `BASELINES`."""
     stored = record.get("baselines") or {}
     scored_names = [name for name in dict.fromkeys([*BASELINES, *stored]) if stored.get(name)]
@@ -264,7 +266,7 @@ def read_baselines(record: Mapping[str, Any]) -> dict[str, Row]:
 
 def read_results(
     record: Mapping[str, Any], metrics: Mapping[str, bool], outputs: Sequence[OutputSpec], patients: Iterable[str]
-) -> Results[Row]:
+) -> Results[ResultRow]:
     """Return the results of a run or an evaluation: the row ``model``, and ``live`` if there are causal predictions.
 
     Args:

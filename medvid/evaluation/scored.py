@@ -35,9 +35,9 @@ class Scored:
 
     These are set only after training:
         run: the run; ``run.update`` adds to its record.
-        among: the cases of all splits, preprocessed like ``cases``.
+        cases_of_all_splits: the cases of all splits, preprocessed like ``cases``.
         unlabelled: the videos without masks whose patients are not held out.
-        rows_alone: the rows of some cases when each frame is predicted without temporal context.
+        single_frame_rows: the rows of some cases when each frame is predicted without temporal context.
         prepare_again: takes a case, a function that changes a video, and a cache folder. It changes the case's raw
             videos and preprocesses them, or raises a `DataError`. It needs a preprocessor and a single process, and
             is None otherwise.
@@ -56,9 +56,9 @@ class Scored:
     index: Index | None = None
 
     run: Run | None = None
-    among: Sequence[Case] = ()
+    cases_of_all_splits: Sequence[Case] = ()
     unlabelled: Sequence[Case] = ()
-    rows_alone: Sequence[CaseRow] = ()
+    single_frame_rows: Sequence[CaseRow] = ()
     prepare_again: Callable[[Case, Callable[[Case], Case], str], Case] | None = None
 
     def write_summary(self) -> None:

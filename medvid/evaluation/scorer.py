@@ -27,9 +27,9 @@ from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.batching.groups import run_in_groups
 from medvid.prediction.batching.masks import MAX_UPSAMPLED_VALUES
 from medvid.prediction.blocks import FrameBlock, TrackedBlocks
-from medvid.prediction.capabilities import LIVE, SINGLE_FRAMES, Capabilities, detect_capabilities
+from medvid.prediction.capabilities import LIVE_SUFFIX, SINGLE_FRAMES_SUFFIX, Capabilities, detect_capabilities
 from medvid.prediction.pipeline import measure_loads, predict_case, segment_case
-from medvid.prediction.prompts import Pointing, Prompts
+from medvid.prediction.prompts import PromptReader, Prompts
 from medvid.prediction.stages.adapting import choose_adaptation
 from medvid.prediction.studies import note_unreadable_clips
 from medvid.prediction.windows import Windows
@@ -66,18 +66,18 @@ class Scorer(BaseScorer):
 
     Attributes:
         settings: the ``evaluate`` settings.
-        pointing: derives prompts from annotations; None if the model is not prompted.
-        watch: progress callback, called with the current frame and the number of frames.
-        matching: maps the model's classes to the data's; None if they are the same.
+        prompter: derives prompts from annotations; None if the model is not prompted.
+        on_progress: progress callback, called with the current frame and the number of frames.
+        class_mapping: maps the model's classes to the data's; None if they are the same.
         on_masks: called with each block of predicted masks.
         cached_capabilities: the result of `detect_capabilities` for one model, which `prepare_for` caches.
         run_network: calls the network on a batch, possibly through a cache.
     """
 
     settings: EvaluateConfig
-    pointing: Pointing | None = None
-    watch: Callable[[int, int], None] = lambda frame, frames: None
-    matching: DatasetMapping | None = None
+    prompter: PromptReader | None = None
+    on_progress: Callable[[int, int], None] = lambda frame, frames: None
+    class_mapping: DatasetMapping | None = None
     on_masks: Callable[[Case, FrameBlock], None] = lambda case, block: None
     cached_capabilities: Capabilities | None = None
     run_network: RunNetwork = operator.call
@@ -85,7 +85,9 @@ class Scorer(BaseScorer):
     @property
     def windows(self) -> Windows:
         """The reader that cuts cases into windows of frames."""
-        return Windows(self.clips, self.settings.batch_size, self.device, self.watch, run_network=self.run_network)
+        return Windows(
+            self.clip_plan, self.settings.batch_size, self.device, self.on_progress, run_network=self.run_network
+        )
 
     def prepare_for(self, model: nn.Module) -> Scorer:
         """Return a copy of the scorer with the model's capabilities cached."""
@@ -106,7 +108,7 @@ class Scorer(BaseScorer):
         if adaptation and adaptation.steps:
             row["adapted"] = adaptation.summary
         row.classes = find_classes(case, self.outputs) | _find_mask_classes(row, self.masks)
-        if self.others:
+        if self.non_mask_outputs:
             self._add_predictions(row, case, self.predict(model, case, adaptation))
         return row
 
@@ -117,7 +119,7 @@ class Scorer(BaseScorer):
         Short cases are scored in groups that fill a GPU. Any other case is read while the one before is scored.
         """
         loads = [math.inf] * len(cases)  # how much of a batch each case takes; an infinite load is scored alone
-        is_unprompted_network = not isinstance(model, Answers) and not self.pointing
+        is_unprompted_network = not isinstance(model, Answers) and not self.prompter
         if is_unprompted_network and all(map(thread_safe, self.metrics)):
             loads = measure_loads(self._get_capabilities(model), self._model_outputs, cases, self.windows)
         tasks = [partial(self.score, model, case) for case in cases]
@@ -137,11 +139,11 @@ class Scorer(BaseScorer):
         Raises:
             DataError: the frame cannot be read.
         """
-        if self.pointing is None:
+        if self.prompter is None:
             return None
-        if self.matching:
-            case = self.matching.restore_model_classes(case)
-        return self.pointing.annotated(case, self.settings.prompt)
+        if self.class_mapping:
+            case = self.class_mapping.restore_model_classes(case)
+        return self.prompter.annotated(case, self.settings.prompt)
 
     def segment(self, model: nn.Module, case: Case) -> Iterator[FrameBlock]:
         """Yield the class probabilities of a case, block by block."""
@@ -167,7 +169,7 @@ class Scorer(BaseScorer):
         predictor = model if isinstance(model, Answers) else self._get_capabilities(model)
         windows = self.windows.with_adaptation(adaptation)
         predicted = predict_case(predictor, list_non_mask_outputs(self._model_outputs), case, windows)
-        return make_scored_case(case, self.others, self._map_classes(predicted))
+        return make_scored_case(case, self.non_mask_outputs, self._map_classes(predicted))
 
     def _get_capabilities(self, model: nn.Module) -> Capabilities:
         return (
@@ -201,15 +203,15 @@ class Scorer(BaseScorer):
     @property
     def _model_outputs(self) -> tuple[OutputSpec, ...]:
         """The outputs as the model predicts them, before their classes are mapped to the scored ``outputs``."""
-        return self.matching.model_outputs if self.matching else self.outputs
+        return self.class_mapping.model_outputs if self.class_mapping else self.outputs
 
     def _map_classes(self, predicted: dict[str, Tensor]) -> dict[str, Tensor]:
-        return self.matching.convert(predicted) if self.matching else predicted
+        return self.class_mapping.convert(predicted) if self.class_mapping else predicted
 
 
 def _find_mask_classes(row: CaseRow, masks: OutputSpec | None) -> set[str]:
     """Return the classes that occur in the masks of a case, as ``output: class``."""
-    frames_per_class = row.holding  # the number of annotated frames that contain each class
+    frames_per_class = row.frames_per_class  # the number of annotated frames that contain each class
     if masks is None or frames_per_class is None:
         return set()
     frame_counts = zip(masks.mask_classes, frames_per_class, strict=True)
@@ -236,13 +238,13 @@ def drop_extra_metrics(scorer: Scorer, names: Sequence[str]) -> Scorer:
 
 def score_live(rows: Sequence[CaseRow], scorer: Scorer) -> dict[str, dict[str, float]]:
     """Return the entry ``live`` of ``summary.json``: the scores of predictions that use no later frames, if any."""
-    scores = _score_alternative_predictions(rows, scorer, LIVE)
+    scores = _score_alternative_predictions(rows, scorer, LIVE_SUFFIX)
     return {"live": scores} if scores else {}
 
 
 def score_single_frames(rows: Sequence[CaseRow], scorer: Scorer) -> dict[str, dict[str, float]]:
     """Return the baseline ``single-frames`` by its name; empty if the model makes no such predictions."""
-    scores = _score_alternative_predictions(rows, scorer, SINGLE_FRAMES)
+    scores = _score_alternative_predictions(rows, scorer, SINGLE_FRAMES_SUFFIX)
     return {"single-frames": scores} if scores else {}
 
 
@@ -250,7 +252,9 @@ def _score_alternative_predictions(rows: Sequence[CaseRow], scorer: Scorer, suff
     """Score the predictions stored under ``<output><suffix>``, for the outputs that have them in every scored case."""
     cases = [row.scored for row in rows if row["scored_frames"] and row.scored is not None]
     output_names = {
-        output.name for output in scorer.others if all(output.name + suffix in case.predicted for case in cases)
+        output.name
+        for output in scorer.non_mask_outputs
+        if all(output.name + suffix in case.predicted for case in cases)
     }
     if not cases or not output_names:
         return {}

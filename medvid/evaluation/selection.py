@@ -378,7 +378,7 @@ def _find_training_overlap(
     same_ids = config.split.same_ids if SAME_IDS in parse_overrides(settings) else None
     patients = history.find_patients(cases, is_same_location, same_ids)
     reused_ids = [case.case_id for case in cases if case.case_id in history.ids_in_splits]
-    if patients.is_replaced and not same_ids:  # the run's folder now holds only other recordings
+    if patients.is_data_replaced and not same_ids:  # the run's folder now holds only other recordings
         is_undecided = same_ids is None
         if is_undecided and reused_ids and not config.split.keep_shared:
             raise _create_replaced_data_error(loaded)

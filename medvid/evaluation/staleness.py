@@ -105,7 +105,7 @@ class ResultInputs:
     Attributes:
         settings: values by dotted key.
         initial_weights: see `PlanAndWeights.describe_initial_weights`; empty for random initialisation.
-        composed: the resolved config of a run. If it is given, the run's code, scoring settings, video files (byte
+        resolved: the resolved config of a run. If it is given, the run's code, scoring settings, video files (byte
             by byte) and unlabelled videos are compared too.
         data: the cases.
         splits: the ids of the training, validation and test cases.
@@ -113,19 +113,19 @@ class ResultInputs:
         outputs: the outputs that an evaluation scores.
         is_resumed: whether a single run is resumed. It may then lose cases, and it scores its test cases again.
             The results of a series (folds or seeds) are pooled, so there only the test annotations may change.
-        is_ranked: whether the run's validation score selects among the points of a grid search.
+        is_in_grid_search: whether the run's validation score selects among the points of a grid search.
         advice: the last sentence of an error message; by default, the advice for a run of a series.
     """
 
     settings: Mapping[str, Any] = field(default_factory=dict)
     initial_weights: Mapping[str, Any] | None = None
-    composed: ResolvedConfig | None = None
+    resolved: ResolvedConfig | None = None
     data: CurrentData | None = None
     splits: Mapping[str, Set[str]] = field(default_factory=dict)
     metrics: Sequence[str] = ()
     outputs: tuple[OutputSpec, ...] = ()
     is_resumed: bool = False
-    is_ranked: bool = False
+    is_in_grid_search: bool = False
     advice: str = ""
 
 
@@ -144,9 +144,9 @@ def check_result(directory: Path, inputs: ResultInputs) -> bool:
         raise ConfigError(f"{directory} {change} {advice}")
     if change := next(_describe_changed_data(run, inputs), ""):
         raise DataError(f"{directory} {change} {advice}")
-    code_edits = find_changed_code(run, inputs.is_resumed) if inputs.composed else []
+    code_edits = find_changed_code(run, inputs.is_resumed) if inputs.resolved else []
     _reject_edited_training_code(directory, run, inputs, code_edits, advice)
-    changed_scoring = list_changed_scoring(run, inputs.composed) if inputs.composed and not inputs.is_resumed else {}
+    changed_scoring = list_changed_scoring(run, inputs.resolved) if inputs.resolved and not inputs.is_resumed else {}
     if "metrics" in changed_scoring and (change := _describe_changed_first_metric(run, inputs)):
         raise ConfigError(f"{directory} {change} Or train again: {advice[0].lower()}{advice[1:]}")
 
@@ -182,7 +182,7 @@ def list_changed_scoring(run: StoredRun, resolved: ResolvedConfig) -> dict[str, 
 def _find_selection_metric(run: StoredRun, inputs: ResultInputs) -> str:
     """Return the metric that selected a run's checkpoint, or "" if any metric would have selected the same one."""
     validation_steps = {line["step"] for line in run.log if line.get("kind") == "evaluation"}
-    if inputs.is_resumed or inputs.is_ranked:
+    if inputs.is_resumed or inputs.is_in_grid_search:
         has_selected = True
     elif not (run / run.LOG).is_file():  # without a log, assume so of any finished run with validation cases
         has_selected = run.finished and bool(run.splits.get("val"))
@@ -195,15 +195,15 @@ def _find_selection_metric(run: StoredRun, inputs: ResultInputs) -> str:
 
 def _describe_changed_first_metric(run: StoredRun, inputs: ResultInputs) -> str:
     """Return a message if the first metric is no longer the one that selected the checkpoint; otherwise ""."""
-    assert inputs.composed is not None
+    assert inputs.resolved is not None
     assert inputs.data is not None
     selection_metric = _find_selection_metric(run, inputs)
-    first_metric = list_run_metrics(inputs.composed, inputs.data.outputs, inputs.data.index.cases, run)[0]
+    first_metric = list_run_metrics(inputs.resolved, inputs.data.outputs, inputs.data.index.cases, run)[0]
     if not selection_metric or _strip_distribution(first_metric) == _strip_distribution(selection_metric):
         return ""
     other_metrics = [
         name
-        for name in inputs.composed.config.metrics
+        for name in inputs.resolved.config.metrics
         if _strip_distribution(name) != _strip_distribution(selection_metric)
     ]
     metrics = [selection_metric, *other_metrics]
@@ -290,9 +290,9 @@ def _describe_changed_training(run: StoredRun, inputs: ResultInputs) -> Iterator
         yield from _describe_changed_settings(read_settings(run.path), inputs.settings)
     if inputs.metrics:
         yield from _describe_changed_metrics(run, inputs.metrics)
-    if inputs.composed and (change := describe_changed_callbacks(run.training_record, inputs.is_resumed)):
+    if inputs.resolved and (change := describe_changed_callbacks(run.training_record, inputs.is_resumed)):
         yield change
-    if inputs.composed and (change := describe_changed_recipe(run.training_record)):
+    if inputs.resolved and (change := describe_changed_recipe(run.training_record)):
         yield change
     run_weights = run.record.get("begun_from")  # the run's initial weights
     new_weights = inputs.initial_weights
@@ -382,9 +382,9 @@ def _describe_changed_data(run: StoredRun, inputs: ResultInputs) -> Iterator[str
         if set(run.splits.get(split, ())) != case_ids - excluded_ids:
             yield f"was trained on another division of the data: its {split} split was different."
 
-    if case_hashes.get("annotations") and inputs.composed and not inputs.is_resumed:
+    if case_hashes.get("annotations") and inputs.resolved and not inputs.is_resumed:
         run_recordings = CaseMemory.from_dict(case_hashes)
-        if changed_ids := _list_changed_unlabelled(run, run_recordings, inputs.composed, data.index):
+        if changed_ids := _list_changed_unlabelled(run, run_recordings, inputs.resolved, data.index):
             yield (
                 f"was trained on other unlabelled videos: {len(changed_ids)} are new, "
                 f"gone or changed ({join_truncated(changed_ids)})."
@@ -412,8 +412,8 @@ def _describe_changed_cases(
     if replaced_ids := run_recordings.find_changed_ids(cases):
         yield f"was trained on other recordings of {join_truncated(replaced_ids)}."
     cases = run_recordings.select_unchanged(cases)  # the others are damaged, and excluded when they are read
-    if inputs.composed and (run_hashes := case_hashes.get("files")):
-        yield from _describe_changed_files(run_hashes, run_recordings, cases, inputs.composed)
+    if inputs.resolved and (run_hashes := case_hashes.get("files")):
+        yield from _describe_changed_files(run_hashes, run_recordings, cases, inputs.resolved)
     if run_hashes := case_hashes.get("annotations"):
         current_hashes = salt_annotation_hashes(data.annotations, cases, run_recordings.salt)
         yield from _describe_changed_annotations(run_hashes, current_hashes, inputs.is_resumed)

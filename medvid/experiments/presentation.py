@@ -4,11 +4,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from medvid.evaluation.analysis.finished import FinishedRun
-from medvid.evaluation.results import Results, Row
+from medvid.evaluation.results import ResultRow, Results
 from medvid.formatting import joined, metric_name
 from medvid.remarks import merge_remarks
 from medvid.reports.render.plots import INK, Axes, plot, wrap
-from medvid.reports.render.tables import Table, as_plain_text
+from medvid.reports.render.tables import TextTable, as_plain_text
 from medvid.reports.result_tables import name_with_arrow
 from medvid.system.progress import Progress
 from medvid_core.remarks import Remark
@@ -51,7 +51,7 @@ def describe_data(run: FinishedRun) -> dict[str, Any]:
     }
 
 
-def log_table(progress: Progress, table: Table) -> None:
+def log_table(progress: Progress, table: TextTable) -> None:
     """Show a table of results on standard output."""
     text = "\n".join(filter(None, (as_plain_text(table, progress.console.width), table.after)))
     progress.say(f"\n{text}\n", stdout=True)
@@ -66,16 +66,16 @@ def log_warnings(progress: Progress, remarks: Sequence[Remark]) -> None:
         progress.say(f"caution  the page has {len(warnings) - MAX_CONSOLE_WARNINGS} more")
 
 
-def plot_intervals(results: Results[Row], rows: Sequence[Row], colours: Sequence[str]) -> list[str]:
+def plot_intervals(results: Results[ResultRow], rows: Sequence[ResultRow], colours: Sequence[str]) -> list[str]:
     """Return an SVG forest plot for each of the first metrics, with the value and confidence interval of each row.
 
     Short vertical lines mark the seeds, and a dotted line the constant baseline.
     """
-    names = [name for name in results.main if any(row[name].is_defined for row in rows)]
+    names = [name for name in results.top_level_names if any(row[name].is_defined for row in rows)]
     return [_plot_metric(results, name, rows, colours) for name in names[:MAX_PLOTS]]
 
 
-def _plot_metric(results: Results[Row], name: str, rows: Sequence[Row], colours: Sequence[str]) -> str:
+def _plot_metric(results: Results[ResultRow], name: str, rows: Sequence[ResultRow], colours: Sequence[str]) -> str:
     labels = [wrap(row.label, 2) for row in rows]
     row_height = max(0.35, *(0.19 * len(label.splitlines()) for label in labels))
 

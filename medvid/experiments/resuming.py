@@ -188,7 +188,7 @@ def list_inputs(
     return ResultInputs(
         settings={key: resolved.settings[key] for key in sorted(keys)},
         initial_weights=plan_and_weights.describe_initial_weights() or {},
-        composed=resolved,
+        resolved=resolved,
         data=data,
         splits=splits,
     )

@@ -28,12 +28,12 @@ import torch.nn.functional as F
 from scipy.optimize import minimize_scalar
 from torch import Tensor
 
-from medvid.fitting.decoder_recordings import Recording, collect_recordings
+from medvid.fitting.decoder_recordings import DecoderInputs, collect_recordings
 from medvid.fitting.layers.decoding.chain import list_segments
 from medvid.fitting.layers.decoding.decoder import Blend, FrameLogits, SequenceDecoder
 from medvid.fitting.layers.decoding.layer import Decoders
 from medvid.fitting.layers.decoding.probe import subtract_running_mean, weigh_frames
-from medvid.fitting.patients import Gain, split_patients_into_folds
+from medvid.fitting.patients import HeldOutGain, split_patients_into_folds
 from medvid.fitting.probe import MIN_PATIENTS_TO_OVERRULE
 from medvid.fitting.session import Session
 from medvid.formatting import counted
@@ -57,7 +57,7 @@ _INDEPENDENT_FRAMES = 8
 class _HeldOutRecording:
     """A trial: a recording, and a decoder that was fitted without its patient."""
 
-    recording: Recording
+    recording: DecoderInputs
     decoder: SequenceDecoder
 
     def drop_first_half(self) -> _HeldOutRecording:
@@ -136,7 +136,7 @@ def fit_decoders(layer: Decoders, session: Session) -> None:
 @torch.no_grad()
 def fit_decoder(
     decoder: SequenceDecoder,
-    recordings: Sequence[Recording],
+    recordings: Sequence[DecoderInputs],
     *,
     has_network: bool,
     fits_on_validation: bool = False,
@@ -181,7 +181,7 @@ def fit_decoder(
     return description
 
 
-def _make_default_blend(decoder: SequenceDecoder, training: Sequence[Recording], has_network: bool) -> Blend:
+def _make_default_blend(decoder: SequenceDecoder, training: Sequence[DecoderInputs], has_network: bool) -> Blend:
     """Return the blend from which tuning starts, and which stays if no held-out patients can tune it."""
     has_probe = decoder.width > 0
     network_weight = 0.0
@@ -205,13 +205,13 @@ def _add_mamba_if_useful(
     # Mamba is trained on the trials, whose evidence has the errors that new patients will have.
     examples = [trial for trial in trials if not (reports_validation and trial.recording.is_validation)]
     if len({trial.recording.patient for trial in examples}) > 1:
-        return _add_memory(decoder, blend, examples, steps, seed)
+        return _evaluate_mamba(decoder, blend, examples, steps, seed)
     if len(examples) < len(trials):
         return blend, "Mamba over the whole recording is not used: the validation patients stand in for a test"
     return blend, "Mamba over the whole recording is not used: it takes two held-out patients, with all classes"
 
 
-def _measure_typical_length(recordings: Sequence[Recording]) -> float:
+def _measure_typical_length(recordings: Sequence[DecoderInputs]) -> float:
     """Return a typical segment's length in frames. Long pauses between brief events must not dominate it."""
     lengths_by_class = defaultdict(list)
     for recording in recordings:
@@ -222,11 +222,11 @@ def _measure_typical_length(recordings: Sequence[Recording]) -> float:
     return min(4 * shortest_median, overall_median)
 
 
-def _list_classes(recordings: Sequence[Recording]) -> set[int]:
+def _list_classes(recordings: Sequence[DecoderInputs]) -> set[int]:
     return {label for recording in recordings for label in list_segments(recording.labels)[0]}
 
 
-def _fit_probes_and_chain(decoder: SequenceDecoder, recordings: Sequence[Recording]) -> None:
+def _fit_probes_and_chain(decoder: SequenceDecoder, recordings: Sequence[DecoderInputs]) -> None:
     labels = [recording.labels for recording in recordings]
     decoder.chain.fit(labels)
     if decoder.width:
@@ -235,7 +235,7 @@ def _fit_probes_and_chain(decoder: SequenceDecoder, recordings: Sequence[Recordi
 
 
 def _cross_validate(
-    decoder: SequenceDecoder, training: Sequence[Recording], recordings: Sequence[Recording]
+    decoder: SequenceDecoder, training: Sequence[DecoderInputs], recordings: Sequence[DecoderInputs]
 ) -> Iterator[_HeldOutRecording]:
     """Yield each recording with a copy of the decoder that was fitted without its patient."""
     for patients in split_patients_into_folds((recording.patient for recording in recordings), _NUM_FOLDS):
@@ -302,13 +302,13 @@ def _keep_best(best: Blend, candidates: Sequence[Blend], trials: Sequence[_HeldO
     best_scores = _compute_patient_jaccard(best, trials)
     for candidate in candidates:
         scores = _compute_patient_jaccard(candidate, trials)
-        if Gain.measure(scores - best_scores).is_sufficient(standard_errors=1):
+        if HeldOutGain.measure(scores - best_scores).is_sufficient(standard_errors=1):
             best = candidate
             best_scores = scores
     return best
 
 
-def _add_memory(
+def _evaluate_mamba(
     decoder: SequenceDecoder, blend: Blend, trials: Sequence[_HeldOutRecording], steps: int, seed: int
 ) -> tuple[Blend, str]:
     """Return the blend with Mamba's weight, and a sentence on the result.
@@ -340,7 +340,7 @@ def _add_memory(
         f"on {counted(len(baseline), 'held-out patient')}, the Jaccard index is {scores[best_weight].mean():.3f} with "
         f"it and {baseline.mean():.3f} without"
     )
-    if not Gain.measure(scores[best_weight] - baseline).is_sufficient():
+    if not HeldOutGain.measure(scores[best_weight] - baseline).is_sufficient():
         return blend, f"Mamba over the whole recording is not used: {comparison}"
     train(decoder, trials)
     return blend._replace(memory=best_weight), f"Mamba over the whole recording counts {best_weight:.0%}: {comparison}"

@@ -23,7 +23,7 @@ from medvid_core.specs import OutputSpec
 
 
 @dataclass(frozen=True, eq=False)
-class Recording:
+class DecoderInputs:
     """The analysed frames of a video. With a stride, each of the interleaved passes is a recording of its own.
 
     Attributes:
@@ -43,7 +43,7 @@ class Recording:
 
 def collect_recordings(
     decoders: Mapping[str, SequenceDecoder], outputs: Sequence[OutputSpec], session: Session
-) -> dict[str, list[Recording]]:
+) -> dict[str, list[DecoderInputs]]:
     """Run the network over the training and validation videos, and return the inputs of each output's decoder."""
 
     def read(split: str, case: Case) -> dict[str, list[Tensor]]:
@@ -76,7 +76,7 @@ def collect_recordings(
                 labels = torch.tensor(subsampled.frame_targets[name]).nan_to_num(-1).long()
                 for pass_labels, logits, features in _split_into_passes(session, labels, *case_inputs[name]):
                     if (pass_labels >= 0).any():
-                        recording = Recording(
+                        recording = DecoderInputs(
                             case.group_id, pass_labels, logits, features, is_validation=split == "val"
                         )
                         recordings[name].append(recording)

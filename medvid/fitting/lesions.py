@@ -63,7 +63,7 @@ def fit_lesion_threshold(session: Session, held_out: HeldOutPredictions) -> dict
     train = session.config.train
     if train.lesion_threshold is not None and not inherited.get("threshold"):
         fitted = {"threshold": train.lesion_threshold}
-    elif session.scorer.pointing:  # the model segments what a prompt points at, and such a lesion is always kept
+    elif session.scorer.prompter:  # the model segments what a prompt points at, and such a lesion is always kept
         fitted = {"threshold": 0.0}
     else:
         fitted = _fit_on_validation(session)

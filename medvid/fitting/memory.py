@@ -105,7 +105,7 @@ def fit_memory(network: NormalMemory, session: Session) -> HeldOutPredictions:
     # 3. Fit the weights of the cues.
     weighting = fit_weighting([cues for _, cues in normal_videos], abnormal_cues)
     network.usual.copy_(torch.from_numpy(weighting.medians))
-    network.gains.copy_(torch.from_numpy(weighting.gains))
+    network.gains.copy_(torch.from_numpy(weighting.weights))
     network.is_fitted.fill_(1)
     session.note(f"the model file holds features of {_describe_videos(stored_cases)}: treat it as patient data")
     return {network.output: _cross_validate(normal_videos, abnormal_cues, patient_by_case, weighting, outputs)}

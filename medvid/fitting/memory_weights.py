@@ -34,11 +34,11 @@ class Weighting(NamedTuple):
     """The median [7] of each cue in normal frames (``medians``), and the weights [7] of the deviations from it."""
 
     medians: Floats
-    gains: Floats
+    weights: Floats
 
     def score(self, cues: Floats) -> Floats:
         """Return the score [T] of each frame: the larger of its appearance score and its motion score."""
-        scores: Floats = ((cues - self.medians) @ (_CUE_GROUPS * self.gains).T).max(1)
+        scores: Floats = ((cues - self.medians) @ (_CUE_GROUPS * self.weights).T).max(1)
         return scores
 
 

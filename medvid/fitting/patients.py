@@ -21,14 +21,14 @@ HeldOutPredictions = Mapping[str, Sequence[ScoredCase]]
 """By output, the predictions for videos whose patients were held out from fitting. Later steps are fitted to these."""
 
 
-class Gain(NamedTuple):
+class HeldOutGain(NamedTuple):
     """The mean gain of a component over the simpler alternative on held-out patients, with its standard error."""
 
     mean: float
     standard_error: float
 
     @classmethod
-    def measure(cls, gains: Array) -> Gain:
+    def measure(cls, gains: Array) -> HeldOutGain:
         """Summarise the gain of each patient."""
         return cls(gains.mean(), gains.std(ddof=1) / np.sqrt(len(gains)) if len(gains) > 1 else np.inf)
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 import torch
 from torch import Tensor
 
-from medvid.system.graphs import CaptureError, Graph, allow_capture, warm_up
+from medvid.system.graphs import CapturedGraph, CaptureError, allow_capture, warm_up
 
 EAGER_STEPS = 8
 """A capture costs about as much as this many steps, so a shape gets a graph only after occurring this often."""
@@ -25,7 +25,7 @@ class StepReplay:
     """
 
     def __init__(self, step: Callable[..., None], optimizer: torch.optim.Optimizer) -> None:
-        self.graphs: dict[tuple[torch.Size, ...], Graph[None]] = {}
+        self.graphs: dict[tuple[torch.Size, ...], CapturedGraph[None]] = {}
         self._step = step
         self._optimizer = optimizer
         self._calls = Counter[tuple[torch.Size, ...]]()
@@ -43,5 +43,5 @@ class StepReplay:
                 self._step(*inputs)
             if not obstacles:
                 with suppress(CaptureError), allow_capture(self._optimizer.param_groups):
-                    self.graphs[shapes] = Graph(self._step, inputs)
+                    self.graphs[shapes] = CapturedGraph(self._step, inputs)
                 self._optimizer.zero_grad()  # a capture that has failed may leave gradients that were never computed

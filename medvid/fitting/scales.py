@@ -14,7 +14,7 @@ import numpy.typing as npt
 from scipy import optimize, special
 
 from medvid.evaluation.findings import encode_binary_targets
-from medvid.fitting.patients import Gain
+from medvid.fitting.patients import HeldOutGain
 from medvid.prediction.pooling.bags import is_distribution
 from medvid_core.arrays import Floats
 from medvid_core.specs import OutputSpec
@@ -94,7 +94,7 @@ class FitTargets:
         """Whether the losses [N] of one model are below another's by more than a standard error over patients."""
         _, patient_indices = np.unique(self.patients, return_inverse=True)
         gains = np.bincount(patient_indices, worse - better)
-        return Gain.measure(gains).is_sufficient(standard_errors=1)
+        return HeldOutGain.measure(gains).is_sufficient(standard_errors=1)
 
 
 @dataclass(frozen=True)

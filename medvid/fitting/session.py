@@ -27,7 +27,7 @@ from medvid_core.data.sampling import ClipItem, RankBatchSampler
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.losses.base import Loss
-from medvid_core.models.build import BaseWeights
+from medvid_core.models.build import FrozenWeightsFile
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import Registry
 from medvid_core.specs import MetricSpec
@@ -78,7 +78,7 @@ class Learner:
     loss_module: nn.Module | None
     scorer: Scorer
     backend: dict[str, Any] | None
-    base: BaseWeights | None
+    base: FrozenWeightsFile | None
     import_report: ImportReport | None
 
 

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 from scipy import special
 
-from medvid.fitting.patients import Gain, HeldOutPredictions, collect_from_cases
+from medvid.fitting.patients import HeldOutGain, HeldOutPredictions, collect_from_cases
 from medvid.fitting.session import Session
 from medvid.fitting.shrinkage_forecasts import add_interval, choose_forecaster
 from medvid.formatting import joined
@@ -67,7 +67,7 @@ def estimate_network_weight(corrections: Floats, residuals: Floats, patients: Ar
     slope = products.sum() / squares.sum()
     degrees_of_freedom = len(squares) - 1
     jackknife_slopes = (products.sum() - products) / (squares.sum() - squares)
-    gain = Gain(slope, math.sqrt(degrees_of_freedom * jackknife_slopes.var()))
+    gain = HeldOutGain(slope, math.sqrt(degrees_of_freedom * jackknife_slopes.var()))
     critical_t = special.stdtrit(degrees_of_freedom, _CONFIDENCE)
     if not gain.is_sufficient(critical_t):
         return 0.0

@@ -170,7 +170,7 @@ def _segment_clips(
     single_frames = replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)).adapt_to(network)
     windows = replace(windows, clips=single_frames)
     batch_size = max(windows.batch_size, choose_gpu_batch_size(windows.clip, windows.device))
-    may_use_threads = windows.has_safe_code and all(has_safe_readers(video) for video, _ in clips)
+    may_use_threads = windows.is_thread_safe and all(has_safe_readers(video) for video, _ in clips)
     map_clips = map_on_cores if may_use_threads and windows.device.type == "cuda" else map
     all_samples = map_clips(partial(_read_frames, single_frames), clips)
     for (video, _), samples in zip(session.progress.track(clips, title), all_samples, strict=True):

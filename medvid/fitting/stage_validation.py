@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid.fitting.layers.temporal_stage.cues import add_background
-from medvid.fitting.patients import Gain
+from medvid.fitting.patients import HeldOutGain
 from medvid.formatting import counted
 from medvid_core.data.cases import UNLABELLED
 
@@ -61,7 +61,7 @@ def validate_stage(stage: nn.Module, clips: Iterable[AnnotatedClip], patient_nou
     )
     if added_error > 0:
         evidence += f". It adds {100 * added_error:.1f} points to the error of a structure's change in area"
-    keeps_dice = Gain.measure(dice - frame_dice).is_sufficient(allowed_loss=_ALLOWED_DICE_LOSS)
+    keeps_dice = HeldOutGain.measure(dice - frame_dice).is_sufficient(allowed_loss=_ALLOWED_DICE_LOSS)
     return keeps_dice and bool(added_error <= _ALLOWED_CHANGE_ERROR), evidence
 
 

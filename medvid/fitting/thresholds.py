@@ -84,7 +84,7 @@ def fit_thresholds(session: Session, held_out: HeldOutPredictions) -> dict[str, 
 
 def choose_thresholds(session: Session, model: nn.Module, held_out: HeldOutPredictions, title: str) -> dict[str, Any]:
     """Fit thresholds on the validation cases and held-out training videos. An inherited curve stays if still valid."""
-    outputs = [output for output in session.scorer.others if task_of(output).alarms]
+    outputs = [output for output in session.scorer.non_mask_outputs if task_of(output).alarms]
     validation = predict_validation(session, model, title) if outputs else []
     alarms = {}
     curves = {}

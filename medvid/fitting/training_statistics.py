@@ -34,8 +34,8 @@ from medvid.prediction.adapting.anatomy import measure_anatomy
 from medvid.prediction.adapting.appearance import choose_spread_frames, measure_video
 from medvid.prediction.adapting.changes import PERTURBATIONS, perturb_case
 from medvid.prediction.adapting.choosing import MIN_DICE_GAIN
-from medvid.prediction.adapting.form import compute_span, summarise_appearances
-from medvid.prediction.adapting.matching import TURNS, Match
+from medvid.prediction.adapting.form import compute_value_range, summarise_appearances
+from medvid.prediction.adapting.matching import TURNS, NormalisationCandidate
 from medvid.prediction.adapting.quality import estimate_dice, measure_symptoms
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.prediction.batching.groups import run_in_groups
@@ -163,7 +163,7 @@ def compute_scanner_statistics(session: Session, videos: Sequence[Case]) -> Appe
 
     # The quality estimator needs masks that the network predicts from the video alone.
     mask_output = session.scorer.masks
-    uses_prompts = session.scorer.pointing
+    uses_prompts = session.scorer.prompter
     if mask_output is None or uses_prompts or session.abilities.is_tracker:
         return statistics
     annotated_videos = [video for video, _ in appearances if video.mask_count]
@@ -197,7 +197,9 @@ def _add_anatomy(statistics: AppearanceStatistics, videos: Sequence[Case], outpu
     """Add what the annotated masks show: each class's range of areas, and whether it is connected or always present."""
     anatomy = measure_anatomy(videos, output)
     area_ranges = {
-        f"area/{label}": compute_span(fractions) for label, fractions in enumerate(anatomy.areas, 1) if max(fractions)
+        f"area/{label}": compute_value_range(fractions)
+        for label, fractions in enumerate(anatomy.areas, 1)
+        if max(fractions)
     }
     return replace(
         statistics,
@@ -248,7 +250,7 @@ class ClipTester:
             for seed, (video, perturbations) in enumerate(zip(videos, itertools.cycle(changes), strict=False))
         ]
         # The estimated load of one window of each video decides how many of them run together.
-        loads = measure_loads(self.capabilities, [self.output], videos, replace(self.windows, only=(0,)))
+        loads = measure_loads(self.capabilities, [self.output], videos, replace(self.windows, only_starts=(0,)))
         for get_results in run_in_groups(tasks, loads):
             yield from get_results()
 
@@ -257,13 +259,13 @@ class ClipTester:
         empty_statistics = TrainingStatistics(scanner=AppearanceStatistics())
         info = replace(get_model_info(self.capabilities.model), form=empty_statistics)
         first_frame_appearance = measure_video(video, [0], self.windows.clip)
-        return Match(info, video, first_frame_appearance, TURNS[name]).adaptation
+        return NormalisationCandidate(info, video, first_frame_appearance, TURNS[name]).adaptation
 
     def _score_middle_clip(self, video: Case, adaptation: Adaptation) -> Iterator[ClipResult]:
         """Yield the result of the window around a video's middle annotated frame; nothing if it cannot be scored."""
         windows = self.windows.with_adaptation(adaptation)
         start = _find_middle_window(video, windows)
-        blocks = list(segment_case(self.capabilities, self.output, video, replace(windows, only=(start,))))
+        blocks = list(segment_case(self.capabilities, self.output, video, replace(windows, only_starts=(start,))))
         labels = [label for label in range(1, len(self.output.mask_classes)) if label not in video.unknown_classes]
         dice_scores = []
         for block in blocks:

@@ -115,7 +115,7 @@ class Beat:
         frames: end diastole and end systole of the beat nearest to the mean, counted from 0; empty if there is none.
         discs: the mean discs [2,DISCS+1] of all beats, see `medvid.measuring.ventricle.measure_discs`; empty likewise.
         failure_reason: why no beat was measured; empty if one was.
-        fractions: the ejection fraction of each beat, in percent.
+        ejection_fractions: the ejection fraction of each beat, in percent.
         per_beat: the frames and the discs of each beat.
         num_excluded: how many further beats could not be measured.
         interruptions: frames in which a beat was excluded, or may be hidden. The heart rate ignores the intervals
@@ -125,7 +125,7 @@ class Beat:
     frames: tuple[int, ...]
     discs: Floats
     failure_reason: str = ""
-    fractions: tuple[float, ...] = ()
+    ejection_fractions: tuple[float, ...] = ()
     per_beat: Sequence[tuple[Sequence[int], Floats]] = ()
     num_excluded: int = 0
     interruptions: tuple[int, ...] = ()
@@ -231,7 +231,7 @@ def _average_beats(
     return Beat(
         frames=tuple(ed_es_frames[most_typical_beat].tolist()),
         discs=average_discs(discs_by_frame[ed_es_frames]),
-        fractions=tuple(ejection_fractions.tolist()),
+        ejection_fractions=tuple(ejection_fractions.tolist()),
         per_beat=list(zip(ed_es_frames.tolist(), discs_by_frame[ed_es_frames], strict=True)),
         num_excluded=num_detected - len(ed_es_frames),
         interruptions=tuple(sorted(interruptions)),

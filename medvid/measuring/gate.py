@@ -37,7 +37,7 @@ from medvid.measuring.beat import (
     get_duration_s,
     measure_outline,
 )
-from medvid.measuring.mask_quality import Estimate, Quality
+from medvid.measuring.mask_quality import ClassQuality, Quality
 from medvid.measuring.quantities import QUANTITIES, find_quantity, split_unit
 from medvid.measuring.reasons import Reason
 from medvid.measuring.shapes import keep_largest_component
@@ -199,7 +199,7 @@ class VentricleMeasurement:
     def list_caveats(self, case: Case) -> list[str]:
         """Return the sentences that a reader must know about the ejection fraction."""
         sentences = []
-        fractions = self.beat.fractions
+        fractions = self.beat.ejection_fractions
         if len(fractions) > 1:
             lowest = f"{min(fractions):.0f}"
             highest = f"{max(fractions):.0f}"
@@ -228,7 +228,7 @@ def measure_lv_function(
     case: Case,
     read_mask: Callable[[int], Bools],
     unreliable_reason: str = "",
-    estimate: Estimate | None = None,
+    estimate: ClassQuality | None = None,
     get_surroundings: Callable[[int], Surroundings] = _get_no_surroundings,
     map_frames: MapFrames = map,
 ) -> VentricleMeasurement:
@@ -276,7 +276,7 @@ def measure_lv_function(
     return VentricleMeasurement(function, beat, in_mm, pixel, get_surroundings)
 
 
-def _follows_scale_change(beat: Beat, estimate: Estimate | None) -> bool:
+def _follows_scale_change(beat: Beat, estimate: ClassQuality | None) -> bool:
     """Return whether the scale may have changed before a beat. The file's pixel spacing holds only until then."""
     ed_frame = beat.frames[0]
     return estimate is not None and any(cut <= ed_frame for cut in list_scale_changes(estimate))
@@ -291,8 +291,8 @@ def _compute_function(beat: Beat, in_mm: bool, is_annotated: bool) -> Ventricula
     if not is_annotated and function.ef.value < MASK_NOISE_PERCENT:
         return withhold_function(Reason.NO_BEAT)
     # Report the mean of the beats' ejection fractions, and not the ejection fraction of their mean volumes.
-    if beat.fractions:
-        return function._replace(ef=Reading(float(np.mean(beat.fractions)), "%"))
+    if beat.ejection_fractions:
+        return function._replace(ef=Reading(float(np.mean(beat.ejection_fractions)), "%"))
     return function
 
 
@@ -326,7 +326,7 @@ def _check_annotated_beat(
     return Beat(key_frames, both_discs, reason, per_beat=[(key_frames, both_discs)])
 
 
-def list_scale_changes(estimate: Estimate) -> list[int]:
+def list_scale_changes(estimate: ClassQuality) -> list[int]:
     """Return the scene cuts at which the scale may change.
 
     A cut counts only if a trusted mask of this class comes before it.

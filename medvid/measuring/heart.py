@@ -136,7 +136,7 @@ def measure_ventricle(masks: PredictedMasks, map_frames: MapFrames = map) -> Mea
     )
     volumes = "" if edv.withheld else f", from {edv.describe()} at end diastole and {esv.describe()} at end systole"
     summary = f"{SUMMARY} {ef.describe()}{volumes}."
-    ef, variability = _add_beat_variability(ef, ventricle.beat.fractions)
+    ef, variability = _add_beat_variability(ef, ventricle.beat.ejection_fractions)
     strain = round(float(np.mean([beat.strain for beat in beats])), 1)
     values = [
         ef,
@@ -217,7 +217,7 @@ def _measure_rate(beats: Sequence[Heartbeat], detection: Beat) -> Value:
     warnings = {
         _SLOW_MOTION_WARNING: rate < _SLOW_MOTION_BPM,
         _IRREGULAR_WARNING: intervals_s.max() > _MAX_INTERVAL_RATIO * intervals_s.min(),
-        _WEAK_BEATS_WARNING: min(detection.fractions) < _MIN_EF_RATIO * max(detection.fractions),
+        _WEAK_BEATS_WARNING: min(detection.ejection_fractions) < _MIN_EF_RATIO * max(detection.ejection_fractions),
         _LOW_RATE_WARNING: rate < _LOW_RATE_BPM,
     }
     # Only the first warning that applies is shown.

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True)
-class Estimate:
+class ClassQuality:
     """The estimated quality of one class's masks, frame by frame.
 
     Attributes:
@@ -30,7 +30,7 @@ class Quality:
 
     dice: float
     doubt: str = ""
-    classes: tuple[Estimate, ...] = field(default=(), repr=False)
+    classes: tuple[ClassQuality, ...] = field(default=(), repr=False)
 
     @property
     def caution(self) -> str:

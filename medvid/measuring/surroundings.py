@@ -71,7 +71,7 @@ class _BaseEvidence:
     is_open: Bools
     side: float
     covariance: Floats
-    sector: Sector | None
+    sector: ImagingSector | None
 
     def score_directions(self) -> Floats:
         """Return a score with zero mean for each of `_DIRECTIONS`; the highest is the likeliest for the base."""
@@ -89,7 +89,7 @@ class _BaseEvidence:
 
 
 @dataclass(frozen=True)
-class Sector:
+class ImagingSector:
     """The part of the frames that shows echoes.
 
     Attributes:
@@ -113,7 +113,7 @@ def find_class(output: OutputSpec, name: str) -> int | None:
     return values[0] if len(values) == 1 else None
 
 
-def find_sector(case: Case, shape: tuple[int, ...]) -> Sector | None:
+def find_sector(case: Case, shape: tuple[int, ...]) -> ImagingSector | None:
     """Return the sector of a video, for masks of this shape that cover its whole frames."""
     if "video" not in case.streams:
         return None
@@ -130,18 +130,18 @@ def find_sector(case: Case, shape: tuple[int, ...]) -> Sector | None:
     outside = cv2.resize((~imaging_area.inside).view(np.uint8), shape[::-1], interpolation=cv2.INTER_NEAREST) > 0
     edge = dilate_mask(outside, math.ceil(2 / zoom)) & ~outside
     angle = math.radians(imaging_area.direction_deg)
-    return Sector(int(np.count_nonzero(~outside)), edge, np.array([math.cos(angle), math.sin(angle)]))
+    return ImagingSector(int(np.count_nonzero(~outside)), edge, np.array([math.cos(angle), math.sin(angle)]))
 
 
 def find_frame_surroundings(
-    classes: Array, output: OutputSpec, sector: Sector | None, aspect: float = 1.0
+    classes: Array, output: OutputSpec, sector: ImagingSector | None, aspect: float = 1.0
 ) -> Surroundings:
     """Return the surroundings in the class map [H,W] of a single frame; see `make_surroundings_finder`."""
     return make_surroundings_finder(lambda frame: classes, range(1), output, sector, aspect)(0)
 
 
 def make_surroundings_finder(
-    read_mask: Callable[[int], Array], frames: range, output: OutputSpec, sector: Sector | None, aspect: float
+    read_mask: Callable[[int], Array], frames: range, output: OutputSpec, sector: ImagingSector | None, aspect: float
 ) -> Callable[[int], Surroundings]:
     """Return a function from a frame's index to the cavity's `Surroundings`, for frames that show the same view.
 
@@ -185,7 +185,7 @@ def _choose_axis(voters: Iterable[_BaseEvidence]) -> Floats:
 
 
 def _collect_evidence(
-    classes: Array, labels: Sequence[int | None], sector: Sector | None, pixel: Floats
+    classes: Array, labels: Sequence[int | None], sector: ImagingSector | None, pixel: Floats
 ) -> _BaseEvidence | None:
     """Return a frame's evidence on the base, given the labels of cavity, wall and atrium; None without a cavity."""
     cavity_label, wall_label, atrium_label = labels

@@ -78,7 +78,7 @@ class Cursor:
         file: the path and version of the file.
         frame_table: the number, timestamps and keyframes of its frames.
         next_index: the index of the frame that the decoder outputs next.
-        recent: the decoded frames just before that one, oldest first. Normally only the last frame is kept.
+        recent_frames: the decoded frames just before that one, oldest first. Normally only the last frame is kept.
 
     Args:
         file: the video.
@@ -90,7 +90,7 @@ class Cursor:
         self.file = file
         self.frame_table = list_frames(file)
         self.next_index = 0
-        self.recent: deque[VideoFrame] = deque()
+        self.recent_frames: deque[VideoFrame] = deque()
         self._overlap = overlap
         self._container: InputContainer | None = None
         self._decoder: Iterator[VideoFrame] = iter(())
@@ -120,7 +120,7 @@ class Cursor:
     @property
     def earliest_index(self) -> int:
         """The index of the earliest frame that this cursor can still return."""
-        return self.next_index - len(self.recent)
+        return self.next_index - len(self.recent_frames)
 
     def frame(self, index: int) -> VideoFrame:
         """Return the frame at an index, which must be at least `Cursor.earliest_index`.
@@ -135,7 +135,7 @@ class Cursor:
                 self._restart_with_fallback(error)
         if self.next_index == self.frame_table.frames:
             self.close()
-        return self.recent[index - self.next_index]  # a negative position: -1 is the frame that was decoded last
+        return self.recent_frames[index - self.next_index]  # a negative position: -1 is the frame that was decoded last
 
     def close(self) -> None:
         """Close the file."""
@@ -164,7 +164,7 @@ class Cursor:
             raise error
         self.next_index = 0
         self._has_seeked = False
-        self.recent.clear()
+        self.recent_frames.clear()
 
     def _reindex_by_decoding(self) -> None:
         """List the frames by decoding them. If the decoder loses some, no frame number can be trusted."""
@@ -216,7 +216,7 @@ class Cursor:
             if expected_id >= (frame.pts or 0):
                 return
             self.next_index += 1
-            self.recent.clear()
+            self.recent_frames.clear()
 
     def _identify(self, frame: VideoFrame) -> int | None:
         """Return a decoded frame's timestamp or packet index, to be compared with `_frame_ids`."""
@@ -249,18 +249,18 @@ class Cursor:
     def _append_frame(self, frame: VideoFrame) -> None:
         """Accept the next frame, and drop the recent frames that no longer fit."""
         self.next_index += 1
-        self.recent.append(frame)
+        self.recent_frames.append(frame)
         capacity = MAX_RECENT_BYTES // count_frame_bytes(frame) if self._overlap else 0
         # Keeping less than the whole overlap would not save any decoding.
         max_recent = min(2 * self._overlap, capacity) if 0 < self._overlap <= capacity else 1
-        while len(self.recent) > max_recent:
-            self.recent.popleft()
+        while len(self.recent_frames) > max_recent:
+            self.recent_frames.popleft()
 
     def _seek(self, container: InputContainer, keyframe_position: int) -> None:
         """Seek to a keyframe, given by its position among the keyframes, and start decoding there."""
         self._has_seeked = True
         self.next_index = self.frame_table.keyframes[keyframe_position]
-        self.recent.clear()
+        self.recent_frames.clear()
         if self._locates_by_timestamp:
             container.seek(self.frame_table.stamps[self.next_index], stream=self._stream)
             self._start_decoding(container, container.demux(self._stream))

@@ -17,7 +17,7 @@ from medvid_core.data.cases import Case, Source
 from medvid_core.specs import load_module
 
 
-class Pose(NamedTuple):
+class ImageOrientation(NamedTuple):
     """The orientation of an image in patient coordinates, according to its header.
 
     Attributes:
@@ -31,7 +31,7 @@ class Pose(NamedTuple):
     is_made_up: bool
 
 
-class Recorded(Protocol):
+class MetadataReader(Protocol):
     """The interface of the module that `ReaderSpec.recorded` names. It implements this module's functions.
 
     Attributes:
@@ -48,7 +48,7 @@ class Recorded(Protocol):
     def read_values(self, source: Source, frames: Sequence[int]) -> Floats:
         """Return the raw intensities of some frames."""
 
-    def find_pose(self, video: Case) -> Pose | None:
+    def find_pose(self, video: Case) -> ImageOrientation | None:
         """Return the pose in the header."""
 
     def read_stress_stage(self, case: Case) -> str:
@@ -70,10 +70,10 @@ def has_deep_values(video: Case, ignore_windows: bool = False) -> bool:
 
 def read_values(source: Source, frames: Sequence[int]) -> Floats:
     """Return the raw intensities, [T,H,W,1] or [T,H,W,3], of some frames of a video that `has_deep_values`."""
-    return cast(Recorded, _find_module(source.reader)).read_values(source, frames)
+    return cast(MetadataReader, _find_module(source.reader)).read_values(source, frames)
 
 
-def find_pose(video: Case) -> Pose | None:
+def find_pose(video: Case) -> ImageOrientation | None:
     """Return the pose that a file states, if any."""
     module = _find_module(video.streams["video"].reader)
     return module.find_pose(video) if module else None
@@ -86,6 +86,8 @@ def read_stress_stage(video: Case) -> str:
 
 
 @functools.cache
-def _find_module(reader: str) -> Recorded | None:
-    modules = (cast(Recorded, load_module(spec.recorded)) for spec in get_reader_specs().values() if spec.recorded)
+def _find_module(reader: str) -> MetadataReader | None:
+    modules = (
+        cast(MetadataReader, load_module(spec.recorded)) for spec in get_reader_specs().values() if spec.recorded
+    )
     return next((module for module in modules if reader in module.READERS), None)

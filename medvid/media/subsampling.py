@@ -57,11 +57,11 @@ class FrameSubsampling:
 
     Attributes:
         times_s: when each frame of the video was taken, [T].
-        kept: the indices of the analysed frames, increasing, [n].
+        kept_frames: the indices of the analysed frames, increasing, [n].
     """
 
     times_s: Floats
-    kept: Integers
+    kept_frames: Integers
 
     @classmethod
     def choose(cls, video: Case, rate: float, assumed_fps: float) -> FrameSubsampling:
@@ -74,22 +74,22 @@ class FrameSubsampling:
     @property
     def keeps_all(self) -> bool:
         """Whether no frame is skipped."""
-        return len(self.kept) == len(self.times_s)
+        return len(self.kept_frames) == len(self.times_s)
 
     def apply(self, video: Case) -> Case:
         """Return the video that consists of the analysed frames, with their labels and times."""
         if self.keeps_all:
             return video
-        kept_frames = self.kept.tolist()
+        kept_frames = self.kept_frames.tolist()
         has_times = video.fps or video.times_s
-        times_s = tuple(self.times_s[self.kept].tolist()) if has_times else ()
+        times_s = tuple(self.times_s[self.kept_frames].tolist()) if has_times else ()
         source_frames = [video.source_frames[index] for index in kept_frames] if video.source_frames else kept_frames
         frame_targets = {name: self._subsample_labels(np.array(labels)) for name, labels in video.frame_targets.items()}
         return replace_fields(
             video,
-            frames=len(self.kept),
+            frames=len(self.kept_frames),
             streams=self.subsample_streams(video.streams),
-            fps=video.fps and video.fps * len(self.kept) / video.frames,
+            fps=video.fps and video.fps * len(self.kept_frames) / video.frames,
             times_s=times_s,
             source_frames=tuple(source_frames),
             frame_targets=frame_targets,
@@ -105,7 +105,7 @@ class FrameSubsampling:
         the new frame indices to the original ones.
         """
         subsampled = {name: source for name, source in streams.items() if name != "mask"}
-        kept = tuple(self.kept.tolist())
+        kept = tuple(self.kept_frames.tolist())
         for name, source in subsampled.items():
             if source.reader and name != "fan":  # a fan mask is one image for all frames
                 has_file_per_frame = len(source.paths) == len(self.times_s)
@@ -126,11 +126,11 @@ class FrameSubsampling:
 
     def _locate(self, frames: Integers) -> Floats:
         """Return the fractional positions of frames among the analysed ones: 2.5 is halfway from index 2 to 3."""
-        return np.interp(self.times_s[frames], self.times_s[self.kept], np.arange(len(self.kept)))
+        return np.interp(self.times_s[frames], self.times_s[self.kept_frames], np.arange(len(self.kept_frames)))
 
     def _subsample_labels(self, labels: Floats) -> tuple[float, ...]:
         """Give each analysed frame its own label or, if it has none, one of the frames to which it is the nearest."""
         labelled_frames = np.flatnonzero(~np.isnan(labels))
-        nearby = np.full(len(self.kept), np.nan)
+        nearby = np.full(len(self.kept_frames), np.nan)
         nearby[self._locate(labelled_frames).round().astype(int)] = labels[labelled_frames]
-        return tuple(np.where(np.isnan(labels[self.kept]), nearby, labels[self.kept]).tolist())
+        return tuple(np.where(np.isnan(labels[self.kept_frames]), nearby, labels[self.kept_frames]).tolist())

@@ -49,7 +49,7 @@ _CLOCK_RATE_NOTE = (
 )
 
 
-class Timing(NamedTuple):
+class FrameTiming(NamedTuple):
     """Mean frames per second, None if unknown; the time of each frame, if they are uneven; and notes for the user."""
 
     fps: float | None
@@ -57,7 +57,7 @@ class Timing(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def infer_timing(stamps: Sequence[int], tick_s: float, rates: Sequence[float], format_name: str) -> Timing:
+def infer_timing(stamps: Sequence[int], tick_s: float, rates: Sequence[float], format_name: str) -> FrameTiming:
     """Return the frame rate, and the frame times if it is variable. Rounded timestamps do not make a rate variable.
 
     Args:
@@ -71,21 +71,21 @@ def infer_timing(stamps: Sequence[int], tick_s: float, rates: Sequence[float], f
     if ticks is None:
         header_rate = rates[0] if rates else None
         if header_rate and header_rate > _MAX_FPS:
-            return Timing(fps=None, notes=(_IMPOSSIBLE_RATE_NOTE,))
-        return Timing(header_rate)
+            return FrameTiming(fps=None, notes=(_IMPOSSIBLE_RATE_NOTE,))
+        return FrameTiming(header_rate)
     rate, is_constant = _choose_rate(ticks, tick_s, rates, format_name)
     if rate > _MAX_FPS:
-        return Timing(fps=None, notes=(_IMPOSSIBLE_RATE_NOTE,))
+        return FrameTiming(fps=None, notes=(_IMPOSSIBLE_RATE_NOTE,))
     if is_constant:
         is_one_frame_per_tick = ticks[-1] == len(ticks) - 1
         is_clock_rate = round(rate) == 1000 if format_name == "avi" else rate >= 1000
         if is_one_frame_per_tick and is_clock_rate:
             notes.append(_CLOCK_RATE_NOTE)
-        return Timing(rate, notes=tuple(notes))
+        return FrameTiming(rate, notes=tuple(notes))
     if _has_dropped_frames(np.diff(ticks)):
         notes.append(_DROPPED_FRAMES_NOTE)
     times_s = ticks * tick_s
-    return Timing(rate, tuple(times_s.tolist()), tuple(notes))
+    return FrameTiming(rate, tuple(times_s.tolist()), tuple(notes))
 
 
 def _choose_rate(

@@ -154,7 +154,7 @@ class FunctionLoss:
         task = task_of(self.output)
         sample_shape = tuple(output_shape[1 if task.belongs_to == "clip" else 2 :])
         has_classes = sample_shape[0] > 1 if task.belongs_to == "pixel" else task.exclusive
-        return LossProbe(self.function, sample_shape, has_classes=has_classes, is_numeric=task.numeric)
+        return LossProbe(self.function, sample_shape, has_class_indices=has_classes, is_numeric=task.numeric)
 
     def _call_plain(self, outputs: Mapping[str, Tensor], batch: Batch, labelled: Tensor) -> Any:
         """Call a function of ``(logits, target)`` on the labelled samples, with auxiliary heads if it takes a list."""

@@ -87,7 +87,7 @@ class LossProbe:
     Args:
         function: the loss.
         sample_shape: the shape of the logits of one *sample*, which is a clip or a frame: [K] or [K,H,W].
-        has_classes: whether a target holds class indices, instead of floats in the shape of the logits.
+        has_class_indices: whether a target holds class indices, instead of floats in the shape of the logits.
         is_numeric: whether the task is a regression.
 
     Attributes:
@@ -98,23 +98,23 @@ class LossProbe:
     """
 
     def __init__(
-        self, function: Any, sample_shape: tuple[int, ...], has_classes: bool = False, is_numeric: bool = False
+        self, function: Any, sample_shape: tuple[int, ...], has_class_indices: bool = False, is_numeric: bool = False
     ) -> None:
         self.function = copy_for_trial(function)
         if isinstance(self.function, nn.Module):
             self.function.cpu()
         self.sample_shape = sample_shape
-        self.has_class_indices = has_classes
+        self.has_class_indices = has_class_indices
         self.is_numeric = is_numeric
         self.num_channels = sample_shape[0]
         self.is_mask = len(sample_shape) > 1
-        self.num_label_values = self.num_channels if has_classes else 2
+        self.num_label_values = self.num_channels if has_class_indices else 2
         # The number of samples differs from that of channels, so that a wrong form cannot fit by broadcasting.
         num_samples = 3 if self.num_channels == 2 else 2
-        shape = (num_samples, *(sample_shape[1:] if has_classes else sample_shape))
+        shape = (num_samples, *(sample_shape[1:] if has_class_indices else sample_shape))
         positions = torch.arange(math.prod(shape)).reshape(shape)
         labels = positions // max(1, shape[-1] // 4) % self.num_label_values
-        self.target = labels if has_classes else labels.float()
+        self.target = labels if has_class_indices else labels.float()
         self.perfect_prediction = self._encode(labels)
         self.wrong_prediction = self._encode((labels + 1) % self.num_label_values)
 

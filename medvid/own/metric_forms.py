@@ -128,7 +128,7 @@ class MetricCall:
     Attributes:
         convention: the chosen way to call the function.
         higher_is_better: the metric's direction, or None if the synthetic predictions do not reveal it.
-        rewards_misses: whether it scores an empty mask like a perfect one.
+        scores_empty_as_perfect: whether it scores an empty mask like a perfect one.
         takes_predicted_classes: whether it receives predicted classes instead of probabilities.
         failure: the function's error, if it could not score the synthetic predictions in any format.
 
@@ -140,7 +140,7 @@ class MetricCall:
         self.function = function
         self.num_classes = max(2, len(output.classes))
         self.is_mask = task_of(output).belongs_to == "pixel"
-        self.rewards_misses = False
+        self.scores_empty_as_perfect = False
         self._swaps_classes = _needs_swapped_classes(function, output)
         forms = _list_mask_forms(function) if self.is_mask else _list_prediction_forms(function, output)
         data = _make_synthetic_masks(output) if self.is_mask else _make_synthetic_predictions(output)
@@ -151,7 +151,7 @@ class MetricCall:
             self.takes_predicted_classes = not converted_prediction.is_floating_point()
             if self.is_mask and self.higher_is_better is not None:
                 perfect_value, empty_value, _ = _score_reference_masks(self.convention, data.true, data.perfect)
-                self.rewards_misses = empty_value == perfect_value
+                self.scores_empty_as_perfect = empty_value == perfect_value
 
     def __call__(self, predicted: Tensor, true: Tensor) -> float:
         """Return the metric's value; see `ArgumentFormat`. NaN if the function fails because a class is absent."""

@@ -161,7 +161,10 @@ def _unwrap(model: nn.Module) -> nn.Module:
 
 
 def save_model(
-    model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None = None, base: build.BaseWeights | None = None
+    model: nn.Module,
+    path: Path | str,
+    extra: Mapping[str, Any] | None = None,
+    base: build.FrozenWeightsFile | None = None,
 ) -> None:
     """Write weights and description to one safetensors file that `load_model` reads, without what ``base`` holds.
 

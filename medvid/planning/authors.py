@@ -100,7 +100,7 @@ def choose_temporal_stage(outline: Outline, is_required: bool = False) -> Iterat
     data = outline.data
     settings = outline.settings
     is_free = not outline.fixed & {"clip.frames", "model.temporal_stage"} and settings["clip.blend"] == "mean"
-    has_videos = data.even and max(data.length, data.video_length) >= MIN_VIDEO_FRAMES
+    has_videos = data.is_evenly_spaced and max(data.length, data.video_length) >= MIN_VIDEO_FRAMES
     if is_required or settings["model.temporal_stage"] or (is_free and has_videos):
         reason = "the network is trained on single frames, and a temporal stage then refines its masks frame by frame"
         yield Choice("motion", reason, {"model.temporal_stage": True, "clip.frames": 1})

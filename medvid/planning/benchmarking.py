@@ -228,7 +228,7 @@ def _run_benchmark(
 ) -> tuple[dict[str, float], str]:
     """Return the highest costs of all processes, and an error message, which is empty unless a process has failed."""
     try:
-        local_costs = time_step(benchmark.plan, benchmark.schedule.data.typical, seconds)
+        local_costs = time_step(benchmark.plan, benchmark.schedule.data.benchmark_cases, seconds)
         message = "another process failed"
     except Exception as error:  # the run will raise it too, and can explain it better
         local_costs = {"failed": 1.0}

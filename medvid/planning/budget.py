@@ -202,9 +202,9 @@ class Schedule(Workload):
     # Reading: preprocessing, encoding and scoring the splits.
 
     @property
-    def validations(self) -> int:
+    def num_validations(self) -> int:
         """How often the validation cases are scored."""
-        if not self.val:
+        if not self.val_fraction:
             return 0
         validation_s = self._estimate_pass_s(self.read_fractions["val"])
         return self._count_allowed("validations", validation_s)
@@ -221,10 +221,10 @@ class Schedule(Workload):
         A linear probe needs one pass over the training videos, and one more over the validation videos.
         """
         if self.has_decoder:  # training videos are read only to fit its linear probe; its baselines need no pass
-            return {"train": 1 if self.candidate.encoder_cost else 0, "val": self.validations + 1, "test": 1}
+            return {"train": 1 if self.candidate.encoder_cost else 0, "val": self.num_validations + 1, "test": 1}
         has_probe = self.candidate.encoder_cost > 0 and not self.frozen and self.data.level == "clip"
         probe_passes = 1 if has_probe else 0
-        return {"train": probe_passes, "val": self.validations + probe_passes, "test": _TEST_PASSES}
+        return {"train": probe_passes, "val": self.num_validations + probe_passes, "test": _TEST_PASSES}
 
     def _estimate_scoring_s(self, split: str) -> float:
         fraction = self.read_fractions[split]
@@ -289,7 +289,7 @@ class Schedule(Workload):
         return _SCORINGS_PER_PERTURBED_CASE * (scoring_s + self.windows * window_s + preparing_s)
 
     @property
-    def changed_cases(self) -> int:
+    def num_perturbed_cases(self) -> int:
         """The number of test cases in the robustness check, which scores them under perturbations.
 
         Even if the allowance suffices for none, one case is checked, unless it would take over a tenth of the budget.
@@ -314,11 +314,11 @@ class Schedule(Workload):
         return SINGLE_FRAMES_PER_VIDEO * (network_s + FRAME_S) + self.windows * self._costs["reading_s"]
 
     @property
-    def single_frame_cases(self) -> int:
+    def num_single_frame_cases(self) -> int:
         """The number of test cases in the single-frame ablation: as many as its fraction of the budget allows."""
         if self.has_decoder and self.candidate.encoder_cost:  # its linear probe gives that score at no cost
             return 0
-        if not (self.sees_other_frames and self.data.test):
+        if not (self.sees_other_frames and self.data.test_fraction):
             return 0
         count = self._count_allowed("evaluate.frames_alone", self._single_frame_video_s)
         # The plan skips the ablation if it could afford only one case.
@@ -337,7 +337,7 @@ class Schedule(Workload):
         num_orientations = 1 if self.data.shows_sectors else len(TURNS)
         num_rotated_clips = min(MAX_REORIENTED_CLIPS, self.training_videos) * num_orientations
         # Perturbed clips come from the validation split, and may take up to a twentieth of the budget.
-        perturbed_s = min(MAX_PERTURBED_CLIPS * clip_s, self.budget_s / 20) if self.val else 0.0
+        perturbed_s = min(MAX_PERTURBED_CLIPS * clip_s, self.budget_s / 20) if self.val_fraction else 0.0
         return num_rotated_clips * clip_s + perturbed_s
 
     # The components that are fitted after the network.
@@ -370,8 +370,8 @@ class Schedule(Workload):
 
         A frozen encoder has cached only the labelled frames that training has used, and must encode the others.
         """
-        max_clips = self._get_fixed_count("train.max_clips_per_case", math.ceil(self.data.labelled))
-        cached_frames = min(self.data.labelled, max_clips)
+        max_clips = self._get_fixed_count("train.max_clips_per_case", math.ceil(self.data.labelled_frames))
+        cached_frames = min(self.data.labelled_frames, max_clips)
         uncached_fraction = max(0.0, 1 - cached_frames / self.data.mean_length)
         encoding_s = self._encoder_s / self.encoding_speedup * uncached_fraction
         frame_s = (self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
@@ -408,12 +408,12 @@ class Schedule(Workload):
     def non_training_s(self) -> float:
         """The seconds of everything except the training steps."""
         machine = self.machine
-        single_frame_s = min(self.single_frame_cases, self.test_videos) * self._single_frame_video_s
+        single_frame_s = min(self.num_single_frame_cases, self.test_videos) * self._single_frame_video_s
         start_s = machine.planning_s + (START_S + self._device_start_s) * machine.slowness
         robustness_s = (
             self.num_variants * self._variant_s
             + self._appearance_fitting_s
-            + self.changed_cases * self._perturbed_video_s
+            + self.num_perturbed_cases * self._perturbed_video_s
         )
         afterwards_s = single_frame_s + robustness_s + self.stage.seconds + self.decoder.seconds
         return start_s + self._decoding_s + self.reading_s + afterwards_s
@@ -471,7 +471,7 @@ class Schedule(Workload):
         return max(min_steps, MAX_EPOCHS[self.data.level] * self.epoch_steps)
 
     @property
-    def affordable(self) -> bool:
+    def is_affordable(self) -> bool:
         """Whether the candidate fits both the time budget (see `needed_minutes`) and the memory."""
         return self.needed_minutes <= self.machine.minutes and self.fits_memory
 
@@ -505,7 +505,7 @@ class Schedule(Workload):
         ``ending_s`` is the time after the last step. ``around_s`` is the time before the set-up and after the test.
         During ``warm_up_s``, the workers fill the frame cache.
         """
-        report_s = START_S * self.machine.slowness / 2 + self.changed_cases * self._perturbed_video_s
+        report_s = START_S * self.machine.slowness / 2 + self.num_perturbed_cases * self._perturbed_video_s
         return {
             "budget_s": self.budget_s,
             "run_s": round(60 * self.minutes),

@@ -104,7 +104,7 @@ def _list_choices(request: PlanRequest, option: PlanOption, whole_frame_schedule
 
     # What depends on the machine.
     yield _describe_memory(schedule)
-    if data.test:
+    if data.test_fraction:
         yield from _describe_checks(schedule)
     yield _describe_precision(schedule)
     if schedule.steps:
@@ -205,7 +205,7 @@ def _describe_clips(schedule: Schedule, size_reason: str) -> Iterator[Choice]:
     sampling: Settings = {"clip.sampling": "random", "clip.per_case": schedule.clips_per_case}
     if schedule.has_fixed_clips:
         sampling = {"clip.sampling": "all"}
-    elif data.still_share:  # the data mix videos with still images
+    elif data.still_fraction:  # the data mix videos with still images
         sampling = {**sampling, "clip.per_still": 1}
         if "clip.per_still" not in schedule.fixed:
             reason += f". In each epoch, a video counts as much as {counted(schedule.clips_per_case, 'still image')}"
@@ -298,10 +298,10 @@ def _describe_steps(schedule: Schedule, has_early_stopping: bool) -> Choice:
 def _choose_validation_interval(schedule: Schedule) -> int:
     """Return the number of epochs between two validations."""
     data = schedule.data
-    num_val_patients = min(schedule.val * data.patients, schedule.read_fractions["val"] * data.videos)
+    num_val_patients = min(schedule.val_fraction * data.patients, schedule.read_fractions["val"] * data.videos)
     if round(num_val_patients) < MIN_VALIDATION_PATIENTS:  # too few to select a checkpoint, so the last one is kept
         return schedule.epochs
-    return math.ceil(schedule.epochs / max(1, schedule.validations))
+    return math.ceil(schedule.epochs / max(1, schedule.num_validations))
 
 
 def _explain_training_length(schedule: Schedule, ends_at_fixed_step: bool) -> str:
@@ -412,14 +412,14 @@ def _describe_checks(schedule: Schedule) -> Iterator[Choice]:
     too_slow = "that would take too much of the budget"
     has_linear_probe = schedule.has_decoder and schedule.candidate.encoder_cost  # it already scores single frames
     if schedule.sees_other_frames and not has_linear_probe:
-        num_cases = schedule.single_frame_cases
+        num_cases = schedule.num_single_frame_cases
         if num_cases:
             cases = "the test cases" if num_cases >= schedule.test_videos else f"{num_cases} test cases"
             reason = f"{cases} are also scored with each frame alone, to show whether the model relies on other frames"
         else:
             reason = f"no case is scored with each frame alone: {too_slow}"
         yield Choice("time", reason, {"evaluate.frames_alone": num_cases})
-    num_cases = schedule.changed_cases
+    num_cases = schedule.num_perturbed_cases
     if num_cases:
         reason = (
             f"robustness is tested on {counted(num_cases, 'test case')}, with perturbations that imitate other scanners"

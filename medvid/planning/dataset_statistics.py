@@ -66,11 +66,11 @@ class DatasetStatistics:
     """The number of annotated videos, in all splits."""
     patients: int
     """The number of their patients, without those who have only model-labelled masks."""
-    test: float
+    test_fraction: float
     """The fraction of the videos in the test split."""
-    val: float
+    val_fraction: float
     """The fraction in the validation split, unless the plan changes it."""
-    val_fixed: bool
+    is_val_predefined: bool
     """Whether the data set or a file of folds predefines the validation cases."""
     is_cross_validated: bool = False
 
@@ -81,13 +81,13 @@ class DatasetStatistics:
     """The mean length, which determines costs."""
     video_length: int = 0
     """The median length of the videos that are not stills; 0 if there are none."""
-    long_length: int = 0
+    length_p90: int = 0
     """The 90th percentile of the lengths; 0 if unknown."""
     longest: int = 0
     """The length of the longest video; 0 if unknown."""
     lengths: tuple[int, ...] = ()
     """Evenly spaced quantiles of the lengths; empty if all videos have the mean length."""
-    still_share: float = 0.0
+    still_fraction: float = 0.0
     """The fraction of stills, if there are masks and both stills and videos; otherwise 0."""
     visit_length: int = 0
     """For forecasts, the number of frames of one visit; otherwise 0."""
@@ -95,7 +95,7 @@ class DatasetStatistics:
     # The frame rate.
     fps: float | None
     """Frames per second; None if unknown."""
-    even: bool
+    is_evenly_spaced: bool
     """Whether frames are evenly spaced in time, unlike a patient's visits, so that some can be skipped."""
     rate: float = 0.0
     """The analysis frame rate, to which lengths and ``fps`` then refer; 0 if they refer to the recordings."""
@@ -107,9 +107,9 @@ class DatasetStatistics:
     """Height and width in pixels."""
     aspect: float
     """Width over height, in millimetres where the pixel spacing is known."""
-    prepared: bool = False
+    is_preprocessed: bool = False
     """Whether a preprocessor transforms the videos first. Lengths and rates then refer to its output."""
-    compressed: bool = False
+    is_compressed: bool = False
     """Whether they are video files, which must be decoded from a key frame on."""
     shows_sectors: bool = False
     """Whether the videos are ultrasound sectors."""
@@ -119,21 +119,21 @@ class DatasetStatistics:
     """Whether flow, points or other streams must be augmented together with the video."""
 
     # How much is labelled.
-    labelled: float
+    labelled_frames: float
     """The mean number of labelled frames of a video; its length for video-level labels."""
     model_labelled_frames: float = 0.0
     """How many of these frames are model-labelled; 0 if nothing else is labelled."""
-    unlabelled: int = 0
+    num_unlabelled_for_loss: int = 0
     """The number of videos without annotation that are trained on, because the loss uses them."""
-    unlabelled_videos: int = 0
+    num_unlabelled_videos: int = 0
     """The number of videos without masks, which ``train.unlabelled`` could use."""
-    unlabelled_patients: int = 0
+    num_unlabelled_patients: int = 0
     """The number of their patients who have no labelled video."""
 
     # Masks and landmarks.
     detail: Detail | None = None
     """Statistics of the masks; None without masks."""
-    smallest: float | None = None
+    smallest_class_area: float | None = None
     """The fraction of the frame that the smallest class covers where it is present; None without masks."""
     has_sided_masks: bool = False
     """Whether the masks look like those of paired organs, or of one such organ."""
@@ -144,9 +144,9 @@ class DatasetStatistics:
     """The range of orientations of the landmarks that covers 90 % of the frames."""
 
     # Classes and anomalies.
-    counts: tuple[int, ...] = ()
+    class_counts: tuple[int, ...] = ()
     """The number of examples of each class, if there is one output with exclusive classes; else empty."""
-    rarest: float = 1.0
+    rarest_class_fraction: float = 1.0
     """For per-frame classes, the fraction of the labelled frames in the rarest class."""
     segments_s: tuple[float, ...] = ()
     """For per-frame classes, the seconds of a brief segment (the first decile), and of a median one."""
@@ -160,13 +160,13 @@ class DatasetStatistics:
     # Cases that later steps of the planner read.
     training_cases: Sequence[Case] = field(default=(), repr=False, compare=False)
     """The cases that the planner may inspect; empty if it has no need to."""
-    typical: Sequence[Case] = field(default=(), repr=False, compare=False)
+    benchmark_cases: Sequence[Case] = field(default=(), repr=False, compare=False)
     """A few cases of about the median length, on which the machine is benchmarked."""
 
     @property
     def manually_labelled_frames(self) -> float:
         """The mean number of manually labelled frames of a video."""
-        return self.labelled - self.model_labelled_frames
+        return self.labelled_frames - self.model_labelled_frames
 
 
 class _SplitFractions(NamedTuple):
@@ -211,22 +211,22 @@ def compute_dataset_statistics(
         level=level,
         videos=len(cases),
         patients=len(set(list_group_ids(_select_manual(cases), config.split))),
-        test=splits.test,
-        val=splits.val,
-        val_fixed=splits.is_val_predefined,
+        test_fraction=splits.test,
+        val_fraction=splits.val,
+        is_val_predefined=splits.is_val_predefined,
         is_cross_validated=num_folds > 1,
         length=_compute_median_length(lengths, has_masks=find_mask_output(outputs) is not None),
         mean_length=statistics.fmean(case.frames for case in cases) / frame_step,
         fps=statistics.median(rates) / frame_step if rates else None,
-        even=not any(case.history for case in non_test_cases),
+        is_evenly_spaced=not any(case.history for case in non_test_cases),
         size=size,
         aspect=aspect,
-        prepared=config.prepares_videos,
-        compressed=non_test_cases[0].streams["video"].reader == "video",
+        is_preprocessed=config.prepares_videos,
+        is_compressed=non_test_cases[0].streams["video"].reader == "video",
         has_other_streams=config.prepares_videos or any(map(_has_other_streams, non_test_cases)),
-        labelled=labelled_frames,
+        labelled_frames=labelled_frames,
         model_labelled_frames=labelled_frames - manual_frames,
-        counts=_count_class_examples(non_test_cases, outputs),
+        class_counts=_count_class_examples(non_test_cases, outputs),
         training_cases=_select_inspectable(non_test_cases, draft, outputs, test_ids),
     )
     inspected_cases = data.training_cases or non_test_cases
@@ -236,7 +236,7 @@ def compute_dataset_statistics(
     data = _add_class_statistics(data, inspected_cases)
     data = _add_mask_statistics(data, inspected_cases, draft, index)
     benchmark_step = frame_step if config.prepares_videos and level == "clip" else 0
-    return replace(data, typical=_select_benchmark_cases(inspected_cases, draft, benchmark_step))
+    return replace(data, benchmark_cases=_select_benchmark_cases(inspected_cases, draft, benchmark_step))
 
 
 def _add_length_statistics(data: DatasetStatistics, cases: Sequence[Case], frame_step: int) -> DatasetStatistics:
@@ -250,17 +250,17 @@ def _add_length_statistics(data: DatasetStatistics, cases: Sequence[Case], frame
     return replace(
         data,
         video_length=statistics.median_low(video_lengths or [0]),
-        long_length=lengths[math.ceil(0.9 * len(lengths)) - 1],
+        length_p90=lengths[math.ceil(0.9 * len(lengths)) - 1],
         longest=lengths[-1],
         lengths=tuple(lengths[index] for index in quantile_indices),
-        still_share=1 - len(video_lengths) / len(lengths) if has_videos_with_masks else 0.0,
+        still_fraction=1 - len(video_lengths) / len(lengths) if has_videos_with_masks else 0.0,
         visit_length=math.ceil(statistics.median(visit_lengths or [0])),
     )
 
 
 def _add_image_statistics(data: DatasetStatistics, cases: Sequence[Case], draft: ResolvedConfig) -> DatasetStatistics:
     """Add whether the videos are ultrasound sectors, and whether they are in colour."""
-    appearances = [] if data.prepared else _measure_appearances(_sample_evenly(cases), draft.config.clip)
+    appearances = [] if data.is_preprocessed else _measure_appearances(_sample_evenly(cases), draft.config.clip)
     num_in_colour = sum(not appearance.is_grey for appearance in appearances)
     return replace(
         data,
@@ -274,12 +274,12 @@ def _add_unlabelled_counts(
 ) -> DatasetStatistics:
     """Add the number of unlabelled videos: those that the loss uses, or else those that self-training could use."""
     if draft.loss.unlabelled:
-        training_fraction = 1 - data.test - data.val
-        return replace(data, unlabelled=_count_unlabelled(index, labelled_cases, training_fraction))
+        training_fraction = 1 - data.test_fraction - data.val_fraction
+        return replace(data, num_unlabelled_for_loss=_count_unlabelled(index, labelled_cases, training_fraction))
     if find_mask_output(data.outputs) is None or draft.config.train.unlabelled is False:
         return data
     num_videos, num_patients = _count_videos_without_masks(draft, index)
-    return replace(data, unlabelled_videos=num_videos, unlabelled_patients=num_patients)
+    return replace(data, num_unlabelled_videos=num_videos, num_unlabelled_patients=num_patients)
 
 
 def _add_class_statistics(data: DatasetStatistics, cases: Sequence[Case]) -> DatasetStatistics:
@@ -291,7 +291,7 @@ def _add_class_statistics(data: DatasetStatistics, cases: Sequence[Case]) -> Dat
     return replace(
         data,
         segments_s=_summarise_segments(cases, outputs) if data.level == "frame" else (),
-        rarest=min((_measure_rarest(cases, output) for output in segment_outputs), default=1.0),
+        rarest_class_fraction=min((_measure_rarest(cases, output) for output in segment_outputs), default=1.0),
         has_bouts=any(_has_bouts(case, output) for output in segment_outputs for case in _sample_evenly(cases)),
         anomaly_labels=anomaly_labels,
         lacks_normal_videos=bool(anomaly_labels) and len(select_normal_cases(fitted_cases, outputs[0])) < 2,
@@ -309,7 +309,7 @@ def _add_mask_statistics(
         lesions = find_lesion_classes(mask_output, index.cases)
     return replace(
         data,
-        smallest=_measure_smallest_class(cases, data.outputs),
+        smallest_class_area=_measure_smallest_class(cases, data.outputs),
         detail=measure_detail(data.training_cases, data.size) if mask_output else None,
         has_sided_masks=mask_output is not None and measure_anatomy(sample, mask_output).is_sided,
         has_lesions=bool(lesions),

@@ -35,7 +35,7 @@ class ClipLayout:
         machine: the device and the time budget.
         candidate: the network and its recipe.
         fixed: the settings that the plan must not change.
-        val: the fraction of the videos that is used for validation.
+        val_fraction: the fraction of the videos that is used for validation.
         size: height and width of the network's input frames.
         max_windows: the maximum number of windows read per training video. Other videos are scored on all of theirs.
         patch: height and width of the patches that training sees; empty for whole frames.
@@ -45,7 +45,7 @@ class ClipLayout:
     machine: Machine
     candidate: Candidate
     fixed: Settings
-    val: float
+    val_fraction: float
     size: tuple[int, int]
     max_windows: int = ALL_WINDOWS
     patch: tuple[int, ...] = ()
@@ -73,7 +73,7 @@ class ClipLayout:
     @property
     def has_teacher(self) -> bool:
         """Whether a teacher network makes pseudo-labels for unlabelled videos."""
-        return self.fixed.get("train.unlabelled") is True and self.data.unlabelled_videos > 0
+        return self.fixed.get("train.unlabelled") is True and self.data.num_unlabelled_videos > 0
 
     @property
     def has_temporal_stage(self) -> bool:
@@ -97,12 +97,16 @@ class ClipLayout:
         return self.frozen and not reads_whole
 
     def count_cases(self, split: str) -> int:
-        """Return the number of videos in ``train``, ``val`` or ``test``."""
+        """Return the number of videos in ``train``, ``val_fraction`` or ``test``."""
         return round(self.data.videos * self._split_fractions[split])
 
     @property
     def _split_fractions(self) -> dict[str, float]:
-        return {"train": 1 - self.data.test - self.val, "val": self.val, "test": self.data.test}
+        return {
+            "train": 1 - self.data.test_fraction - self.val_fraction,
+            "val": self.val_fraction,
+            "test": self.data.test_fraction,
+        }
 
     @cached_property
     def read_fractions(self) -> dict[str, float]:
@@ -140,7 +144,7 @@ class ClipLayout:
     @property
     def training_videos(self) -> int:
         """The number of videos that are trained on."""
-        return max(1, round(self.data.videos * self.read_fractions["train"])) + self.data.unlabelled
+        return max(1, round(self.data.videos * self.read_fractions["train"])) + self.data.num_unlabelled_for_loss
 
     @cached_property
     def frames(self) -> int:
@@ -157,7 +161,7 @@ class ClipLayout:
     @property
     def dice_ceiling(self) -> float:
         """The Dice that the masks keep at the resolution of the network's output; 1 if that was not measured."""
-        if self.data.detail is None or self.data.prepared:
+        if self.data.detail is None or self.data.is_preprocessed:
             return 1.0
         scale = math.sqrt(math.prod(self.size) / math.prod(self.data.size))
         return self.data.detail.interpolate_ceiling(scale / self.candidate.output_stride)
@@ -205,9 +209,9 @@ class ClipLayout:
     def clips_per_case(self) -> int:
         """The number of clips that an epoch takes from each video."""
         if self.has_fixed_clips:
-            return min(self.training_windows, math.ceil(self.data.labelled))
+            return min(self.training_windows, math.ceil(self.data.labelled_frames))
         # The mean number of labelled frames of the videos alone. The overall mean includes stills, which have one each.
-        labelled = (self.data.labelled - self.data.still_share) / (1 - self.data.still_share)
+        labelled = (self.data.labelled_frames - self.data.still_fraction) / (1 - self.data.still_fraction)
         clips_to_cover = labelled / self.frames * math.prod(self.size) / math.prod(self.patch or self.size)
         default_count = self.training_windows if self.data.level == "clip" else math.ceil(clips_to_cover)
         return self._get_fixed_count("clip.per_case", min(MAX_CLIPS_PER_CASE, default_count))
@@ -223,17 +227,17 @@ class ClipLayout:
 
     def _count_random_clips(self) -> float:
         """Return the mean number of random clips per case. In data that also have videos, a still gives only one."""
-        still_fraction = self.data.still_share
+        still_fraction = self.data.still_fraction
         treats_stills_as_videos = self.fixed.get("clip.per_still") == 0
         per_still = self.clips_per_case if treats_stills_as_videos else self._get_fixed_count("clip.per_still", 1)
         return still_fraction * per_still + (1 - still_fraction) * self.clips_per_case
 
     def _count_fixed_clips(self) -> float:
         """Return the mean number of labelled windows of a video. Each video has as many as its own length needs."""
-        is_sparse = self.data.level != "clip" and round(self.data.labelled) < round(self.data.mean_length)
+        is_sparse = self.data.level != "clip" and round(self.data.labelled_frames) < round(self.data.mean_length)
         # `clip.balance_positions` shows sparse labels at every position of a clip. With few videos, clips repeat.
         repeats = max(1, self.frames / self.training_videos) if is_sparse else 1
         return repeats * statistics.fmean(
-            min(self._count_windows(length, "train"), math.ceil(self.data.labelled))
+            min(self._count_windows(length, "train"), math.ceil(self.data.labelled_frames))
             for length in self.data.lengths or (self.data.mean_length,)
         )

@@ -155,7 +155,8 @@ class Machine:
         fp16: whether the devices of all processes may compute in float16.
         tunes_cudnn: whether the budget is long enough for cuDNN's autotuner to pay off.
         memory_gb: the memory of one process's device; the smallest, if they differ.
-        share: the host resources of one process; the smallest, if they differ. None if only ``cores`` is known.
+        host_resources: the host resources of one process; the smallest, if they differ. None if only ``cores`` is
+            known.
         slowness: the time that a core takes, relative to the reference core for which costs are declared.
         timings: the benchmark results; empty if the plan rests on declared costs alone.
         planning_s: the seconds that the data set statistics and the benchmarks have taken.
@@ -172,7 +173,7 @@ class Machine:
     fp16: bool = False
     tunes_cudnn: bool = False
     memory_gb: float = math.inf
-    share: HostResources | None = None
+    host_resources: HostResources | None = None
     slowness: float = 1.0
     timings: tuple[BenchmarkTiming, ...] = ()
     planning_s: float = 0.0
@@ -209,7 +210,7 @@ class Machine:
         """Return how many clips are loaded at once, given the pixels of a micro-batch and ``train.workers``."""
         if self.device == "cpu":
             return self.processes
-        share = self.share or HostResources(self.cores / self.processes, math.inf)
+        share = self.host_resources or HostResources(self.cores / self.processes, math.inf)
         if workers is None:
             workers = share.choose_num_workers(HostResources.BYTES_PER_PIXEL * batch_pixels)
         return self.processes * max(1, min(workers, int(share.cores)))
@@ -233,5 +234,5 @@ class Machine:
             fp16=limits.is_experimental and limits.fp16,
             tunes_cudnn=limits.is_experimental and accelerator.device.type == "cuda" and minutes >= TUNING_MINUTES,
             memory_gb=limits.device_memory_gb,
-            share=HostResources(limits.host_cores, limits.host_memory, limits.shared_memory),
+            host_resources=HostResources(limits.host_cores, limits.host_memory, limits.shared_memory),
         )

@@ -97,7 +97,7 @@ class PlanOption:
     def num_training_patients(self) -> int:
         """The number of training patients."""
         data = self.schedule.data
-        return max(1, round(data.patients * (1 - data.test - self.schedule.val)))
+        return max(1, round(data.patients * (1 - data.test_fraction - self.schedule.val_fraction)))
 
     @property
     def has_enough_patients(self) -> bool:
@@ -108,7 +108,7 @@ class PlanOption:
     def has_enough_time(self) -> bool:
         """Whether the budget suffices. Random weights are the last fallback, so too few steps do not rule them out."""
         schedule = self.schedule
-        return schedule.can_keep_budget and (schedule.affordable or not schedule.candidate.weights)
+        return schedule.can_keep_budget and (schedule.is_affordable or not schedule.candidate.weights)
 
     @property
     def freezes_random_weights(self) -> bool:
@@ -203,7 +203,7 @@ def _fit_teacher(
 ) -> PlanOption:
     """Fit a candidate with a teacher (self-training on unlabelled videos) if that is likely to help, else without."""
     fit = partial(_fit_candidate, request, data, machine, candidate)
-    if not data.unlabelled_videos:
+    if not data.num_unlabelled_videos:
         return fit(fixed)
     with_teacher = fit({**fixed, "train.unlabelled": True})
     choice = choose_unlabelled(with_teacher.schedule, with_teacher.num_training_patients, request.draft)
@@ -218,7 +218,7 @@ def _fit_candidate(
 
     A candidate makes such choices in the function that `Candidate.inspect` names, if that takes an `Outline`.
     """
-    needs_validation = data.val_fixed or _needs_validation(request, data, fixed)
+    needs_validation = data.is_val_predefined or _needs_validation(request, data, fixed)
     validation = _choose_default_validation(data, fixed, needs_validation)
     option = _fit_size(request, data, machine, candidate, fixed, validation)
     if not candidate.inspect or inspects_videos(candidate):
@@ -255,7 +255,7 @@ def _fit_size(
 ) -> PlanOption:
     """Return the candidate's option at the best frame size, for the given validation split."""
     clip = request.draft.config.clip
-    val_fraction = validation.settings.get("split.val", data.val)
+    val_fraction = validation.settings.get("split.val", data.val_fraction)
     # Unless the size is fixed, (1, 1) is a placeholder that `fit_frame_size` replaces.
     size = clip.size if "clip.size" in request.user_settings else fixed.get("clip.size", (1, 1))
     schedule_class = _find_schedule_class(candidate)
@@ -325,7 +325,7 @@ def _needs_validation(request: PlanRequest, data: DatasetStatistics, fixed: Sett
     pooling = request.draft.config.study.pool
     has_fitted_pooling = pooling not in ("auto", "none") and bool(registry().get(PoolingSpec, pooling).fit)
     is_requested = "split.val" in request.user_settings or stops_early(request, fixed) or request.is_search
-    replaces_test = not data.test and round(data.val * data.patients) > 1
+    replaces_test = not data.test_fraction and round(data.val_fraction * data.patients) > 1
     return is_requested or has_fitted_pooling or replaces_test
 
 
@@ -375,8 +375,8 @@ def rank_options(options: Sequence[PlanOption]) -> list[PlanOption]:
         eligible = _drop_without_training_time(eligible)
     pretrained = [option for option in eligible if option.schedule.candidate.weights]
     from_scratch = [option for option in eligible if not option.schedule.candidate.weights]
-    affordable = [option for option in pretrained if option.schedule.affordable]
-    over_budget = [option for option in pretrained if option.schedule.fits_memory and not option.schedule.affordable]
+    affordable = [option for option in pretrained if option.schedule.is_affordable]
+    over_budget = [option for option in pretrained if option.schedule.fits_memory and not option.schedule.is_affordable]
     if not has_long_recordings:
         over_budget = _keep_tolerable_overruns(over_budget, from_scratch, options[0].schedule.machine.minutes)
     elif not affordable:
@@ -385,7 +385,9 @@ def rank_options(options: Sequence[PlanOption]) -> list[PlanOption]:
     ranked = [
         *sorted(affordable, key=lambda option: option.schedule.is_reduced),
         *sorted(over_budget, key=lambda option: (option.schedule.needed_minutes, option.schedule.step_s)),
-        *sorted(from_scratch, key=lambda option: 0 if option.schedule.affordable else option.schedule.needed_minutes),
+        *sorted(
+            from_scratch, key=lambda option: 0 if option.schedule.is_affordable else option.schedule.needed_minutes
+        ),
     ]
     return ranked or [min(eligible, key=lambda option: option.schedule.needed_minutes)]
 
@@ -444,7 +446,7 @@ def choose_limits(schedule: Schedule, factor: float, min_cases: dict[str, int]) 
     validation if there is no test) is always read in full.
     """
     limits = {}
-    limited_splits = ("train", "val") if schedule.data.test else ("train",)
+    limited_splits = ("train", "val") if schedule.data.test_fraction else ("train",)
     for split in limited_splits:
         num_cases = schedule.count_cases(split)
         allowed_s = factor * READING_FRACTIONS[split] * schedule.budget_s
@@ -459,7 +461,7 @@ def choose_limits(schedule: Schedule, factor: float, min_cases: dict[str, int]) 
             if max_clips < all_clips:
                 limits[_CLIPS_KEY] = max_clips
                 readable_fraction *= all_clips / schedule.count_encoded_clips(max_clips)
-        cases_for_classes = _MIN_CASES_PER_CLASS * len(schedule.data.counts)
+        cases_for_classes = _MIN_CASES_PER_CLASS * len(schedule.data.class_counts)
         max_cases = max(int(readable_fraction * num_cases), min_cases[split], cases_for_classes)
         cases_key = f"train.max_{split}_cases"
         if max_cases < num_cases and cases_key not in schedule.fixed:
@@ -484,7 +486,7 @@ def choose_unlabelled(schedule: Schedule, patients: int, draft: ResolvedConfig) 
     """Decide on ``train.unlabelled``, given the schedule that it would have and the labelled training patients."""
     data = schedule.data
     train = draft.config.train
-    videos = counted(data.unlabelled_videos, "unlabelled video")
+    videos = counted(data.num_unlabelled_videos, "unlabelled video")
     obstacle = _find_teacher_obstacle(schedule, draft)
     drawback = _find_teacher_drawback(schedule, patients)
     # A drawback is ignored if the user has supplied videos for this purpose (``train.unlabelled_data``).
@@ -494,7 +496,7 @@ def choose_unlabelled(schedule: Schedule, patients: int, draft: ResolvedConfig) 
         may_enable_ema = not (train.ema or "train.ema" in schedule.fixed or schedule.candidate.encoder_cost)
         averaging = {"train.ema": _TEACHER_EMA_DECAY} if may_enable_ema else {}
         return Choice("unlabelled", reason, {"train.unlabelled": True, **averaging})
-    counts = f"{counted(data.patients, 'patient')} with labels, and {data.unlabelled_patients:,} without"
+    counts = f"{counted(data.patients, 'patient')} with labels, and {data.num_unlabelled_patients:,} without"
     remedy = "" if obstacle else ". To use them anyway, set train.unlabelled=true"
     reason = f"{videos} will not be used ({counts}), because {obstacle or drawback}{remedy}"
     return Choice("unlabelled", reason, {"train.unlabelled": False})
@@ -502,7 +504,7 @@ def choose_unlabelled(schedule: Schedule, patients: int, draft: ResolvedConfig) 
 
 def _find_teacher_obstacle(schedule: Schedule, draft: ResolvedConfig) -> str:
     """Return why a teacher cannot work with this network; empty if it can."""
-    if schedule.data.prepared or {*draft.input_spec.streams, *draft.loss.streams} != {"video"}:
+    if schedule.data.is_preprocessed or {*draft.input_spec.streams, *draft.loss.streams} != {"video"}:
         return "this model reads more than the plain frames"
     if schedule.candidate.encoder_cost and not schedule.fixed.get("augment.skip_encoder"):
         return "this network trains on the cached features of a frozen encoder"
@@ -515,7 +517,7 @@ def _find_teacher_drawback(schedule: Schedule, patients: int) -> str:
         return f"with {_MAX_PATIENTS_FOR_TEACHER} labelled patients or more, the time is better spent on those"
     if is_for_detail(schedule.candidate):
         return "no gain from them is known for such thin structures"
-    if schedule.data.unlabelled_videos < schedule.training_videos:
+    if schedule.data.num_unlabelled_videos < schedule.training_videos:
         return "they are fewer than the labelled training videos"
     if schedule.steps < _MIN_TEACHER_STEPS:
         return "the run is too short for the network to predict useful pseudo-labels"

@@ -116,7 +116,7 @@ def plan_benchmark(
     }
     request = replace(request, user_settings=user_settings)
     options, whole_frame_schedule = _fit_all(
-        request, candidates, replace(data, training_cases=data.typical[:1]), machine
+        request, candidates, replace(data, training_cases=data.benchmark_cases[:1]), machine
     )
     chosen = _find_available(request, rank_options(options))[0]
     if chosen.schedule.batch_factor < 1:  # a benchmark of the default batch also times the smaller ones
@@ -191,7 +191,7 @@ def _describe_outlook(
     lacks_weights = not current.weights and has_pretrained_option
     # Is there a candidate that the model's author prefers, and that only the number of patients rules out?
     for better in options[: options.index(chosen)]:
-        if not lacks_weights and not better.has_enough_patients and better.schedule.affordable:
+        if not lacks_weights and not better.has_enough_patients and better.schedule.is_affordable:
             other = better.schedule.candidate
             return f". With {other.least_patients} training patients it could be {other.summary}", ()
     # Plan again with 1.5, 2, 3, 4, 6, 8, ... times the budget, until another network comes first.
@@ -233,7 +233,7 @@ def _warn_of_limits(request: PlanRequest, chosen: PlanOption, options: Sequence[
         )
     if request.user_settings.keys() & LENGTH_SETTINGS:
         return
-    lacks_steps = schedule.steps < schedule.candidate.least_steps and not schedule.affordable
+    lacks_steps = schedule.steps < schedule.candidate.least_steps and not schedule.is_affordable
     if lacks_steps and "train.max_steps" not in schedule.fixed:
         yield (
             f"the budget {budget} allows {counted(schedule.steps, 'step')}, and this network needs about "

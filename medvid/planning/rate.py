@@ -38,7 +38,7 @@ def classify_segments(data: DatasetStatistics, fixed: Settings) -> str:
     if any(task_of(output).is_instant for output in data.outputs):
         return "instants"
     is_one_pass = fixed.get("clip.stride", 1) == 1 and fixed.get("clip.blend", "mean") == "mean"
-    may_subsample = data.even and is_one_pass and not data.prepared and fixed.get("clip.rate") != 0
+    may_subsample = data.is_evenly_spaced and is_one_pass and not data.is_preprocessed and fixed.get("clip.rate") != 0
     if not (data.segments_s and may_subsample):
         return ""
     fps = data.fps or DEFAULT_FPS
@@ -52,8 +52,8 @@ def choose_rate(data: DatasetStatistics, fixed: Settings, is_paced: bool) -> Dat
     if fixed_interval := _get_fixed_interval(data, fixed):
         return _subsample_statistics(data, fixed_interval)
     fps = data.fps or DEFAULT_FPS
-    longest = max(data.length, data.long_length)
-    may_subsample = data.even and not data.prepared and fixed.get("clip.stride", 1) == 1
+    longest = max(data.length, data.length_p90)
+    may_subsample = data.is_evenly_spaced and not data.is_preprocessed and fixed.get("clip.stride", 1) == 1
     is_labelled_whole = data.level == "clip" or data.anomaly_labels == "videos"
     segment_kind = classify_segments(data, fixed)
     if segment_kind == "instants":
@@ -109,8 +109,8 @@ def _subsample_statistics(data: DatasetStatistics, interval: float) -> DatasetSt
         fps=rate if interval > 1 else data.fps,
         length=math.ceil(data.length / interval),
         mean_length=data.mean_length / interval,
-        labelled=data.labelled / interval,
+        labelled_frames=data.labelled_frames / interval,
         longest=math.ceil(data.longest / interval),
-        long_length=math.ceil(data.long_length / interval),
+        length_p90=math.ceil(data.length_p90 / interval),
         lengths=tuple(math.ceil(length / interval) for length in data.lengths),
     )

@@ -104,10 +104,10 @@ def choose_validation(data: DatasetStatistics, is_required: bool, calibrates: bo
         calibrates: whether the run calibrates its probabilities, for which even a few patients are better than none.
         shrinks: whether regression outputs are shrunk towards a baseline, for which a few patients help too.
     """
-    num_patients = round(data.val * data.patients)
+    num_patients = round(data.val_fraction * data.patients)
     patients_phrase = f"about {counted(num_patients, 'validation patient')}"
-    if data.val_fixed or is_required:
-        fraction_phrase = f"{100 * data.val:.0f} % of the data" if data.val else "none"
+    if data.is_val_predefined or is_required:
+        fraction_phrase = f"{100 * data.val_fraction:.0f} % of the data" if data.val_fraction else "none"
         amount = patients_phrase if num_patients else fraction_phrase
         return Choice("validation", f"{amount}, as the data set or your settings require")
     has_few_patients = 1 < num_patients < MIN_VALIDATION_PATIENTS
@@ -126,7 +126,9 @@ def choose_validation(data: DatasetStatistics, is_required: bool, calibrates: bo
     if data.has_lesions:
         num_patients = min(num_patients, _MAX_LESION_VALIDATION_PATIENTS)
         reason = f"about {num_patients} patients are used to select the checkpoint and the lesion threshold"
-        return Choice("validation", reason, {"split.val": min(data.val, round(num_patients / data.patients, 4))})
+        return Choice(
+            "validation", reason, {"split.val": min(data.val_fraction, round(num_patients / data.patients, 4))}
+        )
     if data.level == "pixel" and num_patients > MAX_PIXEL_VALIDATION_PATIENTS:
         num_patients = MAX_PIXEL_VALIDATION_PATIENTS
         reason = f"about {num_patients} patients are used to select the checkpoint, which is enough with pixel labels"
@@ -151,13 +153,13 @@ def has_dense_masks(data: DatasetStatistics) -> bool:
 
 def has_long_videos(data: DatasetStatistics) -> bool:
     """Whether videos are labelled as a whole, and at least a tenth of them are long."""
-    is_long = max(data.length, data.long_length) > LONG_VIDEO_S * (data.fps or DEFAULT_FPS)
-    return data.level == "clip" and data.even and is_long
+    is_long = max(data.length, data.length_p90) > LONG_VIDEO_S * (data.fps or DEFAULT_FPS)
+    return data.level == "clip" and data.is_evenly_spaced and is_long
 
 
 def fit_whole_videos(data: DatasetStatistics, max_frames: int) -> ClipShape:
     """Return the shape of a clip that spans 90 % of the videos, if ``max_frames`` are enough."""
-    length = max(data.length, data.long_length)
+    length = max(data.length, data.length_p90)
     fps = data.fps or DEFAULT_FPS
     # Skip frames down to about 15 a second. Skip more if the clip must span the video, up to `MAX_FRAME_GAP_S`.
     spanning_stride = min(math.ceil(length / max_frames), int(MAX_FRAME_GAP_S * fps))
@@ -206,7 +208,7 @@ def choose_clip_shape(data: DatasetStatistics, candidate: Candidate) -> ClipShap
         span_s = candidate.span_s or SPAN_S
         ideal = ClipShape(frames, round(span_s * fps / frames), f"a clip should span {span_s:g} s")
         return _limit_stride(data, ideal)
-    if candidate.if_still and _has_static_masks(data) and data.even and 1 < frames < data.length:
+    if candidate.if_still and _has_static_masks(data) and data.is_evenly_spaced and 1 < frames < data.length:
         stride = math.ceil(data.length / frames)
         reason = f"{_describe_videos(data)}, and a clip spans them, since the masks do not move"
         return ClipShape(math.ceil(data.length / stride), stride, reason)
@@ -230,7 +232,9 @@ def _limit_stride(data: DatasetStatistics, ideal: ClipShape) -> ClipShape:
         reason = "and this network sees one at a time"
     elif data.rate and (data.fps or DEFAULT_FPS) < FRAMES_PER_S:
         reason = "and they are already subsampled to the analysis rate"
-    elif data.prepared or not data.even or any(task_of(output).is_instant for output in data.outputs):
+    elif (
+        data.is_preprocessed or not data.is_evenly_spaced or any(task_of(output).is_instant for output in data.outputs)
+    ):
         reason = "and no frame can be skipped"
     else:
         stride = max(1, min(ideal.stride, data.length // frames))
@@ -239,7 +243,7 @@ def _limit_stride(data: DatasetStatistics, ideal: ClipShape) -> ClipShape:
 
 
 def _describe_videos(data: DatasetStatistics) -> str:
-    if data.prepared:  # the plan may yet change the preprocessor's rate
+    if data.is_preprocessed:  # the plan may yet change the preprocessor's rate
         return "the preprocessor chooses the frames"
     rate_phrase = f" at {data.fps:.3g} fps" if data.fps else ""
     return f"videos have {counted(data.length, 'frame')}{rate_phrase}"
@@ -251,7 +255,7 @@ def _has_static_masks(data: DatasetStatistics) -> bool:
 
 def choose_frame_shape(data: DatasetStatistics, candidate: Candidate, side: int, multiple: int) -> tuple[int, int]:
     """Return height and width with about ``side`` squared pixels, in the proportions of the videos."""
-    if len(candidate.sides) == 1 or data.prepared:
+    if len(candidate.sides) == 1 or data.is_preprocessed:
         return side, side
     step = math.lcm(16, multiple)
     stretch = math.sqrt(min(_MAX_ASPECT_RATIO, max(1 / _MAX_ASPECT_RATIO, data.aspect)))
@@ -375,24 +379,29 @@ def exploit_stillness(data: DatasetStatistics, candidate: Candidate) -> Choice |
 
 def sample_rare_classes(data: DatasetStatistics) -> Choice | None:
     """Oversample rare events, which class weights alone cannot teach; None if no class is that rare."""
-    if data.rarest >= RARE_CLASS_FRACTION:
+    if data.rarest_class_fraction >= RARE_CLASS_FRACTION:
         return None
-    reason = f"half of the clips are sampled at rare events: one class has only {100 * data.rarest:.2g} % of the frames"
+    reason = (
+        "half of the clips are sampled at rare events: "
+        f"one class has only {100 * data.rarest_class_fraction:.2g} % of the frames"
+    )
     return Choice("classes", reason, {"clip.rare_share": 0.5})
 
 
 def choose_class_weights(data: DatasetStatistics) -> Choice | None:
     """Weight classes by the inverse of their frequency if they are unbalanced; None if there are no such classes."""
-    if not any(data.counts):
+    if not any(data.class_counts):
         return None
-    max_count = max(data.counts)
-    min_count = min(count for count in data.counts if count)
+    max_count = max(data.class_counts)
+    min_count = min(count for count in data.class_counts if count)
     examples = f"{min_count:,} to {max_count:,} {'videos' if data.level == 'clip' else 'frames'} in each class"
     if max_count < MIN_IMBALANCE_RATIO * min_count:
         return Choice("classes", f"equal weights: {examples}")
-    inverse = [min(MAX_CLASS_WEIGHT, max_count / count) if count else 1.0 for count in data.counts]
+    inverse = [min(MAX_CLASS_WEIGHT, max_count / count) if count else 1.0 for count in data.class_counts]
     # Normalise the weights, so that their mean over all examples is 1 and the scale of the loss stays the same.
-    mean = sum(weight * count for weight, count in zip(inverse, data.counts, strict=True)) / sum(data.counts)
+    mean = sum(weight * count for weight, count in zip(inverse, data.class_counts, strict=True)) / sum(
+        data.class_counts
+    )
     weights = tuple(round(weight / mean, 2) for weight in inverse)
     weights_text = ", ".join(f"{weight:g}" for weight in weights[:_MAX_SHOWN_WEIGHTS])
     if len(weights) > _MAX_SHOWN_WEIGHTS:

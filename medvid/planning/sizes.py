@@ -121,7 +121,7 @@ def _find_largest_with_ample_steps(schedules: Sequence[Schedule]) -> Schedule:
         smallest.useful_steps,
         _MIN_STEPS_FRACTION * smallest.affordable_steps,
     )
-    ample = [schedule for schedule in schedules if schedule.affordable and schedule.affordable_steps >= enough_steps]
+    ample = [schedule for schedule in schedules if schedule.is_affordable and schedule.affordable_steps >= enough_steps]
     # Covering the whole video matters more than resolution, so a size must not cost any training windows.
     ample = [schedule for schedule in ample if schedule.training_windows == smallest.training_windows]
     return ample[-1] if ample else smallest
@@ -129,7 +129,7 @@ def _find_largest_with_ample_steps(schedules: Sequence[Schedule]) -> Schedule:
 
 def _enlarge_for_detail(current: Schedule, larger: Sequence[Schedule]) -> tuple[Schedule, str] | None:
     """Return a larger size and its reason, if one is affordable and the current one blurs masks or merges landmarks."""
-    affordable = [schedule for schedule in larger if schedule.affordable]
+    affordable = [schedule for schedule in larger if schedule.is_affordable]
     if not affordable:
         return None
     if current.dice_ceiling < MIN_DICE_CEILING:
@@ -232,7 +232,9 @@ def _fit_patches(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     sizes = [size for size in sizes if draft.frames * math.prod(size) <= MAX_CLIP_PIXELS] or sizes[:1]
     sized_options = [draft] if "clip.size" in draft.fixed else [replace(draft, size=size) for size in sizes]
     large_enough = [
-        option for option in sized_options if (data.smallest or 1.0) * math.prod(option.size) >= MIN_CLASS_AREA
+        option
+        for option in sized_options
+        if (data.smallest_class_area or 1.0) * math.prod(option.size) >= MIN_CLASS_AREA
     ]
     best = next((option for option in large_enough if option.dice_ceiling >= AMPLE_DICE_CEILING), sized_options[-1])
     if candidate.patches and "clip.patch" not in draft.fixed:

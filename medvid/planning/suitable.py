@@ -137,7 +137,7 @@ def _keep_with_usable_weights(
 ) -> list[Candidate]:
     """Keep the candidates whose pretrained weights fit the architecture and the frame size that the user has set."""
     pretrained = [candidate for candidate in candidates if candidate.weights]
-    num_training_patients = data.patients * (1 - data.test - data.val)
+    num_training_patients = data.patients * (1 - data.test_fraction - data.val_fraction)
     has_usable_weights = any(
         _fits_architecture(request, candidate) and candidate.least_patients <= num_training_patients
         for candidate in pretrained

@@ -129,7 +129,7 @@ class Workload(ClipLayout):
             "encoding_s": device_slowness * candidate.encoder_cost * frame_megapixels,
             "loading_s": machine.slowness * self._declared_loading_s,
             "reading_s": machine.slowness * self._declared_reading_s,
-            "preparing_s": machine.slowness * PREPARE_S if self.data.prepared else 0.0,
+            "preparing_s": machine.slowness * PREPARE_S if self.data.is_preprocessed else 0.0,
             "clip_gb": candidate.memory * training_megapixels if self._needs_pixels else 0.0,
             "weights_gb": FIXED_GB - _LIBRARIES_GB,
         }
@@ -137,7 +137,7 @@ class Workload(ClipLayout):
             return costs
         # A GPU's benchmark also measures these three costs, so each needs a declared value to correct.
         frame_s = (costs["forward_s"] + costs["reading_s"]) / self.frames
-        labelled_megapixels = math.prod(self.data.size) / 1e6 * self.data.labelled / self.data.mean_length
+        labelled_megapixels = math.prod(self.data.size) / 1e6 * self.data.labelled_frames / self.data.mean_length
         scoring_s = frame_s + machine.slowness * SCORE_S * labelled_megapixels
         testing_s = scoring_s + machine.slowness * FURTHER_METRICS_S * labelled_megapixels
         return costs | {"overhead_s": _OVERHEAD_S, "scoring_s": scoring_s, "testing_s": testing_s}
@@ -154,7 +154,7 @@ class Workload(ClipLayout):
     @property
     def _declared_reading_s(self) -> float:
         """The seconds to read a window from the files. A compressed video is opened once, and decodes the gaps too."""
-        if not self.data.compressed:
+        if not self.data.is_compressed:
             return self.frames * (FRAME_S + self._frame_decoding_s)
         # Skipped frames must be decoded too, but over a gap wider than the key frames' interval the decoder seeks.
         decoded_per_frame = self.stride * min(self.data.interval, KEY_FRAME_INTERVAL)
@@ -217,7 +217,7 @@ class Workload(ClipLayout):
     @property
     def _frame_decoding_s(self) -> float:
         """The seconds to decode one frame: of the preprocessor's output if there is one, or else of the recording."""
-        stored_size = self.size if self.data.prepared else self.data.size
+        stored_size = self.size if self.data.is_preprocessed else self.data.size
         return DECODE_S * math.prod(stored_size) / 1e6
 
     @property
@@ -311,7 +311,7 @@ class Workload(ClipLayout):
         """The number of steps in an epoch."""
         sampling = self.fixed.get("clip.sampling")
         if sampling == "dense":
-            clips_per_video = self.data.labelled
+            clips_per_video = self.data.labelled_frames
         elif sampling == "all" or self.has_fixed_clips:
             clips_per_video = self._count_fixed_clips()
         else:
@@ -353,8 +353,8 @@ class Workload(ClipLayout):
         It is 0 if training needs no frames, or if this would take over a quarter of the budget. Decoding is then
         counted in each step instead; see `_clip_loading_s`.
         """
-        span = self.frames * (self.stride if self.data.compressed else 1)
-        windows = self.training_videos * min(self.data.mean_length / span, 2 * self.data.labelled)
+        span = self.frames * (self.stride if self.data.is_compressed else 1)
+        windows = self.training_videos * min(self.data.mean_length / span, 2 * self.data.labelled_frames)
         seconds = windows * self._costs["reading_s"] / self._loaders
         return seconds if self._needs_pixels and seconds < self.budget_s / 4 else 0.0
 
@@ -363,7 +363,7 @@ class Workload(ClipLayout):
         """The seconds in which one loader provides a clip. It must decode those that the cache of frames lacks."""
         if not self._needs_pixels:
             return self._costs["loading_s"]
-        frames_decoded_to_seek = min(KEY_FRAME_INTERVAL, self.data.length // 2) if self.data.compressed else 0
+        frames_decoded_to_seek = min(KEY_FRAME_INTERVAL, self.data.length // 2) if self.data.is_compressed else 0
         seeking_s = frames_decoded_to_seek * self._frame_decoding_s * self.machine.slowness
         # Once the labelled videos are cached, only the first use of each unlabelled clip needs decoding.
         unlabelled_fraction = (1 - TEACHER_WARM_UP_FRACTION) / 2 if self.has_teacher else 0.0
@@ -394,7 +394,7 @@ class Workload(ClipLayout):
     def benchmark_s(self) -> float:
         """The seconds of the shortest benchmark: it builds the network, and does each kind of work a few times."""
         length = min(self.data.length, MAX_PREPARED_FRAMES) if self.data.level == "clip" else self.data.length
-        preparing_s = len(self.data.typical) * length * self._costs["preparing_s"]
+        preparing_s = len(self.data.benchmark_cases) * length * self._costs["preparing_s"]
         building_s = self.machine.slowness * (2 if self.candidate.encoder_cost else 1)
         computing_s = 3 * self.step_s + 2 * self._costs["forward_s"] + 4 * self._costs["encoding_s"]
         if self.machine.bf16 and self.machine.device == "cpu":
@@ -423,7 +423,7 @@ class Workload(ClipLayout):
         """Return the seconds for the metrics on a fraction of all videos. Only those of masks take any time."""
         if self.data.level != "pixel":
             return 0.0
-        megapixels = fraction * self.data.videos * self.data.labelled * math.prod(self.data.size) / 1e6
+        megapixels = fraction * self.data.videos * self.data.labelled_frames * math.prod(self.data.size) / 1e6
         return megapixels * megapixel_s * self.machine.slowness / self.machine.processes
 
     @property

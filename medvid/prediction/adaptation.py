@@ -25,9 +25,9 @@ class Adaptation:
         source_size: the height and width of the video; needed with ``matrix``.
         outline: the corners (x, y) of the polygon in the video outside which masks are background; empty for none.
         clip: values for ``stride`` and ``size`` that override the model's settings.
-        stretches: if the image changes during the video (depth, zoom, layout), one adaptation per temporal segment, in
-            order. Masks and points are then predicted as if each segment were a separate video. The other attributes
-            are used for outputs that need the whole video.
+        segment_adaptations: if the image changes during the video (depth, zoom, layout), one adaptation per temporal
+            segment, in order. Masks and points are then predicted as if each segment were a separate video. The other
+            attributes are used for outputs that need the whole video.
         frames: for the adaptation of one segment, its frames. Its streams hold only these, and must replace all others.
     """
 
@@ -37,7 +37,7 @@ class Adaptation:
     source_size: tuple[int, int] = (0, 0)
     outline: tuple[Point, ...] = ()
     clip: Mapping[str, Any] = field(default_factory=dict)
-    stretches: tuple[Adaptation, ...] = ()
+    segment_adaptations: tuple[Adaptation, ...] = ()
     frames: range = range(0)
 
     @property
@@ -76,8 +76,8 @@ class Adaptation:
     def to_dict(self) -> dict[str, Any]:
         """Return plain data for a JSON record. The streams are omitted, since their paths may name a patient."""
         data = {name: getattr(self, name) for name in ("steps", "matrix", "source_size", "outline", "clip")}
-        if self.stretches:
+        if self.segment_adaptations:
             data["stretches"] = [
-                {"first_frame": segment.frames.start, **segment.to_dict()} for segment in self.stretches
+                {"first_frame": segment.frames.start, **segment.to_dict()} for segment in self.segment_adaptations
             ]
         return data

@@ -27,10 +27,10 @@ from medvid_core.inference.sliding_windows import SlidingWindows
 from medvid_core.models.info import ModelInfo
 from medvid_core.optional_methods import find_optional_methods
 
-LIVE = ":live"
+LIVE_SUFFIX = ":live"
 """Suffix for an output that the network revises afterwards: its causal values, from the frames so far."""
 
-SINGLE_FRAMES = ":single-frames"
+SINGLE_FRAMES_SUFFIX = ":single-frames"
 """Suffix for an output that the network revises afterwards: its values from each frame alone."""
 
 
@@ -198,4 +198,4 @@ def detect_capabilities(model: nn.Module | Capabilities) -> Capabilities:
 
 def _predicts_every_frame(windows: SlidingWindows) -> bool:
     """Return whether all windows are computed, and all their frames count (unlike with ``clip.blend=centre``)."""
-    return windows.clip.blend == "mean" and not windows.only
+    return windows.clip.blend == "mean" and not windows.only_starts

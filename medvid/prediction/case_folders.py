@@ -29,7 +29,7 @@ from medvid.formatting import counted
 from medvid.media.fan import find_fan_mask
 from medvid.own.stored_fingerprints import model_fingerprints_differ
 from medvid.prediction.batching.groups import run_in_groups
-from medvid.prediction.videos import OpenedVideos
+from medvid.prediction.videos import VideoListing
 from medvid.runs.weights import hash_weights
 from medvid.system.abandoned import remove_abandoned
 from medvid.system.background import prefetch_in_order
@@ -66,17 +66,17 @@ class CaseFolders:
         out: the parent of these folders.
         result_kind: what messages call the contents of one folder, such as ``prediction``.
         provenance: the model, versions and settings: see `describe_provenance`.
-        opened: the videos, before any preprocessing.
+        listing: the videos, before any preprocessing.
         code_fingerprint: from `fingerprint_model`, as a module in memory may have been edited since an earlier call.
     """
 
     out: Path
     result_kind: str
     provenance: Mapping[str, Any]
-    opened: OpenedVideos
+    listing: VideoListing
     code_fingerprint: Mapping[str, Any]
 
-    def find_remaining(self, accelerator: Accelerator) -> OpenedVideos:
+    def find_remaining(self, accelerator: Accelerator) -> VideoListing:
         """Return the videos that still need results, skipping those that an identical earlier command finished.
 
         Scratch folders of killed commands are removed.
@@ -85,9 +85,9 @@ class CaseFolders:
             DataError: different results exist under the same name. Nothing is overwritten, and the error is raised
                 before the work starts rather than hours later.
         """
-        check_processes_have_same_data(accelerator, [video for case, _ in self.opened.cases for video in case.videos])
+        check_processes_have_same_data(accelerator, [video for case, _ in self.listing.cases for video in case.videos])
         finished = broadcast_from_main(accelerator, self._find_finished)
-        return replace(self.opened, cases=[(case, name) for case, name in self.opened.cases if name not in finished])
+        return replace(self.listing, cases=[(case, name) for case, name in self.listing.cases if name not in finished])
 
     def _find_finished(self) -> set[str]:
         """Return the names of the folders that need not be written again."""
@@ -96,7 +96,7 @@ class CaseFolders:
         remove_abandoned(self.out)
         differences = {
             name: self._describe_difference(case, name)
-            for case, name in self.opened.cases
+            for case, name in self.listing.cases
             if (self.out / name).exists()
         }
         conflicts = [name for name, difference in differences.items() if difference is not None]
@@ -124,7 +124,7 @@ class CaseFolders:
 
     def _find_files(self, case: Case) -> CaseFiles:
         """Return the files on which the results for a case depend."""
-        uses_fans = self.opened.windows.clips.config.fan_crop in ("mask", "auto")
+        uses_fans = self.listing.windows.clips.config.fan_crop in ("mask", "auto")
         return CaseFiles(case, *(find_fan_mask(video) for video in case.videos if uses_fans))
 
     def _build_record(self, case: Case) -> dict[str, Any]:
@@ -135,7 +135,7 @@ class CaseFolders:
 
     def write(
         self,
-        prepared: OpenedVideos,
+        prepared: VideoListing,
         accelerator: Accelerator,
         progress: Progress,
         fill_folder: Callable[[Case, Path], None],
@@ -157,10 +157,10 @@ class CaseFolders:
             DataError: another command has written such a folder meanwhile.
             StoppedError: the user interrupts the command.
         """
-        failed = dict(prepared.failed)
+        failed = dict(prepared.errors)
         folders: list[Path] = []
         errors_by_folder: dict[str, str] = {}
-        original_cases = {name: case for case, name in self.opened.cases}
+        original_cases = {name: case for case, name in self.listing.cases}
         make_folder(self.out)
         if prepared.paths and accelerator.is_main_process:
             progress.say(write_paths(self.out, prepared.paths))

@@ -46,7 +46,7 @@ from medvid.prediction.drawing import overlay_prediction
 from medvid.prediction.forecasts import Forecast, read_forecasts
 from medvid.prediction.frame_table import iterate_frame_rows
 from medvid.prediction.lesion_list import Lesion
-from medvid.prediction.lesions.following import Track
+from medvid.prediction.lesions.following import LesionTrack
 from medvid.prediction.measures import measure_builtin, measure_with_plugins
 from medvid.prediction.plotting.charts import Chart, make_forecast_chart, make_frame_chart
 from medvid.prediction.segments import Segment, Timeline, make_lesion_timeline
@@ -86,7 +86,7 @@ class Prediction:
         adaptation: the test-time normalisation that made the video resemble the training videos; None for a study.
         masks: uint8 [T,H,W], the class of each pixel, at the frames' own size; None if the model predicts none.
         mask_probabilities: float32 [T,K,H,W], if they were requested.
-        pixels: the number of pixels of each frame and class, [T,K]; None without masks.
+        rasterise: the number of pixels of each frame and class, [T,K]; None without masks.
         stills: a few small frames with their masks, as JPEG, by frame.
         quality: the estimated ``dice`` of the masks, and as ``doubt`` why they are unreliable, if they are; None if
             there is no estimate.
@@ -104,7 +104,7 @@ class Prediction:
         findings: the measurements in sentences, with the reason for each withheld value. Show `caveats` beside them.
         cautions: warnings that the results may be wrong. Show them with every result.
         notes: what else a reader should know.
-        unused: the warnings about input that the model did not see or could not use. They withhold no value.
+        input_warnings: the warnings about input that the model did not see or could not use. They withhold no value.
     """
 
     # The input.
@@ -115,7 +115,7 @@ class Prediction:
     # The segmentation.
     masks: Array | None = None
     mask_probabilities: Array | None = None
-    pixels: Integers | None = None
+    rasterise: Integers | None = None
     stills: Mapping[int, bytes] | None = None
     quality: Quality | None = None
 
@@ -137,7 +137,7 @@ class Prediction:
     findings: tuple[str, ...] = ()
     cautions: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
-    unused: tuple[str, ...] = ()
+    input_warnings: tuple[str, ...] = ()
 
     def add_remarks(self, remarks: Iterable[Remark]) -> Prediction:
         """Return a copy with more remarks. Their texts are also appended to `findings`, `cautions` or `notes`."""
@@ -155,7 +155,7 @@ class Prediction:
             findings=(*self.findings, *list_texts("finding")),
             cautions=(*self.cautions, *list_texts("caution")),
             notes=(*self.notes, *list_texts("note")),
-            unused=(*self.unused, *input_warnings),
+            input_warnings=(*self.input_warnings, *input_warnings),
         )
 
     @property
@@ -170,7 +170,7 @@ class Prediction:
         return {**preprocessor_tables, **Measurements(events=self.events).tables}
 
     @property
-    def shown_timelines(self) -> list[Timeline]:
+    def plotted_timelines(self) -> list[Timeline]:
         """The timeline of the lesions, if there are any, and those of the segments."""
         mask_output = find_mask_output(self.outputs)
         lesion_timelines = (
@@ -196,7 +196,7 @@ class Prediction:
 
     @property
     def area_unit(self) -> str:
-        """``mm²`` if the scale is known, and otherwise ``pixels``."""
+        """``mm²`` if the scale is known, and otherwise ``rasterise``."""
         return "mm²" if "pixel_mm2" in self.measurements else "pixels"
 
     @property
@@ -233,7 +233,9 @@ class Prediction:
         cautions = make_remarks("caution", [*additional_reasons.describe(), *_describe_implausible_values(columns)])
         return replace(self, scored=scored, withheld=withheld).add_remarks(cautions)
 
-    def add_measurements(self, read_mask: Callable[[int], Array], tracks: Sequence[Track] | None = None) -> Prediction:
+    def add_measurements(
+        self, read_mask: Callable[[int], Array], tracks: Sequence[LesionTrack] | None = None
+    ) -> Prediction:
         """Return a copy with what medvid and the plugins measure in the masks."""
         output = find_mask_output(self.outputs)
         assert output is not None
@@ -441,9 +443,9 @@ class Prediction:
     def _get_pixel_counts(self) -> dict[str, Integers]:
         """Return the pixels of every frame [T] for each class but the background."""
         mask_output = find_mask_output(self.outputs)
-        if mask_output is None or self.pixels is None:
+        if mask_output is None or self.rasterise is None:
             return {}
-        return dict(zip(mask_output.mask_classes[1:], self.pixels.T[1:], strict=True))
+        return dict(zip(mask_output.mask_classes[1:], self.rasterise.T[1:], strict=True))
 
     def _get_arrays(self, level: str) -> list[tuple[OutputSpec, Floats]]:
         """Return the outputs with one value per ``frame`` or per ``clip``, each with its predicted array."""

@@ -31,7 +31,7 @@ from medvid.prediction.capabilities import Capabilities, detect_capabilities
 from medvid.prediction.ensemble import average_predictions
 from medvid.prediction.prompts import Prompts
 from medvid.prediction.stages.adapting import LiveAdapter, RecordingAdapter
-from medvid.prediction.stages.base import Pipeline, PipelineStep, Recording, RemarkCallback
+from medvid.prediction.stages.base import Pipeline, PipelineStep, RecordedVideo, RemarkCallback
 from medvid.prediction.stages.judging import LiveOutputFilter, QualityEstimator, StreamMonitor
 from medvid.prediction.stages.lesions import LesionFilter, LiveLesionMeasurer
 from medvid.prediction.stages.network import LiveRunner, MaskRunner, NonMaskRunner
@@ -143,7 +143,7 @@ def _create_lesion_filter(
     """Return the step that tracks lesions, and removes false detections; None if the masks hold no lesions."""
     if not (info and output and output.lesions and task_of(output).outlines_objects):
         return None
-    if windows.only:  # only selected windows are computed, but tracking needs consecutive frames
+    if windows.only_starts:  # only selected windows are computed, but tracking needs consecutive frames
         return None
     thresholds = {} if prompts else info.lesions  # a prompted lesion is never filtered out
     return LesionFilter(output, thresholds, recording)
@@ -155,10 +155,10 @@ def _can_estimate_quality(info: ModelInfo, windows: Windows) -> bool:
     return bool(statistics or windows.clip.adapt) and not statistics.is_unfinished
 
 
-def subsample_and_normalise(info: ModelInfo | None, video: Case, windows: Windows) -> Recording:
+def subsample_and_normalise(info: ModelInfo | None, video: Case, windows: Windows) -> RecordedVideo:
     """Return a video subsampled and normalised as for inference, for tools that call the network themselves."""
-    first_stages = Pipeline[Recording]([Subsampler(info), RecordingAdapter(info, splits_segments=False)])
-    (recording,) = first_stages.push(Recording(video, windows))
+    first_stages = Pipeline[RecordedVideo]([Subsampler(info), RecordingAdapter(info, splits_segments=False)])
+    (recording,) = first_stages.push(RecordedVideo(video, windows))
     return recording
 
 
@@ -202,7 +202,7 @@ def predict_case(
         )
     else:
         # There are several temporal segments only if all outputs are points per frame, which are joined along time.
-        segments = [segment.answers for segment in _run_recording(capabilities, outputs, case, windows)]
+        segments = [segment.predictions for segment in _run_recording(capabilities, outputs, case, windows)]
         values = segments[0]
         if len(segments) > 1:
             values = {name: torch.cat([segment[name] for segment in segments]) for name in values}
@@ -224,7 +224,7 @@ def measure_loads(
         if member.is_tracker or (member.carries_state(windows) and not uses_stage):
             return False
         plan = windows.clips.adapt_to(member.network)
-        return replace(windows, clips=plan).has_safe_code and (not uses_stage or thread_safe(member.temporal_stage))
+        return replace(windows, clips=plan).is_thread_safe and (not uses_stage or thread_safe(member.temporal_stage))
 
     frames_per_batch = choose_gpu_batch_size(windows.clip, windows.device) * windows.clip.frames
     has_safe_tasks = all(thread_safe(task_of(output)) for output in outputs)
@@ -235,7 +235,7 @@ def measure_loads(
     def measure(case: Case) -> float:
         if case.clips or not has_safe_readers(case):
             return math.inf
-        case_windows = replace(windows, whole_clip=all(task_of(output).belongs_to == "clip" for output in outputs))
+        case_windows = replace(windows, is_video_level=all(task_of(output).belongs_to == "clip" for output in outputs))
         return len(case_windows.starts(case.frames)) * windows.clip.frames / frames_per_batch
 
     return list(map(measure, cases))
@@ -247,9 +247,9 @@ def _run_recording(
     video: Case,
     windows: Windows,
     prompts: Prompts | None = None,
-) -> Iterator[Recording]:
+) -> Iterator[RecordedVideo]:
     steps = build_pipeline(capabilities, outputs, windows, video, prompts)
-    yield from steps.push(Recording(video, windows))
+    yield from steps.push(RecordedVideo(video, windows))
     yield from steps.finish()
 
 

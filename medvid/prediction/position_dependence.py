@@ -27,7 +27,7 @@ from torch import Tensor, nn
 
 from medvid.prediction.capabilities import Capabilities, detect_capabilities
 from medvid.prediction.pipeline import subsample_and_normalise
-from medvid.prediction.stages.base import Recording
+from medvid.prediction.stages.base import RecordedVideo
 from medvid.prediction.windows import Windows
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Case
@@ -81,7 +81,7 @@ def measure_disagreement(model: nn.Module | Capabilities, cases: Sequence[Case],
         return None
 
     @functools.lru_cache(1)
-    def prepare_video(index: int) -> Recording:
+    def prepare_video(index: int) -> RecordedVideo:
         return subsample_and_normalise(get_model_info(network), videos[index], windows)
 
     differences = defaultdict[tuple[OutputSpec, int], list[Tensor]](list)
@@ -108,7 +108,7 @@ def _can_be_compared(output: OutputSpec) -> bool:
 
 
 def _predict_shifted_pairs(
-    model: nn.Module, outputs: Sequence[OutputSpec], recording: Recording, relative_position: float
+    model: nn.Module, outputs: Sequence[OutputSpec], recording: RecordedVideo, relative_position: float
 ) -> Iterator[tuple[tuple[OutputSpec, int], tuple[Tensor, Tensor]]]:
     """Yield two predictions of the same frame from shifted windows, keyed by the output and the index of the pair.
 

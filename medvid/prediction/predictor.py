@@ -67,7 +67,7 @@ from medvid.prediction.ensemble import Ensemble, list_members
 from medvid.prediction.loading import LoadedModel, load, load_ensemble, locate_model, note_unused_calibrations
 from medvid.prediction.outcome import Prediction, draw_stills, gather_masks, read_stills
 from medvid.prediction.pipeline import predict_case, segment_case, subsample_and_normalise
-from medvid.prediction.prompts import Pointing, Prompts
+from medvid.prediction.prompts import PromptReader, Prompts
 from medvid.prediction.segments import make_timelines
 from medvid.prediction.stages.adapting import choose_adaptation
 from medvid.prediction.stages.states import stream_step
@@ -78,7 +78,7 @@ from medvid.prediction.studies import (
     use_pooling,
     warn_of_other_views,
 )
-from medvid.prediction.videos import OpenedVideos, index_videos, plan_clips
+from medvid.prediction.videos import VideoListing, index_videos, plan_clips
 from medvid.prediction.windows import Windows
 from medvid.prediction.withholding import Withheld
 from medvid.runs.model_warnings import describe_prediction_unit, list_model_remarks
@@ -163,8 +163,8 @@ def _copy_in_bfloat16(model: nn.Module, device: torch.device) -> nn.Module:
 
 def _override_headers(videos: Videos, fps: float | None, spacing: float | Sequence[float] | None) -> Videos:
     """Return the videos with the caller's frame rate and pixel spacing, in place of those from the file headers."""
-    named_cases = [(override_fps_and_spacing(case, fps, spacing), name) for case, name in videos.opened.cases]
-    return Videos(videos.predictor, replace(videos.opened, cases=named_cases))
+    named_cases = [(override_fps_and_spacing(case, fps, spacing), name) for case, name in videos.listing.cases]
+    return Videos(videos.predictor, replace(videos.listing, cases=named_cases))
 
 
 def _prepend_input_notes(prediction: Prediction, videos: Videos, case: Case, prompts: Prompts | None) -> Prediction:
@@ -315,7 +315,7 @@ class Predictor:
                 source = [stack.enter_context(as_case(frames, by_content=bool(cache)))]
             videos = local_predictor.open(source, settings=settings, overlap=overlap, cache=cache or folder / "cache")
             videos = _override_headers(videos, fps, spacing).by_study()
-            num_videos = len(videos.found) + len(videos.opened.failed)
+            num_videos = len(videos.found) + len(videos.listing.errors)
             if num_videos > 1:
                 raise DataError(f"{frames} holds {num_videos} videos. Name one, or use medvid.predict for all of them.")
             prompts_by_case: Mapping[str, Prompts] = {}
@@ -339,7 +339,7 @@ class Predictor:
         return get_model_info(self.model)
 
     @cached_property
-    def abilities(self) -> Capabilities:
+    def capabilities(self) -> Capabilities:
         """The network's optional capabilities, as detected by `load`."""
         return self._loaded_capabilities.rebind_to(self.model)
 
@@ -389,13 +389,13 @@ class Predictor:
         """
         if decides:
             ensemble_notes = self.model.notes() if isinstance(self.model, Ensemble) else []
-            model_notes = [*ensemble_notes, *self.unused_calibrations(), *describe_alarms(self.info)]
+            model_notes = [*ensemble_notes, *self.describe_loaded_file(), *describe_alarms(self.info)]
         else:
             model_notes = self._note_unfinished_runs()
         calibration_notes = describe_calibration(self.info, answers)
         return [*calibration_notes, *model_notes, *note_inactive_temporal_stage(self._loaded_capabilities)]
 
-    def unused_calibrations(self) -> list[str]:
+    def describe_loaded_file(self) -> list[str]:
         """Return notes on which model file of a run was loaded, if the run is unfinished or has calibrated ones too."""
         return [*self._note_unfinished_runs(), *note_unused_calibrations(self.path)]
 
@@ -475,7 +475,7 @@ class Predictor:
         # data set that lists the videos.
         overrides = to_overrides(settings)
         clip_overrides = [override for override in overrides if override.startswith(CLIP_OVERRIDE_PREFIXES)]
-        has_temporal_stage = self.abilities.temporal_stage is not None
+        has_temporal_stage = self.capabilities.temporal_stage is not None
         changes = parse_clip_settings(expand_stage_setting(clip_overrides, has_temporal_stage))
         # ``clip.adapt`` goes into the clip config below. The other changes go into a copy of the model's `ModelInfo`.
         adapt_setting = changes.pop("adapt", None)
@@ -490,9 +490,9 @@ class Predictor:
         index = index_videos(info, source, data_overrides, config_file)
         clip_plan, preparation = plan_clips(info, config, index.cases, str(cache))
         folder_names = make_safe_names([case.case_id for case in index.cases])
-        listing = OpenedVideos(
+        listing = VideoListing(
             cases=list(zip(index.cases, folder_names, strict=True)),
-            failed=index.skipped,
+            errors=index.skipped,
             windows=Windows(clip_plan, batch_size, self.device),
             preparation=preparation,
             paths=index.paths,
@@ -512,12 +512,12 @@ class Predictor:
     def answers(self, case: Case, windows: Windows, outputs: Sequence[OutputSpec] = ()) -> dict[str, Tensor]:
         """Return some outputs for a prepared case, by default all but masks, shaped as in `ScoredCase.predicted`."""
         outputs = outputs or list_non_mask_outputs(self.info.outputs)
-        return predict_case(self.abilities, outputs, case, windows) if outputs else {}
+        return predict_case(self.capabilities, outputs, case, windows) if outputs else {}
 
     def masks(self, case: Case, windows: Windows, prompts: Prompts | None = None) -> Iterator[FrameBlock]:
         """Yield the masks of a prepared case in blocks of frames, in fixed memory; none if the model predicts none."""
         if (output := find_mask_output(self.info.outputs)) is not None:
-            yield from segment_case(self.abilities, output, case, windows, prompts)
+            yield from segment_case(self.capabilities, output, case, windows, prompts)
 
     def step(self, batch: Batch, state: Any) -> tuple[dict[str, Tensor], Any]:
         """Return raw outputs and next state of a streaming model for the next frames of a video."""
@@ -630,18 +630,18 @@ class Videos:
     """
 
     predictor: Predictor
-    opened: OpenedVideos
+    listing: VideoListing
     study_notes: tuple[str, ...] = ()
 
     @property
     def found(self) -> list[Case]:
         """The videos before any preparation: for their names and files, not for the model."""
-        return [case for case, _ in self.opened.cases]
+        return [case for case, _ in self.listing.cases]
 
     @property
     def windows(self) -> Windows:
         """How the videos are cut and read."""
-        return self.opened.windows
+        return self.listing.windows
 
     @property
     def notes(self) -> list[str]:
@@ -651,9 +651,9 @@ class Videos:
 
     def __iter__(self) -> Iterator[Case]:
         """Yield the prepared videos. Raises `DataError` at the end if some could not be read."""
-        prepared = self.prepare(self.opened)
+        prepared = self.prepare(self.listing)
         yield from (case for case, _ in prepared.cases)
-        raise_if_cases_failed(prepared.failed)
+        raise_if_cases_failed(prepared.errors)
 
     def batches(self, case: Case) -> Iterator[Batch]:
         """Yield the windows of a prepared video in order, as batches on the model's device."""
@@ -680,10 +680,10 @@ class Videos:
                 notes += (
                     "there is one prediction per video: for one per study, give a table with the column study_id",
                 )
-            return Videos(predictor, self.opened, notes)
+            return Videos(predictor, self.listing, notes)
         studies = merge_into_studies([replace(case, recording=video_fingerprint(case)) for case in videos], pooling)
         named_studies = list(zip(studies, make_safe_names([study.case_id for study in studies]), strict=True))
-        return Videos(predictor, replace(self.opened, cases=named_studies), notes)
+        return Videos(predictor, replace(self.listing, cases=named_studies), notes)
 
     def read_prompts(self, file: Path | str) -> Mapping[str, Prompts]:
         """Read a file of prompts, and return them by case id.
@@ -699,7 +699,7 @@ class Videos:
             raise ConfigError(
                 f"{info.name} takes no prompts: leave {spell_option('prompts')} out, or choose a model that does."
             )
-        return cast(Pointing, load_module(module)).read(Path(file), self.found, output)
+        return cast(PromptReader, load_module(module)).read(Path(file), self.found, output)
 
     def write_folders(
         self, out: Path | str, what: str, write: Callable[[Case, Path], None], /, **settings: Any
@@ -732,10 +732,10 @@ class Videos:
         """Return the `CaseFolders` behind `write_folders`, for a command that needs control over each step."""
         model = self.predictor.model
         return CaseFolders(
-            Path(out), result_kind, describe_provenance(model, **settings), self.opened, fingerprint_model(model)
+            Path(out), result_kind, describe_provenance(model, **settings), self.listing, fingerprint_model(model)
         )
 
-    def prepare(self, selection: OpenedVideos) -> OpenedVideos:
+    def prepare(self, selection: VideoListing) -> VideoListing:
         """Run the model's preprocessor, if any, on some of the videos. Raises `DataError` if it rejects all."""
         if not selection.cases:
             return selection
@@ -759,4 +759,4 @@ class Videos:
             if prepared_videos:
                 prepared_case = replace(case, clips=tuple(prepared_videos)) if case.clips else prepared_videos[0]
                 prepared_cases.append((prepared_case, name))
-        return replace(selection, cases=prepared_cases, failed={**selection.failed, **result.skipped})
+        return replace(selection, cases=prepared_cases, errors={**selection.errors, **result.skipped})

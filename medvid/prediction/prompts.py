@@ -2,7 +2,8 @@
 
 Models that take prompts come from plugins, which implement these protocols:
 
-- `Pointing` is the module that a model's spec names. It reads a user's prompt file, or simulates prompts from masks.
+- `PromptReader` is the module that a model's spec names. It reads a user's prompt file, or simulates prompts from
+  masks.
 - `Prompts` is what that module returns for one video. It can run a network of windows with these prompts.
 - `TrackerNetwork` is a network that follows objects through a whole video by itself. `track_frames` runs it.
 """
@@ -45,7 +46,7 @@ class Prompts(Protocol):
         """Return all prompts for a `TrackerNetwork`: in the pixels of a sample, with the video's frame numbers."""
 
 
-class Pointing(Protocol):
+class PromptReader(Protocol):
     """The interface of the module that `ModelSpec.prompts` names."""
 
     def read(self, path: Path, cases: Sequence[Case], output: OutputSpec) -> Mapping[str, Prompts]:
@@ -99,7 +100,7 @@ def track_frames(
     is_visited = np.zeros(case.frames, bool)
 
     def read_frame(index: int) -> Tensor:
-        windows.watch(int(np.count_nonzero(is_visited)), case.frames)
+        windows.report_progress(int(np.count_nonzero(is_visited)), case.frames)
         is_visited[index] = True
         video: Tensor = read_block(index // _FRAMES_PER_READ)["video"]
         return video[index % _FRAMES_PER_READ]

@@ -1,7 +1,7 @@
 """Find the videos for a trained model, and plan how it reads them.
 
 `Predictor.open` calls `index_videos` to turn the user's paths into cases, then `plan_clips` to rebuild the
-preprocessing of the model's training, and keeps both results in an `OpenedVideos`.
+preprocessing of the model's training, and keeps both results in an `VideoListing`.
 
 A path is read in one of two ways. If a data set plugin recognises the folder layout, it lists the videos. Otherwise
 they are *loose videos*: every video that is found there is a case.
@@ -39,12 +39,12 @@ from medvid_core.specs import DatasetSpec, ModelSpec, NoSettings, PreprocessorSp
 
 
 @dataclass(frozen=True)
-class OpenedVideos:
+class VideoListing:
     """The videos that a model is to run on, with the plan for reading them.
 
     Attributes:
         cases: the videos, each with the name of its folder of results.
-        failed: id of each video that cannot be read → the reason.
+        errors: id of each video that cannot be read → the reason.
         windows: how they are cut and read.
         preparation: the preprocessing that this model's videos need first; None for none.
         paths: see `Index`.
@@ -52,13 +52,13 @@ class OpenedVideos:
     """
 
     cases: Sequence[tuple[Case, str]]
-    failed: Mapping[str, str]
+    errors: Mapping[str, str]
     windows: Windows
     preparation: Preparation | None
     paths: Mapping[str, str] = field(default_factory=dict)
     notes: Sequence[str] = ()
 
-    def keep_refused(self) -> OpenedVideos:
+    def keep_rejected(self) -> VideoListing:
         """Return these videos with a preprocessor that passes on those it would reject. Studies always exclude them."""
         make_lenient = getattr(self.preparation, "keep_refused", None)  # not every `Preparation` has this method
         has_studies = any(case.clips for case, _ in self.cases)

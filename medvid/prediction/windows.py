@@ -59,10 +59,10 @@ class Windows(SlidingWindows):
     """How a video is cut into windows and read for a model.
 
     Attributes:
-        watch: a progress callback, called with the frame that has been reached and the number of frames.
+        report_progress: a progress callback, called with the frame that has been reached and the number of frames.
     """
 
-    watch: Callable[[int, int], None] = lambda frame, frames: None
+    report_progress: Callable[[int, int], None] = lambda frame, frames: None
 
     @property
     def adaptation(self) -> Adaptation | None:
@@ -78,7 +78,7 @@ class Windows(SlidingWindows):
         return replace(self, clips=replace(self.clips, config=config, adaptation=adaptation))
 
     @property
-    def has_safe_code(self) -> bool:
+    def is_thread_safe(self) -> bool:
         """Whether all code that turns frames into windows is thread-safe, so that it may run in a background thread.
 
         That code is the model's custom framing and the per-clip preprocessors. A plan with cached features is never
@@ -129,12 +129,12 @@ class Windows(SlidingWindows):
             # `apply` returns a new case if it changes the frames. That is in no queue, so prefetching ends with it.
             case = self.adaptation.apply(case)
         chunks: Iterable[Chunk]
-        if self.has_safe_code and has_safe_readers(case):
+        if self.is_thread_safe and has_safe_readers(case):
             chunks = read_ahead(case, (self, plan_reads.__name__), plan_reads)
         else:
             chunks = (read() for read in plan_reads(case))
         for starts, samples in chunks:
-            self.watch(max(0, starts[0]), case.frames)  # padding can make the first start negative
+            self.report_progress(max(0, starts[0]), case.frames)  # padding can make the first start negative
             yield starts, samples
 
     def _plan_batch_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:

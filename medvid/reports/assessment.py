@@ -28,7 +28,7 @@ from PIL import Image
 from medvid.media.text import iterate_redacted_frames
 from medvid.prediction.colours import palette, to_hex
 from medvid.prediction.drawing import resize_image
-from medvid.prediction.plotting.charts import Chart, Line
+from medvid.prediction.plotting.charts import Chart, ChartLine
 from medvid.prediction.segments import FrameClock, Segment, Timeline
 from medvid.reports.card import DISPLAYED, make_assessment_card
 from medvid.reports.playback import Locate, render_playback, write_playback
@@ -179,7 +179,8 @@ def _make_charts(
     for name, frame, time_s in display["events"]:
         events.setdefault(name, []).append(frame if clock.seconds is None else time_s)
     marks = [
-        Line(name, to_hex(colours[name]), event_positions, dashes="dotted") for name, event_positions in events.items()
+        ChartLine(name, to_hex(colours[name]), event_positions, dashes="dotted")
+        for name, event_positions in events.items()
     ]
     charts = []
     for label, curves in display["curves"].items():
@@ -187,7 +188,7 @@ def _make_charts(
             ["black"] if len(curves) == 1 else [to_hex(colour) for colour in palette(len(curves) + 1)[1:]]
         )
         lines = [
-            Line(name, to_hex(colours[name]) if name in colours else colour, positions, np.array(values, float))
+            ChartLine(name, to_hex(colours[name]) if name in colours else colour, positions, np.array(values, float))
             for (name, values), colour in zip(curves.items(), fallback_colours, strict=False)
         ]
         charts.append(Chart("frame" if clock.seconds is None else "time (s)", label, [*lines, *marks]))

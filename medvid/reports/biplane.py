@@ -88,7 +88,7 @@ def write_view_measurements(prediction: Prediction, folder: Path) -> None:
         discs=discs,
         withheld="" if discs else volume.withheld,
         biases=biases,
-        cautions=[*filter(None, [volume.caution]), *prediction.unused],
+        cautions=[*filter(None, [volume.caution]), *prediction.input_warnings],
         caveats=warn_of_measurements(prediction.agreement, reported_columns),
     )
     write_json(folder / _FILE, msgspec.structs.asdict(view))

@@ -14,7 +14,7 @@ import numpy as np
 from medvid.evaluation.findings import TOO_FEW, TOO_FEW_PATIENTS
 from medvid.formatting import UNDEFINED, counted, format_with_interval, metric_name
 from medvid.reports.render.figures import breakdown_plot
-from medvid.reports.render.tables import Table, as_plain_text
+from medvid.reports.render.tables import TextTable, as_plain_text
 from medvid.reports.result_tables import flatten_values, format_value, name_with_arrow
 from medvid.statistics.intervals import FEW_PATIENTS, MIN_RELIABLE_GROUPS
 from medvid.system.file_names import make_safe_names
@@ -31,9 +31,9 @@ MAX_PLOTS = 6
 
 def format_breakdown(breakdown: Breakdown, max_metrics: int = MAX_TEXT_COLUMNS) -> list[str]:
     """Return the table of the first metrics as lines of text."""
-    names = breakdown.main[:max_metrics]
+    names = breakdown.top_level_names[:max_metrics]
     title = f"by {breakdown.column}, with 95 % intervals over patients"
-    table = Table(title, _make_header(breakdown, names), _make_rows(breakdown, names))
+    table = TextTable(title, _make_header(breakdown, names), _make_rows(breakdown, names))
     return [title, *as_plain_text(table, width=1000).splitlines(), *_list_warnings(breakdown, names)]
 
 
@@ -95,9 +95,9 @@ def _flatten_subgroup(breakdown: Breakdown, subgroup: Subgroup) -> dict[str, Any
     return row
 
 
-def tabulate_breakdown(breakdown: Breakdown) -> Table:
+def tabulate_breakdown(breakdown: Breakdown) -> TextTable:
     """Return the table of all metrics, with the warnings about them as its footnote."""
-    names = breakdown.main
+    names = breakdown.top_level_names
     head = _make_header(breakdown, [name_with_arrow(breakdown, name) for name in names])
     lead = (
         "In brackets the 95 % interval over patients; ↑ higher is better, ↓ lower is better. In the plots a dot is "
@@ -105,12 +105,14 @@ def tabulate_breakdown(breakdown: Breakdown) -> Table:
         "group minus that of all other cases; the largest comes last."
     )
     notes = " ".join(f"{note[:1].upper()}{note[1:]}." for note in _list_warnings(breakdown, names))
-    return Table(f"By {breakdown.column}", head, _make_rows(breakdown, names), lead, notes)
+    return TextTable(f"By {breakdown.column}", head, _make_rows(breakdown, names), lead, notes)
 
 
 def plot_breakdown(breakdown: Breakdown) -> list[str]:
     """Return an SVG plot for each of the first metrics that are defined for any subgroup."""
-    defined = [name for name in breakdown.main if any(subgroup[name].is_defined for subgroup in breakdown.rows[1:])]
+    defined = [
+        name for name in breakdown.top_level_names if any(subgroup[name].is_defined for subgroup in breakdown.rows[1:])
+    ]
     return [_plot_metric(breakdown, name) for name in defined[:MAX_PLOTS]]
 
 

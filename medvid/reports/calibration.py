@@ -17,7 +17,7 @@ from medvid.evaluation.findings import TOO_FEW
 from medvid.formatting import format_with_interval, number
 from medvid.reports.render.pages import render
 from medvid.reports.render.plots import ACCENT, INK, Axes, plot
-from medvid.reports.render.tables import Table
+from medvid.reports.render.tables import TextTable
 from medvid.statistics.calibration import NUM_BINS
 from medvid_core.errors import join_truncated
 
@@ -40,7 +40,7 @@ class _Finding:
     entry: JsonDict
     name: str
     diagrams: Sequence[str]
-    tables: Sequence[Table]
+    tables: Sequence[TextTable]
     decision_curve: str
 
 
@@ -82,8 +82,8 @@ def _build_finding(entry: JsonDict) -> _Finding:
         ),
     ]
     tables = [
-        Table("Calibration", ["measure", *states, "ideal"], measures),
-        Table("Thresholds", ["operating point", *(point["rule"] for point in points)], results),
+        TextTable("Calibration", ["measure", *states, "ideal"], measures),
+        TextTable("Thresholds", ["operating point", *(point["rule"] for point in points)], results),
     ]
     diagrams = [_plot_reliability(entry, state) for state in states]
     decision_curve = _plot_decision_curve(entry) if "decision_curve" in entry else ""

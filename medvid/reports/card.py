@@ -1,7 +1,7 @@
 """The result card of one prediction, which ``templates/card.html`` renders in ``predictions.html`` and in ``serve``.
 
-`make_card` turns a `Prediction` into a `Card`, which holds only what is displayed, mostly as titles and text. It is
-stored in the case's folder, so that the page can be written again without predicting again.
+`make_card` turns a `Prediction` into a `ResultCard`, which holds only what is displayed, mostly as titles and text. It
+is stored in the case's folder, so that the page can be written again without predicting again.
 
 A value is "withheld" if medvid does not report it, because it would be unreliable. The kinds of `Remark` are
 ``caution`` (a warning about the result), ``caveat`` (a limitation), ``finding`` and ``note``.
@@ -46,7 +46,7 @@ _KEY_FRAME_NAMES = {"end_diastole_frame": "end diastole", "end_systole_frame": "
 
 
 @dataclass(frozen=True, kw_only=True)
-class Card:
+class ResultCard:
     """The content of a result card. The names of its fields are the keys of ``card.json``.
 
     Attributes:
@@ -110,12 +110,12 @@ class Card:
         write_json(folder / CARD, fields)
 
     @staticmethod
-    def read(folder: Path, row: Mapping[str, str]) -> Card:
+    def read(folder: Path, row: Mapping[str, str]) -> ResultCard:
         """Read the card in a case's folder. Releases up to 0.8.0 stored none, so it is then built from the CSV row."""
         values = [Value(**value) for value in read_json(folder / _VALUES).get("values", ())]
         if stored := read_json(folder / CARD):
             remarks = [replace(Remark(**remark), cases=()) for remark in stored["remarks"]]
-            return replace(Card(**stored), values=values, remarks=remarks)
+            return replace(ResultCard(**stored), values=values, remarks=remarks)
         remarks = [
             *make_remarks("caution", [row.get("cautions", ""), *(value.caution for value in values)]),
             *make_remarks("finding", [row.get("findings", "")]),
@@ -124,10 +124,10 @@ class Card:
         classes = read_json(folder / "masks.json").get("classes", ())
         facts = dict(read_json(folder / DISPLAYED).get("numbers", ()))
         predictions = dict(_list_predictions(row, units={}))
-        return Card(answers=predictions, values=values, facts=facts, classes=classes, remarks=remarks)
+        return ResultCard(answers=predictions, values=values, facts=facts, classes=classes, remarks=remarks)
 
 
-def make_assessment_card(assessment: Assessment, model_remarks: Sequence[Remark] = ()) -> Card:
+def make_assessment_card(assessment: Assessment, model_remarks: Sequence[Remark] = ()) -> ResultCard:
     """Return the card of a video that only a preprocessor has analysed, without a network."""
     remarks = [
         *model_remarks,
@@ -135,10 +135,12 @@ def make_assessment_card(assessment: Assessment, model_remarks: Sequence[Remark]
         *make_remarks("finding", assessment.findings),
     ]
     values = [value for value in assessment.values if value.title]
-    return Card(values=values, facts=_read_displayed_numbers(assessment), remarks=_deduplicate_remarks(remarks, values))
+    return ResultCard(
+        values=values, facts=_read_displayed_numbers(assessment), remarks=_deduplicate_remarks(remarks, values)
+    )
 
 
-def make_card(prediction: Prediction) -> Card:
+def make_card(prediction: Prediction) -> ResultCard:
     """Return the card of a prediction."""
     row = prediction.row
     mask_output = find_mask_output(prediction.outputs)
@@ -156,7 +158,7 @@ def make_card(prediction: Prediction) -> Card:
     remarks = _deduplicate_remarks(prediction.remarks, values, common_reason=prediction.doubt)
     if any(probabilities.values()):
         remarks.append(_OVERCONFIDENT)
-    return Card(
+    return ResultCard(
         answers=dict(_list_predictions(row, find_units(prediction))),
         withheld_answers=list(map(_name_prediction, prediction.withheld)),
         values=values,

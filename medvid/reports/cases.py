@@ -8,7 +8,7 @@ from medvid.evaluation.analysis.withheld import read_withheld_reasons
 from medvid.formatting import counted, number
 from medvid.reports.names import name_number
 from medvid.reports.ranking import score_for_ranking
-from medvid.reports.render.tables import Table
+from medvid.reports.render.tables import TextTable
 from medvid.reports.rundata import Row, RunData
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
@@ -20,18 +20,18 @@ MAX_ROWS = 200
 
 @dataclass(frozen=True)
 class _Column:
-    """One column of the table, with its CSS class (see `Table.column_styles`)."""
+    """One column of the table, with its CSS class (see `TextTable.column_styles`)."""
 
     title: str
     cells: Sequence[str]
     style: str = ""
 
 
-def tabulate_cases(run: RunData) -> Table:
+def tabulate_cases(run: RunData) -> TextTable:
     """Return the table of the worst cases, with their predictions and metrics."""
     rows = _sort_worst_first(run)[:MAX_ROWS]
     columns = list(_list_columns(run, rows))
-    return Table(
+    return TextTable(
         "Cases",
         [column.title for column in columns],
         list(zip(*(column.cells for column in columns), strict=True)),

@@ -1,7 +1,7 @@
 """The HTML page of ``predict``: every video with its overlay, numbers and remarks. Cases with warnings come first.
 
 It is assembled only from the files that ``predict`` has written: the rows of ``predictions.csv``, and one folder per
-case. A `Card` holds the numbers and text of a case. A `Remark` is a message about a case or the model, and the
+case. A `ResultCard` holds the numbers and text of a case. A `Remark` is a message about a case or the model, and the
 ``cautions`` of a card are its warnings. Remarks that several cases share are merged, see `_find_shared_remarks`.
 """
 
@@ -19,7 +19,7 @@ from medvid.formatting import counted
 from medvid.remarks import merge_remarks
 from medvid.reports.assessment import CURVES, render_assessment
 from medvid.reports.biplane import write_biplane
-from medvid.reports.card import Card
+from medvid.reports.card import ResultCard
 from medvid.reports.playback import (
     FULL_IMAGE,
     PLAIN_POSTER,
@@ -69,7 +69,7 @@ class _GalleryCase:
 
     number: int
     name: str
-    card: Card
+    card: ResultCard
     player: Player | None
     shape: float
     is_loaded: bool
@@ -121,7 +121,7 @@ def write_gallery(
         about: sentences that describe the model.
         single_file: whether the page embeds its images and videos, and links to no file.
     """
-    cards = [Card.read(folder / row["folder"], row) for row in rows]
+    cards = [ResultCard.read(folder / row["folder"], row) for row in rows]
     models = list(dict.fromkeys(row["model"] for row in rows if "model" in row))
     if len(models) > 1:
         cards = [
@@ -177,7 +177,7 @@ def _make_subtitle(models: Sequence[str], rows: Sequence[Mapping[str, str]]) -> 
     return subtitle
 
 
-def _list_titles(cards: Sequence[Card]) -> list[str]:
+def _list_titles(cards: Sequence[ResultCard]) -> list[str]:
     """Return the columns of the overview table: every number that some case has.
 
     Withheld numbers get a column too if there would be no other, or if every case has a warning.
@@ -196,7 +196,7 @@ def _find_shared_remarks(cases: Sequence[_GalleryCase]) -> list[Remark]:
 
 
 def _gather_case(
-    number: int, output_folder: Path, row: Mapping[str, str], card: Card, media: _MediaLocator, is_loaded: bool
+    number: int, output_folder: Path, row: Mapping[str, str], card: ResultCard, media: _MediaLocator, is_loaded: bool
 ) -> _GalleryCase:
     """Collect the media and links of one case from its folder."""
     folder = output_folder / row["folder"]

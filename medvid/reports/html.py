@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from medvid.evaluation.analysis.breakdown import Breakdown
 
 
-def read_report(run_directory: Path) -> Path:
+def rewrite_report(run_directory: Path) -> Path:
     """Write ``report.html`` anew from the files of a run, and return its path; see `read_run`."""
     return write_report(read_run(run_directory))
 

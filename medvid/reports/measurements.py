@@ -16,7 +16,7 @@ from pathlib import Path
 from medvid.evaluation.analysis.measurements import FLAT_SLOPE, Measurement, Range, analyse_measurements, is_minor
 from medvid.formatting import format_with_interval, metric_name, number
 from medvid.reports.names import name_measured
-from medvid.reports.render.tables import Table
+from medvid.reports.render.tables import TextTable
 from medvid.reports.rundata import RunData
 from medvid_core.io.tables import write_rows
 
@@ -104,10 +104,10 @@ def _format_cells(value_range: Range) -> list[str]:
 
 def measurement_tables(
     measurements: Sequence[Measurement], title: Callable[[Measurement], str] = _format_title
-) -> list[Table]:
+) -> list[TextTable]:
     """Return the table of slopes, then one for each number that has ranges; none without numbers."""
     head = ["cases", "mean true", "mean predicted", "bias", "mean absolute error"]
-    slopes = Table(
+    slopes = TextTable(
         "Measurements",
         ["number", "slope (95 % interval)", *head],
         [
@@ -121,11 +121,11 @@ def measurement_tables(
     for measurement in measurements:
         if measurement.ranges and not _is_minor(measurement):
             rows = [[_format_range(value_range), *_format_cells(value_range)] for value_range in measurement.ranges]
-            range_tables.append(Table(f"{title(measurement)}, by true value", ["true value", *head], rows))
+            range_tables.append(TextTable(f"{title(measurement)}, by true value", ["true value", *head], rows))
     return [slopes, *range_tables] if measurements else []
 
 
-def tabulate_measured(run: RunData) -> list[Table]:
+def tabulate_measured(run: RunData) -> list[TextTable]:
     """Return the tables for the scored cases of a run or an evaluation; empty without numbers."""
 
     def with_unit(measurement: Measurement) -> str:

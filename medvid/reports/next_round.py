@@ -28,9 +28,9 @@ def describe_next_round(scored: Scored) -> dict[str, Any]:
     """
     unreadable = scored.record.get("damaged", {})
     unlabelled = [video for video in scored.unlabelled if video.case_id not in unreadable]
-    if not unlabelled or scored.scorer.masks is None or scored.scorer.pointing:
+    if not unlabelled or scored.scorer.masks is None or scored.scorer.prompter:
         return {}
-    videos = choose_videos(unlabelled, {case.group_id for case in scored.among if case.mask_count})
+    videos = choose_videos(unlabelled, {case.group_id for case in scored.cases_of_all_splits if case.mask_count})
     run = scored.folder.resolve()
     settings = read_config_file(run / StoredRun.CONFIG)
     origins = read_origins(scored.record)

@@ -91,14 +91,14 @@ class ShownFrame:
     Attributes:
         index: its index in the source.
         image: uint8 [H,W,3].
-        predicted: class of each pixel, uint8 [H,W].
-        truth: annotated class of each pixel, uint8 [H,W], 255 = unlabelled; None: not annotated.
+        predicted_mask: class of each pixel, uint8 [H,W].
+        true_mask: annotated class of each pixel, uint8 [H,W], 255 = unlabelled; None: not annotated.
     """
 
     index: int
     image: Bytes
-    predicted: Bytes
-    truth: Bytes | None
+    predicted_mask: Bytes
+    true_mask: Bytes | None
 
 
 def choose_report_frames(case: Case) -> range:
@@ -200,8 +200,8 @@ def draw_still(
     """Return a small copy of a frame with and without its masks, labelled with its ``phase`` or else its number."""
     height, width = frame.image.shape[:2]
     image = resize_image(frame.image, compute_display_size(height, width, MIN_STILL_SIDE, side, aspect))
-    overlay = overlay_prediction(image, frame.predicted, num_classes, frame.truth)
-    label = (phase or f"frame {frame.index}") + ("" if frame.truth is not None else ", not annotated")
+    overlay = overlay_prediction(image, frame.predicted_mask, num_classes, frame.true_mask)
+    label = (phase or f"frame {frame.index}") + ("" if frame.true_mask is not None else ", not annotated")
     return Still(label, image, overlay)
 
 
@@ -221,10 +221,10 @@ def _write_mask_overlay(blocks: Iterable[FrameBlock], case: Case, stem: Path, cl
     with _make_writer(video_path, case, shown_frames) as writer:
         for frame in iterate_shown_frames(blocks, case, shown_frames):
             image = resize_image(frame.image, size)
-            writer.append(overlay_prediction(image, frame.predicted, len(classes), frame.truth))
+            writer.append(overlay_prediction(image, frame.predicted_mask, len(classes), frame.true_mask))
             if frame.index in still_frames:
                 stills.append(draw_still(frame, len(classes), case.shown_aspect, phases.get(frame.index, "")))
-                annotated_areas[frame.index] = -1 if frame.truth is None else int(np.count_nonzero(frame.truth))
+                annotated_areas[frame.index] = -1 if frame.true_mask is None else int(np.count_nonzero(frame.true_mask))
     draw_strip(stills).save(strip_path, compress_level=_PNG_LEVEL)
 
     # The poster is the end-diastolic frame, or else the still with the largest annotated area.
@@ -299,7 +299,9 @@ def write_overlays(scored: Scored) -> list[dict[str, Any]]:
     scorer = scored.scorer
     metric = scorer.metrics[0].name
     num_examples = scorer.settings.overlays
-    best, worst = select_best_and_worst(scored.rows, metric, scored.metrics[metric], num_examples, scorer.others)
+    best, worst = select_best_and_worst(
+        scored.rows, metric, scored.metrics[metric], num_examples, scorer.non_mask_outputs
+    )
     case_ids = [*best, *worst]
     ranks = ["best"] * len(best) + ["worst"] * len(worst)
     examples = list(zip(case_ids, ranks, make_safe_names(case_ids), strict=True))
@@ -312,7 +314,7 @@ def write_overlays(scored: Scored) -> list[dict[str, Any]]:
     for case_id, rank, file_name in scored.progress.track(examples, "overlays"):
         row = rows_by_id[case_id]
         prediction = row.scored  # all predictions other than masks
-        caption = list_caption_lines(prediction, scorer.others) if prediction is not None else []
+        caption = list_caption_lines(prediction, scorer.non_mask_outputs) if prediction is not None else []
         entry = {"case_id": case_id, "kind": rank, "metric": metric, "value": row.get(metric), "words": caption}
         index.append(entry | _write_example(scored, cases_by_id[case_id], prediction, directory / file_name))
     write_json(directory / "index.json", index)
@@ -325,7 +327,7 @@ def _write_example(scored: Scored, case: Case, prediction: ScoredCase | None, st
     A model with both segments and masks gets two videos: one for the timeline, and one with the masks.
     """
     scorer = scored.scorer
-    outputs = scorer.others
+    outputs = scorer.non_mask_outputs
     entry: dict[str, Any] = {}
     try:
         if prediction is not None and _needs_timeline(prediction, outputs):
@@ -362,7 +364,7 @@ def write_predicted(predicted: Predicted) -> None:
     """
     folder = predicted.folder
     case = predicted.case
-    timelines = predicted.prediction.shown_timelines
+    timelines = predicted.prediction.plotted_timelines
     mask_output = find_mask_output(predicted.outputs)
     if predicted.scored is not None and not mask_output:
         case = choose_leading_video(case, predicted.scored)
@@ -425,7 +427,7 @@ def _write_predicted_masks(predicted: Predicted, mask_output: OutputSpec) -> Non
     source_size = image_size(case.streams["video"])
     overlay_size = compute_display_size(*source_size, MIN_VIDEO_SIDE, MAX_VIDEO_SIDE, case.shown_aspect)
     plain_size = compute_display_size(*source_size, min_side=1, max_side=MAX_REPORT_SIDE, aspect=case.shown_aspect)
-    pixel_counts = predicted.prediction.pixels  # per frame and class, [T,K]; column 0 is the background
+    pixel_counts = predicted.prediction.rasterise  # per frame and class, [T,K]; column 0 is the background
     poster_frame = 0 if pixel_counts is None else int(pixel_counts[:, 1:].sum(1).argmax())
 
     def read_predicted_mask(frame: int) -> Bytes:
@@ -441,7 +443,7 @@ def _write_predicted_masks(predicted: Predicted, mask_output: OutputSpec) -> Non
         if frame.index == poster_frame:
             _write_poster(plain_image, folder / PLAIN_POSTER)
         image = resize_image(frame.image, overlay_size)
-        return overlay_prediction(image, frame.predicted, len(mask_output.classes), frame.truth)
+        return overlay_prediction(image, frame.predicted_mask, len(mask_output.classes), frame.true_mask)
 
     with _make_writer(folder / PLAIN_VIDEO, case, all_frames) as writer:
         frames = _read_frames_with_masks(case, all_frames, map(read_predicted_mask, all_frames), source_size)

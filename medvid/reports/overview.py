@@ -8,7 +8,7 @@ from typing import Any
 from medvid.formatting import as_float, counted
 from medvid.measuring.vocabulary import LESION_METRICS
 from medvid.reports.names import name_class, name_mean_error, name_number
-from medvid.reports.render.tables import Table
+from medvid.reports.render.tables import TextTable
 from medvid.reports.result_tables import tabulate_overview
 from medvid.reports.rundata import RunData
 from medvid_core.tasks import task_of
@@ -103,6 +103,6 @@ def get_column_decimals(run: RunData) -> dict[str, int]:
     return {column: 1 for column in _MEASUREMENT_COLUMNS if column != run.headline}
 
 
-def tabulate_first_screen(run: RunData) -> Table:
+def tabulate_first_screen(run: RunData) -> TextTable:
     """Return the headline, its classes and the measurements, each with its interval and the strongest baseline."""
     return tabulate_overview(run.results, list_titles(run), get_column_decimals(run))

@@ -19,7 +19,7 @@ from medvid.measuring.vocabulary import find_term
 from medvid.prediction.lesions.following import THRESHOLDS
 from medvid.reports.names import name_measured
 from medvid.reports.render import figures
-from medvid.reports.render.tables import Table
+from medvid.reports.render.tables import TextTable
 from medvid.reports.rundata import Row, RunData
 from medvid.statistics.agreement import compute_agreement, list_pairs
 from medvid.system.file_names import make_safe_names
@@ -50,7 +50,7 @@ class PredictionFigures:
     """
 
     lesions: Sequence[Markup]
-    heart: Sequence[Table]
+    heart: Sequence[TextTable]
     measured: Sequence[Markup]
     by_output: Mapping[str, Markup]
     further: Sequence[Markup]
@@ -121,14 +121,14 @@ def write_confusion(folder: Path, suffix: str, counts: Integers, classes: Sequen
         write_rows(folder / f"{stem}{suffix}.csv", rows)
 
 
-def _tabulate_heart(run: RunData) -> list[Table]:
+def _tabulate_heart(run: RunData) -> list[TextTable]:
     """Return the tables of outlines and of volumes; none unless the ventricle was scored at both ED and ES."""
     if math.isnan(run.result("dice-ed/epicardium")):
         return []
     return [_tabulate_outlines(run), _tabulate_volumes(run)]
 
 
-def _tabulate_outlines(run: RunData) -> Table:
+def _tabulate_outlines(run: RunData) -> TextTable:
     """Return the overlap and the contour distances of each cardiac structure."""
     names = {entry.name: name for name in run.mask_classes if (entry := find_term(name, "structure"))}
     structures = {"cavity": names["lv"], "epicardium": "epicardium", "atrium": names.get("la")}
@@ -142,10 +142,10 @@ def _tabulate_outlines(run: RunData) -> Table:
         "end diastole; end systole",
         *(f"{name}, {unit}" if name != "Dice" else name for name in _OUTLINE_METRICS.values()),
     ]
-    return Table("Outlines", head, outlines)
+    return TextTable("Outlines", head, outlines)
 
 
-def _tabulate_volumes(run: RunData) -> Table:
+def _tabulate_volumes(run: RunData) -> TextTable:
     """Return the agreement of the volumes and the ejection fraction with their reference values."""
     # Row title → (column, reference), see `_format_agreement`. The volumes are biplane if both views were measured.
     planes = "/biplane" if run.values("ejection-fraction/biplane") else ""
@@ -159,7 +159,7 @@ def _tabulate_volumes(run: RunData) -> Table:
     rows = [[title, *cells] for title, pair in pairs.items() if (cells := _format_agreement(run, *pair))]
     measures = ["biplane" if planes else "single plane", "cases", "correlation", "bias", "SD", "mean absolute error"]
     camus_note = "CAMUS gives both phases the longest axis, so its ejection fraction is about 8 points lower."
-    return Table("Volumes", measures, rows, after=camus_note if run.values(BY_CAMUS) else "")
+    return TextTable("Volumes", measures, rows, after=camus_note if run.values(BY_CAMUS) else "")
 
 
 def _format_ed_and_es(run: RunData, metric: str, structure: str) -> str:
@@ -250,7 +250,9 @@ def _render_froc(curves: _CurveLines, rows: Sequence[Row], divisor: str) -> Mark
         [f"{THRESHOLDS[index]:g}", *(number(rates[index], 2) for rates in columns)]
         for index in figures.subsample_indices(num_useful_thresholds, _MAX_THRESHOLD_ROWS)
     ]
-    return figures.render_figures([], plot, Table(title, ["threshold", "found", unit, "empty frames marked"], cells))
+    return figures.render_figures(
+        [], plot, TextTable(title, ["threshold", "found", unit, "empty frames marked"], cells)
+    )
 
 
 def _choose_divisor(row: Row) -> str:

@@ -1,15 +1,15 @@
 """Convert `Results` to tables of text, and to the cells of a CSV file.
 
-A `Table` is then written as HTML, Markdown, LaTeX or plain text.
+A `TextTable` is then written as HTML, Markdown, LaTeX or plain text.
 """
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from medvid.evaluation.results import Difference, Results, Row, Value
+from medvid.evaluation.results import Difference, MetricValue, ResultRow, Results
 from medvid.formatting import UNDEFINED, counted, format_with_interval, metric_name, number
-from medvid.reports.render.tables import Table
+from medvid.reports.render.tables import TextTable
 from medvid.statistics.intervals import has_width
 
 UNDIRECTED_SUFFIXES = (
@@ -19,13 +19,13 @@ UNDIRECTED_SUFFIXES = (
 """Suffixes of values, as in ``mae/bias``, that have no better direction, or another one than their metric."""
 
 
-def format_value(value: Value) -> str:
+def format_value(value: MetricValue) -> str:
     """Return ``0.912 (0.880 to 0.944) ± 0.004``, without the interval or the deviation where there is none."""
     text = format_with_interval(value.value, value.low, value.high)
     return text if math.isnan(value.deviation) else f"{text} ± {number(value.deviation)}"
 
 
-def format_interval(value: Value, digits: int = 3) -> str:
+def format_interval(value: MetricValue, digits: int = 3) -> str:
     """Return ``0.880 to 0.944``."""
     if not has_width(value.low, value.high):
         return UNDEFINED
@@ -39,7 +39,7 @@ def format_p_value(p: float) -> str:
     return "< 0.001" if p < 0.001 else f"{p:.3f}"
 
 
-def name_with_arrow(results: Results[Row], name: str, title: str = "") -> str:
+def name_with_arrow(results: Results[ResultRow], name: str, title: str = "") -> str:
     """Return a value's title, by default its readable name, with an arrow in the better direction if it has one."""
     title = title or metric_name(name)
     if "/" in name and name.rpartition("/")[2] in UNDIRECTED_SUFFIXES:
@@ -47,12 +47,12 @@ def name_with_arrow(results: Results[Row], name: str, title: str = "") -> str:
     return f"{title} {'↑' if results.is_higher_better(name) else '↓'}"
 
 
-def describe_cases(results: Results[Row], noun: str = "case") -> str:
+def describe_cases(results: Results[ResultRow], noun: str = "case") -> str:
     """Return ``6 cases of 3 patients``."""
     return f"{counted(results.cases, noun)} of {counted(results.patients, 'patient')}"
 
 
-def tabulate_rows[RowT: Row](
+def tabulate_rows[RowT: ResultRow](
     results: Results[RowT],
     names: Sequence[str],
     title: str,
@@ -60,17 +60,17 @@ def tabulate_rows[RowT: Row](
     columns: Mapping[str, Callable[[RowT], str]] | None = None,
     lead: str = "",
     after: str = "",
-) -> Table:
+) -> TextTable:
     """Return a line for each row and baseline, and a column for each of the named values.
 
     Args:
         results: the rows and baselines.
-        names: the names of the values, such as `Results.main`, or those of `Results.list_class_values`.
+        names: the names of the values, such as `Results.top_level_names`, or those of `Results.list_class_values`.
         title: the title of the table.
         heading: the heading of the first column.
         columns: further columns before the values, each with the function that formats its cell. Baselines have none.
-        lead: see `Table`.
-        after: see `Table`.
+        lead: see `TextTable`.
+        after: see `TextTable`.
     """
     columns = columns or {}
     facts = [[describe(row) for describe in columns.values()] for row in results.rows]
@@ -79,10 +79,14 @@ def tabulate_rows[RowT: Row](
         [row.label, *row_facts, *(format_value(row[name]) for name in names)]
         for row, row_facts in zip(results.rows_and_baselines, facts, strict=True)
     ]
-    return Table(title, [heading, *columns, *(name_with_arrow(results, name) for name in names)], lines, lead, after)
+    return TextTable(
+        title, [heading, *columns, *(name_with_arrow(results, name) for name in names)], lines, lead, after
+    )
 
 
-def tabulate_metrics(results: Results[Row], names: Sequence[str], title: str, lead: str = "", after: str = "") -> Table:
+def tabulate_metrics(
+    results: Results[ResultRow], names: Sequence[str], title: str, lead: str = "", after: str = ""
+) -> TextTable:
     """Return a line for each of the named values, and a column for each row and baseline."""
     rows = results.rows_and_baselines
     lines = []
@@ -90,12 +94,12 @@ def tabulate_metrics(results: Results[Row], names: Sequence[str], title: str, le
         unit = results.find_unit(name)
         heading = name_with_arrow(results, name, f"{metric_name(name)} ({unit})" if unit else "")
         lines.append([heading, *(format_value(row[name]) for row in rows)])
-    return Table(title, ["metric", *(row.label for row in rows)], lines, lead, after)
+    return TextTable(title, ["metric", *(row.label for row in rows)], lines, lead, after)
 
 
 def tabulate_overview(
-    results: Results[Row], titles: Mapping[str, str], digits: Mapping[str, int] | None = None, noun: str = "case"
-) -> Table:
+    results: Results[ResultRow], titles: Mapping[str, str], digits: Mapping[str, int] | None = None, noun: str = "case"
+) -> TextTable:
     """Return some values of the first row, each with its interval and with the strongest baseline.
 
     A column is omitted if it would be empty.
@@ -118,10 +122,10 @@ def tabulate_overview(
     if baseline := results.strongest_baseline:
         columns["baseline"] = [number(baseline[name].value, decimals[name]) for name in titles]
     lines = [list(line) for line in zip(*columns.values(), strict=True)]
-    return Table("Result", list(columns), lines, after=f"Baseline: {baseline.label}." if baseline else "")
+    return TextTable("Result", list(columns), lines, after=f"Baseline: {baseline.label}." if baseline else "")
 
 
-def tabulate_differences(results: Results[Row], names: Sequence[str], title: str, lead: str = "") -> Table:
+def tabulate_differences(results: Results[ResultRow], names: Sequence[str], title: str, lead: str = "") -> TextTable:
     """Return a line for each of the named values and each row that is compared with the reference."""
     pairs = [(name, row) for name in names for row in results.rows if name in row.differences]
     lines = [
@@ -129,7 +133,7 @@ def tabulate_differences(results: Results[Row], names: Sequence[str], title: str
     ]
     head = ["metric", "model", "difference", "p", "p (Holm)", "patients who differ"]
     warnings = describe_value_warnings([row.differences for row in results.rows], names)
-    return Table(title, head, lines, lead, warnings, label_columns=2)
+    return TextTable(title, head, lines, lead, warnings, label_columns=2)
 
 
 def _format_difference(difference: Difference) -> list[str]:
@@ -141,7 +145,7 @@ def _format_difference(difference: Difference) -> list[str]:
     ]
 
 
-def describe_value_warnings(rows: Iterable[Mapping[str, Value | Difference]], names: Sequence[str]) -> str:
+def describe_value_warnings(rows: Iterable[Mapping[str, MetricValue | Difference]], names: Sequence[str]) -> str:
     """Return a footnote with the warnings about the named values, each once, with its metrics unless it has all."""
     metrics_by_warning: dict[str, dict[str, None]] = {}  # the inner dicts are ordered sets
     for values in rows:
@@ -157,7 +161,7 @@ def describe_value_warnings(rows: Iterable[Mapping[str, Value | Difference]], na
     return f"Note: {'; '.join(notes)}." if notes else ""
 
 
-def flatten_values(row: Row) -> dict[str, Any]:
+def flatten_values(row: ResultRow) -> dict[str, Any]:
     """Return the cells of a row in a CSV file: ``dice``, ``dice:low``, ``dice:high`` and so on."""
     cells: dict[str, Any] = {}
     for name, value in row.values.items():

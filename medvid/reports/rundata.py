@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from medvid.evaluation.analysis.finished import read_pixels, read_with_alarms
-from medvid.evaluation.results import Results, Value, get_metric_name, read_results
-from medvid.evaluation.results import Row as ResultRow
+from medvid.evaluation.results import MetricValue, Results, get_metric_name, read_results
+from medvid.evaluation.results import ResultRow as ResultRow
 from medvid.formatting import as_float, metric_name
 from medvid.measuring.reasons import IMPLAUSIBLE, WITHHELD
 from medvid.prediction.colours import palette, to_hex
@@ -121,7 +121,7 @@ class RunData:
             baselines["constant"] = dataclasses.replace(baselines["constant"], label="best constant map")
         return dataclasses.replace(stored, rows=[ResultRow(model_row.label, values), *causal_rows], baselines=baselines)
 
-    def _add_case_statistics(self, name: str, stored: Value) -> Value:
+    def _add_case_statistics(self, name: str, stored: MetricValue) -> MetricValue:
         """Add the deviation and a confidence interval to a stored value, if it is the mean of per-case values."""
         case_values = self.values(name)
         if not case_values:
@@ -137,7 +137,7 @@ class RunData:
             return value
         return self._add_interval(name, value)
 
-    def _add_interval(self, name: str, value: Value) -> Value:
+    def _add_interval(self, name: str, value: MetricValue) -> MetricValue:
         """Add a confidence interval over patients to a mean over cases, unless there are too few patients."""
         values_by_patient: dict[str, list[float]] = {}
         for row in self.scored_rows:
@@ -359,7 +359,7 @@ def collect_run_data(scored: Scored, overlays: Sequence[Mapping[str, Any]] = ())
     run = dataclasses.replace(_read_files(StoredRun(scored.folder), record), overlays=overlays)
     run = run.with_rows([{name: row.get(name, "") for name in columns} for row in scored.rows])
     predictions = [row.scored for row in scored.rows if row["scored_frames"] and row.scored is not None]
-    return run.with_predictions(predictions, [row.pixels for row in scored.rows if row.pixels is not None])
+    return run.with_predictions(predictions, [row.rasterise for row in scored.rows if row.rasterise is not None])
 
 
 def _read_text(path: Path) -> str:

@@ -17,7 +17,7 @@ from medvid.evaluation.analysis.breakdown import analyse_subgroups
 from medvid.evaluation.analysis.calibration import assess_probabilities
 from medvid.evaluation.analysis.measurements import analyse_measurements
 from medvid.evaluation.analysis.quality_estimate import evaluate_quality_estimate
-from medvid.evaluation.analysis.robustness import score_changed_cases
+from medvid.evaluation.analysis.robustness import score_perturbed_cases
 from medvid.evaluation.analysis.shortcuts.baselines import score_column_baselines
 from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, list_shortcut_warnings
 from medvid.evaluation.analysis.uncertainty import compare_frames_alone, estimate_intervals
@@ -104,7 +104,7 @@ def _show_evaluation(scored: Scored, overlays: Sequence[dict[str, Any]]) -> None
     scored.write_summary()
     page = write_evaluation(collect_run_data(scored, overlays), breakdowns)
     videos = [video for case in scored.cases for video in case.videos]
-    write_crops(scored.folder, videos, scored.scorer.clips.config.fan_crop, scored.progress)
+    write_crops(scored.folder, videos, scored.scorer.clip_plan.config.fan_crop, scored.progress)
     for lines in (
         format_calibration(record["probabilities"]),
         *map(format_breakdown, breakdowns),
@@ -126,7 +126,7 @@ def _analyse_results(scored: Scored) -> dict[str, Any]:
     measurements = analyse_measurements(rows, outputs)
     write_measurements(scored.folder, measurements)
     # After training, ``among`` holds the cases of all splits. An evaluation has only the scored cases.
-    shortcuts = find_shortcuts(scored.among or scored.cases, outputs, scored.index)
+    shortcuts = find_shortcuts(scored.cases_of_all_splits or scored.cases, outputs, scored.index)
     baselines = score_column_baselines(shortcuts, scored)
     warnings = [*list_shortcut_warnings(shortcuts), *list_withheld_warnings(rows), *measurement_warnings(measurements)]
     frames_alone = compare_frames_alone(scored)
@@ -160,14 +160,14 @@ def _depends_on_position(scored: Scored) -> bool | None:
     """Return the result of training's check for a dependence on position. If it made none, an evaluation runs it."""
     stored_result = get_model_info(scored.model).depends_on_position
     # The check is not run here at the end of training, nor for a model that takes prompts (``pointing``).
-    if stored_result is not None or scored.trained or scored.scorer.pointing:
+    if stored_result is not None or scored.trained or scored.scorer.prompter:
         return stored_result
     return depends_on_position(scored.model, scored.cases, scored.scorer.windows)
 
 
 def _assess_robustness(scored: Scored) -> dict[str, Any]:
     """Test the model on perturbed videos, check its Dice estimate, log both, and return new entries for the record."""
-    entries = {"quality_estimate": evaluate_quality_estimate(scored.rows), **score_changed_cases(scored)}
+    entries = {"quality_estimate": evaluate_quality_estimate(scored.rows), **score_perturbed_cases(scored)}
     if robustness := entries.get("changed_cases"):
         is_harmed = bool(list_harmful_changes(robustness))
         scored.progress.say(f"changes  {describe_changes(robustness)}", "message" if is_harmed else "detail")
@@ -181,7 +181,7 @@ def _assess_robustness(scored: Scored) -> dict[str, Any]:
 def _list_worst_cases(scored: Scored) -> list[dict[str, Any]]:
     metric = next(iter(scored.metrics))
     rows = {row["case_id"]: row for row in scored.rows}
-    worst = list_worst(scored.rows, metric, scored.metrics[metric], _NUM_WORST_CASES, scored.scorer.others)
+    worst = list_worst(scored.rows, metric, scored.metrics[metric], _NUM_WORST_CASES, scored.scorer.non_mask_outputs)
     return [
         {
             "case_id": name,
@@ -207,5 +207,5 @@ def show_predicted(predicted: Predicted) -> None:
         write_study_tables(folder, [(predicted.case, predicted.scored)], predicted.outputs, prediction.withheld)
     if predicted.video:
         write_predicted(predicted)
-    elif prediction.shown_timelines:
-        write_playback(folder / TIMELINE, predicted.case, prediction.shown_timelines, {})
+    elif prediction.plotted_timelines:
+        write_playback(folder / TIMELINE, predicted.case, prediction.plotted_timelines, {})

@@ -20,7 +20,7 @@ from medvid.formatting import as_float, format_with_interval
 from medvid.media.text import read_redacted_frame
 from medvid.reports.ranking import select_best_and_worst
 from medvid.reports.render.draw import as_webp, compute_display_size, data_uri
-from medvid.reports.render.tables import Table
+from medvid.reports.render.tables import TextTable
 from medvid.reports.result_tables import name_with_arrow
 from medvid.reports.rundata import RunData
 from medvid.statistics.intervals import bootstrap, fall_back_to_wilson, group_by_patient
@@ -134,7 +134,7 @@ def write_studies(scored: Scored) -> None:
     if not studies:
         return
     metric = scored.scorer.metrics[0]
-    outputs = scored.scorer.others
+    outputs = scored.scorer.non_mask_outputs
     assert isinstance(metric, CaseMetric)
     write_study_tables(scored.folder, list(studies.values()), outputs)
     num_examples = scored.scorer.settings.overlays
@@ -227,7 +227,7 @@ def _describe_study(study: Case, prediction: ScoredCase, outputs: Sequence[Outpu
 class Studies:
     """The page's section on studies: the ``scores`` of each pooling method, and the best and worst studies."""
 
-    scores: Table
+    scores: TextTable
     shown: Sequence[Mapping[str, Any]]
 
 
@@ -252,4 +252,4 @@ def read_studies(run: RunData) -> Studies | None:
         "patients. Below are the best and the worst predictions, with the videos that had the largest weights; "
         "clips.csv has the weights of all."
     )
-    return Studies(Table("One prediction per study", head, rows, lead), summary["shown"])
+    return Studies(TextTable("One prediction per study", head, rows, lead), summary["shown"])

@@ -40,7 +40,7 @@ class _Verdict:
 
     claim: str = ""
     style: str = ""
-    rest: str = ""
+    explanation: str = ""
 
 
 def list_notices(run: RunData) -> list[str]:
@@ -147,12 +147,12 @@ def _compare_with_baselines(run: RunData) -> _Verdict:
     if len(run.outputs) == 1 and set(network_weights) == {0}:
         return _Verdict("The predictions do not use the videos, so this is the result of a baseline.", style="bad")
     if not run.results.baselines:
-        return _Verdict(rest="No trivial baseline was scored, so there is nothing to compare the value with.")
+        return _Verdict(explanation="No trivial baseline was scored, so there is nothing to compare the value with.")
     outcomes = _group_baselines(run)
     if outcomes.unbeaten:
         return _describe_unbeaten(outcomes, are_fitted_to_scored_cases="baselines_fitted_to" in run.record)
     if outcomes.narrowly_beaten:
-        return _Verdict(rest=f"The model {_describe_narrow_wins(outcomes)}{_describe_clear_wins(outcomes)}")
+        return _Verdict(explanation=f"The model {_describe_narrow_wins(outcomes)}{_describe_clear_wins(outcomes)}")
     return _describe_success(outcomes.clearly_beaten, num_baselines=len(run.results.baselines))
 
 
@@ -174,7 +174,7 @@ def _describe_success(beaten: Sequence[str], num_baselines: int) -> _Verdict:
         return _Verdict(f"The model beats {joined(beaten)}." if beaten else "", style="good")
     phrase_by_count = {1: "the trivial baseline", 2: "both trivial baselines"}
     all_baselines = phrase_by_count.get(num_baselines, "all trivial baselines")
-    return _Verdict(f"The model beats {all_baselines}", style="good", rest=f": {joined(beaten)}.")
+    return _Verdict(f"The model beats {all_baselines}", style="good", explanation=f": {joined(beaten)}.")
 
 
 def _describe_unbeaten(outcomes: _BaselineOutcomes, are_fitted_to_scored_cases: bool) -> _Verdict:
@@ -186,7 +186,7 @@ def _describe_unbeaten(outcomes: _BaselineOutcomes, are_fitted_to_scored_cases: 
         wins += f" It {_describe_narrow_wins(outcomes)}"
     # On a few cases, or on one class, nothing can beat such baselines, so the claim is not highlighted as a failure.
     if are_fitted_to_scored_cases:
-        return _Verdict(rest=claim + wins)
+        return _Verdict(explanation=claim + wins)
 
     unbeaten_keys = set(outcomes.unbeaten)
     if unbeaten_keys == {"single-frames"}:
@@ -195,7 +195,7 @@ def _describe_unbeaten(outcomes: _BaselineOutcomes, are_fitted_to_scored_cases: 
         conclusion = "Training has not helped: this result is of no use yet."
     else:
         conclusion = "A predictor that never looks at the video does at least as well: this result is of no use yet."
-    return _Verdict(claim, style="bad", rest=f"{wins} {conclusion}")
+    return _Verdict(claim, style="bad", explanation=f"{wins} {conclusion}")
 
 
 def _describe_clear_wins(outcomes: _BaselineOutcomes) -> str:

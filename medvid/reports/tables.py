@@ -9,7 +9,7 @@ import math
 from medvid.evaluation.results import get_metric_name
 from medvid.formatting import counted, format_with_deviation, number
 from medvid.reports.names import name_number
-from medvid.reports.render.tables import Table
+from medvid.reports.render.tables import TextTable
 from medvid.reports.result_tables import name_with_arrow
 from medvid.reports.rundata import RunData
 from medvid_core.runs.stored import StoredRun
@@ -18,7 +18,7 @@ MAX_CLASS_COLUMNS = 12
 """Maximum number of columns for classes."""
 
 
-def tabulate_by_class(run: RunData) -> Table:
+def tabulate_by_class(run: RunData) -> TextTable:
     """Return a line for each metric: the model overall and by class, then the live score and the baselines."""
     lines = group_metric_columns(run)
     labels = [label for label in run.results.classes if any(label in columns for columns in lines.values())]
@@ -42,7 +42,7 @@ def tabulate_by_class(run: RunData) -> Table:
         *(reference_row.label for reference_row in reference_rows),
     ]
     styles = [_choose_row_style(run, line) for line in lines]
-    return Table("Metrics", head, rows, _format_legend(run, lines, len(labels)), styles=styles)
+    return TextTable("Metrics", head, rows, _format_legend(run, lines, len(labels)), styles=styles)
 
 
 def _choose_row_style(run: RunData, line: str) -> str:

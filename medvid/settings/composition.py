@@ -262,7 +262,9 @@ def _choose_preset(model: ModelSpec, user: UserLayers, plan: Plan | None, has_us
         default_preset = DEFAULT_PRESET
     preset = str(user.get("preset") or default_preset)
     needs_plan = preset == AUTO_PRESET and can_be_planned(model)
-    has_planned_values = plan is not None or user.repeats_run  # a stored run's file holds all that its plan chose
+    has_planned_values = (
+        plan is not None or user.has_stored_run_config
+    )  # a stored run's file holds all that its plan chose
     if needs_plan and not has_planned_values:
         preset_names = ", ".join(dict.fromkeys((*model.presets, *PRESETS)))
         raise ConfigError(f"preset=auto is for the commands train, cv and compare. Choose one of {preset_names}.")
@@ -288,7 +290,7 @@ def _merge_plan_settings(plan: Plan | None) -> dict[str, Any]:
 
 def _balance_positions_in_new_runs(layers: Layers, user: UserLayers, method: PublishedMethod | None) -> None:
     """Turn ``clip.balance_positions`` on by default. A published method and a stored run keep their own sampling."""
-    keeps_sampling = method is not None or user.repeats_run
+    keeps_sampling = method is not None or user.has_stored_run_config
     if not keeps_sampling and layers.get("clip.balance_positions") is None:
         layers.add({"clip.balance_positions": True}, DEFAULT)
 
@@ -325,7 +327,7 @@ def _add_implied_settings(
         _add_plan(layers, plan)
     required_settings = {**implied_settings, **weights_settings}
     # In a hand-written file every value is intended, so only a stored run's file is checked.
-    if user.repeats_run and required_settings:
+    if user.has_stored_run_config and required_settings:
         _check_file_overrides(model, user, required_settings, has_weights=weights is not None)
 
 

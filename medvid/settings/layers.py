@@ -97,7 +97,8 @@ class UserLayers(Layers):
         file_settings: the config file's settings.
         derived_model_origin: the origin of the settings that `add_derived_recipe` added.
         derived_loss: the loss that the derived model's recipe names, if any.
-        repeats_run: whether the file holds all settings, as a run stores them. Otherwise it was written by hand.
+        has_stored_run_config: whether the file holds all settings, as a run stores them. Otherwise it was written by
+            hand.
     """
 
     def __init__(self, overrides: Sequence[str], config_file: Path | None) -> None:
@@ -105,7 +106,7 @@ class UserLayers(Layers):
         self.file_origin = Origin(OriginKind.FILE, (str(config_file),))
         self.file_settings = read_config_file(config_file) if config_file else {}
         # A stored configuration has every top-level key, which a hand-written file hardly ever has.
-        self.repeats_run = self.file_settings.keys() >= TOP_LEVEL.keys()
+        self.has_stored_run_config = self.file_settings.keys() >= TOP_LEVEL.keys()
         self.derived_model_origin: Origin | None = None
         self.derived_loss: str | None = None
         with suppress(ConfigError):
@@ -127,7 +128,7 @@ class UserLayers(Layers):
 
     def add_derived_recipe(self, model: ModelSpec) -> None:
         """Add a derived model's recipe below the user's settings, omitting what conflicts with the user's choices."""
-        if self.repeats_run or not model.overrides:
+        if self.has_stored_run_config or not model.overrides:
             return
         self.derived_model_origin = Origin(OriginKind.DERIVED_MODEL, (model.name,))
         recipe = Layers()
@@ -148,7 +149,7 @@ class UserLayers(Layers):
     def drop_safety_opt_outs(self, root: str) -> None:
         """Remove a stored run's `SAFETY_OPT_OUTS`, unless that run used the same data, at ``root``."""
         stored_root = str(self.file_settings.get("dataset.root") or "")
-        if self.repeats_run and os.path.realpath(stored_root) != os.path.realpath(root):
+        if self.has_stored_run_config and os.path.realpath(stored_root) != os.path.realpath(root):
             for key in SAFETY_OPT_OUTS:
                 if self.origin(key) == self.file_origin:
                     del self.values[key]

@@ -66,7 +66,7 @@ class Forecaster:
 def fit_mixed_parameters(courses: Sequence[Course]) -> tuple[float, ...]:
     """Return `Forecaster.mixed` for whole series of measurements."""
     model = fit_mixed_model([_start_at_time_zero(course) for course in courses])
-    return (*model.mean.tolist(), *model.spread.ravel().tolist(), model.noise) if model else ()
+    return (*model.mean.tolist(), *model.effects_covariance.ravel().tolist(), model.noise_variance) if model else ()
 
 
 def extrapolate_linearly(course: Course, time: float) -> float:

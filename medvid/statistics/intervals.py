@@ -68,7 +68,7 @@ class PatientCase(Protocol):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Estimate:
+class StatisticalEstimate:
     """Base class of statistical estimates.
 
     Attributes:
@@ -88,7 +88,7 @@ class Estimate:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Interval(Estimate):
+class Interval(StatisticalEstimate):
     """A value with its confidence interval.
 
     Attributes:

@@ -31,21 +31,21 @@ class MixedModel:
 
     Attributes:
         mean: the fixed effects: intercept and slope of the mean line, [2].
-        spread: the covariance G of the random effects, the patients' intercepts and slopes, [2,2].
-        noise: the residual variance σ² of a measurement.
+        effects_covariance: the covariance G of the random effects, the patients' intercepts and slopes, [2,2].
+        noise_variance: the residual variance σ² of a measurement.
     """
 
     mean: Floats
-    spread: Floats
-    noise: float
+    effects_covariance: Floats
+    noise_variance: float
 
     def forecast(self, course: Course, time: float) -> float:
         """Return the value expected at a time, given a patient's earlier measurements."""
         times, values = np.array(course, np.float64).T
         design = np.stack([np.ones_like(times), times], 1)
-        covariance = design @ self.spread @ design.T + self.noise * np.eye(len(times))
+        covariance = design @ self.effects_covariance @ design.T + self.noise_variance * np.eye(len(times))
         future_design = np.array([1.0, time])
-        random_effects = self.spread @ design.T @ np.linalg.solve(covariance, values - design @ self.mean)
+        random_effects = self.effects_covariance @ design.T @ np.linalg.solve(covariance, values - design @ self.mean)
         return float(future_design @ (self.mean + random_effects))
 
 

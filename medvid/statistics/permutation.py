@@ -15,8 +15,8 @@ import numpy.typing as npt
 from medvid.statistics.intervals import (
     RESAMPLES,
     UNDEFINED_HERE,
-    Estimate,
     Statistic,
+    StatisticalEstimate,
     drop_nan_values,
     extract_column,
     warn_of_few_patients,
@@ -30,7 +30,7 @@ ROUNDING_TOLERANCE = 1e-9
 
 
 @dataclass(frozen=True, kw_only=True)
-class PermutationTest(Estimate):
+class PermutationTest(StatisticalEstimate):
     """The result of a permutation test. Its warnings explain why it may have had too little power.
 
     Attributes:

@@ -5,7 +5,7 @@ replay runs no Python. It therefore computes the same only if the function launc
 tensors at the same addresses, and exchanges nothing with the host.
 
 To use it, run the function once inside `warm_up`, which lists the operators that break these rules. If there are none,
-create a `Graph` from the function, and call `Graph.replay` in its place from then on.
+create a `CapturedGraph` from the function, and call `CapturedGraph.replay` in its place from then on.
 """
 
 import functools
@@ -27,7 +27,7 @@ class CaptureError(Exception):
     """A function cannot be replayed as a CUDA graph; the message says why."""
 
 
-class Graph[T]:
+class CapturedGraph[T]:
     """A function of tensors, captured on the current GPU. Capturing computes nothing.
 
     Call the function once inside `warm_up` first.

@@ -245,7 +245,7 @@ class StopRequest(Watchdog, StopControl):
             raise KeyboardInterrupt from error
 
     @contextmanager
-    def at_once(self, enabled: bool) -> Iterator[None]:
+    def interruptible(self, enabled: bool) -> Iterator[None]:
         """If ``enabled``, let a stop request interrupt the enclosed code immediately, with KeyboardInterrupt."""
         was_interruptible = self._is_interruptible
         try:
@@ -266,7 +266,7 @@ class StopRequest(Watchdog, StopControl):
             self._waiting_since = time.monotonic()
             self.interrupted = True  # cleared below, unless an exception interrupts the enclosed code
         try:
-            with self.at_once(self.is_single_process):
+            with self.interruptible(self.is_single_process):
                 yield
         except DataError:
             self.interrupted = False

@@ -197,7 +197,7 @@ def make_sample(
     size: tuple[int, int],
     spec: ClipSpec | None = None,
     steps: Sequence[PreprocessingStep] = (),
-    present: int | None = None,
+    num_real_frames: int | None = None,
 ) -> Sample:
     """Make one sample through the loader.
 
@@ -208,10 +208,10 @@ def make_sample(
         size: height and width.
         spec: the input that the model is made for.
         steps: preprocessors that add streams.
-        present: the number of real frames; the rest of the clip is padding. None: all.
+        num_real_frames: the number of real frames; the rest of the clip is padding. None: all.
     """
     spec = spec or ClipSpec()
-    case = make_case(number, frames if present is None else present, size, output)
+    case = make_case(number, frames if num_real_frames is None else num_real_frames, size, output)
     tabular_streams = {
         name: Source(reader="", kind="numbers", options=(0.5 + number,))
         for name in list_tabular_streams(registry(), spec.streams)

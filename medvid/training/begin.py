@@ -234,7 +234,7 @@ def describe_dataset(session: Session) -> dict[str, object]:
     omitted = {split: len(data.omitted.intersection(ids)) for split, ids in split_ids.items()} if data.omitted else {}
     num_model_labelled, num_masks = count_masks(data.splits["train"])
     # The cases that are in no split, because their patients would be in two. A resumed run keeps its first list.
-    shared = record.get("dataset", {}).get("shared", list(data.shared))
+    shared = record.get("dataset", {}).get("shared", list(data.overlap_ids))
     return {
         "name": config.dataset.name,
         "root": config.data_root,

@@ -344,7 +344,7 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
     if session.prepared:
         yield "preparing_s", session.prepared["seconds_per_frame"]
     cases = session.training_cases
-    frame_plan = session.scorer.clips  # reads frames, never cached features
+    frame_plan = session.scorer.clip_plan  # reads frames, never cached features
     device = session.accelerator.device
     window = frame_plan.read(cases[0], *frame_plan.window(cases[0]))
     yield "reading_s", _time_reading(frame_plan, cases, seconds / 15)
@@ -356,7 +356,7 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
     dataset = step.trainer.dataset
     scoring_plan = frame_plan.adapt_to(session.network.eval())
     if isinstance(scoring_plan.features, _FeatureCache):
-        feature_caches = [plan.features for plan in (scoring_plan, dataset.clips)]
+        feature_caches = [plan.features for plan in (scoring_plan, dataset.clip_plan)]
         yield from _time_encoder(window["video"][None].to(device), feature_caches, seconds / 2)
 
     with cache_frames(step.local_session, dataset) as (caching_dataset, _):
@@ -369,7 +369,7 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
     def load() -> Batch:
         moved = feeder.send(batch)  # a GPU may augment it
         # A compact batch holds uint8 frames, which are normalised on the device.
-        return expand_batch(moved, dataset.clips.spec, frame_plan.config.padding) if dataset.compact else moved
+        return expand_batch(moved, dataset.clip_plan.spec, frame_plan.config.padding) if dataset.compact else moved
 
     yield from _time_steps(step, load, seconds, lockstep)
     yield "forward_s", _time_forward(session, scoring_plan, seconds / 10)
@@ -409,7 +409,7 @@ def _time_scoring(session: Session, clip_plan: ClipPlan) -> Iterator[tuple[str, 
     count = min(_MAX_SCORED_CASES, math.ceil(_SCORED_FRAMES / short_cases[0].frames))
     repeated = itertools.islice(itertools.cycle(short_cases), count)
     cases = [replace(case, case_id=f"{case.case_id}/{index}") for index, case in enumerate(repeated)]
-    test_scorer = replace(session.scorer, clips=clip_plan)
+    test_scorer = replace(session.scorer, clip_plan=clip_plan)
     validation_scorer = drop_extra_metrics(test_scorer, session.config.metrics)
     with suppress(DataError):  # the run itself reports damaged cases
         score_cases(session.network, cases, test_scorer)  # loads the kernels and the libraries of the metrics
@@ -434,7 +434,7 @@ def _time_forward(session: Session, clip_plan: ClipPlan, seconds: float) -> floa
     max_windows = math.ceil(_TIMED_PIXELS["cpu" if device.type == "cpu" else "gpu"] / pixels)
     windows_per_case = len(session.scorer.windows.group_starts(case.frames)[0])
     count = min(max_windows, max(windows_per_case, choose_gpu_batch_size(clip_plan.config, device)))
-    windows = to_device(collate([clip_plan.read(case, *session.scorer.clips.window(case))] * count), device)
+    windows = to_device(collate([clip_plan.read(case, *session.scorer.clip_plan.window(case))] * count), device)
     session.network.eval()(windows)
     return _time(lambda: session.network(windows), seconds, device) / count
 
@@ -570,7 +570,7 @@ def _time_loading(feeder: BatchFeeder, seconds: float) -> tuple[Batch, float]:
     is_cuda = feeder.device.type == "cuda"
     loaded = start_loader(feeder.build_loader(workers=0, pin=is_cuda))
     batch = next(loaded)
-    if uses_cuda_feeder(feeder.device) and dataset.clips.features is None:
+    if uses_cuda_feeder(feeder.device) and dataset.clip_plan.features is None:
         return batch, time_loading(dataset, batches, seconds / 10)
     return batch, _time(lambda: next(loaded), seconds / 10) / batches.micro_batch_size
 

@@ -105,7 +105,7 @@ class Clips(Dataset[Sample]):
         self.split = split
         self.cases = samples.cases
         self._samples = samples
-        clip = samples.clips.config
+        clip = samples.clip_plan.config
         self._clip_limiter = (
             PatientClipLimiter(samples.items, self.cases, clip) if clip.max_numerosity and split == "train" else None
         )
@@ -151,7 +151,7 @@ class Clips(Dataset[Sample]):
         position = int(index) % len(self)
         item = self._get_epoch_items(epoch)[position] if self.split == "train" else position
         sample = self._samples.load(ClipKey(epoch, position, int(item)))
-        frame_cache = self._samples.clips.frame_cache
+        frame_cache = self._samples.clip_plan.frame_cache
         if frame_cache is not None and (warning := frame_cache.remark()):
             warnings.warn(warning, stacklevel=2)
         return sample | {key: placeholders | sample[key] for key, placeholders in self._target_placeholders.items()}
@@ -262,7 +262,9 @@ def _cache_frames(samples: TrainingClips, config: RunConfig) -> None:
     owner_pid = os.getpid()
     caches = exit_stack.enter_context(context)
     if caches is not None:
-        samples.clips = replace(samples.clips, frame_cache=caches[0])  # the second cache is for a run's validation
+        samples.clip_plan = replace(
+            samples.clip_plan, frame_cache=caches[0]
+        )  # the second cache is for a run's validation
 
     def close_in_owner() -> None:
         if os.getpid() == owner_pid:  # a forked worker must not delete the cache

@@ -15,7 +15,7 @@ from medvid.cohort.partial_labels import mark_unknown_classes
 from medvid.cohort.preparation import Preparation, prepare_index
 from medvid.cohort.split_data import SplitData
 from medvid.cohort.unlabelled import add_unlabelled, reject_unlabelled_namesakes, uses_unlabelled
-from medvid.prediction.adapting.reading import fit_reading
+from medvid.prediction.adapting.reading import fit_storage_statistics
 from medvid.training.inputs import plan_model, plan_reading
 from medvid.training.run_setup import RunSetup
 from medvid_core.data.loader import ClipPlan
@@ -120,4 +120,4 @@ def _add_appearance_statistics(setup: RunSetup, info: ModelInfo, data: SplitData
     header = checkpoint.read_header(setup.weights) if setup.weights and setup.source is None else {}
     if header.get("model"):
         info = dataclasses.replace(info, form=ModelInfo.from_header(header).form)
-    return dataclasses.replace(info, form=fit_reading(info, data.index.cases))
+    return dataclasses.replace(info, form=fit_storage_statistics(info, data.index.cases))

@@ -124,7 +124,7 @@ def choose_scored_cases(session: Session) -> list[Case]:
         cases = _sample_training_cases(session, cases)
     if num_omitted := _count_omitted(session, split):
         total = len(session.data.splits[split])
-        sampling_detail = ", with some of each rare class" if session.scorer.others else ""
+        sampling_detail = ", with some of each rare class" if session.scorer.non_mask_outputs else ""
         command = f"medvid-run evaluate {shell_quote(run.directory)} --split {split}"
         session.note(
             f"only {total - num_omitted} of {total} {split} cases are scored{sampling_detail}. For all: {command}"
@@ -156,7 +156,9 @@ def _score_model(session: Session, cases: Sequence[Case]) -> tuple[list[CaseRow]
     for note in (*describe_pooling(session.data.list_used(split), info.pooling), *describe_alarms(info)):
         session.note(note)
     rows, summary = score_and_summarise(session, session.network, cases, f"{split} cases", info.alarms, final=True)
-    if warning := describe_in_sample_thresholds(session.scorer.metrics, session.scorer.others, info.alarms, split):
+    if warning := describe_in_sample_thresholds(
+        session.scorer.metrics, session.scorer.non_mask_outputs, info.alarms, split
+    ):
         session.note(warning)
     for note in describe_absent_metrics(session.config.metrics, summary):
         session.note(note)
@@ -268,7 +270,7 @@ def _check_position_dependence(session: Session, cases: Sequence[Case]) -> None:
     """Record in the model whether shifting the windows changes its predictions. If so, every use of it warns."""
     network = session.network
     scorer = session.scorer
-    is_prompted = bool(scorer.pointing)
+    is_prompted = bool(scorer.prompter)
     if is_prompted:  # its prompts come from the annotations, so it is not tested
         return
     with session.stop.waiting():
@@ -385,9 +387,9 @@ def _collect_report_inputs(session: Session, results: FinalScores) -> Scored:
         scorer=session.scorer,
         metrics=run.record["metrics"],
         progress=session.progress,
-        among=all_cases,
+        cases_of_all_splits=all_cases,
         run=run,
-        rows_alone=results.single_frame_rows,
+        single_frame_rows=results.single_frame_rows,
         prepare_again=partial(_preprocess_changed_case, session) if can_prepare else None,
         unlabelled=_list_unlabelled(session),
         index=session.data.index,
@@ -456,13 +458,13 @@ def score_without_context(session: Session, cases: Sequence[Case], rows_with_con
     """
     scorer = drop_extra_metrics(session.scorer, session.config.metrics)
     max_cases = session.config.evaluate.frames_alone
-    clip_frames = scorer.clips.config.frames
+    clip_frames = scorer.clip_plan.config.frames
     has_temporal_context = clip_frames > 1 or session.abilities.uses_temporal_stage(scorer.windows)
-    is_prompted = bool(scorer.pointing)
+    is_prompted = bool(scorer.prompter)
     if not max_cases or not has_temporal_context or is_prompted or session.reported_split == "train":
         return []
     were_frames_independent = clip_frames == 1 and session.abilities.has_inactive_temporal_stage
-    predicts_only_masks = not scorer.others
+    predicts_only_masks = not scorer.non_mask_outputs
     if were_frames_independent and predicts_only_masks and max_cases >= len(cases):
         return rows_with_context
     scorer = _make_single_frame_scorer(scorer)
@@ -485,9 +487,9 @@ def score_without_context(session: Session, cases: Sequence[Case], rows_with_con
 
 def _make_single_frame_scorer(scorer: Scorer) -> Scorer:
     """Return a scorer that predicts from clips of one frame, in correspondingly larger batches."""
-    clip = scorer.clips.config
+    clip = scorer.clip_plan.config
     # With `blend=centre`, every frame has its own window, and nothing is carried from one to the next.
     single_frame_clip = replace(clip, frames=1, overlap=0, blend="centre", windows=FRAMES_PER_VIDEO)
-    clip_plan = replace(scorer.clips, config=single_frame_clip)
+    clip_plan = replace(scorer.clip_plan, config=single_frame_clip)
     batch_size = scorer.settings.batch_size * min(clip.frames, FRAMES_PER_VIDEO)
-    return replace(scorer, clips=clip_plan, settings=replace(scorer.settings, batch_size=batch_size))
+    return replace(scorer, clip_plan=clip_plan, settings=replace(scorer.settings, batch_size=batch_size))

@@ -128,7 +128,7 @@ def save_if_interrupted(session: Session, trainer: Trainer) -> Iterator[None]:
 def end_if_interrupted(session: Session, trainer: Trainer) -> Iterator[None]:
     """Stop at once on a signal, and save nothing: after training, the best weights have replaced the last ones."""
     session.stop.rescue = lambda _: _save_hanging_run(trainer, is_between_steps=False)
-    with session.progress, session.stop.at_once(True):
+    with session.progress, session.stop.interruptible(True):
         yield
 
 

@@ -77,7 +77,7 @@ class Planner:
         self._fetched: dict[str, PlanAndWeights] = {}
 
     @cache_indexing()
-    def resolve(self, searches: bool = False) -> PlanAndWeights:
+    def resolve(self, is_search: bool = False) -> PlanAndWeights:
         """Return the initial weights with a new plan, an earlier run's, or none.
 
         ``is_search`` is true if the plan is for a search over settings; see `PlanRequest`.
@@ -87,7 +87,7 @@ class Planner:
         draft = replace(self._compose_draft(), weights_file=self.user_weights.weights)
         request = self._check_data(draft)
         user_weights = self.options.fetch_located_weights(self._located_weights)
-        plan = self._make_plan(replace(request, is_search=searches))
+        plan = self._make_plan(replace(request, is_search=is_search))
         return replace(self._fetch_by_name(plan.weights) if plan.weights else user_weights, plan=plan)
 
     def resolve_without_planning(self) -> PlanAndWeights:
@@ -187,7 +187,7 @@ class Planner:
 
     def _needs_new_plan(self) -> bool:
         """Return whether to plan, as opposed to reusing the settings of a stored config file or of `earlier`."""
-        if self.options.user_layers.repeats_run or not self._wants_plan():
+        if self.options.user_layers.has_stored_run_config or not self._wants_plan():
             return False
         if not self.earlier:
             return True
@@ -204,7 +204,7 @@ class Planner:
     def _read_earlier_plan(self) -> Plan | None:
         """Return the plan of a run that is repeated from its config file, or of `earlier`; else None."""
         options = self.options
-        if options.config is not None and options.user_layers.repeats_run:
+        if options.config is not None and options.user_layers.has_stored_run_config:
             # A model may define a fixed preset with the name "auto", which involves no plan.
             was_planned = (
                 options.fixed_settings.get("preset") == AUTO_PRESET and AUTO_PRESET not in options.model_spec.presets

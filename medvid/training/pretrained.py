@@ -45,7 +45,7 @@ from medvid_core.errors import (
 from medvid_core.io import checkpoint
 from medvid_core.io.files import sha256
 from medvid_core.models.build import (
-    BaseWeights,
+    FrozenWeightsFile,
     build_model,
     derive_model,
     get_model_info,
@@ -335,7 +335,9 @@ def _explain_mismatch(model: nn.Module, tensors: dict[str, torch.Tensor], error:
     return "\n".join([f"its outputs or settings differ. {remedy}", *mismatches])
 
 
-def describe_frozen_base(setup: RunSetup, model: nn.Module, import_report: ImportReport | None) -> BaseWeights | None:
+def describe_frozen_base(
+    setup: RunSetup, model: nn.Module, import_report: ImportReport | None
+) -> FrozenWeightsFile | None:
     """For ``train.save=trained``, describe the frozen weights that the model file omits, and the file that has them.
 
     Raises:
@@ -347,7 +349,7 @@ def describe_frozen_base(setup: RunSetup, model: nn.Module, import_report: Impor
     if setup.resolved.config.train.save == "all":
         return None
     if setup.resume_state is not None:
-        return BaseWeights.from_dict(setup.run.record["base"])
+        return FrozenWeightsFile.from_dict(setup.run.record["base"])
     owners = {name: model.get_submodule(name.rpartition(".")[0]) for name in find_frozen_parameters(model)}
     # A layer that a derived model has modified may have been initialised at random, so it cannot be omitted.
     frozen = {name for name, layer in owners.items() if not is_changed(layer)}
@@ -363,7 +365,7 @@ def describe_frozen_base(setup: RunSetup, model: nn.Module, import_report: Impor
             f"train.save=trained would lose {len(missing)} frozen parameters that {weights} does not hold: "
             f"{join_truncated(missing)}. Set train.save=all."
         )
-    return BaseWeights(
+    return FrozenWeightsFile(
         file=weights.name,
         sha256=sha256(weights),
         source=source,

@@ -25,7 +25,7 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 from medvid.fitting.session import Session
 from medvid.system.current_gpu import is_experimental_enabled
 from medvid.system.gpu_errors import is_out_of_memory
-from medvid.system.graphs import CaptureError, Graph, allow_capture, warm_up
+from medvid.system.graphs import CapturedGraph, CaptureError, allow_capture, warm_up
 from medvid.training.scaling.strategies import preserve_buffers
 from medvid_core.cases import Batch
 from medvid_core.training.trainer import Trainer
@@ -107,7 +107,7 @@ class _Replay[T]:
     """
 
     def __init__(self, subject: str, report: Callable[[str], None]) -> None:
-        self.graph: Graph[T] | None = None
+        self.graph: CapturedGraph[T] | None = None
         self._subject = subject
         self._report = report
         self._captured_signature: object = None
@@ -121,7 +121,7 @@ class _Replay[T]:
         self._captured_signature = None
         self._repeats = 0
 
-    def _find_graph(self, signature: object) -> Graph[T] | None:
+    def _find_graph(self, signature: object) -> CapturedGraph[T] | None:
         """Count a call, and return the graph if it was captured for this signature."""
         self._repeats = self._repeats + 1 if signature == self._last_signature else 0
         self._last_signature = signature
@@ -132,7 +132,7 @@ class _Replay[T]:
         is_new = self._last_signature != self._captured_signature
         return is_new and self._repeats >= _EAGER_CALLS and self._captures_left > 0
 
-    def _capture(self, capture: Callable[[], Graph[T]]) -> None:
+    def _capture(self, capture: Callable[[], CapturedGraph[T]]) -> None:
         """Replace the graph by one for the signature of the last call, or report why that has failed."""
         self.graph = None
         self._captures_left -= 1
@@ -197,7 +197,7 @@ class MicroBatchReplay(_Replay[_PassResult]):
 
 
 def _replay_and_accumulate(
-    graph: Graph[_PassResult], inputs: Sequence[Tensor], weights: Sequence[nn.Parameter]
+    graph: CapturedGraph[_PassResult], inputs: Sequence[Tensor], weights: Sequence[nn.Parameter]
 ) -> _Losses:
     """Replay a micro-batch, and give each weight the sum of its new gradient and of any that it had before."""
     accumulated = {index: weight.grad for index, weight in enumerate(weights) if weight.grad is not None}
@@ -243,7 +243,7 @@ class _CaptureTrial:
     inputs: Sequence[Tensor]
     buffers: Sequence[Tensor]
 
-    def capture_and_check(self) -> Graph[_PassResult]:
+    def capture_and_check(self) -> CapturedGraph[_PassResult]:
         """Return a graph that computes the same as the eager call, in less time.
 
         Raises:
@@ -254,7 +254,7 @@ class _CaptureTrial:
         except (RuntimeError, KeyError) as error:  # if the capture is not the cause, the eager call raises it again
             raise CaptureError(f"{type(error).__name__}: {error}".partition("\n")[0]) from None
 
-    def _capture_and_check(self) -> Graph[_PassResult]:
+    def _capture_and_check(self) -> CapturedGraph[_PassResult]:
         expected, eager_s = self._run(lambda: self.compute(*self.inputs))
         torch.cuda.empty_cache()
         held_bytes = torch.cuda.memory_reserved()
@@ -266,7 +266,7 @@ class _CaptureTrial:
             raise CaptureError(obstacles[0])
         _require_memory(graph_bytes=torch.cuda.memory_reserved() - held_bytes)
         with self._preserve_state():
-            graph = Graph(self.compute, self.inputs)
+            graph = CapturedGraph(self.compute, self.inputs)
         replayed, _ = self._run(lambda: graph.replay(self.inputs))  # the first replay uploads the graph
         for name, values in expected.items():
             allowed = _TOLERANCE * values.norm() + _NOISE_FACTOR * (repeated[name] - values).norm()
@@ -336,13 +336,13 @@ class UpdateReplay(_Replay[Tensor]):
         with warm_up() as obstacles:
             norm = eager(trainer, rate)
 
-        def capture() -> Graph[Tensor]:
+        def capture() -> CapturedGraph[Tensor]:
             if obstacles:
                 raise CaptureError(obstacles[0])
             for weight, gradient in zip(weights, gradients, strict=True):
                 weight.grad = gradient  # put them back: the update above has cleared some, as the optimiser Muon does
             with allow_capture(groups):
-                return Graph(lambda rate: eager(trainer, rate), [rate])
+                return CapturedGraph(lambda rate: eager(trainer, rate), [rate])
 
         self._capture(capture)
         return norm

@@ -73,7 +73,7 @@ def _score_and_write(setup: RunSetup) -> None:
     session = _open_session(setup)
     with open_output_cache(session.config, session.network, session.accelerator) as cache:
         session = replace(session, scorer=replace(session.scorer, run_network=cache.run))
-        with session.progress, session.stop, session.stop.at_once(True):
+        with session.progress, session.stop, session.stop.interruptible(True):
             _complete_model(session)
             cases = choose_scored_cases(session)
             results = evaluate(session, cases, Observers(session.registry, enabled=False))
@@ -153,7 +153,9 @@ def _complete_model(session: Session) -> None:
     """
     info = get_model_info(session.network)
     alarms = info.alarms or session.run.record.get("alarm_thresholds") or {}
-    if describe_in_sample_thresholds(session.scorer.metrics, session.scorer.others, alarms, session.reported_split):
+    if describe_in_sample_thresholds(
+        session.scorer.metrics, session.scorer.non_mask_outputs, alarms, session.reported_split
+    ):
         new_thresholds = choose_thresholds(session, session.network, {}, "alarm thresholds")["alarms"]
         # Add only what is missing: thresholds that the model already has take precedence.
         alarms = {**alarms, **{name: {**levels, **alarms.get(name, {})} for name, levels in new_thresholds.items()}}

@@ -27,7 +27,7 @@ from medvid_core.data.cases import Array, Case, Index, Source
 from medvid_core.data.sampling import ClipItem
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.io import checkpoint
-from medvid_core.models.info import INFERENCE_FLAG_FIELDS, ModelInfo, read_record, restore_outputs
+from medvid_core.models.info import INFERENCE_FLAG_FIELDS, ModelInfo, restore_outputs, restore_statistics
 from medvid_core.models.training_videos import TrainingStatistics
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM
@@ -91,7 +91,7 @@ class ResumeState:
             scan_contents_cached(index.cases, outputs, resolved.config.data_root)  # the processes share this work
         advice = advise_new_run(self.directory)
         data = CurrentData(index, outputs)
-        check_result(self.directory, ResultInputs(composed=resolved, data=data, is_resumed=True, advice=advice))
+        check_result(self.directory, ResultInputs(resolved=resolved, data=data, is_resumed=True, advice=advice))
 
     def restore_model_info(self, info: ModelInfo) -> ModelInfo:
         """Return the model's description as it was when the run began, with the same standardisation of targets."""
@@ -105,7 +105,7 @@ class ResumeState:
         weights = record.get("weights") or {}
         weights = {} if weights.get("name") == RANDOM else weights
         info = dataclasses.replace(info, **{name: record.get(name, False) for name in INFERENCE_FLAG_FIELDS})
-        appearance_statistics = read_record(TrainingStatistics, record.get("form", {}))
+        appearance_statistics = restore_statistics(TrainingStatistics, record.get("form", {}))
         return dataclasses.replace(info, outputs=outputs, weights=weights, form=appearance_statistics)
 
     @property

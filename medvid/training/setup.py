@@ -138,7 +138,7 @@ def build_learner(setup: RunSetup, cohort: Cohort, is_trial: bool = False) -> Le
             accelerator.device,
             config.evaluate,
             load_prompt_module(resolved.model, config.evaluate),
-            watch=setup.progress.frames,
+            on_progress=setup.progress.frames,
         ),
     )
 

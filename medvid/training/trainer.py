@@ -92,7 +92,7 @@ def build_single_process_trainer(session: Session, method: TrainingMethod) -> Tr
     batches = session.batches
     dataset = session.build_dataset()
     # Clips travel as uint8 and are normalised on the device, unless a preprocessor needs them normalised earlier.
-    dataset.compact = not dataset.clips.has_preprocessors
+    dataset.compact = not dataset.clip_plan.has_preprocessors
     epoch_steps = count_steps_per_epoch(batches.items, batches.batch_size)
     return Trainer(
         accelerator=session.accelerator,
@@ -176,7 +176,7 @@ def build_trainer(
         listeners=[find_optional_methods(listener) for listener in listeners],
         between_steps=callbacks.handle_pending,
         # Data loading
-        workers=count_workers(session, base_trainer.dataset.clips),
+        workers=count_workers(session, base_trainer.dataset.clip_plan),
     )
 
 
@@ -257,11 +257,11 @@ def add_caches_and_replay(session: Session, trainer: Trainer, output_cache: Outp
         open_step_replay(session, trainer) as runners,
     ):
         scorer = cast(Scorer, trainer.scorer)
-        validation_clips = replace(scorer.clips, frame_cache=validation_cache)
+        validation_clips = replace(scorer.clip_plan, frame_cache=validation_cache)
         yield replace(
             trainer,
             dataset=dataset,
-            scorer=replace(scorer, clips=validation_clips, run_network=run_network),
+            scorer=replace(scorer, clip_plan=validation_clips, run_network=run_network),
             run_micro_batch=runners.run_micro_batch,
             run_update=runners.run_update,
         )
@@ -272,10 +272,10 @@ def cache_frames(session: Session, dataset: TrainingClips) -> Iterator[tuple[Tra
     """Yield a copy of the data set that caches decoded frames between epochs, and the frame cache for validation."""
     batches = session.batches
     # A plan with `pixels=False` reads only the cached features of a frozen encoder, and so needs no frame cache.
-    validation_cases = session.data.list_used("val") if session.clips.adapt_to(session.network).pixels else ()
+    validation_cases = session.data.list_used("val") if session.clips.adapt_to(session.network).rasterise else ()
     with open_frame_caches(
         config=session.config,
-        training=session.data.list_used("train") if dataset.clips.pixels else (),
+        training=session.data.list_used("train") if dataset.clip_plan.rasterise else (),
         validation=subsample_videos(session.info, validation_cases),
         epochs=(batches.last_step - session.state.step) / count_steps_per_epoch(batches.items, batches.batch_size),
         accelerator=session.accelerator,
@@ -283,5 +283,5 @@ def cache_frames(session: Session, dataset: TrainingClips) -> Iterator[tuple[Tra
     ) as caches:
         training_cache, validation_cache = caches or (None, None)
         caching_dataset = copy.copy(dataset)
-        caching_dataset.clips = replace(dataset.clips, frame_cache=training_cache)
+        caching_dataset.clip_plan = replace(dataset.clip_plan, frame_cache=training_cache)
         yield caching_dataset, validation_cache

@@ -374,7 +374,7 @@ def _check_selection_metric(first: object) -> list[str]:
     """Return a warning if the first metric, which selects the best checkpoint, is the user's and may select badly."""
     if not isinstance(first, FunctionMetric):
         return []
-    if any(call.rewards_misses for call in first.calls.values()):
+    if any(call.scores_empty_as_perfect for call in first.calls.values()):
         return [
             f"{first.name} scores an empty mask as perfect, so it prefers checkpoints that miss structures. Return "
             "float('nan') for a miss, or put another metric first"

@@ -83,7 +83,7 @@ class TrainingClips(Dataset[Sample]):
     ) -> None:
         self.cases = cases
         self.items = items
-        self.clips = clips
+        self.clip_plan = clips
         self.seed = seed
         self.augmentation = augmentation
         self.variants = variants
@@ -119,7 +119,7 @@ class TrainingClips(Dataset[Sample]):
         augment = self._draw_augmentation(key.item, rng, is_uncached=skips_encoder)
 
         # A clip that skips the encoder loads the features of its unaugmented frames, only to get their shape.
-        clip_plan = replace(self.clips, augmented_features=None) if skips_encoder else self.clips
+        clip_plan = replace(self.clip_plan, augmented_features=None) if skips_encoder else self.clip_plan
         if item.is_balanced:
             sample = self._read_mirrored_window(case, start, clip_plan, augment)
         else:
@@ -132,7 +132,7 @@ class TrainingClips(Dataset[Sample]):
     def _sample_start(self, item: ClipItem, rng: np.random.Generator) -> int:
         """Return the first frame of an item's clip: its fixed start if it has one, and otherwise a random one."""
         case = self.cases[item.case]
-        config = self.clips.config
+        config = self.clip_plan.config
         rare_class_probability = config.rare_share
         oversamples_rare_class = bool(rare_class_probability) and rng.random() < rare_class_probability
         if item.start is not None:
@@ -161,7 +161,7 @@ class TrainingClips(Dataset[Sample]):
         No features are cached for such a clip. If ``augment.skip_encoder`` is set, it gets zeros in their place.
         """
         requested = np.array(chosen.frames, np.int64)
-        config = self.clips.config
+        config = self.clip_plan.config
         if requested.shape != (config.frames,):
             raise PluginError(f"choose_clips gave a clip of {requested.size} frames, but clip.frames={config.frames}.")
         augmentation = self.augmentation
@@ -170,7 +170,9 @@ class TrainingClips(Dataset[Sample]):
         augment = None if augmentation is None else (augmentation, int(rng.integers(_NUM_SEEDS)))
         if self.skip_encoder and not self.blank_features:  # load a regular sample once, for the shape of its features
             self.blank_features = {"features": torch.zeros_like(self[replaced_key]["features"])}
-        clip_plan = replace(self.clips, features=None, augmented_features=None) if self.skip_encoder else self.clips
+        clip_plan = (
+            replace(self.clip_plan, features=None, augmented_features=None) if self.skip_encoder else self.clip_plan
+        )
         indices = requested.clip(0, chosen.case.frames - 1)
         real = indices == requested
         return self._read(chosen.case, indices, real, clip_plan, augment) | self.blank_features

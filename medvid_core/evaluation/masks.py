@@ -39,14 +39,14 @@ class MaskScores:
 
     Attributes:
         frames: the number of frames that were scored.
-        pixels: the confusion matrix of their pixels, [K,K], with the true class in the rows.
-        holding: the number of annotated frames that contain each class, [K].
+        rasterise: the confusion matrix of their pixels, [K,K], with the true class in the rows.
+        frames_per_class: the number of annotated frames that contain each class, [K].
         columns: the values of the metrics for each frame, by name.
     """
 
     frames: int
-    pixels: Integers
-    holding: Integers
+    rasterise: Integers
+    frames_per_class: Integers
     columns: Mapping[str, Floats]
 
     @staticmethod
@@ -58,8 +58,8 @@ class MaskScores:
         }
         return MaskScores(
             frames=sum(chunk.frames for chunk in chunks),
-            pixels=sum((chunk.pixels for chunk in chunks), np.zeros((num_classes, num_classes), np.int64)),
-            holding=sum((chunk.holding for chunk in chunks), np.zeros(num_classes, np.int64)),
+            pixels=sum((chunk.rasterise for chunk in chunks), np.zeros((num_classes, num_classes), np.int64)),
+            frames_per_class=sum((chunk.frames_per_class for chunk in chunks), np.zeros(num_classes, np.int64)),
             columns=columns,
         )
 
@@ -138,7 +138,7 @@ class FrameScorer:
         return MaskScores(
             frames=len(confusion_by_frame),
             pixels=confusion_by_frame.sum(0),
-            holding=np.count_nonzero(true_class_areas, axis=0),
+            frames_per_class=np.count_nonzero(true_class_areas, axis=0),
             columns={name: column.double().numpy() for name, column in columns.items()},
         )
 

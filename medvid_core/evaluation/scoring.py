@@ -51,16 +51,16 @@ class CaseRow(dict[str, Any]):
 
     Attributes:
         scored: the predictions other than masks, for metrics over several cases; None if there are none.
-        pixels: the confusion matrix of the annotated pixels, [K,K], with the true class in the rows; None without
+        rasterise: the confusion matrix of the annotated pixels, [K,K], with the true class in the rows; None without
             masks.
-        holding: for masks, the number of annotated frames that contain each class, [K].
+        frames_per_class: for masks, the number of annotated frames that contain each class, [K].
         classes: its true classes, as ``output: class``.
         curves: by name, the value at each of N thresholds, [N]; one threshold is then chosen for all cases.
     """
 
     scored: ScoredCase | None = None
-    pixels: Integers | None = None
-    holding: Integers | None = None
+    rasterise: Integers | None = None
+    frames_per_class: Integers | None = None
     classes: frozenset[str] = frozenset()
     curves: Mapping[str, Floats] = MappingProxyType({})
 
@@ -77,13 +77,13 @@ class BaseScorer:
     Attributes:
         outputs: the outputs of the model that are scored.
         metrics: the metrics to compute. In validation, the first selects the best weights.
-        clips: the clip plan, which says how frames become the network's input.
+        clip_plan: the clip plan, which says how frames become the network's input.
         device: the device of the network.
     """
 
     outputs: tuple[OutputSpec, ...]
     metrics: tuple[Metric | CaseMetric, ...]
-    clips: ClipPlan
+    clip_plan: ClipPlan
     device: torch.device
 
     @property
@@ -92,7 +92,7 @@ class BaseScorer:
         return find_mask_output(self.outputs)
 
     @property
-    def others(self) -> tuple[OutputSpec, ...]:
+    def non_mask_outputs(self) -> tuple[OutputSpec, ...]:
         """All outputs other than masks."""
         return list_non_mask_outputs(self.outputs)
 
@@ -103,7 +103,7 @@ class BaseScorer:
     def score(self, model: nn.Module, case: Case) -> CaseRow:
         """Return the row of one case: its masks, if any are predicted, and everything else."""
         row = CaseRow.create_empty(case)
-        windows = SlidingWindows(self.clips, 1, self.device)  # one window at a time
+        windows = SlidingWindows(self.clip_plan, 1, self.device)  # one window at a time
         if self.masks is not None:
             num_classes = len(self.masks.mask_classes)
             frame_scorer = FrameScorer(
@@ -117,9 +117,9 @@ class BaseScorer:
             blocks = segment_windows(model, self.masks, case, windows)
             chunk_scores = [scores for block in blocks for scores in frame_scorer.score(block)]
             self._add_mask_scores(row, MaskScores.concatenate(num_classes, chunk_scores))
-        if self.others:
-            predicted = predict_windows(model, self.others, case, windows)
-            self._add_predictions(row, case, make_scored_case(case, self.others, predicted))
+        if self.non_mask_outputs:
+            predicted = predict_windows(model, self.non_mask_outputs, case, windows)
+            self._add_predictions(row, case, make_scored_case(case, self.non_mask_outputs, predicted))
         return row
 
     def schedule(
@@ -147,8 +147,8 @@ class BaseScorer:
     def _add_mask_scores(self, row: CaseRow, total: MaskScores) -> None:
         """Reduce the values of a case's frames to its columns. Each metric gets those that begin with its name."""
         row["scored_frames"] = total.frames
-        row.pixels = total.pixels
-        row.holding = total.holding
+        row.rasterise = total.rasterise
+        row.frames_per_class = total.frames_per_class
         for metric in self._mask_metrics:
             columns = {name: values for name, values in total.columns.items() if name.split("/")[0] == metric.name}
             row |= metric.per_case(columns)
@@ -156,9 +156,9 @@ class BaseScorer:
     def _add_predictions(self, row: CaseRow, case: Case, scored: ScoredCase) -> None:
         """Add the predictions other than masks to a row, with their ground truth and their metrics."""
         row.scored = scored
-        if has_target(case, *self.others):
+        if has_target(case, *self.non_mask_outputs):
             row["scored_frames"] = case.frames
-        row |= {"fps": scored.fps, **make_case_columns(scored, self.others)}
+        row |= {"fps": scored.fps, **make_case_columns(scored, self.non_mask_outputs)}
         for metric in self.metrics:
             if isinstance(metric, CaseMetric):
                 expectation = f"{{{metric.name!r}: number}}"

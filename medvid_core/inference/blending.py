@@ -118,7 +118,7 @@ def predict_windows(model: nn.Module, outputs: Sequence[OutputSpec], case: Case,
         return _average_windows(model, outputs, case, windows)
     frame_outputs = [output for output in outputs if task_of(output).belongs_to == "frame"]
     video_outputs = [output for output in outputs if output not in frame_outputs]
-    video_predictions = _average_windows(model, video_outputs, case, replace(windows, whole_clip=True))
+    video_predictions = _average_windows(model, video_outputs, case, replace(windows, is_video_level=True))
     return video_predictions | _average_windows(model, frame_outputs, case, windows)
 
 

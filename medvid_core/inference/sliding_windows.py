@@ -42,17 +42,17 @@ class SlidingWindows:
         clips: the clip plan, whose settings give the length, overlap and blending of the windows.
         batch_size: the number of windows in a batch, independent of the number of processes.
         device: the device of the network.
-        whole_clip: whether the windows serve a prediction about the whole video, rather than about each frame. Only
+        is_video_level: whether the windows serve a prediction about the whole video, rather than about each frame. Only
             then does ``clip.windows`` limit their number.
-        only: the sorted first frames of the only windows to read; empty for all.
+        only_starts: the sorted first frames of the only windows to read; empty for all.
         run_network: calls the network, or returns its cached outputs from an earlier call.
     """
 
     clips: ClipPlan
     batch_size: int
     device: torch.device
-    whole_clip: bool = field(default=False, kw_only=True)
-    only: tuple[int, ...] = field(default=(), kw_only=True)
+    is_video_level: bool = field(default=False, kw_only=True)
+    only_starts: tuple[int, ...] = field(default=(), kw_only=True)
     run_network: RunNetwork = field(default=operator.call, kw_only=True)
 
     @property
@@ -63,12 +63,12 @@ class SlidingWindows:
     @property
     def is_limited(self) -> bool:
         """Whether ``clip.windows`` limits the number of windows, so that some frames may lie in none."""
-        return self.whole_clip and self.clip.windows > 0
+        return self.is_video_level and self.clip.windows > 0
 
     def starts(self, frames: int) -> list[int]:
         """Return the sorted first frames of the windows of a video with this many frames."""
-        if self.only:
-            return list(self.only)
+        if self.only_starts:
+            return list(self.only_starts)
         if self.is_limited:
             return list_spread_starts(frames, self.clip, self.clip.overlap)
         if self.clip.blend == "centre":

@@ -13,7 +13,7 @@ Two special cases recur below:
 - A *derived* model is an installed one, its *base model*, that a user's ``change`` function has modified; see
   ``medvid.derive``.
 - To save space, a model file may omit its frozen tensors, and refer to the file of pretrained weights that holds them
-  (`BaseWeights`, stored under the key ``base``).
+  (`FrozenWeightsFile`, stored under the key ``base``).
 """
 
 import copy
@@ -55,7 +55,7 @@ from medvid_core.weights import PICKLE_SUFFIXES, ImportReport, get_download_fold
 MODEL_FILE = StoredRun.MODEL
 
 _FROZEN_WEIGHTS_KEY = "base"
-"""The key under which a model file's header and a run's record store a `BaseWeights`."""
+"""The key under which a model file's header and a run's record store a `FrozenWeightsFile`."""
 _COMPILED_PREFIX = "_orig_mod."
 """What ``torch.compile`` inserts into the keys of a state dict."""
 _SAFETENSORS_LENGTH_BYTES = 8
@@ -236,7 +236,7 @@ def update_model_info(model: nn.Module, **fields: Any) -> None:
 
 
 @dataclass(frozen=True)
-class BaseWeights:
+class FrozenWeightsFile:
     """A file of pretrained weights that holds the frozen tensors which a model file omits to save space.
 
     Attributes:
@@ -254,14 +254,14 @@ class BaseWeights:
     folder: str = ""
 
     @staticmethod
-    def from_dict(data: Mapping[str, Any]) -> BaseWeights:
+    def from_dict(data: Mapping[str, Any]) -> FrozenWeightsFile:
         """Restore it from plain data.
 
         Raises:
             CheckpointError: a field is missing or unknown.
         """
         try:
-            return restore_dataclass(BaseWeights, data)
+            return restore_dataclass(FrozenWeightsFile, data)
         except TypeError as error:
             raise CheckpointError(f"The description of the weights a model starts from is damaged: {error}.") from error
 
@@ -289,7 +289,7 @@ class BaseWeights:
 
 
 def save_model(
-    model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None = None, base: BaseWeights | None = None
+    model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None = None, base: FrozenWeightsFile | None = None
 ) -> None:
     """Write a model's weights and metadata to one safetensors file that `load_model` reads.
 
@@ -319,7 +319,9 @@ def _list_edited_layers(model: nn.Module) -> list[str]:
     return sorted({name or "its top level" for name, _ in differences})
 
 
-def write_model(model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None, base: BaseWeights | None) -> None:
+def write_model(
+    model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None, base: FrozenWeightsFile | None
+) -> None:
     """Like `save_model`, but without checking that the layers are still those that were built."""
     header = {"kind": "model", **get_model_info(model).to_header(), **(extra or {})}
     tensors = model.state_dict()
@@ -426,7 +428,9 @@ def load_model(run_or_file: os.PathLike[str] | str) -> nn.Module:
     if header.get("kind") != "model" or not isinstance(header.get("model"), dict):
         raise CheckpointError(f"{path} is not a model file (its header says {header.get('kind')!r}).")
     try:
-        frozen_weights = BaseWeights.from_dict(header[_FROZEN_WEIGHTS_KEY]) if _FROZEN_WEIGHTS_KEY in header else None
+        frozen_weights = (
+            FrozenWeightsFile.from_dict(header[_FROZEN_WEIGHTS_KEY]) if _FROZEN_WEIGHTS_KEY in header else None
+        )
         frozen_path = None if frozen_weights is None else frozen_weights.find(path)
         num_tensors = len(tensors) + (0 if frozen_weights is None else len(frozen_weights.entries))
         file_bytes = sum(file.stat().st_size for file in (path, frozen_path) if file is not None)
@@ -440,7 +444,7 @@ def load_model(run_or_file: os.PathLike[str] | str) -> nn.Module:
     return model.eval()
 
 
-def _import_frozen_tensors(model: nn.Module, frozen_weights: BaseWeights, path: Path) -> dict[str, Tensor]:
+def _import_frozen_tensors(model: nn.Module, frozen_weights: FrozenWeightsFile, path: Path) -> dict[str, Tensor]:
     """Import the pretrained file at ``path`` into a model, and return the tensors that its model file omits."""
     stored_info = get_model_info(model)
     import_weights(model, path, frozen_weights.source)

@@ -307,8 +307,8 @@ class ModelInfo:
             # Files of plugin API 1 have the obsolete field any_frames.
             values["clip"] = restore_dataclass(ClipSpec, {k: v for k, v in values["clip"].items() if k != "any_frames"})
             values["calibration"] = [restore_dataclass(Calibration, fit) for fit in values.get("calibration", ())]
-            values["pictures"] = read_record(OodStatistics, values.get("pictures", {}))
-            values["form"] = read_record(TrainingStatistics, values.get("form", {}))
+            values["pictures"] = restore_statistics(OodStatistics, values.get("pictures", {}))
+            values["form"] = restore_statistics(TrainingStatistics, values.get("form", {}))
             info = restore_dataclass(ModelInfo, values)
             _check_fitted_values(info)
             info.clip_config(mean=info.clip.mean, std=info.clip.std, overlap=info.overlap)  # rejects impossible clips
@@ -347,7 +347,7 @@ def _check_fitted_values(info: ModelInfo) -> None:
             raise TypeError("its class weights do not suit its outputs")
 
 
-def read_record[Record: (OodStatistics, TrainingStatistics)](
+def restore_statistics[Record: (OodStatistics, TrainingStatistics)](
     record_type: type[Record], data: Mapping[str, Any]
 ) -> Record:
     """Restore statistics of the training videos from plain data. Raises CheckpointError if they are damaged."""

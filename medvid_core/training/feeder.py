@@ -19,7 +19,7 @@ class BatchFeeder:
         self.trainer = trainer
         self.device = trainer.accelerator.device
         self.dataset = trainer.dataset
-        self.clip_plan = self.dataset.clips
+        self.clip_plan = self.dataset.clip_plan
 
     def start(self) -> None:
         """Start the loader at the trainer's current step."""

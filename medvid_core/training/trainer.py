@@ -24,7 +24,7 @@ from medvid_core.data.sampling import RankBatchSampler
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.evaluation.scoring import BaseScorer
 from medvid_core.losses.base import Loss
-from medvid_core.models.build import BaseWeights
+from medvid_core.models.build import FrozenWeightsFile
 from medvid_core.optional_methods import OptionalMethods
 from medvid_core.plugins import Observers
 from medvid_core.remarks import Note, Remark
@@ -201,7 +201,7 @@ class Trainer(RunContext):
     listeners: Sequence[OptionalMethods] = ()
     average: nn.Module | None = None
     loss_module: nn.Module | None = None
-    base: BaseWeights | None = None
+    base: FrozenWeightsFile | None = None
     run_passes: Callable[..., Any] = operator.call
     run_accumulation: Callable[..., dict[str, Tensor]] = operator.call
     run_micro_batch: Callable[..., dict[str, Tensor]] = operator.call

@@ -19,7 +19,7 @@ from PIL import Image
 
 from medvid import open_dataset
 from medvid_annotate import propagation, proposing
-from medvid_annotate.model import Tracker
+from medvid_annotate.model import Sam2Loader
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import to_runs
@@ -88,7 +88,7 @@ def annotate(root):
 
 if __name__ == "__main__":
     stand_in = runpy.run_path(str(Path(__file__).parents[2] / "plugins/annotate/tests/conftest.py"))["Brightness"]()
-    Tracker.load = lambda self: stand_in
+    Sam2Loader.load = lambda self: stand_in
     with tempfile.TemporaryDirectory() as temporary, tarfile.open(sys.argv[1], "w:xz") as archive:
         annotate(Path(temporary))
         for path in sorted(Path(temporary).iterdir()):

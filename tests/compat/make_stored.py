@@ -25,7 +25,7 @@ from PIL import Image
 
 from medvid.cli.main import main
 from medvid.testing.installed import install
-from medvid_annotate.model import Tracker
+from medvid_annotate.model import Sam2Loader
 from medvid_core import plugins
 from medvid_core.io import checkpoint
 from medvid_core.specs import PLUGIN_API
@@ -282,7 +282,7 @@ def write_model_labelled():
     for mask in Path("data/sparse/Annotations").glob("*/[023].png"):
         mask.unlink()
     stand_in = runpy.run_path(str(ROOT / "plugins/annotate/tests/conftest.py"))["Brightness"]
-    with mock.patch.object(Tracker, "load", return_value=stand_in()):
+    with mock.patch.object(Sam2Loader, "load", return_value=stand_in()):
         medvid("annotate data/sparse dataset.mask_sparse=true --out annotated")
     score = "evaluate models/vivim.safetensors metrics=[dice,mae] evaluate.overlays=0 evaluate.model_labelled=true"
     return {

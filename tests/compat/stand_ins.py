@@ -8,7 +8,7 @@ import numpy as np
 
 from medvid_two_stream.preprocess import assessment, landmarker, planning
 from medvid_two_stream.preprocess.pose_tracking import PoseTrack
-from medvid_two_stream.preprocess.poses import Pose
+from medvid_two_stream.preprocess.poses import BodyPose
 
 FPS = 30
 JOINTS = Path("data/joints.npy")
@@ -28,7 +28,7 @@ def follow_stored_joints(detect, read, times_s):
     poses = {}
     for time_s in times_s:
         joints = video[round(time_s * FPS)]
-        poses[time_s] = Pose(joints, np.ones(len(joints)), [outline_joints(joints)], 0)
+        poses[time_s] = BodyPose(joints, np.ones(len(joints)), [outline_joints(joints)], 0)
     return [PoseTrack(poses)]
 
 

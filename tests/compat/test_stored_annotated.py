@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from medvid_annotate.model import Tracker
+from medvid_annotate.model import Sam2Loader
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.pixels import rasterise_stroke
 from medvid_annotate.project import Project
@@ -23,7 +23,7 @@ def folder(request, tmp_path, monkeypatch):
     with tarfile.open(request.param) as archive:
         archive.extractall(tmp_path, filter="data")
     stand_in = runpy.run_path(str(HERE.parents[1] / "plugins/annotate/tests/conftest.py"))["Brightness"]()
-    monkeypatch.setattr(Tracker, "load", lambda self: stand_in)
+    monkeypatch.setattr(Sam2Loader, "load", lambda self: stand_in)
     return tmp_path / "videos-annotated"
 
 

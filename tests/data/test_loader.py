@@ -9,7 +9,7 @@ import torch.nn.functional as F
 from PIL import Image
 
 from medvid.cohort.training_clips import build_training_clips
-from medvid.media.augmenting.clips import RandomChanges
+from medvid.media.augmenting.clips import RandomAugmentation
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.training.epoch import list_training_items
 from medvid_core.config.settings import ClipConfig
@@ -230,7 +230,7 @@ def test_an_error_in_a_worker_is_as_clean_as_one_without(tmp_path):
 def test_a_window_is_cut_from_a_border_of_zeros():
     """augment.pad: the picture moves by whole pixels, 0 and unlabelled come in, and all frames move alike."""
     still = sample(made())
-    moved = sample(made(), augment=(RandomChanges(AugmentConfig(pad=4)), 1))
+    moved = sample(made(), augment=(RandomAugmentation(AugmentConfig(pad=4)), 1))
     found = {
         (dy, dx)
         for dy in range(-4, 5)

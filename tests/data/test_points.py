@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from medvid.media.augmenting.clips import RandomChanges
+from medvid.media.augmenting.clips import RandomAugmentation
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.training.epoch import list_training_items
 from medvid_core.config.settings import ClipConfig
@@ -52,7 +52,7 @@ def spot(**more) -> Case:
 def test_points_follow_the_picture(change, seed):
     config = AugmentConfig(**change)
     clip = ClipConfig(frames=FRAMES, size=(64, 72))
-    drawn = RandomChanges(config)
+    drawn = RandomAugmentation(config)
     sample = load_sample(
         spot(points={"spot": PLACES}),
         *get_window_indices(0, FRAMES, clip),

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from medvid.media.augmenting import movements
-from medvid.media.augmenting.clips import RandomChanges
+from medvid.media.augmenting.clips import RandomAugmentation
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data import transforms
@@ -70,7 +70,7 @@ def test_turned_flow_is_the_flow_of_turned_frames(drawn, degrees, scale, by):
     matrix, shift = motion(drawn)
     clip = with_flow(field(matrix, shift))
     change, moved = turned(degrees, scale), np.array(by, float)
-    movements.warp(clip, movements.Movement(change, moved))
+    movements.warp(clip, movements.AffineMap(change, moved))
     within = change @ matrix @ np.linalg.inv(change)  # p' -> change (matrix (change^-1 (p' - moved)) + shift) + moved
     expected = field(within, change @ shift + moved - within @ moved)
     inside = (clip.streams["covered"] > 0.999).expand(-1, 2, -1, -1)
@@ -116,7 +116,7 @@ def made(frames=8, **more) -> Case:
 
 def sample(case=None, start=0, clip=None, augment=None, spec=SPEC):
     case, clip = case or made(), clip or ClipConfig(frames=4, size=SIZE)
-    drawn = None if augment is None else (RandomChanges(augment), 3)
+    drawn = None if augment is None else (RandomAugmentation(augment), 3)
     return load_sample(case, *get_window_indices(start, case.frames, clip), ClipPlan(clip, spec), augment=drawn)
 
 

@@ -132,7 +132,7 @@ def test_distances_in_mm_are_the_same_in_source_and_model_pixels():
 def test_the_plain_scorer_gives_the_rows_of_medvids_for_a_plain_network():
     cases = [case("a"), case("b", wider=4)]
     rows, scorer = score(cases, build_metrics(["dice", "hausdorff"], (OUTPUT,)))
-    plain = score_cases(Bright(), cases, BaseScorer(scorer.outputs, scorer.metrics, scorer.clips, scorer.device))
+    plain = score_cases(Bright(), cases, BaseScorer(scorer.outputs, scorer.metrics, scorer.clip_plan, scorer.device))
     assert repr(plain) == repr(rows)
     assert [row["dice"] for row in plain] == pytest.approx([1, 0.8])
 

@@ -103,7 +103,7 @@ def compare_with_cpu(dataset, workers):
     return batches, {
         "feeder": type(feeder).__name__,
         "on_device": getattr(feeder, "augmenter", None) is not None,
-        "video_levels": max(video_errors) * 255 * max(dataset.clips.spec.std),
+        "video_levels": max(video_errors) * 255 * max(dataset.clip_plan.spec.std),
         "mask_fraction": max(mask_errors),
         "failed": sorted({case for batch in batches for case, problem in _list_problems(batch) if problem}),
     }

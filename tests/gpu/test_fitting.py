@@ -9,7 +9,7 @@ from medvid.fitting.layers.decoding.probe import FrameProbe
 from medvid.fitting.stage import fit_stage
 from medvid.fitting.stage_examples import SegmentedClip
 from medvid.system.devices import choose_backends, cuda_kernels
-from medvid.system.graphs import Graph
+from medvid.system.graphs import CapturedGraph
 from medvid.system.progress import Progress
 from medvid_medivista_sam.network.attention import AttentionStage
 from medvid_vivim.config import VivimConfig
@@ -43,8 +43,8 @@ def learn(kind, device, is_capturable, steps=24):
 @pytest.mark.parametrize("kind", ["mamba", "causal", "attention"])
 def test_replayed_steps_teach_the_stage_what_the_cpu_teaches_it(kind, monkeypatch):
     monkeypatch.setenv("MEDVID_EXPERIMENTAL_GPU", "1")
-    replays, replay = [], Graph.replay
-    monkeypatch.setattr(Graph, "replay", lambda graph, inputs: replays.append(replay(graph, inputs)))
+    replays, replay = [], CapturedGraph.replay
+    monkeypatch.setattr(CapturedGraph, "replay", lambda graph, inputs: replays.append(replay(graph, inputs)))
     expected = learn(kind, "cpu", is_capturable=False)
     for is_capturable in (False, True):
         assert (learn(kind, "cuda", is_capturable) - expected).norm() < 0.05 * expected.norm()

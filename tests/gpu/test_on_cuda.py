@@ -147,7 +147,7 @@ from medvid.planning.dataset_statistics import compute_dataset_statistics
 
 with standin.cuda():
     composed = resolve_config(plugins.registry(), sys.argv[1], None, sys.argv[2:])
-    costs = benchmark_run(composed, compute_dataset_statistics(composed).typical, 0.01)
+    costs = benchmark_run(composed, compute_dataset_statistics(composed).benchmark_cases, 0.01)
     print(json.dumps([costs, [*standin.PRODUCTS], [*standin.WAITS]]))
 """
 

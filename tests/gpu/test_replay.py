@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from medvid.cli.main import main
-from medvid.system.graphs import CaptureError, Graph, warm_up
+from medvid.system.graphs import CapturedGraph, CaptureError, warm_up
 from medvid.training import finish, replay
 from medvid_core.training import loop
 
@@ -40,8 +40,10 @@ def train(tmp_path, monkeypatch):
     for name in ("load_best_weights", "choose_scored_cases", "fit_after_training", "evaluate", "write_report"):
         monkeypatch.setattr(finish, name, lambda *_: None)
     monkeypatch.setattr(loop, "validate", lambda *_: None)
-    replays, real_replay = [], Graph.replay
-    monkeypatch.setattr(Graph, "replay", lambda graph, *inputs: replays.append(1) or real_replay(graph, *inputs))
+    replays, real_replay = [], CapturedGraph.replay
+    monkeypatch.setattr(
+        CapturedGraph, "replay", lambda graph, *inputs: replays.append(1) or real_replay(graph, *inputs)
+    )
 
     def take_steps(command, name):
         replays.clear()
@@ -78,7 +80,7 @@ def test_a_graph_follows_its_inputs_and_the_seed():
     values = torch.arange(99.0, device="cuda")
     with warm_up() as obstacles:
         compute(values)
-    graph = Graph(compute, [values])
+    graph = CapturedGraph(compute, [values])
     assert not obstacles
     for seed in (1, 2):
         torch.cuda.manual_seed(seed)
@@ -90,7 +92,7 @@ def test_a_graph_follows_its_inputs_and_the_seed():
 def test_a_failed_capture_leaves_the_gpu_usable():
     values = torch.ones(99, device="cuda")
     with pytest.raises(CaptureError):
-        Graph(lambda values: torch.nn.functional.dropout(values).sum().item(), [values])
+        CapturedGraph(lambda values: torch.nn.functional.dropout(values).sum().item(), [values])
     assert torch.cuda.current_stream() == torch.cuda.default_stream()
     assert 0 < torch.nn.functional.dropout(values).count_nonzero() < 99
-    assert Graph(torch.neg, [values]).replay([values]).sum() == -99
+    assert CapturedGraph(torch.neg, [values]).replay([values]).sum() == -99

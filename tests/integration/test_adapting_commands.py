@@ -10,7 +10,7 @@ import torch
 from PIL import Image
 
 from medvid import Predictor
-from medvid.prediction.adapting.form import assume_sectors, get_scanner_form
+from medvid.prediction.adapting.form import assume_sectors, get_appearance_statistics
 from medvid.prediction.cautions import _warn_of_pace
 from medvid.prediction.stages.adapting import LiveAdapter
 from medvid.prediction.stages.base import LiveFrame
@@ -123,8 +123,8 @@ def test_heat_lies_only_where_the_network_looked(folder, tmp_path, monkeypatch):
 def test_the_form_is_published_whole_but_without_identifiers():
     info = make_model().medvid
     own, sent = (
-        get_scanner_form(info),
-        get_scanner_form(ModelInfo.from_header(sanitise_model_info(info, {}, {}).to_header())),
+        get_appearance_statistics(info),
+        get_appearance_statistics(ModelInfo.from_header(sanitise_model_info(info, {}, {}).to_header())),
     )
     assert sent == own
     with pytest.raises(ConfigError, match="a date"):

@@ -132,10 +132,10 @@ def test_a_cache_keeps_each_precision_apart(vtus, tmp_path):
     samples = api.clips(str(vtus()), model="unet", settings={"preset": "tiny", "cache": str(tmp_path)})._samples
     torch.manual_seed(0)
     encoder = nn.Sequential(nn.Flatten(2), nn.LazyLinear(8))
-    encoder(samples.clips.read(samples.cases[0], *samples.clips.window(samples.cases[0]))["video"][None])
+    encoder(samples.clip_plan.read(samples.cases[0], *samples.clip_plan.window(samples.cases[0]))["video"][None])
 
     def read(precision):
-        clips = CachedFeatures(encoder, encoder, replace(samples.clips, feature_precision=precision), {}).plan()
+        clips = CachedFeatures(encoder, encoder, replace(samples.clip_plan, feature_precision=precision), {}).plan()
         return clips.read(samples.cases[0], *clips.window(samples.cases[0]))["features"]
 
     quick = read("bf16")

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import medvid
-from medvid.fitting.patients import Gain, split_patients_into_folds
+from medvid.fitting.patients import HeldOutGain, split_patients_into_folds
 from medvid.runs.weights import hash_weights
 from medvid_core.io import checkpoint
 from medvid_core.training import validate
@@ -28,11 +28,11 @@ def test_each_patient_is_left_out_once():
 
 
 def test_the_margins_of_the_comparison():
-    assert Gain.measure(np.array([1.0, 3.0])) == pytest.approx((2, 1))
-    assert [Gain(2, 1).is_sufficient(errors) for errors in (1, 2)] == [True, False]
-    assert [Gain(0, 0).is_sufficient(errors) for errors in (0, 1)] == [True, False]
-    assert [Gain(-0.5, 1).is_sufficient(allowed_loss=loss) for loss in (0.4, 0.6)] == [False, True]
-    assert not Gain.measure(np.array([9.0])).is_sufficient(1)
+    assert HeldOutGain.measure(np.array([1.0, 3.0])) == pytest.approx((2, 1))
+    assert [HeldOutGain(2, 1).is_sufficient(errors) for errors in (1, 2)] == [True, False]
+    assert [HeldOutGain(0, 0).is_sufficient(errors) for errors in (0, 1)] == [True, False]
+    assert [HeldOutGain(-0.5, 1).is_sufficient(allowed_loss=loss) for loss in (0.4, 0.6)] == [False, True]
+    assert not HeldOutGain.measure(np.array([9.0])).is_sufficient(1)
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import torch
 from PIL import Image
 
 import medvid
-from medvid.prediction.stages.base import Recording
+from medvid.prediction.stages.base import RecordedVideo
 from medvid.prediction.stages.restoring import RateRestorer
 from medvid_core import create_model
 from medvid_core.specs import OutputSpec
@@ -56,9 +56,9 @@ def test_the_passes_over_a_faster_video_do_not_add_up(probability, count):
     curve = probability * torch.tensor([0, 0, 1, 1, 0, 0])
     unthinned = SimpleNamespace(restore=lambda values, looks_ahead: values)
     windows = SimpleNamespace(clip=model.medvid.clip_config(stride=2))
-    analysed = Recording(None, windows, unthinned, answers={"instant": torch.stack([1 - curve, curve], 1)})
+    analysed = RecordedVideo(None, windows, unthinned, predictions={"instant": torch.stack([1 - curve, curve], 1)})
     (found,) = RateRestorer(model.medvid, [output]).push(analysed)
-    assert found.answers["instant"].argmax(1).sum() == count
+    assert found.predictions["instant"].argmax(1).sum() == count
 
 
 def test_the_exported_script_finds_the_same_ones():

@@ -10,7 +10,7 @@ from PIL import Image
 from medvid import open_dataset
 from medvid.fitting.training_statistics import summarise_videos
 from medvid.prediction import pipeline
-from medvid.prediction.capabilities import LIVE, SINGLE_FRAMES
+from medvid.prediction.capabilities import LIVE_SUFFIX, SINGLE_FRAMES_SUFFIX
 from medvid.prediction.cautions import warn_of_unused
 from medvid.prediction.stages.base import LiveFrame
 from medvid.prediction.stages.judging import StreamMonitor
@@ -51,7 +51,7 @@ def predicted(monkeypatch):
             return found
         names.append(case.case_id)
         right = torch.eye(3).repeat_interleave(4, 0)
-        return found | {outputs[0].name + LIVE: right, outputs[0].name + SINGLE_FRAMES: right.roll(1, 1)}
+        return found | {outputs[0].name + LIVE_SUFFIX: right, outputs[0].name + SINGLE_FRAMES_SUFFIX: right.roll(1, 1)}
 
     monkeypatch.setattr("medvid.evaluation.scorer.predict_case", predict)
     return names

@@ -30,7 +30,7 @@ from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.models.training_videos import OodStatistics
 from medvid_standard.datasets.manifest_parts.frame_column import add_frame_labels
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
-from medvid_standard.datasets.manifest_parts.manifest_rows import Row
+from medvid_standard.datasets.manifest_parts.manifest_rows import ManifestRow
 from medvid_standard.tables import Table
 
 OUTPUT = medvid.OutputSpec(name="phase", task="frame_classification", classes=("cut", "sew", "wash"))
@@ -204,7 +204,7 @@ def test_frames_that_were_cut_off_are_not_copied(tmp_path):
 def read_labels(folder, text, clip):
     """Return the first letter of the class that a cell of frame_labels gives each frame, and the notes."""
     case = Case(case_id="a", group_id="a", frames=clip.frames, fps=clip.fps, times_s=clip.times_s, streams={})
-    row = Row(2, {"file": "a.mp4", "frame_labels": text})
+    row = ManifestRow(2, {"file": "a.mp4", "frame_labels": text})
     config = ManifestConfig(frame_classes=OUTPUT.classes, unmarked="unknown")
     (case,), _ = add_frame_labels([case], [row], Table(folder / "manifest.csv", [], {}, []), config)
     (values,) = case.frame_targets.values()

@@ -20,8 +20,8 @@ PIPES = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subpr
 ANNOTATE = """
 import sys
 from medvid.cli.main import main
-from medvid_annotate.model import Tracker
-Tracker.load = lambda self: None
+from medvid_annotate.model import Sam2Loader
+Sam2Loader.load = lambda self: None
 main(sys.argv[1:])
 """
 

@@ -16,10 +16,10 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from medvid.evaluation.analysis.contrast import CaseResults, Metrics, Scores, estimate_subgroup_gaps
+from medvid.evaluation.analysis.contrast import CaseResults, Metrics, ModelScores, estimate_subgroup_gaps
 from medvid.evaluation.best_threshold import at_best_thresholds
 from medvid.evaluation.findings import MIN_PATIENTS, has_findings, list_findings
-from medvid.evaluation.results import Results, Row, Value
+from medvid.evaluation.results import MetricValue, ResultRow, Results
 from medvid.evaluation.scorer import list_absent_classes
 from medvid.evaluation.subgroups import UNKNOWN
 from medvid.statistics.intervals import RESAMPLES, Interval
@@ -35,7 +35,7 @@ _SMALL_TEST_SET_WARNING = (
 
 
 @dataclass(frozen=True, kw_only=True)
-class Subgroup(Row):
+class Subgroup(ResultRow):
     """The results on the cases whose value in the column is `label`. Values with too few patients are omitted.
 
     Attributes:
@@ -84,9 +84,9 @@ class _SubgroupScorer:
             for row, case_scores in zip(rows, scores, strict=True)
         ]
 
-    def estimate_values(self, cases: Sequence[CaseResults]) -> dict[str, Value]:
+    def estimate_values(self, cases: Sequence[CaseResults]) -> dict[str, MetricValue]:
         """Return every metric of some cases, with its confidence interval."""
-        return Scores(cases, self.metrics, self.higher_is_better, self.resamples).estimate_values()
+        return ModelScores(cases, self.metrics, self.higher_is_better, self.resamples).estimate_values()
 
     def score_subgroup(
         self, label: str, rows: Sequence[CaseRow], other_rows: Sequence[CaseRow], is_test_set: bool
@@ -170,7 +170,7 @@ def _get_gap_sort_key(gap: Interval | None) -> float:
 
 
 def _make_subgroup(
-    label: str, rows: Sequence[CaseRow], values: Mapping[str, Value], outputs: Sequence[OutputSpec]
+    label: str, rows: Sequence[CaseRow], values: Mapping[str, MetricValue], outputs: Sequence[OutputSpec]
 ) -> Subgroup:
     positive = {
         f"{output.name}/{finding.name}": int(finding.y.sum()) if finding.has_enough_patients or label == ALL else None

@@ -78,7 +78,7 @@ class _ValidationFit:
 def _find_validation_fit(scored: Scored, output: OutputSpec, column: int) -> _ValidationFit:
     """Return the fit of a scored probability. A class mapping may have renamed, reordered or merged the model's."""
     info = get_model_info(scored.model)
-    class_mapping = scored.scorer.matching
+    class_mapping = scored.scorer.class_mapping
     fit = next((fit for fit in info.calibration if fit.output == output.name), None)
     if fit is None:
         return _ValidationFit(NOT_CALIBRATED)
@@ -165,10 +165,13 @@ def compute_reliability(finding: Finding) -> JsonDict:
         observed = [float(y.mean()), *compute_wilson_interval(float(y.mean()), len(y))]
         occupied_bins.append({"bin": bin_index, "cases": len(p), "predicted": float(p.mean()), "observed": observed})
     measures = _bootstrap_measures(finding, lambda p, y: {measure.__name__: measure(p, y) for measure in MEASURES})
-    return measures | {"ece_by_chance": ece_by_chance(finding.p, _group_by_truth(finding)), "bins": occupied_bins}
+    return measures | {
+        "ece_by_chance": ece_by_chance(finding.p, _find_patient_clusters(finding)),
+        "bins": occupied_bins,
+    }
 
 
-def _group_by_truth(finding: Finding) -> Integers | None:
+def _find_patient_clusters(finding: Finding) -> Integers | None:
     """Return each case's patient index [N] if the finding is a property of patients; None if it varies within them.
 
     It counts as such if fewer than half as many patients have mixed labels as independent labels would give.

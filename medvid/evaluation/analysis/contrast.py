@@ -1,8 +1,8 @@
 """Confidence intervals for a model's runs on the test cases, and paired tests against another model.
 
 A model may have been trained several times, with different seeds; all its runs have the same test cases.
-`collect_case_results` gathers their results by case, and `Scores` computes the statistics. The patient is the unit of
-resampling, because the cases of one patient are not independent. There are two sorts of metric:
+`collect_case_results` gathers their results by case, and `ModelScores` computes the statistics. The patient is the unit
+of resampling, because the cases of one patient are not independent. There are two sorts of metric:
 
 | sort | examples | interval | paired test |
 | --- | --- | --- | --- |
@@ -25,7 +25,7 @@ import numpy as np
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.gather import ResampledCases, stack_predictions
 from medvid.evaluation.metric_choice import build_metrics
-from medvid.evaluation.results import Difference, Value, get_metric_name
+from medvid.evaluation.results import Difference, MetricValue, get_metric_name
 from medvid.statistics.intervals import (
     PROPORTION_METRICS,
     UNDEFINED_HERE,
@@ -119,7 +119,7 @@ class _MetricStatistic:
             yield values
 
 
-class Scores:
+class ModelScores:
     """The metrics of one model on some cases, with their confidence intervals and paired tests.
 
     Attributes:
@@ -148,7 +148,7 @@ class Scores:
             for patient, patient_cases in group_by_patient(cases).items()
         }
 
-    def estimate_values(self) -> dict[str, Value]:
+    def estimate_values(self) -> dict[str, MetricValue]:
         """Return the result in every metric, with intervals clipped to the range of the metric."""
         pooled_metrics = _select_metrics(self.metrics, self.values_by_run.keys() - self.case_values)
         distributions = self._resample(pooled_metrics, self.indices_by_patient)
@@ -167,7 +167,7 @@ class Scores:
             intervals = {name: fall_back_to_wilson(value, num_patients[name]) for name, value in intervals.items()}
         return intervals
 
-    def estimate_differences(self, reference: Scores) -> dict[str, Difference]:
+    def estimate_differences(self, reference: ModelScores) -> dict[str, Difference]:
         """Return the values minus those of another model, which has the same cases in the same order."""
         names = [name for name in self.values_by_run if name in reference.values_by_run]
         mean_names = self.case_values.keys() & reference.case_values
@@ -183,7 +183,7 @@ class Scores:
             results[name] = _as_difference(interval, test.p_value, test.discordant, test.doubts)
         return {name: results[name] for name in names}
 
-    def _resample_differences(self, reference: Scores, metrics: Metrics) -> dict[str, Difference]:
+    def _resample_differences(self, reference: ModelScores, metrics: Metrics) -> dict[str, Difference]:
         """Return the differences in metrics that only exist for all cases together."""
         pair_by_patient(self.cases, reference.cases)  # raises if the patients of the cases differ
         resampled = self._resample(metrics, self.indices_by_patient)
@@ -287,8 +287,8 @@ def _list_classes(metric: CaseMetric, cases: Sequence[ScoredCase]) -> Iterator[s
             yield from (metric.column(output, label if len(output.classes) > 1 else "") for label in positive_labels)
 
 
-def _as_value(interval: Interval, run_values: tuple[float, ...]) -> Value:
-    return Value(
+def _as_value(interval: Interval, run_values: tuple[float, ...]) -> MetricValue:
+    return MetricValue(
         value=interval.value,
         low=interval.low,
         high=interval.high,
@@ -312,7 +312,7 @@ def estimate_subgroup_gaps(
 ) -> dict[str, Interval]:
     """Return every metric of a subgroup minus that of the other cases, bootstrapped over the patients of both."""
     cases = [*subgroup, *others]
-    scores = Scores(cases, metrics, {}, resamples)
+    scores = ModelScores(cases, metrics, {}, resamples)
     summarise = _MetricStatistic(cases, _select_metrics(metrics, scores.values_by_run.keys() - scores.case_values))
 
     def score(indices: Integers) -> dict[str, float]:

@@ -88,7 +88,7 @@ class FinishedRun:
         return StoredRun(self.directory)
 
     @property
-    def trainings(self) -> Sequence[FinishedRun]:
+    def training_runs(self) -> Sequence[FinishedRun]:
         """The runs whose networks have made the predictions: this one, or the folds of a cross-validation."""
         return (self,)
 
@@ -123,7 +123,7 @@ class FinishedRun:
         return len({row["group_id"] for row in self.rows.values()})
 
     @property
-    def best_validation(self) -> float:
+    def best_validation_score(self) -> float:
         """The first metric on the validation cases, with the weights that were kept; NaN if there are none."""
         was_validated_with_first_metric = read_validation_metric(self.record) == next(iter(self.metrics), "")
         return self._best_value if was_validated_with_first_metric else math.nan
@@ -157,9 +157,9 @@ class FinishedRun:
         """The name of its model, without that of the distribution, and without a checksum."""
         return shorten_name(self.info.name)
 
-    def has_code_of(self, other: FinishedRun, kinds: Sequence[str] = TRAINING_COMPONENTS) -> bool:
+    def has_same_code_as(self, other: FinishedRun, kinds: Sequence[str] = TRAINING_COMPONENTS) -> bool:
         """Return whether the code of these kinds of components equals that of another run, as far as is recorded."""
-        return have_same_code(self.trainings[0].record, other.trainings[0].record, kinds)
+        return have_same_code(self.training_runs[0].record, other.training_runs[0].record, kinds)
 
     @property
     def preset(self) -> str:
@@ -172,7 +172,7 @@ class FinishedRun:
         return str(self.record.get("model", {}).get("variant", ""))
 
     @property
-    def tested(self) -> list[str]:
+    def test_ids(self) -> list[str]:
         """The ids of the cases on which the result is based."""
         if self.record.get("studies"):  # the splits list videos, but studies were scored
             return [row["case_id"] for row in self.tables.table()]

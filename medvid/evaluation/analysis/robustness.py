@@ -24,7 +24,7 @@ from medvid.evaluation.analysis.withheld import has_failed
 from medvid.evaluation.scored import Scored
 from medvid.formatting import as_float
 from medvid.prediction.adapting.changes import PERTURBATIONS, perturb_case
-from medvid.prediction.adapting.form import get_scanner_form
+from medvid.prediction.adapting.form import get_appearance_statistics
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.statistics.jackknife import compute_gain_p_value
 from medvid.system.private import open_private_folder
@@ -39,7 +39,7 @@ _LONG_CASE_FACTOR = 5
 """A case this many times longer than the mean is chosen last: one video among stills would take too much time."""
 
 
-def score_changed_cases(scored: Scored) -> dict[str, Any]:
+def score_perturbed_cases(scored: Scored) -> dict[str, Any]:
     """Return new entries for a run's record: ``changed_cases`` if the test is enabled, and a note if it fails."""
     if not scored.trained or not scored.scorer.settings.changed_cases or scored.record.get("split") == "train":
         return {}
@@ -80,7 +80,7 @@ def choose_cases(scored: Scored, max_cases: int) -> list[Case]:
 def _list_classes(scored: Scored, row: CaseRow) -> list[str]:
     """Return the true classes of a case. An anomaly counts as a class, and so does having none."""
     true = {**row.scored.true_frames, **row.scored.true} if row.scored else {}
-    anomaly_outputs = [output.name for output in scored.scorer.others if task_of(output).alarms]
+    anomaly_outputs = [output.name for output in scored.scorer.non_mask_outputs if task_of(output).alarms]
     present_anomalies = [name for name in anomaly_outputs if name in true and (true[name] > 0).any()]
     return [*row.classes, *present_anomalies] or [""]
 
@@ -93,7 +93,7 @@ def _compare_perturbations(scored: Scored) -> dict[str, Any]:
     scored = replace(scored, scorer=scorer)
     info = get_model_info(scored.model)
     cases = choose_cases(scored, scorer.settings.changed_cases)
-    unchanged_rows = _score_by_id(scored, cases, scorer.clips.cache)
+    unchanged_rows = _score_by_id(scored, cases, scorer.clip_plan.cache)
     cases = [case for case in cases if case.case_id in unchanged_rows]
     results = scorer.summarise(list(unchanged_rows.values())) if unchanged_rows else {}
     metric = headline.name if headline.name in results else next(iter(results), headline.name)
@@ -105,7 +105,7 @@ def _compare_perturbations(scored: Scored) -> dict[str, Any]:
 
     changes = {}
     all_rows = list[CaseRow]()
-    depends_on_laterality = get_scanner_form(
+    depends_on_laterality = get_appearance_statistics(
         info
     ).is_sided  # if left and right matter to the model, mirroring is no fair test
     perturbations = [name for name in PERTURBATIONS if name != "mirrored" or not depends_on_laterality]
@@ -148,7 +148,7 @@ def _compare_rows(
 
 def _score_perturbed(scored: Scored, cases: Sequence[Case], name: str) -> dict[str, CaseRow]:
     """Score cases under one perturbation. Their cached frames are never reused, so they go to a scratch folder."""
-    with open_private_folder(scored.scorer.clips.cache) as folder:
+    with open_private_folder(scored.scorer.clip_plan.cache) as folder:
         changed = []
         scratch = str(folder)
         for seed, case in enumerate(cases):
@@ -160,7 +160,7 @@ def _score_perturbed(scored: Scored, cases: Sequence[Case], name: str) -> dict[s
 
 def _score_by_id(scored: Scored, cases: Sequence[Case], cache: str) -> dict[str, CaseRow]:
     """Return the rows of the cases that got a prediction, by case id."""
-    scorer = replace(scored.scorer, clips=replace(scored.scorer.clips, cache=cache, frame_cache=None))
+    scorer = replace(scored.scorer, clip_plan=replace(scored.scorer.clip_plan, cache=cache, frame_cache=None))
     rows = score_cases(scored.model, cases, scorer) if cases else []
     set_alarm_thresholds(rows, scored.record.get("alarm_thresholds") or {})
     return {row["case_id"]: row for row in rows if row["scored_frames"] and not has_failed(row, scorer.metrics[0].name)}

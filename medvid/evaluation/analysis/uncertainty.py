@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from medvid.evaluation.analysis.contrast import CaseResults, Scores
+from medvid.evaluation.analysis.contrast import CaseResults, ModelScores
 from medvid.evaluation.scored import Scored
 from medvid.formatting import as_float
 from medvid.statistics.intervals import bootstrap_indices
@@ -37,7 +37,7 @@ def estimate_intervals(scored: Scored) -> dict[str, tuple[float, float]]:
     wanted_names = {next(iter(scored.metrics)), *PER_CLASS_METRICS, *(name.split("/")[0] for name in rows[0])}
     metrics = [metric for metric in scored.scorer.metrics if metric.name in wanted_names]
     cases = list_cases(rows, {metric.name for metric in metrics})
-    estimates = Scores(cases, metrics, scored.metrics, RESAMPLES).estimate_values()
+    estimates = ModelScores(cases, metrics, scored.metrics, RESAMPLES).estimate_values()
     bounds = {name: (value.low, value.high) for name, value in estimates.items()}
     first_metric = metrics[0]
     if first_metric.name not in bounds and len(first_metric.outputs) > 1:
@@ -72,13 +72,15 @@ def compare_frames_alone(scored: Scored) -> dict[str, Any] | None:
     A bootstrap's interval is too narrow for few patients, so it comes with the ``p_value`` of a permutation test.
     """
     rows_by_id = {row["case_id"]: row for row in scored.rows if row["scored_frames"]}
-    single_frame_rows = [row for row in scored.rows_alone if row["scored_frames"] and row["case_id"] in rows_by_id]
+    single_frame_rows = [
+        row for row in scored.single_frame_rows if row["scored_frames"] and row["case_id"] in rows_by_id
+    ]
     if not single_frame_rows:
         return None
     metric = scored.scorer.metrics[0]
     video_rows = [rows_by_id[row["case_id"]] for row in single_frame_rows]
-    video_scores = Scores(list_cases(video_rows, [metric.name]), [metric], scored.metrics, RESAMPLES)
-    single_frame_scores = Scores(list_cases(single_frame_rows, [metric.name]), [metric], scored.metrics, RESAMPLES)
+    video_scores = ModelScores(list_cases(video_rows, [metric.name]), [metric], scored.metrics, RESAMPLES)
+    single_frame_scores = ModelScores(list_cases(single_frame_rows, [metric.name]), [metric], scored.metrics, RESAMPLES)
     differences = video_scores.estimate_differences(single_frame_scores)
     name = metric.name if metric.name in differences else next(iter(differences))
     difference = differences[name]

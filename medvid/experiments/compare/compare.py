@@ -14,14 +14,14 @@ from pathlib import Path
 
 from medvid.cohort.folds import Folds
 from medvid.evaluation.alarms import describe_in_sample_thresholds
-from medvid.evaluation.analysis.contrast import Metrics, Scores, build_common_metrics, collect_case_results
+from medvid.evaluation.analysis.contrast import Metrics, ModelScores, build_common_metrics, collect_case_results
 from medvid.evaluation.analysis.finished import FinishedRun, describe_flaws
 from medvid.evaluation.analysis.withheld import list_withheld_warnings
 from medvid.evaluation.results import (
     MODEL_DEPENDENT_BASELINES,
     Difference,
+    ResultRow,
     Results,
-    Row,
     is_better,
     read_baselines,
     read_results,
@@ -54,7 +54,7 @@ class UnbeatenBaseline:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ComparisonRow(Row):
+class ComparisonRow(ResultRow):
     """A row of a comparison: a model, with one run for each seed.
 
     Attributes:
@@ -75,7 +75,7 @@ class ComparisonRow(Row):
 
     def find_run(self, case_id: str) -> Path:
         """Return the folder of the first seed's run, fold or evaluation that has tested a case."""
-        return next(run.directory for run in self.runs[0].trainings if case_id in run.rows)
+        return next(run.directory for run in self.runs[0].training_runs if case_id in run.rows)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,7 +102,7 @@ class Comparison(Results[ComparisonRow]):
     @property
     def folds(self) -> int:
         """The number of folds whose test cases are pooled; 0 for a single split, and for other data."""
-        return len(self.first_run.trainings) if self.first_run.stored.kind == "cv" else 0
+        return len(self.first_run.training_runs) if self.first_run.stored.kind == "cv" else 0
 
 
 def compare(
@@ -125,7 +125,7 @@ def compare(
     # For each metric, whether higher values are better.
     directions = {metric.name: runs[0].metrics[metric.name] for metric in metrics}
     scores = {
-        name: Scores(collect_case_results(seed_runs, metrics), metrics, directions, resamples)
+        name: ModelScores(collect_case_results(seed_runs, metrics), metrics, directions, resamples)
         for name, seed_runs in runs_by_row.items()
     }
     unbeaten_baselines = {name: _find_unbeaten_baseline(seed_runs) for name, seed_runs in original_runs.items()}
@@ -141,7 +141,7 @@ def compare(
             differences=differences.get(name, {}),
             name=name,
             runs=seed_runs,
-            trained=original_runs[name][0].trainings[0],
+            trained=original_runs[name][0].training_runs[0],
             directory=original_runs[name][0].directory,
             unbeaten_baseline=unbeaten_baselines[name],
         )
@@ -185,7 +185,9 @@ def _find_unbeaten_baseline(seed_runs: Sequence[FinishedRun]) -> UnbeatenBaselin
     mean_value = statistics.fmean(seed_values)
     for kind, baseline in first_results.baselines.items():
         # The untrained network counts as a trivial baseline only if the model has been trained at all.
-        is_trivial = kind not in MODEL_DEPENDENT_BASELINES or (kind == "untrained" and seed_runs[0].trainings[0].steps)
+        is_trivial = kind not in MODEL_DEPENDENT_BASELINES or (
+            kind == "untrained" and seed_runs[0].training_runs[0].steps
+        )
         baseline_value = baseline[metric].value
         if not is_trivial or not baseline[metric].is_defined:
             continue
@@ -219,7 +221,7 @@ def _list_row_warnings(comparison: Comparison, row: ComparisonRow, metrics: Metr
     elif (baseline := comparison.strongest_baseline) and (warning := comparison.describe_weak_lead(row, baseline)):
         yield f"{warning} the {baseline.label} ({number(baseline[comparison.headline].value)})"
     for run in row.runs:
-        for fold in run.trainings:
+        for fold in run.training_runs:
             thresholds = fold.record.get("alarm_thresholds") or {}
             if threshold_warning := describe_in_sample_thresholds(metrics, run.info.outputs, thresholds, split):
                 yield threshold_warning
@@ -254,9 +256,11 @@ def _list_notes(runs: Sequence[FinishedRun], metrics: Metrics) -> Iterator[str]:
         yield f"These metrics are excluded, as not every run was scored with them: {', '.join(excluded_metrics)}."
     if num_seen_cases := max(run.record.get("dataset", {}).get("left_out_as_learnt", 0) for run in runs):
         yield f"{num_seen_cases} case(s) are not scored, as the models were trained on them or on their patients."
-    if num_studies := sum((training.record.get("studies") or {}).get("studies", 0) for training in runs[0].trainings):
+    if num_studies := sum(
+        (training.record.get("studies") or {}).get("studies", 0) for training in runs[0].training_runs
+    ):
         yield f"A case is a study: {len(runs[0].rows)} of {num_studies} were predicted and scored."
-    training_sets = {tuple(map(_list_training_cases, run.trainings)) for run in runs}
+    training_sets = {tuple(map(_list_training_cases, run.training_runs)) for run in runs}
     if len(training_sets) > 1:
         yield "The runs were not trained on the same cases."
     data_fingerprints = {run.data.get("fingerprint") for run in runs}

@@ -23,7 +23,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from medvid.cohort.preparation import plan_clip_steps, plan_preparation
 from medvid.evaluation.prompting import load_prompt_module
 from medvid.experiments.compare.energy import Energy, measure_energy
-from medvid.experiments.compare.operations import Operations, count_operations
+from medvid.experiments.compare.operations import OperationCounts, count_operations
 from medvid.experiments.compare.whole_video import VideoBenchmark, load_first_test_case
 from medvid.media.fan import find_crop
 from medvid.prediction.predictor import Predictor
@@ -67,7 +67,7 @@ class CostSettings:
 
 
 @dataclass(frozen=True)
-class Memory:
+class PeakMemory:
     """The peak memory of tensors, weights included, in MiB. Libraries and decoders of video are not counted.
 
     Attributes:
@@ -80,7 +80,7 @@ class Memory:
 
 
 @dataclass(frozen=True)
-class Estimate:
+class SpikingEnergyEstimate:
     """The energy of a clip on neuromorphic hardware, estimated from counts of operations. It is not a measurement.
 
     `medvid.experiments.compare.operations.ENERGY_CAVEAT` must be shown with it.
@@ -107,7 +107,7 @@ class VideoCost:
         seconds: the median time.
         preparing_s: the portion of that time spent on preprocessing.
         joules: the measured energy of the whole device.
-        estimated_joules: as in `Estimate`.
+        estimated_joules: as in `SpikingEnergyEstimate`.
     """
 
     frames: int | None = None
@@ -159,9 +159,9 @@ class Cost:
     timed_calls: int
     clips_per_s: float
     best_batch: int
-    memory: Memory
+    memory: PeakMemory
     energy: Energy
-    estimate: Estimate
+    estimate: SpikingEnergyEstimate
     frames: int
     size: tuple[int, int]
     device: str
@@ -200,7 +200,7 @@ def measure_cost(directory: Path, device: torch.device, settings: CostSettings, 
 
     clip_operations = count_operations(model, lambda: model(batch))
     video_operations = count_operations(model, run_video)
-    memory = Memory(
+    memory = PeakMemory(
         model_and_clip=measure_memory_mib(model, run_clip, device),
         whole_video=measure_memory_mib(model, run_video, device),
     )
@@ -216,8 +216,8 @@ def measure_cost(directory: Path, device: torch.device, settings: CostSettings, 
     return Cost(
         parameters=num_parameters,
         trained_parameters=model_record.get("trained_parameters", num_parameters),
-        gflop_per_clip=clip_operations.executed / 1e9,
-        gflop_per_frame=video_operations.executed / 1e9 / run_video.frames,
+        gflop_per_clip=clip_operations.dense_flops / 1e9,
+        gflop_per_frame=video_operations.dense_flops / 1e9 / run_video.frames,
         latency_s=latency_s,
         latency_p95_s=float(np.percentile(times, 95)),
         latency_min_s=min(times),
@@ -239,8 +239,8 @@ def measure_cost(directory: Path, device: torch.device, settings: CostSettings, 
     )
 
 
-def _estimate_spiking_energy(operations: Operations) -> Estimate:
-    return Estimate(
+def _estimate_spiking_energy(operations: OperationCounts) -> SpikingEnergyEstimate:
+    return SpikingEnergyEstimate(
         macs=operations.macs,
         acs=operations.acs,
         spike_rates=dict(operations.spike_rates),
@@ -255,7 +255,7 @@ def _describe_dtypes(model: nn.Module) -> str:
 
 
 def _measure_video(
-    run_video: VideoBenchmark, operations: Operations, device: torch.device, settings: CostSettings
+    run_video: VideoBenchmark, operations: OperationCounts, device: torch.device, settings: CostSettings
 ) -> VideoCost:
     """Measure time and energy per frame. The video must have been run once before, so that all kernels are compiled."""
     seconds = statistics.median(time_calls(run_video, _NUM_REPEATS, settings.seconds / 2))

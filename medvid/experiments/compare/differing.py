@@ -11,7 +11,7 @@ from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.experiments.compare.grouping import NON_RECIPE_KEYS, hide_folders
 from medvid.formatting import UNDEFINED, joined
 from medvid.own.specs import is_custom_name
-from medvid.reports.render.tables import Table
+from medvid.reports.render.tables import TextTable
 from medvid.settings.parsing import format_value
 
 _NOT_LISTED = ("model.name", "split.file", "split.fold")
@@ -59,18 +59,18 @@ def _find_code_version(run: FinishedRun, same_name_runs: Sequence[FinishedRun], 
     """
     one_run_per_version: list[FinishedRun] = []
     for other in same_name_runs:
-        if not any(other.has_code_of(earlier, [kind]) for earlier in one_run_per_version):
+        if not any(other.has_same_code_as(earlier, [kind]) for earlier in one_run_per_version):
             one_run_per_version.append(other)
-    numbers = (number for number, other in enumerate(one_run_per_version, 1) if run.has_code_of(other, [kind]))
+    numbers = (number for number, other in enumerate(one_run_per_version, 1) if run.has_same_code_as(other, [kind]))
     return next(numbers) if len(one_run_per_version) > 1 else 0
 
 
-def tabulate_settings(differing: Mapping[str, Mapping[str, str]]) -> Table:
+def tabulate_settings(differing: Mapping[str, Mapping[str, str]]) -> TextTable:
     """Return a line for each of the settings from `find_differing_settings`, and a column for each row."""
     names = list(next(iter(differing.values())))
     lines = [[key, *map(hide_folders, values.values())] for key, values in differing.items()]
     lead = "All other settings are equal, or belong to a model or a loss that only some rows have."
-    return Table("Settings that differ", ["setting", *names], lines, lead, label_columns=1 + len(names))
+    return TextTable("Settings that differ", ["setting", *names], lines, lead, label_columns=1 + len(names))
 
 
 def summarise_settings(differing: Mapping[str, Mapping[str, str]]) -> str:
@@ -86,7 +86,7 @@ def _describe_row(seed_runs: Sequence[FinishedRun]) -> dict[str, str]:
     first_run = seed_runs[0]
     weights = first_run.record.get("begun_from")
     weights_name = f"{weights['file']} ({weights['sha256'][:8]})" if weights else "random"
-    steps = [training.steps for run in seed_runs for training in run.trainings if training.steps is not None]
+    steps = [training.steps for run in seed_runs for training in run.training_runs if training.steps is not None]
     main_settings = {
         "model": first_run.model_name,
         "initial weights": weights_name,

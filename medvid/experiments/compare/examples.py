@@ -157,7 +157,7 @@ def _compute_case_differences(comparison: Comparison, row: ComparisonRow) -> tup
     run = row.runs[0]
     reference_run = comparison.rows[0].runs[0]
     mask_metrics = {metric.name for metric in build_common_metrics([run, reference_run]) if isinstance(metric, Metric)}
-    for metric_key in comparison.main:
+    for metric_key in comparison.top_level_names:
         if metric_key not in mask_metrics:
             continue
         differences = {
@@ -208,7 +208,7 @@ class _OverlayRenderer:
             data = self.external_data
             plan = plan_evaluation(predictor.stored, data=data.location, split=None, settings=data.settings, by=())
         else:
-            is_rescored = scored_run.trainings[0].evaluation is not None
+            is_rescored = scored_run.training_runs[0].evaluation is not None
             overridden_keys = VALIDATION_KEYS if is_rescored else ()
             settings = [format_override(key, scored_run.settings[key]) for key in overridden_keys]
             split = str(scored_run.record.get("split"))
@@ -225,10 +225,12 @@ class _OverlayRenderer:
             frame = next(
                 iterate_shown_frames(scorer.segment(predictor.model, case), case, range(frame_index, frame_index + 1))
             )
-            assert frame.truth is not None
+            assert frame.true_mask is not None
             if example is None:
                 # The ground truth is drawn as if it were a prediction.
-                truth_frame = replace(frame, predicted=np.where(frame.truth == UNLABELLED, 0, frame.truth), truth=None)
+                truth_frame = replace(
+                    frame, predicted_mask=np.where(frame.true_mask == UNLABELLED, 0, frame.true_mask), true_mask=None
+                )
                 still = draw_still(truth_frame, len(self.classes), case.shown_aspect)
                 self.example_frames[case.case_id] = _ExampleFrame(frame_index, still.image, still.overlay)
             yield case.case_id, draw_still(frame, len(self.classes), case.shown_aspect).overlay

@@ -99,7 +99,7 @@ def _segments_left_ventricle(info: ModelInfo) -> bool:
 def name_evaluation(run: FinishedRun, settings: Sequence[str]) -> str:
     """Return the folder name for evaluating these model files with these settings, such as ``unet-seed0-1a2b3c4d``."""
     directory = run.directory.resolve()
-    model_version = (str(directory), *(training.stored.model_file.stat().st_mtime_ns for training in run.trainings))
+    model_version = (str(directory), *(training.stored.model_file.stat().st_mtime_ns for training in run.training_runs))
     return f"{directory.parent.name}-{run.directory.name}-{hash_value([model_version, settings])[:8]}"
 
 
@@ -132,7 +132,7 @@ def read_evaluations(
 
 def _read_evaluated(run: FinishedRun, folder: Path) -> FinishedRun:
     """Return a run with the cases and results of its evaluation in place of those of its own test."""
-    evaluated = replace(run.trainings[0], info=run.info).read_evaluation(folder)
+    evaluated = replace(run.training_runs[0], info=run.info).read_evaluation(folder)
     record = evaluated.record
     results = {key: record[key] for key in ("dataset", "baselines", "flaws", "studies", "alarm_thresholds")}
     return replace(

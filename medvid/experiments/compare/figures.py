@@ -108,7 +108,7 @@ def _choose_patient_metric(comparison: Comparison) -> str:
     that is defined per case.
     """
     run = comparison.first_run
-    candidates = [comparison.headline] if _find_output_with_fit_score(comparison) else comparison.main
+    candidates = [comparison.headline] if _find_output_with_fit_score(comparison) else comparison.top_level_names
     return next((name for name in candidates if any(math.isfinite(run.number(case, name)) for case in run.rows)), "")
 
 

@@ -100,7 +100,7 @@ def _is_leftover_folder(path: Path) -> bool:
 
 def check_metrics_unchanged(runs: Sequence[FinishedRun]) -> None:
     """Raise a `DataError` if the code of a custom or plugin metric has changed since it scored a run."""
-    for training in (training for run in runs for training in run.trainings):
+    for training in (training for run in runs for training in run.training_runs):
         fingerprints = training.record.get("fingerprints", {}).get("metrics", {})
         if changes := find_changed_metrics(fingerprints, training.info.outputs, allows_upgrade=True):
             raise DataError(
@@ -125,7 +125,7 @@ def check_comparable(runs: Sequence[FinishedRun]) -> None:
 def _describe_differences(run: FinishedRun, other_run: FinishedRun) -> Iterator[str]:
     """Yield the result of each check that two runs were tested in the same way: a message, or "" if it passes."""
     yield _describe_fold_mismatch(run, other_run)
-    for fold, other_fold in zip(run.trainings, other_run.trainings, strict=True):
+    for fold, other_fold in zip(run.training_runs, other_run.training_runs, strict=True):
         yield _describe_setup_mismatch(fold, other_fold)
         yield _describe_case_mismatch(fold, other_fold)
         for name in list_differing_metrics(fold.record, other_fold.record):
@@ -149,9 +149,9 @@ def _describe_fold_mismatch(first: FinishedRun, second: FinishedRun) -> str:
             f"they have other folds. Cross-validate the second again, in another {spell_option('out')}, "
             f"with {folds_setting}."
         )
-    shorter = min(cv_runs, key=lambda run: len(run.trainings))
-    if len(first.trainings) != len(second.trainings):
-        trained = f"{len(shorter.trainings)} of its {len(test_folds[0])} folds"
+    shorter = min(cv_runs, key=lambda run: len(run.training_runs))
+    if len(first.training_runs) != len(second.training_runs):
+        trained = f"{len(shorter.training_runs)} of its {len(test_folds[0])} folds"
         return f"{shorter.directory} has trained only {trained}. Repeat its command without --max-folds."
     return ""
 
@@ -196,7 +196,7 @@ def _describe_setup_mismatch(first: FinishedRun, second: FinishedRun) -> str:
 def _describe_case_mismatch(first: FinishedRun, second: FinishedRun) -> str:
     """Describe how the test cases of two runs, or their labels, differ; "" if they match."""
     # Cases in the test split of only one run or, if there are none, cases that only one run could score.
-    unpaired_ids = sorted(set(first.tested) ^ set(second.tested)) or sorted(first.rows.keys() ^ second.rows.keys())
+    unpaired_ids = sorted(set(first.test_ids) ^ set(second.test_ids)) or sorted(first.rows.keys() ^ second.rows.keys())
     if unpaired_ids:
         return (
             f"they were not scored on the same test cases ({len(unpaired_ids)} belong to only one of them, e.g. "
@@ -256,10 +256,10 @@ def _is_repetition(first: FinishedRun, second: FinishedRun) -> bool:
     weights_and_data = {
         (identify_weights(run.record.get("begun_from")), run.data.get("fingerprint")) for run in (first, second)
     }
-    first_splits = [training.splits for training in first.trainings]
-    second_splits = [training.splits for training in second.trainings]
+    first_splits = [training.splits for training in first.training_runs]
+    second_splits = [training.splits for training in second.training_runs]
     ignored_keys = {"split.file"} if first_splits == second_splits else set()
-    if len(weights_and_data) > 1 or not first.has_code_of(second):
+    if len(weights_and_data) > 1 or not first.has_same_code_as(second):
         return False
     return ignored_keys.issuperset(_list_differing_keys([first, second]))
 
@@ -294,7 +294,7 @@ def _add_folders_to_duplicates(labels: Sequence[str], folders: Sequence[Path]) -
 def _describe_distinctions(runs: Sequence[FinishedRun]) -> dict[Path, str]:
     """Return, by folder, the settings in which some runs differ; for different data, the number of training cases."""
     keys = [key for key in _list_differing_keys(runs) if key not in ("model.name", "split.file")]
-    case_counts = {run.directory: len(run.trainings[0].splits["train"]) for run in runs}
+    case_counts = {run.directory: len(run.training_runs[0].splits["train"]) for run in runs}
     has_other_data = len({run.data.get("fingerprint") for run in runs}) > 1
     if has_other_data and (not keys or len(set(case_counts.values())) > 1):
         return {directory: counted(count, "training case") for directory, count in case_counts.items()}

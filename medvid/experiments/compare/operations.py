@@ -39,7 +39,7 @@ _WEIGHTED_LAYERS = nn.Linear | nn.modules.conv._ConvNd
 
 
 @dataclass(frozen=True)
-class Operations:
+class OperationCounts:
     """The operations of some work, such as a forward pass.
 
     Attributes:
@@ -48,14 +48,14 @@ class Operations:
         spike_rates: for each layer that receives spikes, the fraction of its inputs that are 1; empty for networks
             without spiking neurons. A layer that receives only zeros is listed with 0, but counted in ``macs``: a
             network that never fires must not look efficient.
-        executed: floating-point operations on ordinary hardware, two per multiply-accumulate. There, products with
+        dense_flops: floating-point operations on ordinary hardware, two per multiply-accumulate. There, products with
             spikes cost the same as all others.
     """
 
     macs: int
     acs: int
     spike_rates: Mapping[str, float]
-    executed: int = field(default=0, compare=False)
+    dense_flops: int = field(default=0, compare=False)
 
     @property
     def estimated_joules(self) -> float:
@@ -63,7 +63,7 @@ class Operations:
         return MAC_J * self.macs + AC_J * self.acs
 
 
-def count_operations(model: nn.Module, work: Callable[[], object]) -> Operations:
+def count_operations(model: nn.Module, work: Callable[[], object]) -> OperationCounts:
     """Count the operations of some work that uses a model, in evaluation mode. Other networks that it calls count too.
 
     Counted: convolutions, matrix products, attention, recurrent layers, and selective scans (9 floating-point
@@ -85,7 +85,7 @@ def count_operations(model: nn.Module, work: Callable[[], object]) -> Operations
 
 def _separate_spiking_operations(
     model: nn.Module, layers: Mapping[nn.Module, _LayerStatistics], total_flops: int
-) -> Operations:
+) -> OperationCounts:
     """Divide a model's floating-point operations into the accumulates of its spiking layers, and MACs for the rest."""
     layers_by_name = {name: layers[module] for name, module in model.named_modules() if module in layers}
     spike_rates = {name: layer.spike_rate for name, layer in layers_by_name.items() if layer.binary_inputs}
@@ -95,7 +95,7 @@ def _separate_spiking_operations(
         spike_rates = {}  # in an ordinary network, an input of only zeros is not a spike train
     macs = (total_flops - sum(layer.flops for layer in spiking_layers)) // 2
     acs = sum(layer.count_additions() for layer in spiking_layers)
-    return Operations(macs, acs, spike_rates, total_flops)
+    return OperationCounts(macs, acs, spike_rates, total_flops)
 
 
 def _is_mamba_mixer(module: nn.Module) -> bool:

@@ -5,7 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from medvid.evaluation.results import Value
+from medvid.evaluation.results import MetricValue
 from medvid.experiments.compare.compare import Comparison
 from medvid.experiments.compare.differing import summarise_settings
 from medvid.experiments.compare.figures import PaperFigure
@@ -16,7 +16,7 @@ from medvid.prediction.colours import palette, to_hex
 from medvid.reports.render.latex import as_latex
 from medvid.reports.render.pages import render
 from medvid.reports.render.plots import FAINT, INK, Axes, plot
-from medvid.reports.render.tables import Table, as_markdown
+from medvid.reports.render.tables import TextTable, as_markdown
 from medvid.reports.result_tables import describe_cases
 from medvid.system.progress import Progress
 from medvid_core.io.files import write_text
@@ -56,7 +56,7 @@ def write_comparison(comparison: Comparison, out: Path, figures: Sequence[PaperF
     write_text(out / "comparison.html", page)
 
 
-def _add_warnings(table: Table, comparison: Comparison) -> Table:
+def _add_warnings(table: TextTable, comparison: Comparison) -> TextTable:
     """Return the table with the page's warnings in its footnote, since only the table is copied into a paper."""
     warnings = [str(note) for note in comparison.notes if note.needs_action]
     if comparison.first_run.data.get("synthetic"):
@@ -78,7 +78,7 @@ class _TimePoint(NamedTuple):
 
     label: str
     time_ms: float
-    score: Value
+    score: MetricValue
     colour: str
 
 

@@ -51,7 +51,7 @@ class Rescoring:
         """Return a run or cross-validation scored with the overrides. Its original metrics are kept, and come first."""
         if not self.settings:
             return run
-        trainings = [self._score(training) for training in run.trainings]
+        trainings = [self._score(training) for training in run.training_runs]
         if not any(training.evaluation for training in trainings):
             return run
         return replace_folds(run, trainings) if isinstance(run, JoinedFolds) else trainings[0]

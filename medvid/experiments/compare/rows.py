@@ -298,7 +298,7 @@ def _make_shared_plan(
     model = _choose_planned_model(plan_users)
     other_users = [relative for relative in plan_users if relative != Relative(model)]
     planning_request = replace(request, model=model, settings=[*overrides, *request.settings])
-    return _SharedPlan(overrides, Planner(planning_request, started_run, folds, other_users).resolve(searches=True))
+    return _SharedPlan(overrides, Planner(planning_request, started_run, folds, other_users).resolve(is_search=True))
 
 
 def _describe_relative(request: TrainingRequest) -> Relative:

@@ -1,8 +1,8 @@
 """The tables of a comparison, both for display and as the content of ``comparison.csv`` and ``comparison.json``.
 
-Each `Table` has a title, a ``lead`` (the text above it) and an ``after`` (the footnote). A `ComparisonRow` is one model
-with its runs. The *headline* metric is the first, on which the comparison is judged, and the *reference* is the first
-row, from which the differences of the others are taken. *Baselines* are trivial predictors, such as a constant.
+Each `TextTable` has a title, a ``lead`` (the text above it) and an ``after`` (the footnote). A `ComparisonRow` is one
+model with its runs. The *headline* metric is the first, on which the comparison is judged, and the *reference* is the
+first row, from which the differences of the others are taken. *Baselines* are trivial predictors, such as a constant.
 
 Measured and estimated costs are in separate tables, and the estimates are followed by their limitations.
 """
@@ -16,7 +16,7 @@ from typing import Any
 
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.analysis.uncertainty import PER_CLASS_METRICS
-from medvid.evaluation.results import Row, get_metric_name, read_baselines
+from medvid.evaluation.results import ResultRow, get_metric_name, read_baselines
 from medvid.experiments.compare.caption import format_paper_label, list_caption_sentences
 from medvid.experiments.compare.compare import Comparison, ComparisonRow
 from medvid.experiments.compare.cost import Cost
@@ -24,7 +24,7 @@ from medvid.experiments.compare.differing import tabulate_settings
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
 from medvid.experiments.presentation import describe_data, merge_row_notes
 from medvid.formatting import UNDEFINED, counted, format_with_interval, metric_name, number
-from medvid.reports.render.tables import Table
+from medvid.reports.render.tables import TextTable
 from medvid.reports.result_tables import (
     describe_cases,
     describe_value_warnings,
@@ -87,7 +87,7 @@ def format_quantity(value: float | None, absent: str = "n/a") -> str:
     return f"{value:,.0f}" if abs(value) >= 1000 else format(Decimal(f"{value:.3g}"), ",f")
 
 
-def list_tables(comparison: Comparison) -> list[Table]:
+def list_tables(comparison: Comparison) -> list[TextTable]:
     """Return all tables that are not empty. The first is the one for a paper."""
     tables = [_tabulate_summary(comparison), _tabulate_results(comparison)]
     if num_compared := sum(bool(row.differences) for row in comparison.rows):
@@ -97,7 +97,9 @@ def list_tables(comparison: Comparison) -> list[Table]:
             f"permutation over patients ({comparison.resamples} at most){correction}."
         )
         tables.append(
-            tabulate_differences(comparison, comparison.main, f"Differences from {comparison.reference}", lead)
+            tabulate_differences(
+                comparison, comparison.top_level_names, f"Differences from {comparison.reference}", lead
+            )
         )
     if comparison.differing_settings:
         tables.append(tabulate_settings(comparison.differing_settings))
@@ -108,7 +110,7 @@ def list_tables(comparison: Comparison) -> list[Table]:
     return tables
 
 
-def _tabulate_results(comparison: Comparison) -> Table:
+def _tabulate_results(comparison: Comparison) -> TextTable:
     run = comparison.first_run
     test_set = "pooled test folds" if comparison.folds else f"{run.record.get('split')} split"
     lead = f"{describe_cases(comparison)}, {test_set} of {run.data_name}. In brackets the 95 % interval over patients."
@@ -117,20 +119,26 @@ def _tabulate_results(comparison: Comparison) -> Table:
             " Several seeds: the mean, ± the standard deviation over seeds. Intervals and tests describe how "
             "these networks would do on other patients; the ± describes the effect of another seed."
         )
-    warnings = describe_value_warnings([row.values for row in comparison.rows], comparison.main)
+    warnings = describe_value_warnings([row.values for row in comparison.rows], comparison.top_level_names)
     return tabulate_rows(
-        comparison, comparison.main, "Results", "model", {"seeds": lambda row: str(len(row.runs))}, lead, warnings
+        comparison,
+        comparison.top_level_names,
+        "Results",
+        "model",
+        {"seeds": lambda row: str(len(row.runs))},
+        lead,
+        warnings,
     )
 
 
-def tabulate_headline(comparison: Comparison) -> Table:
+def tabulate_headline(comparison: Comparison) -> TextTable:
     """Return the console table: the headline metric of every row, with its difference from the reference."""
     columns = _list_headline_columns(comparison)
     legend = f"{describe_cases(comparison)} of {comparison.first_run.data_name}; in brackets the 95 % interval."
     if "difference" in columns:
         correction = "; p is corrected for their number" if len(comparison.rows) > 2 else ""
         legend += f" Differences are from {comparison.reference}{correction}."
-    return Table("Result", list(columns), list(zip(*columns.values(), strict=True)), after=legend)
+    return TextTable("Result", list(columns), list(zip(*columns.values(), strict=True)), after=legend)
 
 
 def _list_headline_columns(comparison: Comparison) -> dict[str, list[str]]:
@@ -151,14 +159,14 @@ def _list_headline_columns(comparison: Comparison) -> dict[str, list[str]]:
     return columns
 
 
-def _tabulate_summary(comparison: Comparison) -> Table:
+def _tabulate_summary(comparison: Comparison) -> TextTable:
     """Return the table for a paper: the headline metric with its difference and per-class values, and the cost."""
     columns = _list_headline_columns(comparison)
     columns["model"][: len(comparison.rows)] = map(format_paper_label, comparison.rows)  # the baselines follow these
     columns |= _list_detail_columns(comparison)
     columns |= _list_cost_columns(comparison)
     shown_values = [values for row in comparison.rows for values in (row.values, row.differences)]
-    return Table(
+    return TextTable(
         f"{metric_name(comparison.headline)} on {comparison.first_run.data_name}",
         list(columns),
         list(zip(*columns.values(), strict=True)),
@@ -170,7 +178,9 @@ def _tabulate_summary(comparison: Comparison) -> Table:
 def _list_detail_columns(comparison: Comparison) -> dict[str, list[str]]:
     """Return by heading the cells of a metric for each class, and then of the headline metric for further outputs."""
     headline_of_other_outputs = [
-        metric for metric in comparison.main[1:] if get_metric_name(metric) == get_metric_name(comparison.headline)
+        metric
+        for metric in comparison.top_level_names[1:]
+        if get_metric_name(metric) == get_metric_name(comparison.headline)
     ]
     # Per-class values of the headline metric or, if it has none, of the first metric that has.
     candidates = map(comparison.list_class_values, (comparison.headline, *PER_CLASS_METRICS))
@@ -219,7 +229,7 @@ def _describe_training(run: FinishedRun) -> dict[str, Any]:
     }
 
 
-def _tabulate_training(comparison: Comparison) -> Table:
+def _tabulate_training(comparison: Comparison) -> TextTable:
     """Return the table of how each row's first run was trained: its published method, clip shape and duration."""
     trainings = {row.label: _describe_training(row.trained) for row in comparison.rows}
     cells = [
@@ -235,13 +245,13 @@ def _tabulate_training(comparison: Comparison) -> Table:
     differences = {label: training["differences"] for label, training in trainings.items() if training["method"]}
     sentences = merge_row_notes(differences, "Every row that has one")
     footnote = " ".join(["Differences from the method.", *sentences]) if sentences else ""
-    has_seeds_or_folds = any(len(row.runs) > 1 or len(row.runs[0].trainings) > 1 for row in comparison.rows)
+    has_seeds_or_folds = any(len(row.runs) > 1 or len(row.runs[0].training_runs) > 1 for row in comparison.rows)
     lead = "These are the first runs. Other folds and seeds may differ in length." if has_seeds_or_folds else ""
-    table = Table("Training", ["model", "published method", "clip", "steps", "minutes"], cells, lead, footnote)
+    table = TextTable("Training", ["model", "published method", "clip", "steps", "minutes"], cells, lead, footnote)
     return _drop_empty_columns(table, UNDEFINED)
 
 
-def _drop_empty_columns(table: Table, absent: str) -> Table:
+def _drop_empty_columns(table: TextTable, absent: str) -> TextTable:
     """Return a table without the columns in which every row has the placeholder ``absent``."""
     kept_indices = [
         index for index in range(len(table.head)) if index == 0 or any(row[index] != absent for row in table.rows)
@@ -250,15 +260,15 @@ def _drop_empty_columns(table: Table, absent: str) -> Table:
     return replace(table, head=head, rows=[[row[index] for index in kept_indices] for row in table.rows])
 
 
-def _tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[Table]:
+def _tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[TextTable]:
     """Yield the measured costs of the rows and, if a network spikes, the estimated ones."""
 
-    def tabulate(title: str, columns: CostColumns, lead: str, after: str, absent: str = "n/a") -> Table:
+    def tabulate(title: str, columns: CostColumns, lead: str, after: str, absent: str = "n/a") -> TextTable:
         rows = [
             [label, *(format_quantity(get_value(cost), absent) for get_value in columns.values())]
             for label, cost in costs.items()
         ]
-        return _drop_empty_columns(Table(title, ["model", *columns], rows, lead, after), absent)
+        return _drop_empty_columns(TextTable(title, ["model", *columns], rows, lead, after), absent)
 
     lead = (
         "One test video is predicted end to end, with empty caches: decoding, preprocessing, frozen encoders, every "
@@ -284,7 +294,7 @@ def _tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[Table]:
     for label, rates in spike_rates.items():
         rows = [[layer, format_quantity(100 * rate)] for layer, rate in rates.items()]
         lead = "For every layer that receives spikes, the fraction of its inputs that are 1, on one clip."
-        yield Table(f"Spike rates of {label}", ["layer", "spike rate, %"], rows, lead)
+        yield TextTable(f"Spike rates of {label}", ["layer", "spike rate, %"], rows, lead)
 
 
 def _describe_conditions(cost: Cost) -> Iterator[str]:
@@ -319,7 +329,7 @@ def _flatten_row(comparison: Comparison, row: ComparisonRow) -> dict[str, Any]:
     }
     untrained = _read_untrained_scores(comparison, row)
     for name, value in row.values.items():
-        line |= flatten_values(Row(row.label, {name: value}))
+        line |= flatten_values(ResultRow(row.label, {name: value}))
         line |= {f"{name}:deviation_over_seeds": value.deviation, f"{name}:patients": value.patients}
         line[f"{name}:untrained"] = untrained.get(name)
     for name, difference in row.differences.items():
@@ -337,7 +347,7 @@ def _flatten_row(comparison: Comparison, row: ComparisonRow) -> dict[str, Any]:
     return line
 
 
-def _get_defined_values(comparison: Comparison, baseline: Row) -> dict[str, float]:
+def _get_defined_values(comparison: Comparison, baseline: ResultRow) -> dict[str, float]:
     return {name: baseline[name].value for name in comparison.names if baseline[name].is_defined}
 
 
@@ -352,7 +362,7 @@ def serialise_comparison(comparison: Comparison) -> dict[str, Any]:
     return {
         "entries": [_serialise_row(comparison, row) for row in comparison.rows],
         "metrics": {name: comparison.is_higher_better(name) for name in comparison.names},
-        "main": comparison.main,
+        "main": comparison.top_level_names,
         "baselines": {name: _get_defined_values(comparison, row) for name, row in comparison.baselines.items()},
         "tasks": list(dict.fromkeys(output.task for output in comparison.outputs)),
         "data": describe_data(comparison.first_run) | {"part": comparison.first_run.record.get("split")},

@@ -18,7 +18,7 @@ from medvid.experiments.compare.cost import MIB, make_inference_call, time_calls
 from medvid.experiments.compare.tables import format_quantity
 from medvid.experiments.presentation import log_table
 from medvid.experiments.train_many import TrainingRow
-from medvid.reports.render.tables import Table, as_markdown
+from medvid.reports.render.tables import TextTable, as_markdown
 from medvid.settings.composition import resolve_config
 from medvid.system.environment import describe_device
 from medvid.system.gpu_errors import is_out_of_memory
@@ -60,7 +60,7 @@ def compare_untrained(
         costs = {name: measurements.get(name, _OUT_OF_MEMORY) for name in _COLUMNS}
         lines.append({"model": row.name, "clip": size, **costs, "device": measurements.get("device", "")})
     cells = [[cell if isinstance(cell, str) else format_quantity(cell) for cell in line.values()] for line in lines]
-    table = Table("Cost, measured", list(lines[0]), cells, _LEAD)
+    table = TextTable("Cost, measured", list(lines[0]), cells, _LEAD)
     write_rows(out / "comparison.csv", lines)
     write_text(out / "comparison.md", as_markdown(summary, (), [table]))
     log_table(progress, table)

@@ -54,7 +54,7 @@ class VideoBenchmark:
         """Run the whole prediction pipeline once, and discard the predictions."""
         with open_private_folder(self._cache) as folder:
             windows = replace(self._videos.windows, clips=replace(self._videos.windows.clips, cache=str(folder)))
-            videos = replace(self._videos, opened=replace(self._videos.opened, windows=windows))
+            videos = replace(self._videos, listing=replace(self._videos.listing, windows=windows))
             start_time = time.perf_counter()
             (case,) = videos
             self.preparing_s = time.perf_counter() - start_time

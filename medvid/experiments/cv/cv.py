@@ -98,7 +98,7 @@ class _FoldTrainer:
         splits = self.cv_data.folds.get_split_ids(fold)
         inputs = list_inputs(directory, resolved, self.search.plan_and_weights, self.cv_data.data, splits)
         is_ranked_in_grid = len(self.search.points) > 1 and fold is not None
-        has_valid_scores = check_result(directory, replace(inputs, is_ranked=is_ranked_in_grid))
+        has_valid_scores = check_result(directory, replace(inputs, is_in_grid_search=is_ranked_in_grid))
         require_test_result(directory, self.cv_data, fold)
         return has_valid_scores
 

@@ -138,7 +138,7 @@ def _score_fold(run: FinishedRun, out: Path, request: EvaluationRequest) -> _Sco
     evaluated_run = run.with_scores(out)
     info = replace(evaluated_run.info, pooling=get_model_info(scored.model).pooling)
     assert scored.index is not None
-    class_mapping = scored.scorer.matching
+    class_mapping = scored.scorer.class_mapping
     return _ScoredFold(
         run=replace(evaluated_run, info=info),
         index=scored.index,

@@ -141,7 +141,7 @@ def check_points_comparable(points: Sequence[GridPoint], configs: Sequence[Resol
 def score_point(point: GridPoint, folds: Sequence[FinishedRun]) -> PointScore:
     """Return the result of a point on the validation cases of its folds."""
     metric, is_higher_better = next(iter(folds[0].metrics.items()))
-    scores = tuple(run.best_validation for run in folds)
+    scores = tuple(run.best_validation_score for run in folds)
     return PointScore(point.name, point.overrides, metric, is_higher_better, scores, statistics.fmean(scores))
 
 

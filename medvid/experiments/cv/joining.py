@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from medvid.evaluation.analysis.contrast import Scores, build_common_metrics, collect_case_results
+from medvid.evaluation.analysis.contrast import ModelScores, build_common_metrics, collect_case_results
 from medvid.evaluation.analysis.finished import FinishedRun, read_finished
 from medvid.evaluation.best_threshold import BestOfCurve, at_best_thresholds
 from medvid.evaluation.results import average_rows, get_metric_name, read_baselines
@@ -37,14 +37,14 @@ class JoinedFolds(FinishedRun):
     folds: Sequence[FinishedRun]
 
     @property
-    def trainings(self) -> Sequence[FinishedRun]:
+    def training_runs(self) -> Sequence[FinishedRun]:
         """The folds."""
         return self.folds
 
     @property
-    def tested(self) -> list[str]:
+    def test_ids(self) -> list[str]:
         """The ids of the test cases of all folds."""
-        return [case_id for run in self.folds for case_id in run.tested]
+        return [case_id for run in self.folds for case_id in run.test_ids]
 
     @functools.cached_property
     def scored(self) -> Mapping[str, ScoredCase]:
@@ -134,7 +134,7 @@ def replace_folds(joined: JoinedFolds, folds: Sequence[FinishedRun]) -> JoinedFo
     """Return a cross-validation from `read_run_or_folds` with re-evaluated folds, and new pooled results."""
     pooled = join_folds(folds, joined.directory)
     metrics = build_common_metrics([pooled, *folds])
-    values = Scores(collect_case_results([pooled], metrics), metrics, pooled.metrics, RESAMPLES).estimate_values()
+    values = ModelScores(collect_case_results([pooled], metrics), metrics, pooled.metrics, RESAMPLES).estimate_values()
     return _join_with_results(folds, joined.directory, {name: value.value for name, value in values.items()})
 
 

@@ -164,7 +164,7 @@ def _find_best_assignment(pool: PatientPool, num_folds: int, config: SplitConfig
         return missing_from_train, missing_from_test, pool.imbalance(assignment)
 
     seeds: list[int | None] = [config.seed + attempt for attempt in range(config.attempts)]
-    candidates = [stratified_folds(pool.groups, pool.labels, num_folds, seed, pool.weights) for seed in seeds or [None]]
+    candidates = [stratified_folds(pool.groups, pool.strata, num_folds, seed, pool.weights) for seed in seeds or [None]]
     return min(candidates, key=compute_cost)
 
 

@@ -65,7 +65,7 @@ def _list_fold_warnings(run: FinishedRun, metrics: Metrics) -> Iterator[str]:
     test_results = run.record.get("results") or {}
     if as_float(test_results.get("events-found")) < _MIN_EVENT_SENSITIVITY:
         yield "its threshold finds fewer than half of the events. See its report"
-    if unscored := [case_id for case_id in run.tested if case_id not in run.rows]:
+    if unscored := [case_id for case_id in run.test_ids if case_id not in run.rows]:
         yield f"{len(unscored)} test case(s) were not scored, e.g. {unscored[0]!r}"
 
 

@@ -87,7 +87,7 @@ def resolve_grid_search(request: TrainingRequest, options: CvOptions) -> GridSea
         out = get_default_cv_folder(model.name, resolve_dataset_config(registry(), request.data, overrides)[0].name)
     started_run = next((run.path for run in find_fold_runs(out)), None) if out else None
     planner = Planner(replace(request, settings=overrides, out=out), started_run, options.folds or DEFAULT_FOLDS)
-    plan_and_weights = planner.resolve(searches=len(points) > 1)
+    plan_and_weights = planner.resolve(is_search=len(points) > 1)
 
     def compose_with(*extra_overrides: str) -> ResolvedConfig:
         point_request = replace(request, settings=[*shared_overrides, *extra_overrides])

@@ -14,7 +14,13 @@ import numpy as np
 
 from medvid.cohort.folds import Folds
 from medvid.evaluation.analysis.breakdown import Breakdown
-from medvid.evaluation.analysis.contrast import CaseResults, Metrics, Scores, build_common_metrics, collect_case_results
+from medvid.evaluation.analysis.contrast import (
+    CaseResults,
+    Metrics,
+    ModelScores,
+    build_common_metrics,
+    collect_case_results,
+)
 from medvid.evaluation.analysis.finished import FinishedRun, read_pixels
 from medvid.evaluation.analysis.measurements import Measurement, analyse_measurements
 from medvid.evaluation.analysis.shortcuts.baselines import ShortcutComparison, compare_with_shortcuts
@@ -25,7 +31,7 @@ from medvid.evaluation.decisions import (
     compute_class_results_with_auroc,
     count_class_confusions,
 )
-from medvid.evaluation.results import BASELINES, Results, Row, average_rows, read_baselines, read_row
+from medvid.evaluation.results import BASELINES, ResultRow, Results, average_rows, read_baselines, read_row
 from medvid.experiments.cv.folds import FoldedData
 from medvid.experiments.cv.grid import PointScore
 from medvid.experiments.cv.joining import JoinedFolds, join_folds
@@ -46,7 +52,7 @@ FOLD_BASELINES = ("constant", "position", "single-frames")
 
 
 @dataclass(frozen=True, kw_only=True)
-class FoldResult(Row):
+class FoldResult(ResultRow):
     """The results of one fold on its test cases, with its ``run``."""
 
     run: FinishedRun
@@ -92,7 +98,7 @@ class FinalModel:
 
 
 @dataclass(frozen=True, kw_only=True)
-class CrossValidation(Results[Row]):
+class CrossValidation(Results[ResultRow]):
     """The results of a cross-validation. Its rows are `pooled`, `per_patient`, `over_folds` and the live score.
 
     The live score is that of causal predictions, which use no later frames. Only some models make them.
@@ -120,9 +126,9 @@ class CrossValidation(Results[Row]):
     joined: JoinedFolds
     division: Folds
     folds: Results[FoldResult]
-    pooled: Row
-    per_patient: Row
-    over_folds: Row
+    pooled: ResultRow
+    per_patient: ResultRow
+    over_folds: ResultRow
     patient_predictions: Sequence[ScoredCase]
     confusions: Sequence[Confusion]
     measurements: Sequence[Measurement]
@@ -154,16 +160,16 @@ def pool_folds(
     directions = {metric.name: joined.metrics[metric.name] for metric in metrics}
     cases = collect_case_results([joined], metrics)
 
-    def estimate_row(label: str, results: Sequence[CaseResults], row_metrics: Metrics) -> Row:
+    def estimate_row(label: str, results: Sequence[CaseResults], row_metrics: Metrics) -> ResultRow:
         """Return the metrics of some cases, with bootstrap intervals."""
-        return Row(label, Scores(results, row_metrics, directions, resamples).estimate_values())
+        return ResultRow(label, ModelScores(results, row_metrics, directions, resamples).estimate_values())
 
     pooled = estimate_row("pooled", cases, metrics)
 
     has_repeated_patients = joined.patients < len(cases)
     patient_predictions: list[ScoredCase] = []
     excluded_outputs: dict[str, str] = {}
-    per_patient = Row("per patient", {})
+    per_patient = ResultRow("per patient", {})
     if has_repeated_patients:
         patient_predictions, excluded_outputs = average_by_patient(list(joined.scored.values()), outputs)
         if patient_metrics := select_patient_metrics(metrics, list(excluded_outputs)):
@@ -206,18 +212,18 @@ def pool_folds(
     )
 
 
-def _read_recorded_scores(runs: Sequence[FinishedRun], key: str) -> list[Row]:
+def _read_recorded_scores(runs: Sequence[FinishedRun], key: str) -> list[ResultRow]:
     """Return the scores that each run has stored under a key of its ``run.json``."""
     return [read_row("", run.record.get(key) or {}) for run in runs]
 
 
-def _average_scores(label: str, folds: Sequence[Row]) -> Row:
+def _average_scores(label: str, folds: Sequence[ResultRow]) -> ResultRow:
     """Return the mean of some scores over the folds, without its deviation; no values unless every fold has some."""
     means = average_rows(label, folds).numbers if all(row.values for row in folds) else {}
     return read_row(f"{label}, mean over folds", means)
 
 
-def _average_baselines(runs: Sequence[FinishedRun]) -> dict[str, Row]:
+def _average_baselines(runs: Sequence[FinishedRun]) -> dict[str, ResultRow]:
     """Return, by name, the mean over folds of each of the `FOLD_BASELINES` that all folds have."""
     folds = [read_baselines(run.record) for run in runs]
     common = [name for name in FOLD_BASELINES if all(name in fold for fold in folds)]
@@ -231,10 +237,12 @@ def count_confusions(joined: FinishedRun, patient_predictions: Sequence[ScoredCa
         task = task_of(output)
         if task.belongs_to == "pixel":
             case_counts = [
-                matrix for run in joined.trainings for matrix in read_pixels(run.tables.path, output).values()
+                matrix for run in joined.training_runs for matrix in read_pixels(run.tables.path, output).values()
             ]
             counts = np.sum(case_counts, 0)
-            frames = np.sum([count_frames_per_class(run.tables, output.mask_classes) for run in joined.trainings], 0)
+            frames = np.sum(
+                [count_frames_per_class(run.tables, output.mask_classes) for run in joined.training_runs], 0
+            )
             yield Confusion(output, "pixels", counts, compute_class_results(counts, output.mask_classes, frames))
         elif task.belongs_to == "frame" and task.exclusive:
             counts = count_class_confusions(output, cases)

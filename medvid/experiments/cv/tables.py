@@ -1,8 +1,8 @@
 """The tables of a cross-validation, both for display and as the content of ``cv.csv`` and ``cv.json``.
 
-Each `Table` has a title, a ``lead`` (the text above it) and an ``after`` (the footnote). *Pooled* results are computed
-once over the test cases of all folds. A *shortcut* is a metadata column, such as the scanner, that predicts the label
-without the video; a *rival* is such a column scored as a baseline.
+Each `TextTable` has a title, a ``lead`` (the text above it) and an ``after`` (the footnote). *Pooled* results are
+computed once over the test cases of all folds. A *shortcut* is a metadata column, such as the scanner, that predicts
+the label without the video; a *rival* is such a column scored as a baseline.
 """
 
 import math
@@ -21,7 +21,7 @@ from medvid.formatting import UNDEFINED, format_with_deviation, format_with_inte
 from medvid.prediction.loading import combine_initial_weights
 from medvid.reports.breakdown import tabulate_breakdown
 from medvid.reports.measurements import measurement_tables, measurement_warnings
-from medvid.reports.render.tables import Table
+from medvid.reports.render.tables import TextTable
 from medvid.reports.result_tables import (
     describe_cases,
     describe_value_warnings,
@@ -56,7 +56,7 @@ def locate_run(result: CrossValidation, run: FinishedRun) -> str:
     return run.tables.path.relative_to(result.joined.directory).as_posix()
 
 
-def list_result_tables(result: CrossValidation) -> list[Table]:
+def list_result_tables(result: CrossValidation) -> list[TextTable]:
     """Return the tables of the pooled result."""
     lead = (
         f"{describe_cases(result)}, each predicted by the model of the fold that had not seen it. Pooled: one value "
@@ -66,16 +66,16 @@ def list_result_tables(result: CrossValidation) -> list[Table]:
     if result.per_patient.values:
         lead += " Per patient: the mean probability, number or value of a patient's cases; every patient counts once."
     lead = " ".join(filter(None, [lead, *(task_of(output).about_positive(output) for output in result.outputs)]))
-    warnings = describe_value_warnings([row.values for row in result.rows], result.main)
+    warnings = describe_value_warnings([row.values for row in result.rows], result.top_level_names)
     rivals = [_tabulate_rivals(result)] if result.rivals else []
     return [
-        tabulate_metrics(result, result.main, "Results", lead, warnings),
+        tabulate_metrics(result, result.top_level_names, "Results", lead, warnings),
         *rivals,
         *measurement_tables(result.measurements),
     ]
 
 
-def list_detail_tables(result: CrossValidation) -> list[Table]:
+def list_detail_tables(result: CrossValidation) -> list[TextTable]:
     """Return the tables of classes, subgroups, folds, the grid, the final model, and the metrics' detailed values."""
     tables = [_tabulate_classes(confusion) for confusion in result.confusions]
     tables += map(tabulate_breakdown, result.breakdowns)
@@ -88,8 +88,10 @@ def list_detail_tables(result: CrossValidation) -> list[Table]:
             "own."
         )
         row = [final.run, str(final.epochs), final.reason]
-        tables.append(Table("Final model", ["run", "epochs", "reason for this number"], [row], lead))
-    if detail_metrics := [name for name in result.names if name not in result.main and not result.is_redundant(name)]:
+        tables.append(TextTable("Final model", ["run", "epochs", "reason for this number"], [row], lead))
+    if detail_metrics := [
+        name for name in result.names if name not in result.top_level_names and not result.is_redundant(name)
+    ]:
         tables.append(
             tabulate_metrics(
                 result, detail_metrics, "Parts of the metrics", "The metrics by class, number or threshold."
@@ -106,7 +108,7 @@ def describe_unbeaten_rivals(result: CrossValidation) -> str:
     return f"These data do not show that the model is better than {' or '.join(unbeaten)} alone." if unbeaten else ""
 
 
-def _tabulate_rivals(result: CrossValidation) -> Table:
+def _tabulate_rivals(result: CrossValidation) -> TextTable:
     """Return the table that compares the model with baselines that predict from one metadata column ("rivals")."""
     rows = [
         [
@@ -120,10 +122,10 @@ def _tabulate_rivals(result: CrossValidation) -> Table:
     ]
     head = ["column", "metric", "column alone", "model", "model minus column"]
     lead = "A column predicts each fold's test cases from the other cases. Pooled, with 95 % intervals over patients."
-    return Table("Baselines that never see the video", head, rows, lead, describe_unbeaten_rivals(result))
+    return TextTable("Baselines that never see the video", head, rows, lead, describe_unbeaten_rivals(result))
 
 
-def _tabulate_classes(confusion: Confusion) -> Table:
+def _tabulate_classes(confusion: Confusion) -> TextTable:
     columns: dict[str, Callable[[ClassResult], str]] = {
         "class": lambda result: result.name,
         "frames that contain it": lambda result: f"{result.frames:,}",
@@ -142,15 +144,15 @@ def _tabulate_classes(confusion: Confusion) -> Table:
     else:
         del columns["frames that contain it"]
     rows = [[format_cell(result) for format_cell in columns.values()] for result in confusion.results]
-    return Table(f"Classes of {confusion.output.name}, {confusion.unit}", list(columns), rows, lead)
+    return TextTable(f"Classes of {confusion.output.name}, {confusion.unit}", list(columns), rows, lead)
 
 
-def _tabulate_folds(result: CrossValidation) -> Table:
+def _tabulate_folds(result: CrossValidation) -> TextTable:
     columns: dict[str, Callable[[FoldResult], str]] = {
         "test cases": lambda fold: str(len(fold.run.rows)),
         "patients": lambda fold: str(fold.run.patients),
         "best epoch": lambda fold: str(fold.run.best_epoch or UNDEFINED),
-        "validation": lambda fold: number(fold.run.best_validation),
+        "validation": lambda fold: number(fold.run.best_validation_score),
     }
     lead = "Test cases of each fold, in brackets the 95 % interval over its patients, which is rough if they are few. "
     if any(fold.run.best_epoch for fold in result.folds.rows):
@@ -163,10 +165,10 @@ def _tabulate_folds(result: CrossValidation) -> Table:
         lead += "In no fold did validation cases choose an epoch."
     imbalance = result.division.imbalance
     after = "" if math.isnan(imbalance) else f"Imbalance of the folds: {number(imbalance)} (0: all alike)."
-    return tabulate_rows(result.folds, result.main, "Folds", "fold", columns, lead, after)
+    return tabulate_rows(result.folds, result.top_level_names, "Folds", "fold", columns, lead, after)
 
 
-def _tabulate_grid(result: CrossValidation) -> Table:
+def _tabulate_grid(result: CrossValidation) -> TextTable:
     metric = metric_name(result.grid[0].metric)
     rows = [
         [
@@ -186,7 +188,7 @@ def _tabulate_grid(result: CrossValidation) -> Table:
         "still fit these data somewhat too well; a held-out test set, or other data, avoids that."
     )
     head = ["settings", f"validation {metric}, mean", *(fold.label for fold in result.folds.rows)]
-    return Table("Grid", head, rows, lead, after)
+    return TextTable("Grid", head, rows, lead, after)
 
 
 def list_csv_lines(result: CrossValidation) -> list[dict[str, Any]]:
@@ -210,7 +212,7 @@ def _describe_fold(result: CrossValidation, run: FinishedRun) -> dict[str, Any]:
         "cases": len(run.rows),
         "patients": run.patients,
         "best_epoch": run.best_epoch,
-        "validation": run.best_validation,
+        "validation": run.best_validation_score,
     }
 
 
@@ -228,7 +230,7 @@ def serialise_cv(result: CrossValidation) -> dict[str, Any]:
         "of": len(result.division.test),
         "imbalance": result.division.imbalance,
         "metrics": {name: result.is_higher_better(name) for name in result.names},
-        "main": result.main,
+        "main": result.top_level_names,
         "pooled": result.pooled.to_dict(),
         "per_patient": result.per_patient.to_dict(),
         "runs": [locate_run(result, run) for run in joined.folds],

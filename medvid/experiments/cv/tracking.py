@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 
 from medvid.evaluation.analysis.finished import FinishedRun
-from medvid.evaluation.results import Row
+from medvid.evaluation.results import ResultRow
 from medvid.experiments.cv.pooled import count_confusions
 from medvid.runs.experiment import describe_experiment
 from medvid.settings.composition import resolve_config
@@ -17,11 +17,11 @@ from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun
 
 
-def track_result(trackers: Sequence[str], folder: Path, result: Row, runs: Sequence[FinishedRun]) -> None:
+def track_result(trackers: Sequence[str], folder: Path, result: ResultRow, runs: Sequence[FinishedRun]) -> None:
     """Send a result to the named trackers, whose files go to ``folder/pooled``. ``runs`` has one for each seed."""
     if not trackers:
         return
-    first = runs[0].trainings[0]
+    first = runs[0].training_runs[0]
     overrides = [format_override("train.trackers", list(trackers))]
     config = resolve_config(registry(), overrides=overrides, config_file=first.directory / StoredRun.CONFIG).config
     observers = Observers(None, build_trackers(config))
@@ -34,7 +34,7 @@ def track_result(trackers: Sequence[str], folder: Path, result: Row, runs: Seque
     observers.notify("medvid_run_ended", run=run, status="done")
 
 
-def _list_numbers(result: Row) -> dict[str, float]:
+def _list_numbers(result: ResultRow) -> dict[str, float]:
     """Return the values and their differences from the reference, each with the ends of its interval."""
     numbers = result.numbers
     for name, value in result.values.items():

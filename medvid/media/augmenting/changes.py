@@ -1,4 +1,5 @@
-"""The interfaces shared by all augmentations: `Change`, the `Pixels` that it transforms, and its `ImageOperations`.
+"""The interfaces shared by all augmentations: `ClipAugmentation`, the `Pixels` that it transforms, and its
+`ImageOperations`.
 
 Each augmentation is written once against `ImageOperations`, and so runs both on NumPy arrays and on PyTorch tensors.
 
@@ -70,7 +71,7 @@ class ImageOperations(Protocol):
     def remap(self, pixels: Pixels, rows: Values, columns: Values) -> Pixels: ...  # noqa: D102
 
 
-class Change(Protocol):
+class ClipAugmentation(Protocol):
     """One augmentation: a named tuple of the parameters that were sampled for one clip.
 
     Their shapes depend only on the settings, so that those of several clips can be stacked. `apply` is called on the

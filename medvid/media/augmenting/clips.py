@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from medvid.media.augmenting import anatomy, colours, movements, sampling
-from medvid.media.augmenting.changes import Change, Pixels, Random, Values
+from medvid.media.augmenting.changes import ClipAugmentation, Pixels, Random, Values
 from medvid.media.augmenting.on_host import apply_change
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid_core.box import Box
@@ -37,13 +37,13 @@ def has_augmentation(config: AugmentConfig, patch: tuple[int, ...] = ()) -> bool
 
 def build_augmentation(
     config: AugmentConfig, patch: tuple[int, ...] = (), transform: SeededTransform | None = None
-) -> RandomChanges | None:
+) -> RandomAugmentation | None:
     """Return the augmentation that ``augment.…`` and ``clip.patch`` configure, or None if there is none."""
-    return RandomChanges(config, patch, transform) if has_augmentation(config, patch) else None
+    return RandomAugmentation(config, patch, transform) if has_augmentation(config, patch) else None
 
 
 @dataclass(frozen=True)
-class RandomChanges:
+class RandomAugmentation:
     """The built-in implementation of `medvid_core.data.loader.Augmentation`.
 
     Attributes:
@@ -81,16 +81,16 @@ class RandomChanges:
         top, left, height, width = _sample_patch(clip.mask, self.patch, random)
         # Cut out the patch with a margin, augment only that, and then cut the margin off.
         margin_y, margin_x = (round(_PATCH_MARGIN * side) if self.config.changes_clips else 0 for side in self.patch)
-        movements.cut(clip, Box(top - margin_y, left - margin_x, height + 2 * margin_y, width + 2 * margin_x))
+        movements.crop_clip(clip, Box(top - margin_y, left - margin_x, height + 2 * margin_y, width + 2 * margin_x))
         _augment(clip, self.config, random)
-        movements.cut(clip, Box(margin_y, margin_x, height, width))
+        movements.crop_clip(clip, Box(margin_y, margin_x, height, width))
 
     def shift(self, clip: Clip, seed: int) -> None:
         """Move the clip by up to ``pad`` pixels, as EchoNet-Dynamic does by adding a border and cropping."""
         top, left = (np.random.default_rng(seed).integers(2 * self.pad, size=2) - self.pad).tolist()
-        movements.cut(clip, Box(top, left, *clip.size))
+        movements.crop_clip(clip, Box(top, left, *clip.size))
 
-    def keep_only_patch(self) -> RandomChanges | None:
+    def keep_only_patch(self) -> RandomAugmentation | None:
         """Return an augmentation that only cuts out a patch; None without ``clip.patch``."""
         return build_augmentation(AugmentConfig(), self.patch)
 
@@ -109,7 +109,7 @@ def _augment(clip: Clip, config: AugmentConfig, random: Random) -> None:
     for change in sampling.sample_changes(clip.video.shape, list_labels, config, random):
         if isinstance(change, anatomy.Deformation | anatomy.Contraction) and (clip.streams or clip.points):
             raise ConfigError("augment.deform cannot move points or other streams with the video. Set it to 0.")
-        if isinstance(change, movements.Mirroring | movements.Enlargement | movements.AffineWarp):
+        if isinstance(change, movements.Mirroring | movements.ResizedCrop | movements.AffineWarp):
             # Geometric changes act on the whole clip, since its points and other streams must move too.
             change.move(clip)
             continue
@@ -125,7 +125,7 @@ def _augment(clip: Clip, config: AugmentConfig, random: Random) -> None:
         clip.streams[name] = _expand_and_add_noise(clip.streams[name], config.noise, noise_generator)
 
 
-def _apply_to_video_and_mask(change: Change, clip: Clip, sector: Values) -> Values:
+def _apply_to_video_and_mask(change: ClipAugmentation, clip: Clip, sector: Values) -> Values:
     """Augment a clip in place, as a batch of one. Take and return `Pixels.sector`, which is None until it is found."""
     batch = Pixels(frames=clip.video.numpy()[None], masks=clip.mask.numpy()[None, :, None], sector=sector)
     batch = apply_change(change, batch)

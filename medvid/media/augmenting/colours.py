@@ -7,7 +7,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.media.augmenting.changes import CLIP_AXES, Change, ImageOperations, Pixels, Random, Values, make_blur_kernel
+from medvid.media.augmenting.changes import (
+    CLIP_AXES,
+    ClipAugmentation,
+    ImageOperations,
+    Pixels,
+    Random,
+    Values,
+    make_blur_kernel,
+)
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid_core.data.transforms import LUMA
 
@@ -17,7 +25,7 @@ _SMOOTHING = np.array([[1, 1, 1], [1, 5, 1], [1, 1, 1]]) / 13
 _IDENTITY = np.pad([[1.0]], 1)
 
 
-def sample_colour_changes(config: AugmentConfig, num_frames: int, random: Random) -> Iterator[Change]:
+def sample_colour_changes(config: AugmentConfig, num_frames: int, random: Random) -> Iterator[ClipAugmentation]:
     """Sample the photometric augmentations of a clip. A factor of 1 changes nothing."""
     ranges = np.array([config.brightness, config.contrast, config.saturation, config.sharpness])
     # Each factor is uniform from 1 - range (but at least 0) to 1 + range.

@@ -27,7 +27,7 @@ _PLANES_PER_WARP = 4
 """OpenCV warps planes fastest in groups of this many, as the channels of one image."""
 
 
-class Movement(NamedTuple):
+class AffineMap(NamedTuple):
     """An affine map from p to ``matrix @ p + shift``. Points are (x, y) in pixels from the centre of the image."""
 
     matrix: Floats
@@ -57,21 +57,21 @@ class Mirroring(NamedTuple):
         return pixels._replace(frames=flip(pixels.frames), masks=flip(pixels.masks), region=flip(pixels.region))
 
 
-class Enlargement(NamedTuple):
-    """A resized crop: the `Movement` that makes a rectangle inside the frames fill them."""
+class ResizedCrop(NamedTuple):
+    """A resized crop: the `AffineMap` that makes a rectangle inside the frames fill them."""
 
     matrix: Values
     shift: Values
 
     @staticmethod
-    def from_box(box: Box, size: tuple[int, int]) -> Enlargement:
+    def from_box(box: Box, size: tuple[int, int]) -> ResizedCrop:
         """Return the change for a rectangle in frames of a height and width."""
         zoom = np.diag([size[1] / box.width, size[0] / box.height])
-        return Enlargement(zoom, -zoom @ _find_centre(box, size))
+        return ResizedCrop(zoom, -zoom @ _find_centre(box, size))
 
     def move(self, clip: Clip) -> None:
         """Change a clip in place."""
-        warp(clip, Movement(self.matrix, self.shift), border_repeating_kinds=("image", "mask", "vector"))
+        warp(clip, AffineMap(self.matrix, self.shift), border_repeating_kinds=("image", "mask", "vector"))
 
     def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the changed clips."""
@@ -79,7 +79,7 @@ class Enlargement(NamedTuple):
 
 
 class AffineWarp(NamedTuple):
-    """An arbitrary `Movement`. Areas from outside the frames repeat the border, or are black."""
+    """An arbitrary `AffineMap`. Areas from outside the frames repeat the border, or are black."""
 
     matrix: Values
     shift: Values
@@ -87,7 +87,7 @@ class AffineWarp(NamedTuple):
 
     def move(self, clip: Clip) -> None:
         """Change a clip in place."""
-        warp(clip, Movement(self.matrix, self.shift), border_repeating_kinds=("image",) if self.repeats_border else ())
+        warp(clip, AffineMap(self.matrix, self.shift), border_repeating_kinds=("image",) if self.repeats_border else ())
 
     def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the changed clips."""
@@ -97,10 +97,10 @@ class AffineWarp(NamedTuple):
 def mirror(clip: Clip, axis: int) -> None:
     """Swap left and right (``axis`` -1), or top and bottom (-2)."""
     signs = (-1.0, 1.0) if axis == -1 else (1.0, -1.0)
-    _transform_clip(clip, Movement(np.diag(signs), np.zeros(2)), lambda images, kind: images.flip(axis))
+    _transform_clip(clip, AffineMap(np.diag(signs), np.zeros(2)), lambda images, kind: images.flip(axis))
 
 
-def cut(clip: Clip, box: Box) -> None:
+def crop_clip(clip: Clip, box: Box) -> None:
     """Keep a rectangle. Where it reaches beyond the frames, masks are unlabelled, and everything else is 0."""
     rows = slice(max(0, box.top), max(0, box.top + box.height))
     columns = slice(max(0, box.left), max(0, box.left + box.width))
@@ -112,16 +112,16 @@ def cut(clip: Clip, box: Box) -> None:
         visible_box.cut(cropped).copy_(visible)
         return cropped
 
-    _transform_clip(clip, Movement(np.eye(2), -_find_centre(box, clip.size)), resample)
+    _transform_clip(clip, AffineMap(np.eye(2), -_find_centre(box, clip.size)), resample)
 
 
-def warp(clip: Clip, movement: Movement, border_repeating_kinds: Collection[str] = ()) -> None:
+def warp(clip: Clip, movement: AffineMap, border_repeating_kinds: Collection[str] = ()) -> None:
     """Apply any movement. From outside the frames, masks get `UNLABELLED`, and everything else gets 0.
 
     Streams of the ``border_repeating_kinds`` repeat their border instead. The video is of the kind ``image``.
     """
     centre = (np.array(clip.size[::-1]) - 1) / 2
-    # OpenCV counts from the top left pixel, and a `Movement` from the centre.
+    # OpenCV counts from the top left pixel, and a `AffineMap` from the centre.
     affine = np.column_stack([movement.matrix, movement.shift + centre - movement.matrix @ centre])
 
     def resample(images: Tensor, kind: str) -> Tensor:
@@ -135,7 +135,7 @@ def warp(clip: Clip, movement: Movement, border_repeating_kinds: Collection[str]
     _transform_clip(clip, movement, resample)
 
 
-def _transform_clip(clip: Clip, movement: Movement, resample: Callable[[Tensor, str], Tensor]) -> None:
+def _transform_clip(clip: Clip, movement: AffineMap, resample: Callable[[Tensor, str], Tensor]) -> None:
     """Transform a clip's points and vectors, and call ``resample(images, kind)`` for every stream with pixels."""
     matrix, shift = (torch.from_numpy(array).float() for array in movement)
     clip.video = resample(clip.video, "image")

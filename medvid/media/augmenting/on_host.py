@@ -10,13 +10,20 @@ from typing import cast
 import cv2
 import numpy as np
 
-from medvid.media.augmenting.changes import MAX_BLACK_LEVEL, Change, ImageOperations, Pixels, choose_dtype, pad_shape
+from medvid.media.augmenting.changes import (
+    MAX_BLACK_LEVEL,
+    ClipAugmentation,
+    ImageOperations,
+    Pixels,
+    choose_dtype,
+    pad_shape,
+)
 from medvid_core.arrays import Array, Bools
 
 xp = np
 
 
-def apply_change(change: Change, pixels: Pixels) -> Pixels:
+def apply_change(change: ClipAugmentation, pixels: Pixels) -> Pixels:
     """Apply an augmentation to the pixels of one clip. This module itself serves as its `ImageOperations`."""
     stacked = [np.asarray(value, choose_dtype(value)).reshape(1, *pad_shape(value)) for value in change]
     return type(change)(*stacked).apply(pixels, cast(ImageOperations, sys.modules[__name__]))

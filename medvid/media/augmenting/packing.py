@@ -6,7 +6,7 @@ The buffer holds::
     frames | masks | group 1: clip indices, parameter 1, parameter 2, … | group 2: … | …
 
 Groups follow `sampling.ORDER`, so applying them in turn gives each clip its augmentations in the right order. A
-`Layout` records where each array lies. `medvid.training.feeding.augmenter` uses it to read the buffer on the GPU.
+`BufferLayout` records where each array lies. `medvid.training.feeding.augmenter` uses it to read the buffer on the GPU.
 """
 
 import math
@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from medvid.media.augmenting import sampling
-from medvid.media.augmenting.changes import Change, choose_dtype, pad_shape
+from medvid.media.augmenting.changes import ClipAugmentation, choose_dtype, pad_shape
 from medvid_core.arrays import Array
 
 MAX_GROUP_PIXELS = 2**21
@@ -60,7 +60,7 @@ class Group(NamedTuple):
         start: where they begin in the buffer.
     """
 
-    kind: type[Change]
+    kind: type[ClipAugmentation]
     fields: tuple[Field, ...]
     start: int
 
@@ -69,10 +69,10 @@ class _ClipChange(NamedTuple):
     """One augmentation of one clip of the batch."""
 
     clip_index: int
-    change: Change
+    change: ClipAugmentation
 
 
-class Layout(NamedTuple):
+class BufferLayout(NamedTuple):
     """What a buffer holds: frames [N,T,C,H,W], masks [N,T,1,H,W], and the groups in their order."""
 
     frames: Field
@@ -84,9 +84,9 @@ class Layout(NamedTuple):
 def pack_clips(
     videos: Sequence[Tensor],
     masks: Sequence[Tensor],
-    changes: Sequence[Sequence[Change]],
+    changes: Sequence[Sequence[ClipAugmentation]],
     allocate: Callable[[int], Array],
-) -> Layout:
+) -> BufferLayout:
     """Write clips and their augmentation parameters into one buffer, and return its layout.
 
     Args:
@@ -116,7 +116,7 @@ def pack_clips(
         packed_video[:] = video.numpy()
     for group, rows in zip(groups, rows_by_group, strict=True):
         _write_group(buffer, group, rows)
-    return Layout(frame_field, mask_field, tuple(groups), end)
+    return BufferLayout(frame_field, mask_field, tuple(groups), end)
 
 
 def _lay_out_group(rows: Sequence[_ClipChange], start: int) -> Group:
@@ -135,9 +135,9 @@ def _write_group(buffer: Array, group: Group, rows: Sequence[_ClipChange]) -> No
             array[row] = value
 
 
-def _divide_into_groups(changes: Sequence[Sequence[Change]], clip_pixels: int) -> Iterator[list[_ClipChange]]:
+def _divide_into_groups(changes: Sequence[Sequence[ClipAugmentation]], clip_pixels: int) -> Iterator[list[_ClipChange]]:
     """Yield the rows of each group. Padding repeats the last row, which gives the same result."""
-    by_kind: dict[type[Change], list[_ClipChange]] = {kind: [] for kind in sampling.ORDER}
+    by_kind: dict[type[ClipAugmentation], list[_ClipChange]] = {kind: [] for kind in sampling.ORDER}
     for clip_index, clip_changes in enumerate(changes):
         for change in clip_changes:
             by_kind[type(change)].append(_ClipChange(clip_index, change))

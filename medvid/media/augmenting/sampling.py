@@ -7,16 +7,16 @@ import numpy as np
 from torch import Tensor
 
 from medvid.media.augmenting import anatomy, movements
-from medvid.media.augmenting.changes import Change, Random
+from medvid.media.augmenting.changes import ClipAugmentation, Random
 from medvid.media.augmenting.colours import COLOUR_CHANGES, sample_colour_changes
 from medvid.media.augmenting.scanners import SCANNER_CHANGES, Shape
 from medvid.media.augmenting.settings import WIDE_RANGE_FACTOR, AugmentConfig
 from medvid_core.box import Box
 
-ORDER: tuple[type[Change], ...] = (
+ORDER: tuple[type[ClipAugmentation], ...] = (
     anatomy.MarkRegion,
     movements.Mirroring,
-    movements.Enlargement,
+    movements.ResizedCrop,
     anatomy.Deformation,
     anatomy.Contraction,
     anatomy.FindSector,
@@ -33,7 +33,7 @@ _EFFUSION_PROBABILITY = 0.3
 
 
 def make_generator(seed: int) -> Random:
-    """Return the generator of a clip's augmentations. Its stream differs from that of `RandomChanges.shift`."""
+    """Return the generator of a clip's augmentations. Its stream differs from that of `RandomAugmentation.shift`."""
     return np.random.default_rng((seed, 1))
 
 
@@ -45,7 +45,7 @@ def drop_equal_channels(video: Tensor) -> Tensor:
 
 def sample_changes(
     shape: Shape, list_labels: Callable[[], Sequence[int]], config: AugmentConfig, random: Random
-) -> Iterator[Change]:
+) -> Iterator[ClipAugmentation]:
     """Yield a clip's augmentations: flips and crop, deformation, affine movement, scanner artefacts, and colour.
 
     Args:
@@ -59,7 +59,7 @@ def sample_changes(
     if any(flips):
         yield movements.Mirroring(*flips)
     if random.random() < config.crop:
-        yield movements.Enlargement.from_box(_sample_crop(size, config.crop_side, random), size)
+        yield movements.ResizedCrop.from_box(_sample_crop(size, config.crop_side, random), size)
     if random.random() < config.deform:
         if config.contraction:
             yield anatomy.Contraction.sample(list_labels(), config.contraction, random)
@@ -85,7 +85,7 @@ def _sample_crop(size: tuple[int, int], sides: tuple[float, float], random: Rand
 
 def _sample_movement(
     size: tuple[int, int], list_labels: Callable[[], Sequence[int]], config: AugmentConfig, random: Random
-) -> Iterator[Change]:
+) -> Iterator[ClipAugmentation]:
     """Yield a rotation, zoom and shift. A "wide" one has larger ranges, and may move the anatomy in a fixed sector."""
     is_wide = random.random() < config.wide
     movement = _sample_affine(config, size, is_wide, random)
@@ -102,7 +102,7 @@ def _sample_movement(
         yield anatomy.Effusion.sample(random)
 
 
-def _sample_affine(config: AugmentConfig, size: tuple[int, int], is_wide: bool, random: Random) -> movements.Movement:
+def _sample_affine(config: AugmentConfig, size: tuple[int, int], is_wide: bool, random: Random) -> movements.AffineMap:
     factor = WIDE_RANGE_FACTOR if is_wide else 1
     angle = math.radians(factor * config.rotation_deg * random.uniform(-1, 1))
     if is_wide:  # zooming in cuts the structures off, so the range grows more on the other side
@@ -116,4 +116,4 @@ def _sample_affine(config: AugmentConfig, size: tuple[int, int], is_wide: bool, 
     max_shift = min(1.0, factor * config.translate)
     # Shifts are whole pixels, which need no interpolation.
     shift = [round(max_shift * random.uniform(-1, 1) * side) for side in size[::-1]]
-    return movements.Movement(np.array([[cos, -sin], [sin, cos]]), np.array(shift, float))
+    return movements.AffineMap(np.array([[cos, -sin], [sin, cos]]), np.array(shift, float))

@@ -4,7 +4,8 @@ The entry point is `adapt_video`. It splits the video where the image changes la
 these steps for each segment:
 
 1. Harmonise how the file stores it: its intensity range, and the orientation in its header (``reading``).
-2. Compare its appearance with the training videos. This gives the default candidate, a `Match` (``matching``).
+2. Compare its appearance with the training videos. This gives the default candidate, a `NormalisationCandidate`
+   (``matching``).
 3. For a segmentation model, predict a few masks (`Preview`), and estimate their Dice without annotation (``quality``).
 4. If that is low, try other candidates: no normalisation, flips and quarter turns, and a smaller scale. One of them
    replaces the default only if it is clearly better.
@@ -21,9 +22,9 @@ from typing import TYPE_CHECKING
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.form import wrap_angle
 from medvid.prediction.adapting.levels import scale_video
-from medvid.prediction.adapting.matching import TURNS, UPRIGHT, Match, match_video
+from medvid.prediction.adapting.matching import TURNS, UPRIGHT, NormalisationCandidate, match_video
 from medvid.prediction.adapting.quality import estimate_dice, measure_symptoms
-from medvid.prediction.adapting.reading import compose_with_harmonisation, get_reading, harmonise_video
+from medvid.prediction.adapting.reading import compose_with_harmonisation, get_storage_statistics, harmonise_video
 from medvid.prediction.adapting.timeline import find_timeline, restrict_to_segment
 from medvid.prediction.blocks import FrameBlock
 from medvid_core.cases import Case
@@ -76,7 +77,7 @@ def adapt_video(info: ModelInfo, video: Case, preview: Preview | None) -> Adapta
     segment_adaptations = tuple(_adapt_segment(info, video, preview, segment) for segment in segments)
     applied = segment_adaptations if len(info.outputs) == 1 else (video_adaptation, *segment_adaptations)
     steps = dict.fromkeys([_DIVIDED_STEP, *(step for adaptation in applied for step in adaptation.steps)])
-    return replace(video_adaptation, steps=tuple(steps), stretches=segment_adaptations)
+    return replace(video_adaptation, steps=tuple(steps), segment_adaptations=segment_adaptations)
 
 
 def _adapt_segment(info: ModelInfo, video: Case, preview: Preview | None, segment: range | None = None) -> Adaptation:
@@ -86,12 +87,12 @@ def _adapt_segment(info: ModelInfo, video: Case, preview: Preview | None, segmen
     # If the sector points the wrong way after the turn that the header asks for, and the right way without it, the
     # header is wrong.
     if turn and abs(_find_tilt(match)) > _MAX_ALIGNED_TILT_DEG:
-        unturned = match_video(info, scale_video(video, get_reading(info).stretches), segment)
+        unturned = match_video(info, scale_video(video, get_storage_statistics(info).stretches), segment)
         if abs(_find_tilt(unturned)) <= _MAX_ALIGNED_TILT_DEG:
             match = unturned
             turn = None
 
-    def to_adaptation(candidate: Match) -> Adaptation:
+    def to_adaptation(candidate: NormalisationCandidate) -> Adaptation:
         """Return a candidate as an adaptation of the original video, restricted to the segment."""
         adaptation = compose_with_harmonisation(candidate.adaptation, video, match.video, turn)
         return restrict_to_segment(adaptation, video, segment) if segment else adaptation
@@ -104,28 +105,30 @@ def _adapt_segment(info: ModelInfo, video: Case, preview: Preview | None, segmen
     if not segment and _estimate_match_dice([preview.segment_start(default)], match) >= fit.unsure:
         return default
 
-    def predict_masks(candidate: Match) -> list[FrameBlock]:
+    def predict_masks(candidate: NormalisationCandidate) -> list[FrameBlock]:
         return preview.segment_spread(default if candidate is match else to_adaptation(candidate))
 
     best = _choose_best_match(match, predict_masks)
     return default if best is match else to_adaptation(best)
 
 
-def _find_tilt(match: Match) -> float:
+def _find_tilt(match: NormalisationCandidate) -> float:
     """Return the angle between a video's sector and those of the training videos; 0 if either has none."""
     direction = match.appearance.picture.direction_deg
     training_direction = match.training_statistics.sector_deg
     return 0.0 if direction is None or training_direction is None else wrap_angle(direction - training_direction)
 
 
-def _estimate_match_dice(blocks: Sequence[FrameBlock], match: Match) -> float:
+def _estimate_match_dice(blocks: Sequence[FrameBlock], match: NormalisationCandidate) -> float:
     """Return the estimated Dice. Empty masks get 0, since otherwise any candidate that hides a lesion would win."""
     fit = match.training_statistics.quality
     shows_something = any(frame.classes.any() for block in blocks for frame in block.summary)
     return estimate_dice(measure_symptoms(blocks, fit), fit) if shows_something else 0.0
 
 
-def _choose_best_match(match: Match, predict_masks: Callable[[Match], Sequence[FrameBlock]]) -> Match:
+def _choose_best_match(
+    match: NormalisationCandidate, predict_masks: Callable[[NormalisationCandidate], Sequence[FrameBlock]]
+) -> NormalisationCandidate:
     """Return the default match, unless its estimated Dice is low and another candidate is clearly better."""
     fit = match.training_statistics.quality
     dice = _estimate_match_dice(predict_masks(match), match)
@@ -152,7 +155,7 @@ def _choose_best_match(match: Match, predict_masks: Callable[[Match], Sequence[F
     return smaller if _estimate_match_dice(predict_masks(smaller), smaller) > dice + _LARGE_DICE_GAIN else match
 
 
-def _has_clear_winner(estimates: Sequence[float], default_dice: float, match: Match) -> bool:
+def _has_clear_winner(estimates: Sequence[float], default_dice: float, match: NormalisationCandidate) -> bool:
     """Return whether the best of the other candidates' Dice estimates justifies replacing the default match."""
     fit = match.training_statistics.quality
     best_dice, *other_estimates = sorted(estimates, reverse=True)
@@ -163,7 +166,7 @@ def _has_clear_winner(estimates: Sequence[float], default_dice: float, match: Ma
     return best_dice > max(default_dice + MIN_DICE_GAIN, fit.limit) and is_convincing
 
 
-def _list_orientations(match: Match) -> list[Match]:
+def _list_orientations(match: NormalisationCandidate) -> list[NormalisationCandidate]:
     """Return the other orientations that the network can distinguish, and that the video's sector allows."""
     statistics = match.training_statistics
     turns = [UPRIGHT]
@@ -221,7 +224,7 @@ class Preview:
         spread_starts = {
             starts[len(starts) * (2 * index + 1) // (2 * _NUM_PREVIEW_WINDOWS)] for index in range(_NUM_PREVIEW_WINDOWS)
         }
-        return list(self._segment(replace(windows, only=tuple(sorted(spread_starts)))))
+        return list(self._segment(replace(windows, only_starts=tuple(sorted(spread_starts)))))
 
     def take_started(self, adaptation: Adaptation) -> Iterator[FrameBlock] | None:
         """Return all mask blocks if `segment_start` began them with this adaptation. Other runs are discarded."""

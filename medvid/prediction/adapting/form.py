@@ -1,8 +1,8 @@
 """The appearance statistics of a model's training videos, which are the target of test-time normalisation.
 
 `summarise_appearances` reduces the `Appearance` of each training video to one `AppearanceStatistics`, which the model
-file stores. `get_scanner_form` returns it at inference. Most of these statistics are *spans*: the low, usual and high
-value of a measurement, such as the left edge of the image area.
+file stores. `get_appearance_statistics` returns it at inference. Most of these statistics are *spans*: the low, usual
+and high value of a measurement, such as the left edge of the image area.
 """
 
 import math
@@ -33,7 +33,7 @@ FIELD_OF_VIEW_KEYS = ("width_mm", "height_mm")
 """The field of view."""
 
 
-def get_scanner_form(info: ModelInfo) -> AppearanceStatistics:
+def get_appearance_statistics(info: ModelInfo) -> AppearanceStatistics:
     """Return a model's appearance statistics. If its file has none, they are approximated from its other fields."""
     if info.form.scanner:
         return info.form.scanner
@@ -76,14 +76,14 @@ def summarise_appearances(
         is_sided=has_laterality(outputs),
         # A measurement gets a span if over half of the videos have it. The tilt gets one if any video has it.
         spans={
-            name: compute_span(values)
+            name: compute_value_range(values)
             for name, values in columns.items()
             if 2 * len(values) > len(rows) or name == "tilt"
         },
     )
 
 
-def compute_span(values: Sequence[float]) -> ValueRange:
+def compute_value_range(values: Sequence[float]) -> ValueRange:
     """Return the 1st, 50th and 99th percentile, to two digits: a published exact value could identify a recording."""
     return ValueRange(*(float(f"{quantile:.2g}") for quantile in np.quantile(values, (0.01, 0.5, 0.99)).round(4)))
 

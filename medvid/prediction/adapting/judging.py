@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from medvid.measuring.mask_quality import Estimate, Quality
+from medvid.measuring.mask_quality import ClassQuality, Quality
 from medvid.measuring.vocabulary import find_term
 from medvid.prediction.adapting.appearance import choose_spread_frames, measure_video
-from medvid.prediction.adapting.form import get_scanner_form
+from medvid.prediction.adapting.form import get_appearance_statistics
 from medvid.prediction.adapting.levels import scale_video
 from medvid.prediction.adapting.quality import (
     SymptomCollector,
@@ -108,7 +108,7 @@ class MaskJudge:
     def __init__(self, info: ModelInfo, video: Case) -> None:
         self._info = info
         self._video = video
-        self._training_statistics = get_scanner_form(info)
+        self._training_statistics = get_appearance_statistics(info)
         self._quality_fit = self._training_statistics.quality
         # A frame or a video with a lower estimate is unreliable.
         self._dice_limit = (
@@ -236,7 +236,7 @@ class MaskJudge:
         """Return a warning if the whole video is blank or frozen: a network can be confident of its masks for both."""
         if self._video.frames <= 2 or timeline.moves:
             return ""
-        video = scale_video(self._video, stretches=False)
+        video = scale_video(self._video, stretch_contrast=False)
         frames = choose_spread_frames(video, _NUM_INSPECTED_FRAMES)
         appearance = measure_video(video, frames, self._info.clip_config())
         if appearance.is_blank:
@@ -274,11 +274,13 @@ def _find_substantial_masks(areas: Floats, uncertainty: Floats) -> Bools:
     return np.where(foreground_area > 0, is_large_enough, is_nearly_predicted)
 
 
-def _list_estimates(dice: Floats, warnings: Array, timeline: ShotTimeline) -> tuple[Estimate, ...]:
+def _list_estimates(dice: Floats, warnings: Array, timeline: ShotTimeline) -> tuple[ClassQuality, ...]:
     """Return an estimate for each class, given the Dice and the warnings of all masks, [T,K]."""
     cuts = tuple(segment.start for segment in timeline.segments[1:])
     by_class = zip(dice.T.round(3).tolist(), warnings.T.tolist(), strict=True)
-    return tuple(Estimate(tuple(class_dice), tuple(class_warnings), cuts) for class_dice, class_warnings in by_class)
+    return tuple(
+        ClassQuality(tuple(class_dice), tuple(class_warnings), cuts) for class_dice, class_warnings in by_class
+    )
 
 
 def _find_out_of_view(has_no_mask: Bools, timeline: ShotTimeline) -> Bools:

@@ -96,7 +96,7 @@ class Scaling:
         if self.is_deep and (not values.size or values.min() == values.max()):
             read_images(self.source, [0])  # the reader raises for a blank file, but not for a blank slice of a stack
             return IntensityRange(0.0, 0.0, 255.0)
-        levels = measure_levels(values, len(frames))
+        levels = measure_intensity_range(values, len(frames))
         return levels if self.is_deep else levels._replace(white=255.0)
 
     def find_limits(self) -> tuple[float, float]:
@@ -111,7 +111,7 @@ class Scaling:
         return black, high
 
 
-def measure_levels(values: Floats, num_frames: int = 1) -> IntensityRange:
+def measure_intensity_range(values: Floats, num_frames: int = 1) -> IntensityRange:
     """Return the levels of the finite values of some frames. Without outliers, these are the smallest and largest."""
     low, high = np.quantile(values, (_OUTLIER_FRACTION, 1 - _OUTLIER_FRACTION), method="nearest")
     # The 1e-4 keeps integer values off the fences, where rounding would decide on which side they lie. If the central
@@ -162,13 +162,13 @@ def _measure_once(scaling: Scaling, files: tuple[FileVersion, ...]) -> Intensity
     return scaling.measure()
 
 
-def scale_video(video: Case, stretches: bool) -> Case:
+def scale_video(video: Case, stretch_contrast: bool) -> Case:
     """Return a video with robustly scaled values; see `Scaling.stretches`. Raises `DataError` if it is unreadable."""
     source = video.streams["video"]
-    is_deep = has_deep_values(video, ignore_windows=stretches)
-    if not is_deep and not stretches:
+    is_deep = has_deep_values(video, ignore_windows=stretch_contrast)
+    if not is_deep and not stretch_contrast:
         return video
-    scaling = Scaling(source, video.frames, is_deep, stretches)
+    scaling = Scaling(source, video.frames, is_deep, stretch_contrast)
     if not source.paths:  # only the levels of files can be cached
         scaling = replace(scaling, known=scaling.measure())
     scaled = replace(source, reader=f"{__name__}:read_scaled", options=scaling)

@@ -1,7 +1,8 @@
 """Test-time normalisation of geometry, brightness and frame rate, to match the statistics of the training videos.
 
-`match_video` measures a video and returns a `Match`, whose ``adaptation`` is the result. Each property is compared with
-its range in training (`AppearanceStatistics.spans`), and is left unchanged if it lies within that range:
+`match_video` measures a video and returns a `NormalisationCandidate`, whose ``adaptation`` is the result. Each property
+is compared with its range in training (`AppearanceStatistics.spans`), and is left unchanged if it lies within that
+range:
 
     property                          correction                                     computed by
     direction of the sector           rotate or flip                                 _straightening
@@ -30,7 +31,7 @@ from medvid.prediction.adapting.form import (
     EDGE_KEYS,
     FIELD_OF_VIEW_KEYS,
     assume_sectors,
-    get_scanner_form,
+    get_appearance_statistics,
     wrap_angle,
 )
 from medvid.prediction.adapting.warp import Warp, to_rows
@@ -85,11 +86,11 @@ class _Box:
     extent: Floats
 
 
-def match_video(info: ModelInfo, video: Case, segment: range | None = None) -> Match:
+def match_video(info: ModelInfo, video: Case, segment: range | None = None) -> NormalisationCandidate:
     """Measure a video or a segment, and compare it with the training videos. Raises `DataError` if unreadable."""
     frames = segment or range(video.frames)
     first_frames = sorted({frames[min(offset, len(frames) - 1)] for offset in _QUICK_CHECK_FRAMES})
-    match = Match(info, video, measure_video(video, first_frames, info.clip_config()))
+    match = NormalisationCandidate(info, video, measure_video(video, first_frames, info.clip_config()))
     has_seen_all_frames = len(first_frames) == len(frames)
     if has_seen_all_frames:
         return match
@@ -97,12 +98,12 @@ def match_video(info: ModelInfo, video: Case, segment: range | None = None) -> M
     if not is_inconclusive:
         return match
     spread_frames = choose_spread_frames(video, _NUM_SPREAD_FRAMES, frames)
-    return Match(info, video, measure_video(video, spread_frames, info.clip_config()))
+    return NormalisationCandidate(info, video, measure_video(video, spread_frames, info.clip_config()))
 
 
 def match_stride(info: ModelInfo, fps: float) -> int:
     """Return the stride at which a clip spans the time that it did in training, as nearly as whole frames allow."""
-    rates = get_scanner_form(info).spans.get("fps")
+    rates = get_appearance_statistics(info).spans.get("fps")
     # A model with ``clip.rate`` is subsampled to that rate already.
     if info.rate or info.frames == 1 or not rates or rates.holds(fps, _SCALE_FACTOR):
         return info.stride
@@ -110,7 +111,7 @@ def match_stride(info: ModelInfo, fps: float) -> int:
 
 
 @dataclass(frozen=True)
-class Match:
+class NormalisationCandidate:
     """One candidate normalisation of a video for a model. Its properties compute the steps lazily.
 
     Attributes:
@@ -132,7 +133,7 @@ class Match:
     @cached_property
     def training_statistics(self) -> AppearanceStatistics:
         """The model's appearance statistics. If its file has none, a video with a sector is assumed to suit it."""
-        statistics = get_scanner_form(self.info)
+        statistics = get_appearance_statistics(self.info)
         has_stored_statistics = bool(self.info.form.scanner)
         shows_sector = self.appearance.picture.direction_deg is not None
         return assume_sectors(statistics) if shows_sector and not has_stored_statistics else statistics

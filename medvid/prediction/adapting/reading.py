@@ -4,9 +4,9 @@ The rules are stored in a model as its `StorageStatistics`. Unlike its other app
 before training, and also apply to the training videos. A *turn* is one of the eight flips and quarter rotations of a
 frame.
 
-`fit_reading` derives the rules from the training files, and `harmonise_video` applies them to a video. A `Pose` is the
-orientation that a header states. Some programs write a *placeholder* there, since they know none; a pose is *made up*
-if it is a placeholder, or was derived from one.
+`fit_storage_statistics` derives the rules from the training files, and `harmonise_video` applies them to a video. A
+`ImageOrientation` is the orientation that a header states. Some programs write a *placeholder* there, since they know
+none; a pose is *made up* if it is a placeholder, or was derived from one.
 
 *Deep* values are those of NIfTI, NRRD and MR DICOM that are not bytes. Bytes that were saved as another type (from 0 to
 1, 255 or 65,535) still count as bytes. Scaling clips values that lie beyond the central 99 % by more than a quarter of
@@ -38,7 +38,7 @@ from medvid_core.errors import DataError
 from medvid_core.models.training_videos import StorageStatistics, TrainingStatistics
 
 if TYPE_CHECKING:
-    from medvid.media.recorded import Pose
+    from medvid.media.recorded import ImageOrientation
     from medvid_core.models.info import ModelInfo
 
 _TURNS = np.array([np.diag([x, y])[::order] for order in (1, -1) for y in (1.0, -1.0) for x in (1.0, -1.0)])
@@ -62,12 +62,12 @@ STANDARD_PLANES = (((1, 0, 0), (0, 1, 0)), ((1, 0, 0), (0, 0, -1)), ((0, 1, 0), 
 _TURNED_STEP = "turned into the orientation of the training videos"
 
 
-def get_reading(info: ModelInfo) -> StorageStatistics:
+def get_storage_statistics(info: ModelInfo) -> StorageStatistics:
     """Return a model's rules for reading files."""
     return info.form.reading or StorageStatistics()
 
 
-def propose_turn(storage: StorageStatistics, pose: Pose) -> Floats | None:
+def propose_turn(storage: StorageStatistics, pose: ImageOrientation) -> Floats | None:
     """Return the turn [2,2] that best aligns a pose with the training orientation; None if aligned or unknown."""
     if not storage.planes:
         return None
@@ -82,14 +82,14 @@ def propose_turn(storage: StorageStatistics, pose: Pose) -> Floats | None:
     return None
 
 
-def find_turn(storage: StorageStatistics, pose: Pose | None) -> Floats | None:
+def find_turn(storage: StorageStatistics, pose: ImageOrientation | None) -> Floats | None:
     """Return the proposed turn, unless the video's or the model's orientation is only a placeholder."""
     if pose is None or pose.is_placeholder or (storage.is_made_up and not pose.is_made_up):
         return None
     return propose_turn(storage, pose)
 
 
-def fit_reading(info: ModelInfo, videos: Sequence[Case]) -> TrainingStatistics:
+def fit_storage_statistics(info: ModelInfo, videos: Sequence[Case]) -> TrainingStatistics:
     """Derive the `StorageStatistics` from the training files.
 
     The result is empty for 8-bit videos without an orientation, and for a model with a preprocessor.
@@ -122,9 +122,9 @@ def _are_mostly_deep(deep_videos: Sequence[Case], num_videos: int) -> bool:
     return bool(is_truly_deep) and 2 * len(deep_videos) * sum(is_truly_deep) >= num_videos * len(is_truly_deep)
 
 
-def _find_directions(info: ModelInfo, pose: Pose) -> Floats:
+def _find_directions(info: ModelInfo, pose: ImageOrientation) -> Floats:
     """Return the directions [2,3] of a training video's axes. Fine-tuning turns them as its initial weights need."""
-    turn = find_turn(get_reading(info), pose) if can_turn(info) else None
+    turn = find_turn(get_storage_statistics(info), pose) if can_turn(info) else None
     return pose.directions if turn is None else turn @ pose.directions
 
 
@@ -159,7 +159,7 @@ def harmonise_video(info: ModelInfo, video: Case) -> tuple[Case, Warp | None]:
     """Return a video and its labels scaled and turned for a model, and the turn. Raises `DataError` if unreadable."""
     if info.preprocess:
         return video, None
-    storage = get_reading(info)
+    storage = get_storage_statistics(info)
     scaled = scale_video(video, storage.stretches)
     turn = find_turn(storage, find_pose(video)) if can_turn(info) else None
     if turn is None:

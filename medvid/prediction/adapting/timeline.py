@@ -24,9 +24,9 @@ import numpy as np
 
 from medvid.media.held import read_in_order
 from medvid.prediction.adaptation import Adaptation
-from medvid.prediction.adapting.form import get_scanner_form
+from medvid.prediction.adapting.form import get_appearance_statistics
 from medvid.prediction.adapting.levels import scale_video
-from medvid.prediction.adapting.reading import get_reading
+from medvid.prediction.adapting.reading import get_storage_statistics
 from medvid.system.helper_threads import map_on_cores
 from medvid_core.arrays import Array, Bools
 from medvid_core.cases import Case, Source
@@ -210,8 +210,8 @@ _timelines: dict[tuple[int, bool, bool, bool], ShotTimeline] = {}
 
 def find_timeline(info: ModelInfo, video: Case) -> ShotTimeline:
     """Return the timeline of a video, as a model reads it. Raises `DataError` if the video cannot be read."""
-    scales_robustly = get_reading(info).stretches
-    is_grey = get_scanner_form(info).is_grey
+    scales_robustly = get_storage_statistics(info).stretches
+    is_grey = get_appearance_statistics(info).is_grey
     key = (id(video), scales_robustly, is_grey, info.black_out)
     if key not in _timelines:
         source = scale_video(video, scales_robustly).streams["video"]

@@ -12,9 +12,15 @@ from medvid.audience import for_commands
 from medvid.measuring.vocabulary import has_laterality
 from medvid.media.recorded import find_pose, is_volume
 from medvid.prediction.adapting.appearance import choose_spread_frames
-from medvid.prediction.adapting.form import get_scanner_form
+from medvid.prediction.adapting.form import get_appearance_statistics
 from medvid.prediction.adapting.levels import scale_video
-from medvid.prediction.adapting.reading import STANDARD_PLANES, can_turn, find_turn, get_reading, propose_turn
+from medvid.prediction.adapting.reading import (
+    STANDARD_PLANES,
+    can_turn,
+    find_turn,
+    get_storage_statistics,
+    propose_turn,
+)
 from medvid.prediction.adapting.timeline import FLOW_WARNING, find_timeline, shows_flow
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size, iterate_images, read_images
@@ -33,13 +39,13 @@ _MAX_SCALING_DIFFERENCE = 25
 
 def list_input_warnings(info: ModelInfo, video: Case, is_normalised: bool) -> Iterator[str]:
     """Yield the warnings for a video, given whether it is normalised. Raises `DataError` if it cannot be read."""
-    storage = get_reading(info)
+    storage = get_storage_statistics(info)
     is_normalised = is_normalised and not info.preprocess
     # For a model that predicts only masks, the estimate of their quality reports black and coloured frames already. The
     # frames are then checked here only if all are empty.
     has_quality_estimate = info.form and not list_non_mask_outputs(info.outputs)
     if not has_quality_estimate or find_timeline(info, video).is_empty.all():
-        is_trained_on_grey = bool(info.form) and get_scanner_form(info).is_grey
+        is_trained_on_grey = bool(info.form) and get_appearance_statistics(info).is_grey
         yield from _check_frames(scale_video(video, storage.stretches), is_trained_on_grey)
     yield from _check_axes(info, video)
     if not is_normalised and is_volume(video):
@@ -71,7 +77,7 @@ def _check_axes(info: ModelInfo, video: Case) -> Iterator[str]:
         return
     height, width = image_size(source)
     # There is no reason to doubt the axes if the frame has the aspect ratio of training, as it is or transposed.
-    aspects = get_scanner_form(info).spans.get("aspect")
+    aspects = get_appearance_statistics(info).spans.get("aspect")
     if aspects and (aspects.holds(width * video.shown_aspect / height, 1.2) or aspects.holds(height / width, 1.05)):
         return
     # The time axis and the height would make a frame with that aspect ratio.
@@ -91,7 +97,7 @@ def _check_scaling(video: Case, scaled: Case) -> Iterator[str]:
     if scaled is video:
         return
     if not scaled.streams["video"].options.measure().white:  # of deep values, only outliers matter
-        scaled = scale_video(video, stretches=True)
+        scaled = scale_video(video, stretch_contrast=True)
     plain, robust = (
         read_images(version.streams["video"], [video.frames // 2]).astype(int) for version in (video, scaled)
     )
@@ -122,7 +128,9 @@ def _check_orientation(info: ModelInfo, video: Case, storage: StorageStatistics,
         may_be_flipped = is_unusual or (not info.form and has_laterality(info.outputs))
     else:
         may_be_flipped = False
-    if may_be_flipped and get_scanner_form(info).sector_deg is None:  # the shape of a sector shows its orientation
+    if (
+        may_be_flipped and get_appearance_statistics(info).sector_deg is None
+    ):  # the shape of a sector shows its orientation
         yield (
             f"The {'header' if pose.is_placeholder else 'model'} records no position in the patient, so the file is "
             "read as it is stored: if the training videos had another orientation, left and right may be exchanged."

@@ -3,8 +3,9 @@
 A network's masks contain brief false detections. `LesionFollower` removes them, in three steps for each frame:
 
 1. `Components` finds the connected components of the lesion classes.
-2. `TrackLinker` assigns each to a `Track`, which is one lesion over time. This updates the track's *peak*: the highest
-   probability that it has reached in two consecutive frames. With 0.6, 0.9 and 0.8 in three frames, the peak is 0.8.
+2. `TrackLinker` assigns each to a `LesionTrack`, which is one lesion over time. This updates the track's *peak*: the
+   highest probability that it has reached in two consecutive frames. With 0.6, 0.9 and 0.8 in three frames, the peak is
+   0.8.
 3. `DELAY_FRAMES` frames later, the frame is *decided*: components whose track is still below the threshold are erased.
    The delay keeps the first, faint frames of a lesion that becomes clear later.
 
@@ -55,7 +56,7 @@ _NEIGHBOUR_S = 0.25
 
 
 @dataclass(eq=False)
-class Track:
+class LesionTrack:
     """One lesion over time: the connected components that were linked from frame to frame.
 
     Attributes:
@@ -65,8 +66,8 @@ class Track:
         peak: the highest probability that it has reached twice in a row. A single sighting counts half.
         num_frames: the number of frames in which it was kept in the masks.
         probability_sum: the sum of its mean probability in each of these frames.
-        first: the first frame whose mask shows it; -1 if none does.
-        last: the last such frame.
+        first_frame: the first frame whose mask shows it; -1 if none does.
+        last_frame: the last such frame.
         best_frame: where to measure it: it touches no other lesion, and its area above the threshold is largest.
         best_rank: the sort key by which that frame was chosen.
         best_pixels: where it lies in that frame, [h,w] in the pixels of the network.
@@ -79,8 +80,8 @@ class Track:
     peak: float = 0.0
     num_frames: int = 0
     probability_sum: float = 0.0
-    first: int = -1
-    last: int = -1
+    first_frame: int = -1
+    last_frame: int = -1
     best_frame: int = -1
     best_rank: tuple[float, ...] = ()
     best_pixels: Array | None = None
@@ -141,10 +142,10 @@ class TrackLinker:
     """Data association: assigns each component to a track that was last seen nearby, or to a new one."""
 
     def __init__(self) -> None:
-        self.tracks: list[Track] = []
-        self._previous: list[Track] = []
+        self.tracks: list[LesionTrack] = []
+        self._previous: list[LesionTrack] = []
 
-    def link(self, cells: Array, time_s: float) -> list[Track]:
+    def link(self, cells: Array, time_s: float) -> list[LesionTrack]:
         """Return the track of each component of the next frame, given the cells from `find_components`.
 
         The fragments of a lesion that splits share one track, as long as they stay close to each other.
@@ -167,7 +168,9 @@ class TrackLinker:
             distant_tracks = [track for other, track in matched.items() if not are_close[component, other]]
             touched_tracks = (self.tracks[index] for index in np.flatnonzero(is_touching[:, component]))
             joinable_tracks = (track for track in touched_tracks if track not in distant_tracks)
-            linked.append(matched.get(component) or next(joinable_tracks, None) or Track(component_distances, time_s))
+            linked.append(
+                matched.get(component) or next(joinable_tracks, None) or LesionTrack(component_distances, time_s)
+            )
         for track in dict.fromkeys(linked):
             track.distances = distances[[other_track is track for other_track in linked]].min(0)
             track.last_seen_s = time_s
@@ -175,7 +178,7 @@ class TrackLinker:
         self._previous = linked
         return linked
 
-    def _match(self, cells: Array, distances: Array, time_s: float) -> tuple[dict[int, Track], Array]:
+    def _match(self, cells: Array, distances: Array, time_s: float) -> tuple[dict[int, LesionTrack], Array]:
         """Match components to tracks by the Hungarian method. Also return which tracks touch which of them, [M,N]."""
         # M tracks and N components. A track's distance map is 0 in the cells that it covered when it was last seen.
         earlier = np.reshape([track.distances for track in self.tracks], (-1, GRID**2))
@@ -209,8 +212,8 @@ class _PendingFrame:
     maps: Array
     affine: Array | None
     components: Components
-    tracks: list[Track]
-    ranks: dict[Track, tuple[float, ...]]
+    tracks: list[LesionTrack]
+    ranks: dict[LesionTrack, tuple[float, ...]]
 
 
 class LesionFollower:
@@ -218,13 +221,13 @@ class LesionFollower:
 
     Args:
         classes: the mask values of the lesions. Classes that touch belong to one lesion.
-        threshold: the `Track.peak` that a lesion needs.
+        threshold: the `LesionTrack.peak` that a lesion needs.
         gap_s: the usual time from frame to frame; infinite for a still.
         level: the peak that each component of such a lesion needs, unless it reaches the threshold itself.
         delay: the number of frames by which each decision is delayed; 0 for a stream.
 
     Attributes:
-        kept: the tracks that have entered the masks, in the order of their first frames.
+        kept_tracks: the tracks that have entered the masks, in the order of their first frames.
     """
 
     def __init__(
@@ -234,7 +237,7 @@ class LesionFollower:
         self.threshold = threshold
         self.frame_interval_s = gap_s
         self.component_threshold = level
-        self.kept: list[Track] = []
+        self.kept_tracks: list[LesionTrack] = []
         self._delay = delay
         self._linker = TrackLinker()
         self._waiting = deque[_PendingFrame]()
@@ -265,7 +268,7 @@ class LesionFollower:
         tracks = self._linker.link(components.cells, time_s)
         # Confirmed lesions without a component in this frame. They may have merged with one of its components.
         hidden_tracks = [track for track in self._linker.tracks if track not in tracks and track.peak >= self.threshold]
-        ranks: dict[Track, tuple[float, ...]] = {}
+        ranks: dict[LesionTrack, tuple[float, ...]] = {}
         for track in dict.fromkeys(tracks):
             indices = [index for index, other_track in enumerate(tracks) if other_track is track]
             peak = float(components.peaks[indices].max())
@@ -302,12 +305,12 @@ class LesionFollower:
         maps = self._erase(frame.maps, score_map) if self.threshold else frame.maps
         return maps, score_map
 
-    def _add_sighting(self, track: Track, frame: _PendingFrame, pixels: Array, rank: tuple[float, ...]) -> None:
+    def _add_sighting(self, track: LesionTrack, frame: _PendingFrame, pixels: Array, rank: tuple[float, ...]) -> None:
         """Record that a track is kept in a frame, at these pixels. Remember the frame if it is the best so far."""
-        if track.first < 0:
-            track.first = frame.number
-            self.kept.append(track)
-        track.last = frame.number
+        if track.first_frame < 0:
+            track.first_frame = frame.number
+            self.kept_tracks.append(track)
+        track.last_frame = frame.number
         track.num_frames += 1
         track.probability_sum += float(frame.components.probability[pixels].mean())
         if rank > track.best_rank:
@@ -318,7 +321,7 @@ class LesionFollower:
 
     def forget_lost_tracks(self) -> None:
         """Drop the kept tracks that can no longer continue, so that the memory of a stream does not grow."""
-        self.kept = [track for track in self.kept if track in self._linker.tracks]
+        self.kept_tracks = [track for track in self.kept_tracks if track in self._linker.tracks]
 
     def _erase(self, maps: Array, score_map: Array) -> Array:
         """Redistribute the lesion probability to the other classes, except in kept lesions and their soft borders."""

@@ -18,7 +18,7 @@ from medvid.measuring import gate
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.lesions.classes import list_lesion_values
-from medvid.prediction.lesions.following import Track
+from medvid.prediction.lesions.following import LesionTrack
 from medvid.prediction.segments import FrameClock
 from medvid_core import Measurements, PredictedMasks, Value
 from medvid_core.arrays import Array, Bools, Floats
@@ -53,7 +53,7 @@ def measure_lesions(masks: PredictedMasks) -> Measurements:
     return Measurements(values, lesions, findings)
 
 
-def _list_lesions(masks: PredictedMasks, tracks: Sequence[Track]) -> list[Lesion]:
+def _list_lesions(masks: PredictedMasks, tracks: Sequence[LesionTrack]) -> list[Lesion]:
     """Return the lesions of a video, the most confident first."""
     output = masks.output
     quality = masks.quality
@@ -66,7 +66,7 @@ def _list_lesions(masks: PredictedMasks, tracks: Sequence[Track]) -> list[Lesion
     lesions: list[Lesion] = []
     for track in tracks:
         segment_adaptation = next(
-            (segment for segment in adaptation.stretches if track.best_frame in segment.frames), adaptation
+            (segment for segment in adaptation.segment_adaptations if track.best_frame in segment.frames), adaptation
         )
         mask = masks.read(track.best_frame)
         # After a change of the image, such as a zoom, the pixel spacing from the header may no longer hold.
@@ -79,7 +79,7 @@ def _list_lesions(masks: PredictedMasks, tracks: Sequence[Track]) -> list[Lesion
             lesion = replace(lesion, doubt=estimate.doubts[track.best_frame])
         elif quality:
             lesion = replace(lesion, doubt=quality.doubt)
-        segment = clock.make_segment(lesion.label, slice(track.first, track.last + 1))
+        segment = clock.make_segment(lesion.label, slice(track.first_frame, track.last_frame + 1))
         borders = {name: getattr(segment, name) for name in ("start_frame", "end_frame", "start_s", "end_s")}
         lesions.append(replace(lesion, best_frame=int(clock.frames[track.best_frame]), **borders))
     # Among equally confident lesions, the one that is visible for longer comes first.
@@ -87,7 +87,12 @@ def _list_lesions(masks: PredictedMasks, tracks: Sequence[Track]) -> list[Lesion
 
 
 def measure_lesion(
-    number: int, track: Track, mask: Array, output: OutputSpec, case: Case | None, sector: Sequence[Sequence[float]]
+    number: int,
+    track: LesionTrack,
+    mask: Array,
+    output: OutputSpec,
+    case: Case | None,
+    sector: Sequence[Sequence[float]],
 ) -> Lesion | None:
     """Return a lesion without its times; None if the mask [H,W] of its best frame does not show it.
 
@@ -115,8 +120,8 @@ def measure_lesion(
     return Lesion(
         number=number,
         label=output.mask_classes[counts.argmax()],
-        start_frame=track.first,
-        end_frame=track.last,
+        start_frame=track.first_frame,
+        end_frame=track.last_frame,
         confidence=round(track.confidence, 4),
         peak=round(track.peak, 6),
         best_frame=track.best_frame,

@@ -20,7 +20,7 @@ _MAX_MARKED_POINTS = 60  # a longer curve has no markers
 type Dashes = Literal["solid", "dashed", "dotted"]
 
 
-class Line(NamedTuple):
+class ChartLine(NamedTuple):
     """A line in a chart.
 
     Attributes:
@@ -56,7 +56,7 @@ class Chart:
 
     x_label: str
     y_label: str
-    lines: Sequence[Line]
+    lines: Sequence[ChartLine]
     spans: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
     has_cursor: bool = False
 
@@ -72,20 +72,22 @@ def make_frame_chart(
     colours = palette(len(curves) + 1)[1:]
     lines = []
     for index, (name, values) in enumerate(curves.items()):
-        line = Line(name if index < MAX_NAMED_CLASSES else "", to_hex(colours[index]), np.arange(len(values)), values)
+        line = ChartLine(
+            name if index < MAX_NAMED_CLASSES else "", to_hex(colours[index]), np.arange(len(values)), values
+        )
         lines.append(line._replace(has_points=len(values) <= _MAX_MARKED_POINTS))
     if beats:
         diastoles, systoles = zip(*beats, strict=True)
         lines += [_mark_frames("end diastole", diastoles, "dashed"), _mark_frames("end systole", systoles, "dotted")]
     if cuts:
-        lines.append(Line("the image changes", "grey", np.subtract(cuts, 0.5), width=2))
+        lines.append(ChartLine("the image changes", "grey", np.subtract(cuts, 0.5), width=2))
     _, starts, ends = find_segments(np.bincount(np.array(unreliable_frames, int)), excluded_class=0)
     spans = list(zip(starts - 0.5, ends - 0.5, strict=True))
     return Chart("frame", label, lines, {"doubtful": spans} if spans else {})
 
 
-def _mark_frames(name: str, frames: Sequence[int], dashes: Dashes) -> Line:
-    return Line(f"{name} ({frames[0]})" if len(frames) == 1 else name, "black", frames, dashes=dashes, width=1)
+def _mark_frames(name: str, frames: Sequence[int], dashes: Dashes) -> ChartLine:
+    return ChartLine(f"{name} ({frames[0]})" if len(frames) == 1 else name, "black", frames, dashes=dashes, width=1)
 
 
 def make_forecast_chart(name: str, forecast: Forecast) -> Chart:
@@ -93,9 +95,9 @@ def make_forecast_chart(name: str, forecast: Forecast) -> Chart:
     days, values = zip(*forecast.earlier, strict=True)
     ahead = forecast.days_ahead
     lines = [
-        Line("forecast", "#1f77b4", [0, ahead], [values[-1], forecast.value], "dotted", has_points=True),
-        Line("measured", "black", days, values, has_points=True),
+        ChartLine("forecast", "#1f77b4", [0, ahead], [values[-1], forecast.value], "dotted", has_points=True),
+        ChartLine("measured", "black", days, values, has_points=True),
     ]
     if forecast.interval:
-        lines.insert(0, Line("90 % interval", "#bcd6e9", [ahead, ahead], forecast.interval, width=8))
+        lines.insert(0, ChartLine("90 % interval", "#bcd6e9", [ahead, ahead], forecast.interval, width=8))
     return Chart("days after the last measurement", name.removeprefix("next_"), lines)

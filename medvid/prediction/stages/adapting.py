@@ -3,7 +3,7 @@
 The choice itself (crop, orientation, brightness) is made by `adapt_video`, and recorded in an `Adaptation`.
 
 - `RecordingAdapter` chooses from the whole recording. If the image changes lastingly, as when the depth is switched (a
-  *cut*), each temporal segment between cuts may get its own normalisation (`Adaptation.stretches`).
+  *cut*), each temporal segment between cuts may get its own normalisation (`Adaptation.segment_adaptations`).
 - `LiveAdapter` cannot see later frames. It chooses from the first frames that are not blank, which a `WarmupBuffer`
   before the pipeline may have collected, and again after each cut.
 
@@ -20,7 +20,7 @@ import torch
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.choosing import Preview, adapt_video
 from medvid.prediction.adapting.timeline import MIN_CUT_FRAMES, CutFinder
-from medvid.prediction.stages.base import LiveFrame, PipelineStep, Recording, RemarkCallback
+from medvid.prediction.stages.base import LiveFrame, PipelineStep, RecordedVideo, RemarkCallback
 from medvid.prediction.stages.network import MaskRunner
 from medvid.prediction.windows import Windows
 from medvid_core.arrays import Array
@@ -48,7 +48,7 @@ def choose_adaptation(
 
 
 @dataclass(frozen=True)
-class RecordingAdapter(PipelineStep[Recording]):
+class RecordingAdapter(PipelineStep[RecordedVideo]):
     """Chooses the test-time normalisation of a recording.
 
     Attributes:
@@ -61,17 +61,17 @@ class RecordingAdapter(PipelineStep[Recording]):
     splits_segments: bool
     runner: MaskRunner | None = None
 
-    def push(self, frames: Recording) -> Iterator[Recording]:
+    def push(self, frames: RecordedVideo) -> Iterator[RecordedVideo]:
         """Yield one recording per segment, with its analysed frames and with windows that read them normalised."""
         video = frames.video
         windows = self.runner.fit_windows(frames.windows) if self.runner else frames.windows
         preview = self.runner.make_preview(video, windows) if self.runner else None
         adaptation = choose_adaptation(self.info, video, windows, preview)
         # The video stays in one piece if only selected windows are computed, or if the outputs need all of it.
-        if adaptation.stretches and (windows.only or not self.splits_segments):
-            adaptation = replace(adaptation, stretches=())
+        if adaptation.segment_adaptations and (windows.only_starts or not self.splits_segments):
+            adaptation = replace(adaptation, segment_adaptations=())
         subsampling = frames.subsampling
-        for segment in adaptation.stretches or [adaptation]:
+        for segment in adaptation.segment_adaptations or [adaptation]:
             # While the candidates were compared, the network may have begun these very masks. It then continues them.
             started_masks = preview.take_started(segment) if preview else None
             segment_video = segment.slice_to_segment(video)
@@ -186,7 +186,7 @@ class _FrameNormaliser:
         outline = tuple((x * width / self.size[1], y * height / self.size[0]) for x, y in self.adaptation.outline)
         return replace(
             frame,
-            adaptation=replace(self.adaptation, outline=outline, stretches=()),
+            adaptation=replace(self.adaptation, outline=outline, segment_adaptations=()),
             normalised_image=read_images(self.adaptation.streams["video"], [0])[0],
             to_normalised=matrix @ make_resize_affine((height, width), self.size),
         )

@@ -1,6 +1,6 @@
 """`PipelineStep`, the base class of the inference pipeline's steps, and the items that pass from one step to the next.
 
-An item is a `Recording` (a video that can be read at will) or a `LiveFrame` (one frame of a stream). Items are
+An item is a `RecordedVideo` (a video that can be read at will) or a `LiveFrame` (one frame of a stream). Items are
 immutable: a step yields a copy with its results added. It may yield several items for one input, as the network does
 with blocks of masks, or none yet, if it waits for later frames. A caller drives a `Pipeline` like this::
 
@@ -40,16 +40,16 @@ class PipelineItem:
     Attributes:
         adaptation: the video's test-time normalisation.
         masks: of these frames; None before the network has run, and if it predicts none.
-        answers: the predictions for all other outputs, by name.
+        predictions: the predictions for all other outputs, by name.
     """
 
     adaptation: Adaptation = field(default_factory=Adaptation)
     masks: FrameBlock | None = None
-    answers: Values = field(default_factory=dict)
+    predictions: Values = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
-class Recording(PipelineItem):
+class RecordedVideo(PipelineItem):
     """A recorded video, or a temporal segment of it. It holds no images: they are read when the network needs them.
 
     Attributes:

@@ -17,14 +17,14 @@ import torch
 from torch import Tensor
 
 from medvid.measuring.reasons import Reason
-from medvid.prediction.adapting.form import get_scanner_form
+from medvid.prediction.adapting.form import get_appearance_statistics
 from medvid.prediction.adapting.judging import MaskJudge
 from medvid.prediction.adapting.timeline import FLOW_WARNING, shows_flow
 from medvid.prediction.alarm_rule import AlarmRule
 from medvid.prediction.capabilities import Capabilities
 from medvid.prediction.cautions import DistributionShift
 from medvid.prediction.out_of_distribution import compute_image_statistics, find_differing_aspects, make_thumbnail
-from medvid.prediction.stages.base import LiveFrame, PipelineStep, Recording, RemarkCallback
+from medvid.prediction.stages.base import LiveFrame, PipelineStep, RecordedVideo, RemarkCallback
 from medvid.prediction.withholding import Withheld
 from medvid.runs.model_warnings import list_model_remarks
 from medvid_core.arrays import Array
@@ -38,14 +38,14 @@ from medvid_core.tasks import task_of
 STREAM_SUBJECT = "the frames so far"
 """How messages describe what a stream's predictions refer to."""
 
-ALARM = ":alarm"
+ALARM_SUFFIX = ":alarm"
 """Suffix after the name of an anomaly output, for whether its alarm is on."""
 
 OOD_CHECK_INTERVAL = 10
 """Every n-th frame is checked for distribution shift, together with the two frames that were checked before."""
 
 
-class QualityEstimator(PipelineStep[Recording]):
+class QualityEstimator(PipelineStep[RecordedVideo]):
     """Estimates the quality of a recording's masks with a `MaskJudge`, and optionally removes stray components."""
 
     def __init__(self, info: ModelInfo, video: Case, removes_strays: bool) -> None:
@@ -53,7 +53,7 @@ class QualityEstimator(PipelineStep[Recording]):
         self._last_frame = video.frames - 1
         self._removes_strays = removes_strays
 
-    def push(self, frames: Recording) -> Iterator[Recording]:
+    def push(self, frames: RecordedVideo) -> Iterator[RecordedVideo]:
         """Yield the block. The last block carries the `FrameBlock.quality` of the whole video."""
         assert frames.masks is not None
         cleaned = self._judge.review(frames.masks)
@@ -72,7 +72,7 @@ class StreamMonitor(PipelineStep[LiveFrame]):
         self._model_warnings = [
             remark.text for remark in list_model_remarks(info, STREAM_SUBJECT) if remark.needs_action
         ]
-        self._is_grey = bool(info.form) and get_scanner_form(info).is_grey
+        self._is_grey = bool(info.form) and get_appearance_statistics(info).is_grey
         self._has_seen_flow = False
         self._thumbnails = deque[Array](maxlen=3)
         self._frame_count = 0
@@ -126,21 +126,21 @@ class LiveOutputFilter(PipelineStep[LiveFrame]):
         self._last_high_s = dict.fromkeys(self._rules, -math.inf)
 
     def push(self, frames: LiveFrame) -> Iterator[LiveFrame]:
-        """Yield the frame with NaN for what is `LiveFrame.withheld`, and with an `ALARM` for each armed rule."""
-        predicted = {output.name: frames.answers[output.name].numpy() for output in self._video_outputs}
+        """Yield the frame with NaN for what is `LiveFrame.withheld`, and with an `ALARM_SUFFIX` for each armed rule."""
+        predicted = {output.name: frames.predictions[output.name].numpy() for output in self._video_outputs}
         scored = ScoredCase(case_id="", group_id="", predicted=predicted, true={})
         unreliable_reason = Reason.UNLIKE if frames.is_out_of_distribution else ""
         withheld = Withheld(Withheld.for_video(scored, self._video_outputs, unreliable_reason) | self._constant_outputs)
         remaining = withheld.erase_predictions(scored, self._video_outputs).predicted
-        predictions = frames.answers | {name: torch.as_tensor(value) for name, value in remaining.items()}
+        predictions = frames.predictions | {name: torch.as_tensor(value) for name, value in remaining.items()}
         predictions |= {
-            name + ALARM: self._update_alarm(name, frames) for name, rule in self._rules.items() if rule.is_armed
+            name + ALARM_SUFFIX: self._update_alarm(name, frames) for name, rule in self._rules.items() if rule.is_armed
         }
-        yield replace(frames, answers=predictions, withheld=withheld)
+        yield replace(frames, predictions=predictions, withheld=withheld)
 
     def _update_alarm(self, output: str, frame: LiveFrame) -> Tensor:
         """Apply an output's alarm rule to the score of the next frame, and return whether the alarm is on."""
-        scores = np.array([float(frame.answers[output])])
+        scores = np.array([float(frame.predictions[output])])
         times_s = np.array([frame.assumed_time_s])
         is_on, self._last_high_s[output] = self._rules[output].apply(scores, times_s, self._last_high_s[output])
         return torch.tensor(is_on.item())

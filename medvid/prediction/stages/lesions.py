@@ -18,7 +18,7 @@ from medvid.media.subsampling import get_frame_times_s
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.lesions.classes import list_lesion_values
-from medvid.prediction.lesions.following import DELAY_FRAMES, LesionFollower, Track, measure_gap
+from medvid.prediction.lesions.following import DELAY_FRAMES, LesionFollower, LesionTrack, measure_gap
 from medvid.prediction.lesions.sizes import measure_lesion
 from medvid.prediction.stages.base import LiveFrame, PipelineItem, PipelineStep
 from medvid_core.arrays import Array
@@ -96,7 +96,7 @@ class LesionFilter(PipelineStep[PipelineItem]):
             if not isinstance(item, LiveFrame):  # detections serve only for scoring, and streams are not scored
                 block = self._add_detections(block, np.stack(scores))
             probabilities = send(torch.from_numpy(np.stack(maps)), self._device)
-            yield replace(item, masks=replace(block, probabilities=probabilities, tracks=self.follower.kept))
+            yield replace(item, masks=replace(block, probabilities=probabilities, tracks=self.follower.kept_tracks))
 
     def _add_detections(self, block: FrameBlock, scores: Array) -> FrameBlock:
         """Return a block with its `FrameBlock.detections`, given the scores [n,h,w] of its connected components."""
@@ -118,19 +118,21 @@ class LiveLesionMeasurer(PipelineStep[LiveFrame]):
         self._output = output
         self._follower = follower
         self._video = video
-        self._present: dict[Track, Lesion] = {}
+        self._present: dict[LesionTrack, Lesion] = {}
         self._lesion_count = 0
 
     def push(self, frames: LiveFrame) -> Iterator[LiveFrame]:
         """Yield the frame with its `LiveFrame.lesions`."""
         self._follower.forget_lost_tracks()
-        self._present = {track: lesion for track, lesion in self._present.items() if track in self._follower.kept}
-        for track in self._follower.kept:
-            if track.last == frames.number:
+        self._present = {
+            track: lesion for track, lesion in self._present.items() if track in self._follower.kept_tracks
+        }
+        for track in self._follower.kept_tracks:
+            if track.last_frame == frames.number:
                 self._update(track, frames)
         yield replace(frames, lesions=list(self._present.values()))
 
-    def _update(self, track: Track, frame: LiveFrame) -> None:
+    def _update(self, track: LesionTrack, frame: LiveFrame) -> None:
         """Extend a lesion to the current frame, and measure it again if that is its best frame so far."""
         assert frame.masks is not None
         earlier = self._present.get(track)

@@ -28,7 +28,7 @@ from medvid.prediction.calibration import add_calibrated, apply_calibration, cor
 from medvid.prediction.capabilities import Capabilities
 from medvid.prediction.ensemble import average_predictions
 from medvid.prediction.prompts import Prompts, track_frames
-from medvid.prediction.stages.base import LiveFrame, PipelineStep, Recording
+from medvid.prediction.stages.base import LiveFrame, PipelineStep, RecordedVideo
 from medvid.prediction.stages.states import PassStates, predict_steps, read_step, step_through
 from medvid.prediction.windows import Windows
 from medvid_core.data.batches import normalise_uint8, to_device
@@ -44,7 +44,7 @@ from medvid_core.specs import ClipSpec, OutputSpec
 from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 
 
-class MaskRunner(PipelineStep[Recording]):
+class MaskRunner(PipelineStep[RecordedVideo]):
     """Segments a recording, in blocks of a few frames. The networks of an ensemble advance together.
 
     Attributes:
@@ -62,7 +62,7 @@ class MaskRunner(PipelineStep[Recording]):
         self._output = output
         self._prompts = prompts
 
-    def push(self, frames: Recording) -> Iterator[Recording]:
+    def push(self, frames: RecordedVideo) -> Iterator[RecordedVideo]:
         """Yield the masks as they are finished."""
         # The choice of the normalisation may have started the network on these masks already.
         blocks = frames.started_masks or self._segment(frames.video, frames.windows)
@@ -163,19 +163,19 @@ def _tee_chunks(chunks: Iterator[Chunk], num_readers: int) -> list[Iterator[Chun
 
 
 @dataclass(frozen=True)
-class NonMaskRunner(PipelineStep[Recording]):
+class NonMaskRunner(PipelineStep[RecordedVideo]):
     """Predicts the outputs other than masks for a recording. They are small, so they are yielded all at once."""
 
     capabilities: Capabilities
     outputs: Sequence[OutputSpec]
 
-    def push(self, frames: Recording) -> Iterator[Recording]:
+    def push(self, frames: RecordedVideo) -> Iterator[RecordedVideo]:
         """Yield the calibrated predictions; for an ensemble, their means."""
         members = self.capabilities.members
         predictions = [
             add_calibrated(member.info, self._run(member, frames.video, frames.windows)) for member in members
         ]
-        yield replace(frames, answers=average_predictions(predictions))
+        yield replace(frames, predictions=average_predictions(predictions))
 
     def _run(self, capabilities: Capabilities, video: Case, windows: Windows) -> Values:
         """Return one network's predictions. With a state, frame values come from steps, and the rest from windows."""
@@ -219,7 +219,7 @@ class LiveRunner(PipelineStep[LiveFrame]):
             probabilities = probabilities if probabilities.is_cuda else probabilities.cpu()
             block = FrameBlock([frames.number], probabilities, affine, frames.image.shape[:2])
         calibrated_predictions = predictions | apply_calibration(info, predictions)
-        yield replace(frames, masks=block, answers=correct_for_class_weights(info, calibrated_predictions))
+        yield replace(frames, masks=block, predictions=correct_for_class_weights(info, calibrated_predictions))
 
     def _run_network(self, pixels: Tensor, frame: LiveFrame) -> dict[str, Tensor]:
         """Return the raw outputs for one normalised frame [1,C,H,W]. A causal network also advances its state."""

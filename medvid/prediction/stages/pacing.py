@@ -20,7 +20,7 @@ from medvid.media.subsampling import FrameSubsampling, count_ticks
 from medvid.prediction.adapting.matching import STRIDE_STEP, match_stride
 from medvid.prediction.capabilities import Capabilities
 from medvid.prediction.stages.adapting import note_adapted_stream
-from medvid.prediction.stages.base import LiveFrame, PipelineStep, Recording, RemarkCallback
+from medvid.prediction.stages.base import LiveFrame, PipelineStep, RecordedVideo, RemarkCallback
 from medvid_core.models.build import get_model_info
 from medvid_core.models.info import DEFAULT_FPS, ModelInfo
 from medvid_core.remarks import Remark
@@ -31,13 +31,13 @@ _FPS_UPDATE_COUNTS = (1, 2, 4, 8, 16, 32, 64)
 
 
 @dataclass(frozen=True)
-class Subsampler(PipelineStep[Recording]):
+class Subsampler(PipelineStep[RecordedVideo]):
     """Selects the analysed frames of a recording. The next step chooses its normalisation from all frames first."""
 
     info: ModelInfo | None
 
-    def push(self, frames: Recording) -> Iterator[Recording]:
-        """Yield the recording with its `Recording.subsampling`."""
+    def push(self, frames: RecordedVideo) -> Iterator[RecordedVideo]:
+        """Yield the recording with its `RecordedVideo.subsampling`."""
         assumed_fps = self.info.assumed_fps if self.info else DEFAULT_FPS
         yield replace(frames, subsampling=FrameSubsampling.choose(frames.video, frames.windows.clip.rate, assumed_fps))
 

@@ -19,8 +19,8 @@ from torch import Tensor
 from medvid.media.subsampling import FrameSubsampling
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.blocks import FrameBlock
-from medvid.prediction.capabilities import LIVE
-from medvid.prediction.stages.base import PipelineItem, PipelineStep, Recording
+from medvid.prediction.capabilities import LIVE_SUFFIX
+from medvid.prediction.stages.base import PipelineItem, PipelineStep, RecordedVideo
 from medvid_core.box import Box
 from medvid_core.data.cases import Point
 from medvid_core.data.geometry import make_crop_affine, make_grid
@@ -42,7 +42,9 @@ class SizeRestorer(PipelineStep[PipelineItem]):
 def restore_block(block: FrameBlock, adaptation: Adaptation) -> FrameBlock:
     """Resample a block to an axis-aligned rectangle of the video. Pixels outside the network's input are background."""
     # The normalisation of the temporal segment that holds this block, or else that of the whole video.
-    segment = next((segment for segment in adaptation.stretches if block.frames[0] in segment.frames), adaptation)
+    segment = next(
+        (segment for segment in adaptation.segment_adaptations if block.frames[0] in segment.frames), adaptation
+    )
     if not segment.matrix and not segment.outline:
         return replace(block, adaptation=adaptation)
     maps = block.probabilities
@@ -97,13 +99,13 @@ def _fill_outline(outline: Sequence[Point], affine: Tensor, size: Sequence[int])
 
 
 @dataclass(frozen=True)
-class RateRestorer(PipelineStep[Recording]):
+class RateRestorer(PipelineStep[RecordedVideo]):
     """Interpolates the values of the analysed frames to all frames of a recording."""
 
     info: ModelInfo | None
     outputs: Sequence[OutputSpec]
 
-    def push(self, frames: Recording) -> Iterator[Recording]:
+    def push(self, frames: RecordedVideo) -> Iterator[RecordedVideo]:
         """Yield the predictions, smoothed where the interleaved passes of a stride disagree."""
         assert frames.subsampling is not None
         info = self.info
@@ -111,7 +113,7 @@ class RateRestorer(PipelineStep[Recording]):
         # How many times the video's frame rate exceeds that of training. Test-time normalisation has raised the stride
         # by this factor.
         rate_factor = max(1, stride / info.stride) if info else 1
-        values = dict(frames.answers)
+        values = dict(frames.predictions)
         for output in self.outputs:
             task = task_of(output)
             if task.belongs_to != "frame":
@@ -119,14 +121,14 @@ class RateRestorer(PipelineStep[Recording]):
             if task.exclusive and info and info.blends_passes:  # ``exclusive``: each frame has exactly one class
                 follows_stream = info.spec.streaming and rate_factor > 1
                 values[output.name] = _blend_passes(values[output.name], stride, follows_stream)
-            for name in frames.answers:
+            for name in frames.predictions:
                 if output.name in (name, name.rpartition(":")[0]):  # the output itself, or NAME:SUFFIX
-                    # Causal (`LIVE`) values must not be interpolated from later frames.
-                    values[name] = frames.subsampling.restore(values[name], looks_ahead=not name.endswith(LIVE))
+                    # Causal (`LIVE_SUFFIX`) values must not be interpolated from later frames.
+                    values[name] = frames.subsampling.restore(values[name], looks_ahead=not name.endswith(LIVE_SUFFIX))
             if task.is_instant:
                 # Events on single frames. Each additional pass detects the whole event again, hence the division.
                 values[output.name] = torch.from_numpy(task.conclude(values[output.name].numpy() / rate_factor))
-        yield replace(frames, answers=values)
+        yield replace(frames, predictions=values)
 
 
 def _blend_passes(probabilities: Tensor, stride: int, follows_stream: bool = False) -> Tensor:

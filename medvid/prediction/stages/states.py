@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from medvid.prediction.capabilities import LIVE, Capabilities
+from medvid.prediction.capabilities import LIVE_SUFFIX, Capabilities
 from medvid.prediction.windows import Windows
 from medvid_core.contract import OutputHook, describe_batch_on_error, require_type
 from medvid_core.data.batches import to_device
@@ -94,7 +94,10 @@ def predict_steps(capabilities: Capabilities, outputs: Sequence[OutputSpec], vid
 
 @torch.no_grad()
 def _revise_passes(network: Any, values: Values, count: int, stride: int) -> Values:
-    """Let the network revise each pass separately. A stream runs only the first pass, so `LIVE` values come from it."""
+    """Let the network revise each pass separately.
+
+    A stream runs only the first pass, so `LIVE_SUFFIX` values come from it.
+    """
     revised = FrameMeans(count)
     frames = torch.arange(count)
     for offset in range(min(stride, count)):
@@ -104,7 +107,8 @@ def _revise_passes(network: Any, values: Values, count: int, stride: int) -> Val
     # For each frame, the latest frame of the first pass.
     first_pass_frames = frames - frames % stride
     return {
-        name: value[first_pass_frames] if name.endswith(LIVE) else value for name, value in revised.compute().items()
+        name: value[first_pass_frames] if name.endswith(LIVE_SUFFIX) else value
+        for name, value in revised.compute().items()
     }
 
 

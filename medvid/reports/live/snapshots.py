@@ -50,8 +50,10 @@ class TrainingSnapshots:
         self.is_due = False
         dataset = self.session.build_dataset()  # a separate one, so that training's own is not changed
         # Make it return pixels: no cached features or frames, and no further steps.
-        plan = replace(dataset.clips, pixels=True, features=None, augmented_features=None, frame_cache=None, steps=())
-        dataset.clips = replace(plan, config=replace(plan.config, black_out=True))
+        plan = replace(
+            dataset.clip_plan, pixels=True, features=None, augmented_features=None, frame_cache=None, steps=()
+        )
+        dataset.clip_plan = replace(plan, config=replace(plan.config, black_out=True))
         dataset.skip_encoder = 0
         cases = list(dataset.cases)
         dataset.cases = cases
@@ -90,7 +92,7 @@ class TrainingSnapshots:
             image = overlay_prediction(image, np.where(mask == UNLABELLED, 0, mask), len(masks.classes))
             if not sample["mask_labelled"][frame]:
                 caption.append("not annotated")
-        for output in self.session.scorer.others:
+        for output in self.session.scorer.non_mask_outputs:
             present = sample["frame_targets_present"].get(output.name)
             if present is not None and present[frame].any():
                 values = sample["frame_targets"][output.name][frame].masked_fill(~present[frame], np.nan)
@@ -101,7 +103,7 @@ class TrainingSnapshots:
         return _encode(image), ", ".join(caption)
 
     def _name_labels(self, targets: Mapping[str, Any]) -> list[str]:
-        labelled_outputs = [output for output in self.session.scorer.others if output.name in targets]
+        labelled_outputs = [output for output in self.session.scorer.non_mask_outputs if output.name in targets]
         return [_name_label(output, targets[output.name].flatten().tolist()) for output in labelled_outputs]
 
 
@@ -158,7 +160,7 @@ class ValidationSnapshots:
     def _draw_case(self, step: int, row: CaseRow) -> CaptionedImage:
         case = self.cases[row["case_id"]]
         scorer = self.session.scorer
-        caption = list_caption_lines(row.scored, scorer.others) if row.scored else []
+        caption = list_caption_lines(row.scored, scorer.non_mask_outputs) if row.scored else []
         if (scorer.masks or not caption) and (metric := scorer.metrics[0].name) in row:
             caption.append(f"{metric_name(metric)} {number(as_float(row[metric]), 2)}")
         if scorer.masks is not None:
@@ -170,7 +172,7 @@ class ValidationSnapshots:
             frame = _choose_frame(case)
             image = read_redacted_frame(case, frame)
             size = compute_display_size(image.shape[0], image.shape[1], _SIDE, _SIDE, case.shown_aspect)
-            image = np.asarray(draw_marks(image, frame, row.scored, scorer.others, size))
+            image = np.asarray(draw_marks(image, frame, row.scored, scorer.non_mask_outputs, size))
         return _encode(image), " · ".join([f"step {step}", *caption])
 
 

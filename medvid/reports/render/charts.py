@@ -8,7 +8,7 @@ import numpy as np
 from markupsafe import Markup
 from numpy.typing import ArrayLike
 
-from medvid.prediction.plotting.charts import SPAN_COLOUR, Chart, Line
+from medvid.prediction.plotting.charts import SPAN_COLOUR, Chart, ChartLine
 from medvid.reports.render.pages import render
 from medvid_core.arrays import Floats
 
@@ -54,7 +54,7 @@ class _Panel(NamedTuple):
     y: _Axis
     x_ticks: dict[str, float]
     y_ticks: dict[str, float]
-    lines: list[tuple[Line, str, str]]
+    lines: list[tuple[ChartLine, str, str]]
     spans: str
 
 
@@ -110,7 +110,7 @@ def _fit_axis(series: Sequence[ArrayLike], start: float, end: float) -> _Axis:
     return _Axis(low, high, start, end)
 
 
-def _trace_line(line: Line, x: _Axis, y: _Axis) -> str:
+def _trace_line(line: ChartLine, x: _Axis, y: _Axis) -> str:
     """Return the SVG path of a line. If there are many points per pixel column, only the extremes are kept."""
     columns = x.place(line.x)
     if line.y is None:
@@ -127,7 +127,7 @@ def _trace_line(line: Line, x: _Axis, y: _Axis) -> str:
     return "".join(f"{command}{column:g} {row:g}" for command, column, row in points)
 
 
-def _trace_points(line: Line, x: _Axis, y: _Axis) -> str:
+def _trace_points(line: ChartLine, x: _Axis, y: _Axis) -> str:
     """Return a path with a stroke of no length at each point, which a round cap turns into a dot."""
     if line.y is None or not line.has_points:
         return ""

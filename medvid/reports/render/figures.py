@@ -18,7 +18,7 @@ from medvid.formatting import counted, number, truncate_text
 from medvid.prediction.colours import palette, to_hex
 from medvid.reports.render.pages import render
 from medvid.reports.render.plots import ACCENT, INK, Axes, draw_points, escape_legend_label, plot, wrap
-from medvid.reports.render.tables import Table
+from medvid.reports.render.tables import TextTable
 from medvid.statistics.agreement import compute_bland_altman, slope
 from medvid.statistics.curves import auroc
 from medvid_core.arrays import Bools, Floats, Integers
@@ -35,7 +35,7 @@ _NORMAL_COLOUR, _ABNORMAL_COLOUR = (to_hex(colour) for colour in palette(3)[1:])
 
 
 @dataclass(frozen=True)
-class Curve:
+class RocCurve:
     """The data of one ROC curve: the scores and labels of a binary classification.
 
     Attributes:
@@ -56,7 +56,7 @@ class Curve:
         return auroc(self.scores, self.positive)
 
 
-def render_figures(sentences: Sequence[str], *figures: str | Table) -> Markup:
+def render_figures(sentences: Sequence[str], *figures: str | TextTable) -> Markup:
     """Return sentences as a paragraph, and plots or tables side by side below it. Empty ones are omitted."""
     return render("medvid/reports/templates/figures.html", sentences=sentences, figures=figures)
 
@@ -98,7 +98,7 @@ def subsample_indices(count: int, max_count: int = MAX_POINTS) -> Integers:
     return np.unique(np.linspace(0, count - 1, min(count, max_count)).round().astype(np.int64))
 
 
-def roc_plot(curves: Sequence[Curve], title: str, alt: str) -> str:
+def roc_plot(curves: Sequence[RocCurve], title: str, alt: str) -> str:
     """Return the ROC curves that are defined, with their areas; empty if none is."""
     defined = [curve for curve in curves if not math.isnan(curve.area)]
     plotted = defined[:MAX_CURVES]

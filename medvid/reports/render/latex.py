@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from medvid.formatting import escape_control_characters
-from medvid.reports.render.tables import Table
+from medvid.reports.render.tables import TextTable
 
 _PAGE_CHARACTERS = 125
 """The maximum width of a block of columns. Further columns form another block below, which repeats the row labels."""
@@ -26,12 +26,12 @@ _PREAMBLE = r"""% Needs \usepackage{booktabs,graphicx}. A letter that pdflatex l
   \ifcsname u8:\detokenize{#1}\endcsname\UseTextSymbol{T1}{#1}\else[U+#2]\fi\fi}"""
 
 
-def as_latex(tables: Sequence[Table]) -> str:
+def as_latex(tables: Sequence[TextTable]) -> str:
     """Return tables as floats. Title and lead are the caption, and the text after a table is a note below it."""
     return "\n\n".join([_PREAMBLE, *(text for table in tables for text in _format_floats(table))]) + "\n"
 
 
-def _format_floats(table: Table) -> Iterator[str]:
+def _format_floats(table: TextTable) -> Iterator[str]:
     """Yield a table as one float, or as several if it is too long for a page."""
     row_groups = list(itertools.batched(table.rows, _PAGE_ROWS, strict=False))
     column_groups = _group_columns(table)
@@ -46,7 +46,7 @@ def _format_floats(table: Table) -> Iterator[str]:
         yield "\n".join([*lines, r"\end{table*}"])
 
 
-def _group_columns(table: Table) -> list[list[int]]:
+def _group_columns(table: TextTable) -> list[list[int]]:
     """Split a wide table into blocks of about equal width, and return the column indices of each.
 
     Every block begins with the label columns.
@@ -67,7 +67,7 @@ def _group_columns(table: Table) -> list[list[int]]:
     return list(blocks.values())
 
 
-def _format_block(table: Table, columns: Sequence[int]) -> str:
+def _format_block(table: TextTable, columns: Sequence[int]) -> str:
     """Return some columns of a table. They are scaled down if the page is narrower than they are."""
 
     def format_row(cells: Sequence[Sequence[str]]) -> list[str]:
@@ -84,7 +84,7 @@ def _format_block(table: Table, columns: Sequence[int]) -> str:
     return "\n".join([*opening, r"\toprule", *format_row(_wrap_header(table)), r"\midrule", *body, *closing])
 
 
-def _wrap_header(table: Table) -> list[list[str]]:
+def _wrap_header(table: TextTable) -> list[list[str]]:
     """Return the lines of each heading, which break after commas. An arrow stays with its word."""
     return [[line for phrase in re.split("(?<=,) ", name) for line in _wrap(phrase, 12)] for name in table.head]
 

@@ -13,7 +13,7 @@ from medvid.reports.render.markdown import escape, markdown_table
 
 
 @dataclass(frozen=True)
-class Table:
+class TextTable:
     """One table, as text.
 
     Attributes:
@@ -37,7 +37,7 @@ class Table:
     column_styles: Sequence[str] = ()
 
 
-def as_plain_text(table: Table, width: int) -> str:
+def as_plain_text(table: TextTable, width: int) -> str:
     """Return the head and the rows in aligned columns, for a terminal of this width. Long names are folded."""
     grid = rich.table.Table(box=None, pad_edge=False)
     for index, heading in enumerate(table.head):
@@ -56,7 +56,7 @@ def _as_cell(text: str) -> rich.text.Text:
     return rich.text.Text("-" if text == UNDEFINED else escape_control_characters(text))
 
 
-def as_markdown(heading: str, notes: Sequence[str], tables: Sequence[Table]) -> str:
+def as_markdown(heading: str, notes: Sequence[str], tables: Sequence[TextTable]) -> str:
     """Return tables under a heading, with notes above them, as Markdown."""
     blocks = [f"# {escape(heading)}", *(f"> {escape(note)}" for note in notes)]
     for table in tables:

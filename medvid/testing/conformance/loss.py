@@ -67,7 +67,9 @@ class LossUnderTest:
     def batch(self, num_real_frames: int = FRAMES) -> Batch:
         """Make two clips. With ``num_real_frames`` below `FRAMES`, their last frames are padding."""
         if self.model is None:
-            return collate([make_sample(n, self.output, FRAMES, SIZE, present=num_real_frames) for n in range(2)])
+            return collate(
+                [make_sample(n, self.output, FRAMES, SIZE, num_real_frames=num_real_frames) for n in range(2)]
+            )
         frames = self.model.frames if self.model.spec.clip.fixed_frames else FRAMES
         return self.model.batch(2, frames, num_real_frames=max(1, frames - FRAMES + num_real_frames))
 

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from medvid.media.augmenting import on_device
 from medvid.media.augmenting.changes import Pixels
-from medvid.media.augmenting.packing import Group, Layout
+from medvid.media.augmenting.packing import BufferLayout, Group
 from medvid.system.sharing import pause_gc
 
 
@@ -37,7 +37,7 @@ class BatchAugmenter:
         self._pixels: dict[tuple[int, ...], Pixels] = {}
         self._replays: dict[tuple[object, ...], _GroupReplay] = {}
 
-    def augment(self, buffer: Tensor, layout: Layout) -> tuple[Tensor, Tensor]:
+    def augment(self, buffer: Tensor, layout: BufferLayout) -> tuple[Tensor, Tensor]:
         """Augment a batch from a host buffer. Return the video [N,T,1 or 3,H,W] and the masks [N,T,H,W], as uint8."""
         shape = layout.frames.shape
         if shape not in self._pixels:

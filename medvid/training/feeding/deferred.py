@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from medvid.media.augmenting import anatomy, sampling
-from medvid.media.augmenting.changes import Change
-from medvid.media.augmenting.clips import RandomChanges
+from medvid.media.augmenting.changes import ClipAugmentation
+from medvid.media.augmenting.clips import RandomAugmentation
 from medvid.media.augmenting.packing import MAX_GROUP_PIXELS
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.training.feeding.cache import is_stored
@@ -27,7 +27,7 @@ from medvid_core.data.loader import Augmentation, ClipPlan
 from medvid_core.data.training_clips import TrainingClips
 
 CHANGES = "drawn_changes"
-"""The key of a sample that lists its augmentations, as `Change` objects."""
+"""The key of a sample that lists its augmentations, as `ClipAugmentation` objects."""
 
 MEMORY_CACHE_BYTES = 2**28
 """The bytes of unaugmented clips that each loader process caches in its memory."""
@@ -44,15 +44,15 @@ _ENTRY_BYTES = 2**13
 
 def can_defer(dataset: TrainingClips) -> bool:
     """Return whether the clips are only videos with their masks, and a GPU can apply all their augmentations."""
-    clip_plan = dataset.clips
+    clip_plan = dataset.clip_plan
     augmentation = dataset.augmentation
-    yields_uint8_frames = dataset.compact and clip_plan.pixels and clip_plan.spec.channels == 3
+    yields_uint8_frames = dataset.compact and clip_plan.rasterise and clip_plan.spec.channels == 3
     uses_encoder_features = clip_plan.features or clip_plan.augmented_features  # these are computed while loading
     if not yields_uint8_frames or uses_encoder_features:
         return False
     if clip_plan.config.frames * math.prod(clip_plan.config.size) > _MAX_CLIP_PIXELS:
         return False
-    has_gpu_implementation = isinstance(augmentation, RandomChanges) and augmentation.suits_batches
+    has_gpu_implementation = isinstance(augmentation, RandomAugmentation) and augmentation.suits_batches
     if augmentation is not None and not has_gpu_implementation:
         return False
     extra_streams = set(clip_plan.spec.streams) - {"video", "mask"}
@@ -97,7 +97,7 @@ class _UnaugmentedClip:
         mask = self.sample["mask"]
         return int(self.sample["video"].nbytes + mask.nbytes + mask[0].nbytes + _ENTRY_BYTES)
 
-    def sample_augmentations(self, config: AugmentConfig, seed: int) -> list[Change]:
+    def sample_augmentations(self, config: AugmentConfig, seed: int) -> list[ClipAugmentation]:
         """Return random augmentations for this clip, in the order in which they are to be applied."""
         rng = sampling.make_generator(seed)
         changes = list(sampling.sample_changes(self.sample["video"].shape, lambda: self.labels, config, rng))
@@ -118,7 +118,7 @@ class DeferredClips(TrainingClips):
     def _clear_cache(self) -> None:
         self._cache: dict[_ClipId, _UnaugmentedClip] = {}
         # A run that caches no frames on disk caches none in memory either.
-        self._free_bytes = 0 if self.clips.frame_cache is None else MEMORY_CACHE_BYTES
+        self._free_bytes = 0 if self.clip_plan.frame_cache is None else MEMORY_CACHE_BYTES
         self._expires_at = time.monotonic() + LIFETIME_S
 
     def _read(
@@ -129,7 +129,7 @@ class DeferredClips(TrainingClips):
         if augment is None:
             return clip.sample | {CHANGES: []}
         augmentation, seed = augment
-        assert isinstance(augmentation, RandomChanges)
+        assert isinstance(augmentation, RandomAugmentation)
         return clip.sample | {CHANGES: clip.sample_augmentations(augmentation.config, seed)}
 
     def _load_unaugmented(self, case: Case, indices: Integers, real: Bools, clip_plan: ClipPlan) -> _UnaugmentedClip:

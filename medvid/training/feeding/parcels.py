@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import get_worker_info
 
-from medvid.media.augmenting.packing import Layout, pack_clips
+from medvid.media.augmenting.packing import BufferLayout, pack_clips
 from medvid.system.sharing import allocate_shared
 from medvid.training.feeding.deferred import CHANGES
 from medvid.training.feeding.handover import pack_for_handover
@@ -50,7 +50,7 @@ class PackedBatch:
         buffer: the bytes, or the slot that holds them.
     """
 
-    layout: Layout
+    layout: BufferLayout
     buffer: Tensor | Array | _Slot
 
     def open(self) -> Tensor:

@@ -44,7 +44,7 @@ def add_class(project: Project, name: str) -> int:
         up_to_date_videos = [video for video in project.videos if _has_current_masks(project, video)]
         mark_new_classes_unknown(project, len(folder.classes), len(folder.classes) + 1)
         folder.classes.append(name)
-        folder.added.append(name)
+        folder.added_classes.append(name)
         folder.save()
         for video in up_to_date_videos:  # their masks need not be propagated again
             project.store(video).update_record(key=project.hash_plan(video, project.plan(video)))
@@ -94,16 +94,16 @@ def rename_class(project: Project, label: int, name: str) -> None:
             delete_class(project, label, into=other_label)
             return
         folder.classes[label - 1] = name
-        folder.added = [name if added_name == old_name else added_name for added_name in folder.added]
+        folder.added_classes = [name if added_name == old_name else added_name for added_name in folder.added_classes]
         _record_rename(folder, old_name, name)
         folder.save()
 
 
 def _record_rename(folder: AnnotatedFolder, old_name: str, new_name: str) -> None:
     """Map all former names of a class to its new name, or forget them if that is empty."""
-    renamed = {former: new_name if name == old_name else name for former, name in folder.renamed.items()}
+    renamed = {former: new_name if name == old_name else name for former, name in folder.renamed_classes.items()}
     renamed[old_name] = new_name
-    folder.renamed = {former: name for former, name in renamed.items() if name not in ("", former)}
+    folder.renamed_classes = {former: name for former, name in renamed.items() if name not in ("", former)}
 
 
 def delete_class(project: Project, label: int, into: int = 0) -> Path:
@@ -155,7 +155,7 @@ def _remove_class_name(folder: AnnotatedFolder, name: str, into: int) -> None:
     """Remove a class from the stored list. If it is merged ``into`` another, it becomes a former name of that one."""
     _record_rename(folder, name, folder.classes[into - 1] if into else "")
     folder.classes.remove(name)
-    folder.added = [added_name for added_name in folder.added if added_name != name]
+    folder.added_classes = [added_name for added_name in folder.added_classes if added_name != name]
     folder.save()
 
 

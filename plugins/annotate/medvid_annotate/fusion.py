@@ -90,7 +90,7 @@ class Fusion:
         probabilities: dict[int, Array] = {}
         track_uncertainties = []
         for track in (track for track in self.plan.tracks if track[0] in labels):
-            origins = self.plan.origins(track, frame)
+            origins = self.plan.list_track_starts(track, frame)
             estimates = [side for origin in origins if (side := self._estimate_from(origin, frame)) is not None]
             if not estimates:
                 continue

@@ -20,7 +20,7 @@ DEFAULT_IMAGE_SIZE = 512
 _OUTPUTS = (OutputSpec(name="mask", task="segmentation", classes=("object",)),)
 
 
-class Tracker:
+class Sam2Loader:
     """SAM 2, loaded when it is first needed.
 
     Attributes:
@@ -43,7 +43,7 @@ class Tracker:
         self._model: Any = None
 
     @classmethod
-    def from_options(cls, folder: AnnotatedFolder, weights: str, image_size: int, agreed: bool) -> Tracker:
+    def from_options(cls, folder: AnnotatedFolder, weights: str, image_size: int, agreed: bool) -> Sam2Loader:
         """Return the tracker of the options, else of the output folder, else the default. The folder records it.
 
         Raises:

@@ -179,7 +179,7 @@ class PropagationPlan:
                 gap_length = after - before - 1
                 if gap_length <= 0:
                     continue
-                for origin in self.origins(track, before + 1):
+                for origin in self.list_track_starts(track, before + 1):
                     if origin.sources:
                         start = (origin.keyframe.frame, origin.direction)
                         steps_by_start[start] = max(steps_by_start.get(start, 0), gap_length)
@@ -203,7 +203,7 @@ class PropagationPlan:
         keyframe = self.keyframes.get(frame)
         return keyframe is None or (not keyframe.prompted_tracks and keyframe.annotated_labels <= self.proposed)
 
-    def origins(self, track: Track, frame: int) -> list[TrackStart]:
+    def list_track_starts(self, track: Track, frame: int) -> list[TrackStart]:
         """Return the keyframes from which a track is propagated to a frame.
 
         These are the nearest on either side that annotate the track, or only the frame itself if it does. A proposed

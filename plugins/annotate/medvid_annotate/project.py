@@ -36,7 +36,7 @@ from medvid_annotate.classes import mark_new_classes_unknown
 from medvid_annotate.drawings import Drawing
 from medvid_annotate.layers import Layers, Size
 from medvid_annotate.masks import ClassCoverage, FrameMask, MaskOrigin
-from medvid_annotate.model import Tracker
+from medvid_annotate.model import Sam2Loader
 from medvid_annotate.opening import open_folder
 from medvid_annotate.plan import Keyframe, PropagationPlan, hash_drawing
 from medvid_annotate.proposals import Proposal
@@ -119,7 +119,7 @@ class Project:
     ) -> None:
         self._selected_case_ids = only
         self.folder = open_folder(Path(folder), None if out is None else Path(out), settings, prompts)
-        self.tracker = Tracker.from_options(self.folder, weights, image_size, agreed)
+        self.tracker = Sam2Loader.from_options(self.folder, weights, image_size, agreed)
         self.out = self.folder.path
         self.lock = threading.RLock()
         self.videos: dict[str, ProjectVideo] = {}
@@ -244,7 +244,7 @@ class Project:
     def _merge_over_source(self, project_drawing: Drawing | None, source: Drawing, size: Size) -> Drawing:
         """Return the annotation from the user's source files, with this project's drawing on top of it."""
         # A source label map says nothing about classes that were added here, so it must not mark them as absent.
-        added_classes = set(self.folder.added) - self.folder.source_class_names
+        added_classes = set(self.folder.added_classes) - self.folder.source_class_names
         source_labels = [label for label, name in enumerate(self.classes, 1) if name not in added_classes]
         source_as_marks = source.limit_to(source_labels)
         merged = source_as_marks if project_drawing is None else project_drawing.merge_over(source_as_marks)

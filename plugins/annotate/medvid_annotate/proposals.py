@@ -91,7 +91,7 @@ class Proposer:
         names = list(name_foreground_classes(output.classes).values())
         if not folder.classes:
             folder.classes = list(names)
-            folder.added = list(names)
+            folder.added_classes = list(names)
             folder.save()
         earlier_labels = [proposal.labels for proposal in earlier_proposals if proposal.model == self.identity]
         self.labels = _match_classes(names, folder, earlier_labels)
@@ -145,8 +145,10 @@ def _match_classes(names: Sequence[str], folder: AnnotatedFolder, earlier_labels
     A class keeps the label that earlier proposals of this model gave it, whatever it is called now. The others are
     matched by their name, or else by a name that they had before.
     """
-    former = match_names(names, folder.renamed)
-    by_former_name = [folder.find_label(folder.renamed[former[name]]) if name in former else 0 for name in names]
+    former = match_names(names, folder.renamed_classes)
+    by_former_name = [
+        folder.find_label(folder.renamed_classes[former[name]]) if name in former else 0 for name in names
+    ]
     by_name = list(folder.match_labels(names).values())
     labels = [0] * len(names)
     for candidates in (*(proposal_labels[1:] for proposal_labels in earlier_labels), by_name, by_former_name):

@@ -24,7 +24,7 @@ from medvid_core.data.readers import image_size, read_masks
 from medvid_core.errors import DataError
 from medvid_core.tasks import find_mask_output
 from medvid_standard.annotated import AnnotatedFolder
-from medvid_standard.annotations import AnnotatedVideo, Box, Clicks, Shape
+from medvid_standard.annotations import AnnotatedVideo, Clicks, RotatedBox, Shape
 
 DrawingLoaders = dict[int, Callable[[], Drawing | None]]
 """Maps a frame to a function that loads its drawing on demand, or returns None if the frame turns out to have none."""
@@ -151,7 +151,7 @@ def _find_track_ends(
 ) -> dict[int, list[Mark]]:
     """Return, by frame, a mark of absence for each object whose track ended on the frame before."""
     frames = video.drawing.frames
-    shown_frames = video.drawing.shown
+    shown_frames = video.drawing.shown_frames
     track_ends: dict[int, list[Mark]] = {}
     for frame, shapes in frames.items():
         next_frame = frame + 1
@@ -246,7 +246,7 @@ def _convert_shape(shape: Shape, label: int, instance_id: int, size: Size) -> Ma
         return min(max(x - 0.5, 0.0), width - 1.0), min(max(y - 0.5, 0.0), height - 1.0)
 
     geometry = shape.geometry
-    if isinstance(geometry, Box):
+    if isinstance(geometry, RotatedBox):
         box = geometry.upright()
         return Mark(
             label, instance_id, box=(*to_pixel_centre(box.left, box.top), *to_pixel_centre(box.right, box.bottom))
@@ -255,7 +255,7 @@ def _convert_shape(shape: Shape, label: int, instance_id: int, size: Size) -> Ma
         points = tuple(to_pixel_centre(*point) for point in (*geometry.inside, *geometry.outside))
         positive = tuple(index < len(geometry.inside) for index in range(len(points)))
         return Mark(label, instance_id, points=points, positive=positive)
-    return Mark(label, instance_id, mask=geometry.pixels(size))
+    return Mark(label, instance_id, mask=geometry.rasterise(size))
 
 
 def _attach_clicks_to_boxes(marks: Sequence[Mark]) -> list[Mark]:

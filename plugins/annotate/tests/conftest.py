@@ -29,8 +29,8 @@ class Brightness:
 
 @pytest.fixture
 def stand_in(monkeypatch):
-    from medvid_annotate.model import Tracker
+    from medvid_annotate.model import Sam2Loader
 
     model = Brightness()
-    monkeypatch.setattr(Tracker, "load", lambda self: model)
+    monkeypatch.setattr(Sam2Loader, "load", lambda self: model)
     return model

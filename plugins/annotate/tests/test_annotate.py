@@ -17,7 +17,7 @@ from medvid.cli.main import main
 from medvid_annotate import propagation, tracking
 from medvid_annotate.classes import add_class
 from medvid_annotate.drawings import Drawing, Mark
-from medvid_annotate.model import Tracker
+from medvid_annotate.model import Sam2Loader
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.project import Project
@@ -331,9 +331,9 @@ def test_an_export_that_failed_halfway_is_no_correction(data, stand_in, refused,
 def test_linked_weights_keep_their_name(tmp_path):
     (tmp_path / "blob").write_bytes(b"weights")
     (link := tmp_path / "model.safetensors").symlink_to("blob")
-    tracker = Tracker(str(link), 512)
+    tracker = Sam2Loader(str(link), 512)
     assert tracker.weights == str(tmp_path.resolve() / "model.safetensors")
-    assert tracker.identity == Tracker(str(tmp_path / "blob"), 512).identity
+    assert tracker.identity == Sam2Loader(str(tmp_path / "blob"), 512).identity
 
 
 def test_a_file_of_prompts_names_the_classes(tmp_path, stand_in):

@@ -178,8 +178,8 @@ class Session:
         before = self.look()
         if self.editor.project.keyframes("a") or not self.editor.project.is_current("a"):
             self.editor.follow(0)
-            self.editor.following._thread.join()
-            assert self.editor.following.state()["problem"] == ""
+            self.editor.propagation_worker._thread.join()
+            assert self.editor.propagation_worker.state()["problem"] == ""
         for old, new in zip(before, self.look(), strict=True):
             assert new.settled == old.settled
             assert all(np.array_equal(old.whole[name], new.whole[name]) for name in old.settled)

@@ -21,7 +21,7 @@ from medvid.cli.main import main
 from medvid.prediction.blocks import FrameBlock
 from medvid_annotate import propagation, tracking
 from medvid_annotate.drawings import Drawing, Mark
-from medvid_annotate.model import Tracker
+from medvid_annotate.model import Sam2Loader
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs, rasterise_stroke, to_runs
@@ -73,7 +73,7 @@ def stand_in(monkeypatch, hold):
             signs = torch.tensor([-1 if is_vague(prompt, image(frames[0])) else 1 for prompt in prompts])
             yield SimpleNamespace(logits=signs[:, None, None] * logits, present=each * 9, quality=quality)
 
-    monkeypatch.setattr(Tracker, "load", lambda self, *_: SimpleNamespace(follow=follow))
+    monkeypatch.setattr(Sam2Loader, "load", lambda self, *_: SimpleNamespace(follow=follow))
 
 
 def save_model(path):
@@ -108,7 +108,7 @@ def editor(tmp_path, monkeypatch):
     editor.add_class("nodule")
     yield editor
     (tmp_path / "hold").unlink(missing_ok=True)
-    editor.following.stop(wait=True)
+    editor.propagation_worker.stop(wait=True)
 
 
 def use(editor, tool, *path, frame=0, label=1, shown=None, **more):
@@ -120,9 +120,9 @@ def use(editor, tool, *path, frame=0, label=1, shown=None, **more):
 
 
 def finish(editor):
-    while editor.following.is_running:
+    while editor.propagation_worker.is_running:
         time.sleep(0.01)
-    assert editor.following.state()["problem"] == ""
+    assert editor.propagation_worker.state()["problem"] == ""
     return editor.state("", 0)["origins"]
 
 
@@ -182,7 +182,7 @@ def test_masks_appear_while_they_are_followed(editor, tmp_path):
     use(editor, "box", (10, 8), (18, 16))
     (tmp_path / "hold").touch()
     editor.follow(0)
-    while editor.following.state()["done"] < 3:
+    while editor.propagation_worker.state()["done"] < 3:
         time.sleep(0.01)
     state = editor.state("", 0)
     assert state["origins"] == "pmmuuuuu"
@@ -211,10 +211,10 @@ def test_a_click_waits_for_the_frame_that_is_being_followed(editor, monkeypatch)
             inside.discard(threading.get_ident())
             yield SimpleNamespace(logits=torch.ones(1, *SIZE), present=torch.ones(1), quality=torch.ones(1))
 
-    monkeypatch.setattr(Tracker, "load", lambda self: SimpleNamespace(follow=follow))
+    monkeypatch.setattr(Sam2Loader, "load", lambda self: SimpleNamespace(follow=follow))
     use(editor, "box", (10, 8), (18, 16))
     editor.follow(0)
-    while editor.following.is_running:
+    while editor.propagation_worker.is_running:
         editor.segment(0, 0)
     assert len(counts) > 8
     assert set(counts) == {1}
@@ -265,8 +265,11 @@ def test_following_withdraws_a_vague_click_and_goes_on(editor):
     use(editor, "box", (10, 8), (18, 16))
     use(editor, "inside", (40, 30), frame=6)
     editor.follow(0)
-    editor.following._thread.join()
-    assert "The click on frame 6 selects most of the picture, so it was not kept" in editor.following.state()["problem"]
+    editor.propagation_worker._thread.join()
+    assert (
+        "The click on frame 6 selects most of the picture, so it was not kept"
+        in editor.propagation_worker.state()["problem"]
+    )
     assert editor.state("", 0)["origins"] == "pmmmm?mm"
     assert editor.undo_or_redo("", is_undo=True) == {"video": 0, "frame": 0}
 
@@ -276,8 +279,11 @@ def test_a_vague_click_in_the_users_file_is_named_and_stays(editor, tmp_path):
     (tmp_path / "prompts.json").write_text(json.dumps({"prompts": [prompt]}))
     editor = Editor(Project(tmp_path / "out", prompts=tmp_path / "prompts.json"))
     editor.follow(0)
-    editor.following._thread.join()
-    assert "The click on frame 2 selects most of the picture, not one object" in editor.following.state()["problem"]
+    editor.propagation_worker._thread.join()
+    assert (
+        "The click on frame 2 selects most of the picture, not one object"
+        in editor.propagation_worker.state()["problem"]
+    )
     assert editor.project.keyframes("clip0") == [2]
 
 

@@ -39,7 +39,7 @@ from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.service import InferenceService
 from medvid_standard.datasets.layouts import unlabelled
 from medvid_standard.formats import dicom, stored
-from medvid_standard.formats.marks import Marks
+from medvid_standard.formats.marks import BurnedInMarks
 from medvid_standard.prepare.stages import Made, Stage
 
 cv2 = pytest.importorskip("cv2")
@@ -310,7 +310,7 @@ def test_no_output_identifies_anyone_and_no_picture_leaves_the_cache(temporary_u
 @pytest.mark.slow
 def test_control_without_the_protection_leaks_are_found(run, tmp_path, monkeypatch):
     bare = hashlib.sha256(b"FAKE-0001").hexdigest()
-    monkeypatch.setattr(Marks, "black_out", lambda self, images: images)
+    monkeypatch.setattr(BurnedInMarks, "black_out", lambda self, images: images)
     monkeypatch.setattr(text_search, "_find_in_video", lambda *arguments: text_search.BurnedInText())
     monkeypatch.setattr(unlabelled, "pseudonym", lambda domain, text: text)
     run(PICTURES | {"predict cnn ../export/Later --out later": 2})

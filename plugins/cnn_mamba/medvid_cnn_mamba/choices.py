@@ -114,7 +114,7 @@ def prepare_decoder(outline: Outline) -> Iterator[Choice]:
     data = outline.data
     settings = outline.settings
     needs_steps = settings["model.motion"] or settings["model.layers"] or not settings["model.frozen"]
-    num_val_patients = round(data.val * data.patients)
+    num_val_patients = round(data.val_fraction * data.patients)
     # A smaller number of patients is more useful in training.
     min_val_patients = MIN_VALIDATION_PATIENTS if settings["model.motion"] else 2
     if not (needs_steps or outline.fixed & {"train.epochs", "train.max_steps"}):
@@ -127,14 +127,16 @@ def prepare_decoder(outline: Outline) -> Iterator[Choice]:
             "the decoder fits the weight of the network's predictions on about "
             f"{counted(num_val_patients, 'validation patient')}"
         )
-        yield Choice("validation", reason, {"train.refit_probe": bool(data.test) and not settings["train.calibrate"]})
+        yield Choice(
+            "validation", reason, {"train.refit_probe": bool(data.test_fraction) and not settings["train.calibrate"]}
+        )
 
 
 def choose_validation(outline: Outline) -> Iterator[Choice]:
     """Keep the validation split, however small, to weight the linear probe against the motion network."""
     data = outline.data
     settings = outline.settings
-    num_val_patients = round(data.val * data.patients)
+    num_val_patients = round(data.val_fraction * data.patients)
     if not num_val_patients or data.level != "clip" or not settings["model.linear_probe"]:
         return
     patients_text = counted(num_val_patients, "validation patient")

@@ -55,7 +55,7 @@ class CnnSchedule(Schedule):
     @property
     def encoder_reading_s(self) -> float:
         """The seconds to read the encoder's frames. In a compressed video, the skipped frames must be decoded too."""
-        stride = 1 if self.data.compressed else self.candidate.encoder_stride or 1
+        stride = 1 if self.data.is_compressed else self.candidate.encoder_stride or 1
         return super().encoder_reading_s / stride
 
     @property
@@ -82,7 +82,7 @@ class CnnSchedule(Schedule):
         """Return a schedule that scores all windows if that is affordable, else the candidate's ``min_windows``."""
         if not self.candidate.min_windows:
             return super().limit_windows()
-        return self if self.affordable else replace(self, max_windows=self.candidate.min_windows)
+        return self if self.is_affordable else replace(self, max_windows=self.candidate.min_windows)
 
     @property
     def is_reduced(self) -> bool:
@@ -98,7 +98,7 @@ class CnnSchedule(Schedule):
         is_same_network = (sparse.weights, sparse.trained_side) == (dense.weights, dense.trained_side)
         has_more_videos = other.training_videos > self.training_videos
         is_sparser = 0 < dense.encoder_stride < sparse.encoder_stride
-        return is_same_network and is_sparser and has_more_videos and other.affordable
+        return is_same_network and is_sparser and has_more_videos and other.is_affordable
 
 
 @dataclass(frozen=True, kw_only=True)

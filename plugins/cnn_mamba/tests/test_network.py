@@ -16,7 +16,7 @@ from medvid_core.cases import HISTORY_LENGTH
 from medvid_core.contract import OutputHook
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
-from medvid_standard.layers.heads import Ordinal, Pool
+from medvid_standard.layers.heads import OrdinalHead, Pool
 from medvid_standard.losses.config import ByTaskConfig
 from medvid_standard.losses.tasks import ByTask
 
@@ -436,7 +436,7 @@ def test_forecast_gives_one_score(outputs):
 
 
 def test_grades_start_in_order():
-    grade = Ordinal(4, 4)
+    grade = OrdinalHead(4, 4)
     above = grade(torch.randn(50, 4))
     assert (above.diff(dim=1) < 0).all()  # no higher grade is more likely to be exceeded than a lower one
     assert grade.thresholds.tolist() == [1.0, 0.0, -1.0]

@@ -50,15 +50,15 @@ def test_flicker_is_no_motion():
 def test_labels_of_videos_find_the_cue_and_the_time_of_a_brief_event():
     normal, abnormal = np.random.default_rng(0).normal(size=(2, 12, 500, 7))
     abnormal[:, 200:205, [1, 3]] += [5, 8]
-    assert not fit_weighting(list(normal), []).gains[2:].any()
+    assert not fit_weighting(list(normal), []).weights[2:].any()
     weighting = fit_weighting(list(normal), list(abnormal[1:]))
-    assert weighting.gains.argmax() == 3
+    assert weighting.weights.argmax() == 3
     assert sorted(weighting.score(abnormal[0]).argsort()[-5:]) == list(range(200, 205))
 
 
 def test_the_distances_count_even_if_the_labels_teach_nothing():
     videos = [np.zeros((9, 7))] * 3
-    assert (fit_weighting(videos, videos).gains > 0).tolist() == [True] * 2 + [False] * 5
+    assert (fit_weighting(videos, videos).weights > 0).tolist() == [True] * 2 + [False] * 5
 
 
 def test_hidden_entries_are_not_found():

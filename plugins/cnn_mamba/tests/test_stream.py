@@ -223,7 +223,7 @@ class Slow(Streamer):
 
     def analyse(self, frame):
         time.sleep(0.03)
-        return replace(frame, answers={"view": torch.zeros(3), "odd": torch.tensor(0.0)})
+        return replace(frame, predictions={"view": torch.zeros(3), "odd": torch.tensor(0.0)})
 
 
 def test_back_pressure_keeps_every_frame_or_drops_the_oldest(model, tmp_path):

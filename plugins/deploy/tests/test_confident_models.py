@@ -97,7 +97,7 @@ def find_last_layers(module):
 
 def answer_by_all_routes(model, folder, counts=(4, 27)):
     """Yield the answers of predict, of the script and of a stream, for one window and for many."""
-    assert not export(model, folder).fixed
+    assert not export(model, folder).fixed_axis_notes
     script, predictor = predict.Model(folder / "model.onnx"), Predictor.load(model, device="cpu")
     for frames in map(film, counts):
         times_s, streamer = np.arange(len(frames)) / 25, Streamer(model, torch.device("cpu"))

@@ -106,7 +106,7 @@ def test_the_script_agrees_with_predict(kind, tmp_path):
     for frames in (IMAGES[1:3], IMAGES[:12], IMAGES):  # one analysed frame, less than a clip, several chunks
         wanted = predictor(frames).scored.predicted["phase"]
         np.testing.assert_allclose(exported.predict({"video": frames})["phase"], wanted, atol=1e-4)
-    assert max(lengths) <= predict.CHUNK + 1
+    assert max(lengths) <= predict.ENCODER_CHUNK_FRAMES + 1
     assert "taken to be 25 fps" in exported.cautions({"video": IMAGES})[-1]
     (tmp_path / "model.onnx").write_bytes((out / "model.onnx").read_bytes())
     with pytest.raises(ValueError, match="Copy the whole folder"):

@@ -406,7 +406,7 @@ def test_the_tolerance_can_be_chosen(odd, tmp_path, capsys):
 @pytest.mark.slow
 def test_large_weights_lie_beside_the_graph_and_covariates_are_inputs(odd, tmp_path, monkeypatch):
     monkeypatch.setattr(write, "MAX_EMBEDDED_WEIGHT_BYTES", 1000)
-    assert export(odd("age"), tmp_path / "out").about["streams"] == {"video": "image", "age": "numbers"}
+    assert export(odd("age"), tmp_path / "out").metadata["streams"] == {"video": "image", "age": "numbers"}
     moved = (tmp_path / "out").rename(tmp_path / "moved")
     assert (moved / "model.onnx.data").stat().st_size > 9000
     assert predict.Model(moved / "model.onnx").check(moved / "golden.npz") < 1e-5
@@ -417,7 +417,7 @@ def test_a_shrunk_number_is_exported_and_a_forecast_is_refused(tmp_path):
     output = OutputSpec(name="x", task="regression", classes=("a", "b"), center=(50.0, 5.0), scale=(9.0, 2.0))
     model = create_model("cnn", outputs=[output], preset="tiny")
     model.medvid = replace(model.medvid, shrinkage={"x": {"shares": [0.5, 0.0]}})
-    assert "/b is withheld" in export(model, tmp_path / "out").about["cautions"][0]  # it compares the answers
+    assert "/b is withheld" in export(model, tmp_path / "out").metadata["cautions"][0]  # it compares the answers
     model.medvid = replace(model.medvid, shrinkage={"x": {"shares": [0.5, 0.0], "forecast": {}}})
     with pytest.raises(ExportError, match="earlier values"):
         export(model, tmp_path / "forecast")

@@ -190,7 +190,7 @@ def test_the_script_needs_opencv_but_neither_medvid_nor_pytorch(of_masks, folder
 
 
 def test_an_export_is_checked_against_predict_with_its_adaptation(tmp_path, monkeypatch):
-    monkeypatch.setattr("medvid_deploy.export.about._describe_adapting", lambda info: None)
+    monkeypatch.setattr("medvid_deploy.export.about._describe_normalisation", lambda info: None)
     with pytest.raises(ExportError, match="the script's answer for the golden video"):
         export(build([MASK]), tmp_path / "export")
 

@@ -14,7 +14,7 @@ import pytest
 
 from medvid_deploy.export import predict, stand_ins
 from medvid_deploy.export.importer import PACKAGES, REPLACED_MODULES, ArchiveImporter, to_archive_path
-from medvid_deploy.export.predict import load_answering
+from medvid_deploy.export.predict import load_normalising_inference
 from medvid_deploy.export.shipping import MODULES, write_archive
 
 UNAVAILABLE_IMPORTS = {
@@ -125,7 +125,7 @@ def test_the_modules_import_without_medvid_pytorch_or_scipy(archive):
 
 
 def test_the_sector_is_estimated_with_the_stand_ins(archive):
-    importer = load_answering(archive, crops=True).importer
+    importer = load_normalising_inference(archive, needs_sector_crop=True).importer
     cases = importer.import_module("medvid_core.cases")
     frames = np.zeros((4, 60, 80, 3), np.uint8)
     frames[:, 10:50, 20:60] = 200
@@ -139,7 +139,9 @@ def test_exports_share_no_module_with_each_other_or_with_medvid(archive, tmp_pat
         for path in files.namelist():
             edited.writestr(path, files.read(path) + b"\njoined = len\n" * (path == "medvid/formatting.py"))
     installed = importlib.import_module("medvid.prediction.adaptation")
-    importers = [load_answering(file, crops=False).importer for file in (archive, later_release)]
+    importers = [
+        load_normalising_inference(file, needs_sector_crop=False).importer for file in (archive, later_release)
+    ]
     modules = [importer.import_module(installed.__name__) for importer in importers]
     summaries = [module.Adaptation(steps=("a", "b")).summary for module in (installed, *modules)]
     assert summaries == ["a and b", "a and b", 2]

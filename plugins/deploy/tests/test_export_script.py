@@ -76,7 +76,7 @@ def test_a_limited_number_of_windows_lie_where_medvid_puts_them():
     for count, stride, overlap, most in itertools.product((1, 8, 23, 61), (1, 3), (0, 2), (1, 2, 5)):
         clip = ClipConfig(frames=4, stride=stride, overlap=overlap, windows=most)
         found = predict.Model.choose_spread_windows(SimpleNamespace(clip=vars(clip)), count, overlap)
-        wanted = Windows(ClipPlan(clip, ClipSpec()), 1, torch.device("cpu"), whole_clip=True).starts(count)
+        wanted = Windows(ClipPlan(clip, ClipSpec()), 1, torch.device("cpu"), is_video_level=True).starts(count)
         assert [window[0] for window in found] == wanted
 
 
@@ -213,9 +213,9 @@ def test_two_stream_takes_mask_flow_and_joints(tmp_path):
     """The export compares the script with medvid on these streams, which need resizing."""
     model = built("two-stream", [KIND], {"inputs": ("masked-rgb", "flow", "skeleton")}, padding="zero", frames=5)
     done = export(model, tmp_path / "out")
-    assert done.about["streams"] == {"video": "image", "person_mask": "mask", "flow": "vector", "joints": "points"}
+    assert done.metadata["streams"] == {"video": "image", "person_mask": "mask", "flow": "vector", "joints": "points"}
     assert done.shape[:2] == ("batch", "frames")
-    assert any("does not compute" in note and "flow" in note for note in done.about["notes"])
+    assert any("does not compute" in note and "flow" in note for note in done.metadata["notes"])
     with pytest.raises(ValueError, match=r"The data lack .*flow"):
         predict.Model(tmp_path / "out/model.onnx").predict({"video": np.zeros((3, 8, 8), np.uint8)})
 
@@ -224,7 +224,7 @@ def test_two_stream_takes_mask_flow_and_joints(tmp_path):
 @pytest.mark.slow
 def test_frames_for_an_encoder_are_not_resized_in_another_way(tmp_path):
     done = export(built("probe", [KIND]), tmp_path / "out")
-    assert "as the model's encoder does" in done.about["preparation"]
+    assert "as the model's encoder does" in done.metadata["preparation"]
     model = predict.Model(tmp_path / "out/model.onnx")
     with pytest.raises(ValueError, match=r"Crop and resize the frames to \[32, 32\]"):
         model.predict({"video": np.zeros((4, 40, 40), np.uint8)})

@@ -32,7 +32,7 @@ _ZOOM_BORDER = 0.1
 
 
 @dataclass(frozen=True)
-class Framing:
+class VideoFraming:
     """Reads the frames of a clip and preprocesses them for an encoder; see `medvid_core.data.loader.Framing`."""
 
     design: Design
@@ -59,11 +59,11 @@ class Framing:
 class StudyFraming:
     """Reads each clip of a study from its own video. Frames of missing views are marked as padding."""
 
-    framing: Framing
+    framing: VideoFraming
     config: ProbeConfig
 
     def __call__(self, case: Case, indices: Array, real: Array, clip: ClipConfig) -> tuple[Array, Array, Box]:
-        """Return what `Framing` does.
+        """Return what `VideoFraming` does.
 
         Raises:
             ConfigError: the case is not a study with the model's layout.
@@ -96,10 +96,10 @@ class StudyFraming:
         return study
 
 
-def of_probe(config: ProbeConfig) -> Framing | StudyFraming:
+def of_probe(config: ProbeConfig) -> VideoFraming | StudyFraming:
     """Return the frame reader of a probe; see `ModelSpec.framing`."""
     design = config.design if config.crop == "published" else replace(config.design, resize="whole", sector=False)
-    return StudyFraming(Framing(design), config) if config.views else Framing(design)
+    return StudyFraming(VideoFraming(design), config) if config.views else VideoFraming(design)
 
 
 def crop_and_resize(images: Array, size: Size, design: Design, crop_position: float = 0.5) -> tuple[Array, Box]:

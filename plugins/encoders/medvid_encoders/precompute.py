@@ -56,7 +56,7 @@ def fill_cache(session: Session) -> None:
     accelerator = session.accelerator
     progress = session.progress
     network = session.network.to(accelerator.device).eval()
-    windows = replace(session.scorer.windows, clips=session.scorer.clips.adapt_to(network))
+    windows = replace(session.scorer.windows, clips=session.scorer.clip_plan.adapt_to(network))
     features = windows.clips.features
     if not isinstance(features, CachedFeatures):
         raise ConfigError(
@@ -103,7 +103,7 @@ def _read_evaluation_windows(session: Session, windows: Windows) -> dict[str, st
         try:
             prepared = subsample_and_normalise(session.info, case, windows)
             for whole_clip in whole_clip_modes:
-                for _batch in replace(prepared.windows, whole_clip=whole_clip).batches(prepared.video):
+                for _batch in replace(prepared.windows, is_video_level=whole_clip).batches(prepared.video):
                     pass
         except DataError as error:
             failures[case.case_id] = str(error)

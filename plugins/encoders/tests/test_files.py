@@ -16,7 +16,7 @@ from medvid_core.models.build import get_model_spec
 from medvid_core.weights import read_state
 from medvid_encoders.backbones import build_encoder
 from medvid_encoders.catalogue import ENCODERS
-from medvid_encoders.framing import Framing, crop_and_resize, find_sector
+from medvid_encoders.framing import VideoFraming, crop_and_resize, find_sector
 from medvid_encoders.importer import translate
 
 
@@ -79,5 +79,7 @@ def test_a_replaced_cine_gets_its_own_sector(tmp_path, monkeypatch):
     for side in (60, 112):
         for file, grey in zip(files, (100, 120), strict=True):
             Image.fromarray(np.pad(np.full((side, side), grey, np.uint8), (0, 112 - side))).save(file)
-        images, *_ = Framing(ENCODERS["echoprime"])(case, np.arange(2), np.ones(2, bool), ClipConfig(size=(224, 224)))
+        images, *_ = VideoFraming(ENCODERS["echoprime"])(
+            case, np.arange(2), np.ones(2, bool), ClipConfig(size=(224, 224))
+        )
         assert images[1, 200, 200, 0] == (120 if side == 112 else 0)

@@ -26,7 +26,7 @@ from medvid_medivista_sam import wrapping
 from medvid_medivista_sam.network.prompting import Prompt, check_prompt, check_prompts, list_foreground_classes
 from medvid_medivista_sam.sam2_config import RANDOM_WEIGHTS, SAM2Config
 from medvid_medivista_sam.sam2_network import build_network
-from medvid_medivista_sam.sam2_tracking import MAX_CONDITIONING_FRAMES, TrackedFrame, Tracker, reorder_by_frame
+from medvid_medivista_sam.sam2_tracking import MAX_CONDITIONING_FRAMES, SAM2Tracker, TrackedFrame, reorder_by_frame
 from medvid_medivista_sam.wrapping import ABSENT_LOGIT, LazyResizedFrames, Network
 
 # ImageNet statistics
@@ -161,7 +161,7 @@ class SAM2Video(nn.Module):
 
         images = LazyResizedFrames(read_normalised, timeline, side, self.net.dtype)
         timeline_prompts = [{**prompt, "frame": bisect_left(timeline, prompt["frame"])} for prompt in prompts]
-        tracker = Tracker(self.net, images, timeline_prompts, size, MAX_CONDITIONING_FRAMES)
+        tracker = SAM2Tracker(self.net, images, timeline_prompts, size, MAX_CONDITIONING_FRAMES)
         step = torch.inference_mode()(tracker.step)
 
         def track_frame(frame: int) -> TrackedFrame:
@@ -188,7 +188,7 @@ class SAM2Video(nn.Module):
         check_prompts(prompts, self.classes, range(length), size)
         _reject_mixed_prompts(prompts)
         images = LazyResizedFrames(frame, range(length), self.net.image_size, self.net.dtype)
-        tracker = Tracker(self.net, images, prompts, size, MAX_CONDITIONING_FRAMES)
+        tracker = SAM2Tracker(self.net, images, prompts, size, MAX_CONDITIONING_FRAMES)
         num_objects = len(tracker.first_prompted_frame)
         ordered_logits = reorder_by_frame(tracker.track_both_directions(length), num_objects)
         return (self._assemble_logits(logits_by_class, size) for logits_by_class in ordered_logits)
@@ -213,7 +213,7 @@ class SAM2Video(nn.Module):
         if prompts:
             images = LazyResizedFrames(clip, frames, self.net.image_size, self.net.dtype)
             indexed_prompts = [{**prompt, "frame": frames.index(prompt["frame"])} for prompt in prompts]
-            tracker = Tracker(self.net, images, indexed_prompts, size, max_conditioning_frames=len(frames))
+            tracker = SAM2Tracker(self.net, images, indexed_prompts, size, max_conditioning_frames=len(frames))
             for result in tracker.track_both_directions(len(frames)):
                 frame_logits[frames[result.frame]].update(zip(result.objects, result.logits, strict=True))
         return torch.stack([self._assemble_logits(logits_by_class, size) for logits_by_class in frame_logits])

@@ -56,7 +56,7 @@ class TrackedFrame:
     quality: Tensor
 
 
-class Tracker:
+class SAM2Tracker:
     """Tracks prompted objects from frame to frame. Objects share a frame's image features, but no memory.
 
     Args:

@@ -26,7 +26,12 @@ from medvid_medivista_sam.importer import (
     rename_key,
 )
 from medvid_medivista_sam.network import MediViSTA, build
-from medvid_medivista_sam.network.attention import Clip, TemporalFusionAttention, compute_temporal_kernel, split_heads
+from medvid_medivista_sam.network.attention import (
+    ClipLayout,
+    TemporalFusionAttention,
+    compute_temporal_kernel,
+    split_heads,
+)
 from medvid_medivista_sam.network.blocks import SpatioTemporalBlock
 from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.encoder import SAM_MEAN, SAM_STD, SamEncoder
@@ -91,7 +96,7 @@ def over_batch(video: Tensor) -> Tensor:
 
 def segment(model: MediViSTA, video: Tensor) -> Tensor:
     """Logits [M,K,H,W] of frames that are stretched already."""
-    return model.decode(model.encode(video, Clip(*video.shape[:2])))
+    return model.decode(model.encode(video, ClipLayout(*video.shape[:2])))
 
 
 def cross_entropy(logits: Tensor) -> Tensor:
@@ -104,7 +109,7 @@ def full_rows() -> Iterator[Row]:
     data = read("medivista_tiny_full")
     model = medivista(wiring="released")
     video = frames_of_batch()
-    features = model.encode(video, Clip(2, 3))
+    features = model.encode(video, ClipLayout(2, 3))
     logits = model.decode(features)
     yield data.row("eval.image_embeddings", features.image)
     yield data.row("eval.masks", logits)
@@ -134,7 +139,7 @@ def train_rows() -> Iterator[Row]:
     """
     data = read("medivista_tiny_full")
     model = medivista(wiring="released").train().double()
-    features = model.encode(frames_of_batch().double(), Clip(2, 3))
+    features = model.encode(frames_of_batch().double(), ClipLayout(2, 3))
     logits = model.decode(features)
     tolerance = data.about["train_suggested_tolerance"]
     yield compare("train.masks", logits, data.outputs["train.masks"], tolerance["masks_atol"])
@@ -181,7 +186,7 @@ def intermediate_rows() -> Iterator[Row]:
     for name in ("block0_in", "block1_in"):  # the same, as the blocks do not follow one another
         yield data.row(f"eval.{name}", seen["block in"])
     first = medivista(wiring="paper", cross_frame=False, sam_positions=False).image_encoder.blocks[0]
-    yield data.row("eval.block0_out", first(seen["block in"], Clip(2, 3)))  # thrown away by the original
+    yield data.row("eval.block0_out", first(seen["block in"], ClipLayout(2, 3)))  # thrown away by the original
     yield read("medivista_tiny_full").row("eval.block1_out", seen["block"])
     yield data.row("eval.dense_prompt", model.prompt_encoder.embed_dense((4, 4)))
     yield data.row("eval.dense_pe", model.prompt_encoder.embed_grid(4, 4))
@@ -221,7 +226,7 @@ def block_rows() -> Iterator[Row]:
     missing, unexpected = block.load_state_dict(weights, strict=False)
     assert (missing, unexpected) == (["cross_norm.weight", "cross_norm.bias"], [])
     cross, block.cross_frame = block.cross_attn, False
-    clip = Clip(2, 3)
+    clip = ClipLayout(2, 3)
     seen: dict[str, Tensor] = {}
     parts = {
         "temporal_norm1_bhwTc": block.temporal_norm,
@@ -275,7 +280,7 @@ def variant_rows() -> Iterator[Row]:
         seen: list[Tensor] = []
         model.image_encoder.blocks[-1].register_forward_hook(lambda _, inputs, y, seen=seen: seen.append(y))
         with torch.no_grad():
-            features = model.encode(video, Clip(2, 3))
+            features = model.encode(video, ClipLayout(2, 3))
             yield data.row(f"{name}.block1_out", seen[0])
             yield data.row(f"{name}.image_embeddings", features.image)
             yield data.row(f"{name}.masks", model.decode(features))
@@ -353,7 +358,7 @@ def sam_rows() -> Iterator[Row]:
     seen: list[Tensor] = []
     hooks = [b.register_forward_hook(lambda _, inputs, y: seen.append(y[0])) for b in model.image_encoder.blocks]
     with torch.no_grad():
-        embeddings = model.image_encoder.compute_levels(images, Clip(2, 1))[1]
+        embeddings = model.image_encoder.compute_levels(images, ClipLayout(2, 1))[1]
     for hook in hooks:
         hook.remove()
     for index, got in enumerate(seen):
@@ -421,7 +426,7 @@ def temporal_fusion_rows() -> Iterator[Row]:
     attention = TemporalFusionAttention(32)
     attention.load_state_dict(data.weights)
     x = data.inputs["x"]
-    kernel = compute_temporal_kernel(Clip(2, 5), x, normalised=False)
+    kernel = compute_temporal_kernel(ClipLayout(2, 5), x, normalised=False)
     yield data.row("y", attention.fuse(x.flatten(1, 2), kernel, scale=8**0.5).view_as(x))
 
 
@@ -434,7 +439,7 @@ def branch_block_rows() -> Iterator[Row]:
     block.temporal = None  # the fixture's pass does not call it
     block.norm1.eps = block.norm2.eps = 1e-5
     x = data.inputs["x"]
-    y, branch = block(x, data.inputs["cnnx"], Clip(4, 1), None)
+    y, branch = block(x, data.inputs["cnnx"], ClipLayout(4, 1), None)
     yield data.row("y", y)
     yield data.row("cnnx_out", branch)
 

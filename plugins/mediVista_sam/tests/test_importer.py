@@ -29,7 +29,7 @@ from medvid_medivista_sam.importer import (
     rename_key,
 )
 from medvid_medivista_sam.network import build
-from medvid_medivista_sam.network.attention import Clip
+from medvid_medivista_sam.network.attention import ClipLayout
 from medvid_medivista_sam.network.encoder import SAM_MEAN, SAM_STD
 from medvid_medivista_sam.network.layers import resize_positions
 from medvid_medivista_sam.plugin import PROMPT_ONLY_PARAMETERS, TRAINABLE
@@ -194,7 +194,9 @@ def test_embeddings_are_those_of_sam():
     import_meta(state, fusion)
     import_meta(state, plain)
     frames = torch.rand(2, 1, 48, 64)
-    torch.testing.assert_close(fusion.image_encoder(frames, Clip(1, 2)), plain.image_encoder(frames, Clip(1, 2)))
+    torch.testing.assert_close(
+        fusion.image_encoder(frames, ClipLayout(1, 2)), plain.image_encoder(frames, ClipLayout(1, 2))
+    )
 
 
 def test_grey_frames_are_embedded_as_sam_does():
@@ -250,7 +252,7 @@ def test_timm_gives_the_encoder():
     frames = torch.rand(2, 1, 128, 128)
     mean, std = (torch.tensor(x).view(3, 1, 1) for x in (SAM_MEAN, SAM_STD))
     wanted = net.forward_features((255 * frames - mean) / std)
-    torch.testing.assert_close(model.image_encoder(frames, Clip(1, 2)), wanted, rtol=1e-4, atol=1e-4)
+    torch.testing.assert_close(model.image_encoder(frames, ClipLayout(1, 2)), wanted, rtol=1e-4, atol=1e-4)
 
 
 def test_timm_classifiers_are_dropped():
@@ -267,7 +269,7 @@ def test_transformers_gives_all_of_sam(left_out):
     plain = plain_sam().eval()
     import_hf(state, plain)
     image = torch.randn(1, 3, 128, 128)
-    embedding = plain.image_encoder.compute_levels(image, Clip(1, 1))[1]
+    embedding = plain.image_encoder.compute_levels(image, ClipLayout(1, 1))[1]
     torch.testing.assert_close(embedding, net.get_image_embeddings(image), rtol=1e-4, atol=1e-4)
     torch.testing.assert_close(plain.prompt_encoder.embed_grid(8, 8), net.get_image_wide_positional_embeddings())
     model = medivista("fusion")

@@ -16,7 +16,7 @@ from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import VARIANTS, WIRINGS, MediViSTAConfig, Variant
 from medvid_medivista_sam.network import build
 from medvid_medivista_sam.network.attention import (
-    Clip,
+    ClipLayout,
     CrossFrameAttention,
     FrameAttention,
     TemporalFusionAttention,
@@ -207,8 +207,12 @@ def test_through_cross_frame_attention_alone_nothing_looks_ahead():
 
 def test_the_frame_before():
     real = torch.tensor([[True, True, True, True], [False, True, False, True], [False, False, False, False]])
-    assert Clip(3, 4, real).find_previous_frames(real.device).tolist() == [[0, 0, 1, 2], [0, 1, 1, 1], [0, 1, 2, 3]]
-    assert Clip(1, 3).find_previous_frames(real.device).tolist() == [[0, 0, 1]]
+    assert ClipLayout(3, 4, real).find_previous_frames(real.device).tolist() == [
+        [0, 0, 1, 2],
+        [0, 1, 1, 1],
+        [0, 1, 2, 3],
+    ]
+    assert ClipLayout(1, 3).find_previous_frames(real.device).tolist() == [[0, 0, 1]]
 
 
 def test_cross_frame_attention_of_each_frame_by_itself():
@@ -226,13 +230,13 @@ def test_cross_frame_attention_of_each_frame_by_itself():
 
 
 def test_weights_of_frames_in_frames():
-    clip = Clip(2, 3, torch.tensor([[True, True, True], [True, True, False]]))
+    clip = ClipLayout(2, 3, torch.tensor([[True, True, True], [True, True, False]]))
     kernel = compute_temporal_kernel(clip, torch.zeros(()))
     torch.testing.assert_close(kernel.sum(2), torch.ones(2, 3))
     assert (kernel[1, :, 2] == 0).all()
     e = torch.tensor([0.0, -1 / 3, -2 / 3]).exp()
     torch.testing.assert_close(kernel[0, 0], e / e.sum())
-    torch.testing.assert_close(compute_temporal_kernel(Clip(1, 3), e, normalised=False)[0, 0], e)
+    torch.testing.assert_close(compute_temporal_kernel(ClipLayout(1, 3), e, normalised=False)[0, 0], e)
 
 
 @pytest.mark.parametrize("real", [None, torch.tensor([[True, True], [True, False]])])
@@ -331,14 +335,14 @@ def test_encoder_is_that_of_timm():
     ours = sam_like()
     theirs.load_state_dict(ours.state_dict())
     frames = torch.rand(2, 3, 128, 128)
-    _, embedding = ours.compute_levels(frames, Clip(1, 2))
+    _, embedding = ours.compute_levels(frames, ClipLayout(1, 2))
     torch.testing.assert_close(embedding, theirs.forward_features(frames), rtol=1e-4, atol=1e-5)
 
 
 def test_the_second_version_starts_as_sam():
     plain, fusion = sam_like(), sam_like(temporal=True, cross_branch=True, low_rank=4)
     fusion.load_state_dict(plain.state_dict(), strict=False)
-    frames, clip = torch.rand(4, 1, 48, 64), Clip(2, 2)
+    frames, clip = torch.rand(4, 1, 48, 64), ClipLayout(2, 2)
     torch.testing.assert_close(fusion(frames, clip), plain(frames, clip))
     nn.init.normal_(fusion.factors.v.weight)
     assert not torch.allclose(fusion(frames, clip), plain(frames, clip), atol=1e-3)
@@ -497,7 +501,7 @@ def test_windows_equal_those_of_padded_tokens(grid):
 def test_temporal_fusion_of_many_tokens_equals_its_definition(normalised, scale, real):
     attention = TemporalFusionAttention(8).double()
     x = torch.randn(6, 5, 8, dtype=torch.float64, requires_grad=True)
-    kernel = compute_temporal_kernel(Clip(2, 3, real), x, normalised)
+    kernel = compute_temporal_kernel(ClipLayout(2, 3, real), x, normalised)
     k, v = (
         torch.einsum("bts,bsnd->btnd", kernel.expand(2, 3, 3), layer(x).view(2, 3, 5, 8)).flatten(0, 1)
         for layer in (attention.k, attention.v)
@@ -514,9 +518,9 @@ def test_temporal_fusion_of_many_tokens_uses_layers_that_were_replaced():
             return 2 * super().forward(x)
 
     attention, x = TemporalFusionAttention(8), torch.randn(6, 5, 8)
-    before = attention(x, Clip(2, 3))
+    before = attention(x, ClipLayout(2, 3))
     attention.proj.__class__ = Doubled
-    torch.testing.assert_close(attention(x, Clip(2, 3)), 2 * before)
+    torch.testing.assert_close(attention(x, ClipLayout(2, 3)), 2 * before)
 
 
 def build_quick(wiring):
@@ -530,7 +534,7 @@ def test_a_quick_block_passes_an_eighth_of_its_channels_on():
         nn.init.zeros_(layer.weight)
         nn.init.zeros_(layer.bias)
     tokens = torch.randn(4, 2, 2, 32)
-    passed = block(tokens, Clip(2, 2))
+    passed = block(tokens, ClipLayout(2, 2))
     torch.testing.assert_close(passed[..., :4], tokens[..., :4])
     assert not passed[..., 4:].any()
 

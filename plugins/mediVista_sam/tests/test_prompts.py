@@ -8,7 +8,7 @@ from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import MediViSTAConfig
 from medvid_medivista_sam.network import build
-from medvid_medivista_sam.network.attention import Clip
+from medvid_medivista_sam.network.attention import ClipLayout
 from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.prompting import (
     MAX_MASK_LOGIT,
@@ -188,7 +188,7 @@ def test_prompts_are_followed_frame_by_frame():
     got = logits(model, video, [prompt])[0]
     encoder, size, grid = model.prompt_encoder, (32, 48), (2, 3)
     with torch.no_grad():
-        features = model.encode((video - video.min()) / (video.max() - video.min()), Clip(1, 4))
+        features = model.encode((video - video.min()) / (video.max() - video.min()), ClipLayout(1, 4))
         wanted = model.decode(features).clone()
 
         def decoded(frame, sparse, dense):

@@ -178,7 +178,7 @@ def test_equals_the_library_on_a_clip_longer_than_its_memory(one):
 def test_memory_does_not_grow_with_the_clip(one, monkeypatch):
     """Of a hundred frames the pictures are made one by one, and a fixed number is remembered."""
     kept, asked = [], []
-    step, picture = sam2_tracking.Tracker.step, wrapping.LazyResizedFrames.__getitem__
+    step, picture = sam2_tracking.SAM2Tracker.step, wrapping.LazyResizedFrames.__getitem__
 
     def watched(tracker, *arguments):
         found = step(tracker, *arguments)
@@ -187,7 +187,7 @@ def test_memory_does_not_grow_with_the_clip(one, monkeypatch):
         assert not any("high_res_masks" in memory for memory in memories)
         return found
 
-    monkeypatch.setattr(sam2_tracking.Tracker, "step", watched)
+    monkeypatch.setattr(sam2_tracking.SAM2Tracker, "step", watched)
     monkeypatch.setattr(
         wrapping.LazyResizedFrames, "__getitem__", lambda images, n: asked.append(n) or picture(images, n)
     )

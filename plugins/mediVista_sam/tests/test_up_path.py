@@ -6,7 +6,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from medvid_medivista_sam.network import up_path
 from medvid_medivista_sam.network.stem import Skips
-from medvid_medivista_sam.network.up_path import UpPath, make_transposed_convs, query_softmax
+from medvid_medivista_sam.network.up_path import GatedUpPath, make_transposed_convs, query_softmax
 
 
 def plain(q, k, v):
@@ -91,7 +91,7 @@ def test_under_autocast_it_keeps_full_precision():
 def test_way_up_to_every_pixel(grid):
     height, width = (16 * side for side in grid)
     skips = Skips(*(torch.rand(2, c, height // s, width // s) for c, s in ((8, 2), (16, 4), (32, 8))))
-    assert UpPath(24)(torch.rand(2, 24, *grid), skips).shape == (2, 8, height, width)
+    assert GatedUpPath(24)(torch.rand(2, 24, *grid), skips).shape == (2, 8, height, width)
 
 
 @pytest.mark.parametrize(("stages", "channels"), [(2, 8), (4, 2)])

@@ -87,7 +87,7 @@ PREFERRED_BACKENDS = ("cpu", "triton", "mamba_ssm", "torch")
 
 
 @dataclass(frozen=True)
-class Choice:
+class BackendChoice:
     """A chosen backend, with the reason. ``is_routine`` is false if the user should be told, as after a fallback."""
 
     name: str
@@ -145,7 +145,7 @@ def explain_incompatibility(name: str, device: torch.device, dtype: torch.dtype)
     return None
 
 
-def choose_backend(name: str, device: torch.device | str, dtype: torch.dtype = torch.float32) -> Choice:
+def choose_backend(name: str, device: torch.device | str, dtype: torch.dtype = torch.float32) -> BackendChoice:
     """Resolve a backend name for tensors of this device and dtype.
 
     ``auto`` is the first of `PREFERRED_BACKENDS` that fits. During an export to ONNX every name resolves to ``cpu``,
@@ -155,7 +155,7 @@ def choose_backend(name: str, device: torch.device | str, dtype: torch.dtype = t
         ScanError: the backend is unknown, not available here, or does not accept such tensors.
     """
     if is_exporting_onnx():
-        return Choice("cpu", "translated to ONNX")
+        return BackendChoice("cpu", "translated to ONNX")
     device = torch.device(device)
     if name == "auto":
         rejections: list[str] = []
@@ -163,12 +163,12 @@ def choose_backend(name: str, device: torch.device | str, dtype: torch.dtype = t
             reason = explain_incompatibility(candidate, device, dtype) or explain_unavailability(candidate)
             if reason is None:
                 explanation = "; ".join(["preferred on this device", *rejections])
-                return Choice(candidate, explanation, is_routine=not rejections)
+                return BackendChoice(candidate, explanation, is_routine=not rejections)
             supports_device = not BACKENDS[candidate].devices or device.type in BACKENDS[candidate].devices
             if supports_device:  # backends for other devices are not worth mentioning
                 rejections.append(f"not {candidate}: {reason}")
     _require_usable_backend(name, device, dtype)
-    return Choice(name, "asked for by name", is_routine=True)
+    return BackendChoice(name, "asked for by name", is_routine=True)
 
 
 def _require_usable_backend(name: str, device: torch.device, dtype: torch.dtype) -> None:

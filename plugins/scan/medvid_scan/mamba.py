@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_scan.backends import BACKENDS, Choice, choose_backend, has_cached_kernels, is_fusing_enabled
+from medvid_scan.backends import BACKENDS, BackendChoice, choose_backend, has_cached_kernels, is_fusing_enabled
 from medvid_scan.conv import grouped_causal_conv
 from medvid_scan.errors import ScanError
 from medvid_scan.mixer_op import MAX_RANK, MAX_STATES, run_fused_mixer
@@ -89,7 +89,7 @@ class ScanMixer(nn.Module):
                 raise
             fallback_choice = choose_backend("auto", device, dtype)
             reason = f"{fallback_choice.reason}; trained with {self.scan_backend}, which cannot be used here"
-            choice = Choice(fallback_choice.name, reason)
+            choice = BackendChoice(fallback_choice.name, reason)
             self.scan_backend = "auto"
         if choice.name == "cpu" and not has_cached_kernels():
             compile_note = "its kernels are compiled and cached on first use, which takes up to half a minute"

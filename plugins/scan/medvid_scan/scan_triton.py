@@ -187,7 +187,7 @@ def load_b_or_c(
     positions: tl.tuple,
     zero: tl.tensor,
 ) -> tl.tuple:
-    """Load state n of B or C [B,G,N,L], STEPS x float32 [1, SEGMENTS]; for `zero` see `gradients`.
+    """Load state n of B or C [B,G,N,L], STEPS x float32 [1, SEGMENTS]; for `zero` see `compute_gradients`.
 
     An offset in bytes that is a product of two unsigned 32-bit numbers makes each address a single instruction.
     """
@@ -622,7 +622,7 @@ def compute_outputs(
 
 
 @jit_with(do_not_specialize=["groups", "length", "chunks", "blocks", "blocks_per_program", "num_shards", "zero"])
-def gradients(
+def compute_gradients(
     grad: tl.tensor,
     grad_strides: tl.tuple,
     u: tl.tensor,
@@ -912,7 +912,7 @@ def backward(
             channels,
             back=True,
         )
-        gradients[(total_chunks * num_shards,)](
+        compute_gradients[(total_chunks * num_shards,)](
             *_interleave_strides(grad_y, u, delta, z, grads.u, grads.delta, None if z is None else grads.z),
             A,
             *_interleave_strides(B, C),

@@ -186,7 +186,7 @@ def test_mamba_ssm_is_compared_without_what_it_cannot_do(monkeypatch):
         return y, last.detach()
 
     monkeypatch.setattr(doctor, "CASES", CASES)
-    monkeypatch.setattr(scan, "choose_backend", lambda name, *_: backends.Choice(name, ""))
+    monkeypatch.setattr(scan, "choose_backend", lambda name, *_: backends.BackendChoice(name, ""))
     monkeypatch.setattr(scan, "_scan_with_mamba_ssm", like_mamba_ssm)
     for dtype, limit in doctor.ERROR_LIMITS.items():
         error, where = doctor._compare_with_reference("mamba_ssm", "cpu", dtype)

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.utils.flop_counter import FlopCounterMode
 
 from medvid_scan import MambaMixer, choose_backend, scan, scan_torch, selective_scan
-from medvid_scan.backends import Choice
+from medvid_scan.backends import BackendChoice
 from medvid_scan.errors import ScanError
 from medvid_scan.scan import grouped_scan
 
@@ -531,7 +531,7 @@ def mamba_ssm(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("mamba_ssm", "mamba_ssm.ops"):
         monkeypatch.setitem(sys.modules, name, SimpleNamespace())
     monkeypatch.setitem(sys.modules, "mamba_ssm.ops.selective_scan_interface", interface)
-    monkeypatch.setattr(scan, "choose_backend", lambda name, *_: Choice(name, ""))
+    monkeypatch.setattr(scan, "choose_backend", lambda name, *_: BackendChoice(name, ""))
 
 
 @pytest.mark.usefixtures("mamba_ssm")
@@ -563,7 +563,7 @@ def test_a_mixer_streams_where_mamba_ssm_computes_whole_sequences(
     backend: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("scan", "conv", "mamba"):
-        chosen = lambda name, *_: Choice(name.replace("auto", "mamba_ssm"), "chosen")  # noqa: E731
+        chosen = lambda name, *_: BackendChoice(name.replace("auto", "mamba_ssm"), "chosen")  # noqa: E731
         monkeypatch.setattr(f"medvid_scan.{module}.choose_backend", chosen)
     mixer, tokens = MambaMixer(4, scan_backend=backend), torch.randn(2, 9, 4)
     assert "streams use torch" in mixer.place(torch.device("cpu"), torch.float32)[1]

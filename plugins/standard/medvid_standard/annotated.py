@@ -71,7 +71,7 @@ class AnnotatedConfig:
     OF_FOLDER = frozenset(("videos",))
 
 
-class KnownVideo(TypedDict):
+class VideoIdentity(TypedDict):
     """The identity of a source video: its id and, in case that changes, the fingerprint of its content."""
 
     case_id: str
@@ -90,8 +90,9 @@ class AnnotatedFolder:
         classes: the class names, without the background; the first has the value 1 in masks.
         model: the ``weights`` and the ``image_size`` that were last chosen; a path is saved as a relative one.
         videos: each video, by the name of its folder of masks.
-        added: the classes that were added here. They are unknown on the frames that the source itself annotates.
-        renamed: each former class name → its current name. A model may still use the former one.
+        added_classes: the classes that were added here. They are unknown on the frames that the source itself
+            annotates.
+        renamed_classes: each former class name → its current name. A model may still use the former one.
         source_class_names: the classes that the source or the prompts name, once these have been read; it is not saved.
         default_stills: the default of ``dataset.stills``, which decides whether a folder of images is one video or
             separate stills. It keeps the videos of an older folder as they were: false up to release 0.6.0, and
@@ -106,9 +107,9 @@ class AnnotatedFolder:
     prompts: Path | None = None
     classes: list[str] = field(default_factory=list)
     model: dict[str, Any] = field(default_factory=dict)
-    videos: dict[str, KnownVideo] = field(default_factory=dict)
-    added: list[str] = field(default_factory=list)
-    renamed: dict[str, str] = field(default_factory=dict)
+    videos: dict[str, VideoIdentity] = field(default_factory=dict)
+    added_classes: list[str] = field(default_factory=list)
+    renamed_classes: dict[str, str] = field(default_factory=dict)
     source_class_names: set[str] = field(default_factory=set)
     default_stills: Literal[False, "by-name"] | None = None
     keeps_folders_whole: bool = False
@@ -138,15 +139,15 @@ class AnnotatedFolder:
             prompts=(path / header["prompts"]).resolve() if header["prompts"] else None,
             classes=list(map(str, header["classes"])),
             model=dict(header["model"]),
-            added=list(map(str, header.get("added", ()))),
-            renamed={str(old): str(new) for old, new in header.get("renamed", {}).items()},
+            added_classes=list(map(str, header.get("added", ()))),
+            renamed_classes={str(old): str(new) for old, new in header.get("renamed", {}).items()},
         )
         weights = str(folder.model.get("weights"))
         if weights.startswith(("./", "../")):
             folder.model["weights"] = os.path.normpath(path / weights)  # not resolved: a link keeps its name
         for name, video in header["videos"].items():
             (safe_name,) = make_safe_names([name])
-            folder.videos[safe_name] = KnownVideo(case_id=str(video["case_id"]), recording=str(video["recording"]))
+            folder.videos[safe_name] = VideoIdentity(case_id=str(video["case_id"]), recording=str(video["recording"]))
         if not header.get("knows_stills"):
             folder.default_stills = False
         elif not header.get("compares_pictures"):
@@ -170,8 +171,8 @@ class AnnotatedFolder:
             "classes": self.classes,
             "model": model,
             "videos": self.videos,
-            "added": self.added,
-            "renamed": self.renamed,
+            "added": self.added_classes,
+            "renamed": self.renamed_classes,
             "knows_stills": self.default_stills is not False,
             "compares_pictures": self.default_stills is None,
         }
@@ -363,7 +364,7 @@ class AnnotatedFolder:
                 while name.casefold() in used_names:
                     name += "+"
             used_names.add(name.casefold())
-            self.videos[name] = KnownVideo(case_id=case.case_id, recording=fingerprint)
+            self.videos[name] = VideoIdentity(case_id=case.case_id, recording=fingerprint)
             cases_by_folder[name] = replace(case, recording=fingerprint)
         return cases_by_folder
 
@@ -502,10 +503,10 @@ def index(root: Path | None, config: AnnotatedConfig) -> Index:
     source_index = folder.list_source()
     recorded_videos = dict(folder.videos)
     cases_by_folder = folder.assign_folders(source_index.cases)
-    listing = Listing(folder.path, LAYOUT, notes=list(source_index.notes), paths=dict(source_index.paths))
+    listing = Listing(folder.path, LAYOUT, notes=list(source_index.notes), real_paths=dict(source_index.paths))
     cases = []
     for name, case in cases_by_folder.items():
-        with listing.skipping(case.case_id):
+        with listing.skip_on_error(case.case_id):
             cases.append(folder.with_masks(name, case))
     for name, video in recorded_videos.items():
         if name not in cases_by_folder and folder.record_path(name).is_file():

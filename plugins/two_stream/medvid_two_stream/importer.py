@@ -186,7 +186,7 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
     if not targets:
         raise CheckpointError(f"No network of the model fits this file. {hint}")
     matches = {target.trunk: match_backbone(state, _build_reference(target, model)) for target in targets}
-    num_mismatches = {trunk: match.faults for trunk, match in matches.items()}
+    num_mismatches = {trunk: match.num_mismatches for trunk, match in matches.items()}
     closest = min(targets, key=lambda target: num_mismatches[target.trunk])
     match = matches[closest.trunk]
     # The closest trunk is kept even if it does not fit, so that loading reports what differs.

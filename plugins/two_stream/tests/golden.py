@@ -30,7 +30,7 @@ from medvid_two_stream.network.decision import average_log_probabilities, pool_l
 from medvid_two_stream.network.inputs import flatten_to_images, uniform_temporal_subsample
 from medvid_two_stream.network.recurrent import CNNLSTM
 from medvid_two_stream.network.slow import SlowResNet, get_head_window
-from medvid_two_stream.network.stream import CheckpointLayout, ClipStream, FrameStream, Head, Stream
+from medvid_two_stream.network.stream import CheckpointLayout, ClipStream, FrameStream, PooledClassifier, Stream
 from medvid_two_stream.network.two_stream import TwoStream
 
 LOGIT, LOSS, HALF, EXACT, GRADIENT = 2e-4, 1e-6, 1e-3, 0.0, 1e-4
@@ -76,7 +76,7 @@ def as_flow(video: Tensor) -> Tensor:
 def narrow() -> tuple[SlowResNet, dict[str, Tensor]]:
     """The network of width 8 with the weights of its fixture, which pools over windows of 8x2x2."""
     tensors = read("slow_r50_narrow_rgb")
-    net = SlowResNet(3, Head(256, 2, window=(8, 2, 2), one_logit=True), R50, 8)
+    net = SlowResNet(3, PooledClassifier(256, 2, window=(8, 2, 2), one_logit=True), R50, 8)
     net.load_state_dict(part(tensors, "w."))
     return net.eval(), tensors
 
@@ -99,7 +99,7 @@ def narrow_rows() -> Iterator[Row]:
 
 
 def wide(channels: int, scratch: bool) -> SlowResNet:
-    head = Head(2048, 2, window=get_head_window(scratch), one_logit=True)
+    head = PooledClassifier(2048, 2, window=get_head_window(scratch), one_logit=True)
     return SlowResNet(channels, head, R50, 64, scratch).eval()
 
 
@@ -175,7 +175,7 @@ def stand_in(channels: int, per_frame: bool, scrambled: bool) -> Stream:
     """The fixture's stand-in for a stream, with its weights."""
     kind = (nn.Conv2d, 3, 2) if per_frame else (nn.Conv3d, (1, 3, 3), (1, 2, 2))
     body = nn.Sequential(OrderedDict(c=kind[0](channels, 4, kind[1], kind[2]), relu=nn.ReLU()))
-    head = Head(4, 2, one_logit=True, per_frame=per_frame)
+    head = PooledClassifier(4, 2, one_logit=True, per_frame=per_frame)
     published = CheckpointLayout("c.weight", "l")
     stream = FrameStream(body, head, published, scrambled) if per_frame else ClipStream(body, head, published)
     fill(stream, lambda key: key.replace("body.", "").replace("head.proj", "l"))

@@ -23,7 +23,7 @@ from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.service import InferenceService
 from medvid_two_stream.preprocess import assessment, landmarker, planning
 from medvid_two_stream.preprocess.pose_tracking import PoseTrack
-from medvid_two_stream.preprocess.poses import Pose
+from medvid_two_stream.preprocess.poses import BodyPose
 from medvid_two_stream.pretrained import POSE
 
 _SPEC = importlib.util.spec_from_file_location("two_stream_walkers", Path(__file__).with_name("walkers.py"))
@@ -47,7 +47,7 @@ def follow_phantoms(detect, read, times_s):
 
 def make_pose(joints):
     (left, top), (right, bottom) = joints.min(0), joints.max(0)
-    return Pose(joints, np.ones(17), [np.array([[left, top], [right, top], [right, bottom], [left, bottom]])], 0)
+    return BodyPose(joints, np.ones(17), [np.array([[left, top], [right, top], [right, bottom], [left, bottom]])], 0)
 
 
 @pytest.fixture

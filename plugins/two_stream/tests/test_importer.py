@@ -16,7 +16,7 @@ from medvid_two_stream.importer import fit_stem_to_input, import_slow, import_ti
 from medvid_two_stream.network.attention import AttentionBranch
 from medvid_two_stream.network.recurrent import CNNLSTM
 from medvid_two_stream.network.slow import SlowResNet
-from medvid_two_stream.network.stream import Head
+from medvid_two_stream.network.stream import PooledClassifier
 from medvid_two_stream.network.two_stream import TwoStream
 
 ASD = (OutputSpec(name="asd", task="classification", classes=("ASD", "non-ASD")),)
@@ -31,7 +31,7 @@ def two_stream(seed=0, **config):
 def slow_state(seed=1):
     """As PyTorchVideo's files name things: a stream of RGB with a classifier of 400 actions."""
     torch.manual_seed(seed)
-    return SlowResNet(3, Head(64, 400), (1, 1, 1, 1), 2).state_dict()
+    return SlowResNet(3, PooledClassifier(64, 400), (1, 1, 1, 1), 2).state_dict()
 
 
 def clip(size=32):
@@ -68,7 +68,7 @@ def test_kinetics_weights_go_into_every_stream():
     assert {key for key, _ in report.dropped} == {"blocks.5.proj.weight", "blocks.5.proj.bias"}
     assert len(report.loaded) == len(net.state_dict()) - len(heads)
     maps = {}
-    theirs = SlowResNet(3, Head(64, 400), (1, 1, 1, 1), 2).eval()
+    theirs = SlowResNet(3, PooledClassifier(64, 400), (1, 1, 1, 1), 2).eval()
     theirs.load_state_dict(state)
     for name, seen in net.build_inputs(clip()).items():
         maps[name] = net.stream(name).maps(seen)

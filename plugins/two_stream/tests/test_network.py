@@ -23,7 +23,7 @@ from medvid_two_stream.network.decision import pool_log_probabilities
 from medvid_two_stream.network.inputs import build_input, flatten_to_images, mark_real_steps, shuffle_clip_frames
 from medvid_two_stream.network.recurrent import CNNLSTM
 from medvid_two_stream.network.slow import PlanarConv, SlowResNet
-from medvid_two_stream.network.stream import Head
+from medvid_two_stream.network.stream import PooledClassifier
 from medvid_two_stream.network.trunks import make_stream
 from medvid_two_stream.network.two_stream import TwoStream
 
@@ -349,8 +349,8 @@ def test_frames_that_are_padding_do_not_count():
 
 
 def test_one_logit_for_two_classes_in_the_original_alone():
-    assert Head(4, 2, one_logit=True).proj.out_features == 1
-    assert Head(4, 3, one_logit=True).proj.out_features == 3
+    assert PooledClassifier(4, 2, one_logit=True).proj.out_features == 1
+    assert PooledClassifier(4, 3, one_logit=True).proj.out_features == 3
     net = two_stream(TWO, inputs=("rgb",), compat=True)
     net.stream("rgb").classifier.window = None
     logits = net(clips())["gait/rgb"]
@@ -361,7 +361,7 @@ def test_one_logit_for_two_classes_in_the_original_alone():
 def test_dropout_is_drawn_for_every_window_in_training():
     """As the original does: with windows, the same features are dropped in one and not in another."""
     torch.manual_seed(0)
-    head = Head(1, 3, dropout=0.5, window=(8, 1, 1))
+    head = PooledClassifier(1, 3, dropout=0.5, window=(8, 1, 1))
     nn.init.ones_(head.proj.weight)
     shares = head(torch.ones(64, 1, 9, 1, 1))[:, 0]
     assert set(shares.tolist()) == {0.0, 1.0, 2.0}
@@ -372,7 +372,7 @@ def test_the_scratch_stem_sees_three_frames():
     x = torch.zeros(1, 3, 5, 32, 32)
     x[:, :, 2] = 1
     for scratch, frames in ((False, [2]), (True, [1, 2, 3])):
-        stem = SlowResNet(3, Head(32, 2), (1, 1, 1, 1), 1, scratch).eval().blocks[0]
+        stem = SlowResNet(3, PooledClassifier(32, 2), (1, 1, 1, 1), 1, scratch).eval().blocks[0]
         nn.init.ones_(stem.conv.weight)
         assert stem(x).amax((0, 1, 3, 4)).nonzero().flatten().tolist() == frames
 

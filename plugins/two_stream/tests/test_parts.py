@@ -23,7 +23,7 @@ from medvid_core import CheckpointError, ConfigError, OutputSpec
 from medvid_core.models.build import get_model_info, get_model_spec
 from medvid_core.weights import get_download_folder
 from medvid_two_stream.network.slow import SlowResNet
-from medvid_two_stream.network.stream import Head
+from medvid_two_stream.network.stream import PooledClassifier
 from medvid_two_stream.preprocess.weights import TorchvisionModel
 from medvid_two_stream.pretrained import DETECTOR, KINETICS, RAFT
 
@@ -99,7 +99,7 @@ def test_the_preprocessor_loads_what_was_downloaded(serve, weights, options):
 
 @pytest.mark.slow
 def test_kinetics_weights_are_known_by_name_and_by_their_keys(serve, tmp_path):
-    state = SlowResNet(3, Head(2048, 400), (3, 4, 6, 3), 64).state_dict()
+    state = SlowResNet(3, PooledClassifier(2048, 400), (3, 4, 6, 3), 64).state_dict()
     path = TrainingRequest(yes=True).fetch(serve(KINETICS, {"model_state": state}))
     assert find_weights([get_model_spec("two-stream")], path).description == KINETICS
     model = medvid.create_model("two-stream", outputs=[LABEL], weights=KINETICS.name)

@@ -14,7 +14,7 @@ from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network import build
-from medvid_vivim.network.decoder import Decoder
+from medvid_vivim.network.decoder import SegformerDecoder
 from medvid_vivim.network.details import InstanceNorm, compute_temporal_statistics
 from medvid_vivim.network.segformer import DropPath, SegformerLayer, compute_drop_path_rate
 from medvid_vivim.plugin import medvid_models
@@ -315,7 +315,7 @@ def test_instance_norm_keeps_the_channels_last(learning):
     ],
 )
 def test_the_decoder_calls_layers_that_were_replaced(name, layer, is_training):
-    decoder = Decoder((3, 5), 4, dropout=0.0)
+    decoder = SegformerDecoder((3, 5), 4, dropout=0.0)
     decoder.set_submodule(name, layer)
     decoder.train(is_training)
     stages = [torch.randn(2, 3, 4, 4), torch.randn(2, 5, 2, 2)]

@@ -67,7 +67,7 @@ if __name__ == "__main__":
     from pydicom import examples
 
     import medvid
-    from medvid_annotate.model import Tracker
+    from medvid_annotate.model import Sam2Loader
     from medvid.cli.main import main
 
     small = ("preset=tiny", "train.max_steps=1", "evaluate.overlays=1")
@@ -90,7 +90,7 @@ if __name__ == "__main__":
     run("evaluate", "run", "--split", "all")
     run("predict", "run", "clip", "--out", "predicted")
     Path("prompts.json").write_text('{"prompts": [{"frame": 0, "class": "spot", "box": [8, 8, 30, 30]}]}')
-    Tracker.load = lambda self: medvid.create_model("sam2-video", outputs=[mask], preset="tiny").eval()
+    Sam2Loader.load = lambda self: medvid.create_model("sam2-video", outputs=[mask], preset="tiny").eval()
     run("annotate", "clip", "--prompts", "prompts.json", "--out", "annotated")
     run("train", *motion, "--out", "motion")
     run("explain", "motion", "clip", "--out", "explained")

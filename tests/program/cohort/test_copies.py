@@ -270,7 +270,7 @@ def test_a_run_recognises_copies_and_columns_in_other_data(tmp_path, others):
     ]
     memory = CaseMemory.from_dict(json.loads(stored))
     recognition = recognise_patients(memory, join(new).cases, ["other0", "other1", "other2"], False, None)
-    assert (recognition.known, recognition.namesakes) == ({"copy"}, {"again"})
+    assert (recognition.known_ids, recognition.namesakes) == ({"copy"}, {"again"})
     assert not any(each["sketch"] for each in memory.to_dict(with_sketches=False)["cases"].values())
 
 

@@ -172,7 +172,7 @@ def test_the_links_of_one_study_grow_with_its_patients_and_not_with_its_cases():
     study = [replace(case, study_uid="1.2") for case in cases(*["ann", "bob"] * 50)]
     memory = CaseMemory.from_cases(study)
     assert len(list(recognition._link_by_studies(memory, study))) == 4
-    assert len(recognise_patients(memory, study, ["c0"], False, False).known) == 100
+    assert len(recognise_patients(memory, study, ["c0"], False, False).known_ids) == 100
 
 
 def test_a_run_from_before_keys_still_knows_its_patients():

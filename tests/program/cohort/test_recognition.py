@@ -64,7 +64,7 @@ def recognise(first, second, same_ids=None, is_same_place=False):
     recognition = recognise_patients(memory, cases, memory.cases, is_same_place, same_ids)
     return tuple(
         [number for number, case in enumerate(cases) if case.case_id in ids]
-        for ids in (recognition.known, recognition.namesakes)
+        for ids in (recognition.known_ids, recognition.namesakes)
     )
 
 

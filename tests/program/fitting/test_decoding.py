@@ -5,10 +5,10 @@ import itertools
 import pytest
 import torch
 
-from medvid.fitting.decoder import Recording, _compute_patient_jaccard, _HeldOutRecording, fit_decoder
+from medvid.fitting.decoder import DecoderInputs, _compute_patient_jaccard, _HeldOutRecording, fit_decoder
 from medvid.fitting.layers.decoding.chain import MarkovChain, list_segments
 from medvid.fitting.layers.decoding.decoder import Blend
-from medvid.prediction.capabilities import LIVE, SINGLE_FRAMES
+from medvid.prediction.capabilities import LIVE_SUFFIX, SINGLE_FRAMES_SUFFIX
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers import Decoders, MambaStack
 
@@ -24,7 +24,7 @@ def record(order, seed, looks=USUAL, length=30, **more):
     labels = torch.tensor(order).repeat_interleave(lengths)
     features = 2 * torch.eye(WIDTH)[torch.tensor(looks)[labels]] + torch.randn(len(labels), WIDTH, generator=generator)
     features += 0.2 * torch.randn(WIDTH, generator=generator)
-    return Recording(f"patient{seed}", labels, torch.zeros(len(labels), CLASSES), features, **more)
+    return DecoderInputs(f"patient{seed}", labels, torch.zeros(len(labels), CLASSES), features, **more)
 
 
 def fit(recordings, **how):
@@ -60,14 +60,14 @@ def test_an_order_is_found_whether_or_not_training_showed_it(usual, order):
         found = answer(usual, recording := record(order, seed))
         inner = found["phase"].argmax(1)[4:-4]  # at either end, a few misleading frames have none to outvote them
         assert list_segments(inner)[0] == list(order)
-        assert accuracy(found["phase"], recording) > 0.93 > accuracy(found["phase" + SINGLE_FRAMES], recording)
-        assert accuracy(found["phase" + LIVE], recording) > 0.75
+        assert accuracy(found["phase"], recording) > 0.93 > accuracy(found["phase" + SINGLE_FRAMES_SUFFIX], recording)
+        assert accuracy(found["phase" + LIVE_SUFFIX], recording) > 0.75
 
 
 def test_the_live_answer_recovers_from_frames_that_look_like_the_last_phase(usual):
     recording = record(USUAL, 20, length=100)
     recording.features[20:45] = record((4,), 21).features[:25]
-    live = answer(usual, recording)["phase" + LIVE].argmax(1)
+    live = answer(usual, recording)["phase" + LIVE_SUFFIX].argmax(1)
     assert live[44] == 4
     assert (live[75:100] == 0).all()
 

@@ -193,7 +193,7 @@ def test_a_probed_and_calibrated_run_resumes_to_the_bit(fading, tmp_path, monkey
 
 @pytest.mark.slow
 def test_training_calibrates_the_model_file_and_folds_may_differ(fading, tmp_path):
-    from medvid_deploy.export.graph import Graph
+    from medvid_deploy.export.graph import ExportModule
 
     for name, val in (("with", 0.3), ("without", 0)):
         main(words(fading, tmp_path / name, f"split.val={val}", "train.max_steps=20", "train.calibrate=true"))
@@ -205,7 +205,7 @@ def test_training_calibrates_the_model_file_and_folds_may_differ(fading, tmp_pat
     assert slope != 1
     batch = {"video": torch.randn(1, 4, 3, 32, 32), "frame_real": torch.ones(1, 4) > 0}
     wanted = ((slope * one(batch)["label"]).softmax(1) + other(batch)["label"].softmax(1)) / 2
-    torch.testing.assert_close(Graph(Ensemble([one, other]))(batch)[0], wanted)
+    torch.testing.assert_close(ExportModule(Ensemble([one, other]))(batch)[0], wanted)
 
 
 @pytest.mark.exhaustive

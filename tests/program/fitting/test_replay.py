@@ -33,7 +33,7 @@ def take_steps(monkeypatch):
             assert weight.grad is None
             ways.append("called")
 
-        monkeypatch.setattr(replay, "Graph", Graph)
+        monkeypatch.setattr(replay, "CapturedGraph", Graph)
         monkeypatch.setattr(replay, "warm_up", lambda: nullcontext(obstacles))
         take_step = replay.StepReplay(step, optimizer)
         for length in lengths:

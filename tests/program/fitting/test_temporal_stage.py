@@ -151,12 +151,12 @@ def test_a_view_moves_the_centre_keeps_the_border_and_is_undone(size):
         3, 2, -1, -1
     )
     views = Views(torch.tensor([1.0, -1.0, 0.0]))
-    moves = views.bend(places) - places
+    moves = views.warp(places) - places
     assert (moves[:2, :, size[0] // 2, size[1] // 2].abs() > 0.5).all()
     assert moves[2].abs().max() < 1e-4
     assert moves[:, 0, [0, -1]].abs().max() < 0.2
     assert moves[:, 1, :, [0, -1]].abs().max() < 0.2
-    assert (views.unbend(views.bend(places)) - places).abs().max() < 0.2
+    assert (views.unwarp(views.warp(places)) - places).abs().max() < 0.2
 
 
 @pytest.mark.parametrize(

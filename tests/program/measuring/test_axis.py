@@ -9,9 +9,9 @@ from scipy import ndimage
 from medvid.measuring import gate
 from medvid.measuring.beat import beat_obstacle, find_beat
 from medvid.measuring.heart import measure_ventricle
-from medvid.measuring.mask_quality import Estimate, Quality
+from medvid.measuring.mask_quality import ClassQuality, Quality
 from medvid.measuring.reasons import Reason
-from medvid.measuring.surroundings import Sector, find_frame_surroundings, make_surroundings_finder
+from medvid.measuring.surroundings import ImagingSector, find_frame_surroundings, make_surroundings_finder
 from medvid.measuring.ventricle import Surroundings, find_landmarks
 from medvid.prediction.measures import measure_builtin
 from medvid_core import Case, OutputSpec, PredictedMasks
@@ -95,13 +95,13 @@ def test_the_other_frames_overrule_an_atrium_at_the_side():
 def test_a_round_ventricle_has_its_base_far_from_the_probe():
     mask = draw(valve="closed", length=58, width=64)
     mask[(mask == 2) & (COLUMNS > 80) & (ROWS < 85)] = 0
-    sector = Sector(mask.size, np.zeros(mask.shape, bool), np.array([1.0, 0.0]))
+    sector = ImagingSector(mask.size, np.zeros(mask.shape, bool), np.array([1.0, 0.0]))
     assert find_base(mask, find_frame_surroundings(mask, OUTPUT, sector)) == pytest.approx((94, 64), abs=2)
 
 
 def test_each_stretch_has_its_own_axis():
     masks = [*(draw(share, np.pi / 2) for share in SHARES), *[draw()] * 20]
-    estimate = Estimate((0.9,) * len(masks), ("",) * len(masks), (len(SHARES),))
+    estimate = ClassQuality((0.9,) * len(masks), ("",) * len(masks), (len(SHARES),))
     found = gate.measure_cavity(make_case(36), masks.__getitem__, 1, "", Quality(0.9, "", (estimate,)), output=OUTPUT)
     assert found.function.edv.value == pytest.approx(math.pi / 6 * 76 * 46**2 / 1000, rel=0.03)
 
@@ -118,7 +118,7 @@ def test_a_beat_that_only_the_axis_makes_is_contradicted_by_the_areas():
 def test_a_spur_that_lengthens_the_axis_leaves_a_beat_of_a_cine_alone():
     masks = [draw(share, length=60) == 1 for share in SHARES]
     masks[3][:40, 64] = True
-    assert find_beat(masks, (1, 1), 1.0).fractions == pytest.approx([55], abs=3)
+    assert find_beat(masks, (1, 1), 1.0).ejection_fractions == pytest.approx([55], abs=3)
 
 
 @pytest.mark.parametrize("fps", [8.0, 15.0, None])
@@ -154,7 +154,7 @@ def test_a_first_beat_that_has_begun_before_the_clip_is_left_out():
 
 
 def test_areas_stay_in_pixels_if_the_picture_changes():
-    quality = Quality(0.9, "", (Estimate((0.9,) * 4, ("",) * 4, (2,)),) * 3)
+    quality = Quality(0.9, "", (ClassQuality((0.9,) * 4, ("",) * 4, (2,)),) * 3)
     found = measure_builtin(
         PredictedMasks(case=make_case(4), output=OUTPUT, read=lambda frame: draw(), quality=quality)
     )

@@ -8,7 +8,7 @@ import torch
 
 from medvid.measuring import gate
 from medvid.measuring.beat import beat_obstacle
-from medvid.measuring.mask_quality import Estimate
+from medvid.measuring.mask_quality import ClassQuality
 from medvid.measuring.reasons import Reason
 from medvid.prediction.withholding import Withheld
 from medvid_core import Case, OutputSpec
@@ -146,7 +146,7 @@ def measure(volumes, fps=30.0, doubtful=(), cuts=()):
     doubts = tuple("it is doubted" * (frame in doubtful) for frame in range(len(volumes)))
     video, estimate = (
         case(frames=len(volumes), fps=fps, spacing=(2.0, 2.0)),
-        Estimate((0.9,) * len(volumes), doubts, cuts),
+        ClassQuality((0.9,) * len(volumes), doubts, cuts),
     )
     return gate.measure_lv_function(video, lambda frame: sized(volumes[frame]), estimate=estimate)
 
@@ -154,7 +154,7 @@ def measure(volumes, fps=30.0, doubtful=(), cuts=()):
 def test_several_beats_are_counted_with_their_spread():
     volumes = np.concatenate([120 - stroke * (1 - np.cos(np.arange(24) * np.pi / 12)) / 2 for stroke in (60, 72, 84)])
     found = measure(volumes)
-    assert found.beat.fractions == pytest.approx((50, 60, 70), abs=2.5)
+    assert found.beat.ejection_fractions == pytest.approx((50, 60, 70), abs=2.5)
     assert found.beat.frames == pytest.approx((24, 36), abs=1)
     assert found.list_caveats(case(frames=72))[0].startswith("This is the mean of 3 beats, which give ")
 

@@ -13,7 +13,7 @@ from PIL import Image
 import medvid
 from medvid.measuring.mask_quality import Quality
 from medvid.prediction.ensemble import Ensemble
-from medvid.prediction.lesions.following import LesionFollower, Track
+from medvid.prediction.lesions.following import LesionFollower, LesionTrack
 from medvid.prediction.lesions.sizes import measure_lesion
 from medvid.prediction.stages.base import LiveFrame
 from medvid.reports.card import make_card
@@ -131,7 +131,7 @@ def test_sizes_are_in_mm_whatever_the_shape_of_a_pixel(model, spacing, angle):
 
 def test_only_the_final_mask_counts_and_a_sector_cuts_it():
     pixels = draw_ellipse(80, 60, 30, 30)
-    track, mask = Track(np.zeros(4), 0, best_pixels=pixels, best_affine=np.eye(3)), pixels.astype(np.uint8)
+    track, mask = LesionTrack(np.zeros(4), 0, best_pixels=pixels, best_affine=np.eye(3)), pixels.astype(np.uint8)
     assert measure_lesion(1, track, 0 * mask, OUTPUT, None, ()) is None
     for right in (95, 110):
         sector = ((9, 9), (right, 9), (right, 99), (9, 99))
@@ -193,7 +193,7 @@ def test_a_stream_forgets_lesions_that_have_gone_and_lists_all_if_it_breaks_off(
         raise DataError("unplugged")
 
     def count_tracks():
-        return sum(type(each) is Track for each in gc.get_objects())
+        return sum(type(each) is LesionTrack for each in gc.get_objects())
 
     streamer, before = Streamer(model, CPU), count_tracks()
     with pytest.raises(DataError, match="unplugged"):
@@ -229,7 +229,7 @@ def test_a_lesion_in_the_bend_of_a_faint_fold_is_its_own_pixels(seed):
         if frame >= appears:
             polyps[frame] = draw_ellipse(x + away * np.cos(angle), 60 + away * np.sin(angle), width, width)
     follower, marked = follow(np.maximum(maps, polyps))
-    assert [track.first for track in follower.kept] == [appears]
+    assert [track.first_frame for track in follower.kept_tracks] == [appears]
     assert np.array_equal(marked, polyps)
 
 
@@ -237,7 +237,7 @@ def test_a_lesion_in_the_bend_of_a_faint_fold_is_its_own_pixels(seed):
 def test_a_small_lesion_in_a_quick_sweep_is_one_lesion(widths):
     maps = np.array([draw_ellipse(10 + 10 * widths * frame, 60, 10, 10) for frame in range(5)])
     follower, marked = follow(maps)
-    assert len(follower.kept) == 1
+    assert len(follower.kept_tracks) == 1
     assert np.array_equal(marked, maps)
 
 
@@ -246,14 +246,17 @@ def test_a_faint_piece_of_a_sure_lesion_needs_the_level_or_the_threshold():
     for threshold, level, shown in ((0.9, 0, "xxxxx"), (0.9, 0.8, ".xxx."), (0.65, 0.8, ".xxxx"), (0, 0.8, "xxxxx")):
         follower, marked = follow(maps, threshold, level)
         assert "".join(".x"[int(each.any())] for each in marked) == shown
-        assert (follower.kept[0].first, follower.kept[0].last) == (shown.index("x"), shown.rindex("x"))
+        assert (follower.kept_tracks[0].first_frame, follower.kept_tracks[0].last_frame) == (
+            shown.index("x"),
+            shown.rindex("x"),
+        )
 
 
 def test_confidences_differ_although_every_peak_is_1():
     maps = np.maximum(draw_ellipse(40, 60, 30, 30), 0.7 * draw_ellipse(120, 60, 30, 30))
     maps[60, 120] = 1
     follower, _ = follow([maps] * 3)
-    assert [(track.peak, round(track.confidence, 2)) for track in follower.kept] == [(1, 1), (1, 0.7)]
+    assert [(track.peak, round(track.confidence, 2)) for track in follower.kept_tracks] == [(1, 1), (1, 0.7)]
 
 
 @pytest.mark.parametrize("pixel", [(0.02, 0.39, 0.59), (0.2, 0.45, 0.35)])

@@ -11,7 +11,7 @@ from torchvision.transforms.v2 import functional as VF
 
 from medvid.media.augmenting import colours, movements
 from medvid.media.augmenting.changes import Pixels
-from medvid.media.augmenting.clips import RandomChanges, build_augmentation
+from medvid.media.augmenting.clips import RandomAugmentation, build_augmentation
 from medvid.media.augmenting.on_host import apply_change
 from medvid.media.augmenting.settings import AUGMENT_PRESETS, AugmentConfig
 from medvid_core.box import Box
@@ -27,7 +27,7 @@ def make_clip(video, **streams):
 
 def change(video, seed=0, streams=None, **settings):
     clip = make_clip(video, **streams or {})
-    RandomChanges(AugmentConfig(**settings)).change(clip, seed)
+    RandomAugmentation(AugmentConfig(**settings)).change(clip, seed)
     return clip
 
 
@@ -58,7 +58,7 @@ def test_video_and_mask_move_as_in_torchvision(frames, channels):
     their_mask = VF.affine(clip.mask, **how, fill=UNLABELLED)
     cos = math.cos(math.radians(17))
     sin = math.sin(math.radians(17))
-    movements.warp(clip, movements.Movement(1.15 * np.array([[cos, -sin], [sin, cos]]), np.array([3.0, -2.0])))
+    movements.warp(clip, movements.AffineMap(1.15 * np.array([[cos, -sin], [sin, cos]]), np.array([3.0, -2.0])))
     assert (clip.video.int() - their_video.int())[..., 8:-8, 8:-8].abs().max() <= 1
     assert (clip.mask == their_mask).float().mean() > 0.995
     assert (clip.mask == UNLABELLED).any()
@@ -68,7 +68,7 @@ def test_an_enlarged_part_is_that_part_resized():
     video = smooth()
     box = Box(4, 9, 30, 42)
     clip = make_clip(video, vector=torch.ones(5, 2, 40, 56))
-    movements.Enlargement.from_box(box, clip.size).move(clip)
+    movements.ResizedCrop.from_box(box, clip.size).move(clip)
     wanted = F.interpolate(box.cut(video).float(), (40, 56), mode="bilinear")
     assert (clip.video - wanted)[..., 1:-1, 1:-1].abs().max() < 1.5
     certain = (clip.video[:, 0] - 127.5).abs() > 16
@@ -80,7 +80,7 @@ def test_an_enlarged_part_is_that_part_resized():
 def test_what_is_cut_from_outside_is_black_and_unlabelled(top, left):
     whole = make_clip(coloured())
     clip = make_clip(coloured())
-    movements.cut(clip, Box(top, left, 24, 20))
+    movements.crop_clip(clip, Box(top, left, 24, 20))
     in_border = Box(top + 30, left + 30, 24, 20)
     assert torch.equal(clip.video, in_border.cut(F.pad(whole.video, (30,) * 4)))
     assert torch.equal(clip.mask, in_border.cut(F.pad(whole.mask, (30,) * 4, value=UNLABELLED)))

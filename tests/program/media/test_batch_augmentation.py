@@ -8,7 +8,7 @@ import torch.nn.functional as F
 
 from medvid.media.augmenting import on_device, on_host, packing, sampling
 from medvid.media.augmenting.changes import Pixels
-from medvid.media.augmenting.clips import RandomChanges
+from medvid.media.augmenting.clips import RandomAugmentation
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.training.feeding.augmenter import BatchAugmenter
 from medvid.training.feeding.deferred import _UnaugmentedClip
@@ -52,7 +52,7 @@ def pack(clips, config):
 
 def assert_changed_alike(clips, config, videos, masks):
     for seed, (clip, video, mask) in enumerate(zip(clips, videos.cpu(), masks.cpu(), strict=True)):
-        RandomChanges(config).change(clip, seed)
+        RandomAugmentation(config).change(clip, seed)
         differences = (clip.video.int() - video).abs().float()
         assert differences.mean() < (2 if config.sector else 0.3)
         assert (differences > 3).float().mean() < (0.05 if config.sector else 0.002)  # its edge may shift by a pixel

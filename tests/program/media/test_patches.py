@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from medvid.media.augmenting.clips import RandomChanges
+from medvid.media.augmenting.clips import RandomAugmentation
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.data.loader import Clip
@@ -24,7 +24,7 @@ def make_dot(row, column, frames=3):
 def test_pixels_masks_and_points_stay_together_in_all_frames(row, column, config):
     patches = [make_dot(row, column) for _ in range(150)]
     for seed, patch in enumerate(patches):
-        RandomChanges(config, (16, 24)).change(patch, seed)
+        RandomAugmentation(config, (16, 24)).change(patch, seed)
         assert patch.video.shape == (3, 3, 16, 24)
         assert UNLABELLED not in patch.mask
         assert torch.equal(patch.video[:, 0], patch.mask)
@@ -42,7 +42,7 @@ def test_a_small_class_is_at_the_centre_as_often_as_a_large_one():
         clip = make_dot(10, 10)
         clip.mask[:, 30:50, 40:70] = 2
         clip.mask[1] = UNLABELLED
-        RandomChanges(AugmentConfig(), (8, 8)).change(clip, seed)
+        RandomAugmentation(AugmentConfig(), (8, 8)).change(clip, seed)
         centres.append(int(clip.mask[0, 4, 4]))
     assert centres.count(1) == pytest.approx(100, abs=30)
 

@@ -8,7 +8,7 @@ import torch
 
 import medvid as api
 from medvid.cohort.training_clips import build_training_clips
-from medvid.media.augmenting.clips import RandomChanges
+from medvid.media.augmenting.clips import RandomAugmentation
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.data.loader import Clip
@@ -24,7 +24,7 @@ MOVES = {"rotation_deg": 10, "scale": 0.12, "translate": 0.05, "wide": 1}
 
 def change(seed, video=VIDEO, **settings):
     clip = Clip(video, MASKS, {}, {}, {}, labelled=None, decoded=None)
-    RandomChanges(AugmentConfig(**settings)).change(clip, seed)
+    RandomAugmentation(AugmentConfig(**settings)).change(clip, seed)
     return clip.video, clip.mask
 
 
@@ -62,7 +62,7 @@ def test_each_variant_is_encoded_once_from_its_own_pixels(vtus, tmp_path):
     settings = {"preset": "tiny", "augment.variants": 2, "augment.brightness": 0.5, "clip.sampling": "all"}
     samples = api.clips(str(vtus()), model="unet", settings={**settings, "cache": str(tmp_path)})._samples
     encoded = []
-    cache = CachedFeatures(torch.nn.Linear(1, 1), lambda video: encoded.append(1) or 2 * video, samples.clips, {})
+    cache = CachedFeatures(torch.nn.Linear(1, 1), lambda video: encoded.append(1) or 2 * video, samples.clip_plan, {})
     encoded.clear()
     for epoch in range(20):
         sample = samples.load(ClipKey(epoch, 0, 0))
@@ -75,14 +75,14 @@ def test_an_edited_encoder_does_not_get_the_features_of_the_earlier_one(vtus, tm
     sample = samples.load(ClipKey(0, 0, 0))
     for activation in (torch.relu, torch.tanh):
         encoder = torch.nn.PReLU()  # the same weights
-        cache = CachedFeatures(encoder, activation, samples.clips, {})
+        cache = CachedFeatures(encoder, activation, samples.clip_plan, {})
         assert torch.equal(cache.read_augmented(sample)["features"], activation(sample["video"]))
 
 
 def test_clips_that_skip_the_encoder_are_augmented_afresh(vtus, tmp_path):
     settings = {"preset": "tiny", "clip.sampling": "all", "cache": str(tmp_path)}
     plain = api.clips(str(vtus()), model="unet", settings=settings)._samples
-    cache = CachedFeatures(torch.nn.Linear(1, 1), lambda video: 2 * video, plain.clips, {})
+    cache = CachedFeatures(torch.nn.Linear(1, 1), lambda video: 2 * video, plain.clip_plan, {})
     plan = replace(cache.plan(pixels=True), augmented_features=cache.read_augmented)
     clips = build_training_clips(plain.cases, plain.items, plan, AugmentConfig(noise=0.1, skip_encoder=0.5), 0)
     samples = [clips.load(ClipKey(epoch, 0, 0)) for epoch in range(20)]

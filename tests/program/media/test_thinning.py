@@ -48,7 +48,7 @@ def test_a_folder_keeps_only_the_files_of_its_analysed_frames():
 def test_answers_come_back_at_their_own_times_at_a_variable_rate(seed):
     times_s = np.random.default_rng(seed).choice([0.02, 0.1, 1.3], 200, p=[0.6, 0.35, 0.05]).cumsum()
     thinning = FrameSubsampling.choose(make_video(200, fps=10, times_s=tuple(times_s)), 2, 25)
-    analysed, last = torch.from_numpy(times_s[thinning.kept]), thinning.kept[-1]
+    analysed, last = torch.from_numpy(times_s[thinning.kept_frames]), thinning.kept_frames[-1]
     assert len(analysed) <= 2 * np.ptp(times_s) + 2
     np.testing.assert_allclose(thinning.restore(analysed)[:last], times_s[:last])
     age_s = times_s - thinning.restore(analysed, looks_ahead=False).numpy()

@@ -304,7 +304,7 @@ def test_starting_again_does_not_fill_the_memory_for_overlaps(sound, decoded, mo
     video.read(path, range(looked_at))
     video.read(path, range(75))
     with cursors.borrow_cursor(FileVersion.of(path), 75) as cursor:
-        assert len(cursor.recent) == kept
+        assert len(cursor.recent_frames) == kept
 
 
 def test_a_video_and_its_mask_video_in_turns(sound, decoded):

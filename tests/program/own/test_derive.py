@@ -22,7 +22,7 @@ from medvid_core import plugins
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.loader import ClipPlan
 from medvid_core.io.files import sha256
-from medvid_core.models.build import BaseWeights, get_model_spec
+from medvid_core.models.build import FrozenWeightsFile, get_model_spec
 from medvid_standard.tools import Streamer
 
 MASK = OutputSpec(name="mask", task="segmentation", classes=("background", "a"))
@@ -295,7 +295,7 @@ def test_a_file_may_leave_the_frozen_weights_to_a_published_one(tmp_path):
     with specs.register_temporarily("model", "Ours", ours):
         medvid.import_weights(network := create(ours), weights)
     assert torch.equal(network.inner.out.weight, published["out.weight"])
-    base = BaseWeights(weights.name, sha256(weights), "upstream", ("inner.out.weight",))
+    base = FrozenWeightsFile(weights.name, sha256(weights), "upstream", ("inner.out.weight",))
     medvid.save_model(network, file := tmp_path / "model.safetensors", base=base)
     torch.testing.assert_close(medvid.load_model(file, ours).state_dict(), network.state_dict())
 

@@ -126,7 +126,7 @@ def test_probabilities_are_corrected_for_the_class_weights_of_all_terms():
 @pytest.mark.parametrize("regulariser", [roughness, area, lambda logits, target: -logits.sigmoid().mean()])
 @pytest.mark.parametrize("classes", [1, 3])
 def test_a_term_that_ignores_the_target_gets_the_plain_logits(regulariser, classes):
-    probe = LossProbe(regulariser, (classes, 10, 10), has_classes=classes > 1)
+    probe = LossProbe(regulariser, (classes, 10, 10), has_class_indices=classes > 1)
     form = probe.choose_form()
     assert not form.adds_background
     assert probe.check(form, is_alone=False) == []

@@ -49,7 +49,7 @@ def hardest_pixels(logits, target):
     ],
 )
 def test_only_a_mean_of_samples_is_added_up(loss, shape, is_mean):
-    probe = LossProbe(loss, shape, has_classes=shape[0] > 1)
+    probe = LossProbe(loss, shape, has_class_indices=shape[0] > 1)
     assert probe.is_mean_of_samples(probe.choose_form(), 16) == is_mean
 
 

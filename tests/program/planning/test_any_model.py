@@ -28,17 +28,17 @@ DATA = DatasetStatistics(
     level="clip",
     videos=20,
     patients=20,
-    test=0.2,
-    val=0.15,
-    val_fixed=False,
+    test_fraction=0.2,
+    val_fraction=0.15,
+    is_val_predefined=False,
     length=3,
     mean_length=3,
-    labelled=3,
+    labelled_frames=3,
     fps=30.0,
-    even=True,
+    is_evenly_spaced=True,
     size=(96, 96),
     aspect=1.0,
-    counts=(16, 4),
+    class_counts=(16, 4),
 )
 
 

@@ -56,12 +56,12 @@ def printed(medvid, capsys, *words):
 
 def test_the_survey_measures_the_data(vtus):
     found = compute_dataset_statistics(resolve_config(plugins.registry(), "vivim", str(vtus()), plan=Plan()))
-    assert replace(found, outputs=(), smallest=None) == replace(
+    assert replace(found, outputs=(), smallest_class_area=None) == replace(
         found,
         **{"outputs": (), "smallest": None, "level": "pixel", "videos": 4, "patients": 4, "test": 0.25},
         **{"length": 5, "labelled": 5, "fps": None, "size": (36, 40), "aspect": 40 / 36, "counts": ()},
     )
-    assert found.smallest == pytest.approx(16 * 18 / (36 * 40))
+    assert found.smallest_class_area == pytest.approx(16 * 18 / (36 * 40))
 
 
 @pytest.mark.parametrize(

@@ -147,7 +147,7 @@ def test_a_trial_that_fails_in_any_precision_does_not_blame_the_lower_one():
 
 
 def test_timed_scoring_replaces_the_costs_of_a_core():
-    large = replace(HEARTS, size=(1080, 1408), length=20, mean_length=20, labelled=20)
+    large = replace(HEARTS, size=(1080, 1408), length=20, mean_length=20, labelled_frames=20)
     plan = Card().plan(5, data=large)
     assert "train.max_val_cases" not in read_settings(plan)
     assert plan.timings["expected"]["run_s"] <= 300
@@ -208,7 +208,9 @@ def test_by_default_a_gpu_gets_only_what_its_trials_vouch_for(monkeypatch):
 
 
 THIN = Detail(ceilings={scale: 0.3 + 0.7 * scale for scale in SCALES}, thickness=0.02)
-VESSELS = replace(HEARTS, videos=40, patients=40, length=6, mean_length=6, labelled=6, size=(512, 512), detail=THIN)
+VESSELS = replace(
+    HEARTS, videos=40, patients=40, length=6, mean_length=6, labelled_frames=6, size=(512, 512), detail=THIN
+)
 
 
 @pytest.mark.parametrize(

@@ -46,5 +46,5 @@ def test_the_weakest_card_and_the_weakest_host_decide(monkeypatch):
     ],
 )
 def test_a_gpu_is_fed_by_the_workers_of_the_run(share, workers, expected):
-    machine = Machine(device="cuda", processes=1, cores=1, minutes=120, share=share)
+    machine = Machine(device="cuda", processes=1, cores=1, minutes=120, host_resources=share)
     assert machine.count_loaders(2**21, workers) == expected

@@ -183,7 +183,7 @@ def test_an_automatic_batch_size_is_rehearsed_with_the_planned_one(stand_in):
 
 def rehearse_tiny(model, *words):
     composed = resolve_config(plugins.registry(), model, None, ("preset=tiny", *words))
-    return partial(benchmark.benchmark_run, composed, compute_dataset_statistics(composed).typical, 0.02)
+    return partial(benchmark.benchmark_run, composed, compute_dataset_statistics(composed).benchmark_cases, 0.02)
 
 
 @pytest.mark.parametrize(
@@ -384,10 +384,10 @@ def test_the_pace_of_a_resumed_fold_is_not_judged(is_resumed):
 
 
 def test_the_clips_that_a_frozen_encoder_sees_after_training_are_paid_for():
-    data = replace(HEARTS, length=2, mean_length=2, labelled=2, size=(250, 200), test=0.0)
+    data = replace(HEARTS, length=2, mean_length=2, labelled_frames=2, size=(250, 200), test_fraction=0.0)
     candidate = Candidate(summary="frozen", frames=2, cost=0.0, encoder_cost=20.0)  # two seconds for each clip
     machine, fixed = Machine(device="cpu", processes=1, cores=1, minutes=4), {"augment.variants": 0}
-    schedule = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=0.0, size=data.size)
+    schedule = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val_fraction=0.0, size=data.size)
     only_mirrored = replace(schedule, data=replace(data, shows_sectors=True))
     assert schedule.non_training_s - only_mirrored.non_training_s == pytest.approx(
         24
@@ -397,7 +397,7 @@ def test_the_clips_that_a_frozen_encoder_sees_after_training_are_paid_for():
 def test_advice_about_more_time_names_one_figure_that_is_enough():
     draft = resolve_config(plugins.registry(), "medivista-sam", "echo-phantom", plan=Plan())
     request = PlanRequest(draft=draft, user_settings={})
-    data = replace(HEARTS, length=2, mean_length=2, labelled=2, size=(224, 224))
+    data = replace(HEARTS, length=2, mean_length=2, labelled_frames=2, size=(224, 224))
     machine = Machine(device="cpu", processes=1, cores=1, minutes=2)
     plan = plan_for(request, data, machine)
     assert (plan.weights, plan.notes[0].rpartition(": ")[2]) == ("", "it needs about train.minutes=4")

@@ -23,20 +23,22 @@ MASKS = DatasetStatistics(
     level="pixel",
     videos=100,
     patients=50,
-    test=0.2,
-    val=0.15,
-    val_fixed=False,
+    test_fraction=0.2,
+    val_fraction=0.15,
+    is_val_predefined=False,
     length=40,
     mean_length=40,
-    labelled=40,
+    labelled_frames=40,
     fps=30.0,
-    even=True,
+    is_evenly_spaced=True,
     size=(256, 256),
     aspect=1.0,
-    smallest=0.05,
+    smallest_class_area=0.05,
 )
 LABEL = OutputSpec(name="label", task="classification", classes=("a", "b"))
-WALKS = replace(MASKS, outputs=(LABEL,), level="clip", smallest=None, counts=(80, 20), prepared=True)
+WALKS = replace(
+    MASKS, outputs=(LABEL,), level="clip", smallest_class_area=None, class_counts=(80, 20), is_preprocessed=True
+)
 LAPTOP = Machine(device="cpu", processes=1, cores=2, minutes=30)
 SERVER = Machine(device="cuda", processes=1, cores=32, minutes=100_000, memory_gb=80)
 
@@ -300,7 +302,7 @@ def test_a_short_run_gives_way_to_the_user(word):
 
 
 def test_videos_of_two_frames_shorten_the_clips():
-    pairs = replace(MASKS, length=2, mean_length=2, labelled=2)
+    pairs = replace(MASKS, length=2, mean_length=2, labelled_frames=2)
     changes = list_changes(plan("medivista-sam", "train.method=fusion", machine=SERVER, data=pairs))
     assert "clip.frames=2 instead of 10 (plan)" in changes
 

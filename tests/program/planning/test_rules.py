@@ -35,19 +35,21 @@ MASKS = DatasetStatistics(
     level="pixel",
     videos=300,
     patients=300,
-    test=0.2,
-    val=0.15,
-    val_fixed=False,
+    test_fraction=0.2,
+    val_fraction=0.15,
+    is_val_predefined=False,
     length=60,
     mean_length=60,
-    labelled=60,
+    labelled_frames=60,
     fps=30.0,
-    even=True,
+    is_evenly_spaced=True,
     size=(256, 256),
     aspect=1.0,
-    smallest=0.05,
+    smallest_class_area=0.05,
 )
-CLASSES = replace(MASKS, outputs=(LABEL,), level="clip", smallest=None, counts=(100, 100, 100), length=300)
+CLASSES = replace(
+    MASKS, outputs=(LABEL,), level="clip", smallest_class_area=None, class_counts=(100, 100, 100), length=300
+)
 LAPTOP = Machine(device="cpu", processes=1, cores=2, minutes=15)
 SERVER = Machine(device="cuda", processes=4, cores=32, minutes=120)
 READ_ALL = ("train.max_train_cases=0", "train.max_val_cases=0", "train.max_clips_per_case=0")
@@ -74,7 +76,7 @@ def reason(plan, topic):
 
 
 def test_a_clip_is_no_longer_than_the_videos():
-    plan, config = planned(replace(MASKS, length=2, mean_length=2, labelled=2), model="medivista-sam")
+    plan, config = planned(replace(MASKS, length=2, mean_length=2, labelled_frames=2), model="medivista-sam")
     assert (config.preset, config.clip.frames, config.clip.stride) == ("auto", 2, 1)
     assert reason(plan, "clips").endswith(" stride 1: videos have 2 frames at 30 fps, so one clip holds a whole video")
 
@@ -86,7 +88,7 @@ def test_the_stride_follows_the_frame_rate(fps, stride):
 
 @pytest.mark.parametrize(("val", "said"), [(0.15, "15 % of the data"), (0.0, "none")])
 def test_validation_of_less_than_one_patient_is_not_counted_in_patients(val, said):
-    plan, _ = planned(replace(MASKS, videos=1, patients=1, test=0.0, val=val, val_fixed=True))
+    plan, _ = planned(replace(MASKS, videos=1, patients=1, test_fraction=0.0, val_fraction=val, is_val_predefined=True))
     assert reason(plan, "validation") == f"{said}, as the data or your settings ask"
 
 
@@ -138,7 +140,7 @@ def test_a_plugin_can_still_standardise_the_frames_of_few_patients(patients, cho
 
 def test_clips_that_skip_a_frozen_encoder_are_augmented_whoever_asks_for_them():
     def plan_rotation(patients, skipped):
-        data = replace(MASKS, videos=patients, patients=patients, length=8, mean_length=8, labelled=8)
+        data = replace(MASKS, videos=patients, patients=patients, length=8, mean_length=8, labelled_frames=8)
         words = "augment.variants=0", f"augment.skip_encoder={skipped}"
         return planned(data, *words, model="medivista-sam")[1].augment.rotation_deg
 
@@ -146,7 +148,7 @@ def test_clips_that_skip_a_frozen_encoder_are_augmented_whoever_asks_for_them():
 
 
 def test_visits_are_never_skipped():
-    assert planned(replace(MASKS, even=False))[1].clip.stride == 1
+    assert planned(replace(MASKS, is_evenly_spaced=False))[1].clip.stride == 1
 
 
 def test_frames_keep_their_proportions_in_millimetres_and_are_not_enlarged():
@@ -159,7 +161,9 @@ def measured(half_lost_at, thickness=0.01, stillness=None):
     """Return a survey of large videos whose masks keep a Dice of 0.5 at the given scale."""
     ceilings = {scale: min(1.0, scale / half_lost_at / 2) for scale in SCALES}
     detail = Detail(ceilings=ceilings, thickness=thickness, stillness=stillness)
-    return replace(MASKS, size=(512, 512), videos=40, patients=40, length=6, mean_length=6, labelled=6, detail=detail)
+    return replace(
+        MASKS, size=(512, 512), videos=40, patients=40, length=6, mean_length=6, labelled_frames=6, detail=detail
+    )
 
 
 def test_masks_that_lose_nothing_are_trained_on_whole_frames():
@@ -178,7 +182,7 @@ def test_thin_structures_are_trained_on_patches_of_the_smallest_frames_that_keep
 
 
 def test_frames_with_a_tiny_structure_are_not_shrunk():
-    config = planned(replace(measured(half_lost_at=0.375), smallest=20 / 512**2))[1]
+    config = planned(replace(measured(half_lost_at=0.375), smallest_class_area=20 / 512**2))[1]
     assert (config.clip.size, len(config.clip.patch)) == ((512, 512), 2)
 
 
@@ -203,7 +207,7 @@ def test_stillness_is_relied_on_only_where_it_was_measured(stillness, said):
 
 
 def test_a_clip_spans_the_video_if_thin_structures_stand_still():
-    still = replace(measured(0.25, stillness=1.0), length=30, mean_length=30, labelled=30)
+    still = replace(measured(0.25, stillness=1.0), length=30, mean_length=30, labelled_frames=30)
     clip = planned(still)[1].clip
     assert (clip.frames, clip.stride) == (8, 4)
     assert planned(replace(still, detail=replace(still.detail, stillness=0.3)))[1].clip.stride == 2
@@ -315,9 +319,11 @@ def test_few_patients_do_not_choose_the_checkpoint():
     few = replace(MASKS, patients=26)
     assert planned(few)[1].split.val == 0
     assert planned(few, "split.val=0.2")[1].split.val == 0.2
-    assert planned(replace(few, test=0))[1].split.val == 0.15  # or the result would be that of the training cases
+    assert (
+        planned(replace(few, test_fraction=0))[1].split.val == 0.15
+    )  # or the result would be that of the training cases
     assert planned(few, is_search=True)[1].split.val == 0.15
-    config = planned(replace(few, val_fixed=True))[1]
+    config = planned(replace(few, is_val_predefined=True))[1]
     assert config.train.evaluate_every == config.train.epochs
     assert planned(replace(MASKS, patients=3000, videos=3000))[1].split.val == 0.01
 
@@ -326,18 +332,20 @@ def test_augmentation_keeps_labels_true():
     assert planned(replace(MASKS, patients=20))[1].augment.horizontal_flip == 0
     assert planned(replace(MASKS, patients=20, outputs=(NODULE,)))[1].augment.horizontal_flip == 0.5
     assert planned(MASKS)[1].augment.vertical_flip == 0  # the recipe's 0.5 does not show through
-    numbers = replace(CLASSES, outputs=(NUMBER,), counts=())
+    numbers = replace(CLASSES, outputs=(NUMBER,), class_counts=())
     augment = planned(numbers, model="cnn-mamba", chooses_weights=False)[1].augment
     assert (augment.scale, augment.rotation_deg) == (0, 10)
 
 
 def test_unbalanced_classes_count_alike():
-    weights = planned(replace(CLASSES, counts=(200, 80, 20)), model="cnn-mamba", chooses_weights=False)[1].loss.config
+    weights = planned(replace(CLASSES, class_counts=(200, 80, 20)), model="cnn-mamba", chooses_weights=False)[
+        1
+    ].loss.config
     assert weights.class_weights == (0.5, 1.25, 5.0)
     assert planned(CLASSES, model="cnn-mamba", chooses_weights=False)[1].loss.config.class_weights == ()
 
 
-MINUTE = replace(CLASSES, videos=60, patients=60, length=1800, mean_length=1800, longest=1800, long_length=1800)
+MINUTE = replace(CLASSES, videos=60, patients=60, length=1800, mean_length=1800, longest=1800, length_p90=1800)
 
 
 @pytest.mark.parametrize("lacking", [(), ("dinov2-small", "resnet18")])
@@ -360,7 +368,7 @@ def test_a_lack_of_time_limits_the_windows_of_training_alone(videos, is_short):
 @pytest.mark.parametrize("model", ["cnn-mamba", "probe", "r2plus1d"])
 @pytest.mark.parametrize("length", [200, 1800, 90_000])
 def test_a_model_sees_as_much_of_a_video_after_any_budget(model, length):
-    data = replace(CLASSES, length=length, mean_length=length, longest=length, long_length=length)
+    data = replace(CLASSES, length=length, mean_length=length, longest=length, length_p90=length)
     short, ample = (planned(data, model=model, machine=replace(LAPTOP, minutes=each))[1].clip for each in (1, 600))
     assert (short.windows, short.rate) == (ample.windows, ample.rate)
     assert short.stride <= ample.stride
@@ -376,7 +384,9 @@ def test_the_time_estimate_counts_windows_at_every_phase():
 
 @pytest.mark.parametrize("model", ["vivim", "medivista-sam", "cnn-mamba", "two-stream", "probe"])
 def test_the_network_that_more_time_would_bring_is_the_one_that_it_brings(model):
-    data = replace(MASKS if model in ("vivim", "medivista-sam") else CLASSES, length=30, mean_length=30, labelled=30)
+    data = replace(
+        MASKS if model in ("vivim", "medivista-sam") else CLASSES, length=30, mean_length=30, labelled_frames=30
+    )
     data = replace(data, videos=2000, patients=140)
     machine = replace(LAPTOP, minutes=30)
     own, _, outlook = reason(planned(data, model=model, machine=machine)[0], "network").partition(". With ")
@@ -390,7 +400,14 @@ def test_the_network_that_more_time_would_bring_is_the_one_that_it_brings(model)
 def test_fixed_clips_are_counted_for_each_video():
     """One video in four needs a second window. Its mean length needs two, which would promise far too many steps."""
     data = replace(
-        MASKS, videos=400, length=2, mean_length=2.25, labelled=2.25, lengths=(2, 2, 2, 3), test=0.0, val=0.0
+        MASKS,
+        videos=400,
+        length=2,
+        mean_length=2.25,
+        labelled_frames=2.25,
+        lengths=(2, 2, 2, 3),
+        test_fraction=0.0,
+        val_fraction=0.0,
     )
     plan, config = planned(data, "preset=auto", "train.epochs=1", "train.batch_size=1", model="medivista-sam")
     assert (config.clip.frames, config.clip.sampling) == (2, "all")
@@ -415,7 +432,7 @@ def test_a_micro_batch_keeps_two_clips(processes, gigabytes):
 
 def test_an_odd_batch_grows_so_that_it_can_be_divided():
     plan, config = planned(
-        replace(MASKS, labelled=2), "clip.frames=3", machine=replace(SERVER, processes=1, memory_gb=8)
+        replace(MASKS, labelled_frames=2), "clip.frames=3", machine=replace(SERVER, processes=1, memory_gb=8)
     )
     assert (plan.weights, config.train.batch_size, config.train.accumulate) == ("resnet50", 12, 3)
 
@@ -423,7 +440,7 @@ def test_an_odd_batch_grows_so_that_it_can_be_divided():
 @pytest.mark.parametrize("model", ["vivim", "unet"])
 @pytest.mark.parametrize(("minutes", "cores", "rate"), [(0.5, 1, 0.005), (1.5, 1, 0.004), (6, 1, 0.002), (2, 8, 0.002)])
 def test_a_short_budget_gets_a_higher_learning_rate(model, minutes, cores, rate):
-    few_frames = replace(MASKS, length=2, mean_length=2, labelled=2)
+    few_frames = replace(MASKS, length=2, mean_length=2, labelled_frames=2)
     plan, config = planned(few_frames, model=model, machine=replace(LAPTOP, cores=cores, minutes=minutes))
     assert config.optimizer.lr == rate
     assert sum("optimizer.lr" in choice.settings for choice in plan.choices) == 1
@@ -441,21 +458,21 @@ def test_a_short_budget_gets_a_higher_learning_rate(model, minutes, cores, rate)
     ],
 )
 def test_the_higher_learning_rate_is_only_for_the_recipe_that_it_was_tried_with(word, rate):
-    few_frames = replace(MASKS, length=2, mean_length=2, labelled=2)
+    few_frames = replace(MASKS, length=2, mean_length=2, labelled_frames=2)
     assert planned(few_frames, word, machine=replace(LAPTOP, cores=1, minutes=1.5))[1].optimizer.lr == rate
 
 
 @pytest.mark.parametrize("start", [{"lacking": ["resnet18", "resnet50"]}, {"chooses_weights": False}])
 def test_random_weights_keep_the_usual_learning_rate(start):
-    few_frames = replace(MASKS, length=2, mean_length=2, labelled=2)
+    few_frames = replace(MASKS, length=2, mean_length=2, labelled_frames=2)
     assert planned(few_frames, machine=replace(LAPTOP, cores=1, minutes=1.5), **start)[1].optimizer.lr == 0.002
 
 
 def test_only_the_test_is_charged_for_the_slow_metrics_and_only_once():
     free = Candidate(summary="a network without cost", cost=0.0, frames=1)
     machine = replace(LAPTOP, cores=1)
-    schedule = Schedule(data=MASKS, machine=machine, candidate=free, fixed={}, val=0.2, size=(96, 96))
-    one_pass_s = schedule.estimate_reading_s("val") / schedule.validations
+    schedule = Schedule(data=MASKS, machine=machine, candidate=free, fixed={}, val_fraction=0.2, size=(96, 96))
+    one_pass_s = schedule.estimate_reading_s("val") / schedule.num_validations
     megapixels = 60 * 60 * 256 * 256 / 1e6
     assert schedule.estimate_reading_s("test") == pytest.approx(2.5 * one_pass_s + 0.3 * megapixels)
 
@@ -464,7 +481,7 @@ def test_frames_are_scored_alone_within_a_tenth_of_the_budget():
     counts = [
         planned(MASKS, machine=replace(LAPTOP, minutes=minutes))[1].evaluate.frames_alone for minutes in (0.1, 5, 15)
     ]
-    assert counts[0] == 0 < counts[1] < MASKS.test * MASKS.videos <= counts[2]
+    assert counts[0] == 0 < counts[1] < MASKS.test_fraction * MASKS.videos <= counts[2]
     assert planned(MASKS, "train.cache_gb=0")[1].evaluate.frames_alone < counts[2]
     assert planned(MASKS, model="unet")[1].evaluate.frames_alone == 0
     assert planned(MASKS, "evaluate.frames_alone=0")[1].evaluate.frames_alone == 0
@@ -521,7 +538,7 @@ def test_the_same_weights_in_another_format_get_the_same_plan(name):
     weights = next(each for each in registry.find("model", "medivista-sam").spec.card.weights if each.name == name)
     draft = resolve_config(registry, "medivista-sam", "echo-phantom", words, None, weights, Plan())
     request = PlanRequest(draft=draft, user_settings=UserLayers(words, None).to_dict(), chooses_weights=False)
-    data = replace(MASKS, length=2, mean_length=2, labelled=2)
+    data = replace(MASKS, length=2, mean_length=2, labelled_frames=2)
     for machine, frozen in ((LAPTOP, True), (SERVER, False)):
         plan = plan_for(request, data, machine)
         model = resolve_config(
@@ -532,7 +549,7 @@ def test_the_same_weights_in_another_format_get_the_same_plan(name):
 
 @pytest.mark.parametrize(("patients", "branch"), [(1, False), (2, True), (5, True), (40, True)])
 def test_a_single_patient_trains_sams_decoder_alone(patients, branch):
-    data = replace(MASKS, videos=patients, patients=patients, length=8, mean_length=8, labelled=8)
+    data = replace(MASKS, videos=patients, patients=patients, length=8, mean_length=8, labelled_frames=8)
     plan, config = planned(data, model="medivista-sam")
     assert (plan.weights, config.model.config.cross_branch) == ("sam-vit-base", branch)
     assert (config.augment.variants == 0) == (patients in (2, 5))
@@ -569,7 +586,7 @@ def test_any_data_get_a_valid_plan_that_survives_its_record(spec, patients, leng
     base = MASKS if {"segmentation", "points"} & set(spec.tasks) else CLASSES
     output = replace(base.outputs[0], task=spec.tasks[0])
     data = replace(base, outputs=(output,), patients=patients, videos=patients, fps=fps, size=size)
-    data = replace(data, length=length, mean_length=length, labelled=length, aspect=size[1] / size[0])
+    data = replace(data, length=length, mean_length=length, labelled_frames=length, aspect=size[1] / size[0])
     plan, config = planned(data, model=spec.name, machine=machine)
     assert Plan.from_dict(plan.to_dict()) == plan
     assert config.train.batch_size % machine.processes == 0
@@ -647,7 +664,7 @@ def test_other_scanners_are_imitated_as_far_as_the_labels_stay_true():
 
 
 def test_a_frozen_sam_gets_more_variants_with_more_time():
-    data = replace(MASKS, length=2, mean_length=2, labelled=2)
+    data = replace(MASKS, length=2, mean_length=2, labelled_frames=2)
     usual, longer = (planned(data, model="medivista-sam", machine=replace(LAPTOP, minutes=n))[1] for n in (15, 40))
     assert 0 < usual.augment.variants < longer.augment.variants
     assert (usual.augment.skip_encoder, usual.clip.sampling) == (0.3, "all")
@@ -669,7 +686,7 @@ def test_only_a_handful_of_patients_without_sectors_or_sides_is_turned_upside_do
 @pytest.mark.parametrize("model", ["vivim", "medivista-sam"])
 @pytest.mark.parametrize(("patients", "labelled"), [(3, 60), (20, 1), (20, 2), (300, 60)])
 def test_one_recipe_serves_any_number_of_patients_and_masks(model, patients, labelled):
-    config = planned(replace(MASKS, videos=patients, patients=patients, labelled=labelled), model=model)[1]
+    config = planned(replace(MASKS, videos=patients, patients=patients, labelled_frames=labelled), model=model)[1]
     assert (config.clip.frames, config.model.config.temporal_stage) == (1, True)
     assert config.train.temporal_steps >= 300
 
@@ -685,7 +702,7 @@ def test_one_recipe_serves_any_number_of_patients_and_masks(model, patients, lab
     ],
 )
 def test_vivim_scans_in_its_stage_or_else_before_its_decoder(length, machine, word, depths):
-    data = replace(MASKS, length=length, mean_length=length, labelled=length)
+    data = replace(MASKS, length=length, mean_length=length, labelled_frames=length)
     assert tuple(planned(data, word, machine=machine)[1].model.config.mamba_depths) == depths
 
 
@@ -700,12 +717,12 @@ def test_vivim_scans_in_its_stage_or_else_before_its_decoder(length, machine, wo
     ],
 )
 def test_short_videos_and_the_users_own_clips_get_no_stage(model, length, word):
-    config = planned(replace(MASKS, length=length, mean_length=length, labelled=length), word, model=model)[1]
+    config = planned(replace(MASKS, length=length, mean_length=length, labelled_frames=length), word, model=model)[1]
     assert (config.model.config.temporal_stage, config.train.temporal_steps) == (False, None)
 
 
 def test_a_causal_vivim_always_gets_its_stage():
-    config = planned(replace(MASKS, length=2, mean_length=2, labelled=2), "model.causal=true")[1]
+    config = planned(replace(MASKS, length=2, mean_length=2, labelled_frames=2), "model.causal=true")[1]
     assert (config.model.config.temporal_stage, config.model.config.causal) == (True, True)
 
 
@@ -725,7 +742,7 @@ def test_a_trained_vivim_without_a_stage_goes_on_with_clips():
 
 
 def test_vivim_learns_two_drawn_moments_as_single_frames():
-    assert planned(replace(MASKS, length=2, mean_length=2, labelled=2))[1].clip.frames == 1
+    assert planned(replace(MASKS, length=2, mean_length=2, labelled_frames=2))[1].clip.frames == 1
 
 
 def test_settings_for_clips_get_clips():
@@ -735,13 +752,13 @@ def test_settings_for_clips_get_clips():
 
 def test_unlabelled_videos_count_in_an_epoch():
     few = replace(MASKS, videos=40, patients=40)
-    epochs = [planned(data, model="unet")[1].train.epochs for data in (few, replace(few, unlabelled=32))]
+    epochs = [planned(data, model="unet")[1].train.epochs for data in (few, replace(few, num_unlabelled_for_loss=32))]
     assert epochs[1] == pytest.approx(epochs[0] / 2, abs=1)
 
 
 @pytest.mark.parametrize(("patients", "validates"), [(3, False), (9, False), (12, True)])
 def test_a_single_patient_does_not_stand_in_for_a_test(patients, validates):
-    config = planned(replace(MASKS, videos=patients, patients=patients, test=0.0))[1]
+    config = planned(replace(MASKS, videos=patients, patients=patients, test_fraction=0.0))[1]
     assert (config.split.val > 0) == validates
 
 
@@ -749,22 +766,24 @@ def test_the_budget_counts_the_checks_as_the_user_has_set_them():
     def count_checks(**given):
         fixed = {f"evaluate.{name}": count for name, count in given.items()}
         candidate, machine = Candidate(summary="any"), replace(LAPTOP, minutes=120)
-        schedule = Schedule(data=MASKS, machine=machine, candidate=candidate, fixed=fixed, val=0.0, size=(64, 64))
-        return schedule.changed_cases, schedule.single_frame_cases
+        schedule = Schedule(
+            data=MASKS, machine=machine, candidate=candidate, fixed=fixed, val_fraction=0.0, size=(64, 64)
+        )
+        return schedule.num_perturbed_cases, schedule.num_single_frame_cases
 
     assert min(count_checks()) > 1
     assert count_checks(changed_cases=0, frames_alone=1) == (0, 1)
 
 
 def test_more_time_is_never_advised_for_the_sake_of_random_weights():
-    data = replace(MASKS, videos=36, patients=36, length=2, mean_length=2, labelled=2)
+    data = replace(MASKS, videos=36, patients=36, length=2, mean_length=2, labelled_frames=2)
     plan, _ = planned(data, model="medivista-sam", machine=replace(LAPTOP, minutes=0.2, planning_s=7.0))
     assert plan.weights == "sam-vit-base"
     assert "a small network" not in reason(plan, "network")
 
 
 def test_validating_on_a_share_of_thousands_of_patients_would_break_the_budget():
-    data = replace(MASKS, videos=5000, patients=5000, test=0.01)
+    data = replace(MASKS, videos=5000, patients=5000, test_fraction=0.01)
     capped, whole = (
         planned(data, "clip.size=[96,96]", *words)[0].notes for words in ((), ("split.val=0.15", *READ_ALL))
     )
@@ -782,7 +801,7 @@ def test_weights_for_one_frame_size_give_way_to_the_size_of_the_user(model, side
 @pytest.mark.parametrize("model", ["vivim", "unet"])
 def test_frames_are_standardised_only_for_a_teacher(model):
     def is_standardised(*words, patients=40):
-        data = replace(MASKS, videos=patients, patients=patients, unlabelled_videos=40, unlabelled_patients=40)
+        data = replace(MASKS, videos=patients, patients=patients, num_unlabelled_videos=40, num_unlabelled_patients=40)
         return planned(data, *words, model=model)[1].model.config.standardise
 
     assert is_standardised("train.unlabelled_data=elsewhere")
@@ -805,8 +824,8 @@ def test_hearts_contract_in_training_only_if_their_masks_show_no_beat():
 
 
 PHASE = OutputSpec(name="phase", task="frame_classification", classes=("a", "b", "c"))
-HOURS = replace(CLASSES, videos=40, patients=40, fps=25.0, size=(480, 854), aspect=1.78, compressed=True)
-HOURS = replace(HOURS, length=90_000, mean_length=90_000, labelled=90_000, longest=90_000, long_length=90_000)
+HOURS = replace(CLASSES, videos=40, patients=40, fps=25.0, size=(480, 854), aspect=1.78, is_compressed=True)
+HOURS = replace(HOURS, length=90_000, mean_length=90_000, labelled_frames=90_000, longest=90_000, length_p90=90_000)
 OPERATIONS = replace(HOURS, outputs=(PHASE,), level="frame", segments_s=(48.0, 200.0))
 ACTIONS = replace(CLASSES, outputs=(PHASE,), level="frame", videos=40, patients=20, segments_s=(0.5, 1.0))
 
@@ -874,7 +893,9 @@ def test_a_user_who_unfreezes_the_encoder_gets_a_recipe_for_fine_tuning():
 
 def test_close_points_get_larger_frames():
     output = OutputSpec(name="points", task="points", classes=("a", "b"))
-    data = replace(CLASSES, outputs=(output,), level="pixel", size=(480, 640), labelled=2, videos=40, patients=40)
+    data = replace(
+        CLASSES, outputs=(output,), level="pixel", size=(480, 640), labelled_frames=2, videos=40, patients=40
+    )
     far, close = (planned(replace(data, point_gap=gap), model="unet-points")[1] for gap in (100.0, 8.0))
     assert close.clip.size[0] > far.clip.size[0]
 
@@ -886,12 +907,14 @@ def test_landmarks_that_turn_are_trained_in_all_directions(last_deg, rotation_de
     frames = [((50, 50), (50 + 30 * math.cos(a), 50 + 30 * math.sin(a)), (math.nan, math.nan)) for a in angles]
     turning_deg = measure_turning([SimpleNamespace(points={"points": dict(enumerate(frames))})], output)
     assert turning_deg == pytest.approx(0.9 * (last_deg - 160))
-    data = replace(CLASSES, outputs=(output,), level="pixel", labelled=2, turning_deg=turning_deg)
+    data = replace(CLASSES, outputs=(output,), level="pixel", labelled_frames=2, turning_deg=turning_deg)
     assert planned(data, model="unet-points")[1].augment.rotation_deg == rotation_deg
 
 
 def test_long_rare_bouts_get_motion_and_half_of_the_clips():
-    config = planned(replace(OPERATIONS, videos=6, patients=6, has_bouts=True, rarest=0.002), model="cnn-mamba")[1]
+    config = planned(
+        replace(OPERATIONS, videos=6, patients=6, has_bouts=True, rarest_class_fraction=0.002), model="cnn-mamba"
+    )[1]
     assert (config.model.config.motion, config.clip.rare_share, config.loss.config.class_weights) == (True, 0.5, ())
     assert config.clip.rate > 3
 
@@ -904,7 +927,9 @@ def test_instants_are_sought_in_every_frame_and_in_both_directions():
 
 
 ANOMALY = OutputSpec(name="anomaly", task="anomaly", classes=("anomaly",))
-ANOMALIES = replace(CLASSES, outputs=(ANOMALY,), level="frame", videos=30, patients=30, counts=(), mean_length=300)
+ANOMALIES = replace(
+    CLASSES, outputs=(ANOMALY,), level="frame", videos=30, patients=30, class_counts=(), mean_length=300
+)
 
 
 @pytest.mark.parametrize(
@@ -982,12 +1007,14 @@ def test_no_other_encoder_and_no_random_one_is_frozen_like_the_convnext(words, o
 
 
 def test_beside_stills_a_video_gives_more_clips():
-    mixed = replace(LESIONS, videos=1000, still_share=0.98, video_length=101, length=101, mean_length=3, labelled=3)
-    plan, config = planned(replace(mixed, val=0.3, val_fixed=True), "train.epochs=1")
+    mixed = replace(
+        LESIONS, videos=1000, still_fraction=0.98, video_length=101, length=101, mean_length=3, labelled_frames=3
+    )
+    plan, config = planned(replace(mixed, val_fraction=0.3, is_val_predefined=True), "train.epochs=1")
     assert (config.clip.per_case, config.clip.per_still) == (16, 1)
     assert f"about {math.ceil((490 + 10 * 16) / 4)} steps of 4 clips" in reason(plan, "schedule")
     assert planned(LESIONS)[1].clip.per_still == 0
-    plan, _ = planned(replace(mixed, val=0.3, val_fixed=True), "train.epochs=1", "clip.per_still=0")
+    plan, _ = planned(replace(mixed, val_fraction=0.3, is_val_predefined=True), "train.epochs=1", "clip.per_still=0")
     assert f"about {500 * 16 // 4:,} steps of 4 clips" in reason(plan, "schedule")
 
 
@@ -998,15 +1025,15 @@ def test_grey_lesions_are_mirrored_however_many_the_patients_are(has_colour, cha
 
 
 def grow(data, videos):
-    return replace(data, videos=videos, patients=videos, counts=(videos // 3,) * 3 if data.counts else ())
+    return replace(data, videos=videos, patients=videos, class_counts=(videos // 3,) * 3 if data.class_counts else ())
 
 
 def read_minutes(plan):
     return int(re.search(r"about (\d+) min in all", reason(plan, "schedule"))[1])
 
 
-ENDS = replace(MASKS, length=2, mean_length=2, labelled=2)
-HALF_BEATS = replace(MASKS, length=20, mean_length=20, labelled=20)
+ENDS = replace(MASKS, length=2, mean_length=2, labelled_frames=2)
+HALF_BEATS = replace(MASKS, length=20, mean_length=20, labelled_frames=20)
 
 
 @pytest.mark.parametrize(
@@ -1016,7 +1043,7 @@ HALF_BEATS = replace(MASKS, length=20, mean_length=20, labelled=20)
         ("medivista-sam", HALF_BEATS, 15),
         ("vivim", replace(MASKS, has_lesions=True), 15),
         ("cnn-mamba", CLASSES, 15),
-        ("two-stream", replace(CLASSES, prepared=True), 120),
+        ("two-stream", replace(CLASSES, is_preprocessed=True), 120),
     ],
 )
 def test_more_patients_cost_no_network_and_only_the_time_of_their_test(model, data, minutes):
@@ -1033,7 +1060,7 @@ def test_more_patients_cost_no_network_and_only_the_time_of_their_test(model, da
 
 @pytest.mark.parametrize("frames", [2, 20, 60])
 def test_longer_videos_lose_clips_before_the_network_loses_its_branch(frames):
-    data = replace(MASKS, videos=698, patients=349, length=frames, mean_length=frames, labelled=frames)
+    data = replace(MASKS, videos=698, patients=349, length=frames, mean_length=frames, labelled_frames=frames)
     plan, config = planned(data, model="medivista-sam", machine=replace(LAPTOP, cores=1, minutes=20))
     assert (plan.weights, config.model.config.cross_branch) == ("sam-vit-base", True)
     assert config.train.max_clips_per_case == (1 if frames > 2 else 0)
@@ -1059,7 +1086,7 @@ def test_a_sparser_probe_of_all_videos_goes_before_a_denser_one_of_some():
 
 @pytest.mark.parametrize("videos", [300, 1000, 3000, 30_000])
 def test_a_rare_class_does_not_cost_the_network(videos):
-    data = replace(grow(CLASSES, videos), counts=(videos // 2, videos // 2, videos // 100))
+    data = replace(grow(CLASSES, videos), class_counts=(videos // 2, videos // 2, videos // 100))
     assert planned(data, model="cnn-mamba")[0].weights == "dinov2-small"
 
 
@@ -1074,7 +1101,9 @@ def test_a_long_test_does_not_cost_the_network(videos):
 def test_validation_cases_that_give_the_result_are_all_read():
     data = grow(ENDS, 30_000)
     assert planned(data, "split.val=0.15", model="medivista-sam")[1].train.max_val_cases > 0
-    assert planned(replace(data, test=0.0), "split.val=0.15", model="medivista-sam")[1].train.max_val_cases == 0
+    assert (
+        planned(replace(data, test_fraction=0.0), "split.val=0.15", model="medivista-sam")[1].train.max_val_cases == 0
+    )
 
 
 @pytest.mark.parametrize("words", [("train.epochs=3",), ("train.max_train_cases=0",)])

@@ -97,7 +97,7 @@ def test_a_network_is_tried_once_for_all_videos(folds, monkeypatch):
     models = [built("cnn-gru", PHASE, seed=seed) for seed in range(folds)]
     predictor = Predictor.load(Ensemble(models) if folds > 1 else models[0])
     first = predictor(FRAMES)
-    assert all(member.has_state for member in predictor.abilities.members)
+    assert all(member.has_state for member in predictor.capabilities.members)
     monkeypatch.setattr("medvid.prediction.capabilities._StreamingProbe", None)  # no further record can be made
     assert np.array_equal(predictor(FRAMES).per_frame["phase"], first.per_frame["phase"])
 
@@ -105,8 +105,8 @@ def test_a_network_is_tried_once_for_all_videos(folds, monkeypatch):
 def test_the_abilities_of_a_copy_follow_its_own_description():
     predictor = Predictor.load(Ensemble([built("cnn", SICK, seed=seed) for seed in (0, 1)]))
     changed = predictor._with_clip_settings({"overlap": 1})
-    assert [member.info.overlap for member in changed.abilities.members] == [1, 1]
-    assert [member.info.overlap for member in predictor.abilities.members] == [0, 0]
+    assert [member.info.overlap for member in changed.capabilities.members] == [1, 1]
+    assert [member.info.overlap for member in predictor.capabilities.members] == [0, 0]
 
 
 def test_an_ensemble_gives_the_mean_and_keeps_its_pooling(tmp_path):

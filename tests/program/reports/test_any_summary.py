@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from medvid.reports.html import read_report
+from medvid.reports.html import rewrite_report
 from medvid.reports.rundata import read_run
 
 METRICS = {"dice": True, "lesions-found": True, "empty-frames-marked": False, "specificity": True, "hd95": False}
@@ -36,7 +36,7 @@ def test_equal_missing_and_extreme_scores_give_a_report(run_files, seed):
     rng = random.Random(seed)
     count = rng.choice((1, 2, 4, 9))
     set_scores(run_files, {name: draw_column(rng, count) for name in COLUMNS})
-    assert "c0" in read_report(run_files.write()).read_text("utf-8")
+    assert "c0" in rewrite_report(run_files.write()).read_text("utf-8")
 
 
 def test_only_a_proportion_gets_wilsons_interval(run_files):

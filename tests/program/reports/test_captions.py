@@ -9,7 +9,7 @@ from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.scored import Scored
 from medvid.evaluation.scorer import Scorer
 from medvid.prediction.colours import palette
-from medvid.reports.html import read_report
+from medvid.reports.html import rewrite_report
 from medvid.reports.overlay import write_overlays
 from medvid.reports.render.captionbox import Captions, truncate_text, wrap_text
 from medvid.reports.render.captions import draw_captioned, draw_captioned_strip, list_caption_lines, list_tracks
@@ -186,7 +186,7 @@ def test_captions_of_a_run(tmp_path, record):
     with Image.open(tmp_path / "overlays" / worst["still"]) as picture:
         assert picture.width > 5 * 200
     write_run(tmp_path, record, [spec], cases)
-    text, words, page = checked(read_report(tmp_path))
+    text, words, page = checked(rewrite_report(tmp_path))
     assert "<script" not in text
     assert "state: severe (0.80), truly mild" in words
     assert "Chosen by the probability given to the true class from 3 cases." in words

@@ -2,7 +2,7 @@
 
 import pytest
 
-from medvid.reports.html import read_report
+from medvid.reports.html import rewrite_report
 from medvid.system.environment import get_command_line
 
 SYNTHETIC, DEVICE = "The data are synthetic", "not a medical device"
@@ -21,7 +21,7 @@ SYNTHETIC, DEVICE = "The data are synthetic", "not a medical device"
 def test_the_header_says_what_the_data_are(run_files, data, synthetic):
     run_files.record["dataset"] |= data
     run_files.rows = run_files.log = []
-    header = read_report(run_files.write()).read_text("utf-8").partition("</header>")[0]
+    header = rewrite_report(run_files.write()).read_text("utf-8").partition("</header>")[0]
     assert DEVICE in header
     assert (SYNTHETIC in header) == synthetic
 

@@ -6,7 +6,7 @@ import math
 import pytest
 
 from medvid.formatting import metric_name
-from medvid.reports.html import read_report
+from medvid.reports.html import rewrite_report
 from medvid.reports.result_tables import UNDIRECTED_SUFFIXES
 
 from .test_html import checked
@@ -39,7 +39,7 @@ def with_columns(run_files, first, values):
     for number, row in enumerate(run_files.rows):
         row |= {name: column[number] if number < len(column) else math.nan for name, column in values.items()}
         row |= {name: "" for name, value in row.items() if isinstance(value, float) and math.isnan(value)}
-    return read_report(run_files.write())
+    return rewrite_report(run_files.write())
 
 
 def test_a_withheld_case_comes_first_with_its_reason(run_files):

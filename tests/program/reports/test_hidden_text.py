@@ -22,7 +22,7 @@ def banner():
 def test_the_overlay_of_a_stream_shows_no_name(tmp_path):
     with record_masks(tmp_path, OutputSpec(name="mask", task="segmentation", classes=("lv",))) as record:
         for number in range(3):
-            record(LiveFrame(number, banner(), number / 25, 25, answers={"mask": torch.zeros(256, 256).byte()}))
+            record(LiveFrame(number, banner(), number / 25, 25, predictions={"mask": torch.zeros(256, 256).byte()}))
     for number in range(3):
         assert np.asarray(read_video_frame(tmp_path / OVERLAY_FILE, number)).max() < 20
 

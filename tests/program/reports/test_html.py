@@ -11,7 +11,7 @@ from PIL import Image
 
 from medvid.formatting import duration, number
 from medvid.prediction.drawing import resize_image
-from medvid.reports.html import read_report
+from medvid.reports.html import rewrite_report
 from medvid.reports.render.video import VideoWriter
 from medvid.reports.rundata import read_run
 from medvid.runs.flaws import MODEL_LABELLED_NOTE
@@ -54,7 +54,7 @@ class Page(HTMLParser):
 
 
 def report(run_files):
-    return checked(read_report(run_files.write()))
+    return checked(rewrite_report(run_files.write()))
 
 
 def checked(path):
@@ -163,18 +163,18 @@ def test_class_names_are_escaped_in_pictures_too(run_files):
 
 def test_only_run_json(tmp_path, record):
     (tmp_path / "run.json").write_text(json.dumps({"metrics": {}}))
-    assert "No result" in read_report(tmp_path).read_text("utf-8")
+    assert "No result" in rewrite_report(tmp_path).read_text("utf-8")
     record["results"] = {}
     (tmp_path / "run.json").write_text(json.dumps(record))
-    assert "No result" in read_report(tmp_path).read_text("utf-8")
+    assert "No result" in rewrite_report(tmp_path).read_text("utf-8")
 
 
 def test_no_run(tmp_path):
     with pytest.raises(DataError, match=r"is no run directory: it holds no run\.json"):
-        read_report(tmp_path)
+        rewrite_report(tmp_path)
     (tmp_path / "run.json").write_text("{")
     with pytest.raises(DataError, match=r"run\.json cannot be read"):
-        read_report(tmp_path)
+        rewrite_report(tmp_path)
 
 
 def test_damaged_files_cost_only_themselves(run_files):
@@ -184,7 +184,7 @@ def test_damaged_files_cost_only_themselves(run_files):
         file.write('{"kind": "train", "st')
     (directory / "overlays").mkdir()
     (directory / "overlays" / "index.json").write_text('{"no": "list"}')
-    assert "The model beats" in read_report(directory).read_text("utf-8")
+    assert "The model beats" in rewrite_report(directory).read_text("utf-8")
 
 
 def test_one_case_without_validation(run_files):

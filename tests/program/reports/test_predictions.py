@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from medvid.formatting import metric_name
-from medvid.reports.html import read_report
+from medvid.reports.html import rewrite_report
 from medvid.reports.render.figures import normalise_rows, roc_points, subsample_indices
 from medvid.reports.rundata import read_run
 from medvid.reports.tables import group_metric_columns
@@ -48,7 +48,7 @@ def test_classification(tmp_path, record):
     cases = [case(c.case_id[5:], c.predicted["state"], c.true["state"], name="order") for c in three_classes()]
     constant = [case(i, [1, 0, 0], i % 3, name="order") for i in range(6)]
     write_run(tmp_path, record, outputs, cases, constant=constant)
-    _, words, _ = checked(read_report(tmp_path))
+    _, words, _ = checked(rewrite_report(tmp_path))
     assert read_csv(tmp_path / "confusion.csv") == [
         [r"true \ predicted", *THREE],
         ["forward", "2", "0", "0"],
@@ -92,7 +92,7 @@ def test_names_of_classes_stay_text(tmp_path, record):
     rows = read_run(tmp_path).rows
     assert [(row["true/state"], row["predicted/state"]) for row in rows] == [("1", "1"), ("nan", "nan"), ("nan", "1")]
     assert rows[0]["p/state/1"] == 0.9
-    _, words, _ = checked(read_report(tmp_path))
+    _, words, _ = checked(rewrite_report(tmp_path))
     assert "Positive in the ROC curve: nan." in words
     assert "nan 1 (0.60)" in words
 
@@ -100,7 +100,7 @@ def test_names_of_classes_stay_text(tmp_path, record):
 def test_class_that_never_occurs(tmp_path, record):
     outputs = [output("classification", THREE)]
     write_run(tmp_path, record, outputs, [case(i, [0.5, 0.3, 0.2], i % 2) for i in range(4)])
-    _, words, _ = checked(read_report(tmp_path))
+    _, words, _ = checked(rewrite_report(tmp_path))
     assert "No curve for shuffled: all of these cases have it, or none." in words
     assert read_csv(tmp_path / "confusion_normalised.csv")[3] == ["shuffled", "", "", ""]
 
@@ -109,7 +109,7 @@ def test_ordinal(tmp_path, record):
     outputs = [output("ordinal", ("mild", "moderate", "severe"))]
     chances = [[0.1, 0.0], [0.9, 0.2], [0.9, 0.8], [0.7, 0.1]]
     write_run(tmp_path, record, outputs, [case(i, p, min(i, 2)) for i, p in enumerate(chances)])
-    _, words, _ = checked(read_report(tmp_path))
+    _, words, _ = checked(rewrite_report(tmp_path))
     assert read_csv(tmp_path / "confusion.csv")[3] == ["severe", "0", "1", "1"]
     assert "Positive in each ROC curve: the grades above the one named." in words
     assert "above mild (AUROC 1.000)" in words
@@ -122,7 +122,7 @@ def test_multilabel(tmp_path, record):
     known = [[1, 0], [0, 1], [0, 0], [1, np.nan]]
     guessed = [[0.9, 0.2], [0.3, 0.7], [0.1, 0.2], [0.8, 0.6]]
     write_run(tmp_path, record, outputs, [case(i, p, t) for i, (p, t) in enumerate(zip(guessed, known, strict=True))])
-    _, words, _ = checked(read_report(tmp_path))
+    _, words, _ = checked(rewrite_report(tmp_path))
     assert "leak (AUROC 1.000)" in words
     assert "Positive in each ROC curve: the cases with the label." in words
     assert "case-2 patient-2 none none" in words
@@ -139,7 +139,7 @@ def test_frame_classes(tmp_path, record):
         predicted[: number % 4 + 1] = [0.3, 0.7]
         cases.append(case(number, predicted, frames=true, name="phase"))
     write_run(tmp_path, record, outputs, cases)
-    text, words, _ = checked(read_report(tmp_path))
+    text, words, _ = checked(rewrite_report(tmp_path))
     counts = np.array([[int(cell) for cell in row[1:]] for row in read_csv(tmp_path / "confusion.csv")[1:]])
     assert counts.sum() == 8 * 5
     assert counts[0, 0] == 2  # of the two cases whose first frame alone is called diastole
@@ -157,7 +157,7 @@ def test_several_outputs(tmp_path, record):
         first.predicted["view"], first.true["view"] = np.array([0.1, 0.9]), np.array(float(number > 1))
         cases.append(first)
     write_run(tmp_path, record, outputs, cases)
-    _, words, page = checked(read_report(tmp_path))
+    _, words, page = checked(rewrite_report(tmp_path))
     files = sorted(path.name for path in tmp_path.glob("confusion*"))
     assert len(files) == 4
     assert files[1] == "confusion-view.csv"
@@ -173,7 +173,7 @@ def test_regression(tmp_path, record):
     outputs = [output("regression", ("ef",), name="ef", center=(45.0,), scale=(10.0,))]
     constant = numbers(predicted=(46, 46, 46, 46), name="ef")
     write_run(tmp_path, record, outputs, numbers(name="ef"), constant=constant)
-    _, words, _ = checked(read_report(tmp_path))
+    _, words, _ = checked(rewrite_report(tmp_path))
     assert "mean MAE in the unit of ef, 4 held-out test cases (lower is better)" in words
     half = 1.96 * np.std([2, 1, -1, -2], ddof=1)
     limits = f"95 % limits of agreement {-half:.2f} to {half:.2f}"
@@ -188,7 +188,7 @@ def test_regression(tmp_path, record):
 
 def test_single_case_has_no_limits(tmp_path, record):
     write_run(tmp_path, record, [output("regression", ("ef",))], numbers((50,), (47,)))
-    _, words, _ = checked(read_report(tmp_path))
+    _, words, _ = checked(rewrite_report(tmp_path))
     assert "no limits of agreement from a single case" in words
 
 
@@ -197,7 +197,7 @@ def test_several_numbers(tmp_path, record):
     outputs = [output("regression", ("edv", "esv"), name="volume")]
     cases = [case(i, [100 + i, 50 - i], [90 + 2 * i, np.nan if i == 1 else 50], name="volume") for i in range(4)]
     write_run(tmp_path, record, outputs, cases)
-    _, words, _ = checked(read_report(tmp_path))
+    _, words, _ = checked(rewrite_report(tmp_path))
     assert "volume, edv: bias" in words
     assert "volume, esv: bias" in words
     assert "edv, true edv, predicted esv, true esv, predicted" in words
@@ -210,7 +210,7 @@ def test_undefined_baseline_is_no_defeat(tmp_path, record):
     outputs = [output("regression", ("ef",))]
     constant = numbers(predicted=(46, 46, 46, 46))
     write_run(tmp_path, record, outputs, numbers(), metrics=("squared-correlation",), constant=constant)
-    _, words, _ = checked(read_report(tmp_path))
+    _, words, _ = checked(rewrite_report(tmp_path))
     assert "The model scores better than the untrained network (0.250), but on these cases that may be chance" in words
     assert "Squared correlation is undefined (–) for the constant prediction: no comparison is possible there." in words
     assert "of no use" not in words
@@ -219,7 +219,7 @@ def test_undefined_baseline_is_no_defeat(tmp_path, record):
 def test_negative_values_are_drawn_left_of_zero(tmp_path, record):
     constant = numbers(predicted=(46, 46, 46, 46))
     write_run(tmp_path, record, [output("regression", ("ef",))], numbers(), metrics=("r2",), constant=constant)
-    text, _, _ = checked(read_report(tmp_path))
+    text, _, _ = checked(rewrite_report(tmp_path))
     bars = [tuple(map(float, found)) for found in re.findall(r"margin-left:([\d.]+)%;width:([\d.]+)%", text)]
     own, untrained, worst = bars
     assert worst[0] == 0
@@ -230,7 +230,7 @@ def test_negative_values_are_drawn_left_of_zero(tmp_path, record):
 
 def test_bars_of_errors_fill_the_scale(tmp_path, record):
     write_run(tmp_path, record, [output("regression", ("ef",))], numbers(), constant=numbers(predicted=(46,) * 4))
-    text, _, _ = checked(read_report(tmp_path))
+    text, _, _ = checked(rewrite_report(tmp_path))
     assert max(float(width) for width in re.findall(r"margin-left:0.0%;width:([\d.]+)%", text)) == 100
 
 
@@ -238,7 +238,7 @@ def test_predictors_from_earlier_visits_are_named(tmp_path, record):
     write_run(tmp_path, record, [output("regression", ("ef",))], numbers(), constant=numbers(predicted=(46,) * 4))
     found = (tmp_path / "run.json").read_text("utf-8")
     (tmp_path / "run.json").write_text(found.replace('"untrained"', '"carry-forward"', 1))
-    _, words, _ = checked(read_report(tmp_path))
+    _, words, _ = checked(rewrite_report(tmp_path))
     assert "The model does not beat the last value carried forward (0.250)." in words
     assert "A predictor that never looks at the video does at least as well" in words
 
@@ -247,7 +247,7 @@ def test_predictors_from_earlier_visits_are_named(tmp_path, record):
 def test_many_cases_stay_small(tmp_path, record):
     true = np.linspace(20, 80, 4000)
     write_run(tmp_path, record, [output("regression", ("ef",))], numbers(true, true + 3 * np.sin(np.arange(4000))))
-    text, words, _ = checked(read_report(tmp_path))
+    text, words, _ = checked(rewrite_report(tmp_path))
     assert len(text) < 2_000_000
     assert "2000 of 4000 cases are drawn." in words
 
@@ -265,7 +265,7 @@ def test_anomaly_of_frames(tmp_path, record):
         case(2, scores[::-1] - 0.75, 1, np.full(5, np.nan), name="stall"),
     ]
     write_run(tmp_path, record, outputs, cases)
-    _, words, _ = checked(read_report(tmp_path))
+    _, words, _ = checked(rewrite_report(tmp_path))
     assert "Abnormal is positive: stall." in words
     assert "normal (n = 6)" in words
     assert "abnormal (n = 2)" in words
@@ -278,7 +278,7 @@ def test_anomaly_of_frames(tmp_path, record):
 def test_anomaly_of_videos_alone(tmp_path, record):
     outputs = [output("anomaly", ("stall",))]
     write_run(tmp_path, record, outputs, [case(i, [0.1 * i, 0.2 * i], 1) for i in range(3)])
-    _, words, _ = checked(read_report(tmp_path))
+    _, words, _ = checked(rewrite_report(tmp_path))
     assert "No result: Anomaly AUROC is undefined on 3 cases" in words
     assert "No curve for videos: all of these cases have it, or none." in words
     assert "AUROC nan" not in words
@@ -306,7 +306,7 @@ def test_evil_names(tmp_path, record, task):
             cases.append(case(number, sure, true, **values))
     write_run(tmp_path, record, outputs, cases)
     before = set(tmp_path.parent.iterdir())
-    text, words, _ = checked(read_report(tmp_path))
+    text, words, _ = checked(rewrite_report(tmp_path))
     assert "<script" not in text
     assert "&amp;amp;" in text or task == "anomaly"
     assert "<script>alert('1')" in words
@@ -325,7 +325,7 @@ def test_damaged_tables_cost_the_section(tmp_path, record, damage, said):
     write_run(tmp_path, record, [output("classification")], [case(i, [0.75, 0.25], i % 2) for i in range(3)])
     path = tmp_path / "cases.csv"
     path.write_text(damage(path.read_text("utf-8")))
-    _, words, _ = checked(read_report(tmp_path))
+    _, words, _ = checked(rewrite_report(tmp_path))
     assert "Not shown: " in words
     assert said in words
     assert not (tmp_path / "confusion.csv").exists()
@@ -335,19 +335,19 @@ def test_lost_frames_cost_the_section(tmp_path, record):
     outputs = [output("frame_classification")]
     write_run(tmp_path, record, outputs, [case(0, np.full((3, 2), 0.5), frames=[0, 1, 1])])
     (tmp_path / "frames.csv").unlink()
-    assert "Not shown: There is no file" in checked(read_report(tmp_path))[1]
+    assert "Not shown: There is no file" in checked(rewrite_report(tmp_path))[1]
 
 
 def test_lone_surrogates_are_no_reason_to_fail(tmp_path, record):
     record["notes"] = ["\udc80"]
     write_run(tmp_path, record, [output("classification")], [case(i, [0.75, 0.25], i % 2) for i in range(3)])
-    assert "?" in checked(read_report(tmp_path))[1]
+    assert "?" in checked(rewrite_report(tmp_path))[1]
 
 
 def test_small_groups_are_counted(tmp_path, record):
     cases = [case(i, [0.75, 0.25], i % 2, group_id=str(i % 3)) for i in range(12)]
     write_run(tmp_path, record, [output("classification")], cases)
-    assert "n is small (12 cases of 3 patients). So few cases give no useful" in checked(read_report(tmp_path))[1]
+    assert "n is small (12 cases of 3 patients). So few cases give no useful" in checked(rewrite_report(tmp_path))[1]
 
 
 # --- what the pictures draw

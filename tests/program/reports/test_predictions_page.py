@@ -17,7 +17,7 @@ from medvid import Prediction
 from medvid.cli.main import main
 from medvid.reports.about_model import describe_training
 from medvid.reports.assessment import write_assessment
-from medvid.reports.card import CARD, Card, make_card
+from medvid.reports.card import CARD, ResultCard, make_card
 from medvid.reports.gallery import write_gallery
 from medvid.runs.training_summary import Score, TrainingSummary
 from medvid.testing.parity import load_module
@@ -32,16 +32,16 @@ OF_MODEL = Remark("caution", "The model was trained on synthetic clips.", of_mod
 BEAT = (16, 16, 15, 13, 12, 14, 15)
 
 
-def write_page(folder: Path, cards: dict[str, Card], **options) -> Path:
+def write_page(folder: Path, cards: dict[str, ResultCard], **options) -> Path:
     for name, card in cards.items():
         (folder / name).mkdir(exist_ok=True)
         card.write(folder / name)
     return write_gallery(folder, [{"case_id": name, "folder": name} for name in cards], {}, **options)
 
 
-def measured(*remarks: Remark, **value) -> Card:
+def measured(*remarks: Remark, **value) -> ResultCard:
     values = [Value("ef", unit="%", title="Ejection fraction", decimals=0, **value)]
-    return Card(values=[*values, Value("edv", title="Volume", withheld="no scale")], remarks=[OF_MODEL, *remarks])
+    return ResultCard(values=[*values, Value("edv", title="Volume", withheld="no scale")], remarks=[OF_MODEL, *remarks])
 
 
 @pytest.mark.slow
@@ -104,7 +104,7 @@ def test_the_table_stays_if_all_cases_are_doubtful(page, tmp_path):
     frozen = [Remark("caution", "It is frozen.")]
     page.goto(write_page(tmp_path, dict.fromkeys("ab", replace(card, remarks=frozen))).as_uri())
     assert read_table(page) == ["Case Predicted label", "a caution –", "b caution –"]
-    page.goto(write_page(tmp_path, {"a": Card(), "b": Card(remarks=frozen)}).as_uri())
+    page.goto(write_page(tmp_path, {"a": ResultCard(), "b": ResultCard(remarks=frozen)}).as_uri())
     assert read_table(page) == ["Case", "a", "b caution"]
 
 

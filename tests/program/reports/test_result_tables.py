@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from medvid.evaluation.results import Row, Value, average_rows, read_results
+from medvid.evaluation.results import MetricValue, ResultRow, average_rows, read_results
 from medvid.reports.render.latex import as_latex
 from medvid.reports.render.tables import as_plain_text
 from medvid.reports.result_tables import flatten_values, tabulate_metrics, tabulate_overview, tabulate_rows
@@ -21,19 +21,19 @@ RESULTS = read_results(RECORD, {"dice": True, "hd95": False}, [MASK], ["ann", "a
 
 def test_a_stored_run_is_a_row_beside_its_baselines():
     assert (RESULTS.cases, RESULTS.patients) == (3, 2)
-    assert RESULTS.main == ["dice", "hd95"]
+    assert RESULTS.top_level_names == ["dice", "hd95"]
     assert RESULTS.list_class_values("dice") == {"lv": "dice/lv", "wall": "dice/wall"}
     assert list(RESULTS.baselines) == ["untrained", "constant"]
     assert RESULTS.strongest_baseline.label == "constant prediction"
     assert RESULTS.beats(RESULTS.rows[0], RESULTS.strongest_baseline)
-    assert not RESULTS.beats(RESULTS.rows[0], Row("undefined", {}))
+    assert not RESULTS.beats(RESULTS.rows[0], ResultRow("undefined", {}))
 
 
 def test_a_metric_of_several_outputs_has_a_main_value_for_each():
     outputs = [OutputSpec(name=name, task="regression", classes=(name,)) for name in ("ef", "age")]
     record = {"results": {"mae/ef": 5, "mae/age": 9}, "baselines": {"constant": {"mae/ef": 8}, "trend": {"mae/ef": 6}}}
     results = read_results(record, {"mae": False}, outputs, [])
-    assert results.main == ["mae/ef", "mae/age"]
+    assert results.top_level_names == ["mae/ef", "mae/age"]
     assert results.strongest_baseline is results.baselines["trend"]
 
 
@@ -47,7 +47,7 @@ def test_rows_can_have_a_column_for_each_class():
 
 
 def test_metrics_can_be_the_lines():
-    table = tabulate_metrics(RESULTS, RESULTS.main, "Results")
+    table = tabulate_metrics(RESULTS, RESULTS.top_level_names, "Results")
     assert table.head == ["metric", "model", "untrained network", "constant prediction"]
     assert table.rows[1] == ["HD95 ↓", "4.000", "–", "–"]
 
@@ -62,7 +62,9 @@ def test_the_overview_on_a_terminal():
 
 
 def test_rows_are_averaged_where_they_are_defined():
-    mean = average_rows("mean", [Row("fold", {"dice": Value(dice), "hd95": Value()}) for dice in (0.6, math.nan, 0.8)])
+    mean = average_rows(
+        "mean", [ResultRow("fold", {"dice": MetricValue(dice), "hd95": MetricValue()}) for dice in (0.6, math.nan, 0.8)]
+    )
     assert (mean["dice"].value, mean["dice"].deviation) == pytest.approx((0.7, 0.1 * math.sqrt(2)))
     assert not mean["hd95"].is_defined
 

@@ -58,7 +58,7 @@ def test_cases_are_spread_over_classes_and_patients():
     rows = [CaseRow(group_id=str(min(place, 4)), scored_frames=place) for place in range(40)]
     for place, row in enumerate(rows):
         row.classes = frozenset(["rare" if place in (0, 17) else "common"])
-    scorer = SimpleNamespace(metrics=[SimpleNamespace(name="auroc")], others=())
+    scorer = SimpleNamespace(metrics=[SimpleNamespace(name="auroc")], non_mask_outputs=())
     scored = SimpleNamespace(rows=rows, cases=range(40), scorer=scorer)
     assert 17 in robustness.choose_cases(scored, 2)
     assert {1, 2, 3, 17} < set(robustness.choose_cases(scored, 5))
@@ -87,7 +87,7 @@ def test_a_fan_mask_moves_and_a_study_survives_an_unreadable_video(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_sided", [False, True])
 def test_a_run_records_the_changes_for_its_report(medvid, vtus, tmp_path, capsys, monkeypatch, is_sided):
-    monkeypatch.setattr(robustness, "get_scanner_form", lambda info: SimpleNamespace(is_sided=is_sided))
+    monkeypatch.setattr(robustness, "get_appearance_statistics", lambda info: SimpleNamespace(is_sided=is_sided))
     run = StoredRun(tmp_path / "run")
     medvid("--model", "unet", "--data", vtus(), *SHORT, "clip.fan_crop=auto", "--out", run.path)
     found = run.record["changed_cases"]

@@ -10,7 +10,7 @@ from markdown_it import MarkdownIt
 from medvid.reports.render.latex import escape_tex
 from medvid.reports.render.markdown import escape
 from medvid.reports.render.plots import escape_legend_label, plot
-from medvid.reports.render.tables import Table, as_markdown, as_plain_text
+from medvid.reports.render.tables import TextTable, as_markdown, as_plain_text
 from medvid.system.progress import Progress
 
 NAMES = [
@@ -28,7 +28,7 @@ def shown(markdown):
 
 
 def everywhere(name):
-    return as_markdown(name, [name], [Table(name, [name, name], [[name, name]], name, name)])
+    return as_markdown(name, [name], [TextTable(name, [name, name], [[name, name]], name, name)])
 
 
 def test_a_renderer_shows_every_text_as_it_is():
@@ -51,7 +51,7 @@ def test_formulas_emoji_and_line_breaks():
 
 
 def test_a_terminal_shows_every_name_as_it_is():
-    lines = as_plain_text(Table("", ["name"], [[name] for name in NAMES]), 80).splitlines()
+    lines = as_plain_text(TextTable("", ["name"], [[name] for name in NAMES]), 80).splitlines()
     assert lines == ["name", *NAMES]
 
 

@@ -16,7 +16,7 @@ from safetensors.numpy import load_file
 
 import medvid
 from medvid.reports import closing, live
-from medvid.reports.card import Card
+from medvid.reports.card import ResultCard
 from medvid.reports.gallery import write_gallery
 from medvid.reports.overlay import name_phases
 from medvid.reports.render.video import VideoWriter
@@ -134,7 +134,7 @@ def test_hundreds_of_predictions_begin_with_the_doubtful_ones(tmp_path):
         Image.new("RGB", (8, 8)).save(folder / "overlay.jpg")
         (folder / "overlay.webm").touch()
         remarks = [Remark("caution", "Always.", of_model=True), *[Remark("caution", "Too dark.")] * (row is rows[150])]
-        Card(answers={"grade": "01"}, probabilities={"grade": {"01": 0.75}}, remarks=remarks).write(folder)
+        ResultCard(answers={"grade": "01"}, probabilities={"grade": {"01": 0.75}}, remarks=remarks).write(folder)
     text = write_gallery(tmp_path, rows, {"cut": "damaged"}).read_text("utf-8")
     assert text.index("<h3>&lt;v150&gt;") < text.index("Too dark.") < text.index("<h3>&lt;v0&gt;")
     parts = (' src="v', ' data-src="v', "Always", "<b>01<", ">75 %<")

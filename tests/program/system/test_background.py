@@ -252,7 +252,7 @@ def test_a_batch_is_given_up_between_windows_and_read_again_if_it_is_wanted(monk
 
     monkeypatch.setattr(Windows, "read", window)
     case, clips = replace(CASES[0], frames=4), ClipPlan(ClipConfig(frames=1), ClipSpec(frames=1), steps=(dict,))
-    monkeypatch.setattr(Windows, "has_safe_code", True)
+    monkeypatch.setattr(Windows, "is_thread_safe", True)
     with prefetch_in_order([case]):
         batches = Windows(clips, 2, torch.device("cpu")).batches(case)
         next(batches)

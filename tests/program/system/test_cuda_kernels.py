@@ -57,5 +57,5 @@ def test_the_tuner_is_on_in_every_trial_step():
             seen.add(CUDNN.benchmark)
 
     with torch.nn.modules.module.register_module_forward_pre_hook(note):
-        benchmark_run(composed, compute_dataset_statistics(composed).typical, 0.02)
+        benchmark_run(composed, compute_dataset_statistics(composed).benchmark_cases, 0.02)
     assert seen == {True}

@@ -76,5 +76,7 @@ class Cohort:
 
     def as_scored(self, rows, **fields):
         """Return as much of a `Scored` as the analyses read."""
-        scorer = SimpleNamespace(metrics=self.metrics, others=[each for each in self.outputs if each is not MASK])
+        scorer = SimpleNamespace(
+            metrics=self.metrics, non_mask_outputs=[each for each in self.outputs if each is not MASK]
+        )
         return SimpleNamespace(rows=rows, metrics=self.directions, scorer=scorer, **fields)

@@ -78,7 +78,7 @@ def test_the_verdict_names_each_baseline_for_what_it_is(baselines, words):
     verdict = _compare_with_baselines(
         RunData(Path(), record | {"baselines": {key: {"dice": v} for key, v in baselines.items()}})
     )
-    assert words in verdict.claim + verdict.rest
+    assert words in verdict.claim + verdict.explanation
 
 
 def test_a_small_error_still_beats_its_baseline_in_the_model_file():
@@ -100,7 +100,9 @@ def test_a_column_counts_as_beaten_only_by_a_better_model(skill, seeds, least, m
 
 def simulate_frames_alone(random, metric, count, skill_alone):
     cohort = Cohort(random, metric, count)
-    found = uncertainty.compare_frames_alone(cohort.as_scored(cohort.score(0.8), rows_alone=cohort.score(skill_alone)))
+    found = uncertainty.compare_frames_alone(
+        cohort.as_scored(cohort.score(0.8), single_frame_rows=cohort.score(skill_alone))
+    )
     return describe_frames_alone(found) if found else ""
 
 
@@ -125,6 +127,6 @@ def test_both_scores_are_of_the_cases_that_give_the_difference():
         return [CaseRow(case_id=str(n), group_id=str(n), scored_frames=1, hd95=v) for n, v in enumerate(values)]
 
     whole = list_rows(2.0, 3.0, 90.0)
-    found = uncertainty.compare_frames_alone(cohort.as_scored(whole, rows_alone=list_rows(4.0, 6.0, math.nan)))
+    found = uncertainty.compare_frames_alone(cohort.as_scored(whole, single_frame_rows=list_rows(4.0, 6.0, math.nan)))
     assert (found["cases"], found["whole"], found["alone"], found["difference"]) == (2, 2.5, 5, -2.5)
-    assert not uncertainty.compare_frames_alone(cohort.as_scored(whole, rows_alone=list_rows(*[math.nan] * 3)))
+    assert not uncertainty.compare_frames_alone(cohort.as_scored(whole, single_frame_rows=list_rows(*[math.nan] * 3)))

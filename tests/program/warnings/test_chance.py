@@ -7,7 +7,7 @@ import pytest
 from scipy import stats
 
 from medvid.evaluation.analysis import calibration
-from medvid.evaluation.analysis.contrast import Scores, estimate_subgroup_gaps
+from medvid.evaluation.analysis.contrast import ModelScores, estimate_subgroup_gaps
 from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, list_shortcut_warnings
 from medvid.evaluation.analysis.uncertainty import list_cases
 from medvid.evaluation.findings import Finding
@@ -39,7 +39,9 @@ def test_the_ece_by_chance_is_that_of_a_calibrated_model(is_of_patients):
         p = random.random(30)[patients]
         y = (random.random(30)[patients] if is_of_patients else random.random(150)) < p
         reached.append(ece(p, y))
-        stated.append(ece_by_chance(p, calibration._group_by_truth(Finding("ill", 0, p, y, patients.astype(str)))))
+        stated.append(
+            ece_by_chance(p, calibration._find_patient_clusters(Finding("ill", 0, p, y, patients.astype(str))))
+        )
     assert np.mean(stated) == pytest.approx(np.mean(reached), rel=0.12)
 
 
@@ -61,7 +63,7 @@ def test_a_p_value_that_cannot_fall_is_not_significant(metric):
     for seed in range(12):
         cohort = Cohort(np.random.default_rng(seed), metric, 7)
         first, second = (
-            Scores(list_cases(cohort.score(skill), [metric]), cohort.metrics, cohort.directions, 128)
+            ModelScores(list_cases(cohort.score(skill), [metric]), cohort.metrics, cohort.directions, 128)
             for skill in (1, -0.3 * (seed % 3))
         )
         difference = first.estimate_differences(second)[metric]

@@ -9,7 +9,7 @@ from scipy import ndimage
 
 from medvid.measuring import beat
 from medvid.measuring.heart import measure_ventricle
-from medvid.measuring.mask_quality import Estimate, Quality
+from medvid.measuring.mask_quality import ClassQuality, Quality
 from medvid.measuring.reasons import Reason
 from medvid_core import Case, OutputSpec, PredictedMasks
 from medvid_standard.phantoms.heart import volume_curve
@@ -50,7 +50,7 @@ def simulate(random, rate, fps, beats):
 def measure(volumes, fps, doubted=(), spoil=lambda mask: mask):
     case = Case(case_id="a", group_id="a", frames=len(volumes), streams={}, fps=fps, spacing=(1.6, 1.6), view="A4C")
     doubts = tuple("it is doubted" if frame in doubted else "" for frame in range(len(volumes)))
-    quality = Quality(0.9, classes=(Estimate((0.9,) * len(volumes), doubts),))
+    quality = Quality(0.9, classes=(ClassQuality((0.9,) * len(volumes), doubts),))
     masks = [spoil(draw(2 * round(volume / 2))) for volume in volumes]
     measured = measure_ventricle(PredictedMasks(case=case, output=OUTPUT, read=masks.__getitem__, quality=quality))
     return {value.name: value for value in measured.values}

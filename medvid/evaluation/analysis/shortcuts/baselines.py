@@ -61,7 +61,7 @@ def score_column_baselines(shortcuts: Sequence[Shortcut], scored: Scored) -> dic
     scores_by_baseline = {}
     for shortcut in select_strongest(shortcuts):
         rows = []
-        for prediction in predict_from_column(shortcut, scored.among, cases, scored.scorer.outputs):
+        for prediction in predict_from_column(shortcut, scored.cases_of_all_splits, cases, scored.scorer.outputs):
             rows.append(CaseRow(scored_frames=1))
             rows[-1].scored = prediction
         if rows:

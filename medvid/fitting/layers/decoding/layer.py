@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from medvid.fitting.layers.base import FittedLayer
 from medvid.fitting.layers.decoding.decoder import Blend, SequenceDecoder
 from medvid.fitting.layers.decoding.memory import StackBuilder, State
-from medvid.prediction.capabilities import LIVE, SINGLE_FRAMES
+from medvid.prediction.capabilities import LIVE_SUFFIX, SINGLE_FRAMES_SUFFIX
 from medvid_core.specs import OutputSpec
 
 EVIDENCE = ":evidence"
@@ -69,7 +69,7 @@ class Decoders(FittedLayer):
             next_states.append(decoder_state._replace(chain=chain_state))
             if self.width or not self.network_sees_time:
                 frame_logits = decoder.plain(features) if self.width else logits[name]
-                outputs[name + SINGLE_FRAMES] = frame_logits.softmax(2)
+                outputs[name + SINGLE_FRAMES_SUFFIX] = frame_logits.softmax(2)
         return outputs, tuple(next_states)
 
     def revise_answers(self, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -78,7 +78,7 @@ class Decoders(FittedLayer):
         for name, decoder in self.items():
             if name in revised:
                 evidence = revised.pop(name + EVIDENCE).to(self.is_fitted.device)
-                revised[name + LIVE] = revised[name]
+                revised[name + LIVE_SUFFIX] = revised[name]
                 revised[name] = decoder.chain.smooth(evidence[None])[0].softmax(1).cpu()
         return revised
 

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from medvid.fitting.layers.base import FittedLayer
 from medvid.fitting.layers.normal_memory.cues import CUES, GRID, MemoryBank, PatchCues
-from medvid.prediction.capabilities import LIVE
+from medvid.prediction.capabilities import LIVE_SUFFIX
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError
 from medvid_core.metrics import LOCATION_SUFFIX
@@ -172,7 +172,7 @@ class NormalMemory(FittedLayer):
         return values | {
             self.output: self.score(cues).cpu(),
             self.output + CUES: cues,
-            self.output + LIVE: values[self.output],
+            self.output + LIVE_SUFFIX: values[self.output],
         }
 
 

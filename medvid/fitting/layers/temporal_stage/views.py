@@ -26,12 +26,12 @@ class Views(NamedTuple):
 
     signs: Tensor | None = None
 
-    def bend(self, maps: Tensor) -> Tensor:
+    def warp(self, maps: Tensor) -> Tensor:
         """Return frames or their features [N,C,H,W] in these views."""
         return maps if self.signs is None else _warp(maps, self.signs, "bicubic")  # which keeps fine textures
 
-    def unbend(self, maps: Tensor) -> Tensor:
-        """Undo `bend` for logits [N,K,H,W]."""
+    def unwarp(self, maps: Tensor) -> Tensor:
+        """Undo `warp` for logits [N,K,H,W]."""
         return maps if self.signs is None else _warp(maps, -self.signs, "bilinear")
 
 

@@ -90,12 +90,12 @@ class Editor:
 
     Attributes:
         project: the project that is edited.
-        following: the background thread that propagates one video at a time.
+        propagation_worker: the background thread that propagates one video at a time.
     """
 
     def __init__(self, project: Project) -> None:
         self.project = project
-        self.following = PropagationWorker()
+        self.propagation_worker = PropagationWorker()
         self._videos = project.list_selected_videos()
         self._frame_cache = PageFrameCache()
         self._lock = threading.RLock()
@@ -177,7 +177,7 @@ class Editor:
 
     def state(self, tab: str, video: int) -> Json:
         """Return what the page polls: classes, videos, frames to review, progress, and the timeline of one video."""
-        job = self.following.state()
+        job = self.propagation_worker.state()
         classes = self.project.classes
         colours = palette(len(classes) + 1)
         with self._lock:
@@ -205,7 +205,7 @@ class Editor:
             advice = describe_error(error)
             is_proposed = False
         # A running propagation has written no masks yet, but the frames that it has reached show as labelled.
-        reached = {frame for frame, _ in self.following.get_live_masks(open_video.name)}
+        reached = {frame for frame, _ in self.propagation_worker.get_live_masks(open_video.name)}
         letters = "".join("m" if letter == "u" and frame in reached else letter for frame, letter in enumerate(letters))
         return {"proposed": is_proposed, "origins": letters, "advice": advice}
 
@@ -353,7 +353,7 @@ class Editor:
         for mark in _list_prompts(drawing):
             if runs := previews.get(hash_prompt(mark)):
                 masks[mark.label] = from_runs(runs, video.size) | masks.get(mark.label, False)
-        for (frame, label), runs in self.following.get_live_masks(video.name).items():
+        for (frame, label), runs in self.propagation_worker.get_live_masks(video.name).items():
             if frame == location.frame and label not in masks:
                 masks[label] = from_runs(runs, video.size)
         return masks
@@ -439,7 +439,7 @@ class Editor:
     @contextmanager
     def _removing_class(self, label: int, into: int = 0) -> Iterator[None]:
         """Wrap the deletion of a class, or its merge ``into`` another, and renumber the undo history afterwards."""
-        if self.following.is_running:
+        if self.propagation_worker.is_running:
             raise DataError("A video is being followed. Wait for it, or stop it, before you delete a class.")
         yield
         label_mapping = build_label_mapping(label, into)
@@ -473,7 +473,7 @@ class Editor:
 
     def discard_proposal(self, video: int) -> None:
         """Remove the masks that a trained model has proposed for a video."""
-        if self.following.is_running:
+        if self.propagation_worker.is_running:
             raise DataError("A video is being followed. Wait for it, or stop it, before you discard masks.")
         proposing.discard_proposal(self.project, self._get_video(video).name)
         self._invalidate(video)
@@ -483,7 +483,7 @@ class Editor:
         name = self._get_video(video).name
         if not self.project.keyframes(name) and self._get_timeline(video).is_current:
             raise DataError("Nothing is drawn yet. Click or box the object on one frame of this video first.")
-        self.following.start(
+        self.propagation_worker.start(
             self.project,
             name,
             lambda frame: self._segment(FrameLocation(video, frame)),
@@ -494,7 +494,7 @@ class Editor:
         """Update the data set as far as possible without running SAM 2, and return a summary of it."""
         with self._lock:
             for index, video in enumerate(self._videos):
-                if not self._get_timeline(index).is_current and not self.following.is_propagating(video.name):
+                if not self._get_timeline(index).is_current and not self.propagation_worker.is_propagating(video.name):
                     propagation.update_masks(self.project, video.name)
                     self._invalidate(index)
             plans = {video.name: self._get_timeline(number).plan for number, video in enumerate(self._videos)}

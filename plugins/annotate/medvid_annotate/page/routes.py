@@ -68,7 +68,7 @@ def create_app(editor: Editor, token: str) -> ASGIApp:
         _make_route("POST", "/api/redo", lambda view: editor.undo_or_redo(view.tab, is_undo=False), _View),
         _make_route("POST", "/api/videos/{video:int}/follow", editor.follow),
         _make_route("POST", "/api/videos/{video:int}/discard", editor.discard_proposal),
-        _make_route("POST", "/api/stop", editor.following.stop),
+        _make_route("POST", "/api/stop", editor.propagation_worker.stop),
         _make_route("POST", "/api/save", editor.save),
     ]
     return _Guard(Starlette(routes=[Mount(f"/{token}", routes=routes)]), token)

@@ -68,4 +68,4 @@ def serve_page(project: Project, listener: socket.socket) -> None:
     finally:
         listener.close()
         set_stop_handler(signal.default_int_handler)
-        editor.following.stop(wait=True)
+        editor.propagation_worker.stop(wait=True)

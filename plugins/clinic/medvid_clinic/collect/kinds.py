@@ -14,7 +14,7 @@ import numpy as np
 
 from medvid.media.fan_estimate import segment_sector
 from medvid_core.arrays import Array
-from medvid_standard.formats import M_MODE, RENDERING, SPECTRAL, mode, mode_bits, parse_numbers
+from medvid_standard.formats import M_MODE, RENDERING, SPECTRAL, parse_numbers, read_mode, read_mode_bits
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
@@ -62,14 +62,14 @@ def classify_dicom(dataset: Dataset, frames: int) -> tuple[str, str]:
 
 
 def _classify_ultrasound(dataset: Dataset, frames: int) -> tuple[str, str]:
-    if imaging_mode := mode(dataset):
+    if imaging_mode := read_mode(dataset):
         return _KINDS_BY_MODE[imaging_mode], imaging_mode
     regions = list(dataset.get("SequenceOfUltrasoundRegions") or ())
     image_type = dataset.get("ImageType") or ""
     image_type_values = [image_type] if isinstance(image_type, str) else list(image_type)
     is_marked_invalid = image_type_values[2:3] == ["INVALID"]
     has_flow_region = any(region.get("RegionDataType") == _FLOW for region in regions)
-    is_colour_doppler = has_flow_region or mode_bits(dataset) & _COLOUR_BITS
+    is_colour_doppler = has_flow_region or read_mode_bits(dataset) & _COLOUR_BITS
     is_split_screen = _has_side_by_side_regions(regions)
     if frames < 2:
         return "still", "one frame"

@@ -33,7 +33,7 @@ from medvid_clinic.measurements import find_quantity
 from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated, shell_quote
 from medvid_core.remarks import Note
 from medvid_standard.tables import (
-    Header,
+    HeaderIndex,
     Table,
     TableColumn,
     column_key,
@@ -196,7 +196,7 @@ def _warn_of_ignored_dates(table: Table, unused_columns: Sequence[str]) -> list[
 
 def _find_column(header: Sequence[str], names: Sequence[str]) -> str:
     """Return the column that matches one of the names, ignoring its spelling; empty if there is none."""
-    return names[0] if names[0] in header else next(iter(Header(header).matches(names)), "")
+    return names[0] if names[0] in header else next(iter(HeaderIndex(header).matches(names)), "")
 
 
 def _find_join_columns(header: Sequence[str], on: Sequence[str]) -> dict[str, str]:

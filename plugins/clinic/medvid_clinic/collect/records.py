@@ -26,7 +26,7 @@ from medvid_core.data.cases import Region
 from medvid_core.data.readers import read_images
 from medvid_core.errors import DataError
 from medvid_standard.datasets import Media
-from medvid_standard.formats import dicom, dicom_frames, modality, parse_numbers, read_stage, read_view
+from medvid_standard.formats import dicom, dicom_frames, parse_numbers, read_modality, read_stage, read_view
 from medvid_standard.formats import dicom_header as header
 from medvid_standard.tables import id_key
 
@@ -71,7 +71,7 @@ class Record:
         ids: the keys of `ID_ELEMENTS`, and ``date`` → the value, hashed by `hash_join_key`.
         day: the date of the study, in days since an origin that depends on the pseudonym key.
         series: the SeriesNumber.
-        pixels: hash of a cine's size and stored pixels.
+        rasterise: hash of a cine's size and stored pixels.
         fps: as in `medvid_core.data.cases.Case`, as are ``frames``, ``spacing``, ``times_s``, ``view`` and
             ``regions``.
         metadata: vendor, machine, sex and age band.
@@ -92,7 +92,7 @@ class Record:
     ids: dict[str, str] = field(default_factory=dict)
     day: int | None = None
     series: float = 0
-    pixels: str = ""
+    rasterise: str = ""
     frames: int = 0
     fps: float | None = None
     spacing: tuple[float, float] | None = None
@@ -133,8 +133,8 @@ def read_record(path: Path) -> Record:
         with dicom.open_elements(str(path), _KEYWORDS) as dataset:
             record = _read_header_record(dataset, path)
             if ALWAYS_EXCLUDED not in record.against:
-                record.pixels = _hash_pixels(path, dataset)
-        if record.pixels:
+                record.rasterise = _hash_pixels(path, dataset)
+        if record.rasterise:
             inspect_frames(Media("dicom", (path,)), record)
     except DataError as error:
         return mark_damaged(record, error)
@@ -169,7 +169,7 @@ def _read_header_record(dataset: Dataset, path: Path) -> Record:
         kind=kind,
         against=exclusions,
         patient="" if header.is_placeholder(dataset) else header.patient_pseudonym(dataset),
-        unissued=header.unissued_patient(dataset),
+        unissued=header.patient_pseudonym_without_issuer(dataset),
         person=hash_join_key(f"{ids['patient']} {birth_date}") if ids["patient"] and birth_date else "",
         study=header.study_pseudonym(dataset),
         instance=pseudonym("file", header.read_text(dataset, "SOPInstanceUID")),
@@ -182,7 +182,7 @@ def _read_header_record(dataset: Dataset, path: Path) -> Record:
         metadata=_read_metadata(dataset, date) if may_be_used else {},
         measured=tuple(extract_measurements(dataset, {})) if kind == "report" else (),
         placed=has_positions,
-        is_mr=modality(dataset) == "MR",
+        is_mr=read_modality(dataset) == "MR",
     )
 
 
@@ -225,7 +225,7 @@ def inspect_frames(media: Media, record: Record) -> Array:
     if all(np.array_equal(images[0], image) for image in images[1:]):
         record.kind = "still"
         record.against = {ALWAYS_EXCLUDED: "a frozen or blank image"}
-        record.pixels = ""
+        record.rasterise = ""
     elif record.kind == "cine" and kinds.measure_flow_fraction(images) > kinds.MAX_B_MODE_FLOW_FRACTION:
         record.kind = "colour"
         record.against = {"colour": "colour Doppler, by its pixels", **record.against}

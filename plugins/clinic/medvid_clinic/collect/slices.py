@@ -107,13 +107,13 @@ def _make_slice(media: Media, names: Mapping[Path, str], records: Mapping[str, R
         return None
     files = tuple(names[path] for path in dict.fromkeys(media.paths) if path in names)
     record = records[names[first_path]]
-    if media.fault:
-        record = replace(record, kind="no cine", against={ALWAYS_EXCLUDED: media.fault}, pixels="")
+    if media.error_message:
+        record = replace(record, kind="no cine", against={ALWAYS_EXCLUDED: media.error_message}, pixels="")
         return SliceCine(files, cine="", record=record)
     if media.reader == series.READER:
         # "frame-3" is the slice that begins with the third frame of the first file. "-up-1" is added if its files are
         # spread over the folders below the parent of that file's folder.
-        first_frame = media.stored[0] if media.stored else 0
+        first_frame = media.frame_indices[0] if media.frame_indices else 0
         cine = f"frame-{first_frame + 1}"
         levels_up = len(first_path.parent.parts) - len(media.origin.parts)
         if levels_up > 0:
@@ -143,5 +143,5 @@ def _build_slice_record(media: Media, first_record: Record) -> Record:
     except DataError as error:
         return mark_damaged(record, error)
     if ALWAYS_EXCLUDED not in record.against:
-        record.pixels = hashlib.sha256(f"{record.frames} ".encode() + images.tobytes()).hexdigest()[:32]
+        record.rasterise = hashlib.sha256(f"{record.frames} ".encode() + images.tobytes()).hexdigest()[:32]
     return record

@@ -65,12 +65,14 @@ def index(root: Path | None, config: PediatricConfig) -> Index:
             else f"Expected: {LAYOUT}"
         )
         raise DataError(f"{root / missing[0] / 'FileList.csv'} does not exist. {advice}.")
-    listing = Listing(root, LAYOUT, left_out={f"{view}/*": "" for view in available_views if view not in config.views})
+    listing = Listing(
+        root, LAYOUT, unread_files={f"{view}/*": "" for view in available_views if view not in config.views}
+    )
     listed_cases = [case for view in available_views for case in _read_file_list(root / view, config, listing.notes)]
     # SPLITS is ordered train, val, test, so a child in several splits ends up with the last of them.
     split_by_patient = {case.group_id: split for split in SPLITS for case in listed_cases if case.split == split}
     selected_cases = {case.case_id: case for case in listed_cases if case.view in config.views}
-    listing.unwanted = {
+    listing.excluded = {
         name: f"the same child is in the {split_by_patient[case.group_id]} fold"
         for name, case in selected_cases.items()
         if case.split != split_by_patient[case.group_id]
@@ -89,7 +91,7 @@ def index(root: Path | None, config: PediatricConfig) -> Index:
             streams={"video": media.source()}, **{key: getattr(row, key) for key in table_fields}
         )
 
-    cases = open_cases([name for name in selected_cases if name not in listing.unwanted], open_case, listing)
+    cases = open_cases([name for name in selected_cases if name not in listing.excluded], open_case, listing)
     return listing.make_index(cases, (EJECTION_FRACTION,))
 
 

@@ -27,7 +27,7 @@ def open_cases(names: Sequence[str], make_case: Callable[[str], Case], listing: 
             for name, future in progress.track(
                 [(name, pool.submit(make_case, name)) for name in names], "opening videos"
             ):
-                with listing.skipping(name):
+                with listing.skip_on_error(name):
                     cases.append(future.result())
     finally:
         pool.shutdown(cancel_futures=True)

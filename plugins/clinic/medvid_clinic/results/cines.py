@@ -16,7 +16,7 @@ from medvid.measuring.vocabulary import find_term
 from medvid_clinic.collect.kinds import classify_dicom
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
-from medvid_standard.formats import dicom, modality, mode, parse_numbers, read_stage, read_view, series
+from medvid_standard.formats import dicom, parse_numbers, read_modality, read_mode, read_stage, read_view, series
 from medvid_standard.formats.dicom_frames import Frame
 from medvid_standard.formats.dicom_header import study_pseudonym
 
@@ -92,7 +92,7 @@ class SourceCine:
     @property
     def unexpected_mode(self) -> str:
         """The mode that it shows, such as M-mode, unless the data set gives that as its view; else empty."""
-        return replace(self.case, shows=mode(self.header)).unexpected_mode
+        return replace(self.case, shows=read_mode(self.header)).unexpected_mode
 
     @property
     def stage(self) -> str:
@@ -113,7 +113,9 @@ class SourceCine:
     @property
     def case_from_header(self) -> Case:
         """The case with the modality, and the mode or view, of the header; not every data set reads them."""
-        return replace(self.case, modality=modality(self.header), shows=mode(self.header) or read_view(self.header))
+        return replace(
+            self.case, modality=read_modality(self.header), shows=read_mode(self.header) or read_view(self.header)
+        )
 
     @property
     def pixel_size(self) -> tuple[float, float]:

@@ -85,7 +85,7 @@ def build_metadata(source: nn.Module | Predictor, max_frames: int | None) -> dic
     outputs = _describe_outputs(predictor, info, max_frames)
     return {
         "format": FORMAT,
-        "adapting": _describe_adapting(info),
+        "adapting": _describe_normalisation(info),
         "preparation": _describe_preparation(info),
         "lacks_state": _needs_windows_for_state(predictor, max_frames) and not info.overlap,
         "batch_size": Predictor.BATCH_SIZE,
@@ -183,7 +183,7 @@ def _list_graph_notes(predictor: Predictor, outputs: list[dict[str, Any]], max_f
     return notes
 
 
-def _describe_adapting(info: ModelInfo) -> dict[str, Any] | None:
+def _describe_normalisation(info: ModelInfo) -> dict[str, Any] | None:
     """Return the settings of test-time normalisation for ``answering.py``; None if videos are used unchanged."""
     if info.spec.framing or not (info.form or info.fan_crop in ("auto", "estimate")):
         return None
@@ -201,7 +201,7 @@ def _describe_preparation(info: ModelInfo) -> str:
 
 def has_separate_encoder(predictor: Predictor) -> bool:
     """Return whether the encoder becomes a separate graph, because the other layers take a long recording at once."""
-    can_split = all(member.has_frame_encoder for member in predictor.abilities.members)
+    can_split = all(member.has_frame_encoder for member in predictor.capabilities.members)
     return bool(predictor.info.rate or has_decoder(predictor)) and _is_causal(predictor) and can_split
 
 
@@ -213,7 +213,7 @@ def _is_causal(predictor: Predictor) -> bool:
         has_frame_outputs
         and info.blend == "mean"
         and not has_temporal_stage(predictor)
-        and predictor.abilities.has_state
+        and predictor.capabilities.has_state
     )
 
 

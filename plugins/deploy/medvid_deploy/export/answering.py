@@ -74,7 +74,7 @@ def _segment_video(windows: Any, preview: Preview, adaptation: Adaptation) -> li
     """Return the mask probabilities of every temporal segment, reusing any run that the preview has begun."""
     return [
         block
-        for segment in adaptation.stretches or [adaptation]
+        for segment in adaptation.segment_adaptations or [adaptation]
         for block in preview.take_started(segment) or windows.with_adaptation(segment).segment()
     ]
 
@@ -94,7 +94,7 @@ def _predict_non_mask_outputs(info: Any, windows: _OnnxWindows, adaptation: Adap
         return {}
     # Points are predicted per temporal segment, as masks are. Any other output needs the whole video.
     are_all_points = all(output.located for output in outputs)
-    segments = adaptation.stretches if are_all_points else ()
+    segments = adaptation.segment_adaptations if are_all_points else ()
     per_segment = [windows.with_adaptation(segment).predict() for segment in segments or [adaptation]]
     return {name: np.concatenate([predictions[name] for predictions in per_segment]) for name in per_segment[0]}
 

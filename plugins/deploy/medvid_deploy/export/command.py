@@ -38,22 +38,31 @@ def export_model(run_or_file: Path, out: Path, tolerance: float = TOLERANCE) -> 
     predictor = Predictor.load(run_or_file, device="cpu")
     print(f"model    {predictor.info.name}: converting and checking may take minutes", flush=True)
     exported = export(predictor.model, out, tolerance)
-    max_frames = exported.about["most_frames"]
+    max_frames = exported.metadata["most_frames"]
     limit = f", up to {max_frames} frames" if max_frames and isinstance(exported.shape[1], str) else ""
     files = sorted(out.glob("*.onnx*"))
     print(f"input    video [{', '.join(map(str, exported.shape))}]{limit}")
     lengths = ", ".join(map(str, exported.compared_lengths))
     print(f"graph    within {exported.graph_difference:.1e} of PyTorch at {lengths} frames")
     print(f"script   within {exported.script_difference:.1e} of medvid-run predict on a synthetic video")
-    requirements = ["The script needs OpenCV: pip install opencv-python-headless"] if exported.about["adapting"] else []
-    if exported.about["preparation"]:
-        requirements.append(f"{exported.about['preparation']} The script takes only such videos, and needs --prepared.")
-    for note in (*exported.fixed, *requirements, *exported.about["notes"], *predictor.unused_calibrations()):
+    requirements = (
+        ["The script needs OpenCV: pip install opencv-python-headless"] if exported.metadata["adapting"] else []
+    )
+    if exported.metadata["preparation"]:
+        requirements.append(
+            f"{exported.metadata['preparation']} The script takes only such videos, and needs --prepared."
+        )
+    for note in (
+        *exported.fixed_axis_notes,
+        *requirements,
+        *exported.metadata["notes"],
+        *predictor.describe_loaded_file(),
+    ):
         print(f"note     {note}")
-    for caution in exported.about["cautions"]:
+    for caution in exported.metadata["cautions"]:
         print(f"caution  {caution}")
-    if terms := exported.about["weights"].get("terms"):
-        print(f"terms    the file builds on other weights ({exported.about['weights']['name']}): {terms}")
+    if terms := exported.metadata["weights"].get("terms"):
+        print(f"terms    the file builds on other weights ({exported.metadata['weights']['name']}): {terms}")
     print(f"output   {' and '.join(map(str, files))}, {sum(file.stat().st_size for file in files) / 1e6:.1f} MB")
     print(f"use      python {shell_quote(out / SCRIPT)} clip.mp4")
     print("         Without PyAV, give frames.npy in place of the video. Its frames must be upright and RGB.")

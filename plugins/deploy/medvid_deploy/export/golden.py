@@ -43,12 +43,12 @@ def load_cpu_predictor(model: nn.Module | Predictor) -> Predictor:
 
 def has_temporal_stage(predictor: Predictor) -> bool:
     """Return whether the model uses temporal refinement over the video, instead of blending sliding windows."""
-    return predictor.abilities.temporal_stage is not None and predictor.info.blend == "mean"
+    return predictor.capabilities.temporal_stage is not None and predictor.info.blend == "mean"
 
 
 def has_decoder(predictor: Predictor) -> bool:
     """Return whether a frame's prediction depends on the whole recording, so that windows cannot compute it."""
-    return predictor.abilities.revises_predictions
+    return predictor.capabilities.revises_predictions
 
 
 def read_coloured(source: Source, frames: Sequence[int]) -> Array:

@@ -1,8 +1,8 @@
 """Convert a PyTorch model to an ONNX graph.
 
-``write.py`` wraps the model in a `Graph`, which adds the output activations and the mean over an ensemble, and passes
-it to `convert_to_onnx`. That traces it, and then rewrites the operators that onnxruntime would compute inexactly or
-slowly. Each output appears twice: ``NAME`` after its activation, and ``NAME/raw`` before it.
+``write.py`` wraps the model in a `ExportModule`, which adds the output activations and the mean over an ensemble, and
+passes it to `convert_to_onnx`. That traces it, and then rewrites the operators that onnxruntime would compute inexactly
+or slowly. Each output appears twice: ``NAME`` after its activation, and ``NAME/raw`` before it.
 
 If each fold of a cross-validation has its own calibration, the graph applies these before it averages the folds, so
 both ``NAME`` and ``NAME/raw`` are calibrated.
@@ -48,7 +48,7 @@ class ExportError(MedvidError):
     """A model cannot be exported, or its export gives different predictions."""
 
 
-class Graph(nn.Module):
+class ExportModule(nn.Module):
     """The module that is exported: a model with its output activations; for an ensemble, the mean over its members.
 
     Attributes:
@@ -91,7 +91,7 @@ class Graph(nn.Module):
 
 
 def convert_to_onnx(
-    graph: Graph, batch: dict[str, Tensor], dynamic_axes: Mapping[str, tuple[int, ...]]
+    graph: ExportModule, batch: dict[str, Tensor], dynamic_axes: Mapping[str, tuple[int, ...]]
 ) -> torch.onnx.ONNXProgram:
     """Trace a graph on a batch. ``dynamic_axes`` lists each input's axes that may vary, if the network allows it.
 

@@ -50,7 +50,7 @@ ENCODER = "encoder.onnx"
 ENCODED = "encoded"
 """The name of that graph's output."""
 
-CHUNK = 8
+ENCODER_CHUNK_FRAMES = 8
 """The number of new frames that the encoder gets at a time."""
 
 LESION_TRACKING_FILE = "following.py"
@@ -242,7 +242,7 @@ def load_lesion_tracking(file: Path) -> Any:
     return module
 
 
-def load_answering(archive: Path, crops: bool) -> Any:
+def load_normalising_inference(archive: Path, needs_sector_crop: bool) -> Any:
     """Return the module ``answering`` of an export's `ARCHIVE`; raise a ValueError if it, or a library, is missing."""
     if not archive.is_file():
         raise ValueError(f"{archive} is missing. Copy the whole folder of the export.")
@@ -250,11 +250,11 @@ def load_answering(archive: Path, crops: bool) -> Any:
     package.__path__ = [str(archive.resolve())]
     sys.modules[package.__name__] = package
     try:
-        if crops:
+        if needs_sector_crop:
             importlib.import_module("scipy")
         return importlib.import_module(f"{package.__name__}.answering")
     except ImportError as error:
-        needed = "opencv-python-headless scipy" if crops else "opencv-python-headless"
+        needed = "opencv-python-headless scipy" if needs_sector_crop else "opencv-python-headless"
         raise ValueError(f"A library for test-time normalisation is missing ({error}): pip install {needed}") from None
 
 
@@ -285,7 +285,7 @@ class Model:
         self.preparation = "" if is_prepared else self.about.get("preparation", "")
         self.answering: Any = None
         if self.about.get("adapting"):
-            self.answering = load_answering(Path(file).with_name(ARCHIVE), self.clip["fan_crop"] != "none")
+            self.answering = load_normalising_inference(Path(file).with_name(ARCHIVE), self.clip["fan_crop"] != "none")
         self.lesions = {output["name"]: output["lesions"] for output in self.about["outputs"] if output.get("lesions")}
         self.following: Any = load_lesion_tracking(Path(file).with_name(LESION_TRACKING_FILE)) if self.lesions else None
         self.encoder: Any = None
@@ -413,9 +413,9 @@ class Model:
     def encode_window(self, data: Mapping[str, Array], window: Array) -> dict[str, Array]:
         """Like `build_inputs`, for a graph after a separate encoder. Each chunk begins a frame early, for motion."""
         chunks = []
-        for start in range(0, len(window), CHUNK):
+        for start in range(0, len(window), ENCODER_CHUNK_FRAMES):
             num_context_frames = min(start, 1)
-            inputs = self.build_inputs(data, window[start - num_context_frames : start + CHUNK])
+            inputs = self.build_inputs(data, window[start - num_context_frames : start + ENCODER_CHUNK_FRAMES])
             chunks.append(self.encode({name: value[None] for name, value in inputs.items()})[0, num_context_frames:])
         return {ENCODED: np.concatenate(chunks), "frame_real": (window >= 0) & (window < len(data["video"]))}
 

@@ -14,11 +14,11 @@ import torch
 from torch import Tensor, nn
 
 from medvid.prediction.predictor import Predictor
-from medvid_deploy.export.graph import Graph
+from medvid_deploy.export.graph import ExportModule
 from medvid_deploy.export.predict import ENCODED
 
 
-class EncoderGraph(Graph):
+class EncoderGraph(ExportModule):
     """Maps frames to the concatenated features [B,T,D] of the encoders of all ensemble members."""
 
     def __init__(self, predictor: Predictor) -> None:
@@ -31,7 +31,7 @@ class EncoderGraph(Graph):
         return [torch.cat([feature for feature in features if feature.shape[2]], 2)]
 
 
-class TemporalGraph(Graph):
+class TemporalGraph(ExportModule):
     """Maps the output of `EncoderGraph` to predictions. The example ``batch`` determines the feature widths."""
 
     def __init__(self, predictor: Predictor, batch: dict[str, Tensor]) -> None:

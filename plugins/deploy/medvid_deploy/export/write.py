@@ -47,7 +47,7 @@ from medvid_deploy.export.golden import (
 )
 from medvid_deploy.export.graph import (
     ExportError,
-    Graph,
+    ExportModule,
     convert_to_onnx,
     explain_export_error,
     find_max_frames,
@@ -76,17 +76,17 @@ class ExportReport:
     """The summary of a successful export.
 
     Attributes:
-        about: the metadata.
+        metadata: the metadata.
         shape: of the input ``video``, with names for the axes that may vary.
-        fixed: why an axis that should vary does not, in sentences.
+        fixed_axis_notes: why an axis that should vary does not, in sentences.
         compared_lengths: the clip lengths at which the graph was compared with PyTorch.
         graph_difference: the largest difference there, see `predict.difference`.
         script_difference: that between the script and medvid, for the golden video.
     """
 
-    about: Mapping[str, Any]
+    metadata: Mapping[str, Any]
     shape: tuple[int | str, ...]
-    fixed: tuple[str, ...]
+    fixed_axis_notes: tuple[str, ...]
     compared_lengths: tuple[int, ...]
     graph_difference: float
     script_difference: float
@@ -144,7 +144,7 @@ def _require_inputs(predictor: Predictor) -> None:
     batch = make_graph_inputs(info, 1, info.frames)
     try:
         with silence_exporter(), torch.no_grad():
-            Graph(predictor)(batch)
+            ExportModule(predictor)(batch)
     except MedvidError as error:
         if isinstance(error, DataError) and info.spec.prompts:
             raise ExportError("it segments only what a prompt points at, and a graph takes no prompts") from error
@@ -185,7 +185,7 @@ def _write_and_verify(
     Raises:
         ExportError: the conversion or the verification failed.
     """
-    graph = Graph(predictor)
+    graph = ExportModule(predictor)
     for stale_file in list(folder.iterdir()):  # from an earlier attempt
         stale_file.unlink()
     program, shape = _trace(predictor, graph, dynamic_axes, folder)
@@ -208,7 +208,7 @@ def _write_and_verify(
 
 
 def _trace(
-    predictor: Predictor, graph: Graph, dynamic_axes: tuple[int, ...], folder: Path
+    predictor: Predictor, graph: ExportModule, dynamic_axes: tuple[int, ...], folder: Path
 ) -> tuple[torch.onnx.ONNXProgram, tuple[int | str, ...]]:
     """Convert the model to ONNX. Return it and the shape of its input video, in which dynamic axes have names.
 
@@ -255,7 +255,7 @@ def _write_golden_data(predictor: Predictor, overlap: int, file: Path) -> None:
     ``answer/`` for the final predictions.
     """
     # With a decoder, the video spans three of the encoder's chunks; 0 selects the default length.
-    num_frames = 3 * predict.CHUNK if has_decoder(predictor) else 0
+    num_frames = 3 * predict.ENCODER_CHUNK_FRAMES if has_decoder(predictor) else 0
     case = make_golden_case(predictor.info, num_frames)
     groups = {
         "in": read_case_arrays(case),
@@ -266,7 +266,9 @@ def _write_golden_data(predictor: Predictor, overlap: int, file: Path) -> None:
     np.savez_compressed(file, allow_pickle=False, **arrays)
 
 
-def _split_off_encoder(predictor: Predictor, batch: dict[str, Tensor], folder: Path) -> tuple[Graph, dict[str, Tensor]]:
+def _split_off_encoder(
+    predictor: Predictor, batch: dict[str, Tensor], folder: Path
+) -> tuple[ExportModule, dict[str, Tensor]]:
     """Write the encoder's graph. Return the rest of the model, and its input batch."""
     encoder = EncoderGraph(predictor)
     example = make_graph_inputs(predictor.info, 2, 3)
@@ -296,7 +298,7 @@ def _make_test_batches(
 
 
 def _compare_with_pytorch(
-    graph: Graph, folder: Path, batches: list[dict[str, Tensor]], tolerance: float
+    graph: ExportModule, folder: Path, batches: list[dict[str, Tensor]], tolerance: float
 ) -> _Comparison:
     """Run the written graph and script, and compare their results with PyTorch's.
 

@@ -85,11 +85,11 @@ def pack(
         required_plugins=_list_required_distributions(info),
         missing_file_notes=file_notes,
         mask_counts=dataset_record.get("training_masks", {}),
-        remembers_patients=predictor.abilities.remembers_patients,
+        remembers_patients=predictor.capabilities.remembers_patients,
         method=summarise_method(record["method"]) if "method" in record else "",
     )
     _write_card_and_manifest(folder, content)
-    return predictor.unused_calibrations()
+    return predictor.describe_loaded_file()
 
 
 def _list_weight_importers(

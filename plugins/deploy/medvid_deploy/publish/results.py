@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from medvid.evaluation.results import Results, Row, get_metric_name, read_results
+from medvid.evaluation.results import ResultRow, Results, get_metric_name, read_results
 from medvid.formatting import counted
 from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw, read_flaws
 from medvid.settings.parsing import read_config_file
@@ -40,7 +40,7 @@ class PublishedResult:
     dataset: str
     split: str
     unit: str
-    scores: Results[Row]
+    scores: Results[ResultRow]
     caveats: tuple[str, ...]
 
     @property

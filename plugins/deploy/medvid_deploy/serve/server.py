@@ -61,7 +61,7 @@ def serve(
     if predictor.info.rate and frames_at_rate:
         limits = replace(limits, frames=frames_at_rate)
     loaded = predictor.stored
-    for note in predictor.unused_calibrations():
+    for note in predictor.describe_loaded_file():
         print(f"note     {note}")
     intended_use, synthetic = read_intended_use(loaded.runs[0] if loaded.runs else loaded.home)
     heading_html = page.render_heading(

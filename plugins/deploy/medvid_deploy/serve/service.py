@@ -179,9 +179,9 @@ class InferenceService:
         videos = self.predictor.open(file, settings=self._settings, cache=folder / "cache").by_study()
         write_json(folder / "prompts.json", {"prompts": prompts})
         prompts_by_case = videos.read_prompts(folder / "prompts.json") if prompts else {}
-        prepared = videos.prepare(videos.opened.keep_refused())
+        prepared = videos.prepare(videos.listing.keep_rejected())
         if not prepared.cases:
-            raise DataError(" ".join(prepared.failed.values()))
+            raise DataError(" ".join(prepared.errors.values()))
         ((case, _),) = prepared.cases
         if case.assessment and case.assessment.refusal:
             raise DataError(case.assessment.refusal)

@@ -61,7 +61,7 @@ def render_result(
     height, width = image_size(case.streams["video"])
     display_size = compute_display_size(height, width, MIN_SIDE_PX, MAX_SIDE_PX, case.shown_aspect)
     video, fps = _render_video(predicted, display_size)
-    timelines = predicted.prediction.shown_timelines
+    timelines = predicted.prediction.plotted_timelines
     is_playable = not all(timeline.is_still for timeline in timelines)
     classes = promptable_output.classes if promptable_output else ()
     colours = {name: to_hex(palette(len(classes))[label]) for label, name in name_foreground_classes(classes).items()}
@@ -99,7 +99,7 @@ def _plot_curves(predicted: Predicted) -> Markup:
     """Plot the outputs that have no timeline, each with a cursor that ``viewer.js`` moves during playback."""
     prediction = predicted.prediction
     outputs = [output for output in prediction.outputs if not has_segments(output)]
-    plotted = replace(prediction, outputs=outputs, pixels=prediction.pixels if prediction.organ_areas else None)
+    plotted = replace(prediction, outputs=outputs, pixels=prediction.rasterise if prediction.organ_areas else None)
     if not plotted.curves:
         return Markup()
     charts = [replace(chart, has_cursor=True) for chart in plotted.frame_charts]

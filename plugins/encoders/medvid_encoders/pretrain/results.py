@@ -18,7 +18,7 @@ MAX_PREVIEW_VIDEOS = 3
 def write_results(scored: Scored) -> None:
     """Write ``encoder.safetensors``, with transformers' parameter names, and ``reconstruction.webp``."""
     model = scored.model
-    clip_plan = scored.scorer.clips
+    clip_plan = scored.scorer.clip_plan
     if not isinstance(model, MaskedAutoencoder):
         return
     weights_path = scored.folder / "encoder.safetensors"

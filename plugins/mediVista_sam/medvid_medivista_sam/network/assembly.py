@@ -10,7 +10,7 @@ from medvid_medivista_sam.network.encoder import EMBEDDING_DIM, SamEncoder, Vide
 from medvid_medivista_sam.network.intact import IntactSam
 from medvid_medivista_sam.network.model import NUM_UPSCALING_STEPS, MediViSTA
 from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
-from medvid_medivista_sam.network.up_path import UpPath, make_transposed_convs
+from medvid_medivista_sam.network.up_path import GatedUpPath, make_transposed_convs
 from medvid_medivista_sam.wrapping import require_single_segmentation
 
 
@@ -42,8 +42,8 @@ def build(config: MediViSTAConfig, outputs: tuple[OutputSpec, ...]) -> MediViSTA
         upsampler = make_transposed_convs(EMBEDDING_DIM, NUM_UPSCALING_STEPS, config.start == "quick")
         channels = EMBEDDING_DIM >> (NUM_UPSCALING_STEPS + 1)
     else:
-        upsampler = UpPath(EMBEDDING_DIM)
-        channels = UpPath.channels
+        upsampler = GatedUpPath(EMBEDDING_DIM)
+        channels = GatedUpPath.channels
     decoder = MaskDecoder(len(output.classes), EMBEDDING_DIM, shape.decoder_mlp, upsampler, channels)
     if config.start == "quick" and not uses_sam_upscaling:
         decoder.init_logit_bias()

@@ -30,7 +30,7 @@ _KERNEL_DECAY_FRAMES = 3
 """The distance over which the weights of `compute_temporal_kernel` fall by a factor of e."""
 
 
-class Clip(NamedTuple):
+class ClipLayout(NamedTuple):
     """The layout of a flattened batch: how its M = B*T frames are grouped into clips.
 
     Attributes:
@@ -75,7 +75,7 @@ class TemporalAttention(nn.Module):
         self.qkv = nn.Linear(dim, 3 * dim, bias=False)
         self.proj = nn.Linear(dim, dim)
 
-    def forward(self, x: Tensor, clip: Clip) -> Tensor:
+    def forward(self, x: Tensor, clip: ClipLayout) -> Tensor:
         """[B*T,N,D] -> [B*T,N,D]."""
         sequences = torch.unflatten(x, 0, (clip.num_clips, clip.num_frames)).transpose(1, 2).flatten(0, 1)  # [B*N,T,D]
         q, k, v = (split_heads(projection, self.heads) for projection in self.qkv(sequences).chunk(3, -1))
@@ -98,7 +98,7 @@ class NearbyAttention(nn.Module):
         self.proj = nn.Linear(dim, dim)
         self.gate = nn.Linear(dim, dim)
 
-    def forward(self, x: Tensor, clip: Clip) -> Tensor:
+    def forward(self, x: Tensor, clip: ClipLayout) -> Tensor:
         """[B*T,1,D] -> [B*T,1,D]."""
         tokens = torch.unflatten(x[:, 0], 0, (clip.num_clips, clip.num_frames))
         q, k, v = (split_heads(projection, _NUM_NEARBY_HEADS) for projection in self.qkv(tokens).chunk(3, -1))
@@ -129,7 +129,7 @@ class AttentionStage(TemporalStage, AliasedModule):
 
     def mix(self, tokens: Tensor, real: Tensor) -> Tensor:
         """Tokens [B,T,D] -> [B,T,D]."""
-        clip = Clip(tokens.shape[0], tokens.shape[1], real)
+        clip = ClipLayout(tokens.shape[0], tokens.shape[1], real)
         return torch.unflatten(self.mixer(tokens.flatten(0, 1)[:, None], clip)[:, 0], 0, tokens.shape[:2])
 
 
@@ -157,7 +157,7 @@ class CrossFrameAttention(nn.Module):
         return merge_heads(y)
 
 
-def compute_temporal_kernel(clip: Clip, like: Tensor, normalised: bool = True) -> Tensor:
+def compute_temporal_kernel(clip: ClipLayout, like: Tensor, normalised: bool = True) -> Tensor:
     """Return the weight exp(-|t-s|/3) of frame s in frame t, [B,T,T] or [1,T,T]. Padding frames have weight 0.
 
     Without `normalised` they do not add up to 1 and keys and values grow with the clip, as in the second version's
@@ -207,7 +207,7 @@ class TemporalFusionAttention(TokenCrossAttention):
     def __init__(self, dim: int) -> None:
         super().__init__(dim, heads=1)
 
-    def forward(self, x: Tensor, clip: Clip) -> Tensor:  # type: ignore[override]
+    def forward(self, x: Tensor, clip: ClipLayout) -> Tensor:  # type: ignore[override]
         """[B*T,N,D] -> [B*T,N,D]."""
         return self.fuse(x, compute_temporal_kernel(clip, x))
 

@@ -7,7 +7,7 @@ from timm.layers import Mlp
 from torch import Tensor, nn
 
 from medvid_medivista_sam.config import MediViSTAConfig
-from medvid_medivista_sam.network.attention import Clip, CrossFrameAttention, FrameAttention, TemporalAttention
+from medvid_medivista_sam.network.attention import ClipLayout, CrossFrameAttention, FrameAttention, TemporalAttention
 from medvid_standard.layers import AliasedModule
 
 MLP_RATIO = 4
@@ -101,7 +101,7 @@ class SpatioTemporalBlock(SamBlock, AliasedModule):
             self.adapter.fc1.bias.zero_()
             self.adapter.fc2.bias.zero_()
 
-    def attend_across_frames(self, x: Tensor, clip: Clip) -> Tensor:
+    def attend_across_frames(self, x: Tensor, clip: ClipLayout) -> Tensor:
         """Apply temporal and cross-frame attention: tokens [M,N,D] -> [M,N,D]."""
         if self.temporal_attn is not None:
             x = self.temporal_fc(self.temporal_attn(self.temporal_norm(x), clip))
@@ -109,7 +109,7 @@ class SpatioTemporalBlock(SamBlock, AliasedModule):
             x = self.cross_attn(self.cross_norm(x), clip.find_previous_frames(x.device))
         return x
 
-    def forward(self, x: Tensor, clip: Clip) -> Tensor:
+    def forward(self, x: Tensor, clip: ClipLayout) -> Tensor:
         """[M,h,w,D] -> [M,h,w,D]."""
         if self.temporal_attn is not None or self.cross_frame:
             x = x + self.attend_across_frames(x.flatten(1, 2), clip).view_as(x)

@@ -6,7 +6,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_medivista_sam.network.attention import Clip, TemporalAttention
+from medvid_medivista_sam.network.attention import ClipLayout, TemporalAttention
 from medvid_medivista_sam.network.stem import Skips
 from medvid_standard.layers import resized
 
@@ -64,7 +64,7 @@ class PixelBranch(nn.Module):
         self.out = make_zero_conv(deepest, embedding)
         self.up = nn.Conv2d(deepest, eighth, 1, bias=False)
 
-    def forward(self, frames: Tensor, tokens: Tensor, clip: Clip) -> tuple[Tensor, Skips]:
+    def forward(self, frames: Tensor, tokens: Tensor, clip: ClipLayout) -> tuple[Tensor, Skips]:
         """Frames [M,C,H,W] and tokens [M,dim,h,w] -> the residual [M,embedding,h,w] and the skip features."""
         x = F.group_norm(frames, frames.shape[1])
         levels = []

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from medvid_medivista_sam.network.attention import merge_heads, split_heads
 from medvid_medivista_sam.network.layers import MLP, run_module
 from medvid_medivista_sam.network.stem import Skips
-from medvid_medivista_sam.network.up_path import UpPath
+from medvid_medivista_sam.network.up_path import GatedUpPath
 
 HEADS = 8
 DEPTH = 2
@@ -106,7 +106,7 @@ class MaskDecoder(nn.Module):
         num_masks: number of class tokens K.
         dim: channels D of the image embedding.
         mlp_dim: hidden width of the feed-forward layers.
-        upsampler: upsamples the embedding to pixels: `UpPath`, or SAM's transposed convolutions.
+        upsampler: upsamples the embedding to pixels: `GatedUpPath`, or SAM's transposed convolutions.
         channels: output channels of `upsampler`.
         heads: attention heads.
     """
@@ -118,12 +118,12 @@ class MaskDecoder(nn.Module):
         self.transformer = TwoWayTransformer(dim, mlp_dim, heads)
         self.iou_token = nn.Embedding(1, dim)
         self.mask_tokens = nn.Embedding(num_masks, dim)
-        self.up_path = upsampler if isinstance(upsampler, UpPath) else None
-        self.output_upscaling = None if isinstance(upsampler, UpPath) else upsampler
+        self.up_path = upsampler if isinstance(upsampler, GatedUpPath) else None
+        self.output_upscaling = None if isinstance(upsampler, GatedUpPath) else upsampler
         self.output_hypernetworks_mlps = nn.ModuleList(MLP(dim, dim, channels, 3) for _ in range(num_masks))
 
     def init_logit_bias(self) -> None:
-        """Make one of `UpPath`'s channels constant, and let it give every logit a negative bias.
+        """Make one of `GatedUpPath`'s channels constant, and let it give every logit a negative bias.
 
         The other channels are never negative. Without a bias, the background would turn a whole filter negative, and
         the probability of a small structure could then never rise above a half.
@@ -175,7 +175,10 @@ class MaskDecoder(nn.Module):
         checkpointing: bool = False,
         use_sparse: Tensor | None = None,
     ) -> Tensor:
-        """Return mask logits [M,K,H,W]. `skips` go to `UpPath`; `attend` describes the image and prompt arguments."""
+        """Return mask logits [M,K,H,W].
+
+        `skips` go to `GatedUpPath`; `attend` describes the image and prompt arguments.
+        """
         tokens, image = self.attend(image, image_positions, sparse, dense, use_sparse)
         if self.up_path is not None:
             features = self.up_path(image, skips, checkpointing)

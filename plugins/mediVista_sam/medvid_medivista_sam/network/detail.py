@@ -4,7 +4,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_medivista_sam.network.attention import Clip
+from medvid_medivista_sam.network.attention import ClipLayout
 from medvid_medivista_sam.network.branch import make_conv_block, make_zero_conv
 from medvid_standard.layers import resized
 
@@ -30,7 +30,7 @@ class PixelAttention(nn.Module):
         self.query = nn.Parameter(torch.ones(width, 1, 1))
         self.out = nn.Conv2d(width, width, 1, bias=False)
 
-    def forward(self, x: Tensor, clip: Clip) -> Tensor:
+    def forward(self, x: Tensor, clip: ClipLayout) -> Tensor:
         """[B*T,C,H,W] -> [B*T,C,H,W]."""
         frames = torch.unflatten(x, 0, (clip.num_clips, clip.num_frames))
         scores = frames * (SHARPNESS * self.query)
@@ -68,7 +68,7 @@ class DetailPath(nn.Module):
             *make_conv_block(FULL_RES_CHANNELS, FULL_RES_CHANNELS), make_zero_conv(FULL_RES_CHANNELS, classes)
         )
 
-    def forward(self, frames: Tensor, logits: Tensor, clip: Clip) -> Tensor:
+    def forward(self, frames: Tensor, logits: Tensor, clip: ClipLayout) -> Tensor:
         """Frames [M,C,H,W] and logits [M,K,H,W] -> logits [M,K,H,W]."""
         local_mean = resized(F.avg_pool2d(frames, LOCAL_MEAN_SIZE), frames)
         full = self.full(frames - local_mean).contiguous(memory_format=torch.channels_last)

@@ -8,7 +8,7 @@ from timm.layers import Format, LayerNorm2d, PatchEmbed
 from torch import Tensor, nn
 
 from medvid_medivista_sam.config import PATCH_SIZE, MediViSTAConfig, Variant
-from medvid_medivista_sam.network.attention import Clip
+from medvid_medivista_sam.network.attention import ClipLayout
 from medvid_medivista_sam.network.blocks import SpatioTemporalBlock
 from medvid_medivista_sam.network.fusion import FusionBlock, SharedFactors, WaveletBranch
 from medvid_medivista_sam.network.layers import compute_sinusoidal_positions, conv_relu, resize_positions, run_module
@@ -60,7 +60,7 @@ class VideoEncoder(nn.Module):
                 cast(SpatioTemporalBlock, block).init_as_identity()
         self.out_conv = nn.Sequential(*conv_relu(shape.dim, EMBEDDING_DIM, 3))
 
-    def forward(self, frames: Tensor, clip: Clip, checkpointing: bool = False) -> tuple[Tensor, Skips]:
+    def forward(self, frames: Tensor, clip: ClipLayout, checkpointing: bool = False) -> tuple[Tensor, Skips]:
         """Grey frames [M,1,H,W] in 0..1 -> embedding [M,256,H/16,W/16] and the stem's finer features."""
         x, skips = run_module(self.stem, checkpointing, frames)
         x = (x + compute_sinusoidal_positions(x)).permute(0, 2, 3, 1)
@@ -118,14 +118,14 @@ class SamEncoder(nn.Module):
             LayerNorm2d(embedding),
         )
 
-    def forward(self, frames: Tensor, clip: Clip, checkpointing: bool = False) -> Tensor:
+    def forward(self, frames: Tensor, clip: ClipLayout, checkpointing: bool = False) -> Tensor:
         """Grey frames [M,1,H,W] in 0..1 -> embedding [M,256,H/16,W/16]."""
         image = normalise_for_sam(frames)
         branch = None if self.branch is None else self.branch(image, frames, checkpointing)
         return self.compute_levels(image, clip, branch, checkpointing)[1]
 
     def compute_levels(
-        self, image: Tensor, clip: Clip, branch: Tensor | None = None, checkpointing: bool = False
+        self, image: Tensor, clip: ClipLayout, branch: Tensor | None = None, checkpointing: bool = False
     ) -> tuple[Tensor, Tensor]:
         """Normalised images [M,3,H,W] and the branch [M,h,w,D] -> the tokens halfway [M,h,w,D], and the embedding."""
         x = self.patch_embed(image).contiguous()  # sums keep the layout, and every norm would copy a permuted one

@@ -15,7 +15,7 @@ import torch.nn.functional as F
 from timm.layers import LayerNorm2d
 from torch import Tensor, nn
 
-from medvid_medivista_sam.network.attention import Clip, TemporalFusionAttention, TokenCrossAttention
+from medvid_medivista_sam.network.attention import ClipLayout, TemporalFusionAttention, TokenCrossAttention
 from medvid_medivista_sam.network.blocks import SamBlock
 from medvid_medivista_sam.network.layers import conv_norm, double_conv, run_module
 
@@ -192,7 +192,7 @@ class FusionBlock(SamBlock):
         self.cores = LowRankCores(rank) if rank else None
 
     def forward(
-        self, x: Tensor, branch: Tensor | None, clip: Clip, factors: SharedFactors | None
+        self, x: Tensor, branch: Tensor | None, clip: ClipLayout, factors: SharedFactors | None
     ) -> tuple[Tensor, Tensor | None]:
         """Run the block.
 

@@ -21,7 +21,7 @@ from torch.utils.checkpoint import checkpoint
 from medvid_core import send
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import MediViSTAConfig, count_channels
-from medvid_medivista_sam.network.attention import AttentionStage, Clip
+from medvid_medivista_sam.network.attention import AttentionStage, ClipLayout
 from medvid_medivista_sam.network.blocks import SAM_EPS
 from medvid_medivista_sam.network.branch import PixelBranch, UpscalingRefinement
 from medvid_medivista_sam.network.decoder import MaskDecoder
@@ -153,8 +153,8 @@ class IntactSam(MediViSTA):
         temporal_stage = None if any(prompts) else self.temporal_stage
         if temporal_stage is not None:  # test-time warps; the identity, except for stages trained by release 0.5.0
             warp = temporal_stage.choose_views(batch)
-            frames = warp.bend(frames)
-            embedding = warp.bend(embedding)
+            frames = warp.warp(frames)
+            embedding = warp.warp(embedding)
 
         features = self._add_branch(frames, embedding, clip)
         if self.config.checkpointing and torch.is_grad_enabled():
@@ -165,7 +165,7 @@ class IntactSam(MediViSTA):
         # Return to the size and the coordinates of the original frames.
         logits = resized(coarse_logits, video) if jitter is None else jitter.invert(coarse_logits, video.shape[3:])
         if temporal_stage is not None:
-            logits = warp.unbend(logits)
+            logits = warp.unwarp(logits)
 
         if self.detail is not None:
             logits = run_module(self.detail, self.config.checkpointing, video.flatten(0, 1), logits, clip)
@@ -176,7 +176,7 @@ class IntactSam(MediViSTA):
             logits = temporal_stage(video, logits, clip.is_real)
         return {self.output_name: logits}
 
-    def _sample_jitter(self, video: Tensor, prompts: Sequence[Sequence[Prompt]], clip: Clip) -> Jitter | None:
+    def _sample_jitter(self, video: Tensor, prompts: Sequence[Sequence[Prompt]], clip: ClipLayout) -> Jitter | None:
         """Sample a random rotation, zoom and shift for each clip; None in evaluation, or without ``model.jitter``."""
         if not (self.training and self.config.jitter):
             return None
@@ -186,17 +186,17 @@ class IntactSam(MediViSTA):
         height, width = video.shape[3:]
         return Jitter.sample(strength, clip.num_frames, width / height)
 
-    def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[DecoderInputs, Clip]:
+    def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[DecoderInputs, ClipLayout]:
         frames, image, clip = self._embed_batch(batch)
         return self._add_branch(frames, image, clip), clip
 
-    def _embed_batch(self, batch: Mapping[str, Any]) -> tuple[Tensor, Tensor, Clip]:
+    def _embed_batch(self, batch: Mapping[str, Any]) -> tuple[Tensor, Tensor, ClipLayout]:
         """Return the frames [M,C,H,W], their encoder features (see `embed`), and the clip layout."""
         video, clip = self._read_video(batch)
         image = batch["features"] if "features" in batch else self.embed(video, clip.is_real)
         return video.flatten(0, 1), image.flatten(0, 1), clip
 
-    def _add_branch(self, frames: Tensor, image: Tensor, clip: Clip) -> DecoderInputs:
+    def _add_branch(self, frames: Tensor, image: Tensor, clip: ClipLayout) -> DecoderInputs:
         """Return the inputs of the decoder, given the results of `_embed_batch`."""
         embedding = image[:, :EMBEDDING_DIM]
         if self.pixel_branch is None:
@@ -211,7 +211,7 @@ class IntactSam(MediViSTA):
         Returns:
             [B,T,256+D,H/16,W/16]: the embedding, then the normalised tokens from halfway through the encoder.
         """
-        clip = Clip(video.shape[0], video.shape[1], real)
+        clip = ClipLayout(video.shape[0], video.shape[1], real)
         frames = normalise_for_sam(video.flatten(0, 1))
         tokens, image = self.image_encoder.compute_levels(frames, clip, checkpointing=self.config.checkpointing)
         halfway = F.layer_norm(tokens, tokens.shape[3:]).permute(0, 3, 1, 2)

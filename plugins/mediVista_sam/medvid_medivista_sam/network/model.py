@@ -13,7 +13,7 @@ from medvid_core import on_host, send
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import PATCH_SIZE, MediViSTAConfig, count_channels
-from medvid_medivista_sam.network.attention import Clip
+from medvid_medivista_sam.network.attention import ClipLayout
 from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.encoder import SamEncoder, VideoEncoder
 from medvid_medivista_sam.network.layers import use_running_statistics
@@ -118,13 +118,13 @@ class MediViSTA(nn.Module):
         features, clip = self._encode_batch(as_batch(self, video))
         return torch.unflatten(features.image, 0, (clip.num_clips, clip.num_frames))
 
-    def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[DecoderInputs, Clip]:
+    def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[DecoderInputs, ClipLayout]:
         video, clip = self._read_video(batch)
         if self.config.wiring != "fusion":  # the fusion encoder applies SAM's own normalisation instead
             video = normalise_clips(video, clip.is_real)
         return self.encode(video, clip), clip
 
-    def encode(self, video: Tensor, clip: Clip) -> DecoderInputs:
+    def encode(self, video: Tensor, clip: ClipLayout) -> DecoderInputs:
         """Frames [B,T,1,H,W] in 0..1 -> the inputs of the decoder."""
         frames = video.flatten(0, 1)
         if isinstance(self.image_encoder, SamEncoder):
@@ -163,7 +163,7 @@ class MediViSTA(nn.Module):
         )
         return logits
 
-    def _read_video(self, batch: Mapping[str, Any]) -> tuple[Tensor, Clip]:
+    def _read_video(self, batch: Mapping[str, Any]) -> tuple[Tensor, ClipLayout]:
         """Return the video of a batch and its clip layout. Raise ConfigError for wrong channels or frame size."""
         video: Tensor = batch["video"]
         channels, height, width = video.shape[2:]
@@ -175,7 +175,7 @@ class MediViSTA(nn.Module):
                 f"Frames of {height}x{width} pixels do not fit: height and width must be multiples of {PATCH_SIZE} "
                 "(clip.size)."
             )
-        return video, Clip(video.shape[0], video.shape[1], batch.get("frame_real"))
+        return video, ClipLayout(video.shape[0], video.shape[1], batch.get("frame_real"))
 
     def _get_prompts(self, batch: Mapping[str, Any]) -> Sequence[Sequence[Prompt]]:
         """Return the batch's prompts, or in training random prompts sampled from its target masks."""
@@ -193,7 +193,7 @@ class MediViSTA(nn.Module):
         return sample_prompts(on_host(batch["mask"]), is_usable, self.classes, self.config.prompt_rate)
 
     def _apply_prompts(
-        self, logits: Tensor, features: DecoderInputs, prompts: Sequence[Sequence[Prompt]], clip: Clip
+        self, logits: Tensor, features: DecoderInputs, prompts: Sequence[Sequence[Prompt]], clip: ClipLayout
     ) -> Tensor:
         """Replace the logits [B,T,K,H,W] of prompted classes, in the prompted frames and then in all others.
 

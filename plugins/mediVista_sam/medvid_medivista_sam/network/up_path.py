@@ -2,7 +2,7 @@
 
 There are two alternatives, selected by ``model.up_path``:
 
-- `UpPath` (``mhca``) is the U-Net decoder of MediViSTA-SAM (Kim et al., arXiv 2309.13539). At each level,
+- `GatedUpPath` (``mhca``) is the U-Net decoder of MediViSTA-SAM (Kim et al., arXiv 2309.13539). At each level,
   `GatedAttention` weights the skip features from the encoder's convolutional stem.
 - `make_transposed_convs` (``sam``) builds SAM's stack of transposed convolutions.
 
@@ -159,7 +159,7 @@ class UpLevel(nn.Module):
         return cast(Tensor, self.merge(self.attention(deep, skip)))
 
 
-class UpPath(nn.Module):
+class GatedUpPath(nn.Module):
     """A U-Net decoder that turns the image embedding and the stem's skip features into per-pixel features.
 
     Three levels use the skip features at an eighth, a quarter and half the resolution, and each halves the channels.

@@ -35,7 +35,7 @@ from medvid_standard.annotations.json_files import (
     parse_number,
     read_size,
 )
-from medvid_standard.annotations.shapes import Box, Clicks, Geometry, Mask, Origin, Shape, Size
+from medvid_standard.annotations.shapes import Clicks, Geometry, Mask, Origin, RotatedBox, Shape, Size
 from medvid_standard.annotations.skeletons import split_coco_skeletons
 
 JsonObject = Mapping[str, Any]
@@ -275,7 +275,7 @@ def _read_geometries(entry: JsonObject, size: Size | None) -> Iterator[Geometry]
     else:
         left, top, width, height = map(parse_number, entry["bbox"])
         rotation = _get_attributes(entry).get("rotation")
-        yield Box(left, top, left + width, top + height, parse_number(rotation or 0))
+        yield RotatedBox(left, top, left + width, top + height, parse_number(rotation or 0))
 
 
 def _decode_rle(rle: JsonObject, size: Size | None) -> Mask:

@@ -401,7 +401,7 @@ def _fit_to_video(task: _Task, base: Drawing, case: Case) -> Drawing:
         notes.append(_PARTIAL_COVERAGE)
     drawing = replace(
         _combine_tracks(tracks, task, base),
-        shown=task.shown,
+        shown_frames=task.shown,
         hidden_frames=frozenset(_find_deleted_frames(task, shown)),
         tags=tuple(Tag(label, range(frame, frame + 1)) for frame, label in task.tags),
         notes=tuple(notes),
@@ -473,7 +473,7 @@ def _renumber_frames(drawing: Drawing, task: _Task, index_by_frame: Mapping[int,
         raise DataError(f"{drawing.file}: frame {missing[0]} is annotated, but {case.case_id} has no image of it.")
     return replace(
         drawing,
-        shown=None,
+        shown_frames=None,
         hidden_frames=frozenset(index_by_frame[frame] for frame in drawing.hidden_frames if frame in index_by_frame),
         frames={index_by_frame[frame]: shapes for frame, shapes in drawing.frames.items()},
         tags=tuple(Tag(label, range(index_by_frame[frame], index_by_frame[frame] + 1)) for frame, label in task.tags),

@@ -11,7 +11,7 @@ import numpy as np
 from medvid_core import limits
 from medvid_core.errors import DataError
 from medvid_standard.annotations.files import AnnotationFile
-from medvid_standard.annotations.shapes import Box, Clicks, Ellipse, Geometry, Mask, Origin, Point, Polygon
+from medvid_standard.annotations.shapes import Clicks, Ellipse, Geometry, Mask, Origin, Point, Polygon, RotatedBox
 
 MODEL_GROUP = "1000001"
 """The ``group_id`` of what medvid predicts. On import CVAT sets every ``source`` to ``file``, but keeps the group."""
@@ -91,7 +91,7 @@ def read_geometry(element: Element) -> Geometry | None:
     degrees = _parse_coordinate(element.get("rotation", "0"))
     if element.tag == "box":
         left, top, right, bottom = (_parse_coordinate(element.attrib[name]) for name in ("xtl", "ytl", "xbr", "ybr"))
-        return Box(min(left, right), min(top, bottom), max(left, right), max(top, bottom), degrees)
+        return RotatedBox(min(left, right), min(top, bottom), max(left, right), max(top, bottom), degrees)
     if element.tag == "ellipse":
         x, y, radius_x, radius_y = (_parse_coordinate(element.attrib[name]) for name in ("cx", "cy", "rx", "ry"))
         return Ellipse(x, y, abs(radius_x), abs(radius_y), degrees)

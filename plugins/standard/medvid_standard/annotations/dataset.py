@@ -182,14 +182,14 @@ def _list_annotated_cases(
         is_negative_image = case.is_still and config.mask_empty == "absent" and not video.drawing.frames
         if is_negative_image:  # with this setting, an image without annotations shows no object
             drawing = replace(drawing, frames=dict.fromkeys(drawing.list_seen_frames(), ()))
-        if class_by_label and drawing.outlined:
+        if class_by_label and drawing.outlined_frames:
             cases.append(outlines.add_masks(case, drawing, classes))
             untracked_classes += [f"{label} in {case.case_id}" for label in outlines.list_untracked_classes(drawing)]
         elif case.targets or case.frame_targets:
             frames_with_masks = () if class_by_label else None  # None if the data set has no masks at all
             cases.append(replace(case, labelled=frames_with_masks, notes=(*case.notes, *drawing.notes)))
         else:
-            listing.unwanted[case.case_id] = (
+            listing.excluded[case.case_id] = (
                 "only boxes or clicks were drawn" if drawing.frames else _NOT_ANNOTATED_REASON
             )
             listing.unannotated.add(case.case_id)
@@ -218,8 +218,8 @@ def _index_landmarks(root: Path, config: AnnotationsConfig, is_requested: bool) 
         raise ConfigError("dataset.classes chooses masks, but these points are read as landmarks. Leave it out.")
     listing.notes += describe_unused(config, "masks or tags", *MASK_SETTINGS, *TAG_SETTINGS)
     all_cases = _assign_patients([add_landmarks(video, names, config.interpolated) for video in videos], listing)
-    listing.unwanted |= {case.case_id: _NOT_ANNOTATED_REASON for case in all_cases if not case.points}
-    listing.unannotated.update(listing.unwanted)
+    listing.excluded |= {case.case_id: _NOT_ANNOTATED_REASON for case in all_cases if not case.points}
+    listing.unannotated.update(listing.excluded)
     cases = [case for case in all_cases if case.points]
     if len(cases) == 1:
         cases = _split_single_recording(cases[0], listing)
@@ -276,7 +276,7 @@ def _require_root(root: Path | None) -> Path:
 def _start_listing(root: Path) -> Listing:
     """Return a listing in which annotation files, and the images saved with them, are not reported as unused."""
     files = iter_candidate_files(root if root.is_dir() else root.parent)
-    return Listing(root, LAYOUT, left_out={str(file).removesuffix(".json"): "" for file in files})
+    return Listing(root, LAYOUT, unread_files={str(file).removesuffix(".json"): "" for file in files})
 
 
 def _inherit_settings(root: Path, config: AnnotationsConfig, new_data: NewData) -> AnnotationsConfig:

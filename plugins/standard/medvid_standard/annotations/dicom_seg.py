@@ -21,7 +21,7 @@ from medvid_standard.datasets.masks.mask_alignment import OtherSliceError, read_
 from medvid_standard.datasets.masks.mask_segments import make_segments_source
 from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
 from medvid_standard.formats import dicom, dicom_seg
-from medvid_standard.formats.placed_masks import class_areas
+from medvid_standard.formats.placed_masks import read_masks_by_class
 
 _SOP_CLASSES = (b"1.2.840.10008.5.1.4.1.1.66.4", b"1.2.840.10008.5.1.4.1.1.66.7")
 """Segmentation Storage and Label Map Segmentation Storage."""
@@ -69,15 +69,17 @@ def _fit_to_video(file: AnnotationFile, base: Drawing, case: Case) -> Drawing:
         # Each segment gets the class index of its number plus 1, since class 0 would be skipped as the background.
         class_by_segment = tuple((number, number + 1) for number in segmentation.labels)
         source = replace(source, options=replace(source.options, classes=(class_by_segment,)))
-        is_all_automatic = segmentation.automatic >= segmentation.labels.keys()
+        is_all_automatic = segmentation.automatic_segments >= segmentation.labels.keys()
         for frame, stored_masks in enumerate(source.options.parts):
-            masks = {class_index - 1: mask for class_index, mask in class_areas(source, frame).items() if mask.any()}
+            masks = {
+                class_index - 1: mask for class_index, mask in read_masks_by_class(source, frame).items() if mask.any()
+            }
             shapes = tuple(
                 Shape(
                     segmentation.labels[number],
                     Mask.from_pixels(mask),
                     track=str(number),
-                    origin="model" if number in segmentation.automatic else "drawn",
+                    origin="model" if number in segmentation.automatic_segments else "drawn",
                 )
                 for number, mask in masks.items()
             )

@@ -69,7 +69,7 @@ class Drawing:
         embeds_image: whether the file holds a copy of ``image``, as labelme's do.
         size: height and width according to the file; None if unknown.
         num_frames: the number of frames of the video according to the file; None if unknown.
-        shown: the frames that the tool displayed, if known; the video must have them all.
+        shown_frames: the frames that the tool displayed, if known; the video must have them all.
         hidden_frames: the frames among these that were not displayed after all, such as deleted ones.
         classes: the names that the file declares, in its order, whether they are used or not.
         frames: frame, from 0 → its shapes, which `merge_drawings` sorts from the back to the front. A frame without
@@ -94,7 +94,7 @@ class Drawing:
     # What the file says about that video.
     size: Size | None = None
     num_frames: int | None = None
-    shown: range | None = None
+    shown_frames: range | None = None
     hidden_frames: frozenset[int] = frozenset()
 
     # The annotations.
@@ -118,7 +118,7 @@ class Drawing:
 
     def list_seen_frames(self) -> list[int]:
         """Return the frames that the annotator could see."""
-        shown = range(self.num_frames or 0) if self.shown is None else self.shown
+        shown = range(self.num_frames or 0) if self.shown_frames is None else self.shown_frames
         return [frame for frame in shown if frame not in self.hidden_frames]
 
     def rename(self, names: Mapping[str, str]) -> Drawing:
@@ -139,12 +139,12 @@ class Drawing:
     def select_frames(self, frames: Sequence[int]) -> Drawing:
         """Return the drawing of a video made of only these frames, which are in ascending order. Tags are dropped."""
         index_by_frame = {frame: index for index, frame in enumerate(frames)}
-        shown = self.shown
+        shown = self.shown_frames
         if shown is not None:
             shown = range(bisect_left(frames, shown.start), bisect_left(frames, shown.stop))
         return replace(
             self,
-            shown=shown,
+            shown_frames=shown,
             hidden_frames=frozenset(index_by_frame[frame] for frame in self.hidden_frames if frame in index_by_frame),
             num_frames=len(frames),
             frames={index_by_frame[frame]: shapes for frame, shapes in self.frames.items() if frame in index_by_frame},
@@ -158,7 +158,7 @@ class Drawing:
         )
 
     @property
-    def outlined(self) -> tuple[int, ...]:
+    def outlined_frames(self) -> tuple[int, ...]:
         """The frames that have a mask, in order: those marked as empty, and those whose objects all have an outline.
 
         A box or clicks are an object without an outline, unless the frame has an outline of the same class.
@@ -167,10 +167,10 @@ class Drawing:
 
     @property
     def model_labelled(self) -> tuple[int, ...]:
-        """The frames among `outlined` on which a model made an outline, or found nothing."""
+        """The frames among `outlined_frames` on which a model made an outline, or found nothing."""
         return tuple(
             frame
-            for frame in self.outlined
+            for frame in self.outlined_frames
             if frame in self.empty_by_model
             or any(shape.is_outline and shape.origin == "model" for shape in self.frames[frame])
         )
@@ -189,7 +189,7 @@ class Drawing:
         index_by_label = {BACKGROUND: 0, IGNORE: UNLABELLED, **{name: value for value, name in enumerate(classes)}}
         for shape in self.frames.get(frame, ()):
             if shape.is_outline and shape.label in index_by_label:
-                class_mask[shape.geometry.pixels(size)] = index_by_label[shape.label]
+                class_mask[shape.geometry.rasterise(size)] = index_by_label[shape.label]
         return class_mask
 
 

@@ -20,7 +20,7 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, join_truncated
 from medvid_standard.annotations.drawings import IGNORE, NON_OBJECT_LABELS, Drawing, normalise_label
 from medvid_standard.annotations.names import DrawingMatch
-from medvid_standard.annotations.shapes import BinaryMask, Box, Polygon, Shape, Size
+from medvid_standard.annotations.shapes import BinaryMask, Polygon, RotatedBox, Shape, Size
 
 _SAME_VIDEO_ADVICE = "Give the very video that was annotated, neither cut nor resized."
 _DEFAULT_SEGMENT_NAME = re.compile(r"Segment_[0-9]+")
@@ -65,7 +65,7 @@ def merge_drawings(
     return Drawing(
         file=join_truncated(list(dict.fromkeys(str(match.file) for match in matches))),
         video=case.case_id,
-        shown=_merge_shown_ranges(drawings),
+        shown_frames=_merge_shown_ranges(drawings),
         hidden_frames=frozenset(hidden_frames),
         size=size,
         num_frames=case.frames,
@@ -80,7 +80,7 @@ def merge_drawings(
 
 def _merge_shown_ranges(drawings: Sequence[Drawing]) -> range | None:
     """Return the frames that the tools displayed; None if no file records that."""
-    shown_ranges = {drawing.shown for drawing in drawings if not drawing.is_blank}
+    shown_ranges = {drawing.shown_frames for drawing in drawings if not drawing.is_blank}
     if len(shown_ranges) == 1:
         return shown_ranges.pop()
     if any(shown_ranges):  # the files disagree, so no frame is known to have been displayed
@@ -117,7 +117,7 @@ def _union_mask(shapes: Iterable[Shape], size: Size) -> BinaryMask:
     covered = np.zeros(size, bool)
     for shape in shapes:
         if shape.is_outline:
-            covered |= shape.geometry.pixels(size)
+            covered |= shape.geometry.rasterise(size)
     return covered
 
 
@@ -185,7 +185,7 @@ def _check_against_video(drawing: Drawing, case: Case, size: Size, is_of_image: 
         raise DataError(
             f"{drawing.file}: frame {min(outside_frames)} is annotated, but {frame_range}. {_SAME_VIDEO_ADVICE}"
         )
-    last_shown = drawing.shown[-1] if drawing.shown else 0
+    last_shown = drawing.shown_frames[-1] if drawing.shown_frames else 0
     has_other_length = last_shown >= case.frames or drawing.num_frames not in (None, case.frames)
     if has_other_length and not is_of_image:
         last = last_shown if drawing.num_frames is None else drawing.num_frames - 1
@@ -196,7 +196,7 @@ def _check_against_video(drawing: Drawing, case: Case, size: Size, is_of_image: 
 
 def _normalise_shape(shape: Shape) -> Shape:
     label = normalise_label(shape.label)
-    if label == IGNORE and isinstance(shape.geometry, Box):  # it marks no object, but these very pixels
+    if label == IGNORE and isinstance(shape.geometry, RotatedBox):  # it marks no object, but these very pixels
         shape = replace(shape, geometry=Polygon(shape.geometry.corners))
     return shape if label == shape.label else replace(shape, label=label)
 

@@ -49,7 +49,17 @@ from medvid_standard.annotations.json_files import (
     parse_number,
     read_size,
 )
-from medvid_standard.annotations.shapes import BinaryMask, Box, Clicks, Ellipse, Geometry, Mask, Origin, Shape, Size
+from medvid_standard.annotations.shapes import (
+    BinaryMask,
+    Clicks,
+    Ellipse,
+    Geometry,
+    Mask,
+    Origin,
+    RotatedBox,
+    Shape,
+    Size,
+)
 from medvid_standard.formats.detect import reader_by_name
 
 JsonObject = Mapping[str, Any]
@@ -376,7 +386,7 @@ def _read_geometry(file: AnnotationFile, value: JsonObject, size: Size) -> Geome
     return _make_box(x, y, box_width, box_height, degrees)
 
 
-def _make_box(x: float, y: float, width: float, height: float, degrees: float) -> Box:
+def _make_box(x: float, y: float, width: float, height: float, degrees: float) -> RotatedBox:
     """Convert a box that is rotated about its first corner (x, y), as in Label Studio, to one about its centre."""
     half_width = width / 2
     half_height = height / 2
@@ -386,7 +396,9 @@ def _make_box(x: float, y: float, width: float, height: float, degrees: float) -
     centre_y = y + half_width * sin + half_height * cos
     half_width = abs(half_width)
     half_height = abs(half_height)
-    return Box(centre_x - half_width, centre_y - half_height, centre_x + half_width, centre_y + half_height, degrees)
+    return RotatedBox(
+        centre_x - half_width, centre_y - half_height, centre_x + half_width, centre_y + half_height, degrees
+    )
 
 
 class _BitReader:

@@ -26,7 +26,7 @@ from medvid_standard.annotations.json_files import (
     parse_number,
     read_size,
 )
-from medvid_standard.annotations.shapes import Box, Clicks, Ellipse, Geometry, Mask, Point, Shape
+from medvid_standard.annotations.shapes import Clicks, Ellipse, Geometry, Mask, Point, RotatedBox, Shape
 
 _LINE_TYPES = ("line", "linestrip")
 _EMPTY_FILE_NOTE = (
@@ -81,7 +81,7 @@ def _read_geometry(file: AnnotationFile, entry: Mapping[str, Any]) -> Geometry:
             return make_polygon(points)
         case "rectangle", [_, _] | [_, _, _, _]:
             xs, ys = zip(*points, strict=True)
-            return Box(min(xs), min(ys), max(xs), max(ys))
+            return RotatedBox(min(xs), min(ys), max(xs), max(ys))
         case "oriented_rectangle" | "rotation", [first, second, third, _]:
             return _box_from_corners(first, second, third)
         case "circle", [centre, rim]:
@@ -94,11 +94,11 @@ def _read_geometry(file: AnnotationFile, entry: Mapping[str, Any]) -> Geometry:
     raise ValueError(f"labelme has no shape {kind!r} of {len(points)} point(s)")
 
 
-def _box_from_corners(first: Point, second: Point, third: Point) -> Box:
+def _box_from_corners(first: Point, second: Point, third: Point) -> RotatedBox:
     """Return the rotated box with these three consecutive corners."""
     x = (first[0] + third[0]) / 2
     y = (first[1] + third[1]) / 2
     half_width = math.dist(first, second) / 2
     half_height = math.dist(second, third) / 2
     degrees = math.degrees(math.atan2(second[1] - first[1], second[0] - first[0]))
-    return Box(x - half_width, y - half_height, x + half_width, y + half_height, degrees)
+    return RotatedBox(x - half_width, y - half_height, x + half_width, y + half_height, degrees)

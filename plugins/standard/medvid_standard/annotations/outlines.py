@@ -139,10 +139,10 @@ def select_shapes(drawing: Drawing, class_by_label: Mapping[str, str], config: A
         if _is_labelled(renamed_shapes, was_marked_empty=not shapes, config=config):
             frames[frame] = renamed_shapes
     selected = replace(drawing, frames=frames)
-    if config.mask_empty != "absent" or not selected.outlined:
+    if config.mask_empty != "absent" or not selected.outlined_frames:
         return selected
     unannotated_frames = [frame for frame in drawing.list_seen_frames() if frame not in drawing.frames]
-    are_all_predicted = selected.outlined == selected.model_labelled
+    are_all_predicted = selected.outlined_frames == selected.model_labelled
     empty_by_model = unannotated_frames if are_all_predicted else ()
     return replace(
         drawing,
@@ -166,7 +166,8 @@ def _is_labelled(shapes: Sequence[Shape], was_marked_empty: bool, config: Annota
 def list_untracked_classes(drawing: Drawing) -> list[str]:
     """Return the classes that are outlined without a track, and not on every frame with an interpolated outline."""
     objects_by_frame = [
-        [shape for shape in drawing.frames[frame] if shape.label not in NON_OBJECT_LABELS] for frame in drawing.outlined
+        [shape for shape in drawing.frames[frame] if shape.label not in NON_OBJECT_LABELS]
+        for frame in drawing.outlined_frames
     ]
     interpolated_label_sets = [
         {shape.label for shape in shapes}
@@ -181,7 +182,7 @@ def list_untracked_classes(drawing: Drawing) -> list[str]:
 
 def add_masks(case: Case, drawing: Drawing, classes: tuple[str, ...]) -> Case:
     """Return a case with the masks of a drawing; the ``classes`` begin with the background."""
-    labelled_frames = drawing.outlined
+    labelled_frames = drawing.outlined_frames
     frames = {frame: tuple(shape for shape in drawing.frames[frame] if shape.is_outline) for frame in labelled_frames}
     digest = hashlib.sha256(ascii((drawing.size, classes)).encode())  # stored fingerprints depend on these very texts
     for frame, shapes in frames.items():

@@ -21,7 +21,7 @@ from medvid_standard.annotations.shapes import Mask, Origin, Shape, Size
 from medvid_standard.datasets.masks.mask_nrrd import find_reference_grid, place_nrrd
 from medvid_standard.formats import nrrd
 from medvid_standard.formats.nrrd_segments import iter_labelled_frames, read_segment_list, time_axis
-from medvid_standard.formats.nrrd_storage import Header, header
+from medvid_standard.formats.nrrd_storage import NrrdHeader, header
 
 VIDEO_TAG = "medvid.Video"
 """A tag of predicted segments: the name of their case."""
@@ -49,7 +49,7 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
     video = unquote(segment_list[0].tags.get(VIDEO_TAG, "")) if segment_list else ""
     if file.name == f"{file_stem(video)}.seg.nrrd":  # under another name, it may have served as a template
         base = replace(base, video=video)
-    lengths = find_reference_grid(file_header).lengths  # width, height and depth of the annotated volume
+    lengths = find_reference_grid(file_header).reference_shape  # width, height and depth of the annotated volume
     may_name_an_image = not base.video and re.search(r"\d$", name)
     if may_name_an_image and lengths and lengths[2] == 1 and time_axis(file_header) is None:
         size = lengths[1], lengths[0]
@@ -69,7 +69,7 @@ def _fit_to_video(base: Drawing, path: str, case: Case) -> Drawing:
     return _read_masks(base, header(path), video, case.frames, image_size(video))
 
 
-def _read_masks(base: Drawing, file_header: Header, video: Source, num_frames: int, size: Size) -> Drawing:
+def _read_masks(base: Drawing, file_header: NrrdHeader, video: Source, num_frames: int, size: Size) -> Drawing:
     frames = {}
     empty_by_model = set()
     placement = place_nrrd(file_header, video, num_frames, size)

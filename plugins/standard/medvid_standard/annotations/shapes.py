@@ -41,7 +41,7 @@ class Polygon:
         """Its corners."""
         return tuple(map(tuple, np.frombuffer(self.packed, "<f8").reshape(-1, 2).tolist()))
 
-    def pixels(self, size: Size) -> BinaryMask:
+    def rasterise(self, size: Size) -> BinaryMask:
         """Rasterise it to [H,W] by scanlines: mark where each edge crosses each row, and fill between crossings."""
         height, width = size
         edge_starts = np.frombuffer(self.packed, "<f8").reshape(-1, 2) - 0.5  # pixel centres become whole numbers
@@ -71,7 +71,7 @@ class Polygon:
 
 
 @dataclass(frozen=True)
-class Box:
+class RotatedBox:
     """A bounding box, rotated clockwise about its centre by ``degrees``. It locates an object, and is no mask."""
 
     left: float
@@ -97,14 +97,14 @@ class Box:
         )
         return tuple((x + dx * cos - dy * sin, y + dx * sin + dy * cos) for dx, dy in offsets)
 
-    def upright(self) -> Box:
+    def upright(self) -> RotatedBox:
         """Return its axis-aligned bounding box."""
         xs, ys = zip(*self.corners, strict=True)
-        return Box(min(xs), min(ys), max(xs), max(ys)) if self.degrees else self
+        return RotatedBox(min(xs), min(ys), max(xs), max(ys)) if self.degrees else self
 
-    def pixels(self, size: Size) -> BinaryMask:
+    def rasterise(self, size: Size) -> BinaryMask:
         """Return the pixels [H,W] that it covers."""
-        return Polygon(self.corners).pixels(size)
+        return Polygon(self.corners).rasterise(size)
 
 
 @dataclass(frozen=True)
@@ -117,7 +117,7 @@ class Ellipse:
     radius_y: float
     degrees: float = 0.0
 
-    def pixels(self, size: Size) -> BinaryMask:
+    def rasterise(self, size: Size) -> BinaryMask:
         """Return the pixels [H,W] that it covers."""
         cos = math.cos(math.radians(self.degrees))
         sin = math.sin(math.radians(self.degrees))
@@ -162,7 +162,7 @@ class Mask:
         height, width = cropped.shape
         return cls(top=int(rows[0]), left=int(columns[0]), height=height, width=width, runs=runs.tobytes())
 
-    def pixels(self, size: Size) -> BinaryMask:
+    def rasterise(self, size: Size) -> BinaryMask:
         """Return the pixels [H,W] that it covers; what lies outside the image is cut off."""
         runs = np.frombuffer(self.runs, "<u4")
         is_foreground_run = np.arange(len(runs)) % 2 == 1
@@ -188,12 +188,12 @@ class Clicks:
     inside: tuple[Point, ...] = ()
     outside: tuple[Point, ...] = ()
 
-    def pixels(self, size: Size) -> BinaryMask:
+    def rasterise(self, size: Size) -> BinaryMask:
         """Return the pixels [H,W] that it covers: none."""
         return np.zeros(size, bool)
 
 
-Geometry = Polygon | Box | Ellipse | Mask | Clicks
+Geometry = Polygon | RotatedBox | Ellipse | Mask | Clicks
 
 
 @dataclass(frozen=True)
@@ -231,7 +231,7 @@ class Shape:
     @property
     def is_outline(self) -> bool:
         """Whether it defines the pixels of the object, which boxes and clicks do not."""
-        return not isinstance(self.geometry, Box | Clicks)
+        return not isinstance(self.geometry, RotatedBox | Clicks)
 
 
 def interpolate_geometry(start: Geometry, end: Geometry, fraction: float) -> Geometry | None:
@@ -241,7 +241,7 @@ def interpolate_geometry(start: Geometry, end: Geometry, fraction: float) -> Geo
     """
     if isinstance(start, Polygon) and isinstance(end, Polygon):
         return _interpolate_polygon(start, end, fraction)
-    if isinstance(start, Box | Ellipse) and isinstance(end, type(start)):
+    if isinstance(start, RotatedBox | Ellipse) and isinstance(end, type(start)):
         *start_coordinates, start_degrees = astuple(start)
         *end_coordinates, end_degrees = astuple(end)
         coordinate_pairs = zip(start_coordinates, end_coordinates, strict=True)

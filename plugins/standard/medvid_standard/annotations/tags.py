@@ -30,15 +30,15 @@ from medvid_standard.annotations.drawings import Tag
 from medvid_standard.annotations.videos import AnnotatedVideo
 from medvid_standard.datasets.folders import sort_class_names
 from medvid_standard.datasets.manifest_parts.events.marks import (
-    SLACK_FRAMES,
+    MAX_SLIP_FRAMES,
+    EventTrack,
     Mark,
-    Track,
     convert_track_to_marks,
     join_marks,
 )
 from medvid_standard.datasets.manifest_parts.events.outputs import label_frames
 from medvid_standard.datasets.manifest_parts.events.spans import Span
-from medvid_standard.datasets.manifest_parts.events.unmarked import NEARLY_ALL, MarkedVideo
+from medvid_standard.datasets.manifest_parts.events.unmarked import MIN_COMPLETE_FRACTION, MarkedVideo
 from medvid_standard.datasets.unused_settings import describe_unused
 
 _TAGS_LABEL_VIDEO = Remark(
@@ -186,7 +186,7 @@ def _detect_player_rate(videos: Sequence[AnnotatedVideo], notes: list[Note]) -> 
 def _to_video_frames(tag: Tag, case: Case, config: AnnotationsConfig, default_fps: float) -> Tag:
     """Convert a tag's seconds or player frames to video frames. Label Studio's player may show one frame too many."""
     if tag.seconds:
-        track = Track([Span(*tag.seconds, tag.label, f"the label {tag.label!r} of the sound track")], "bout")
+        track = EventTrack([Span(*tag.seconds, tag.label, f"the label {tag.label!r} of the sound track")], "bout")
         (mark,) = convert_track_to_marks(track, CineInfo(case.frames, case.fps, times_s=case.times_s), case.case_id, [])
         return replace(tag, frames=range(mark.first, mark.last + 1))
     if tag.frames is None or not tag.counts_player_frames:
@@ -214,7 +214,7 @@ def _are_video_labels(tags: Sequence[Tag], video: AnnotatedVideo) -> bool:
             frames_by_label.setdefault(tag.label, set()).update(tag.frames)
     tagged_frames = set[int]().union(*frames_by_label.values())
     seen_frames = tagged_frames.union(video.drawing.list_seen_frames())
-    min_frames = max(len(seen_frames) - SLACK_FRAMES, NEARLY_ALL * len(seen_frames))
+    min_frames = max(len(seen_frames) - MAX_SLIP_FRAMES, MIN_COMPLETE_FRACTION * len(seen_frames))
     return len(tagged_frames) <= 1 or all(len(frames) >= min_frames for frames in frames_by_label.values())
 
 

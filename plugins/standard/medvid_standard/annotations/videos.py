@@ -85,7 +85,7 @@ def read_annotated_videos(listing: Listing, config: AnnotationsConfig) -> list[A
     stills = (config.stills is True) if config.landmarks else config.stills
     index = list_videos(root, stills)
     listing.skipped |= index.skipped
-    listing.paths |= index.paths
+    listing.real_paths |= index.paths
 
     are_files_named = bool(config.annotations) or is_annotation_file
     if are_files_named:
@@ -149,7 +149,7 @@ def _merge_matches(
     """Determine the frame of each matched image, and merge the drawings of each video. Unreadable ones are skipped."""
     sizes: dict[int, Size] = {}  # of the readable videos, by their index
     for video_index, case in enumerate(matcher.cases):
-        with listing.skipping(case.case_id):
+        with listing.skip_on_error(case.case_id):
             sizes[video_index] = image_size(case.streams["video"])
 
     matched_by_name = _group_by_video(match for match in matches if match.video in sizes)
@@ -218,11 +218,11 @@ def _skip_unmatched(file: AnnotationFile, drawing: Drawing, index: Index, listin
     name = f"{video} in {file.name}" if video and not drawing.uids else pseudonym("file", file.name)
     if drawing.uids:
         listing.skipped[name] = "it is a Segmentation of DICOM files that are not there"
-        listing.paths[name] = str(file)
+        listing.real_paths[name] = str(file)
     elif index.paths:
         name = pseudonym("file", name)
         listing.skipped[name] = _NO_VIDEO_REASON
-        listing.paths[name] = f"{file} ({video})" if video else str(file)
+        listing.real_paths[name] = f"{file} ({video})" if video else str(file)
     else:
         listing.skipped.setdefault(name, _explain_unmatched(drawing, index, listing.root))
 
@@ -316,7 +316,7 @@ def _list_given_files(source: Path) -> list[RecognisedFile]:
 
 def _find_files(paths: Iterable[Path], listing: Listing) -> list[RecognisedFile]:
     """Return the annotation files among some paths, and report those that are unreadable or of no known format."""
-    pseudonymises_names = bool(listing.paths)
+    pseudonymises_names = bool(listing.real_paths)
     files: list[RecognisedFile] = []
     unknown_format_paths = []
     for path in paths:
@@ -326,7 +326,7 @@ def _find_files(paths: Iterable[Path], listing: Listing) -> list[RecognisedFile]
             name = path.name if path.name not in listing.skipped else f"{path.parent.name}/{path.name}"
             if pseudonymises_names:
                 name = pseudonym("file", path.name)
-                listing.paths[name] = str(path)
+                listing.real_paths[name] = str(path)
             listing.skipped[name] = _UNREADABLE_REASON if pseudonymises_names else str(error)
             continue
         files += path_files

@@ -55,12 +55,12 @@ class Media:
     reader: str
     paths: tuple[Path, ...]
     _: KW_ONLY
-    stored: tuple[int, ...] = ()
+    frame_indices: tuple[int, ...] = ()
     slice_index: int | None = None
     label: str = ""
     is_still: bool = False
     notes: tuple[Note, ...] = ()
-    fault: str = ""
+    error_message: str = ""
 
     @property
     def origin(self) -> Path:
@@ -73,7 +73,11 @@ class Media:
 
     def source(self) -> Source:
         """Return the `Source` from which the frames are read."""
-        options = series.StoredIndices(self.stored) if self.slice_index is None else nifti.Slice((self.slice_index,))
+        options = (
+            series.StoredIndices(self.frame_indices)
+            if self.slice_index is None
+            else nifti.SliceOptions((self.slice_index,))
+        )
         return Source(reader=self.reader, paths=tuple(map(str, self.paths)), options=options or None)
 
     @retry_reads
@@ -83,8 +87,8 @@ class Media:
         Raises:
             DataError: if a file that holds all frames cannot be read, or the files do not form a valid clip.
         """
-        if self.fault:
-            raise DataError(self.fault)
+        if self.error_message:
+            raise DataError(self.error_message)
         if self.reader == "frames":
             return CineInfo(len(self.paths), is_still=self.is_still, notes=self.notes)
         if self.reader in ("video", "nifti", "nrrd"):
@@ -95,7 +99,7 @@ class Media:
             )
             return header.unpack(*self.notes)
         if self.reader == series.READER:
-            info = series.probe(self.paths, self.stored)
+            info = series.probe(self.paths, self.frame_indices)
         elif self.reader == nifti.SLICE_READER:
             info = nifti.probe_slice(str(self.paths[0]))
         else:
@@ -149,7 +153,7 @@ def group_into_clips(files: Sequence[Path]) -> list[Media]:
     segmentations = {path for path in other_dicom_files if len(files) > 1 and dicom.is_segmentation(str(path))}
     video_files = [path for path in files if readers[path] not in ("dicom", "nifti")]
     clips = [
-        Media(readers[path], (path,), fault=_SEGMENTATION_ERROR if path in segmentations else "")
+        Media(readers[path], (path,), error_message=_SEGMENTATION_ERROR if path in segmentations else "")
         for path in (*other_dicom_files, *video_files)
     ]
     clips += _list_nifti_clips([path for path in files if readers[path] == "nifti"])
@@ -161,14 +165,14 @@ def group_into_clips(files: Sequence[Path]) -> list[Media]:
 def _list_dicom_clips(dicom_cines: Sequence[cines.Cine], has_several_files: bool) -> Iterator[Media]:
     """Yield a clip for each cine of a folder. If the frames of one are really separate images, each is a clip."""
     has_multi_file_cine = any(
-        cine.timed and not cine.fault and cine.frames[0].path != cine.frames[-1].path for cine in dicom_cines
+        cine.is_timed and not cine.fault and cine.frames[0].path != cine.frames[-1].path for cine in dicom_cines
     )
     for cine in dicom_cines:
         first_frame = cine.frames[0]
-        is_single_frame = cine.fault == cines.SINGLE and len(dicom.read_frame_layout(first_frame.path)) == 1
+        is_single_frame = cine.fault == cines.SINGLE_FRAME_FAULT and len(dicom.read_frame_layout(first_frame.path)) == 1
         # A single slice next to a real cine is not used as an image: it stays a clip with its fault.
         is_standalone_image = is_single_frame and not (has_multi_file_cine and first_frame.position)
-        are_untimed_images = not cine.timed and not any(frame.stored for frame in cine.frames)
+        are_untimed_images = not cine.is_timed and not any(frame.stored for frame in cine.frames)
         if is_standalone_image or are_untimed_images:
             looks_like_cine_frame = has_several_files and first_frame.position and first_frame.trigger_ms
             notes = (_LONE_FRAME_NOTE,) if looks_like_cine_frame else ()
@@ -222,7 +226,7 @@ def _group_fragments(clips: Sequence[Media], across_series: bool) -> list[list[M
         with suppress(DataError):
             frames = dicom.read_frame_layout(str(clip.paths[0]))
             is_single_slice_file = len(frames) == 1 and frames[0].position
-            is_static = len(clip.paths) == 1 or clip.fault == cines.VOLUME
+            is_static = len(clip.paths) == 1 or clip.error_message == cines.VOLUME_FAULT
             if is_single_slice_file and (is_static or not across_series):
                 groups.setdefault(frames[0].scan if across_series else frames[0].series, []).append(clip)
     return list(groups.values())
@@ -238,7 +242,9 @@ def _list_nifti_clips(paths: Sequence[Path]) -> Iterator[Media]:
     A file with the shape of one time point of a neighbouring stack is a static volume, and is marked as invalid.
     """
     slice_counts = {path: nifti.count_cines(str(path)) for path in paths}
-    volume_shapes = {(*nifti.layout(str(path)).shape[:3], 1) for path, count in slice_counts.items() if count > 1}
+    volume_shapes = {
+        (*nifti.read_geometry(str(path)).shape[:3], 1) for path, count in slice_counts.items() if count > 1
+    }
     for path, count in slice_counts.items():
         if count > 1:
             yield from (
@@ -248,16 +254,18 @@ def _list_nifti_clips(paths: Sequence[Path]) -> Iterator[Media]:
             continue
         fault = ""
         with suppress(DataError):  # `Media.read_header` raises it later
-            fault = cines.VOLUME if volume_shapes and nifti.layout(str(path)).shape in volume_shapes else ""
-        yield Media("nifti", (path,), fault=fault)
+            fault = (
+                cines.VOLUME_FAULT if volume_shapes and nifti.read_geometry(str(path)).shape in volume_shapes else ""
+            )
+        yield Media("nifti", (path,), error_message=fault)
 
 
 def convert_cine(cine: cines.Cine) -> Media:
     """Return a cine as a clip: a plain DICOM file if it is all of one file in order, and else a list of frames."""
     paths = tuple(Path(frame.path) for frame in cine.frames)
     indices_in_files = tuple(frame.stored for frame in cine.frames)
-    clip = Media(series.READER, paths, label=cine.label, notes=cine.notes, fault=cine.fault)
+    clip = Media(series.READER, paths, label=cine.label, notes=cine.notes, error_message=cine.fault)
     is_whole_file = len(set(paths)) == 1 and len(paths) == len(dicom.read_frame_layout(str(paths[0])))
     if is_whole_file and indices_in_files == tuple(sorted(indices_in_files)):
         return replace(clip, reader="dicom", paths=paths[:1])
-    return replace(clip, stored=indices_in_files if any(indices_in_files) else ())
+    return replace(clip, frame_indices=indices_in_files if any(indices_in_files) else ())

@@ -57,11 +57,11 @@ class Listing:
     root: Path
     layout: str
     skipped: dict[str, str] = field(default_factory=dict)
-    unwanted: dict[str, str] = field(default_factory=dict)
+    excluded: dict[str, str] = field(default_factory=dict)
     unannotated: set[str] = field(default_factory=set)
-    left_out: dict[str, str] = field(default_factory=dict)
+    unread_files: dict[str, str] = field(default_factory=dict)
     notes: list[Note] = field(default_factory=list)
-    paths: dict[str, str] = field(default_factory=dict)
+    real_paths: dict[str, str] = field(default_factory=dict)
 
     def inform(self, text: str) -> None:
         """Add a note that needs no action."""
@@ -73,7 +73,7 @@ class Listing:
         self.unannotated.add(name)
 
     @contextmanager
-    def skipping(self, name: str) -> Iterator[None]:
+    def skip_on_error(self, name: str) -> Iterator[None]:
         """Record a clip as skipped if the ``with`` block that reads it raises a `DataError`."""
         try:
             yield
@@ -100,7 +100,7 @@ class Listing:
         """Return one case per recording, see `divide_case`. A case whose frames have no clear order is skipped."""
         divided = []
         for case in cases:
-            with self.skipping(case.case_id):
+            with self.skip_on_error(case.case_id):
                 divided += divide_case(case)
         return divided
 
@@ -112,7 +112,7 @@ class Listing:
         """
         usable = self.divide(cases)
         if not usable:
-            reasons = summarise_failures(self.skipped | self.unwanted) or "Nothing there looks like a clip"
+            reasons = summarise_failures(self.skipped | self.excluded) or "Nothing there looks like a clip"
             raise DataError(f"No usable clip in {self.root}. {reasons}. Expected: {self.layout}.")
         if duplicates := [name for name, count in Counter(case.case_id for case in usable).items() if count > 1]:
             raise DataError(
@@ -121,19 +121,19 @@ class Listing:
             )
         # Files that a note already explains must not be reported again as unread.
         cines = (case.streams["video"] for case in usable if has_code(case.notes, BESIDE_CINE.code))
-        explained = [*self.unwanted, *(str(Path(cine.paths[0]).parent) for cine in cines)]
+        explained = [*self.excluded, *(str(Path(cine.paths[0]).parent) for cine in cines)]
         return Index(
             cases=tuple(usable),
             outputs=tuple(outputs),
             skipped=self.skipped,
             unannotated=frozenset(self.unannotated & self.skipped.keys()),
-            left_out=self.left_out | dict.fromkeys(explained, ""),
+            left_out=self.unread_files | dict.fromkeys(explained, ""),
             notes=(*self._describe_unwanted(), *self.notes),
-            paths=self.paths,
+            paths=self.real_paths,
         )
 
     def _describe_unwanted(self) -> Iterator[Remark]:
-        for reason in merge_remarks((name, [text]) for name, text in self.unwanted.items()):
+        for reason in merge_remarks((name, [text]) for name, text in self.excluded.items()):
             text = f"{counted(len(reason.cases), 'clip')} excluded, as {reason.text}: {join_truncated(reason.cases)}"
             yield Remark("note", text, code=UNANNOTATED if self.unannotated.issuperset(reason.cases) else "")
 
@@ -161,5 +161,5 @@ def make_index(
     Raises:
         DataError: if there is none, or two share a name.
     """
-    listing = Listing(root, layout, dict(skipped), dict(unwanted or {}), left_out=dict(left_out or {}))
+    listing = Listing(root, layout, dict(skipped), dict(unwanted or {}), unread_files=dict(left_out or {}))
     return listing.make_index(cases, outputs)

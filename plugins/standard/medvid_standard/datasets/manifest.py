@@ -58,7 +58,7 @@ from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConf
 from medvid_standard.datasets.manifest_parts.manifest_rows import (
     FILE_ALIASES,
     KNOWN_COLUMNS,
-    Row,
+    ManifestRow,
     check_patient_ids,
     find_manifests,
     is_manifest,
@@ -74,14 +74,14 @@ from medvid_standard.datasets.manifest_parts.visits import (
 )
 from medvid_standard.datasets.masks.joined_masks import READER as JOINED
 from medvid_standard.datasets.masks.joined_masks import join_masks
-from medvid_standard.datasets.masks.mask_alignment import ONE_PHASE
+from medvid_standard.datasets.masks.mask_alignment import SINGLE_PHASE_ADVICE
 from medvid_standard.datasets.masks.mask_names import describe_foreign_masks
 from medvid_standard.datasets.masks.masks import MaskPlan, make_mask_plan
 from medvid_standard.datasets.masks.matching import attach_masks, require_readable, resolve_masks
 from medvid_standard.datasets.media import has_slice_positions, locate_all, locate_masks
 from medvid_standard.datasets.unused_settings import describe_unused
 from medvid_standard.tables import Table, is_table, open_table
-from medvid_standard.tables.columns import Header, split_header
+from medvid_standard.tables.columns import HeaderIndex, split_header
 
 __all__ = ["can_read", "index", "unlabelled"]
 
@@ -125,7 +125,8 @@ def hint(root: Path) -> str:
     return (
         f"If {path.name} in it lists the clips, "
         f"call it manifest{path.suffix.lower()} or give {spell_argument('data', path)}. It needs a column file, "
-        f"and mask, label, frame_labels, anomaly, points or numbers (dataset.targets); it has {tables[0].listing()}."
+        "and mask, label, frame_labels, anomaly, points or numbers (dataset.targets); "
+        f"it has {tables[0].format_columns()}."
     )
 
 
@@ -159,28 +160,28 @@ def _list_cases(root: Path | None, config: ManifestConfig) -> Index:
         list_cases = _list_forecasts if config.progression else _list_annotated
         cases, outputs = list_cases(table, rows, config, listing)
         if listing.skipped or config.progression:  # of a patient's last visit only the target is used, not the clip
-            listing.left_out = _list_referenced_files([*unlabelled_rows, *rows])
+            listing.unread_files = _list_referenced_files([*unlabelled_rows, *rows])
         return listing.make_index(cases, outputs)
 
 
-def _list_referenced_files(rows: Sequence[Row]) -> dict[str, str]:
+def _list_referenced_files(rows: Sequence[ManifestRow]) -> dict[str, str]:
     """Return the files of these rows as `Index.left_out`, so that they are not reported as overlooked."""
     cells = (row.cells.get(column) for row in rows for column in ("file", "mask"))
     return {cell: "" for cell in cells if cell and "*" not in cell}
 
 
-def _is_labelled(row: Row) -> bool:
+def _is_labelled(row: ManifestRow) -> bool:
     return bool(row.cells.get("label") or row.cells.get("mask"))
 
 
-def _drop_lone_split(rows: list[Row]) -> list[Row]:
+def _drop_lone_split(rows: list[ManifestRow]) -> list[ManifestRow]:
     """Clear the split of all rows if it is always "train", so that validation and test splits are sampled."""
     if any(row.cells["split"] != "train" for row in rows):
         return rows
     return [replace(row, cells=row.cells | {"split": ""}) for row in rows]
 
 
-def _check_settings(table: Table, rows: Sequence[Row], config: ManifestConfig) -> None:
+def _check_settings(table: Table, rows: Sequence[ManifestRow], config: ManifestConfig) -> None:
     """Reject row filters that cannot be applied, and add a note for each setting whose column is not read."""
     has_event_tables = any(is_table_path(row.cells.get("frame_labels", "")) for row in rows)
     if (config.observers or config.subjects) and not has_event_tables:
@@ -199,7 +200,7 @@ def _check_settings(table: Table, rows: Sequence[Row], config: ManifestConfig) -
 
 
 def _list_annotated(
-    table: Table, rows: Sequence[Row], config: ManifestConfig, listing: Listing
+    table: Table, rows: Sequence[ManifestRow], config: ManifestConfig, listing: Listing
 ) -> tuple[list[Case], list[OutputSpec]]:
     """Return the annotated cases, and the outputs that a model can learn from them."""
     has_masks = any(row.cells.get("mask") for row in rows)
@@ -216,7 +217,7 @@ def _list_annotated(
         raise UnannotatedError(
             f"{table.path} has no mask and no label in any row: there is nothing to {purpose}. Fill the column mask, "
             "label, frame_labels, anomaly or points, or name a column of classes with dataset.label_column=… or "
-            f"columns of numbers with dataset.targets=[…]; columns found: {table.listing()}."
+            f"columns of numbers with dataset.targets=[…]; columns found: {table.format_columns()}."
         )
 
     reader = _RowReader(
@@ -267,7 +268,7 @@ def _list_videos(root: Path | None, config: ManifestConfig) -> Index:
     rows, table, config = _read_manifest(root, config, annotated=bool(config.progression))
     rows = rows if table.header else _drop_lone_split(rows)
     listing = Listing(
-        table.path, "a table with a column file", notes=table.notes, left_out=_list_referenced_files(rows)
+        table.path, "a table with a column file", notes=table.notes, unread_files=_list_referenced_files(rows)
     )
     if config.progression:
         with _append_notes_to_errors(table):
@@ -278,7 +279,11 @@ def _list_videos(root: Path | None, config: ManifestConfig) -> Index:
 
 
 def _list_forecasts(
-    table: Table, rows: Sequence[Row], config: ManifestConfig, listing: Listing, includes_future_visits: bool = False
+    table: Table,
+    rows: Sequence[ManifestRow],
+    config: ManifestConfig,
+    listing: Listing,
+    includes_future_visits: bool = False,
 ) -> tuple[list[Case], list[OutputSpec]]:
     """List the cases for forecasting: each is a patient's history, the clips of consecutive visits joined together.
 
@@ -316,10 +321,10 @@ def _list_forecasts(
 
 
 def _separate_planned_visits(
-    rows: Sequence[Row], series_by_row: dict[int, str]
-) -> tuple[list[Row], dict[str, list[int]]]:
+    rows: Sequence[ManifestRow], series_by_row: dict[int, str]
+) -> tuple[list[ManifestRow], dict[str, list[int]]]:
     """Return the rows that have a file, and the numbers of the other rows by the name of their series."""
-    recorded_rows: list[Row] = []
+    recorded_rows: list[ManifestRow] = []
     planned_rows: dict[str, list[int]] = {}
     for row in rows:
         if not row.cells["file"]:
@@ -332,7 +337,7 @@ def _separate_planned_visits(
     return recorded_rows, planned_rows
 
 
-def _read_series(table: Table, rows: Sequence[Row], name: str) -> dict[int, str]:
+def _read_series(table: Table, rows: Sequence[ManifestRow], name: str) -> dict[int, str]:
     """Return the series of each row number, with spellings unified. A planned visit without one applies to all."""
     if not name:
         return {}
@@ -340,14 +345,14 @@ def _read_series(table: Table, rows: Sequence[Row], name: str) -> dict[int, str]
         raise make_column_error(table.path, name, "series_column", table.header)
     column = table.column(name)
     if empty := [row.number for row in rows if row.cells["file"] and row.number not in column.texts]:
-        raise DataError(f"{column.where(empty[0])}: it is empty. Say which series the clip belongs to.")
-    canonical = column.unified()
+        raise DataError(f"{column.format_location(empty[0])}: it is empty. Say which series the clip belongs to.")
+    canonical = column.unify_spellings()
     return {number: canonical[text] for number, text in column.texts.items()}
 
 
 def _read_manifest(
     root: Path | None, config: ManifestConfig, annotated: bool = True
-) -> tuple[list[Row], Table, ManifestConfig]:
+) -> tuple[list[ManifestRow], Table, ManifestConfig]:
     """Read the table, which is the root itself or the manifest in it; also return the settings that apply to it."""
     if root is None:
         raise DataError(f"No table was given. Name one with {spell_option('data', 'PATH')}: {LAYOUT}.")
@@ -379,7 +384,7 @@ def _choose_columns(table_path: Path, config: ManifestConfig, trained_model: New
     a clip may have several labels, and which columns of numbers are targets.
     """
     columns = open_table(table_path, optional=dict.fromkeys(KNOWN_COLUMNS, ()) | {"file": FILE_ALIASES}).header
-    header = Header(columns)
+    header = HeaderIndex(columns)
     training_settings = trained_model.run_settings
     overrides: dict[str, Any] = {}
     column_settings = ("group_column", "label_column") if trained_model.outputs else ("group_column",)
@@ -398,7 +403,7 @@ def _choose_columns(table_path: Path, config: ManifestConfig, trained_model: New
 
 def _find_target_columns(columns: Sequence[str], trained_model: NewData) -> tuple[str, ...]:
     """Return the columns of the numbers that a model predicts: by name, else as the user mapped them, or by synonym."""
-    header = Header(columns)
+    header = HeaderIndex(columns)
     targets = []
     for name in trained_model.list_classes("regression"):
         term = find_term(name)
@@ -454,9 +459,9 @@ class _RowReader:
     point_column: PointColumn | None = None
     needs_mask: bool = False
 
-    def read(self, rows: Sequence[Row]) -> tuple[list[Case], list[Row]]:
+    def read(self, rows: Sequence[ManifestRow]) -> tuple[list[Case], list[ManifestRow]]:
         """Return the cases, and the row of each. The errors of all rows are raised together as one `DataError`."""
-        cases_with_rows: list[tuple[Case, Row]] = []
+        cases_with_rows: list[tuple[Case, ManifestRow]] = []
         with collect_data_errors() as checked:
             for row in rows:
                 with checked():
@@ -467,7 +472,7 @@ class _RowReader:
     def _table_path(self) -> Path:
         return self.listing.root
 
-    def _read_row(self, row: Row) -> list[Case]:
+    def _read_row(self, row: ManifestRow) -> list[Case]:
         """Return the case of a row, or one for each of its slices. Unreadable clips are recorded as skipped."""
         name = row.cells.get("case_id") or _make_default_name(row.cells["file"])
         clips = self._locate_clips(row)
@@ -496,7 +501,7 @@ class _RowReader:
             cases.append(case)
         return cases
 
-    def _read_clip(self, row: Row, name: str, clip: Media, masks: _RowMasks, is_only_clip: bool) -> Case | None:
+    def _read_clip(self, row: ManifestRow, name: str, clip: Media, masks: _RowMasks, is_only_clip: bool) -> Case | None:
         """Return a clip as a case, still without masks; None if it or its masks are unreadable, which is recorded."""
         case_id = name if is_only_clip and row.cells.get("case_id") else clip.format_name(name)
         try:
@@ -510,41 +515,43 @@ class _RowReader:
             return None
         case = replace(_make_case(row, self._table_path, name, clip, info, self.target_columns), case_id=case_id)
         case = self._add_covariates_and_points(case, row, clip)
-        is_reordered = list(clip.stored) != sorted(clip.stored)
+        is_reordered = list(clip.frame_indices) != sorted(clip.frame_indices)
         is_annotated_by_frame = case.points or row.cells.get("frame_labels") or masks.are_of_one_slice
         if is_reordered and is_annotated_by_frame:
             return replace(case, notes=(*case.notes, _REORDERED_NOTE))
         return case
 
-    def _locate_masks(self, row: Row, mask_cell: str) -> _RowMasks:
+    def _locate_masks(self, row: ManifestRow, mask_cell: str) -> _RowMasks:
         are_empty = mask_cell == "none" and not (self._table_path.parent / mask_cell).exists()
         if not mask_cell or are_empty:
             return _RowMasks(files=None, are_empty=are_empty, are_of_one_slice=False)
         files = _locate(self._table_path, row, "mask", locate_masks)
         return _RowMasks(files, are_empty=False, are_of_one_slice=not has_slice_positions(files))
 
-    def _locate_clips(self, row: Row) -> list[Media]:
+    def _locate_clips(self, row: ManifestRow) -> list[Media]:
         find_clips = functools.partial(
             locate_all, cine=_get_metadata_cell(row, "cine"), masks=row.cells.get("mask", "")
         )
         clips = _locate(self._table_path, row, "file", find_clips)
         return [class_lists.take_listed_frames(clip, row) for clip in clips]
 
-    def _add_covariates_and_points(self, case: Case, row: Row, clip: Media) -> Case:
+    def _add_covariates_and_points(self, case: Case, row: ManifestRow, clip: Media) -> Case:
         covariate_streams = _make_covariate_streams(row, self._table_path, self.covariates)
         case = replace(case, streams={**case.streams, **covariate_streams})
         return case if self.point_column is None else self.point_column.add_to(case, row.number, clip, self._table_path)
 
-    def _make_several_cines_error(self, row: Row, clips: Sequence[Media], mask_files: Media | None) -> DataError:
+    def _make_several_cines_error(
+        self, row: ManifestRow, clips: Sequence[Media], mask_files: Media | None
+    ) -> DataError:
         labels = join_truncated([clip.label for clip in clips], 20)
-        nifti_advice = f" {ONE_PHASE}" if mask_files and mask_files.reader == "nifti" else ""
+        nifti_advice = f" {SINGLE_PHASE_ADVICE}" if mask_files and mask_files.reader == "nifti" else ""
         return DataError(
             f"{self._table_path}, row {row.number}: the file column names {len(clips)} cines, but the row describes "
             f"one slice. Say which in a column cine: {labels}.{nifti_advice}"
         )
 
     @contextmanager
-    def _name_row_in_errors(self, row: Row, clip: Media, name: str) -> Iterator[None]:
+    def _name_row_in_errors(self, row: ManifestRow, clip: Media, name: str) -> Iterator[None]:
         """Prefix a `DataError` with the row. If the case's name is a pseudonym, it replaces the path of the clip."""
         try:
             yield
@@ -553,7 +560,7 @@ class _RowReader:
             raise DataError(f"{self._table_path}, row {row.number}: {problem}") from None
 
 
-def _get_metadata_cell(row: Row, column: str) -> str:
+def _get_metadata_cell(row: ManifestRow, column: str) -> str:
     """Return the cell of a metadata column, whose name may be in lower, title or upper case."""
     return row.extra.get(column) or row.extra.get(column.title()) or row.extra.get(column.upper(), "")
 
@@ -565,7 +572,7 @@ def _make_default_name(file: str) -> str:
     return path.name if path.is_absolute() or ".." in path.parts else path.as_posix()
 
 
-def _locate[T](table_path: Path, row: Row, column: str, find: Callable[[Path, str], T]) -> T:
+def _locate[T](table_path: Path, row: ManifestRow, column: str, find: Callable[[Path, str], T]) -> T:
     """Find the files a cell names, relative to the table."""
     try:
         return find(table_path.parent, row.cells[column])
@@ -576,7 +583,7 @@ def _locate[T](table_path: Path, row: Row, column: str, find: Callable[[Path, st
 
 
 def _make_case(
-    row: Row, table_path: Path, name: str, clip: Media, info: CineInfo, columns: Sequence[TargetColumn]
+    row: ManifestRow, table_path: Path, name: str, clip: Media, info: CineInfo, columns: Sequence[TargetColumn]
 ) -> Case:
     """Return the case of a row, without its masks. Values in the table take precedence over the file's header."""
     cells = row.cells
@@ -621,7 +628,7 @@ def _is_frame_interval(table_fps: float, header_fps: float) -> bool:
     return table_fps < 0.5 and abs(table_fps * header_fps - 1) < 0.02
 
 
-def _make_covariate_streams(row: Row, table_path: Path, names: Sequence[str]) -> dict[str, Source]:
+def _make_covariate_streams(row: ManifestRow, table_path: Path, names: Sequence[str]) -> dict[str, Source]:
     """Return a stream of one number for each covariate."""
     streams = {}
     for name in names:

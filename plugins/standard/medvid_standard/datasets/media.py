@@ -75,7 +75,7 @@ def join_frames(folder: Path, frames: Sequence[Path]) -> Media:
             f"{folder} holds {len(images)} image(s) (first: {images[0].name}) and {len(clips)} video(s) (first: "
             f"{clips[0].name}): neither one case of frames nor a folder of videos. Move one kind elsewhere."
         )
-    return Media("frames", tuple(drop_other_streams(frames)), fault=fault)
+    return Media("frames", tuple(drop_other_streams(frames)), error_message=fault)
 
 
 def locate(base: Path, path_text: str) -> Media:
@@ -199,7 +199,7 @@ def _scan_cines(folder: Path, is_recursive: bool) -> dict[_FrameInFile, _CachedC
     clips = [clip for subfolder in folders for clip in group_into_clips(list_clips(subfolder))]
     cine_by_frame = {}
     for clip in join_folders(clips):
-        frames = list(map(_FrameInFile, clip.paths, clip.stored or (0,) * len(clip.paths), strict=True))
+        frames = list(map(_FrameInFile, clip.paths, clip.frame_indices or (0,) * len(clip.paths), strict=True))
         if _has_frame_layout(clip):  # a whole file has one path for all of its frames
             num_frames = len(dicom.read_frame_layout(str(clip.paths[0])))
             frames += [_FrameInFile(clip.paths[0], index) for index in range(num_frames)]
@@ -232,15 +232,17 @@ def _group_dicom_files(paths: list[Path]) -> list[Media]:
     """
     if any(clip_reader(path) != "dicom" for path in paths):
         return []
-    all_cines, other_files = series.arrange(paths, together=True)
+    all_cines, other_files = series.arrange(paths, pool_all_files=True)
     if any(map(_is_video, other_files)):
         return []
-    clips = [convert_cine(cine) for cine in all_cines if cine.fault not in (cines.SINGLE, cines.VOLUME)]
+    clips = [
+        convert_cine(cine) for cine in all_cines if cine.fault not in (cines.SINGLE_FRAME_FAULT, cines.VOLUME_FAULT)
+    ]
     if not clips:
-        are_unrelated_frames = len(all_cines) > 1 and all(cine.fault == cines.SINGLE for cine in all_cines)
+        are_unrelated_frames = len(all_cines) > 1 and all(cine.fault == cines.SINGLE_FRAME_FAULT for cine in all_cines)
         if are_unrelated_frames:
-            return [Media(series.READER, tuple(paths), fault=cines.UNRELATED)]
-        volumes = [replace(convert_cine(cine), label="") for cine in all_cines if cine.fault == cines.VOLUME]
+            return [Media(series.READER, tuple(paths), error_message=cines.UNRELATED_FAULT)]
+        volumes = [replace(convert_cine(cine), label="") for cine in all_cines if cine.fault == cines.VOLUME_FAULT]
         return volumes[:1]
     are_others_masks = all(dicom.is_segmentation(str(path)) for path in other_files)
     has_unused_files = not are_others_masks or len(clips) < len(all_cines)
@@ -281,7 +283,7 @@ def has_slice_positions(masks: Media) -> bool:
     if masks.reader != "nifti":
         return masks.reader == "dicom" and dicom.is_segmentation(str(masks.paths[0]))
     try:
-        layout = nifti.layout(str(masks.paths[0]))
+        layout = nifti.read_geometry(str(masks.paths[0]))
     except DataError:
         return False
     has_several_slices = layout.shape[2] > 1  # the axes are x, y, slice and time

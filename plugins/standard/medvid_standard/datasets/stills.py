@@ -104,7 +104,8 @@ def divide_stills(media: Media, root: Path, stills: Stills, expects_clip: bool =
     decision = STILLS_NOTE if stills is True else _classify_images(media, root, expects_clip, by_name=stills == BY_NAME)
     if decision is STILLS_NOTE:
         return [
-            Media("frames", (path,), is_still=True, notes=(STILLS_NOTE,), fault=media.fault) for path in media.paths
+            Media("frames", (path,), is_still=True, notes=(STILLS_NOTE,), error_message=media.error_message)
+            for path in media.paths
         ]
     is_as_expected = expects_clip and decision is FRAMES_NOTE
     return [media if is_as_expected else replace(media, notes=(*media.notes, decision))]

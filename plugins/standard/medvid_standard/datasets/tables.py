@@ -85,7 +85,7 @@ def read_number(row: Mapping[str, str], column: str, location: str) -> float | N
     number = parse_number_cell(text)
     if number is None:
         raise DataError(f"{message} {advise_on_non_number(text)}")
-    may_be_thousands = number.unsure and number.mark == ","
+    may_be_thousands = number.is_ambiguous and number.decimal_mark == ","
     if may_be_thousands or number.unit not in ("", "%"):
         raise DataError(f"{message} Write it without a unit or thousands separator.")
     return number.value

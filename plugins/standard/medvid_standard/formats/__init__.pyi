@@ -8,9 +8,9 @@ from .ultrasound import M_MODE as M_MODE
 from .ultrasound import RENDERING as RENDERING
 from .ultrasound import SPECTRAL as SPECTRAL
 from .ultrasound import is_rest as is_rest
-from .ultrasound import modality as modality
-from .ultrasound import mode as mode
-from .ultrasound import mode_bits as mode_bits
 from .ultrasound import read_code as read_code
+from .ultrasound import read_modality as read_modality
+from .ultrasound import read_mode as read_mode
+from .ultrasound import read_mode_bits as read_mode_bits
 from .ultrasound import read_stage as read_stage
 from .ultrasound import read_view as read_view

@@ -42,12 +42,12 @@ _MIN_GAP_STEP = 1.7
 _MAX_CONTINUOUS_STEP = 3.5
 _MIN_STILL_INTERVAL_S = 0.5  # an operator takes still images no faster than this
 
-VOLUME = (
+VOLUME_FAULT = (
     "Each frame lies in another plane: these are the slices of a volume or a localiser, with no time axis, and no "
     "video. Use a cine, which shows one slice at several times."
 )
-SINGLE = "This is the only frame of its slice and kind of image in its series, so it is no cine."
-UNRELATED = (
+SINGLE_FRAME_FAULT = "This is the only frame of its slice and kind of image in its series, so it is no cine."
+UNRELATED_FAULT = (
     "The DICOM files are not the frames of a cine: no two share series (SeriesInstanceUID), slice, size and kind of "
     "image. If an anonymiser has given each file a series of its own, export them again."
 )
@@ -85,14 +85,14 @@ class Cine:
     Attributes:
         frames: in order of time.
         label: distinguishes it from the other cines of the same files, such as ``slice-03``; empty if there are none.
-        timed: whether the headers confirm that the frames are consecutive in time.
+        is_timed: whether the headers confirm that the frames are consecutive in time.
         notes: see `medvid_core.data.cases.Case`.
         fault: why the frames are no cine; empty if they are one.
     """
 
     frames: tuple[Frame, ...]
     label: str = ""
-    timed: bool = True
+    is_timed: bool = True
     notes: tuple[Note, ...] = ()
     fault: str = ""
 
@@ -121,9 +121,11 @@ def arrange(frames: Iterable[Frame], hash_pixels: Callable[[Frame], Hashable]) -
     for series_number, series in zip(series_numbers, all_series, strict=True):
         for type_number, same_type in enumerate(_group_by_image_type(series), 1):
             cines_by_slice = [_cines_of_slice(plane, hash_pixels) for plane in _group_by_slice(same_type)]
-            has_one_frame_per_slice = all(cine.fault == SINGLE for cines in cines_by_slice for cine in cines)
+            has_one_frame_per_slice = all(
+                cine.fault == SINGLE_FRAME_FAULT for cines in cines_by_slice for cine in cines
+            )
             if len(cines_by_slice) > 1 and has_one_frame_per_slice:
-                keyed_cines.append((None, Cine(tuple(same_type), fault=VOLUME)))
+                keyed_cines.append((None, Cine(tuple(same_type), fault=VOLUME_FAULT)))
                 continue
             majority_length = _find_majority_length(cines_by_slice)
             for slice_number, cines in enumerate(cines_by_slice, 1):
@@ -227,12 +229,12 @@ def _group_by_image_type(frames: list[Frame]) -> list[list[Frame]]:
 
 def _label_cines(keyed_cines: Sequence[tuple[_CineKey | None, Cine]]) -> list[Cine]:
     """Label each cine by whichever of series, image type, slice and repeat vary among the cines."""
-    keys = [key for key, cine in keyed_cines if key is not None and cine.fault != SINGLE]
+    keys = [key for key, cine in keyed_cines if key is not None and cine.fault != SINGLE_FRAME_FAULT]
     varying_fields = {name for name in _CineKey._fields if len({getattr(key, name) for key in keys}) > 1}
     other_numbers = itertools.count(1)
     cines = []
     for key, cine in keyed_cines:
-        if key is None or cine.fault == SINGLE:
+        if key is None or cine.fault == SINGLE_FRAME_FAULT:
             label = f"other-{next(other_numbers)}" if len(keyed_cines) > 1 else ""
         else:
             label = _format_label(key, varying_fields)
@@ -338,7 +340,11 @@ def _cines_of_slice(slice_frames: list[Frame], hash_pixels: Callable[[Frame], Ha
     if _is_t1_mapping(slice_frames):
         return [Cine(tuple(slice_frames), fault=_T1_MAPPING_FAULT)]
     unique_frames = _remove_duplicates(slice_frames, hash_pixels)
-    cines = _order_by_time(unique_frames) if len(unique_frames) > 1 else [Cine(tuple(unique_frames), fault=SINGLE)]
+    cines = (
+        _order_by_time(unique_frames)
+        if len(unique_frames) > 1
+        else [Cine(tuple(unique_frames), fault=SINGLE_FRAME_FAULT)]
+    )
     notes = []
     if len(unique_frames) < len(slice_frames):
         notes.append(_DUPLICATES_NOTE)
@@ -403,13 +409,13 @@ def _order_by_time(frames: list[Frame]) -> list[Cine]:
 def _order_by_instance_number(frames: list[Frame], instance_numbers: list[float]) -> Cine:
     """Return the cine of frames that have no usable time."""
     if not _are_distinct(instance_numbers):
-        return Cine(tuple(frames), timed=False, fault=_UNORDERED_FAULT)
+        return Cine(tuple(frames), is_timed=False, fault=_UNORDERED_FAULT)
     sorted_frames = _sort_frames(frames, instance_numbers)
     is_one_file = len({frame.path for frame in frames}) == 1
     if is_one_file:
         return Cine(sorted_frames)
     has_position = bool(frames[0].position)  # ultrasound stills have none
-    return Cine(sorted_frames, timed=len(frames) > 2 and has_position, notes=(_UNTIMED_NOTE,))
+    return Cine(sorted_frames, is_timed=len(frames) > 2 and has_position, notes=(_UNTIMED_NOTE,))
 
 
 def _order_by_irregular_times(frames: list[Frame], cardiac_times: list[float], instance_numbers: list[float]) -> Cine:
@@ -417,10 +423,10 @@ def _order_by_irregular_times(frames: list[Frame], cardiac_times: list[float], i
     has_position = bool(frames[0].position)  # ultrasound stills have trigger times too, but no position
     if not _are_distinct(cardiac_times):
         do_most_times_repeat = len(set(cardiac_times)) <= len(cardiac_times) / 2
-        return Cine(tuple(frames), timed=has_position or do_most_times_repeat, fault=_TIED_FAULT)
+        return Cine(tuple(frames), is_timed=has_position or do_most_times_repeat, fault=_TIED_FAULT)
     cine = _build_cine(frames, cardiac_times)
     contradicts_numbers = _are_distinct(instance_numbers) and cine.frames != _sort_frames(frames, instance_numbers)
-    return replace(cine, timed=has_position or not contradicts_numbers)
+    return replace(cine, is_timed=has_position or not contradicts_numbers)
 
 
 def _split_into_acquisitions(

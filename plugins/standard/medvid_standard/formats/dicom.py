@@ -59,7 +59,7 @@ from medvid_standard.formats.dicom_pixels import (
 )
 from medvid_standard.formats.dicom_silence import silence_pydicom
 from medvid_standard.formats.dicom_storage import DECODING_TAGS, DEFLATED, count_stored_frames, decode, is_at_pixel_data
-from medvid_standard.formats.marks import Marks
+from medvid_standard.formats.marks import BurnedInMarks
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
@@ -298,7 +298,7 @@ def read(path: str, frames: Sequence[int]) -> Array:
     return burned_in.black_out(images) if burned_in else images
 
 
-def find_marks(paths: Sequence[str]) -> Marks | None:
+def find_marks(paths: Sequence[str]) -> BurnedInMarks | None:
     """Return the burned-in annotations of a cine, given its file or those of its frames; None unless ultrasound.
 
     Raises:
@@ -308,7 +308,7 @@ def find_marks(paths: Sequence[str]) -> Marks | None:
 
 
 @functools.lru_cache(maxsize=65536)  # about a kilobyte each
-def _find_marks(*files: FileVersion) -> Marks | None:
+def _find_marks(*files: FileVersion) -> BurnedInMarks | None:
     """Compute the result of `find_marks` from sample frames of these files."""
     first_path = files[0].path
     with guard_reading(first_path):
@@ -316,7 +316,7 @@ def _find_marks(*files: FileVersion) -> Marks | None:
         num_frames = _count_frames(dataset)
         is_single_image = num_frames == 1 and len(files) == 1
         if is_single_image and header.is_screenshot(dataset):
-            raise DataError(f"The DICOM file is a screenshot: {Marks.UNSAFE}")
+            raise DataError(f"The DICOM file is a screenshot: {BurnedInMarks.UNSAFE}")
         if not ultrasound.is_ultrasound(dataset) or max(dataset.Rows, dataset.Columns) <= _MAX_SIDE_WITHOUT_TEXT:
             return None
         sector_boxes = ultrasound.region_boxes(dataset, ultrasound.SECTOR_FORMATS)
@@ -324,7 +324,7 @@ def _find_marks(*files: FileVersion) -> Marks | None:
     clips = [read_windowed(file.path, choose_sample_frames(num_frames), find_window([first_path])) for file in files]
     same_size_clips = [clip for clip in clips if clip.shape == clips[0].shape]
     images = np.concatenate(same_size_clips) if len(same_size_clips) > 1 else same_size_clips[0]
-    return Marks.find(images, sector_boxes, strip_boxes)
+    return BurnedInMarks.find(images, sector_boxes, strip_boxes)
 
 
 def read_identifiers(path: str) -> list[str]:

@@ -104,7 +104,7 @@ def patient_pseudonym(dataset: Dataset) -> str:
     return pseudonym("patient", patient_id)
 
 
-def unissued_patient(dataset: Dataset) -> str:
+def patient_pseudonym_without_issuer(dataset: Dataset) -> str:
     """Return the pseudonym that the patient has in files without `IssuerOfPatientID`."""
     return pseudonym("patient", read_text(dataset, "PatientID"))
 
@@ -114,7 +114,7 @@ def list_aliases(dataset: Dataset) -> tuple[str, ...]:
     patient_id = re.sub(r"[\W_]", "", read_text(dataset, "PatientID").casefold())
     if not patient_id:
         return ()
-    aliases = [UNISSUED + unissued_patient(dataset)] if read_text(dataset, "IssuerOfPatientID") else []
+    aliases = [UNISSUED + patient_pseudonym_without_issuer(dataset)] if read_text(dataset, "IssuerOfPatientID") else []
     # Anonymisers make names from the id or from a counter, and round birth dates to the first of January.
     name = re.sub(r"[\W_]", "", read_text(dataset, "PatientName").casefold())
     is_real_name = name.isalpha() and patient_id not in name

@@ -11,13 +11,13 @@ from medvid_core.errors import DataError, join_truncated
 from medvid_standard.formats import dicom, series
 from medvid_standard.formats import dicom_header as header
 from medvid_standard.formats.detect import clip_reader
-from medvid_standard.formats.marks import Marks
+from medvid_standard.formats.marks import BurnedInMarks
 
 MAX_SAMPLED_CASES = 24
 """How many cases are inspected when a command starts. ``data check`` inspects all."""
 
 
-def find_marks(case: Case) -> Marks | None:
+def find_marks(case: Case) -> BurnedInMarks | None:
     """Return the burned-in annotations of a case's first cine; None if it is not ultrasound DICOM, or unreadable."""
     source = case.streams["video"]
     with suppress(DataError):  # reported when the case is read
@@ -64,7 +64,7 @@ def patient_id_notes(cases: Sequence[Case]) -> list[str]:
     ][:1]
 
 
-def text_notes(marks_by_case: Mapping[str, Marks]) -> list[str]:
+def text_notes(marks_by_case: Mapping[str, BurnedInMarks]) -> list[str]:
     """Return how much is blacked out, given the marks of ultrasound cases by id."""
     lines = []
     percentages = [100 * marks.fraction for marks in marks_by_case.values() if marks.fraction]

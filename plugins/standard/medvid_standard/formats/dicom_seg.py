@@ -1,8 +1,8 @@
 """Reader of DICOM Segmentations (PS3.3 A.51): the source images that each frame references, and its pixels.
 
-A Segmentation is a separate file of masks for other DICOM images. Each of its frames, here called a `Layer`, shows one
-*segment* (a structure) on one image: as bits (type BINARY) or as fractions (FRACTIONAL). In the type LABELMAP, a frame
-shows all segments, and each pixel holds a segment's number. This module reads frames as they are stored;
+A Segmentation is a separate file of masks for other DICOM images. Each of its frames, here called a `MaskLayer`, shows
+one *segment* (a structure) on one image: as bits (type BINARY) or as fractions (FRACTIONAL). In the type LABELMAP, a
+frame shows all segments, and each pixel holds a segment's number. This module reads frames as they are stored;
 `medvid_standard.formats.placed_masks` combines them into the masks of a clip.
 
 As in `medvid_standard.formats.dicom`, errors name neither the file nor a value in it. UIDs become pseudonyms.
@@ -36,7 +36,7 @@ _DAMAGED_ERROR = "The DICOM Segmentation is truncated or damaged. Copy it again 
 
 
 @dataclass(frozen=True, repr=False)
-class Layer:
+class MaskLayer:
     """One frame of a Segmentation.
 
     Attributes:
@@ -53,7 +53,7 @@ class Layer:
 
 
 @dataclass(frozen=True, repr=False)
-class Segmentation:
+class SegmentationHeader:
     """The header of a Segmentation.
 
     Attributes:
@@ -61,26 +61,26 @@ class Segmentation:
         labels: the label of each segment by its number, without the background of a label map.
         layers: its frames.
         instances: all images that it refers to.
-        space: its frame of reference; empty if unknown.
+        frame_of_reference: its frame of reference; empty if unknown.
         may_overlap: whether the header allows segments to overlap.
         threshold: pixels above this belong to the segment: half of the maximum in a FRACTIONAL segmentation.
         background_values: the values of a label map that are background.
         start: byte offset of uncompressed 1-bit pixel data; None for any other pixel data.
         predicted: whether ``predict`` wrote it, and no other program has written it since.
-        automatic: the segments whose SegmentAlgorithmType is AUTOMATIC.
+        automatic_segments: the segments whose SegmentAlgorithmType is AUTOMATIC.
     """
 
     size: tuple[int, int]
     labels: Mapping[int, str]
-    layers: tuple[Layer, ...]
+    layers: tuple[MaskLayer, ...]
     instances: frozenset[str]
-    space: str
+    frame_of_reference: str
     may_overlap: bool
     threshold: float
     background_values: frozenset[int]
     start: int | None
     predicted: bool = False
-    automatic: frozenset[int] = frozenset()
+    automatic_segments: frozenset[int] = frozenset()
 
 
 def _functional_group(dataset: Dataset, frame: int, keyword: str) -> Sequence[Dataset]:
@@ -107,7 +107,7 @@ def _read_plane(dataset: Dataset, frame: int) -> Plane | None:
     return build_plane(position, orientation, spacing)
 
 
-def read_segmentation_header(path: str) -> Segmentation:
+def read_segmentation_header(path: str) -> SegmentationHeader:
     """Read the header of a Segmentation.
 
     Raises:
@@ -117,7 +117,7 @@ def read_segmentation_header(path: str) -> Segmentation:
 
 
 @functools.lru_cache(maxsize=1024)
-def _cached_header(file: FileVersion, key: str) -> Segmentation:
+def _cached_header(file: FileVersion, key: str) -> SegmentationHeader:
     """Parse a header. ``key`` only separates the cache's entries: pseudonyms depend on the pseudonymisation key."""
     with dicom.open_header(file.path, _KEYWORDS) as (dataset, stream):
         size = (int(dataset.Rows), int(dataset.Columns))
@@ -138,18 +138,18 @@ def _cached_header(file: FileVersion, key: str) -> Segmentation:
         labels = {number: label for number, label in all_labels.items() if number not in background_values}
         layers = tuple(_read_layer(dataset, frame, labels, is_label_map) for frame in range(num_frames))
         max_fraction = parse_numbers(dataset.get("MaximumFractionalValue")) or [255]
-        return Segmentation(
+        return SegmentationHeader(
             size=size,
             labels=labels,
             layers=layers,
             instances=_collect_source_instances(dataset, layers),
-            space=pseudonym("series", str(dataset.get("FrameOfReferenceUID") or "")),
+            frame_of_reference=pseudonym("series", str(dataset.get("FrameOfReferenceUID") or "")),
             may_overlap=not is_label_map and dataset.get("SegmentsOverlap") != "NO",
             threshold=max_fraction[0] / 2 if segmentation_type == "FRACTIONAL" else 0,
             background_values=background_values,
             start=pixel_offset,
             predicted=dataset.get("Manufacturer") == "medvid" and len(automatic_numbers) == len(segments),
-            automatic=frozenset(automatic_numbers),
+            automatic_segments=frozenset(automatic_numbers),
         )
 
 
@@ -160,7 +160,7 @@ def _find_background_values(dataset: Dataset, labels: Mapping[int, str]) -> froz
     return frozenset({*named_background, *padding_values} or {0})
 
 
-def _collect_source_instances(dataset: Dataset, layers: Sequence[Layer]) -> frozenset[str]:
+def _collect_source_instances(dataset: Dataset, layers: Sequence[MaskLayer]) -> frozenset[str]:
     """Return the pseudonyms of all images that a Segmentation refers to, as a whole or in any of its frames."""
     items: list[Dataset] = []
     for series in dataset.get("ReferencedSeriesSequence") or ():
@@ -191,7 +191,7 @@ def _segment_label(segment: Dataset) -> str:
     return " ".join(str(segment.get("SegmentLabel") or "").split()) or f"segment{int(segment.SegmentNumber)}"
 
 
-def _read_layer(dataset: Dataset, frame: int, labels: Mapping[int, str], is_label_map: bool) -> Layer:
+def _read_layer(dataset: Dataset, frame: int, labels: Mapping[int, str], is_label_map: bool) -> MaskLayer:
     """Describe one frame. If it names no segment, that is accepted only if there is just one, or in a label map."""
     referenced_numbers = _read_numbers(dataset, frame, "SegmentIdentificationSequence", "ReferencedSegmentNumber")
     segment_numbers = referenced_numbers or [*labels]
@@ -206,7 +206,7 @@ def _read_layer(dataset: Dataset, frame: int, labels: Mapping[int, str], is_labe
         [item for derivation in derivations for item in derivation.get("SourceImageSequence") or ()]
     )
     phase = _read_numbers(dataset, frame, "FrameContentSequence", "TemporalPositionIndex")
-    return Layer(
+    return MaskLayer(
         segment=0 if is_label_map else int(segment_numbers[0]),
         sources=sources,
         plane=_read_plane(dataset, frame),

@@ -1,7 +1,8 @@
 """Detect burned-in annotations ("marks") outside the sector of ultrasound images. No OCR is used.
 
 Scanners print the patient's name, logos and scales into the image, around the *sector* (the fan that shows tissue).
-`medvid_standard.formats.dicom` calls `Marks.find` once for a clip, and `Marks.black_out` on the frames that it reads.
+`medvid_standard.formats.dicom` calls `BurnedInMarks.find` once for a clip, and `BurnedInMarks.black_out` on the frames
+that it reads.
 
 Letters, logos and scales are sharp and static; tissue is neither. A pixel is hidden only if it lies near such a
 mark *and* outside a generous estimate of the sector, so an error in one of the two tests hides no anatomy.
@@ -61,7 +62,7 @@ _MIN_COMPONENT_FRACTION = 0.01
 
 
 @dataclass(frozen=True)
-class Marks:
+class BurnedInMarks:
     """The burned-in annotations of a clip.
 
     Attributes:
@@ -79,7 +80,7 @@ class Marks:
     text_outside: bool
 
     @staticmethod
-    def find(images: Array, regions: Sequence[Box] = (), strips: Sequence[Box] = ()) -> Marks:
+    def find(images: Array, regions: Sequence[Box] = (), strips: Sequence[Box] = ()) -> BurnedInMarks:
         """Find the marks in some frames of one clip.
 
         Args:
@@ -102,12 +103,12 @@ class Marks:
         if not has_motion:
             if not regions and not strips and (hidden.any() or text_lines.any()):
                 cause = "Nothing moves in the image, and its header does not say where the sector is"
-                raise DataError(f"{cause}: {Marks.UNSAFE}")
+                raise DataError(f"{cause}: {BurnedInMarks.UNSAFE}")
             # Tissue is static too, so within the declared regions only what looks like text is hidden.
             hidden = _cover_marks(marks, protected=sector | _boxes_to_mask(regions, size))
             hidden |= _cover_marks(text_lines, protected=sector)
         text = text_lines | _find_text_lines(hidden & (darkest > _MIN_LETTER_BRIGHTNESS))
-        return Marks(
+        return BurnedInMarks(
             packed=zlib.compress(np.packbits(hidden).tobytes()),
             fraction=float(hidden.mean()),
             text_outside=bool((text & hidden).any()),

@@ -38,12 +38,18 @@ from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
 from medvid_standard import limits
 from medvid_standard.formats.damage import REMEDY, find_extremes, report_damage, require_integers, scale_to_bytes
-from medvid_standard.formats.planes import SAME_SLICE_MM, Turn, describe_volume, find_alignment, max_distance_from_plane
+from medvid_standard.formats.planes import (
+    SAME_SLICE_MM,
+    InPlaneTransform,
+    describe_volume,
+    find_alignment,
+    max_distance_from_plane,
+)
 
 __all__ = ["count_cines", "unpacked_bytes"]
 
 SLICE_READER = f"{__name__}:read_slice"
-"""Reads one slice of a stack as a cine; the ``options`` of its source are a `Slice`."""
+"""Reads one slice of a stack as a cine; the ``options`` of its source are a `SliceOptions`."""
 
 _HEADER_BYTES = 352
 _GZIP_TRAILER_BYTES = 8  # the checksum and size with which a gzip file ends
@@ -63,7 +69,7 @@ _MAX_FRAME_INTERVAL_S = 2
 """A frame interval of at least this many seconds indicates a wrong or missing unit."""
 
 
-class Slice(tuple[int, ...]):
+class SliceOptions(tuple[int, ...]):
     """The ``options`` of a source: the number of its slice, from 0."""
 
     __slots__ = ()
@@ -99,7 +105,7 @@ class _CineShape(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Layout:
+class NiftiGeometry:
     """The voxel grid of a NIfTI file, and its position in the patient.
 
     Attributes:
@@ -117,7 +123,7 @@ class Layout:
 class _MaskOrientation(NamedTuple):
     """How a mask is aligned with its cine: the in-plane transform, and whether its frames are in reverse order."""
 
-    transform: Turn = Turn()
+    transform: InPlaneTransform = InPlaneTransform()
     is_reversed: bool = False
 
 
@@ -134,7 +140,7 @@ def probe_slice(path: str) -> CineInfo:
 def count_cines(path: str) -> int:
     """Return the number of slices in a stack of cines; 1 for any other file, such as volumes taken seconds apart."""
     with suppress(DataError):
-        num_slices, num_frames = layout(path).shape[2:]
+        num_slices, num_frames = read_geometry(path).shape[2:]
         if num_slices > 1 and num_frames > 1:
             fps = probe_slice(path).fps
             is_too_slow_for_cine = fps and fps * _MAX_FRAME_INTERVAL_S <= 1
@@ -227,7 +233,7 @@ def _is_truncated(file: FileVersion, header: Any) -> bool:
     return file.size * max_compression_ratio < _data_end(header)
 
 
-def layout(path: str) -> Layout:
+def read_geometry(path: str) -> NiftiGeometry:
     """Return the voxel grid and the position of a cine, or of a volume with slices."""
     with report_damage("NIfTI", path):
         header = _load_header(path)
@@ -236,7 +242,7 @@ def layout(path: str) -> Layout:
         ras_to_lps_mm[:3] *= _MM_PER_UNIT[space_unit]
         ras_affines = _valid_affines(header)
         lps_affines = tuple(ras_to_lps_mm @ affine for affine in ras_affines)
-        return Layout(_volume_shape(header, path), lps_affines, _is_default_affine(ras_affines))
+        return NiftiGeometry(_volume_shape(header, path), lps_affines, _is_default_affine(ras_affines))
 
 
 def _data_end(header: Any) -> int:
@@ -262,7 +268,7 @@ def size(path: str, cine: str = "") -> tuple[int, int]:
     return _mask_orientation(path, cine).transform.size((height, width))
 
 
-def require_fit(path: str, cine: str, num_frames: int) -> None:
+def require_matching_mask(path: str, cine: str, num_frames: int) -> None:
     """Raise a `DataError` if a mask differs from its cine in size, position or number of frames."""
     expected_shape = (*size(cine), num_frames)
     mask_shape = (*size(path, cine), probe(path).frames)
@@ -302,7 +308,7 @@ def read_slice(source: Source, frames: Sequence[int]) -> Array:
     return _read(source.paths[0], frames, slice_index)
 
 
-def is_deep(path: str) -> bool:
+def has_high_bit_depth(path: str) -> bool:
     """Whether a file holds anything but unscaled uint8."""
     with report_damage("NIfTI", path):
         header = _load_header(path)
@@ -374,7 +380,7 @@ def _to_labels(values: Array, volume: _Volume, path: str) -> Array:
     return require_integers(values, path)
 
 
-def drawn_frames(path: str, cine: str = "") -> tuple[int, ...]:
+def list_annotated_frames(path: str, cine: str = "") -> tuple[int, ...]:
     """Return the numbers of the frames of a mask with any value other than 0; the whole file is read."""
     _, is_reversed = _mask_orientation(path, cine)
     with report_damage("NIfTI", path):
@@ -416,7 +422,9 @@ def _compare_orientations(mask: FileVersion, cine: FileVersion) -> _MaskOrientat
     is_time_along_z = len(mask_header.get_data_shape()) == 3 and mask_shape.frames > 1
     orientations: set[_MaskOrientation] = set()
     is_aligned_in_plane = False
-    for mask_affine, cine_affine in itertools.product(layout(mask.path).affines, layout(cine.path).affines):
+    for mask_affine, cine_affine in itertools.product(
+        read_geometry(mask.path).affines, read_geometry(cine.path).affines
+    ):
         mask_to_cine = np.linalg.solve(cine_affine, mask_affine)  # from voxel index to voxel index
         # Only the mask's first image (z = 0) is mapped, so the z column is dropped.
         transform = find_alignment(mask_to_cine[:2, [0, 1, 3]], mask_shape.image_size, cine_shape.image_size)

@@ -30,7 +30,7 @@ from medvid_core.caller import spell_option
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError
 from medvid_standard.formats.damage import find_extremes, require_integers, scale_to_bytes
-from medvid_standard.formats.nrrd_storage import Header, header, iter_slices
+from medvid_standard.formats.nrrd_storage import NrrdHeader, header, iter_slices
 from medvid_standard.formats.nrrd_storage import release as release
 from medvid_standard.formats.nrrd_times import read_timing
 from medvid_standard.formats.planes import describe_volume
@@ -50,13 +50,13 @@ class Axes(NamedTuple):
     time: int | None
 
 
-def identify_axes(file_header: Header) -> Axes:
+def identify_axes(file_header: NrrdHeader) -> Axes:
     """Identify the x, y and time axes. DataError: the file is no video of one plane, or exceeds the limits."""
     sizes = file_header.sizes
     path = file_header.file.path
     has_colour_axis = file_header.kinds[0] in _COLOUR_KINDS and sizes[0] in (3, 4)
     first_axis = 1 if has_colour_axis else 0
-    spatial_axes = file_header.spatial
+    spatial_axes = file_header.spatial_axes
     non_spatial_axes = [axis for axis in range(first_axis, len(sizes)) if axis not in spatial_axes and sizes[axis] > 1]
     # A video has at most three axes besides colour. Drop spatial axes of length 1, such as z in a sequence of slices.
     singleton_axes = [axis for axis in spatial_axes if sizes[axis] == 1]
@@ -73,7 +73,7 @@ def identify_axes(file_header: Header) -> Axes:
     return axes
 
 
-def _count_frames(file_header: Header, axes: Axes) -> int:
+def _count_frames(file_header: NrrdHeader, axes: Axes) -> int:
     return 1 if axes.time is None else file_header.sizes[axes.time]
 
 
@@ -95,20 +95,20 @@ def probe(path: str) -> CineInfo:
     fps, times_s, notes = read_timing(file_header, axes.time)
     num_frames = _count_frames(file_header, axes)
     # Frames along a spatial axis, without a frame rate, may really be the slices of a 3D volume.
-    may_be_volume = axes.time in file_header.spatial and num_frames > 1 and not fps
+    may_be_volume = axes.time in file_header.spatial_axes and num_frames > 1 and not fps
     affine = file_header.affine
     volume_notes = describe_volume(affine) if may_be_volume and affine is not None else []
     return CineInfo(num_frames, fps, spacing, times_s, notes=(*notes, *volume_notes))
 
 
-def _read_spacing_mm(file_header: Header, axes: Axes) -> tuple[float, float] | None:
+def _read_spacing_mm(file_header: NrrdHeader, axes: Axes) -> tuple[float, float] | None:
     """Return the pixel spacing (between rows, between columns); None if it is unknown."""
     affine = file_header.affine
     if affine is None:
         return None
     voxel_size_mm = np.linalg.norm(affine[:3, :3], axis=0)  # one value for each spatial axis
-    row_mm = float(voxel_size_mm[file_header.spatial.index(axes.y)])
-    column_mm = float(voxel_size_mm[file_header.spatial.index(axes.x)])
+    row_mm = float(voxel_size_mm[file_header.spatial_axes.index(axes.y)])
+    column_mm = float(voxel_size_mm[file_header.spatial_axes.index(axes.x)])
     origin = affine[:3, 3]
     # Pixels of exactly 1 mm with the origin at 0 are the default of programs that know no pixel size.
     is_default = (row_mm, column_mm) == (1, 1) and not origin.any()
@@ -135,7 +135,7 @@ def recording(path: str) -> bytes:
         return hash_sampled_blocks(file)
 
 
-def _iter_frames(file_header: Header, frames: Sequence[int]) -> Iterator[Array]:
+def _iter_frames(file_header: NrrdHeader, frames: Sequence[int]) -> Iterator[Array]:
     """Yield frames with their original values, [H,W,1] or [H,W,3]."""
     axes = identify_axes(file_header)
     check_range(file_header.file.path, sorted(frames), _count_frames(file_header, axes))
@@ -178,7 +178,7 @@ def read_raw(path: str, frames: Sequence[int]) -> Array:
 
 
 @functools.lru_cache(maxsize=1024)
-def _value_range(file_header: Header) -> tuple[float, float]:
+def _value_range(file_header: NrrdHeader) -> tuple[float, float]:
     """Return the minimum and maximum value of a file. DataError: all values are equal."""
     path = file_header.file.path
     all_frames = _iter_frames(file_header, range(probe(path).frames))

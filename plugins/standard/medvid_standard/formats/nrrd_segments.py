@@ -26,8 +26,8 @@ import numpy as np
 from medvid.media.files import check_limits
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError
-from medvid_standard.formats.nrrd_storage import Header, iter_slices
-from medvid_standard.formats.planes import Turn
+from medvid_standard.formats.nrrd_storage import NrrdHeader, iter_slices
+from medvid_standard.formats.planes import InPlaneTransform
 
 OFFSET = "Segmentation_ReferenceImageExtentOffset"
 PARAMETERS = "Segmentation_ConversionParameters"
@@ -63,21 +63,21 @@ class Placement:
     time: int
     frames: Sequence[int]
     plane: tuple[int, int] | None = None
-    turn: Turn = field(default_factory=Turn)
+    turn: InPlaneTransform = field(default_factory=InPlaneTransform)
 
 
-def make_damage_error(header: Header, reason: str) -> DataError:
+def make_damage_error(header: NrrdHeader, reason: str) -> DataError:
     """Return the error for a header that contradicts itself."""
     return DataError(f"The segmentation {header.file.path} is damaged: {reason}. Save it again in 3D Slicer.")
 
 
-def time_axis(header: Header) -> int | None:
+def time_axis(header: NrrdHeader) -> int | None:
     """Return the axis that counts the frames of a sequence; None if the file is no sequence.
 
     An axis that is not spatial counts either time or layers. It is time if it has index values or the kind ``time``, if
     it is the last of several such axes, or if the file lists no segments and so has no layers.
     """
-    non_spatial_axes = [axis for axis, size in enumerate(header.sizes) if axis not in header.spatial and size > 1]
+    non_spatial_axes = [axis for axis, size in enumerate(header.sizes) if axis not in header.spatial_axes and size > 1]
     for axis in reversed(non_spatial_axes):
         if f"axis {axis} index values" in header.fields or header.kinds[axis] == "time":
             return axis
@@ -85,7 +85,7 @@ def time_axis(header: Header) -> int | None:
     return non_spatial_axes[-1] if len(non_spatial_axes) > num_layer_axes else None
 
 
-def read_times(header: Header) -> Array | None:
+def read_times(header: NrrdHeader) -> Array | None:
     """Return the index values of a sequence; None if it has none, or they are no numbers."""
     axis = time_axis(header)
     try:
@@ -95,19 +95,19 @@ def read_times(header: Header) -> Array | None:
     return values if axis is not None and len(values) == header.sizes[axis] else None
 
 
-def read_segment_list(header: Header) -> list[SlicerSegment]:
+def read_segment_list(header: NrrdHeader) -> list[SlicerSegment]:
     """Return the segments that the header lists. DataError: it is damaged, or the values are no labels."""
     fields = header.fields
     source = fields.get("Segmentation_SourceRepresentation") or fields.get("Segmentation_MasterRepresentation")
     if source not in (None, "Binary labelmap"):
         raise DataError(f"{header.file.path} holds a {source}. In 3D Slicer, make the binary labelmap its source.")
-    non_layer_axes = (*header.spatial, time_axis(header))
+    non_layer_axes = (*header.spatial_axes, time_axis(header))
     num_layers = int(np.prod([size for axis, size in enumerate(header.sizes) if axis not in non_layer_axes]))
     segment_numbers = itertools.takewhile(lambda number: f"Segment{number}_ID" in fields, itertools.count())
     return [_read_segment(header, number, num_layers) for number in segment_numbers]
 
 
-def _read_segment(header: Header, number: int, num_layers: int) -> SlicerSegment:
+def _read_segment(header: NrrdHeader, number: int, num_layers: int) -> SlicerSegment:
     """Parse the fields ``Segment{number}_…`` of a header."""
     fields = header.fields
     prefix = f"Segment{number}_"
@@ -133,7 +133,7 @@ def _unescape(text: str) -> str:
     return re.sub(r"\\([n\\])", lambda match: " " if match[1] == "n" else "\\", text)
 
 
-def read_reference_geometry(header: Header) -> tuple[Array, tuple[int, ...]] | None:
+def read_reference_geometry(header: NrrdHeader) -> tuple[Array, tuple[int, ...]] | None:
     """Return the reference image geometry: its affine [4,4] from voxels to LPS, and its shape; None if unknown."""
     # The parameters are "name|value|description&...". This value has 16 numbers of a matrix and 6 of an extent.
     match = re.search(rf"(?:^|&){REFERENCE}\|([^|&]+)", header.fields.get(PARAMETERS, ""))
@@ -152,7 +152,7 @@ def read_reference_geometry(header: Header) -> tuple[Array, tuple[int, ...]] | N
     return (affine, shape) if (last_voxel >= first_voxel).all() else None
 
 
-def iter_layers(header: Header, placement: Placement, frames: list[int]) -> Iterator[Array]:
+def iter_layers(header: NrrdHeader, placement: Placement, frames: list[int]) -> Iterator[Array]:
     """Yield the layers of frames that the volume covers, aligned with those frames, as integers [L,H,W].
 
     Raises:
@@ -173,7 +173,7 @@ def iter_layers(header: Header, placement: Placement, frames: list[int]) -> Iter
 
 
 def iter_labelled_frames(
-    header: Header, placement: Placement, num_frames: int
+    header: NrrdHeader, placement: Placement, num_frames: int
 ) -> Iterator[tuple[int, list[tuple[SlicerSegment, Array]], bool]]:
     """Yield the frames that have manual or predicted segments.
 
@@ -203,7 +203,7 @@ def iter_labelled_frames(
 
 
 def _iter_segment_masks(
-    header: Header, frame: int, layers: Array, segment_list: Sequence[SlicerSegment]
+    header: NrrdHeader, frame: int, layers: Array, segment_list: Sequence[SlicerSegment]
 ) -> Iterator[tuple[SlicerSegment, Array]]:
     """Yield the segments that are on a frame, with their pixels. Those of a label map are named as Slicer does."""
     segment_by_label = {(segment.layer, segment.value): segment for segment in segment_list}

@@ -49,7 +49,7 @@ _NUM_SEEK_POINTS = 32
 
 
 @dataclass(frozen=True, eq=False)
-class Header:
+class NrrdHeader:
     """The header of an NRRD file. The first axis varies fastest in memory.
 
     Attributes:
@@ -69,7 +69,7 @@ class Header:
     data_offset: int
 
     @property
-    def spatial(self) -> list[int]:
+    def spatial_axes(self) -> list[int]:
         """The axes that run through space."""
         return [axis for axis, kind in enumerate(self.kinds) if kind == "domain"]
 
@@ -94,13 +94,13 @@ def _is_direction(row: Any) -> bool:
     return row is not None and bool(np.isfinite(row).all())
 
 
-def header(path: str) -> Header:
+def header(path: str) -> NrrdHeader:
     """Read a header. DataError: the file is missing, truncated or damaged, or keeps its values in another file."""
     return _cached_header(FileVersion.require(path, "NRRD file"))
 
 
 @functools.lru_cache(maxsize=1024)
-def _cached_header(file: FileVersion) -> Header:
+def _cached_header(file: FileVersion) -> NrrdHeader:
     from nrrd import reader
 
     path, size, _ = file
@@ -129,7 +129,7 @@ def _cached_header(file: FileVersion) -> Header:
         if (size - stream.tell()) * max_compression_ratio < math.prod(sizes) * dtype.itemsize:
             raise ValueError("it ends before its values do")
         normalised_kinds = tuple("domain" if kind in ("space", "???", "none") else kind.lower() for kind in kinds)
-        return Header(file, fields, sizes, normalised_kinds, dtype, stream.tell())
+        return NrrdHeader(file, fields, sizes, normalised_kinds, dtype, stream.tell())
 
 
 def _infer_kinds(fields: Mapping[str, Any], num_axes: int) -> list[str]:
@@ -139,7 +139,7 @@ def _infer_kinds(fields: Mapping[str, Any], num_axes: int) -> list[str]:
     return ["domain" if _is_direction(row) else "list" for row in fields["space directions"]]
 
 
-def iter_slices(file_header: Header, axis: int, indices: Iterable[int]) -> Iterator[Array]:
+def iter_slices(file_header: NrrdHeader, axis: int, indices: Iterable[int]) -> Iterator[Array]:
     """Yield the slices at some indices along an axis. They keep the axes of the file, with that axis of length 1.
 
     Only one slice is in memory, unless the file interleaves them: then it is decompressed as a whole.
@@ -165,7 +165,7 @@ def release() -> None:
 
 
 @functools.lru_cache(maxsize=1)
-def _read_all(file_header: Header) -> Array:
+def _read_all(file_header: NrrdHeader) -> Array:
     num_bytes = math.prod(file_header.sizes) * file_header.dtype.itemsize
     if file_header.fields["encoding"] != "raw":
         subject = f"The decompressed content of {file_header.file.path}"
@@ -207,7 +207,7 @@ class _Cursor:
 
 
 @functools.lru_cache(maxsize=8)
-def _seek_points(file_header: Header) -> list[_Cursor]:
+def _seek_points(file_header: NrrdHeader) -> list[_Cursor]:
     """Verify a compressed file's checksum, and return its seek points.
 
     The list is cached, and `_read_bytes` overwrites its last entry with the position at which it stopped. So reading
@@ -229,7 +229,7 @@ def _seek_points(file_header: Header) -> list[_Cursor]:
     return [*seek_points, last_read_position]
 
 
-def _read_bytes(file_header: Header, offset: int, count: int) -> bytes:
+def _read_bytes(file_header: NrrdHeader, offset: int, count: int) -> bytes:
     """Return ``count`` bytes of the uncompressed values, from ``offset`` on."""
     with open(file_header.file.path, "rb") as file:
         if file_header.fields["encoding"] == "raw":

@@ -15,10 +15,10 @@ from contextlib import suppress
 
 import numpy as np
 
-from medvid.media.timing import NO_TIMESTAMP, Timing, infer_timing
+from medvid.media.timing import NO_TIMESTAMP, FrameTiming, infer_timing
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import TimeStamps
-from medvid_standard.formats.nrrd_storage import Header
+from medvid_standard.formats.nrrd_storage import NrrdHeader
 
 FPS = "frames per second"
 """The key under which a volume states its frame rate."""
@@ -40,10 +40,10 @@ _INVALID_FRAMES_NOTE = (
 )
 
 
-def read_timing(header: Header, axis: int | None) -> Timing:
+def read_timing(header: NrrdHeader, axis: int | None) -> FrameTiming:
     """Return the rate and the times of the frames that lie along an axis."""
     if FPS in header.fields or axis is None:
-        return Timing(_as_rate(_read_number(header, FPS)))
+        return FrameTiming(_as_rate(_read_number(header, FPS)))
     frame_prefixes = [f"Seq_Frame{frame:04d}_" for frame in range(header.sizes[axis])]
     notes = [_INVALID_FRAMES_NOTE] if _has_invalid_frames(header, frame_prefixes) else []
     units = header.fields.get("units", ())
@@ -55,31 +55,31 @@ def read_timing(header: Header, axis: int | None) -> Timing:
         if not _varies(times_s):
             times_s = np.array([_read_number(header, prefix + key) for prefix in frame_prefixes])
     if not _varies(times_s):
-        return Timing(None, (), tuple(notes))
+        return FrameTiming(None, (), tuple(notes))
     is_known = np.isfinite(times_s)
     if (np.diff(times_s[is_known]) < 0).any():
-        return Timing(None, TimeStamps((), stated_fps), (*notes, _BACKWARDS_NOTE))
+        return FrameTiming(None, TimeStamps((), stated_fps), (*notes, _BACKWARDS_NOTE))
     elapsed_s = times_s[is_known] - times_s[is_known][0]
     stamps = np.full(len(times_s), NO_TIMESTAMP)
     stamps[is_known] = (elapsed_s / _TICK_S).round()
     timing = infer_timing(stamps.tolist(), _TICK_S, [stated_fps] if stated_fps else [], "nrrd")
-    return Timing(timing.fps, TimeStamps(timing.times_s, stated_fps), (*notes, *timing.notes))
+    return FrameTiming(timing.fps, TimeStamps(timing.times_s, stated_fps), (*notes, *timing.notes))
 
 
-def _has_invalid_frames(header: Header, frame_prefixes: list[str]) -> bool:
+def _has_invalid_frames(header: NrrdHeader, frame_prefixes: list[str]) -> bool:
     """Whether the recorder has given any frame a status other than OK."""
     keys = (prefix + name for prefix in frame_prefixes for name in ("ImageStatus", "Status"))
     return any(header.fields.get(key, "OK").strip().upper() != "OK" for key in keys)
 
 
-def _read_number(header: Header, key: str) -> float:
+def _read_number(header: NrrdHeader, key: str) -> float:
     """Return the number in a field; NaN if there is none."""
     with suppress(KeyError, ValueError):
         return float(header.fields[key])
     return math.nan
 
 
-def _read_axis_values(header: Header, axis: int) -> Floats:
+def _read_axis_values(header: NrrdHeader, axis: int) -> Floats:
     """Return the position of each frame on its axis, in that axis's unit; NaN if unknown."""
     count = header.sizes[axis]
     with suppress(KeyError, ValueError):
@@ -89,7 +89,7 @@ def _read_axis_values(header: Header, axis: int) -> Floats:
     return np.full(count, math.nan)
 
 
-def _find_mean_rate(header: Header, axis: int, unit: str) -> float | None:
+def _find_mean_rate(header: NrrdHeader, axis: int, unit: str) -> float | None:
     """Return the rate that follows from the first and the last index value of a sequence."""
     with suppress(KeyError, ValueError, ZeroDivisionError):
         values = [float(text) for text in header.fields[f"axis {axis} index values"].split()]

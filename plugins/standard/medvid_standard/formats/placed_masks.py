@@ -26,7 +26,7 @@ from medvid_standard.formats import dicom, dicom_seg, nifti
 from medvid_standard.formats.damage import report_damage, require_integers
 from medvid_standard.formats.nrrd_segments import Placement, iter_layers
 from medvid_standard.formats.nrrd_storage import header
-from medvid_standard.formats.planes import Turn
+from medvid_standard.formats.planes import InPlaneTransform
 
 # The values of `Source.reader` for masks that are all in one file, or in a few Segmentations.
 SLICES = f"{__name__}:read_slices"
@@ -55,7 +55,7 @@ class MaskStack:
     size: tuple[int, int]
     places: tuple[tuple[int, int], ...] = ()
     across: int = 2
-    turn: Turn = field(default_factory=Turn)
+    turn: InPlaneTransform = field(default_factory=InPlaneTransform)
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class SegmentationFrame(NamedTuple):
 
     file: int
     layer: int
-    turn: Turn
+    turn: InPlaneTransform
 
 
 @dataclass(frozen=True)
@@ -183,7 +183,7 @@ def read_segments(source: Source, frames: Sequence[int]) -> Array:
     """Read masks from Segmentations, uint8 [T,H,W]. Where classes overlap, the smaller one is kept."""
     masks = np.zeros((len(frames), *source.options.size), np.uint8)
     for mask, frame in zip(masks, frames, strict=True):
-        masks_by_class = class_areas(source, frame)
+        masks_by_class = read_masks_by_class(source, frame)
         for class_index in _sort_for_painting(masks_by_class):
             mask[masks_by_class[class_index]] = class_index
     return masks
@@ -194,7 +194,7 @@ def _sort_for_painting(masks_by_class: dict[int, Array]) -> list[int]:
     return sorted(masks_by_class, key=lambda label: (label != UNLABELLED, -np.count_nonzero(masks_by_class[label])))
 
 
-def class_areas(source: Source, frame: int, file_index: int | None = None) -> dict[int, Array]:
+def read_masks_by_class(source: Source, frame: int, file_index: int | None = None) -> dict[int, Array]:
     """Return the mask, bool [H,W], of each foreground class on a frame; from all files unless one is selected."""
     options: SegmentationMasks = source.options
     masks_by_class: dict[int, Array] = {}

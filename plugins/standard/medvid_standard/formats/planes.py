@@ -36,14 +36,14 @@ class Plane:
         affine[:3] = np.column_stack([self.right, self.down, normal / np.linalg.norm(normal), self.origin])
         return np.linalg.inv(affine)
 
-    def steps_of(self, other: Plane) -> Array:
+    def map_pixels_of(self, other: Plane) -> Array:
         """Return the matrix [3,3] from (column, row, 1) of another image to (column, row, distance in mm) here."""
         steps: Array = self.to_pixels()[:3] @ np.array([[*other.right, 0], [*other.down, 0], [*other.origin, 1]]).T
         return steps
 
-    def holds(self, other: Plane, size: tuple[int, int]) -> bool:
+    def contains_image(self, other: Plane, size: tuple[int, int]) -> bool:
         """Whether another image, of this height and width, lies in this plane."""
-        return max_distance_from_plane(self.steps_of(other)[2], size) <= SAME_SLICE_MM
+        return max_distance_from_plane(self.map_pixels_of(other)[2], size) <= SAME_SLICE_MM
 
 
 def build_plane(position: Sequence[float], orientation: Sequence[float], spacing: Sequence[float]) -> Plane | None:
@@ -78,12 +78,12 @@ def describe_volume(affine: Array) -> list[Remark]:
 
 
 def max_distance_from_plane(pixel_to_distance: Array, size: tuple[int, int]) -> float:
-    """Return the largest distance of an image's corners from a plane, given the last row of `Plane.steps_of`."""
+    """Return the largest distance of an image's corners from a plane, given the last row of `Plane.map_pixels_of`."""
     return max(abs(float(pixel_to_distance @ (x, y, 1))) for x in (0, size[1] - 1) for y in (0, size[0] - 1))
 
 
 @dataclass(frozen=True)
-class Turn:
+class InPlaneTransform:
     """The transform that aligns a mask with its frame: transposition, flips and padding, in this order.
 
     Attributes:
@@ -153,8 +153,8 @@ def _fit_axis(start: float, step: float, mask_length: int, frame_length: int) ->
 
 
 def find_alignment(
-    mask_to_frame: Array, mask_size: tuple[int, int], frame_size: tuple[int, int], *, exact: bool = False
-) -> Turn | None:
+    mask_to_frame: Array, mask_size: tuple[int, int], frame_size: tuple[int, int], *, trust_header: bool = False
+) -> InPlaneTransform | None:
     """Return the transform that aligns a mask with a frame; None if there is none.
 
     The mask must cover the whole frame, at any resolution, or be a crop on the frame's pixel grid.
@@ -163,8 +163,8 @@ def find_alignment(
         mask_to_frame: [2,3], from (column, row, 1) of the mask to column and row of the frame.
         mask_size: height and width of the mask.
         frame_size: those of the frame.
-        exact: whether the mask's header can be trusted. If not, a mask of another size that begins in a corner may have
-            been resized under a copied header: it keeps its size, which is then refused.
+        trust_header: whether the mask's header can be trusted. If not, a mask of another size that begins in a corner
+            may have been resized under a copied header: it keeps its size, which is then refused.
     """
     swapped = bool(abs(mask_to_frame[0, 1]) > abs(mask_to_frame[0, 0]))
     # From here on, the mask is transposed if necessary, so that its x runs along the frame's x.
@@ -180,10 +180,10 @@ def find_alignment(
     y_fit = _fit_axis(y_start, y_step, mask_height, frame_height)
     covers_frame = x_fit.covers_frame and y_fit.covers_frame
     is_on_grid = x_fit.is_on_grid and y_fit.is_on_grid
-    may_be_resized = is_on_grid and x_fit.starts_at_edge and y_fit.starts_at_edge and not exact
+    may_be_resized = is_on_grid and x_fit.starts_at_edge and y_fit.starts_at_edge and not trust_header
     if covers_frame or may_be_resized:
-        return Turn(swapped, mirrored=x_fit.is_flipped, upside_down=y_fit.is_flipped)
+        return InPlaneTransform(swapped, mirrored=x_fit.is_flipped, upside_down=y_fit.is_flipped)
     margins = (*y_fit.margins, *x_fit.margins)
     if is_on_grid and min(margins) >= 0:
-        return Turn(swapped, mirrored=x_fit.is_flipped, upside_down=y_fit.is_flipped, margins=margins)
+        return InPlaneTransform(swapped, mirrored=x_fit.is_flipped, upside_down=y_fit.is_flipped, margins=margins)
     return None

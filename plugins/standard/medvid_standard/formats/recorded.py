@@ -1,13 +1,13 @@
 """Read what NIfTI, NRRD and DICOM hold beyond 8-bit images: original grey values, and orientation in the patient.
 
-See `medvid.media.recorded.Recorded`. The functions raise a `DataError` if the file cannot be read.
+See `medvid.media.recorded.MetadataReader`. The functions raise a `DataError` if the file cannot be read.
 """
 
 from collections.abc import Sequence
 
 import numpy as np
 
-from medvid.media.recorded import Pose
+from medvid.media.recorded import ImageOrientation
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case, Source
 from medvid_standard.formats import dicom, nifti, nrrd, nrrd_storage, series
@@ -27,7 +27,7 @@ def has_deep_values(video: Case, ignore_windows: bool) -> bool:
     if source.reader in series.DICOM_READERS:
         return (video.modality == "MR" or ignore_windows) and dicom.has_high_bit_depth(source.paths[0])
     if source.reader in _NIFTI:
-        return nifti.is_deep(source.paths[0])
+        return nifti.has_high_bit_depth(source.paths[0])
     return source.reader == "nrrd" and nrrd.has_high_bit_depth(source.paths[0])
 
 
@@ -41,16 +41,16 @@ def read_values(source: Source, frames: Sequence[int]) -> Floats:
     return series.read_values(source, frames)[..., None]
 
 
-def find_pose(video: Case) -> Pose | None:
+def find_pose(video: Case) -> ImageOrientation | None:
     """Return the orientation in the patient according to the file's header; None if it has none."""
     source = video.streams["video"]
     pixel_axes = None  # [2,3]: the displacement to the next column, and to the next row
     origin = None
-    if source.reader in _NIFTI and (affines := nifti.layout(source.paths[0]).affines):
+    if source.reader in _NIFTI and (affines := nifti.read_geometry(source.paths[0]).affines):
         pixel_axes = affines[0][:3, :2].T
         origin = affines[0][:3, 3]
     elif source.reader == "nrrd" and (header := nrrd_storage.header(source.paths[0])).affine is not None:
-        axes = [header.spatial.index(axis) for axis in nrrd.identify_axes(header)[:2]]
+        axes = [header.spatial_axes.index(axis) for axis in nrrd.identify_axes(header)[:2]]
         pixel_axes = header.affine[:3, axes].T
         origin = header.affine[:3, 3]
     elif source.reader in series.DICOM_READERS and video.modality != "US":
@@ -63,9 +63,9 @@ def find_pose(video: Case) -> Pose | None:
     # geometry is real. Such an affine is the untouched placeholder if it has no offset and its axes are not swapped.
     has_default_axes = np.allclose(np.abs(directions).sum(0), (1, 1, 0))
     if origin is None or origin[2] != 0 or not has_default_axes:
-        return Pose(directions, is_placeholder=False, is_made_up=False)
+        return ImageOrientation(directions, is_placeholder=False, is_made_up=False)
     are_axes_swapped = directions[0, 1].round() != 0
-    return Pose(directions, is_placeholder=not (origin.any() or are_axes_swapped), is_made_up=True)
+    return ImageOrientation(directions, is_placeholder=not (origin.any() or are_axes_swapped), is_made_up=True)
 
 
 def read_stress_stage(case: Case) -> str:

@@ -73,13 +73,13 @@ def _select_frames(paths: Sequence[str], stored_indices: Sequence[int]) -> tuple
     return tuple(frames_by_path[path][number] for path, number in zip(paths, stored_indices, strict=True))
 
 
-def arrange(paths: Sequence[Path], together: bool = False) -> tuple[list[Cine], list[Path]]:
+def arrange(paths: Sequence[Path], pool_all_files: bool = False) -> tuple[list[Cine], list[Path]]:
     """Find the cines in some DICOM files.
 
     Args:
         paths: the files.
-        together: pool the frames of all files, and label the cines jointly. Otherwise a file that holds complete cines
-            is arranged alone, and only files with one frame, one volume or part of a concatenation are pooled.
+        pool_all_files: pool the frames of all files, and label the cines jointly. Otherwise a file that holds complete
+            cines is arranged alone, and only files with one frame, one volume or part of a concatenation are pooled.
 
     Returns:
         The cines, including groups of frames that form none (see `Cine.fault`); and the files that cannot be read, or
@@ -95,7 +95,7 @@ def arrange(paths: Sequence[Path], together: bool = False) -> tuple[list[Cine], 
             frames = ()
         if not frames:
             other_paths.append(path)
-        elif together or len(frames) == 1 or frames[0].continued:
+        elif pool_all_files or len(frames) == 1 or frames[0].continued:
             pooled_frames += frames
         elif cines_in_file := _cines_of_file(frames):
             file_cines += cines_in_file
@@ -113,7 +113,7 @@ def arrange_across_folders(frames: Sequence[Frame]) -> list[Cine]:
     for frame in frames:
         unique_frames.setdefault(replace(frame, path=""), frame)
     arranged = cines.arrange(unique_frames.values(), _hash_pixels)
-    spanning = [cine for cine in arranged if cine.fault != cines.VOLUME and _spans_folders(cine)]
+    spanning = [cine for cine in arranged if cine.fault != cines.VOLUME_FAULT and _spans_folders(cine)]
     return arranged if spanning and all(map(_has_certain_order, spanning)) else []
 
 
@@ -124,13 +124,13 @@ def _spans_folders(cine: Cine) -> bool:
 def _has_certain_order(cine: Cine) -> bool:
     """Whether a cine has no fault, is ordered by time, and has no instance number twice."""
     has_unique_numbers = len({(frame.series, frame.number) for frame in cine.frames}) == len(cine.frames)
-    return has_unique_numbers and cine.timed and not cine.fault
+    return has_unique_numbers and cine.is_timed and not cine.fault
 
 
 def _cines_of_file(frames: tuple[Frame, ...]) -> list[Cine]:
     """Return the cines of a file; none if it holds one frame of each slice, and no frame rate makes that a video."""
     arranged = cines.arrange(frames, _hash_pixels)
-    if any(cine.fault not in (cines.VOLUME, cines.SINGLE) for cine in arranged):
+    if any(cine.fault not in (cines.VOLUME_FAULT, cines.SINGLE_FRAME_FAULT) for cine in arranged):
         return arranged
     with suppress(DataError):
         if dicom.probe(frames[0].path).fps:  # such as a sweep with a tracked probe

@@ -27,10 +27,10 @@ from medvid_core.data.cases import Source
 from medvid_core.errors import DataError, UnavailableError, raise_if_unavailable
 from medvid_core.io.json import parse_json, restore_dataclass
 
-STEP = 1 / 64
+VECTOR_STEP = 1 / 64
 """Pixels per unit of a stored vector."""
 
-MAX_VECTOR_COMPONENT = 32767 * STEP
+MAX_VECTOR_COMPONENT = 32767 * VECTOR_STEP
 """Longest component of a vector that can be stored, in pixels."""
 
 READER = f"{__name__}:read_stored"
@@ -90,15 +90,15 @@ def write(path: Path, frames: Iterable[Array]) -> int:
         if first_format is None:
             raise DataError(f"The stream {path.stem} has no frame.")
         dtype, shape = first_format
-        content = {"dtype": dtype, "shape": shape, "scale": STEP if dtype == "int16" else 1.0, "starts": starts}
+        content = {"dtype": dtype, "shape": shape, "scale": VECTOR_STEP if dtype == "int16" else 1.0, "starts": starts}
         index = json.dumps(content).encode()
         file.write(index + len(index).to_bytes(_LENGTH_BYTES, "little") + _MAGIC)
     return len(starts) - 1
 
 
 def _to_fixed_point(vectors: Array, stream_name: str, frame_index: int) -> Array:
-    """Return vectors as int16 in steps of `STEP`."""
-    steps = np.rint(np.asarray(vectors, np.float64) / STEP)
+    """Return vectors as int16 in steps of `VECTOR_STEP`."""
+    steps = np.rint(np.asarray(vectors, np.float64) / VECTOR_STEP)
     if not np.isfinite(steps).all() or np.abs(steps).max(initial=0) > 32767:
         raise DataError(
             f"Frame {frame_index} of the stream {stream_name} holds vectors that are not finite or longer than "
@@ -118,7 +118,7 @@ def _compress_frame(frame: Array) -> bytes:
     return zlib.compress(little_endian.tobytes(), level=6)
 
 
-def _unpack(compressed: bytes, index: _Index) -> Array:
+def _decompress_frame(compressed: bytes, index: _Index) -> Array:
     dtype = np.dtype(index.dtype)
     differences = np.frombuffer(zlib.decompress(compressed), dtype.newbyteorder("<")).reshape(index.shape).astype(dtype)
     frame: Array = np.cumsum(np.cumsum(differences, -1, dtype=dtype), -2, dtype=dtype)
@@ -143,7 +143,7 @@ def read_stored(source: Source, frames: Sequence[int]) -> Array:
             file.seek(index.starts[frame])
             compressed = file.read(index.starts[frame + 1] - index.starts[frame])
             try:
-                stored[position] = _unpack(compressed, index)
+                stored[position] = _decompress_frame(compressed, index)
             except (zlib.error, ValueError) as error:
                 raise _damaged_file_error(path, f"frame {frame}: {error}") from error
     if index.dtype == "int16":

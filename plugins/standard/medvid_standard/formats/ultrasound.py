@@ -68,8 +68,8 @@ def read_calibration(dataset: Dataset) -> dict[str, Any]:
     Ultrasound regions set the scale (PS3.3 C.8.5.5); without them, `PixelSpacing` does. There is one ``spacing`` only
     if all regions that have a scale agree. A `PixelSpacing` of 1 in ultrasound is what converters write by default.
     """
-    mode_or_view = (mode(dataset) if is_ultrasound(dataset) else "") or read_view(dataset)
-    return {"spacing": None, "modality": modality(dataset), "shows": mode_or_view} | _read_spacing_fields(dataset)
+    mode_or_view = (read_mode(dataset) if is_ultrasound(dataset) else "") or read_view(dataset)
+    return {"spacing": None, "modality": read_modality(dataset), "shows": mode_or_view} | _read_spacing_fields(dataset)
 
 
 def _read_spacing_fields(dataset: Dataset) -> dict[str, Any]:
@@ -152,7 +152,7 @@ def _region_spacing(region: Dataset) -> tuple[float, float] | None:
     return None
 
 
-def modality(dataset: Dataset) -> str:
+def read_modality(dataset: Dataset) -> str:
     """Return the Modality code, such as ``US`` or ``MR``; empty for an uninformative one, such as ``OT``."""
     code = read_text(dataset, "Modality")
     if code == "US" or code in _MODALITIES:
@@ -163,13 +163,13 @@ def modality(dataset: Dataset) -> str:
 
 def is_ultrasound(dataset: Dataset) -> bool:
     """Whether the modality is ultrasound or, if the modality is uninformative, the SOP class is."""
-    return modality(dataset) in ("US", "IVUS")
+    return read_modality(dataset) in ("US", "IVUS")
 
 
-def mode(dataset: Dataset) -> str:
+def read_mode(dataset: Dataset) -> str:
     """Return which of `Case.MODES` an ultrasound file shows, alone or beside a sector; empty for plain 2D."""
     formats = {region.get("RegionSpatialFormat") for region in dataset.get("SequenceOfUltrasoundRegions") or ()}
-    bits = mode_bits(dataset)
+    bits = read_mode_bits(dataset)
     if _SPECTRAL_FORMAT in formats:
         return SPECTRAL
     if _M_MODE_FORMAT in formats or bits & _M_MODE_BITS:
@@ -181,7 +181,7 @@ def mode(dataset: Dataset) -> str:
     return ""
 
 
-def mode_bits(dataset: Dataset) -> int:
+def read_mode_bits(dataset: Dataset) -> int:
     """Return the fourth value of `ImageType`, which has a bit for each ultrasound mode; 0 without one."""
     image_type = dataset.get("ImageType") or ""
     value = "" if isinstance(image_type, str) or len(image_type) < 4 else image_type[3]

@@ -41,13 +41,13 @@ class BackboneMatch:
         prefix: what its keys begin with in the file.
         tensors: its tensors, under the network's names. Any that the network lacks belong to another architecture.
         dropped: the other keys of the file, with the reason.
-        faults: the number of entries that are missing, unexpected or of another shape.
+        num_mismatches: the number of entries that are missing, unexpected or of another shape.
     """
 
     prefix: str
     tensors: State
     dropped: dict[str, str]
-    faults: int
+    num_mismatches: int
 
 
 def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
@@ -116,7 +116,7 @@ def _list_distinct_exact_matches(matches: Sequence[BackboneMatch]) -> list[Backb
     """Return the matches that fit exactly. Of several with equal tensors, keep the one with the innermost prefix."""
     distinct: list[BackboneMatch] = []
     for match in reversed(matches):
-        if not match.faults and not any(_are_equal(match.tensors, other.tensors) for other in distinct):
+        if not match.num_mismatches and not any(_are_equal(match.tensors, other.tensors) for other in distinct):
             distinct.append(match)
     return distinct
 
@@ -131,7 +131,7 @@ def _describe_ambiguity(matches: Sequence[BackboneMatch], source: str) -> str:
 
 
 def _count_mismatches(match: BackboneMatch) -> int:
-    return match.faults
+    return match.num_mismatches
 
 
 def _are_equal(first: State, second: State) -> bool:
@@ -167,9 +167,9 @@ def _try_translations(
         except LookupError, RuntimeError, ValueError, AttributeError, TypeError, AssertionError:
             continue  # a translation fails in many ways on keys for which it is not made
         yield replace(match, dropped=dropped | match.dropped)
-        if not match.faults:
+        if not match.num_mismatches:
             return
-    yield BackboneMatch(prefix, {}, dropped, faults=sys.maxsize)
+    yield BackboneMatch(prefix, {}, dropped, num_mismatches=sys.maxsize)
 
 
 def _normalise_key(key: str) -> str:
@@ -204,7 +204,7 @@ def _assign_tensors(tensors: State, net: nn.Module, prefix: str) -> BackboneMatc
     mismatched = [
         key for key, tensor in assigned.items() if key not in net_state or net_state[key].shape != tensor.shape
     ]
-    return BackboneMatch(prefix, assigned, dropped, faults=len(missing) + len(mismatched))
+    return BackboneMatch(prefix, assigned, dropped, num_mismatches=len(missing) + len(mismatched))
 
 
 def list_stems(net: nn.Module) -> list[str]:

@@ -58,7 +58,7 @@ class Pool(nn.Module):
         return self.step(features, real, self.initial_state(features.shape[0], features))[0]
 
 
-class Ordinal(nn.Module):
+class OrdinalHead(nn.Module):
     """Logits of exceeding each grade but the last: one direction, one threshold per grade (CORAL, Cao et al., 2020)."""
 
     def __init__(self, width: int, grades: int) -> None:
@@ -87,7 +87,7 @@ def _build_head(width: int, output: OutputSpec) -> nn.Module:
     if output.task == "regression":
         return RegressionHead(width, len(output.classes))
     if output.task == "ordinal":
-        return Ordinal(width, len(output.classes))
+        return OrdinalHead(width, len(output.classes))
     return nn.Linear(width, 1 if output.task == "anomaly" else len(output.classes))
 
 

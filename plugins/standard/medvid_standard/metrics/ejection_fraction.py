@@ -43,7 +43,7 @@ from medvid.measuring.beat import (
 )
 from medvid.measuring.reasons import SWAPPED, WITHHELD, Reason
 from medvid.measuring.shapes import keep_largest_component
-from medvid.measuring.surroundings import Sector, find_frame_surroundings, find_sector
+from medvid.measuring.surroundings import ImagingSector, find_frame_surroundings, find_sector
 from medvid.measuring.ventricle import (
     NUM_DISCS,
     Surroundings,
@@ -414,7 +414,7 @@ def _describe_true_and_predicted(
     ]
 
 
-def _find_sector(frames: ScoredFrames) -> Sector | None:
+def _find_sector(frames: ScoredFrames) -> ImagingSector | None:
     """Return the ultrasound sector (the fan); None if the view is unsuitable or the frames are cropped."""
     case = frames.case
     if case is None or "video" not in case.streams or gate.view_obstacle(case):

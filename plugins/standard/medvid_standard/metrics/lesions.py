@@ -27,7 +27,7 @@ from medvid.evaluation.gather import compute_cached
 from medvid.measuring.reasons import SPECKS
 from medvid.media.subsampling import get_frame_times_s
 from medvid.prediction.lesions.classes import list_lesion_values
-from medvid.prediction.lesions.following import GRID, THRESHOLDS, Track, TrackLinker, find_components
+from medvid.prediction.lesions.following import GRID, THRESHOLDS, LesionTrack, TrackLinker, find_components
 from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.metrics import Metric, ScoredFrames
@@ -121,7 +121,7 @@ class _LesionRatio(Metric):
         """Link the components into N tracks; return the maximum of each match field along each track, [3,N]."""
         rows_by_time = self._unpack_components(values)
         linker = TrackLinker()
-        fields_by_track: dict[Track, Floats] = {}
+        fields_by_track: dict[LesionTrack, Floats] = {}
         for time_s in values.get(f"{self.name}/times", ()):
             rows = np.reshape(rows_by_time.pop(time_s, []), (-1, _ROW_LENGTH))
             cells = _unpack_cells(rows[:, _NUM_MATCH_FIELDS:])

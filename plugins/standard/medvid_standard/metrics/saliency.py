@@ -145,7 +145,7 @@ def weighted_f(p: Floats, annotated: Floats) -> float:
     return float(2 * recall * precision / (recall + precision + _EPS))
 
 
-def stretched_error(p: Floats, annotated: Floats) -> float:
+def normalised_mae(p: Floats, annotated: Floats) -> float:
     """Return the mean absolute difference of a map [H,W] and its mask."""
     return float(np.abs(p - annotated).mean())
 
@@ -190,4 +190,4 @@ build_structure_measure = partial(SaliencyMetric, structure_measure)
 build_mean_alignment = partial(SaliencyMetric, mean_alignment)
 build_adaptive_alignment = partial(SaliencyMetric, adaptive_alignment)
 build_weighted_f = partial(SaliencyMetric, weighted_f)
-build_stretched_error = partial(SaliencyMetric, stretched_error)
+build_stretched_error = partial(SaliencyMetric, normalised_mae)

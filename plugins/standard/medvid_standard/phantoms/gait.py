@@ -358,7 +358,7 @@ class WalkGroundTruth:
 def compute_ground_truth(walk: Walk) -> WalkGroundTruth:
     """Return mask, box and joints of the patient in every frame; nobody stands in front of them."""
     scene = _get_scene(walk)
-    patient_figure = scene.people[-1]
+    patient_figure = scene.figures[-1]
     mask = np.zeros((walk.frames, *walk.size), np.float32)
     unused_canvas = np.zeros((*walk.size, 3), np.float32)
     for frame, coverage in enumerate(mask):
@@ -380,7 +380,7 @@ class _WalkScene:
         rng = np.random.default_rng((*walk.room, 2**31))  # no video has this number
         is_plain = walk.setting == "laboratory"
         self.room = draw_backdrop(rng, walk.size) if is_plain else draw_room(rng, walk.size, _FLOOR_LINE * walk.size[0])
-        self.people = [
+        self.figures = [
             Figure(person.looks, 0.0 if person.stands else person.style.kyphosis, walk.scale, walk.direction)
             for person in persons
         ]
@@ -394,7 +394,7 @@ class _WalkScene:
         coverage = np.zeros(self.walk.size, np.float32)
         for joints_px, ground in zip(self.joints, self.grounds, strict=True):
             self._add_shadow(canvas, joints_px, ground, frame)
-        for figure, joints_px in zip(self.people, self.joints, strict=True):
+        for figure, joints_px in zip(self.figures, self.joints, strict=True):
             figure.paint(canvas, coverage, joints_px, frame)
         rng = np.random.default_rng((*self.walk.stream, frame))
         canvas += rng.standard_normal(canvas.shape, dtype=np.float32) * np.float32(self.walk.noise / 255.0)

@@ -36,7 +36,7 @@ _MIN_FILE_AGE_NS = 2_000_000_000
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 
-class BusyError(Exception):
+class EntryBusyError(Exception):
     """Another process is computing the requested result."""
 
 
@@ -66,7 +66,7 @@ class Cache:
 
     Args:
         root: the folder; created at the first write.
-        wait: whether to wait for a result that another process is computing; otherwise `BusyError` is raised.
+        wait: whether to wait for a result that another process is computing; otherwise `EntryBusyError` is raised.
     """
 
     def __init__(self, root: Path, wait: bool = True) -> None:
@@ -118,7 +118,7 @@ class Cache:
         if entry is None:
             with self._lock(key, self.wait) as is_acquired:
                 if not is_acquired:
-                    raise BusyError(key)
+                    raise EntryBusyError(key)
                 # Look again: another process may have finished the result before this one got the lock.
                 entry, damage = self._load(key)
                 if entry is None:

@@ -27,7 +27,7 @@ from medvid.training.scaling.hosts import require_shared
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, MedvidError
 from medvid_core.runtime.processes import create_waiting_group, gather_results
-from medvid_standard.prepare.cache import BusyError, Cache
+from medvid_standard.prepare.cache import Cache, EntryBusyError
 from medvid_standard.prepare.edits import add_result_hashes, is_editable_preprocessor
 from medvid_standard.prepare.helpers import count_affordable_helpers, run_helpers
 from medvid_standard.prepare.stages import (
@@ -175,7 +175,7 @@ def _prepare_shard(
                 cache = blocking_cache if must_wait else non_blocking_cache
                 try:
                     result = _try_prepare_case(case, preparation, cache, device)
-                except BusyError:
+                except EntryBusyError:
                     busy_cases.append(case)
                     continue
                 results[case.case_id] = result
@@ -202,7 +202,7 @@ def _try_prepare_case(case: Case, preparation: Staged, cache: Cache, device: tor
         prepared = prepare_case(case, preparation.stages, cache, device, preparation.version)
     except DataError as error:
         return str(error)
-    except BusyError, MedvidError:
+    except EntryBusyError, MedvidError:
         raise
     except Exception as error:
         error.add_note(f"This happened while {preparation.name} prepared the case {case.case_id!r}.")

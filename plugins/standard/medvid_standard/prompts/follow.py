@@ -57,7 +57,7 @@ class Prompted:
         logits_by_window: dict[int, Tensor] = {}
         for index in (*backward_indices, *forward_indices):
             start = starts[index]
-            windows.watch(start, case.frames)
+            windows.report_progress(start, case.frames)
             sample = windows.read(case, start)
             frames = _list_window_frames(start, case, windows.clips)
             if index == anchor:

@@ -14,7 +14,7 @@ rows that are struck out or marked in a column ``exclude`` are refused.
 """
 
 from medvid.measuring.names import id_key
-from medvid_standard.tables.columns import Header, TableColumn, column_key, format_rows
+from medvid_standard.tables.columns import HeaderIndex, TableColumn, column_key, format_rows
 from medvid_standard.tables.dates import parse_date_candidates
 from medvid_standard.tables.lines import read_lines
 from medvid_standard.tables.numbers import strip_decimal_zeros
@@ -25,7 +25,7 @@ from medvid_standard.tables.text import read_label_file
 __all__ = [
     "SUFFIXES",
     "UNKNOWN",
-    "Header",
+    "HeaderIndex",
     "Table",
     "TableColumn",
     "column_key",

@@ -6,8 +6,8 @@ For example:
 - ``03/04/2021`` is the 3rd of April in a column that also has ``25/04/2021``.
 - ``benign`` becomes ``Benign`` in a column where that spelling is commoner.
 
-A number or date that the table does not settle raises a `DataError` that names its row. `Header` looks columns up by
-name.
+A number or date that the table does not settle raises a `DataError` that names its row. `HeaderIndex` looks columns up
+by name.
 """
 
 import datetime
@@ -102,23 +102,23 @@ class TableColumn:
     name: str
     texts: Mapping[int, str]
     notes: list[Note] = field(default_factory=list)
-    decimal: Callable[[], str] = str
+    get_decimal_mark: Callable[[], str] = str
 
-    def where(self, row: int) -> str:
+    def format_location(self, row: int) -> str:
         """Return file, row and column, as the prefix of an error message."""
         return f"{self.table}, row {row}, column {self.name}"
 
-    def note(self, text: Note) -> None:
+    def add_note(self, text: Note) -> None:
         """Add a warning about this column, unless it is already there."""
         if (note := reword(text, f"{self.table.name}, column {self.name}: {text}")) not in self.notes:
             self.notes.append(note)
 
-    def known(self, is_unknown: Callable[[str], bool] = is_placeholder) -> dict[int, str]:
+    def drop_placeholders(self, is_unknown: Callable[[str], bool] = is_placeholder) -> dict[int, str]:
         """Return the cells that are not placeholders such as ``?``; the placeholders get a note."""
         placeholders = {text for text in set(self.texts.values()) if is_unknown(text)}
         if placeholders:
             rows = format_rows(row for row, text in self.texts.items() if text in placeholders)
-            self.note(f"{quote_spellings(sorted(placeholders))} in {rows} is treated as unknown")
+            self.add_note(f"{quote_spellings(sorted(placeholders))} in {rows} is treated as unknown")
         return {row: text for row, text in self.texts.items() if text not in placeholders}
 
     def numbers(self, unit: str = "") -> dict[int, float]:
@@ -131,13 +131,14 @@ class TableColumn:
         Raises:
             DataError: a cell is not one number, ``1,234`` could mean two, or units do not fit.
         """
-        texts = self.known(lambda text: is_placeholder(text) or text.lower() == "none")
+        texts = self.drop_placeholders(lambda text: is_placeholder(text) or text.lower() == "none")
         parsed = {text: parse_number_cell(text) for text in set(texts.values())}
         numbers: dict[int, ParsedNumber] = {}
         for row, text in texts.items():
             if (number := parsed[text]) is None:
                 raise DataError(
-                    f"{self.where(row)}: {text[:MAX_QUOTED_CHARACTERS]!r} is not a number. {advise_on_non_number(text)}"
+                    f"{self.format_location(row)}: {text[:MAX_QUOTED_CHARACTERS]!r} is not a number. "
+                    f"{advise_on_non_number(text)}"
                 )
             numbers[row] = number
         return self._convert_units(numbers, self._resolve_separators(numbers), normalise_unit(unit) or unit)
@@ -145,12 +146,14 @@ class TableColumn:
     def _resolve_separators(self, numbers: Mapping[int, ParsedNumber]) -> dict[int, float]:
         """Return the values, after deciding whether ``1,234`` or ``1.234`` has a decimal or a thousands separator."""
         values = {row: number.value for row, number in numbers.items()}
-        ambiguous_marks = {row: number.mark for row, number in numbers.items() if number.unsure}
+        ambiguous_marks = {row: number.decimal_mark for row, number in numbers.items() if number.is_ambiguous}
         if not ambiguous_marks:
             return values
         # What the unambiguous cells use: those of this column, or else those of the whole table.
-        decimal_marks = {number.mark for number in numbers.values() if number.mark and not number.unsure}
-        decimal_marks = decimal_marks or set(self.decimal())
+        decimal_marks = {
+            number.decimal_mark for number in numbers.values() if number.decimal_mark and not number.is_ambiguous
+        }
+        decimal_marks = decimal_marks or set(self.get_decimal_mark())
         thousands_marks = {number.thousands_separator for number in numbers.values()}
         for row, mark in ambiguous_marks.items():
             is_thousands_mark = mark in thousands_marks and mark not in decimal_marks
@@ -161,8 +164,8 @@ class TableColumn:
             elif not is_decimal_mark:
                 text = self.texts[row]
                 raise DataError(
-                    f"{self.where(row)}: {text!r} may mean {values[row]:g} or {values[row] * 1000:.0f}. Write numbers "
-                    "without thousands separators, and decimals with a point throughout."
+                    f"{self.format_location(row)}: {text!r} may mean {values[row]:g} or {values[row] * 1000:.0f}. "
+                    "Write numbers without thousands separators, and decimals with a point throughout."
                 )
         return values
 
@@ -176,8 +179,9 @@ class TableColumn:
         if not target_unit and len(first_row_by_unit) > 1:
             first, second = sorted(first_row_by_unit.values())[:2]
             raise DataError(
-                f"{self.where(second)}: {self.texts[second]!r} has a different unit from {self.texts[first]!r} in row "
-                f"{first}. Use one unit in the whole column."
+                f"{self.format_location(second)}: "
+                f"{self.texts[second]!r} has a different unit from {self.texts[first]!r} in row {first}. "
+                "Use one unit in the whole column."
             )
         if "%" in first_row_by_unit:
             self._reject_fractions(numbers, values, percentage_row=first_row_by_unit["%"])
@@ -188,12 +192,13 @@ class TableColumn:
             if not number.unit and not header_unit and set(first_row_by_unit) - {target_unit}:
                 other_row = next(row for unit, row in first_row_by_unit.items() if unit != target_unit)
                 raise DataError(
-                    f"{self.where(row)}: {self.texts[row]!r} has no unit, unlike {self.texts[other_row]!r} in row "
-                    f"{other_row}. Write all in {target_unit}."
+                    f"{self.format_location(row)}: {self.texts[row]!r} has no unit, "
+                    f"unlike {self.texts[other_row]!r} in row {other_row}. Write all in {target_unit}."
                 )
             if (scale := conversion_factor(unit, target_unit)) is None:
                 raise DataError(
-                    f"{self.where(row)}: the unit of {self.texts[row]!r} is {unit}. Write it in {target_unit}."
+                    f"{self.format_location(row)}: the unit of {self.texts[row]!r} is {unit}. "
+                    f"Write it in {target_unit}."
                 )
             if scale != 1:
                 values[row] = float(f"{values[row] * scale:.12g}")  # without floating-point error in the last digits
@@ -206,8 +211,8 @@ class TableColumn:
         fraction_rows = [row for row, number in numbers.items() if not number.unit and 0 < number.value < 1]
         if fraction_rows and max(values[row] for row in numbers if numbers[row].unit) > 1:
             raise DataError(
-                f"{self.where(fraction_rows[0])}: {self.texts[fraction_rows[0]]!r} may be a fraction, while row "
-                f"{percentage_row} has {self.texts[percentage_row]!r}. Use one unit in the whole column."
+                f"{self.format_location(fraction_rows[0])}: {self.texts[fraction_rows[0]]!r} may be a fraction, "
+                f"while row {percentage_row} has {self.texts[percentage_row]!r}. Use one unit in the whole column."
             )
 
     def seconds(self) -> dict[int, float]:
@@ -218,7 +223,9 @@ class TableColumn:
         """
         clock_times = {row: time for row, text in self.texts.items() if (time := clock_seconds(text)) is not None}
         other_texts = {row: text for row, text in self.texts.items() if row not in clock_times}
-        seconds = clock_times | TableColumn(self.table, self.name, other_texts, self.notes, self.decimal).numbers("s")
+        seconds = clock_times | TableColumn(
+            self.table, self.name, other_texts, self.notes, self.get_decimal_mark
+        ).numbers("s")
         return dict(sorted(seconds.items()))
 
     def dates(self) -> dict[int, datetime.datetime]:
@@ -230,7 +237,7 @@ class TableColumn:
         Raises:
             DataError: a cell is no date, or the order of day and month is unknown.
         """
-        texts = self.known()
+        texts = self.drop_placeholders()
         readings_by_text = {text: parse_date_candidates(text) for text in set(texts.values())}  # order → date
         proven_orders = {order for dates in readings_by_text.values() if len(dates) == 1 for order in dates} - {""}
         date_by_row = {}
@@ -245,13 +252,15 @@ class TableColumn:
             if len(candidates) != 1:
                 reason = _explain_unreadable_date(text, has_candidates=bool(candidates))
                 raise DataError(
-                    f"{self.where(row)}: the date is ambiguous or invalid ({reason}). Write it as year-month-day: "
-                    "2020-12-31."
+                    f"{self.format_location(row)}: the date is ambiguous or invalid ({reason}). "
+                    "Write it as year-month-day: 2020-12-31."
                 )
             (date_by_row[row],) = candidates
         return date_by_row
 
-    def unified(self, configured: Sequence[str] = (), setting: str = "", texts: Sequence[str] = ()) -> dict[str, str]:
+    def unify_spellings(
+        self, configured: Sequence[str] = (), setting: str = "", texts: Sequence[str] = ()
+    ) -> dict[str, str]:
         """Map each text to its canonical spelling: the configured one, else the commonest. Merges get a note.
 
         Args:
@@ -271,23 +280,24 @@ class TableColumn:
             name = (configured_spellings or group)[0]
             canonical |= dict.fromkeys(used_spellings, name)
             if len(used_spellings) > 1:
-                self.note(f"{quote_spellings(used_spellings)} are treated as one name, {name!r}{remedy}")
+                self.add_note(f"{quote_spellings(used_spellings)} are treated as one name, {name!r}{remedy}")
         return canonical
 
     def classes(self, configured: Sequence[str] = (), setting: str = "", texts: Sequence[str] = ()) -> dict[str, str]:
         """Map each text to the name of its class; to an empty name for a placeholder such as ``?``.
 
-        Spellings are `unified`. ``1.0`` becomes ``1`` only if all are whole numbers: beside ``1.10`` it is a version.
+        Spellings are `unify_spellings`. ``1.0`` becomes ``1`` only if all are whole numbers: beside ``1.10`` it is a
+        version.
         """
         texts = texts or list(self.texts.values())
         configured_names = set(configured)
         placeholders = _find_class_placeholders(set(texts), configured_names)
-        self.known(placeholders.__contains__)  # adds the note on them
-        class_by_text = self.unified(configured, setting, texts) | dict.fromkeys(placeholders, "")
+        self.drop_placeholders(placeholders.__contains__)  # adds the note on them
+        class_by_text = self.unify_spellings(configured, setting, texts) | dict.fromkeys(placeholders, "")
         class_by_text = _normalise_numeric_classes(class_by_text, configured_names)
         class_counts = Counter(class_by_text[text] for text in texts if class_by_text[text])
         for warning in warn_of_suspicious_classes(class_counts, configured_names):
-            self.note(warning)
+            self.add_note(warning)
         return class_by_text
 
     def ids(self, kind: str) -> dict[int, str]:
@@ -300,17 +310,17 @@ class TableColumn:
             DataError: a spreadsheet has rounded an id, so that several may have become one.
         """
         self.check_ids()
-        known_ids = self.known(lambda text: is_missing_value(text) and not text.isalpha())
+        known_ids = self.drop_placeholders(lambda text: is_missing_value(text) and not text.isalpha())
         groups = group_spellings(known_ids.values(), id_key)
         if groups:
-            self.note(f"{self._name_spellings(groups)} are treated as one {kind}: spell it in one way")
+            self.add_note(f"{self._name_spellings(groups)} are treated as one {kind}: spell it in one way")
         canonical = {text: group[0] for group in groups for text in group}
         id_by_row = {row: canonical.get(text, text) for row, text in known_ids.items()}
         if similar_groups := group_spellings(id_by_row.values(), loose_key):
             spellings = self._name_spellings(similar_groups)
-            self.note(f"{spellings} are treated as different: if they are one {kind}, spell it one way")
+            self.add_note(f"{spellings} are treated as different: if they are one {kind}, spell it one way")
         if placeholders := sorted({text for text in id_by_row.values() if _is_placeholder_id(text)}):
-            self.note(f"all rows with {quote_spellings(placeholders)} are treated as one {kind}")
+            self.add_note(f"all rows with {quote_spellings(placeholders)} are treated as one {kind}")
         return id_by_row
 
     def _name_spellings(self, groups: Sequence[Sequence[str]]) -> str:
@@ -325,8 +335,8 @@ class TableColumn:
         for row, text in self.texts.items():
             if _SCIENTIFIC_NOTATION.fullmatch(text):
                 raise DataError(
-                    f"{self.where(row)}: a spreadsheet has rounded the id to the form 1.23E+11. Export the table again "
-                    "with this column as text."
+                    f"{self.format_location(row)}: a spreadsheet has rounded the id to the form 1.23E+11. "
+                    "Export the table again with this column as text."
                 )
 
 
@@ -343,7 +353,7 @@ def split_header(name: str) -> tuple[str, str]:
     return (match[1].strip(), unit) if match and unit else (name, "")
 
 
-class Header:
+class HeaderIndex:
     """The column names of a header line, indexed for lookup by exact, normalised or unit-less name."""
 
     def __init__(self, names: Iterable[str]) -> None:

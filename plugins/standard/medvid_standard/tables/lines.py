@@ -20,7 +20,7 @@ from typing import NamedTuple
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note, Remark
 from medvid_standard import limits
-from medvid_standard.tables.columns import Header, format_rows
+from medvid_standard.tables.columns import HeaderIndex, format_rows
 from medvid_standard.tables.text import Line, check_size, clean_cell, decode
 
 Synonyms = Mapping[str, Sequence[str]]
@@ -55,7 +55,7 @@ def find_header(lines: Sequence[Line], expected_columns: Synonyms) -> HeaderLine
     candidates = []
     for line_index, width in enumerate(widths):
         # In a line of one or two cells, "Patient:" introduces a value, and names no column.
-        header = Header({cell for cell in top_rows[line_index] if width > 2 or not cell.endswith(":")})
+        header = HeaderIndex({cell for cell in top_rows[line_index] if width > 2 or not cell.endswith(":")})
         num_matches = sum(bool(header.matches(names)) for names in expected_columns.values())
         candidates.append(HeaderLine(line_index, num_matches))
         is_full_width = width >= max(typical_width, 2)

@@ -43,8 +43,8 @@ class ParsedNumber:
 
     value: float
     unit: str = ""
-    mark: str = ""
-    unsure: bool = False
+    decimal_mark: str = ""
+    is_ambiguous: bool = False
     thousands_separator: str = ""
 
 

@@ -50,7 +50,7 @@ def drop_impossible_values(
     if units and len(distinct_units := sorted({units[row] for row in values if row in units})) > 1:
         if not NewData.get_current():
             text = f"the rows are in {join_truncated(distinct_units)}, which training does not convert: use one unit"
-            column.note(Remark("guess", text))
+            column.add_note(Remark("guess", text))
         return dict(values)
     if known_quantity is None or not values:
         possible_values = dict(values)
@@ -66,7 +66,7 @@ def drop_impossible_values(
 def _note_missing_value_codes(column: TableColumn, values: Mapping[int, float], codes: set[float]) -> None:
     rows = [row for row, value in values.items() if value in codes]
     text = f"{_format_values(values, rows)} is far from all other values: if that means unknown, empty these cells"
-    column.note(text if _may_be_measured(codes, set(values.values()) - codes) else Remark("guess", text))
+    column.add_note(text if _may_be_measured(codes, set(values.values()) - codes) else Remark("guess", text))
 
 
 def _note_inconsistent_values(column: TableColumn, values: Mapping[int, float]) -> None:
@@ -75,13 +75,15 @@ def _note_inconsistent_values(column: TableColumn, values: Mapping[int, float]) 
         text = f"{_format_values(values, rows)} may be fractions among percentages: use one unit in the whole column"
         percentages = [value for value in values.values() if value >= 1]
         is_skewed = max(percentages) > _NARROW_RANGE_FACTOR * min(percentages)  # as volumes are, of which some are tiny
-        column.note(text if is_skewed else Remark("guess", text))
+        column.add_note(text if is_skewed else Remark("guess", text))
     elif rows := _find_outliers(values):
-        column.note(
+        column.add_note(
             f"{_format_values(values, rows)} is far from all other values: check these cells for their unit and sign"
         )
     elif rows := _find_decimal_slips(values):
-        column.note(f"{_format_values(values, rows)} is about ten times off all other values: check the decimal point")
+        column.add_note(
+            f"{_format_values(values, rows)} is about ten times off all other values: check the decimal point"
+        )
 
 
 def read_measurements(column: TableColumn, name: str, unit: str) -> dict[int, float]:
@@ -113,22 +115,22 @@ def _check_against_quantity(
     quantity_name = known_quantity.name.replace("_", " ")
     plausible_in_any_unit = set(itertools.chain(*plausible_by_unit.values()))
     if 2 * len(plausible_in_any_unit) < len(set(measured_values)):
-        column.note(f"most values are not plausible for {quantity_name}; they are used as they are")
+        column.add_note(f"most values are not plausible for {quantity_name}; they are used as they are")
         return dict(values)
     if header_unit in plausible_by_unit and header_unit != unit:
-        column.note(f"the values are plausible as {unit}, not as {header_unit}; they are used as they are")
+        column.add_note(f"the values are plausible as {unit}, not as {header_unit}; they are used as they are")
     implausible_rows = [row for row, value in values.items() if not known_quantity.is_plausible(value, unit)]
     median_value = median(plausible_by_unit[unit]) if plausible_by_unit[unit] else 0
     _reject_mixed_units(column, {row: values[row] for row in implausible_rows}, known_quantity, unit, median_value)
 
     impossible_rows = {row for row in implausible_rows if not known_quantity.is_possible(values[row], unit)}
     if impossible_rows:
-        column.note(
+        column.add_note(
             f"{_format_values(values, impossible_rows)} is impossible for {quantity_name}, and is treated as unknown"
         )
     rare_rows = set(implausible_rows) - impossible_rows
     if suspicious_rows := [row for row in rare_rows if _is_suspicious(values[row], known_quantity, unit)]:
-        column.note(
+        column.add_note(
             f"{_format_values(values, suspicious_rows)} is hardly plausible for {quantity_name}, but used: "
             "check these cells"
         )
@@ -220,7 +222,7 @@ def note_other_scale(column: TableColumn, values: Mapping[int, float]) -> None:
     low = median_value / _MAGNITUDE_FACTOR
     high = median_value * _MAGNITUDE_FACTOR
     if rows := [row for row, value in values.items() if not low < value < high]:
-        column.note(
+        column.add_note(
             f"{_format_values(values, rows)} is far from the usual {median_value:g}: check the decimal point and the "
             "unit"
         )

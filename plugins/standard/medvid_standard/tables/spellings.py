@@ -17,7 +17,7 @@ _PLACEHOLDER_WORDS = re.compile(
 )
 
 
-def is_error(text: str) -> bool:
+def is_spreadsheet_error(text: str) -> bool:
     """Whether a cell holds a spreadsheet's error, in any language: ``#DIV/0!``, ``#NV``, ``Err:502``, ``####``."""
     return bool(_ERROR.fullmatch(text))
 

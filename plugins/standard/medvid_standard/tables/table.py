@@ -28,10 +28,10 @@ from pathlib import Path
 
 from medvid_core.errors import DataError, did_you_mean, join_truncated
 from medvid_core.remarks import Note, Remark
-from medvid_standard.tables.columns import Header, TableColumn, column_key, format_rows
+from medvid_standard.tables.columns import HeaderIndex, TableColumn, column_key, format_rows
 from medvid_standard.tables.lines import WIDE_TABLE_COLUMNS, Synonyms, find_header, read_lines
 from medvid_standard.tables.numbers import parse_number_cell
-from medvid_standard.tables.spellings import is_error, quote_spellings
+from medvid_standard.tables.spellings import is_spreadsheet_error, quote_spellings
 from medvid_standard.tables.text import Line
 
 SUFFIXES = (".csv", ".tsv", ".xlsx", ".xlsm", ".txt", ".tab")
@@ -86,7 +86,7 @@ class Table:
         cells = {number: row[name] for number, row in self.rows if row.get(name)}
         return TableColumn(self.path, self.found.get(name, name), cells, self.notes, lambda: self._decimal_mark)
 
-    def listing(self) -> str:
+    def format_columns(self) -> str:
         """Return the names of the columns, for an error."""
         return join_truncated(self.header, _MAX_LISTED_COLUMNS)
 
@@ -96,7 +96,9 @@ class Table:
         all_cells = (cell for _, row in self.rows for cell in row.values())
         cells = itertools.islice(all_cells, _MAX_CELLS_FOR_DECIMAL_MARK)
         numbers = (parse_number_cell(cell) for cell in cells if "," in cell or "." in cell)
-        marks = {number.mark for number in numbers if number and number.mark and not number.unsure}
+        marks = {
+            number.decimal_mark for number in numbers if number and number.decimal_mark and not number.is_ambiguous
+        }
         return marks.pop() if len(marks) == 1 else ""
 
 
@@ -157,7 +159,7 @@ def _require_columns(table: Table, names: Collection[str]) -> None:
         if name not in table.found:
             raise DataError(
                 f"{table.path} has no column {name!r}.{did_you_mean(name, table.header)} It must have: "
-                f"{', '.join(names)}. Columns found: {table.listing() or 'none, it is empty'}."
+                f"{', '.join(names)}. Columns found: {table.format_columns() or 'none, it is empty'}."
             )
 
 
@@ -191,7 +193,7 @@ def _split_off_header(lines: Sequence[Line]) -> tuple[list[str], list[Line]]:
 
 def _find_columns(path: Path, header: Sequence[str], expected_columns: Synonyms) -> dict[str, str]:
     """Return the column for each expected name; a column is assigned to the first name that it matches."""
-    header_index = Header(header)
+    header_index = HeaderIndex(header)
     column_by_name: dict[str, str] = {}
     assigned_columns: set[str] = set()
     for name, names in expected_columns.items():
@@ -339,7 +341,7 @@ def _note_split_numbers(table: Table, header: Sequence[str], body: Sequence[Line
             continue
         if rows := _find_split_numbers(table.path, header, body, header.index(table.found[name])):
             text = f"in {format_rows(rows)} a decimal comma seems to split the number into two cells: write a point"
-            table.column(name).note(Remark("guess", text))
+            table.column(name).add_note(Remark("guess", text))
 
 
 def _find_split_numbers(path: Path, header: Sequence[str], body: Sequence[Line], column_index: int) -> list[int]:
@@ -388,7 +390,7 @@ def _clear_error_cells(table: Table) -> None:
     errors: dict[str, dict[int, str]] = {}
     for number, row in table.rows:
         for name, cell in row.items():
-            if cell[:1] in ("#", "E") and is_error(cell):
+            if cell[:1] in ("#", "E") and is_spreadsheet_error(cell):
                 errors.setdefault(name, {})[number] = cell
                 row[name] = ""
             elif cell[:1] == "=" and name in table.found and _FORMULA.match(cell):
@@ -399,6 +401,6 @@ def _clear_error_cells(table: Table) -> None:
     for name, cells in errors.items():
         if name in table.found:
             quoted_errors = quote_spellings(sorted(set(cells.values())))
-            table.column(name).note(
+            table.column(name).add_note(
                 f"the spreadsheet error {quoted_errors} in {format_rows(cells)} is treated as unknown"
             )

@@ -14,8 +14,8 @@ from medvid.prediction.class_order import find_order
 from medvid.prediction.colours import palette, to_hex
 from medvid.prediction.segments import make_timelines
 from medvid.reports.render import figures
-from medvid.reports.render.figures import Curve, render_agreement, render_figures
-from medvid.reports.render.tables import Table
+from medvid.reports.render.figures import RocCurve, render_agreement, render_figures
+from medvid.reports.render.tables import TextTable
 from medvid.reports.render.timeline import render_legend, render_timeline
 from medvid_core.arrays import Floats
 from medvid_core.metrics import ScoredCase
@@ -71,23 +71,23 @@ def render_class_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Mar
     )
 
 
-def _make_roc_curves(output: OutputSpec, predicted: Floats, true: Floats) -> list[Curve]:
+def _make_roc_curves(output: OutputSpec, predicted: Floats, true: Floats) -> list[RocCurve]:
     """Return the scores and labels of each ROC curve: a class against the rest, or exceeding a grade."""
     colours = _list_colours(output)
     if output.task == "ordinal":
         names = [f"above {grade}" for grade in output.classes[:-1]]
-        return [Curve(name, predicted[:, k], true > k, colours[k]) for k, name in enumerate(names)]
+        return [RocCurve(name, predicted[:, k], true > k, colours[k]) for k, name in enumerate(names)]
     binary_tasks = list_binary_problems(output, predicted, true)
     if len(binary_tasks) == 1:  # the positive one of two classes, or the only label
         _, scores, is_positive = binary_tasks[0]
         binary_tasks = [(task_of(output).list_findings(output)[-1], scores, is_positive)]
     return [
-        Curve(name, scores, is_positive, colours[output.classes.index(name)])
+        RocCurve(name, scores, is_positive, colours[output.classes.index(name)])
         for name, scores, is_positive in binary_tasks
     ]
 
 
-def _describe_positive_class(output: OutputSpec, curves: Sequence[Curve]) -> str:
+def _describe_positive_class(output: OutputSpec, curves: Sequence[RocCurve]) -> str:
     """Return a sentence that states which class is positive."""
     if output.task == "ordinal":
         return "Positive in each ROC curve: the grades above the one named."
@@ -98,7 +98,7 @@ def _describe_positive_class(output: OutputSpec, curves: Sequence[Curve]) -> str
     return "Positive in each ROC curve: the class named, against all others."
 
 
-def _describe_missing_curves(curves: Sequence[Curve]) -> str:
+def _describe_missing_curves(curves: Sequence[RocCurve]) -> str:
     """Return a sentence on which curves are missing, and why; empty if none is."""
     undefined = [curve.name for curve in curves if math.isnan(curve.area)]
     num_omitted = len(curves) - len(undefined) - figures.MAX_CURVES
@@ -130,8 +130,8 @@ def render_anomaly_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> M
     video_scores, _, is_abnormal_video = list_labelled_videos(cases, output)
     colours = _list_colours(output)
     curves = [
-        Curve("frames", frame_scores, is_abnormal_frame, colours[0]),
-        Curve("videos", video_scores, is_abnormal_video, colours[1]),
+        RocCurve("frames", frame_scores, is_abnormal_frame, colours[0]),
+        RocCurve("videos", video_scores, is_abnormal_video, colours[1]),
     ]
     curves = [curve for curve in curves if len(curve.scores)]
     if not curves:
@@ -174,14 +174,16 @@ def _plot_alarm_curve(operating_points: Floats, ratios: dict[str, float]) -> str
     return figures.plot_froc(rising_rates, sensitivities, model_point, axis_labels)
 
 
-def _tabulate_thresholds(operating_points: Floats) -> Table:
+def _tabulate_thresholds(operating_points: Floats) -> TextTable:
     """Return a table of up to ten operating points of `compute_alarm_curve`."""
     shown_points = operating_points[figures.subsample_indices(len(operating_points), 10)]
     rows = [
         [f"{threshold:g}", f"{sensitivity:.0%}", number(false_alarm_rate, 1), f"{false_alarm_time:.1%}"]
         for threshold, sensitivity, false_alarm_rate, false_alarm_time in shown_points
     ]
-    return Table("Thresholds", ["threshold", "events found", "false alarms an hour", "normal time under alarm"], rows)
+    return TextTable(
+        "Thresholds", ["threshold", "events found", "false alarms an hour", "normal time under alarm"], rows
+    )
 
 
 def render_frame_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:

@@ -25,5 +25,5 @@ def choose_exposure(outline: Outline) -> Iterator[Choice]:
 
 def choose_common_exposure(outline: Outline) -> Iterator[Choice]:
     """Standardise only in semi-supervised training, whose teacher would mislabel videos of an unfamiliar exposure."""
-    if outline.data.unlabelled_videos and outline.settings.get("train.unlabelled"):
+    if outline.data.num_unlabelled_videos and outline.settings.get("train.unlabelled"):
         yield from choose_exposure(outline)

@@ -22,7 +22,7 @@ from medvid_core.data.cases import UNLABELLED
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.plugins import registry
-from medvid_standard.annotations import Box, Clicks
+from medvid_standard.annotations import Clicks, RotatedBox
 from medvid_standard.annotations.cvat_writer import write_masks
 from medvid_standard.annotations.dataset import AnnotationsConfig, index, index_class_folders
 from medvid_standard.annotations.videos import read_annotated_videos
@@ -281,7 +281,7 @@ def test_boxes_and_clicks_are_prompts_and_no_masks(root):
     click = '<points label="nodule" points="3,4"><attribute name="negative">true</attribute></points>'
     export(root / "x.xml", image("frame_000004", box, click, number=4))
     assert [s.geometry for s in annotated_videos(root)[0].drawing.frames[4]] == [
-        Box(1, 2, 9, 8, 30),
+        RotatedBox(1, 2, 9, 8, 30),
         Clicks((), ((3, 4),)),
     ]
     with pytest.raises(DataError, match="medvid-run annotate"):

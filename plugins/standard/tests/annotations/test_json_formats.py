@@ -13,7 +13,7 @@ from pycocotools import mask as rle
 from pycocotools.coco import COCO
 
 from medvid_core.errors import DataError
-from medvid_standard.annotations import Box, Clicks, coco_writer, dataset
+from medvid_standard.annotations import Clicks, RotatedBox, coco_writer, dataset
 from medvid_standard.annotations.config import AnnotationsConfig
 from medvid_standard.annotations.videos import read_annotated_videos
 from medvid_standard.datasets.listing import Listing
@@ -81,11 +81,11 @@ def test_coco_of_a_cvat_video_task(tmp_path):
         {"image_id": 4, "keypoints": [3, 4, 2, 0, 0, 0], "bbox": [3, 4, 0, 0]},
     ]
     found = drawn(tmp_path, coco([f"frame_{n:06d}.PNG" for n in range(FRAMES)], annotations))
-    assert (found.outlined, list(found.frames), found.model_labelled) == ((0, 1, 2), [0, 1, 2, 3, 4], ())
+    assert (found.outlined_frames, list(found.frames), found.model_labelled) == ((0, 1, 2), [0, 1, 2, 3, 4], ())
     expected = [area(2, 8, 4, 12) + area(2, 4, 20, 22), area(2, 5, 2, 3), area(3, 9, 0, 30)]
     np.testing.assert_array_equal([mask(found, frame) for frame in range(3)], expected)
     assert found.frames[1][0].origin == "interpolated"
-    assert (found.frames[3][0].geometry, found.frames[3][0].track) == (Box(1, 2, 4, 6, 10), "7")
+    assert (found.frames[3][0].geometry, found.frames[3][0].track) == (RotatedBox(1, 2, 4, 6, 10), "7")
     assert found.frames[4][0].geometry == Clicks(((3, 4),))
 
 
@@ -106,7 +106,7 @@ def test_coco_with_renamed_images(tmp_path, on_disk, in_file, more):
     images(tmp_path / "clip", on_disk)
     shape = {"image_id": 0, "segmentation": [np.ravel(SQUARE).tolist()]}
     found = drawn(tmp_path, coco([in_file.format(3)], [shape], **more))
-    assert (found.outlined, found.classes) == ((3,), ("cyst",))
+    assert (found.outlined_frames, found.classes) == ((3,), ("cyst",))
 
 
 @pytest.mark.parametrize("first", [0, 1])
@@ -135,7 +135,7 @@ def test_youtube_vis(tmp_path):
     listed = {"id": 1, "height": SIZE[0], "width": SIZE[1], "file_names": ["clip/0.png", "clip/5.png"]}
     shape = {"id": 4, "video_id": 1, "category_id": 1, "segmentations": [None, {"size": SIZE, "counts": [42, 3, 755]}]}
     found = drawn(tmp_path, {"videos": [listed], "annotations": [shape], "categories": [{"id": 1, "name": "cyst"}]})
-    assert (found.outlined, found.frames[5][0].track) == ((5,), "4")
+    assert (found.outlined_frames, found.frames[5][0].track) == ((5,), "4")
 
 
 @pytest.mark.parametrize(
@@ -166,7 +166,7 @@ def test_coco_round_trip(tmp_path, seed):
     coco_writer.write_masks(tmp_path / "coco.json", annotated_videos(tmp_path)[0].case, masks, classes)
     found = drawn(tmp_path)
     assert found.classes == classes[-3:]
-    assert found.outlined == found.model_labelled == tuple(range(FRAMES))
+    assert found.outlined_frames == found.model_labelled == tuple(range(FRAMES))
     np.testing.assert_array_equal([mask(found, frame) for frame in range(FRAMES)], masks)
     theirs, decoded = COCO(str(tmp_path / "coco.json")), np.zeros_like(masks)
     for each in theirs.anns.values():
@@ -204,10 +204,14 @@ def test_labelme(tmp_path):
     for frame, data in enumerate(files):  # all name the first image, as after copying
         (tmp_path / f"clip/{frame}.json").write_text(json.dumps(data))
     found = drawn(tmp_path)
-    assert (found.outlined, found.classes, found.frames[0][0].track) == ((0, 1, 2, 4), ("cyst",), "0")
+    assert (found.outlined_frames, found.classes, found.frames[0][0].track) == ((0, 1, 2, 4), ("cyst",), "0")
     expected = [area(2, 8, 6, 12), area(3, 5, 6, 8), area(9, 11, 9, 11), area(0, 0, 0, 0)]
-    np.testing.assert_array_equal([mask(found, frame) for frame in found.outlined], expected)
-    assert [shape.geometry for shape in found.frames[3]] == [Box(4, 2, 12, 8), Clicks(((1, 2),)), Box(4, 2, 12, 8)]
+    np.testing.assert_array_equal([mask(found, frame) for frame in found.outlined_frames], expected)
+    assert [shape.geometry for shape in found.frames[3]] == [
+        RotatedBox(4, 2, 12, 8),
+        Clicks(((1, 2),)),
+        RotatedBox(4, 2, 12, 8),
+    ]
     assert any("lines" in note for note in map(str, found.notes))
     with pytest.raises(DataError, match=r"2\.json is damaged at shape 1 of the frame 2\.png"):
         drawn(tmp_path, labelme(("mask", SQUARE[:2], {"mask": "AAAA"})), "clip/2.json")
@@ -245,11 +249,11 @@ def test_label_studio_images(tmp_path):
         task(5, {"result": [], "was_cancelled": True}),
     ]
     found = drawn(tmp_path, tasks)
-    assert (found.outlined, found.model_labelled, found.classes) == ((0, 1, 2, 4), (1,), ("cyst",))
+    assert (found.outlined_frames, found.model_labelled, found.classes) == ((0, 1, 2, 4), (1,), ("cyst",))
     expected = [area(2, 8, 4, 12), area(2, 4, 4, 7), area(8, 12, 9, 11), area(0, 0, 0, 0)]
-    np.testing.assert_array_equal([mask(found, frame) for frame in found.outlined], expected)
+    np.testing.assert_array_equal([mask(found, frame) for frame in found.outlined_frames], expected)
     box, click = (shape.geometry for shape in found.frames[3])
-    np.testing.assert_array_equal(box.pixels(SIZE), area(2, 10, 16, 20))
+    np.testing.assert_array_equal(box.rasterise(SIZE), area(2, 10, 16, 20))
     assert click == Clicks(((20, 2),))
 
 
@@ -260,7 +264,7 @@ def test_label_studio_bitmasks_and_accepted_predictions(tmp_path):
     found = drawn(
         tmp_path, [task(n, [result("bitmasklabels", origin=each, imageDataURL=url)]) for n, each in enumerate(origins)]
     )
-    assert (found.outlined, found.model_labelled) == ((0, 1), (0,))
+    assert (found.outlined_frames, found.model_labelled) == ((0, 1), (0,))
     np.testing.assert_array_equal(mask(found, 1), area(1, 5, 2, 9))
     with pytest.raises(DataError, match=r"export\.json is damaged at the frame 2\.png: a brush mask ends too early"):
         drawn(tmp_path, [task(2, [result("brushlabels", rle=BRUSH[:-4])])])

@@ -106,8 +106,10 @@ def test_the_mixed_model_is_that_of_statsmodels():
     """As statsmodels 0.14 fits them (MixedLM with random levels and slopes, REML), whatever the unit of time."""
     fitted = fit_mixed_model(list(courses()))
     assert fitted.mean == pytest.approx([60.32349, -0.0160482], rel=1e-4)
-    assert fitted.spread == pytest.approx(np.array([[85.4451, 0.0322716], [0.0322716, 3.152386e-4]]), rel=1e-3)
-    assert fitted.noise == pytest.approx(18.43368, rel=1e-4)
+    assert fitted.effects_covariance == pytest.approx(
+        np.array([[85.4451, 0.0322716], [0.0322716, 3.152386e-4]]), rel=1e-3
+    )
+    assert fitted.noise_variance == pytest.approx(18.43368, rel=1e-4)
     seconds = fit_mixed_model([[(86_400 * day, value) for day, value in course] for course in courses()])
     course = [(0.0, 60.0), (180.0, 50.0)]
     ahead = seconds.forecast([(86_400 * day, value) for day, value in course], 86_400 * 400)

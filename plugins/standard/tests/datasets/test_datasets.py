@@ -35,7 +35,7 @@ from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConf
 from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
 from medvid_standard.phantoms.echo import EchoPhantomConfig
 from medvid_standard.tables import UNKNOWN
-from medvid_standard.tables.spellings import is_error
+from medvid_standard.tables.spellings import is_spreadsheet_error
 from medvid_standard.tables.text import clean_cell
 
 SHARED = Path(__file__).resolve().parents[4].parent / "shared" / "data"
@@ -899,7 +899,7 @@ def test_metadata_survives_quoting(clips, notes):
         writer.writerow(["file", "label", "note"])
         writer.writerows([["a.avi", "x", notes[0]], ["b.avi", "y", notes[1]]])
     found = manifest.index(path, ManifestConfig())
-    expected = ["" if note in UNKNOWN or is_error(note) else note for note in map(clean_cell, notes)]
+    expected = ["" if note in UNKNOWN or is_spreadsheet_error(note) else note for note in map(clean_cell, notes)]
     assert [case.metadata["note"] for case in found.cases] == expected
 
 

@@ -10,7 +10,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from medvid.media.augmenting.clips import RandomChanges
+from medvid.media.augmenting.clips import RandomAugmentation
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.testing.parity import read_tensors, read_values
 from medvid_core.config.settings import ClipConfig
@@ -402,7 +402,7 @@ def test_window_shifted_in_a_border_of_zeros(cases, golden):
     i, j = drawn.randint(0, 24, 2)
     spec = ClipSpec(mean=tuple(m / 255 for m in (30, 31, 32)), std=tuple(s / 255 for s in (50, 51, 52)))
     seed = next(seed for seed in range(10_000) if np.random.default_rng(seed).integers(24, size=2).tolist() == [i, j])
-    padded = (RandomChanges(AugmentConfig(pad=12)), seed)
+    padded = (RandomAugmentation(AugmentConfig(pad=12)), seed)
     moved = load_sample(drop_masks(case), *get_window_indices(start, 50, clip), ClipPlan(clip, spec), padded)[
         "video"
     ].transpose(0, 1)

@@ -17,7 +17,7 @@ from medvid_standard.datasets.manifest_parts.events.table_formats import read_ce
 from medvid_standard.datasets.manifest_parts.frame_column import add_frame_labels
 from medvid_standard.datasets.manifest_parts.frame_labels import read_anomaly
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
-from medvid_standard.datasets.manifest_parts.manifest_rows import Row
+from medvid_standard.datasets.manifest_parts.manifest_rows import ManifestRow
 from medvid_standard.tables import Table
 
 CLIP = CineInfo(8, fps=2.0)
@@ -26,7 +26,7 @@ CLIP = CineInfo(8, fps=2.0)
 def read(text, clip=CLIP, folder=Path()):
     """The label of each frame as one letter, a dot for none, and the notes."""
     case = Case(case_id="a", group_id="a", frames=clip.frames, fps=clip.fps, times_s=clip.times_s, streams={})
-    row = Row(2, {"file": "a.mp4", "frame_labels": text})
+    row = ManifestRow(2, {"file": "a.mp4", "frame_labels": text})
     config = ManifestConfig(frame_classes=("a", "b", "c"), unmarked="unknown")
     (case,), _ = add_frame_labels([case], [row], Table(folder / "manifest.csv", [], {}, []), config)
     letters = ("." if math.isnan(value) else "abc"[int(value)] for value in case.frame_targets["frame_label"])

@@ -344,7 +344,11 @@ def test_limits_come_from_the_header(tmp_path, monkeypatch):
     segmentation(tmp_path / "m.dcm", [(1, truth()[0] == 1, None, {})])
     nibabel.save(volume(truth()[None]), tmp_path / "m.nii")
     monkeypatch.setattr(limits, "FRAME_PIXELS", 200)
-    for read, name in ((dicom_seg.read_segmentation_header, "m.dcm"), (nifti.probe, "m.nii"), (nifti.layout, "m.nii")):
+    for read, name in (
+        (dicom_seg.read_segmentation_header, "m.dcm"),
+        (nifti.probe, "m.nii"),
+        (nifti.read_geometry, "m.nii"),
+    ):
         with pytest.raises(DataError, match="the limit is 200 pixels"):
             read(str(tmp_path / name))
 

@@ -16,7 +16,7 @@ from medvid.media.whole_folders import keep_folders
 from medvid.system.file_names import natural_key
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
-from medvid_standard.annotated import AnnotatedFolder, KnownVideo
+from medvid_standard.annotated import AnnotatedFolder, VideoIdentity
 from medvid_standard.annotations.picture_clips import divide_folder
 from medvid_standard.datasets.clips import Media
 from medvid_standard.datasets.recordings import drop_other_streams, find_recordings, group_series
@@ -235,9 +235,9 @@ def test_a_list_takes_as_many_frames_as_it_says(tmp_path):
 def test_a_folder_that_was_annotated_whole_stays_whole(tmp_path, spell):
     folder = AnnotatedFolder(tmp_path / "out", lay_out(tmp_path / "data", "polyps"))
     assert len(folder.list_source().cases) == 8
-    folder.videos["gone"] = KnownVideo(case_id=spell("gone"), recording="")
+    folder.videos["gone"] = VideoIdentity(case_id=spell("gone"), recording="")
     assert len(folder.list_source().cases) == 8
-    folder.videos["v0"] = KnownVideo(case_id=spell("v0"), recording="")
+    folder.videos["v0"] = VideoIdentity(case_id=spell("v0"), recording="")
     assert [case.frames for case in folder.list_source().cases] == [6] * 4
 
 
@@ -397,7 +397,7 @@ def test_annotate_divides_an_export_as_training_does_unless_it_was_annotated_who
 
     trained = {case.case_id: list(case.labelled) for case in open_dataset(tmp_path / "data").cases}
     assert list_drawn_frames() == trained == {"exam/1": [0], "exam/2": [1]}
-    folder.videos["exam"] = KnownVideo(case_id="exam", recording="")
+    folder.videos["exam"] = VideoIdentity(case_id="exam", recording="")
     assert list_drawn_frames() == {"exam": [0, 4]}
 
 

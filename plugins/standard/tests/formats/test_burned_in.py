@@ -22,7 +22,7 @@ from medvid_standard.datasets.media import locate
 from medvid_standard.formats import dicom
 from medvid_standard.formats.dicom_notes import notes
 from medvid_standard.formats.joined import join
-from medvid_standard.formats.marks import Marks
+from medvid_standard.formats.marks import BurnedInMarks
 
 files = load_module(Path(__file__).with_name("test_dicom.py"))
 Y, X = np.mgrid[:240, :320]
@@ -171,7 +171,11 @@ def test_no_pixel_of_a_real_sector_is_changed(pattern):
         case = locate(path.parent, path.name).case("a")
         source, frames = case.streams["video"], dicom.choose_sample_frames(case.frames)
         before = read_images(replace(source, as_recorded=True), frames)
-        after = read_images(source, frames) if path.suffix == ".dcm" else Marks.find(before).black_out(before.copy())
+        after = (
+            read_images(source, frames)
+            if path.suffix == ".dcm"
+            else BurnedInMarks.find(before).black_out(before.copy())
+        )
         inside = Image.new("1", before.shape[2:0:-1])
         ImageDraw.Draw(inside).polygon([(x * inside.width, y * inside.height) for x, y in OUTLINES[pattern]], fill=1)
         assert not (before != after)[:, np.asarray(inside)].any(), path
@@ -180,4 +184,4 @@ def test_no_pixel_of_a_real_sector_is_changed(pattern):
         if "dicom_cine" in pattern:
             name = letters((4, 30), before.shape[1:3])
             before[:, name] = 200
-            assert not Marks.find(before).black_out(before)[:, name].any()
+            assert not BurnedInMarks.find(before).black_out(before)[:, name].any()

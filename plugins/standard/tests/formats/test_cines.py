@@ -137,7 +137,7 @@ def test_a_nifti_stack_is_one_cine_a_slice_with_its_masks(tmp_path, affine):
         as_nifti(tmp_path / name / "a_gt.nii.gz", affine, 255 * drawn)
     as_nifti(tmp_path / "x" / "frame01.nii", affine, [1, 2, 3])
     found, skipped = find_cases(tmp_path / "x")
-    assert skipped == {"frame01.nii": cines.VOLUME}
+    assert skipped == {"frame01.nii": cines.VOLUME_FAULT}
     in_classes = class_folders.index(tmp_path, class_folders.ClassFoldersConfig()).cases[:3]
     (tmp_path / "table.csv").write_text("file,mask\nx/a.nii.gz,x/a_gt.nii.gz")
     in_table = manifest.index(tmp_path / "table.csv", manifest.ManifestConfig()).cases
@@ -270,7 +270,7 @@ def test_localisers_copies_and_volumes(tmp_path):
         for where in (folder, tmp_path / "volume"):
             write(where / f"s{z}.dcm", [z], SeriesInstanceUID="1.9", ImagePositionPatient=[0, 0, z], **WINDOW)
     cases, skipped = find_cases(folder)
-    assert ([greys(case) for case in cases], list(skipped.values())) == (STACK, [cines.VOLUME])
+    assert ([greys(case) for case in cases], list(skipped.values())) == (STACK, [cines.VOLUME_FAULT])
     assert sum("twice" in note for case in cases for note in map(str, case.notes)) == 1
     for path in (tmp_path / "volume", enhanced(tmp_path / "b.dcm", [(z, 0) for z in range(3)])):
         with pytest.raises(DataError, match="slices of a volume"):
@@ -453,7 +453,7 @@ def test_a_series_for_each_phase_is_joined(tmp_path, folder):
 )
 def test_stills_of_several_series_are_not_joined(fields):
     found = cines.arrange([beat(0, t, series=str(t), **fields(t)) for t in range(6)], id)
-    assert [cine.fault for cine in found] == [cines.SINGLE] * 6
+    assert [cine.fault for cine in found] == [cines.SINGLE_FRAME_FAULT] * 6
 
 
 def test_a_drifting_slice_is_one_cine():
@@ -466,7 +466,7 @@ def test_a_drifting_slice_is_one_cine():
 @pytest.mark.parametrize("step", [2, 8])
 def test_a_volume_with_a_trigger_time_for_each_slice_is_no_drift(step):
     found = cines.arrange([beat(0, t, position=(0, 0, step * t)) for t in range(8)], id)
-    assert [cine.fault for cine in found] == [cines.VOLUME]
+    assert [cine.fault for cine in found] == [cines.VOLUME_FAULT]
 
 
 def test_a_t1_mapping_is_no_cine(tmp_path):

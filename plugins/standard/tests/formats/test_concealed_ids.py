@@ -135,7 +135,7 @@ def test_a_run_that_kept_a_patients_number_knows_its_pseudonym(tmp_path):
     )
     later = pseudonymise_index(Index(cases=(case_of(path, "later", group_id="884001"),), outputs=())).cases
     assert is_pseudonym(later[0].group_id)
-    assert recognise_patients(memory, later, ["first"], False, True).known == {"later"}
+    assert recognise_patients(memory, later, ["first"], False, True).known_ids == {"later"}
 
 
 @pytest.mark.slow

@@ -105,7 +105,7 @@ def test_masks_keep_their_integers(tmp_path):
         path = write(tmp_path / f"{number}.nii.gz", frames.astype(kind))
         masks = read_masks(source(path, values=(0, 1, 2)), [1, 0], size=(4, 5))
         assert masks[0, 0].tolist() == [1, 2, 1, 0, 0]
-        assert nifti.drawn_frames(str(path)) == (1,)
+        assert nifti.list_annotated_frames(str(path)) == (1,)
     with pytest.raises(DataError, match=r"2\.nii\.gz \(frame 1\) holds the values 2"):
         read_masks(source(path, values=(0, 1)), [1])
     halves = write(tmp_path / "half.nii", frames / 2)
@@ -246,7 +246,7 @@ def test_frames_out_of_range_and_missing_files(tmp_path):
     for frame in (4, -1):
         with pytest.raises(DataError, match=rf"Frame {frame} was requested from .*a\.nii, which has 4 frames"):
             read_images(source(path), [0, frame])
-    for call in (nifti.probe, nifti.size, nifti.drawn_frames):
+    for call in (nifti.probe, nifti.size, nifti.list_annotated_frames):
         with pytest.raises(DataError, match=r"The NIfTI file .*gone\.nii does not exist"):
             call(str(tmp_path / "gone.nii"))
 
@@ -314,8 +314,8 @@ def test_a_header_is_read_once_for_each_version_of_its_file(tmp_path, monkeypatc
         nibabel.save(nibabel.Nifti1Image(np.ones((8, rows, 3), np.uint8), np.eye(4)), path)
         assert nifti.probe(str(path)).frames == 3
         assert nifti.size(str(path)) == (rows, 8)
-        assert nifti.layout(str(path)).shape == (8, rows, 3, 1)
-        assert not nifti.is_deep(str(path))
+        assert nifti.read_geometry(str(path)).shape == (8, rows, 3, 1)
+        assert not nifti.has_high_bit_depth(str(path))
         assert nifti.read_texts(str(path)) == (b"", [])
         assert nifti.read(str(path), [0]).shape == (1, rows, 8, 3)
         assert len(opened) == version

@@ -31,7 +31,7 @@ def test_a_vector_is_off_by_half_a_step_at_most(tmp_path_factory, shape, reach, 
     stored.write(path, vectors)
     found = read_stream(source(path, "vector"), range(frames))
     assert found.dtype == np.float32
-    assert np.abs(found.astype(np.float64) - vectors).max() <= stored.STEP / 2 == 1 / 128
+    assert np.abs(found.astype(np.float64) - vectors).max() <= stored.VECTOR_STEP / 2 == 1 / 128
 
 
 @pytest.mark.parametrize("wrong", [512.0, -600.0, np.nan, np.inf])
@@ -66,8 +66,8 @@ def test_a_smooth_picture_takes_little_room(tmp_path):
 def test_a_clip_reads_its_own_frames_only(tmp_path, monkeypatch):
     stored.write(tmp_path / "x.frames", np.zeros((50, 1, 4, 4), np.uint8))
     unpacked = []
-    real = stored._unpack
-    monkeypatch.setattr(stored, "_unpack", lambda packed, index: unpacked.append(1) or real(packed, index))
+    real = stored._decompress_frame
+    monkeypatch.setattr(stored, "_decompress_frame", lambda packed, index: unpacked.append(1) or real(packed, index))
     read_stream(source(tmp_path / "x.frames", "mask"), [3, 40])
     assert len(unpacked) == 2
 

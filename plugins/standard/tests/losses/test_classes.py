@@ -21,7 +21,7 @@ def make_output(task, name="x"):
 
 def make_batch(output):
     """Three clips with masks and the output's targets, whose last frame is padding."""
-    return collate([make_sample(number, output, 6, (8, 8), present=5) for number in range(3)])
+    return collate([make_sample(number, output, 6, (8, 8), num_real_frames=5) for number in range(3)])
 
 
 def compute(name, output, **settings):

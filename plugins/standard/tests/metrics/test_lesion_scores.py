@@ -65,7 +65,7 @@ def test_false_alarms_are_counted_as_they_are_listed(between, count):
     follower = LesionFollower([1], threshold=0.5, gap_s=math.inf)
     _, confidence = follower.decide(follower.observe(0, 0, np.array([[[0.9, between, 0.8]]])))
     row = score("false-alarms-a-minute", np.zeros((1, 1, 3), np.uint8), confidence[None], 0.5)
-    assert row["false-alarms-a-minute/count"] == len(follower.kept) == count
+    assert row["false-alarms-a-minute/count"] == len(follower.kept_tracks) == count
 
 
 def test_the_scores_share_one_matching():

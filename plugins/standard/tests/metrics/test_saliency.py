@@ -12,7 +12,7 @@ from medvid_core.metrics.base import ScoredFrames
 from medvid_standard.metrics.saliency import (
     adaptive_alignment,
     alignment_curve,
-    stretched_error,
+    normalised_mae,
     structure_measure,
     weighted_f,
 )
@@ -35,7 +35,7 @@ def test_a_perfect_map():
     assert alignment_curve(mask, mask).max() == pytest.approx(n / (n - 1))
     assert adaptive_alignment(mask, mask) == pytest.approx(n / (n - 1))
     assert weighted_f(mask, mask) == pytest.approx(1)
-    assert stretched_error(mask, mask) == 0
+    assert normalised_mae(mask, mask) == 0
 
 
 def test_structure_by_hand():

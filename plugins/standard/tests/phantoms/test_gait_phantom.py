@@ -137,7 +137,7 @@ def test_the_mask_is_where_the_patient_differs_from_the_room():
     real = compute_ground_truth(walk)
     video = render(walk).astype(float)
     scene = gait._WalkScene(walk)
-    scene.people, scene.joints, scene.grounds = scene.people[:1], scene.joints[:1], scene.grounds[:1]
+    scene.figures, scene.joints, scene.grounds = scene.figures[:1], scene.joints[:1], scene.grounds[:1]
     for frame in (0, 29, 59):
         # all but the lamps, and the shadow, which is below the shoes' upper edge
         without = scene.draw(frame).astype(float)

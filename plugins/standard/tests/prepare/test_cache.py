@@ -17,7 +17,7 @@ from medvid.system.cache_folder import get_default_cache_root
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_images, read_stream
 from medvid_core.errors import CacheError, DataError
-from medvid_standard.prepare.cache import BusyError, Cache
+from medvid_standard.prepare.cache import Cache, EntryBusyError
 from medvid_standard.prepare.stages import (
     Made,
     Stage,
@@ -276,7 +276,7 @@ def test_a_file_system_without_locks(cache, monkeypatch):
 
 def test_one_that_does_not_wait_says_that_another_is_at_it(cache):
     eager = Cache(cache.root, wait=False)
-    with cache._lock("key"), pytest.raises(BusyError):
+    with cache._lock("key"), pytest.raises(EntryBusyError):
         eager.get("key", lambda folder: pytest.fail("made twice"))
     assert eager.get("key", lambda folder: {"made": "now"}).computed
 

@@ -5,7 +5,7 @@ from torch import Tensor, nn
 
 from medvid_standard.layers import MotionCues
 from medvid_two_stream.network.slow import PlanarConv
-from medvid_two_stream.network.stream import CheckpointLayout, Head, Stream
+from medvid_two_stream.network.stream import CheckpointLayout, PooledClassifier, Stream
 
 COMPACT_WIDTH = 64
 """The number of channels in the last layers of `CompactNet`."""
@@ -22,7 +22,7 @@ class CompactNet(Stream):
 
     published = CheckpointLayout("body.0.weight", "head.proj")
 
-    def __init__(self, channels: int, head: Head, is_rgb: bool) -> None:
+    def __init__(self, channels: int, head: PooledClassifier, is_rgb: bool) -> None:
         super().__init__()
         self.cues = MotionCues() if is_rgb else None
         if is_rgb:

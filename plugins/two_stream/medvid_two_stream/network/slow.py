@@ -7,7 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_two_stream.network.stream import CheckpointLayout, Head, Stream, Window
+from medvid_two_stream.network.stream import CheckpointLayout, PooledClassifier, Stream, Window
 
 SPATIAL_STRIDES = (1, 2, 2, 2)
 TEMPORAL_KERNELS = (1, 1, 3, 3)
@@ -124,7 +124,7 @@ class SlowResNet(Stream):
     head_name = "blocks.5"
 
     def __init__(
-        self, channels: int, head: Head, blocks: tuple[int, ...], width: int = 64, scratch: bool = False
+        self, channels: int, head: PooledClassifier, blocks: tuple[int, ...], width: int = 64, scratch: bool = False
     ) -> None:
         super().__init__()
         stages: list[nn.Module] = []

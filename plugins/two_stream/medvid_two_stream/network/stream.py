@@ -33,7 +33,7 @@ class CheckpointLayout(NamedTuple):
     std: tuple[float, float, float] = KINETICS_STD
 
 
-class Head(nn.Module):
+class PooledClassifier(nn.Module):
     """A classifier: pooling, dropout and a linear layer.
 
     Args:
@@ -117,9 +117,9 @@ class Stream(nn.Module):
         raise NotImplementedError
 
     @property
-    def classifier(self) -> Head:
+    def classifier(self) -> PooledClassifier:
         """The classifier."""
-        return cast(Head, self.get_submodule(self.head_name))
+        return cast(PooledClassifier, self.get_submodule(self.head_name))
 
     def maps(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> features [B,D,T',H',W'], passed through the module ``out``, which attribution explains."""
@@ -133,7 +133,7 @@ class Stream(nn.Module):
 class ClipStream(Stream):
     """A stream whose trunk maps clips [B,C,T,H,W] to [B,D,T',H',W']."""
 
-    def __init__(self, body: nn.Module, head: Head, published: CheckpointLayout) -> None:
+    def __init__(self, body: nn.Module, head: PooledClassifier, published: CheckpointLayout) -> None:
         super().__init__()
         self.body = body
         self.head = head
@@ -154,7 +154,9 @@ class FrameStream(ClipStream):
         scrambled: mix channels and time as the original does; see `flatten_to_images`.
     """
 
-    def __init__(self, body: nn.Module, head: Head, published: CheckpointLayout, scrambled: bool = False) -> None:
+    def __init__(
+        self, body: nn.Module, head: PooledClassifier, published: CheckpointLayout, scrambled: bool = False
+    ) -> None:
         super().__init__(body, head, published)
         self.scrambled = scrambled
 

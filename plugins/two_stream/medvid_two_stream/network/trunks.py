@@ -21,7 +21,7 @@ from medvid_two_stream.config import (
 )
 from medvid_two_stream.network.compact import COMPACT_WIDTH, CompactNet
 from medvid_two_stream.network.slow import SlowResNet, SlowStem, get_head_window
-from medvid_two_stream.network.stream import CheckpointLayout, ClipStream, FrameStream, Head, Stream
+from medvid_two_stream.network.stream import CheckpointLayout, ClipStream, FrameStream, PooledClassifier, Stream
 
 # The mean and the standard deviation of each colour channel, for images in [0, 1].
 IMAGENET_NORMALISATION = ((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
@@ -138,7 +138,7 @@ def make_stream(config: TrunkConfig, trunk: str, input_name: str, num_classes: i
     """
     channels = count_channels(input_name)
     if trunk == COMPACT:
-        head = Head(COMPACT_WIDTH, num_classes, config.dropout, peak=True)
+        head = PooledClassifier(COMPACT_WIDTH, num_classes, config.dropout, peak=True)
         return CompactNet(channels, head, is_rgb=input_name in RGB_MODALITIES)
     if trunk in SLOW_BLOCKS:
         return _make_slow_stream(config, trunk, channels, num_classes)
@@ -146,16 +146,16 @@ def make_stream(config: TrunkConfig, trunk: str, input_name: str, num_classes: i
         return _make_resnet_stream(config, trunk, channels, num_classes)
     if trunk in TORCHVISION_VIDEO:
         body, width, layout = _build_torchvision_video(trunk, channels)
-        return ClipStream(body, Head(width, num_classes, config.dropout), layout)
+        return ClipStream(body, PooledClassifier(width, num_classes, config.dropout), layout)
     backbone = TimmTrunk(trunk, channels)
-    head = Head(backbone.width, num_classes, config.dropout, per_frame=True)
+    head = PooledClassifier(backbone.width, num_classes, config.dropout, per_frame=True)
     return FrameStream(backbone, head, backbone.published)
 
 
 def _make_slow_stream(config: TrunkConfig, trunk: str, channels: int, num_classes: int) -> SlowResNet:
     """Build a stream on a slow 3D ResNet."""
     window = get_head_window(config.scratch) if config.compat else None
-    head = Head(32 * config.width, num_classes, config.dropout, window, one_logit=config.compat)
+    head = PooledClassifier(32 * config.width, num_classes, config.dropout, window, one_logit=config.compat)
     net = SlowResNet(channels, head, config.blocks or SLOW_BLOCKS[trunk], config.width, config.scratch)
     if config.compat:  # the original code replaces the stem by one with torch's initialisation
         stem = cast(SlowStem, net.blocks[0]).conv
@@ -168,7 +168,7 @@ def _make_resnet_stream(config: TrunkConfig, trunk: str, channels: int, num_clas
     """Build a stream on torchvision's 2D ResNet, which classifies each frame."""
     net = build_image_network(trunk, channels)
     dropout = 0.0 if config.compat else config.dropout  # the original code's head has no dropout
-    head = Head(net.fc.in_features, num_classes, dropout, one_logit=config.compat, per_frame=True)
+    head = PooledClassifier(net.fc.in_features, num_classes, dropout, one_logit=config.compat, per_frame=True)
     body = _collect_layers(net, excluded=("avgpool", "fc"))
     layout = CheckpointLayout("conv1.weight", "fc", "body.", *IMAGENET_NORMALISATION)
     return FrameStream(body, head, layout, scrambled=config.compat)

@@ -17,7 +17,7 @@ import numpy as np
 
 from medvid_core.arrays import Array
 from medvid_two_stream.preprocess.boxes import Boxes
-from medvid_two_stream.preprocess.poses import VIEW_SIDE, Pose, cut_view, read_poses, shows_body
+from medvid_two_stream.preprocess.poses import VIEW_SIDE, BodyPose, cut_view, read_poses, shows_body
 
 Detector = Callable[[Array, int | None], Sequence[tuple[Any, Array]]]
 """See `PoseProcess.detect`."""
@@ -63,7 +63,7 @@ class PoseTrack:
         window: the window in which the latest pose was tracked; None if the person is lost, or has just been found.
     """
 
-    poses: dict[float, Pose] = field(default_factory=dict)
+    poses: dict[float, BodyPose] = field(default_factory=dict)
     window: Boxes | None = None
 
     @property
@@ -85,7 +85,7 @@ class PoseTrack:
         colours = np.median([pose.colours for pose in recent], axis=0)
         return recent[0].centre + velocity * (time_s - times_s[0]), height, colours
 
-    def matches(self, pose: Pose, time_s: float) -> bool:
+    def matches(self, pose: BodyPose, time_s: float) -> bool:
         """Return whether a pose matches this person's predicted position, height and colours."""
         centre, height, colours = self.predict(time_s)
         max_distance = height * (_POSITION_TOLERANCE + _TOLERANCE_GROWTH_PER_S * abs(time_s - self.latest_s))
@@ -195,7 +195,7 @@ class _PoseTracker:
             if is_plausible and not is_too_small and not self._find_owner(pose, time_s):
                 self._assign(pose, time_s)
 
-    def _assign(self, pose: Pose, time_s: float) -> None:
+    def _assign(self, pose: BodyPose, time_s: float) -> None:
         """Add a pose to the first lost track that it matches, or start a new track with it."""
         for track in self.active_tracks.values():
             is_lost = time_s not in track.poses
@@ -223,7 +223,7 @@ class _PoseTracker:
             elif abs(time_s - track.latest_s) > max_lost_s:
                 del self.active_tracks[tracker_index]
 
-    def _track(self, tracker_index: int, image: Array, time_s: float) -> Pose | None:
+    def _track(self, tracker_index: int, image: Array, time_s: float) -> BodyPose | None:
         """Move a track's window towards the predicted position, and return the matching pose in it, if any."""
         track = self.active_tracks[tracker_index]
         centre, height, _ = track.predict(time_s)
@@ -245,7 +245,7 @@ class _PoseTracker:
             self._idle_trackers.add(tracker_index)
         return next((pose for pose in poses if track.matches(pose, time_s)), None)
 
-    def _find_owner(self, pose: Pose, time_s: float) -> PoseTrack | None:
+    def _find_owner(self, pose: BodyPose, time_s: float) -> PoseTrack | None:
         """Return the track that already has this pose, if any."""
         for track in self.tracks:
             known_pose = track.poses.get(time_s)

@@ -22,7 +22,7 @@ VIEW_SIDE = 384
 
 
 @dataclass(frozen=True)
-class Pose:
+class BodyPose:
     """A person in a frame. Positions are pixels of the recording, with 0 at its upper left corner.
 
     Attributes:
@@ -81,7 +81,7 @@ def shows_body(landmarks: Any, mask: Array) -> bool:
     return bool(ndimage.map_coordinates(mask, [y, x], order=0).mean() > 0.6)
 
 
-def read_poses(detections: Sequence[tuple[Any, Array]], image: Array, window: Boxes) -> list[Pose]:
+def read_poses(detections: Sequence[tuple[Any, Array]], image: Array, window: Boxes) -> list[BodyPose]:
     """Convert the output of `PoseProcess.detect` for a window's view to poses in pixels of the recording."""
     scale = (window[2] - window[0]) / len(image)
     poses = []
@@ -91,7 +91,7 @@ def read_poses(detections: Sequence[tuple[Any, Array]], image: Array, window: Bo
         if outlines:
             joint_landmarks = np.take(landmarks, LANDMARK_INDICES, axis=0)
             joints = joint_landmarks[:, :2] * len(image)
-            pose = Pose(
+            pose = BodyPose(
                 joints=window[:2] + scale * joints,
                 visibility=joint_landmarks[:, 2],
                 outlines=outlines,

@@ -32,7 +32,7 @@ def _is_plain_projection(layer: nn.Module) -> bool:
     return type(layer) is Projection and type(layer.proj) is nn.Linear and layer.proj.bias is not None
 
 
-class Decoder(nn.Module):
+class SegformerDecoder(nn.Module):
     """Resizes all encoder levels to the resolution of the first, and fuses them.
 
     As published: project every level to E channels, resize, concatenate (last level first), 1x1 convolution from 4E

@@ -149,10 +149,10 @@ class PyramidVivim(nn.Module):
         video = batch["video"]
         # Test-time warps, which are the identity except for temporal stages that release 0.5.0 trained.
         warp = self.temporal_stage.choose_views(batch)
-        single_frame_clips = warp.bend(video.flatten(0, 1))[:, None]
+        single_frame_clips = warp.warp(video.flatten(0, 1))[:, None]
         is_real = single_frame_clips.new_ones(single_frame_clips.shape[:2], dtype=torch.bool)
         outputs = self._segment(single_frame_clips, is_real)
-        frame_logits = warp.unbend(outputs[self.output_name][:, 0])
+        frame_logits = warp.unwarp(outputs[self.output_name][:, 0])
         clip_logits = torch.unflatten(frame_logits, 0, video.shape[:2])
         logits: Tensor = self.temporal_stage(video, clip_logits, batch.get("frame_real"), state)
         return logits

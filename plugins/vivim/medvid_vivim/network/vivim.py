@@ -13,7 +13,7 @@ from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers import Video, as_batch
 from medvid_vivim.config import VARIANT_ADVICE, VivimConfig
-from medvid_vivim.network.decoder import Decoder
+from medvid_vivim.network.decoder import SegformerDecoder
 from medvid_vivim.network.details import DetailEncoder, OutlineRefiner
 from medvid_vivim.network.edge import EDGE_OUTPUT, build_edge_head, count_edge_channels
 from medvid_vivim.network.mamba import apply_over_clips, build_mamba_levels
@@ -58,7 +58,7 @@ class Vivim(nn.Module):
         self.widths = tuple(config.level_widths)
         self.width = config.fused_width
         self.encoder = VivimEncoder(config)
-        self.decoder = Decoder(
+        self.decoder = SegformerDecoder(
             config.level_widths,
             config.fused_width,
             config.decoder_dropout,

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from medvid.evaluation.analysis.contrast import CaseResults, Scores
+from medvid.evaluation.analysis.contrast import CaseResults, ModelScores
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.reports.summary import describe_frames_alone
 from medvid.statistics.intervals import compute_wilson_interval
@@ -24,7 +24,7 @@ def wilson(count, total):
 
 
 def find_ends(cases, names, output):
-    found = Scores(cases, build_metrics(names, (output,)), {}, 50).estimate_values()
+    found = ModelScores(cases, build_metrics(names, (output,)), {}, 50).estimate_values()
     return {name: (value.low, value.high) for name, value in found.items()}
 
 
@@ -58,7 +58,7 @@ def test_each_share_of_a_perfect_classifier_counts_its_own_patients():
     assert ends["recall/ill"] == ends["precision/ill"] == wilson(8, 8)
     assert ends["recall/well"] == wilson(12, 12)
     assert [ends["auroc"], ends["f1/ill"], ends["recall"]] == [NONE] * 3
-    scores = Scores(cases, build_metrics(["accuracy"], (STATE,)), {}, 50)
+    scores = ModelScores(cases, build_metrics(["accuracy"], (STATE,)), {}, 50)
     lead = scores.estimate_differences(scores)["accuracy"]
     assert (lead.low, lead.high) == NONE
 

@@ -14,12 +14,12 @@ import torch
 import yaml
 
 from medvid.evaluation.analysis import contrast
-from medvid.evaluation.analysis.contrast import CaseResults, Scores
+from medvid.evaluation.analysis.contrast import CaseResults, ModelScores
 from medvid.evaluation.analysis.finished import read_finished, read_scored
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.tables import write_tables
 from medvid.experiments.compare import compare as comparing
-from medvid.experiments.compare.cost import Cost, Estimate, Memory, VideoCost
+from medvid.experiments.compare.cost import Cost, PeakMemory, SpikingEnergyEstimate, VideoCost
 from medvid.experiments.compare.energy import Energy
 from medvid.experiments.compare.grouping import group_seeds, read_groups
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
@@ -264,7 +264,7 @@ def test_resampling_does_not_gather_the_cases_anew():
     scored = [dataclasses.replace(case, predicted=Counted(case.predicted)) for case in cases(0.6)]
     runs = [CaseResults(case.case_id, case.group_id, ({},), (case,)) for case in scored]
     Counted.looks = 0
-    Scores(runs, metrics, {}, RESAMPLES).estimate_values()
+    ModelScores(runs, metrics, {}, RESAMPLES).estimate_values()
     assert 0 < Counted.looks <= 4 * len(scored)
 
 
@@ -287,7 +287,7 @@ def test_patients_stay_paired_if_their_pseudonyms_come_in_another_order():
             CaseResults(case.case_id, f"{1000 + sign * number:016x}", ({},), (case,))
             for number, case in enumerate(cases(0.6))
         ]
-        return Scores(runs, metrics, {}, RESAMPLES)
+        return ModelScores(runs, metrics, {}, RESAMPLES)
 
     ours = score(1)
     theirs = score(-1)
@@ -582,9 +582,9 @@ def a_cost(joules=None, rates=None, acs=0):
         timed_calls=100,
         clips_per_s=140.0,
         best_batch=8,
-        memory=Memory(12.0, 34.0),
+        memory=PeakMemory(12.0, 34.0),
         energy=Energy(joules, None if joules is None else joules / 2, source),
-        estimate=Estimate(1_250_000_000, acs, rates or {}, 5.75e-3),
+        estimate=SpikingEnergyEstimate(1_250_000_000, acs, rates or {}, 5.75e-3),
         frames=5,
         size=(32, 32),
         device="x86_64, CPU",

@@ -46,7 +46,7 @@ def operations(model, batch):
 
 
 def flops(module, shape=(B, T, D)):
-    return operations(OfVideo(module).eval(), {"video": torch.randn(shape)}).executed
+    return operations(OfVideo(module).eval(), {"video": torch.randn(shape)}).dense_flops
 
 
 def test_convolutions_and_matrix_products_are_counted():
@@ -172,7 +172,7 @@ def test_cost_of_a_run_on_its_own_data(tiny_run):
     assert found.parameters == sum(p.numel() for p in model.parameters()) == found.trained_parameters
     assert (found.frames, found.size) == (3, (32, 32))
     batch = {"video": torch.zeros(1, 3, 3, 32, 32)}
-    assert found.gflop_per_clip * 1e9 == pytest.approx(operations(model, batch).executed)
+    assert found.gflop_per_clip * 1e9 == pytest.approx(operations(model, batch).dense_flops)
     windows = math.ceil(found.video.frames / 3)
     assert found.gflop_per_frame * found.video.frames >= 0.999 * windows * found.gflop_per_clip
     assert found.video.seconds > 0
@@ -192,9 +192,13 @@ def count_whole_video(medvid, out, *words):
     medvid(*words, "preset=tiny", "train.max_steps=1", "evaluate.overlays=0", "--out", out)
     predictor = Predictor.load(out, device=CPU)
     whole = VideoBenchmark(predictor, out)
-    counts = [count_operations(predictor.model, whole).executed for _ in range(2)]
+    counts = [count_operations(predictor.model, whole).dense_flops for _ in range(2)]
     assert counts[0] == counts[1], "the second pass has found something in a cache"
-    return counts[0] / whole.frames, operations(predictor.model, collate([load_first_test_clip(out)])).executed, whole
+    return (
+        counts[0] / whole.frames,
+        operations(predictor.model, collate([load_first_test_clip(out)])).dense_flops,
+        whole,
+    )
 
 
 @pytest.mark.slow
@@ -215,10 +219,10 @@ def test_the_passes_that_an_unsure_model_repeats_are_no_cost(medvid, tmp_path, m
         list(predictor.masks(case, whole._videos.windows))
 
     monkeypatch.setattr(choosing, "_estimate_match_dice", lambda blocks, match: 2.0)
-    sure = count_operations(predictor.model, predict).executed
+    sure = count_operations(predictor.model, predict).dense_flops
     monkeypatch.setattr(choosing, "_estimate_match_dice", lambda blocks, match: -1.0)
-    assert count_operations(predictor.model, predict).executed > sure
-    assert count_operations(predictor.model, whole).executed == sure
+    assert count_operations(predictor.model, predict).dense_flops > sure
+    assert count_operations(predictor.model, whole).dense_flops == sure
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from medvid.experiments.compare.operations import ENERGY_CAVEAT, Operations, count_operations
+from medvid.experiments.compare.operations import ENERGY_CAVEAT, OperationCounts, count_operations
 from medvid_scan import BidirectionalMixer, MambaMixer
 from medvid_scan.backends import BACKENDS, explain_unavailability
 
@@ -35,14 +35,14 @@ def spikes(*shape, rate=0.3):
 
 def test_layers_that_see_numbers():
     linear = count(nn.Linear(5, 7), torch.randn(2, 3, 5))
-    assert linear == Operations(2 * 3 * 5 * 7, 0, {})
+    assert linear == OperationCounts(2 * 3 * 5 * 7, 0, {})
     conv = count(nn.Conv2d(4, 6, 3, stride=2, padding=1, groups=2), torch.randn(2, 4, 8, 8))
-    assert conv == Operations(2 * 4 * 4 * 6 * 2 * 9, 0, {})
+    assert conv == OperationCounts(2 * 4 * 4 * 6 * 2 * 9, 0, {})
 
 
 def test_spikes_into_a_linear_layer_cost_one_addition_for_each_neuron_they_reach():
     x = spikes(4, 5)
-    assert count(nn.Linear(5, 7), x) == Operations(0, 7 * int(x.sum()), {"layer": pytest.approx(x.mean().item())})
+    assert count(nn.Linear(5, 7), x) == OperationCounts(0, 7 * int(x.sum()), {"layer": pytest.approx(x.mean().item())})
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_spikes_into_a_convolution_cost_what_they_reach(layer):
     nn.init.ones_(layer.weight)
     x.requires_grad_()
     (fan_out,) = torch.autograd.grad(layer(x).sum(), x)
-    assert found == Operations(0, int((fan_out * x).sum()), {"layer": pytest.approx(x.mean().item())})
+    assert found == OperationCounts(0, int((fan_out * x).sum()), {"layer": pytest.approx(x.mean().item())})
 
 
 def test_one_addition_for_each_spike_and_output_without_borders():
@@ -87,15 +87,15 @@ def test_what_is_not_binary_is_multiplied(spoil):
 def test_a_layer_is_spiking_only_if_all_its_calls_are():
     layer, x = nn.Linear(4, 4), spikes(1, 4, rate=0.6)
     both = count(layer, x, lambda x: layer(x) + layer(0 * x))  # a recurrent layer sees nothing at first
-    assert both == Operations(0, 4 * int(x.sum()), {"layer": pytest.approx(x.mean().item() / 2)})
-    assert count(layer, x, lambda x: layer(layer(x))) == Operations(2 * 16, 0, {})
+    assert both == OperationCounts(0, 4 * int(x.sum()), {"layer": pytest.approx(x.mean().item() / 2)})
+    assert count(layer, x, lambda x: layer(layer(x))) == OperationCounts(2 * 16, 0, {})
 
 
 def test_a_network_that_never_fires_does_not_look_frugal():
     layer = nn.Linear(4, 5)
-    assert count(layer, torch.zeros(3, 4)) == Operations(3 * 4 * 5, 0, {})  # an ordinary one that is given nothing
+    assert count(layer, torch.zeros(3, 4)) == OperationCounts(3 * 4 * 5, 0, {})  # an ordinary one that is given nothing
     layer.v_threshold = 1.0  # as SpikingJelly's neurons have
-    assert count(layer, torch.zeros(3, 4)) == Operations(3 * 4 * 5, 0, {"layer": 0.0})
+    assert count(layer, torch.zeros(3, 4)) == OperationCounts(3 * 4 * 5, 0, {"layer": 0.0})
 
 
 @pytest.mark.parametrize("backend", [name for name in BACKENDS if name in ("reference", "torch", "cpu")])
@@ -178,7 +178,7 @@ def test_the_model_is_left_as_it_was():
 
 def test_energy_is_an_estimate_and_says_so():
     # reference/cnn_mamba.md 4.4, the worked example: 64.2 M MAC and 0.52 M AC are 295.8 µJ
-    assert Operations(64_200_000, 520_000, {}).estimated_joules == pytest.approx(295.8e-6, rel=1e-3)
-    assert Operations(7_600_000, 12_600_000, {}).estimated_joules == pytest.approx(46.2e-6, rel=5e-3)
+    assert OperationCounts(64_200_000, 520_000, {}).estimated_joules == pytest.approx(295.8e-6, rel=1e-3)
+    assert OperationCounts(7_600_000, 12_600_000, {}).estimated_joules == pytest.approx(46.2e-6, rel=5e-3)
     for words in ("not measured", "45 nm", "Memory traffic", "about 6 %", "2409.08290", "save nothing"):
         assert words in ENERGY_CAVEAT

@@ -96,7 +96,7 @@ def found(tmp_path_factory):
     """Two folds, put together and written."""
     out = tmp_path_factory.mktemp("pooled")
     runs = [read_finished(finish(out / f"fold{fold}", fold, cases(fold))) for fold in range(2)]
-    folds = Folds(test=tuple(tuple(run.tested) for run in runs), val=(("v",), ("v",)), imbalance=0.1)
+    folds = Folds(test=tuple(tuple(run.test_ids) for run in runs), val=(("v",), ("v",)), imbalance=0.1)
     result = pool_folds(runs, FoldedData(folds), out, 100)
     write_cv(result)
     return out, result
@@ -181,7 +181,7 @@ def test_evaluations_that_are_all_the_same_choose_nothing(tmp_path, second, epoc
             file.write(json.dumps({"kind": "evaluation", "split": "val", "step": step, "accuracy": value}) + "\n")
     assert read_finished(directory).best_epoch == epoch
     run = read_finished(directory)
-    folds = Folds(test=(tuple(run.tested), ("z",)), val=(("v",), ("v",)))
+    folds = Folds(test=(tuple(run.test_ids), ("z",)), val=(("v",), ("v",)))
     notes = list(map(str, pool_folds([run], FoldedData(folds), tmp_path, 100).notes))
     assert ("Fold 0: validation cases chose no checkpoint; no evaluation was better than another." in notes) is (
         epoch is None
@@ -215,9 +215,9 @@ def test_what_was_left_out_and_noted_is_told(tmp_path):
         record["flaws"] = {"skipped_cases": ["lost shows nobody"]}
         (directory / "run.json").write_text(json.dumps(record))
         runs.append(read_finished(directory))
-    folds = Folds(test=tuple(tuple(run.tested) for run in runs), val=(("v",), ("v",)))
-    contents = {name: CaseContent(frozenset({"gait: healthy"})) for name in runs[0].tested}
-    contents[runs[1].tested[0]] = CaseContent(frozenset({"gait: ill"}))
+    folds = Folds(test=tuple(tuple(run.test_ids) for run in runs), val=(("v",), ("v",)))
+    contents = {name: CaseContent(frozenset({"gait: healthy"})) for name in runs[0].test_ids}
+    contents[runs[1].test_ids[0]] = CaseContent(frozenset({"gait: ill"}))
     lost = {"lost": frozenset({"gait: healthy"}), "lost1": frozenset({"gait: healthy"})}
     notes = list(map(str, pool_folds(runs, FoldedData(folds, contents, lost), tmp_path, 100).notes))
     assert "3 case(s) are left out (2 × gait: healthy): they cannot be used, e.g. 'lost': no person is seen." in notes
@@ -233,7 +233,7 @@ def test_an_epoch_that_nothing_chose_is_not_said_to_be_chosen(tmp_path):
         run = read_finished(directory)
         run.splits["val"].clear()
         runs.append(run)
-    folds = Folds(test=tuple(tuple(run.tested) for run in runs), val=((), ()))
+    folds = Folds(test=tuple(tuple(run.test_ids) for run in runs), val=((), ()))
     write_cv(pool_folds(runs, FoldedData(folds), tmp_path, 100))
     text = (tmp_path / "cv.md").read_text("utf-8")
     assert "In no fold did validation cases choose an epoch." in text
@@ -242,7 +242,7 @@ def test_an_epoch_that_nothing_chose_is_not_said_to_be_chosen(tmp_path):
 
 def test_what_holds_for_all_folds_is_said_once(tmp_path):
     runs = [read_finished(finish(tmp_path / f"fold{fold}", fold, cases(fold))) for fold in range(3)]
-    folds = Folds(test=tuple(tuple(run.tested) for run in runs), val=(("v",),) * 3)
+    folds = Folds(test=tuple(tuple(run.test_ids) for run in runs), val=(("v",),) * 3)
     for run in runs:
         run.record["best"] = {}
     for run in runs[:2]:

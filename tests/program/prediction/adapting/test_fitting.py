@@ -7,7 +7,7 @@ from PIL import Image
 import medvid as api
 from medvid.fitting import training_statistics as fitting
 from medvid.prediction.adapting.anatomy import measure_anatomy
-from medvid.prediction.adapting.form import get_scanner_form
+from medvid.prediction.adapting.form import get_appearance_statistics
 from medvid_core.models.training_videos import QualityFit
 
 SETTINGS = {"preset": "tiny", "clip.size": [32, 32], "clip.frames": 1, "augment.preset": "none", "optimizer.lr": 0.01}
@@ -60,7 +60,7 @@ def trained(tmp_path_factory):
 @pytest.mark.slow
 def test_a_model_of_a_left_and_a_right_structure_is_not_turned_round(trained):
     predictor = api.Predictor.load(trained[0])
-    assert get_scanner_form(predictor.info).is_sided  # although no name says so
+    assert get_appearance_statistics(predictor.info).is_sided  # although no name says so
     for seed in range(100, 110):
         found = predictor(draw_pair(seed, noise=10 + 3 * (seed - 100))[0][:, :, ::-1])
         assert "mirrored" not in found.adaptation.steps
@@ -71,7 +71,7 @@ def test_a_model_of_a_left_and_a_right_structure_is_not_turned_round(trained):
 def test_the_estimate_is_fitted_on_validation_patients_alone(trained):
     run, tried = trained
     assert tried == set(run.splits["val"])
-    assert get_scanner_form(api.Predictor.load(run).info).quality.patients == 4
+    assert get_appearance_statistics(api.Predictor.load(run).info).quality.patients == 4
 
 
 @pytest.mark.slow

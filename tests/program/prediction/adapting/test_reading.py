@@ -13,8 +13,8 @@ import pytest
 import torch
 
 import medvid as api
-from medvid.prediction.adapting.levels import measure_levels, scale_video
-from medvid.prediction.adapting.reading import fit_reading, harmonise_all
+from medvid.prediction.adapting.levels import measure_intensity_range, scale_video
+from medvid.prediction.adapting.reading import fit_storage_statistics, harmonise_all
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_images, read_masks
 from medvid_core.specs import OutputSpec
@@ -85,7 +85,7 @@ class Network(torch.nn.Module):
 
 def build(cases=(), output=SIDES, **changes):
     network, info = Network(), api.create_model("unet", outputs=[SIDES], preset="tiny").medvid
-    clip, form = replace(info.clip, mean=(0.0,) * 3, std=(1.0,) * 3), fit_reading(info, cases)
+    clip, form = replace(info.clip, mean=(0.0,) * 3, std=(1.0,) * 3), fit_storage_statistics(info, cases)
     network.medvid = replace(info, outputs=(output,), clip=clip, size=(32, 48), frames=4, form=form, **changes)
     return api.Predictor.load(network)
 
@@ -130,12 +130,12 @@ def test_an_extreme_voxel_changes_nothing_else_and_an_earlier_model_is_cautioned
 
 def test_a_small_bright_lesion_stays_brighter_than_all_tissue():
     tissue = np.repeat(np.arange(300.0, 401), 200)
-    assert measure_levels(np.append(tissue, [4000] * 3)).high == 400
-    assert measure_levels(np.append(tissue, [4000] * 30)).high == pytest.approx(425, abs=0.1)
+    assert measure_intensity_range(np.append(tissue, [4000] * 3)).high == 400
+    assert measure_intensity_range(np.append(tissue, [4000] * 30)).high == pytest.approx(425, abs=0.1)
 
 
 def test_a_rare_structure_on_an_empty_background_is_no_outlier():
-    assert measure_levels(np.append(np.zeros(10_000), [300, 900])) == (0, 900, 0)
+    assert measure_intensity_range(np.append(np.zeros(10_000), [300, 900])) == (0, 900, 0)
 
 
 def test_an_earlier_model_reads_a_file_as_stored_and_names_the_risk(tmp_path):
@@ -222,7 +222,9 @@ def test_deep_ultrasound_is_never_read_past_the_check_for_names(tmp_path):
 
 def test_a_streamed_file_gets_the_answer_of_predict(tmp_path):
     model, frames = api.create_model("cnn-mamba", outputs=[KIND], preset="tiny"), draw(9, frames=12)[0]
-    model.medvid = replace(model.medvid, frames=12, form=fit_reading(model.medvid, write_data(tmp_path, DEEP[1])))
+    model.medvid = replace(
+        model.medvid, frames=12, form=fit_storage_statistics(model.medvid, write_data(tmp_path, DEEP[1]))
+    )
     api.save_model(model, file := tmp_path / "model.safetensors")
     frames[9:] *= 3  # a contrast agent arrives
     path = save(to_image(frames, DEEP[1], ORIENTATIONS[5]), tmp_path / "new.dcm")
@@ -260,6 +262,6 @@ def test_a_folder_is_scaled_anew_if_a_later_frame_is_replaced(tmp_path):
     for path in paths:
         cv2.imwrite(path, ramp)
     video = Case(case_id="a", group_id="a", frames=3, streams={"video": Source(reader="frames", paths=paths)})
-    assert read_images(scale_video(video, stretches=True).streams["video"], [0]).max() == 255
+    assert read_images(scale_video(video, stretch_contrast=True).streams["video"], [0]).max() == 255
     cv2.imwrite(paths[2], 2 * ramp)
-    assert read_images(scale_video(video, stretches=True).streams["video"], [0]).max() == 128
+    assert read_images(scale_video(video, stretch_contrast=True).streams["video"], [0]).max() == 128

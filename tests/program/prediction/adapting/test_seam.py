@@ -206,7 +206,7 @@ def break_up(frames):
 def test_doubtful_masks_give_no_ejection_fraction(spoil, doubt):
     found = build()(spoil(draw(0)[0]))
     assert found.findings == (f"No ejection fraction: {doubt}.",)
-    assert found.cautions == (*found.unused, f"The masks cannot be trusted, because {doubt}.")
+    assert found.cautions == (*found.input_warnings, f"The masks cannot be trusted, because {doubt}.")
 
 
 def test_stray_pieces_are_removed_only_from_anatomy_that_has_one_piece():

@@ -13,7 +13,7 @@ from PIL import Image
 import medvid as api
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.appearance import measure_frames
-from medvid.prediction.adapting.form import get_scanner_form, summarise_appearances
+from medvid.prediction.adapting.form import get_appearance_statistics, summarise_appearances
 from medvid.prediction.adapting.timeline import FLOW_REASON, MIN_CUT_FRAMES, CutFinder, restrict_to_segment, shows_flow
 from medvid.prediction.arrays import as_case
 from medvid.prediction.stages.base import LiveFrame
@@ -150,7 +150,7 @@ def test_each_stretch_is_adapted_by_itself_and_no_window_spans_a_cut(tmp_path):
         frames[22:] // 3,
     )
     found = predictor(frames)
-    steps = [each.steps for each in found.adaptation.stretches]
+    steps = [each.steps for each in found.adaptation.segment_adaptations]
     assert steps == [(), ("cut to its picture",), ("matched in brightness",)]
     assert np.array_equal(found.masks[:11], masks[:11])
     assert np.array_equal(found.masks[22:], masks[22:])
@@ -227,7 +227,7 @@ def test_a_smaller_picture_at_the_top_of_the_screen_is_found():
 )
 def test_an_empty_video_is_turned_only_in_search_of_anatomy_that_is_always_there(in_one_piece, always, is_turned):
     predictor = build()
-    form = replace(get_scanner_form(predictor.info), turns=("mirror", "invert"), in_one_piece=in_one_piece)
+    form = replace(get_appearance_statistics(predictor.info), turns=("mirror", "invert"), in_one_piece=in_one_piece)
     form = replace(form, quality=replace(form.quality, always=always))
     predictor.model.medvid = replace(predictor.info, form=TrainingStatistics(scanner=form))
     predictor(draw(centres=())[0])
@@ -333,7 +333,7 @@ def test_points_follow_their_stretch_and_have_no_confidence_out_of_view():
     found = predictor(frames)
     centres = [np.argwhere(mask).mean(0)[::-1] for mask in masks]
     assert found.points["tip"][:, 0] == pytest.approx(np.array(centres), abs=3)
-    assert (len(found.adaptation.stretches), found.cautions) == (2, ())
+    assert (len(found.adaptation.segment_adaptations), found.cautions) == (2, ())
     frames[4:6] = draw(centres=())[0][4:6]
     found = predictor(frames)
     assert [row["confidence/tip/end"] > 0.5 for row in found.frame_rows] == [n not in (4, 5) for n in range(24)]

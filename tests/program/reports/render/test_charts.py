@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from medvid.prediction.forecasts import Forecast
-from medvid.prediction.plotting.charts import Chart, Line, make_forecast_chart, make_frame_chart
+from medvid.prediction.plotting.charts import Chart, ChartLine, make_forecast_chart, make_frame_chart
 from medvid.reports.render.charts import render_charts
 
 
@@ -24,7 +24,7 @@ def find_strokes(svg, colour):
 
 
 def test_points_lie_at_the_ticks_of_their_values_and_a_gap_breaks_the_line():
-    svg = parse(Chart("frame", "area", [Line("lv", "red", [0, 1, 2, 3, 4], [1000, 3000, np.nan, 2000, 1500])]))
+    svg = parse(Chart("frame", "area", [ChartLine("lv", "red", [0, 1, 2, 3, 4], [1000, 3000, np.nan, 2000, 1500])]))
     texts = find_texts(svg)
     expected = [
         [[float(texts[x].get("x")), float(texts[y].get("y"))] for x, y in part]
@@ -38,7 +38,7 @@ def test_points_lie_at_the_ticks_of_their_values_and_a_gap_breaks_the_line():
 def test_a_long_curve_stays_small_and_keeps_the_extreme_of_one_frame():
     values = np.random.default_rng(0).uniform(0, 0.1, 100_000)
     values[54_321] = 1
-    svg = parse(Chart("time", "score", [Line("", "red", np.arange(len(values)), values)]))
+    svg = parse(Chart("time", "score", [ChartLine("", "red", np.arange(len(values)), values)]))
     (points,) = find_strokes(svg, "red")
     assert len(points) < 800
     assert points[:, 1].min() == float(find_texts(svg)["1"].get("y"))

@@ -6,12 +6,12 @@ import subprocess
 import pytest
 
 from medvid.reports.render.latex import as_latex, escape_tex
-from medvid.reports.render.tables import Table
+from medvid.reports.render.tables import TextTable
 
 NAME = "a_&%#^~\\{}<>$ Größe ą Δλ ж 心 R²"
 HEAD = ["model", "Dice ↑", *(f"Dice, class{number} ↑" for number in range(30))]
 ROWS = [[f"row{number}", "-0.912 (-0.944 to -0.880) ± 0.004", *["0.123"] * 30] for number in range(20)]
-LARGE = Table(NAME, HEAD, [[NAME, *ROWS[0][1:]], *ROWS], NAME, NAME)
+LARGE = TextTable(NAME, HEAD, [[NAME, *ROWS[0][1:]], *ROWS], NAME, NAME)
 
 
 def test_a_large_table_is_continued_and_loses_no_cell():
@@ -24,7 +24,7 @@ def test_a_large_table_is_continued_and_loses_no_cell():
 
 
 def test_a_wide_table_of_texts_repeats_its_first_column():
-    text = as_latex([Table("Settings", ["setting", *"abcdef"], [["loss", *["x" * 28] * 6]], label_columns=7)])
+    text = as_latex([TextTable("Settings", ["setting", *"abcdef"], [["loss", *["x" * 28] * 6]], label_columns=7)])
     assert text.count("\\begin{tabular}{llll}") == text.count("loss & ") == 2
 
 

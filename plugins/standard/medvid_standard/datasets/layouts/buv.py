@@ -73,8 +73,8 @@ def index(root: Path | None, config: BUVConfig) -> Index:
         listing.skipped[name] = f"there is no folder {root / 'rawframes' / name}"
     cases = _read_cases(listing, case_folders, splits, mask_plan, has_masks)
     if splits and not NewData.get_current():
-        listing.unwanted = {case.case_id: _UNLISTED_REASON for case in cases if not case.split}
-    cases = [case for case in _group_overlapping_videos(cases) if case.case_id not in listing.unwanted]
+        listing.excluded = {case.case_id: _UNLISTED_REASON for case in cases if not case.split}
+    cases = [case for case in _group_overlapping_videos(cases) if case.case_id not in listing.excluded]
     if not has_masks:
         cases = [replace(case, streams={"video": case.streams["video"]}, labelled=None) for case in cases]
     diagnoses = [_DIAGNOSIS] if any(case.targets for case in cases) else []

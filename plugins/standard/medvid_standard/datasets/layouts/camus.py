@@ -99,7 +99,7 @@ def index(root: Path | None, config: CAMUSConfig) -> Index:
             continue
         if not any(folder.glob(f"{folder.name}_{view}_*_gt.nii*")):
             listing.unannotated.add(name)
-        with listing.skipping(name):
+        with listing.skip_on_error(name):
             if splits and folder.name not in splits:
                 raise DataError(f"the patient is in none of the lists {', '.join(_SPLITS)}")
             cases.append(mark_nifti_predictions(_read_annotated_case(folder, view, splits.get(folder.name))))
@@ -111,7 +111,7 @@ def index(root: Path | None, config: CAMUSConfig) -> Index:
     all_stems = {f"{folder.name}_{view}" for folder in _list_patient_folders(root) for view in VIEWS}
     unlisted_stems = all_stems - listed_stems  # skipped, or not chosen
     single_frame_patterns = ("*CH_E[DS].nii*", "*CH_E[DS]_gt.nii*")  # the clips hold these frames too
-    listing.left_out = dict.fromkeys((*unlisted_stems, *single_frame_patterns), "")
+    listing.unread_files = dict.fromkeys((*unlisted_stems, *single_frame_patterns), "")
     return listing.make_index(add_healthy(cases, outputs, listing), outputs)
 
 
@@ -124,12 +124,12 @@ def unlabelled(root: Path | None, config: CAMUSConfig) -> Index:
     """
     root = require_folder(root, LAYOUT)
     other_views = (f"*_{view}_*" for view in VIEWS if view not in config.views)
-    listing = Listing(root, LAYOUT, left_out=dict.fromkeys(("*CH_E[DS].nii*", *other_views), ""))
+    listing = Listing(root, LAYOUT, unread_files=dict.fromkeys(("*CH_E[DS].nii*", *other_views), ""))
     splits = _read_splits(root)
     cases = []
     for folder, view in _list_views(root, config):
         if _find_nifti(folder, f"{folder.name}_{view}_half_sequence"):
-            with listing.skipping(f"{folder.name}/{view}"):
+            with listing.skip_on_error(f"{folder.name}/{view}"):
                 cases.append(_read_clip(folder, view, splits.get(folder.name)))
     return listing.make_index(cases)
 
@@ -275,7 +275,7 @@ def _find_masks(
     values = tuple(range(len(MASK.classes)))
     sequence_masks = _find_nifti(folder, f"{stem}_half_sequence_gt")
     if sequence_masks is not None:
-        nifti.require_fit(str(sequence_masks), str(clip), nifti.probe(str(clip)).frames)
+        nifti.require_matching_mask(str(sequence_masks), str(clip), nifti.probe(str(clip)).frames)
         return Source(reader="nifti", paths=(str(sequence_masks), str(clip)), values=values), None
     phase_files = {phase: _find_nifti(folder, f"{stem}_{phase}_gt") for phase in ("ED", "ES")}
     existing = [path for path in phase_files.values() if path is not None]
@@ -285,7 +285,7 @@ def _find_masks(
         missing = next(phase for phase, path in phase_files.items() if path is None)
         raise DataError(f"there is {existing[0].name}, but no {stem}_{missing}_gt.nii.gz")
     for path in existing:
-        nifti.require_fit(str(path), str(clip), 1)
+        nifti.require_matching_mask(str(path), str(clip), 1)
     paths = (*map(str, existing), str(clip))
     source = Source(reader=f"{__name__}:read_ends", paths=paths, values=values, options=phase_frames)
     return source, tuple(sorted(phase_frames))

@@ -132,14 +132,14 @@ def index(root: Path | None, config: CardiacUDCConfig) -> Index:
     for clip in selected:
         would_leak_test_patient = patients[clip] in test_patients and clip not in test_clips
         if would_leak_test_patient:
-            listing.unwanted[clip.name] = f"the patient is also in the held-out site {config.held_out_site}"
+            listing.excluded[clip.name] = f"the patient is also in the held-out site {config.held_out_site}"
             continue
         split = None
         if held_out:
             split = "test" if clip in test_clips else "train"
-        with listing.skipping(clip.name):
+        with listing.skip_on_error(clip.name):
             case_by_clip[clip] = _make_case(clip, patients[clip], sites[clip], split, config, has_diagnosis)
-    cases = _drop_duplicates(case_by_clip, originals, listing.unwanted)
+    cases = _drop_duplicates(case_by_clip, originals, listing.excluded)
 
     outputs = _list_outputs(cases, config, has_diagnosis)
     if not outputs and not config.masks:
@@ -147,7 +147,7 @@ def index(root: Path | None, config: CardiacUDCConfig) -> Index:
             f"{root} holds only {selected[0].diagnosis if selected else 'no'} clips and dataset.masks is false: "
             "there is nothing to learn."
         )
-    listing.left_out |= _explain_unread_files(clips, config.views)
+    listing.unread_files |= _explain_unread_files(clips, config.views)
     return listing.make_index(add_healthy(cases, outputs, listing), outputs)
 
 
@@ -223,7 +223,7 @@ def _find_originals(clips: Sequence[_Clip]) -> dict[_Clip, _Clip]:
 def _is_same_recording(*paths: Path) -> bool:
     """Return whether two cines have the same size, and the same middle frame wherever neither is blanked."""
     try:
-        if len({nifti.layout(str(path)).shape for path in paths}) > 1:
+        if len({nifti.read_geometry(str(path)).shape for path in paths}) > 1:
             return False
         first, second = (nifti.read_values(str(path), [nifti.probe(str(path)).frames // 2], None) for path in paths)
     except DataError:  # reported when the clip is listed
@@ -294,9 +294,9 @@ def _add_masks(case: Case, clip: _Clip, config: CardiacUDCConfig) -> Case:
     """
     label = str(clip.label_path)
     cine = str(clip.path)
-    nifti.require_fit(label, cine, case.frames)
+    nifti.require_matching_mask(label, cine, case.frames)
     source = Source(reader="nifti", paths=(label, cine), values=tuple(range(len(config.classes))))
-    annotated_frames = nifti.drawn_frames(label, cine)
+    annotated_frames = nifti.list_annotated_frames(label, cine)
     pixel_counts = np.count_nonzero(read_masks(source, annotated_frames), axis=(1, 2))
     area_by_frame = dict(zip(annotated_frames, pixel_counts.tolist(), strict=True))
     if config.empty_is_unlabelled:

@@ -179,7 +179,7 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
         for clip in group_into_clips(list_clips(root)):
             skipped[get_relative_name(root, clip)] = "it is not in a class folder"
     unused_folders = [f"{name}/*" for name in folders if name not in candidate_classes]
-    listing = Listing(root, LAYOUT, skipped, left_out=dict.fromkeys((*unused_folders, *map(str, masks)), ""))
+    listing = Listing(root, LAYOUT, skipped, unread_files=dict.fromkeys((*unused_folders, *map(str, masks)), ""))
     if masks:
         examples = _format_examples(masks, root)
         text = f"{counted(len(masks), 'mask')} found among the clips and ignored ({examples}); each folder is a class"
@@ -354,7 +354,7 @@ class _ClipFinder:
             yield _NamedClip(name, "", join_frames(folder, content.images))
             return
         clips = group_into_clips(content.video_files)
-        is_one_cine = all(media.origin == folder or media.fault for media in clips)
+        is_one_cine = all(media.origin == folder or media.error_message for media in clips)
         for media in clips:
             clip_name = name if media.origin == folder else f"{name}/{get_relative_name(folder, media)}"
             yield _NamedClip(clip_name, "" if is_one_cine else folder.name, media)

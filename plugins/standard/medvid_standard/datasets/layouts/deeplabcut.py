@@ -73,7 +73,9 @@ def index(root: Path | None, config: object) -> Index:
     if missing := [table for table in table_paths if not table.is_file()]:
         raise DataError(f"{missing[0]} is missing, and .h5 files are not read. Save its labels again in DeepLabCut.")
     point_column = find_points([(number, {"points": str(table)}) for number, table in enumerate(table_paths)], (), root)
-    if point_column is None or any(file.coordinates and not file.images for file in point_column.files.values()):
+    if point_column is None or any(
+        file.coordinates and not file.image_by_row for file in point_column.file_by_row.values()
+    ):
         raise DataError(f"The tables of {root} give no points, or name no images. Expected: {_LAYOUT}.")
     points_by_folder, recording_by_folder, test_folders = _group_by_folder(point_column, root)
 
@@ -81,7 +83,7 @@ def index(root: Path | None, config: object) -> Index:
     splits = {folder: "test" if folder in test_folders else "train" for folder in points_by_folder}
     has_fixed_split = len(set(splits.values())) > 1 and not is_single_recording
     notes: list[Note] = [SINGLE_RECORDING_WARNING] if is_single_recording else []
-    notes += dict.fromkeys(note for file in point_column.files.values() for note in file.notes)
+    notes += dict.fromkeys(note for file in point_column.file_by_row.values() for note in file.notes)
     case_rows = read_cases(root, list(points_by_folder), notes)
     cases = []
     for folder, points_by_image in points_by_folder.items():
@@ -96,13 +98,13 @@ def index(root: Path | None, config: object) -> Index:
 def _group_by_folder(point_column: PointColumn, root: Path) -> _LabelledFolders:
     """Group the rows of all tables by folder. Raises `DataError` if an image is missing or has conflicting points."""
     folders = _LabelledFolders(points={}, recordings={}, test_folders=set())
-    for number, file in point_column.files.items():
+    for number, file in point_column.file_by_row.items():
         # Lightning Pose names a table like CollectedData_left_new.csv: the camera, and then a mark of the test split.
         suffix = file.path.stem.removeprefix("CollectedData") if file.path.parent == root else ""
         camera = suffix.removesuffix("_new").removesuffix("_test")
         is_test_table = camera != suffix
-        for row, points in point_column.marks[number].items():
-            image = file.images[row]
+        for row, points in point_column.points_by_row[number].items():
+            image = file.image_by_row[row]
             folder = image.parent.name
             location = f"{file.path}, row {row}"
             if not image.is_file():

@@ -97,7 +97,7 @@ def index(root: Path | None, config: NoSettings) -> Index:
                 if not name:
                     raise DataError(f"{location}: the column FileName is empty.")
                 video_row = _read_row(row, location)
-                with listing.skipping(name):
+                with listing.skip_on_error(name):
                     cases.append(_make_case(name, videos.get(name), video_row, traces.get(name, ())))
     if orphans := sorted(traces.keys() - videos.keys() - listing.skipped.keys()):
         listing.inform(f"VolumeTracings.csv traces videos that are not in the folder Videos: {join_truncated(orphans)}")

@@ -75,7 +75,7 @@ def add_healthy(cases: list[Case], outputs: Sequence[OutputSpec], listing: Listi
         patients_by_name.setdefault(case.group_id.rpartition("/")[2], set()).add(case.group_id)
     has_fixed_split = any(case.split for case in cases)
     healthy_listing = Listing(listing.root, listing.layout)  # separate, to avoid duplicate notes on cases.csv
-    known_ids = [*case_by_id, *listing.skipped, *listing.unwanted]
+    known_ids = [*case_by_id, *listing.skipped, *listing.excluded]
     for case, _ in list_cases(healthy_listing, folders, stills=None, other_case_ids=known_ids):
         split = (case.split or "train") if has_fixed_split else None
         # The notes about stills or frames refer to `dataset.stills`, a setting that few layouts have.
@@ -84,7 +84,7 @@ def add_healthy(cases: list[Case], outputs: Sequence[OutputSpec], listing: Listi
         healthy_case = case_by_id.get(case.case_id, new_case)  # the layout may have listed the clip already
         case_by_id[case.case_id] = declare_healthy(healthy_case, mask_output.classes)
         listing.skipped.pop(case.case_id, None)
-        listing.unwanted.pop(case.case_id, None)
+        listing.excluded.pop(case.case_id, None)
     listing.skipped |= healthy_listing.skipped
     listing.unannotated -= healthy_listing.skipped.keys()
     return list(case_by_id.values())

@@ -35,4 +35,6 @@ def index(root: Path | None, config: object) -> Index:
     cases = [
         replace(case, targets={_OUTPUT.name: 0}, group_id=case.group_id.split("/")[0]) for case in clip_index.cases
     ]
-    return Listing(root, LAYOUT, dict(clip_index.skipped), paths=dict(clip_index.paths)).make_index(cases, [_OUTPUT])
+    return Listing(root, LAYOUT, dict(clip_index.skipped), real_paths=dict(clip_index.paths)).make_index(
+        cases, [_OUTPUT]
+    )

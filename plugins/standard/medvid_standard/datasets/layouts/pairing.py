@@ -151,7 +151,7 @@ def list_cases(
         series = undivided_clip.format_name(get_relative_name(root, undivided_clip)) if is_named_series else ""
         for clip in divide_stills(undivided_clip, root, stills):
             name = get_relative_name(root, clip)
-            with listing.skipping(clip.format_name(name)):
+            with listing.skip_on_error(clip.format_name(name)):
                 image_size(clip.source())  # raises if the clip is unreadable
                 case = clip.case(name, location.patient or series)
                 cases.append(replace(case, split=location.split, metadata={**case.metadata, **metadata}))

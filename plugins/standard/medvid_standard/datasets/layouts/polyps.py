@@ -88,7 +88,7 @@ def index(root: Path | None, config: PolypsConfig) -> Index:
     mask_plan = make_mask_plan(config)
     videos = [video for folder in _find_pair_folders(root, _MAX_DEPTH) for video in _list_videos(folder, root)]
     has_fixed_split = any(_TRAINING.search(video.name.as_posix()) for video in videos)
-    listing = Listing(root, LAYOUT, left_out=dict(_WEAK_LABEL_FILES))
+    listing = Listing(root, LAYOUT, unread_files=dict(_WEAK_LABEL_FILES))
     unwanted_subset = "unseen" if config.seen else "seen"
     cases: list[Case] = []
     with collect_data_errors() as checked:
@@ -96,7 +96,7 @@ def index(root: Path | None, config: PolypsConfig) -> Index:
             name = video.name.as_posix()
             if unwanted_subset in (component.lower() for component in video.name.parts):
                 negation = "not " if config.seen else ""
-                listing.unwanted[name] = f"the polyps were {negation}used in training"
+                listing.excluded[name] = f"the polyps were {negation}used in training"
                 continue
             frames = listing.list_frames(name, video.frames, video.masks)
             if not frames:
@@ -106,8 +106,8 @@ def index(root: Path | None, config: PolypsConfig) -> Index:
                 split = "train" if _TRAINING.search(name) else "test"
             with checked():
                 cases += [_assign_group(case, config.seen) for case in _make_cases(video, frames, split, mask_plan)]
-    listing.unwanted |= dict.fromkeys(_find_repeated_stills(cases), "they repeat the frames of the training videos")
-    wanted_cases = [case for case in cases if case.case_id not in listing.unwanted]
+    listing.excluded |= dict.fromkeys(_find_repeated_stills(cases), "they repeat the frames of the training videos")
+    wanted_cases = [case for case in cases if case.case_id not in listing.excluded]
     return index_with_masks(listing, wanted_cases, mask_plan, config)
 
 

@@ -195,7 +195,7 @@ class _DicomPseudonymiser:
     def make_pseudonym(self, path: Path, clip: Media, study_uid: str = "") -> str:
         """Return the pseudonym of a clip, given its first file or its folder, and record it in `real_paths`."""
         # The slices of one file differ in the index of their first frame within that file.
-        first_frame = f"/{clip.stored[0]}" if clip.stored and clip.label else ""
+        first_frame = f"/{clip.frame_indices[0]}" if clip.frame_indices and clip.label else ""
         name = pseudonym("file", f"{study_uid}/{path.relative_to(self._base).as_posix()}{first_frame}")
         is_one_of_several_in_path = bool(clip.label) and clip.origin == path
         label_suffix = f" ({clip.label})" if is_one_of_several_in_path else ""

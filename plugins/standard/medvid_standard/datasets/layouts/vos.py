@@ -91,8 +91,8 @@ def index(root: Path | None, config: VOSConfig) -> Index:
     if resolution:
         splits = splits or read_splits(lists / "2017", list(frames), images)
         splits = splits or read_splits(lists / resolution, list(frames), images)
-        listing.unwanted = {name: "no list of a split names them" for name in frames if splits and name not in splits}
-        listing.left_out = {f"*/{other}/*": "" for other in _RESOLUTIONS if other != resolution}
+        listing.excluded = {name: "no list of a split names them" for name in frames if splits and name not in splits}
+        listing.unread_files = {f"*/{other}/*": "" for other in _RESOLUTIONS if other != resolution}
     masks = _pair_annotations(frames, root / "Annotations" / resolution, listing)
     if config.mask_ignore in config.mask_values:  # the user's mask values override the default of 255
         config = replace(config, mask_ignore=-1)
@@ -111,7 +111,7 @@ def _pair_annotations(
     masks: dict[str, tuple[str, ...]] = {}
     with collect_data_errors() as checked:
         for name, frames in frames_by_case.items():
-            if name in listing.unwanted:
+            if name in listing.excluded:
                 continue
             folder = annotation_root / name
             annotations = list_files(folder, SUFFIXES) if folder.is_dir() else []

@@ -34,7 +34,7 @@ from medvid_standard.datasets.clips import Media
 from medvid_standard.datasets.folders import list_files
 from medvid_standard.datasets.manifest_parts.listed_videos import index_files
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
-from medvid_standard.datasets.manifest_parts.manifest_rows import FILE_ALIASES, SPLITS, Row, find_manifests
+from medvid_standard.datasets.manifest_parts.manifest_rows import FILE_ALIASES, SPLITS, ManifestRow, find_manifests
 from medvid_standard.datasets.name_words import split_words
 from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.datasets.tables import respell_path
@@ -153,7 +153,7 @@ def _split_lines(path: Path, data: bytes, notes: list[Note]) -> list[_Line]:
     return lines
 
 
-def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[Row], Table, ManifestConfig]:
+def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[ManifestRow], Table, ManifestConfig]:
     """Return a row for each video, a table that holds the notes, and the settings with the class names.
 
     Raises:
@@ -165,7 +165,7 @@ def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[Row
     list_folder = Path(os.path.abspath(table.path.parent))
     lines = [line for path in lists for line in _split_lines(path, path.read_bytes(), table.notes)]
     has_frame_counts = any(len(line.cells) == 2 and not reader_by_name(line.name) for line in lines)  # MMAction2
-    rows: dict[Path, Row] = {}
+    rows: dict[Path, ManifestRow] = {}
     for line, file in zip(lines, _find_videos(lines, list_folder), strict=True):
         has_frame_count = has_frame_counts and file.is_dir()
         label = _read_label(line, has_frame_count)
@@ -179,7 +179,7 @@ def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[Row
             }
             if has_frame_count and line.cells and not are_folders_kept():
                 cells[_FRAME_COUNT] = _read_frame_count(line, file)
-            rows[file] = Row(line.number, cells)
+            rows[file] = ManifestRow(line.number, cells)
         elif label and label != earlier_label:
             raise line.make_error(f"another line gives {line.name!r} another class. Correct one of them.")
     if num_repeats := len(lines) - len(rows):
@@ -237,7 +237,7 @@ def _read_frame_count(line: _Line, folder: Path) -> str:
     return count
 
 
-def take_listed_frames(images: Media, row: Row) -> Media:
+def take_listed_frames(images: Media, row: ManifestRow) -> Media:
     """Return the clip, cut to the number of frames that its line in a list specifies. Other rows keep all frames."""
     if images.reader != "frames" or _FRAME_COUNT not in row.cells:
         return images
@@ -250,7 +250,9 @@ def _name_case(video: Path, list_folder: Path) -> str:
     return video.with_name(strip_media_suffix(video)).relative_to(common_folder).as_posix()
 
 
-def _name_classes(rows: list[Row], table: Table, config: ManifestConfig) -> tuple[list[Row], Table, ManifestConfig]:
+def _name_classes(
+    rows: list[ManifestRow], table: Table, config: ManifestConfig
+) -> tuple[list[ManifestRow], Table, ManifestConfig]:
     """Unify the spelling of classes, and replace class numbers by names if all have one.
 
     Numbers are kept if the settings or the model already use them as class names.
@@ -273,7 +275,7 @@ def _name_classes(rows: list[Row], table: Table, config: ManifestConfig) -> tupl
     return named_rows, table, config
 
 
-def _find_class_names(rows: list[Row], table: Table) -> dict[str, str]:
+def _find_class_names(rows: list[ManifestRow], table: Table) -> dict[str, str]:
     """Return the name of each class: from a label map, or the videos' folders if each class has one of its own."""
     maps = list(table.path.parent.glob("label_map*.txt"))
     if len(maps) == 1:

@@ -3,7 +3,7 @@
 A cell holds the spans itself, or the path of a table of events, which several videos may share. They become labels in
 three steps, for all cases together, since the classes depend on the whole data set:
 
-1. Each cell is read as `Track` objects: lists of named spans, in seconds or frames.
+1. Each cell is read as `EventTrack` objects: lists of named spans, in seconds or frames.
 2. Each span becomes a *mark*, a named range of frames, and each spelling of a name is matched to a class.
 3. `label_frames` turns the marks into a target for each frame. ``dataset.unmarked`` defines the frames without a mark.
 """
@@ -26,7 +26,7 @@ from medvid_standard.datasets.manifest_parts.events.marks import (
     BACKGROUND,
     MAX_OVERRUN_S,
     UNKNOWN,
-    Track,
+    EventTrack,
     convert_track_to_marks,
 )
 from medvid_standard.datasets.manifest_parts.events.outputs import FRAME_LABEL, label_frames
@@ -35,13 +35,13 @@ from medvid_standard.datasets.manifest_parts.events.table_formats import TimeTab
 from medvid_standard.datasets.manifest_parts.events.unmarked import MarkedVideo
 from medvid_standard.datasets.manifest_parts.frame_labels import check_label_units
 from medvid_standard.datasets.manifest_parts.labels import LabelConfig
-from medvid_standard.datasets.manifest_parts.manifest_rows import Row
+from medvid_standard.datasets.manifest_parts.manifest_rows import ManifestRow
 from medvid_standard.datasets.manifest_parts.video_rows import ManifestVideo, find_choice_column, read_table
 from medvid_standard.tables import Table
 
 
 def add_frame_labels(
-    cases: Sequence[Case], rows: Sequence[Row], manifest: Table, config: LabelConfig
+    cases: Sequence[Case], rows: Sequence[ManifestRow], manifest: Table, config: LabelConfig
 ) -> tuple[list[Case], list[OutputSpec]]:
     """Return the cases with their per-frame labels, and the outputs. ``rows`` has the manifest row of each case.
 
@@ -125,7 +125,9 @@ class _CellReader:
         self._names_by_setting: dict[str, set[str]] = {"observers": set(), "subjects": set()}
         self._tables_by_unit: dict[tuple[str, type], Path] = {}
 
-    def read(self, text: str, videos: Sequence[ManifestVideo], location: str) -> Iterator[tuple[ManifestVideo, Track]]:
+    def read(
+        self, text: str, videos: Sequence[ManifestVideo], location: str
+    ) -> Iterator[tuple[ManifestVideo, EventTrack]]:
         """Yield the tracks of the videos whose cells hold the same text. A table is read once for all of them."""
         if is_table_path(text):
             table = read_time_table(self._manifest_path.parent / text)
@@ -136,7 +138,7 @@ class _CellReader:
             for video in videos:
                 video.notes += list_table_notes(table, "the table of frame labels")
         elif text == UNKNOWN:
-            yield from ((video, Track([Span(0, video.clip.frames - 1, UNKNOWN, "")])) for video in videos)
+            yield from ((video, EventTrack([Span(0, video.clip.frames - 1, UNKNOWN, "")])) for video in videos)
         else:
             yield from ((video, read_cell(text, location, video.notes)) for video in videos)
 
@@ -170,7 +172,7 @@ class _CellReader:
                 )
 
 
-def _split_labels(track: Track) -> Track:
+def _split_labels(track: EventTrack) -> EventTrack:
     """Read ``walk|tremor`` as two actions at once."""
     if track.kind != "range" or not any("|" in span.name for span in track.spans):
         return track

@@ -16,7 +16,7 @@ from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
 from medvid_standard.datasets.manifest_parts.events.marks import (
     MAX_OVERRUN_S,
-    Track,
+    EventTrack,
     convert_track_to_marks,
     paint_frames,
 )
@@ -62,7 +62,7 @@ def read_anomaly(text: str, clip: CineInfo, location: str, notes: list[Note]) ->
     if not (spans := parse_spans(text, location, has_labels=False)):
         raise DataError(f"{location}: {text!r} names no frames. Write 0, 1, or frames such as 10-20.")
     marks = convert_track_to_marks(
-        Track([span._replace(name="abnormal") for span in spans], "bout"), clip, location, notes
+        EventTrack([span._replace(name="abnormal") for span in spans], "bout"), clip, location, notes
     )
     return 1, paint_frames(marks, {"abnormal": 1.0}, [0.0] * clip.frames, location, notes)
 

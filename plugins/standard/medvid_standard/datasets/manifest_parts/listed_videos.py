@@ -24,7 +24,7 @@ from medvid_standard.datasets.manifest_parts.events.files import COLUMNS, find_t
 from medvid_standard.datasets.manifest_parts.video_rows import FileFinder, select_rows
 from medvid_standard.formats.detect import reader_by_name
 from medvid_standard.tables import Table
-from medvid_standard.tables.columns import Header
+from medvid_standard.tables.columns import HeaderIndex
 
 if TYPE_CHECKING:
     from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
@@ -69,7 +69,7 @@ def list_videos(manifest: Table, config: ManifestConfig) -> Table:
 
 def _is_time_table(table: Table, config: ManifestConfig) -> bool:
     """Return whether the rows are timed events. A manifest of whole videos may have a column such as ``time`` too."""
-    header = Header(table.header)
+    header = HeaderIndex(table.header)
     key_by_header = {column: key for key, column in table.found.items()}
     event_columns = {}  # the role of a column in an event table → its name in the rows of this table
     for key, aliases in COLUMNS.items():
@@ -97,7 +97,7 @@ def _is_time_table(table: Table, config: ManifestConfig) -> bool:
     if "label" in event_columns and len(classes) < 2:  # too few to classify whole videos
         return True
     if len(time_columns) == 2:
-        table.column(event_columns["start"]).note(
+        table.column(event_columns["start"]).add_note(
             "it is not used: each label holds for its whole video. For frame labels, set dataset.unmarked=background"
         )
     return False

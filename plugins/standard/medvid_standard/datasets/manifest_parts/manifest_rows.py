@@ -5,7 +5,7 @@ Manifests are typed by hand or exported from spreadsheets, so `read_rows` brings
     filename,split,spacing_mm,site
     a,Validation,0.3 x 0.4 mm,Bern
 
-If the folder holds a.mp4, this gives a `Row` with the cells ``{"file": "a.mp4", "split": "val", "spacing_mm":
+If the folder holds a.mp4, this gives a `ManifestRow` with the cells ``{"file": "a.mp4", "split": "val", "spacing_mm":
 "0.3 0.4", …}`` and the extra cells ``{"site": "Bern"}``. The column ``group_id`` identifies the patient, and
 ``study_id`` the examination.
 
@@ -79,7 +79,7 @@ _CellsByRow = Mapping[int, dict[str, str]]
 
 
 @dataclass(frozen=True)
-class Row:
+class ManifestRow:
     """One row of a manifest: its line number, the cells of `KNOWN_COLUMNS` columns, and all other cells (``extra``)."""
 
     number: int
@@ -118,7 +118,7 @@ def _has_file_column(file: FileVersion) -> bool:
     return bool(table.found) and len(table.header) >= min_columns
 
 
-def read_rows(path: Path, config: ManifestConfig, annotated: bool = True) -> tuple[list[Row], Table]:
+def read_rows(path: Path, config: ManifestConfig, annotated: bool = True) -> tuple[list[ManifestRow], Table]:
     """Read a manifest; return its normalised rows, and the table that holds the warnings.
 
     Args:
@@ -196,7 +196,7 @@ def _normalise_categories(table: Table) -> None:
     table.column("case_id").check_ids()
     for name in ("view", "stratum"):
         column = table.column(name)
-        canonical = column.unified()
+        canonical = column.unify_spellings()
         _replace_column(table, name, {number: canonical[text] for number, text in column.texts.items()})
 
 
@@ -209,10 +209,10 @@ def _normalise_label_column(table: Table, config: ManifestConfig) -> None:
             cells["stratum"] = cells.get("label", "")
 
 
-def _make_row(number: int, cells: Mapping[str, str]) -> Row:
+def _make_row(number: int, cells: Mapping[str, str]) -> ManifestRow:
     known_cells = {column: text for column, text in cells.items() if column in KNOWN_COLUMNS}
     extra_cells = {column: text for column, text in cells.items() if column not in KNOWN_COLUMNS}
-    return Row(number, known_cells, extra_cells)
+    return ManifestRow(number, known_cells, extra_cells)
 
 
 def _open_manifest(path: Path, config: ManifestConfig, numeric_columns: Sequence[str], annotated: bool) -> Table:
@@ -236,8 +236,8 @@ def _open_manifest(path: Path, config: ManifestConfig, numeric_columns: Sequence
     table = list_videos(table, config)
     if "file" not in table.found:
         raise DataError(
-            f"{path} has no column 'file'.{did_you_mean('file', table.header)} Columns found: {table.listing()}. "
-            "Rename the column that holds the path of each clip to 'file'."
+            f"{path} has no column 'file'.{did_you_mean('file', table.header)} Columns found: "
+            f"{table.format_columns()}. Rename the column that holds the path of each clip to 'file'."
         )
     if not table.rows:
         raise DataError(f"{path} has a header and no rows. Add one row for each clip.")
@@ -256,11 +256,15 @@ def _demote_misleading_column(table: Table, name: str) -> None:
     """
     column = table.column(name)
     if name == "case_id":
-        column.note(Remark("note", "the clips are named by their files; to name them by this column, call it case_id"))
+        column.add_note(
+            Remark("note", "the clips are named by their files; to name them by this column, call it case_id")
+        )
     elif name == "group_id" and is_trial_arm(table):
-        column.note("it seems to name groups of patients, and is not used; if it names the patient, call it group_id")
+        column.add_note(
+            "it seems to name groups of patients, and is not used; if it names the patient, call it group_id"
+        )
     elif name == "study_id" and len(column.texts) > 2 and len(set(column.texts.values())) == 1:
-        column.note(f"it is the same in every row, and is not taken for {name}")
+        column.add_note(f"it is the same in every row, and is not taken for {name}")
     else:
         return
     del table.found[name]
@@ -296,7 +300,7 @@ def _complete_files(table: Table) -> None:
                 cells["file"] = path.with_name(file_name).as_posix()
                 completed_rows.append(number)
     if completed_rows:
-        table.column("file").note(
+        table.column("file").add_note(
             f"in {format_rows(completed_rows)} the only file with that name, apart from extension, case and leading "
             "zeros, was taken"
         )
@@ -333,9 +337,10 @@ def _normalise_ids(column: TableColumn, kind: str, cells_by_row: _CellsByRow) ->
         spelling = column.texts[number]
         if first_split != split and first_spelling != spelling:
             raise DataError(
-                f"{column.where(number)}: {quote_spellings((first_spelling, spelling))} look like one {kind}, but are "
-                f"in {first_split} (row {first_row}) and {split}. Put both in one split, or give them ids that "
-                "differ in more than case and zeros."
+                f"{column.format_location(number)}: "
+                f"{quote_spellings((first_spelling, spelling))} look like one {kind}, but are in {first_split} "
+                f"(row {first_row}) and {split}. Put both in one split, "
+                "or give them ids that differ in more than case and zeros."
             )
     return ids
 
@@ -378,7 +383,7 @@ def _normalise_scales(column: TableColumn, max_values: int, unit: str) -> dict[i
     """Return frame rates or pixel sizes, converted to ``unit``, as numbers separated by spaces."""
     header_unit = split_header(column.name)[1] or unit
     values_by_row = {
-        row: _parse_positive_numbers(text, max_values, unit, header_unit, column.where(row))
+        row: _parse_positive_numbers(text, max_values, unit, header_unit, column.format_location(row))
         for row, text in column.texts.items()
     }
     note_other_scale(column, {row: values[0] for row, values in values_by_row.items() if values})
@@ -401,7 +406,9 @@ def _parse_positive_numbers(text: str, max_values: int, unit: str, header_unit: 
         raise DataError(f"{location}: the unit of {text[:60]!r} is {cell_unit}. Write it in {unit}.")
     values = [number.value for number in readable_numbers]
     # In a frame rate, 1,000 may be one or a thousand.
-    is_ambiguous = unit == "fps" and any(number.unsure and number.mark == "," for number in readable_numbers)
+    is_ambiguous = unit == "fps" and any(
+        number.is_ambiguous and number.decimal_mark == "," for number in readable_numbers
+    )
     if is_ambiguous or len(values) != len(numbers) or len(values) > max_values or min(values, default=1) <= 0:
         raise DataError(
             f"{location}: {text[:60]!r} is not {'one number' if max_values == 1 else 'one or two numbers'} above 0."
@@ -419,7 +426,7 @@ def _note_excluded(table: Table) -> None:
                     f"it marks {format_rows(marked_rows)} as excluded, but medvid uses every row. Remove rows to "
                     "exclude them"
                 )
-                column.note(Remark("guess", message))
+                column.add_note(Remark("guess", message))
 
 
 def _propagate_patients(rows: Sequence[dict[str, str]]) -> None:

@@ -27,7 +27,7 @@ from medvid_core.io.json import parse_json, read_json
 from medvid_core.remarks import Note, Remark
 from medvid_standard.datasets.manifest_parts.case_table import read_cases
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
-from medvid_standard.datasets.manifest_parts.manifest_rows import Row, find_manifests
+from medvid_standard.datasets.manifest_parts.manifest_rows import ManifestRow, find_manifests
 from medvid_standard.formats.detect import reader_by_name
 from medvid_standard.tables import Table
 
@@ -47,7 +47,7 @@ def can_read(root: Path) -> bool:
     return (root / "imagesTr").is_dir() and is_nnunet and not find_manifests(root)
 
 
-def read_folder(root: Path, config: ManifestConfig) -> tuple[list[Row], Table, ManifestConfig]:
+def read_folder(root: Path, config: ManifestConfig) -> tuple[list[ManifestRow], Table, ManifestConfig]:
     """Return a row for each case, a table that holds the notes, and the settings with the class names.
 
     Raises:
@@ -70,7 +70,7 @@ def read_folder(root: Path, config: ManifestConfig) -> tuple[list[Row], Table, M
         text = f"judging by their names, the cases come from {count}; if not, name the patients in cases.csv"
         table.notes.append(Remark("note", text))
     rows = [cells | {"case_id": case, "group_id": patients[case]} for case, cells in cases.items()]
-    return [Row(number, cells) for number, cells in enumerate(rows, 1)], table, config
+    return [ManifestRow(number, cells) for number, cells in enumerate(rows, 1)], table, config
 
 
 def _list_cases(root: Path, description: dict[str, Any], val_cases: Collection[str]) -> dict[str, dict[str, str]]:

@@ -66,8 +66,8 @@ class PointFile:
         size: height and width of the annotated image, if the table gives them.
         notes: warnings for the user, which become `Case.notes`.
         point_names: for a DeepLabCut table, the names of the points in the order of its columns.
-        images: for a DeepLabCut table that lists image files, the image of each row. The keys of ``coordinates`` then
-            hold row numbers in place of frames.
+        image_by_row: for a DeepLabCut table that lists image files, the image of each row. The keys of ``coordinates``
+            then hold row numbers in place of frames.
     """
 
     path: Path
@@ -75,7 +75,7 @@ class PointFile:
     size: tuple[float, float] | None
     notes: list[Note]
     point_names: tuple[str, ...] = field(default=(), kw_only=True)
-    images: Mapping[int, Path] = field(default_factory=dict, kw_only=True)
+    image_by_row: Mapping[int, Path] = field(default_factory=dict, kw_only=True)
 
 
 class _Keypoint(NamedTuple):
@@ -103,7 +103,7 @@ def read_point_table(
         table = replace(table, rows=[(row, {"video": str(image_by_row.get(row, ""))}) for row in keypoints_by_row])
     for video, video_table in _divide_by_video(table, videos).items():
         point_file = _collect_points(video_table, keypoints_by_row, list(notes))
-        yield video.row, replace(point_file, point_names=tuple(table_by_body_part), images=image_by_row)
+        yield video.row, replace(point_file, point_names=tuple(table_by_body_part), image_by_row=image_by_row)
 
 
 def _read_keypoints(table: Table, min_likelihood: float, notes: list[Note]) -> dict[int, _Keypoint]:

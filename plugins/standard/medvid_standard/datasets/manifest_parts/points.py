@@ -54,14 +54,14 @@ class PointColumn:
 
     Attributes:
         output: the output to predict, whose classes are the names of the points.
-        marks: the points of each clip, in the order of the output's classes.
-        files: what was read for each clip from its keypoint table.
+        points_by_row: the points of each clip, in the order of the output's classes.
+        file_by_row: what was read for each clip from its keypoint table.
         largest_coordinate: the largest x or y of all clips.
     """
 
     output: OutputSpec
-    marks: dict[int, PointsByFrame]
-    files: Mapping[int, PointFile]
+    points_by_row: dict[int, PointsByFrame]
+    file_by_row: Mapping[int, PointFile]
     largest_coordinate: float
 
     def add_to(self, case: Case, row: int, clip: object, manifest_path: Path) -> Case:
@@ -76,15 +76,15 @@ class PointColumn:
         Raises:
             DataError: the points do not fit the clip's frames or their size.
         """
-        point_file = self.files.get(row)
+        point_file = self.file_by_row.get(row)
         if point_file is None:
             return case
         notes = list(point_file.notes)
         manifest_cell = f"{manifest_path}, row {row}, column points"
         location = f"{manifest_cell} ({point_file.path.name})"
-        by_frame = self.marks[row]
-        if point_file.images:  # the keys are still rows of a table that lists image files, not frames
-            images = {table_row: point_file.images[table_row] for table_row in by_frame}
+        by_frame = self.points_by_row[row]
+        if point_file.image_by_row:  # the keys are still rows of a table that lists image files, not frames
+            images = {table_row: point_file.image_by_row[table_row] for table_row in by_frame}
             frames = find_frames(images, case.streams["video"], location)
             by_frame = {frames[table_row]: points for table_row, points in by_frame.items()}
         _check_frame_range(by_frame, case.frames, clip, manifest_cell)
@@ -211,8 +211,8 @@ def find_points(
     names = names or _order_point_names(point_files, canonical_names)
     return PointColumn(
         output=OutputSpec(name="points", task="points", classes=names),
-        marks={row: _group_by_frame(file, canonical_names, names) for row, file in file_by_row.items()},
-        files=file_by_row,
+        points_by_row={row: _group_by_frame(file, canonical_names, names) for row, file in file_by_row.items()},
+        file_by_row=file_by_row,
         largest_coordinate=max(max(point) for file in point_files for point in file.coordinates.values()),
     )
 

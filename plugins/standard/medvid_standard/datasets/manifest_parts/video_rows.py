@@ -7,7 +7,7 @@ Several rows of a manifest may refer to one table of events or keypoints, whose 
     b,0.0,2.5,suture
 
 `match_videos` matches such names loosely: here to the manifest's clips/a.mp4 and clips/b.mp4. `read_table` then yields
-the events of each video as a `Track`, a list of labelled time spans.
+the events of each video as a `EventTrack`, a list of labelled time spans.
 
 The event logger BORIS adds three terms: an *observer* is an annotator, a *subject* is whose behaviour is annotated, and
 an *observation* is one annotation session, which may play several videos in a row.
@@ -27,7 +27,7 @@ from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note
 from medvid_standard.datasets.manifest_parts.events.files import group_rows
-from medvid_standard.datasets.manifest_parts.events.marks import MAX_OVERRUN_S, UNKNOWN, Track, list_times
+from medvid_standard.datasets.manifest_parts.events.marks import MAX_OVERRUN_S, UNKNOWN, EventTrack, list_times
 from medvid_standard.datasets.manifest_parts.events.spans import Span, is_image_name
 from medvid_standard.datasets.manifest_parts.events.table_formats import TimeTable, list_other_columns, read_tracks
 from medvid_standard.datasets.manifest_parts.labels import LabelConfig
@@ -85,7 +85,7 @@ def _list_path_suffixes(path: str) -> list[tuple[str, ...]]:
 
 def read_table(
     table: TimeTable, videos: Sequence[ManifestVideo], config: LabelConfig
-) -> Iterator[tuple[ManifestVideo, Track]]:
+) -> Iterator[tuple[ManifestVideo, EventTrack]]:
     """Yield the tracks of an event table for the videos that refer to it.
 
     Raises:
@@ -98,7 +98,7 @@ def read_table(
     observed_videos = {video for name in table_by_name for video in videos_by_name[name]}
     for video in listed_videos - observed_videos:
         video.notes.append("none of dataset.observers has marked the video, so it is unlabelled")
-        yield video, Track([Span(0, video.clip.frames - 1, UNKNOWN, "")])
+        yield video, EventTrack([Span(0, video.clip.frames - 1, UNKNOWN, "")])
     for name, video_table in table_by_name.items():
         if videos_by_name[name]:
             _check_observers_and_subjects(table, video_table, config)
@@ -116,10 +116,10 @@ def _check_observers_and_subjects(table: Table, video_table: Table, config: Labe
                 f"{table.path}: one video has the marks of several observers or observations: "
                 f"{join_truncated(sorted(observers))}. Name those to read with dataset.observers=[…]."
             )
-        table.column(observer_column).note("the marks of several observers of a video are joined")
+        table.column(observer_column).add_note("the marks of several observers of a video are joined")
     subjects = set(video_table.column("subject").texts.values())
     if len(subjects) > 1 and not config.subjects:
-        table.column("subject").note(
+        table.column("subject").add_note(
             "the marks of several subjects of a video are joined: choose with dataset.subjects=[…]"
         )
 
@@ -139,10 +139,11 @@ def select_rows[AnyTable: Table](table: AnyTable, setting: str, names: Collectio
     if column not in table.found:
         raise DataError(
             f"{table.path}: dataset.{setting} cannot be applied, since no column names the {setting}. Call their "
-            f"column {column!r}, or set {quote_setting(f'dataset.{setting}', [])}. Columns found: {table.listing()}."
+            f"column {column!r}, or set {quote_setting(f'dataset.{setting}', [])}. Columns found: "
+            f"{table.format_columns()}."
         )
     if not all(cells[column] for _, cells in table.rows):
-        table.column(column).note(f"dataset.{setting} excludes the rows in which it is empty")
+        table.column(column).add_note(f"dataset.{setting} excludes the rows in which it is empty")
     keys = set(map(id_key, names))
     return replace(table, rows=[(number, cells) for number, cells in table.rows if id_key(cells[column]) in keys])
 
@@ -170,24 +171,24 @@ def match_videos(table: Table, videos: Sequence[ManifestVideo]) -> dict[str, lis
     applies_to_all = not names_several_videos and (len(videos) == 1 or not has_match)
     if applies_to_all:
         if column.texts and not has_match:
-            column.note("it names another video than the manifest does: check that the two belong together")
+            column.add_note("it names another video than the manifest does: check that the two belong together")
         elif len(by_file) > 1 and table.rows and not column.texts:
             _reject_misnamed_video_column(table, finder)
-            column.note("it is missing or empty, so every row labels all the videos that name this table")
+            column.add_note("it is missing or empty, so every row labels all the videos that name this table")
         return {name: list(videos) for name in table_by_name}
 
     if "" in table_by_name:
         first_unnamed_row, _ = table_by_name[""].rows[0]
-        raise DataError(f"{column.where(first_unnamed_row)}: name the video of this row.")
+        raise DataError(f"{column.format_location(first_unnamed_row)}: name the video of this row.")
     if unmatched_rows := [row for row, name in column.texts.items() if not videos_by_name[name]]:
         matched_videos = {video for matches in videos_by_name.values() for video in matches}
         if len(matched_videos) < len(videos):
             raise DataError(
-                f"{column.where(unmatched_rows[0])}: the table names several clips, and "
+                f"{column.format_location(unmatched_rows[0])}: the table names several clips, and "
                 f"{column.texts[unmatched_rows[0]]!r} is none of the usable videos that name the table in the "
                 "manifest. Correct the name, or remove its rows."
             )
-        column.note(
+        column.add_note(
             f"rows whose video is unusable or does not name this table are excluded: {format_rows(unmatched_rows)}"
         )
     return videos_by_name
@@ -221,7 +222,7 @@ def _replace_image_names(table: Table, files: Collection[str]) -> None:
 
 def _read_observation(
     table: TimeTable, videos_by_name: Mapping[str, Sequence[ManifestVideo]], subjects: Collection[str]
-) -> Iterator[tuple[ManifestVideo, Track]]:
+) -> Iterator[tuple[ManifestVideo, EventTrack]]:
     """Yield the tracks of one observation, which is a coding session of the tool BORIS.
 
     If BORIS played several videos in a row, its times run on through all of them, and are converted here.
@@ -303,7 +304,7 @@ def _lay_out_playlist(
     return {name: (start, end) for name, start, end in zip(names, starts, ends, strict=True)}
 
 
-def _cut_track(track: Track, start: float, end: float) -> Track:
+def _cut_track(track: EventTrack, start: float, end: float) -> EventTrack:
     """Return the track cropped to an interval in seconds, with times relative to its start."""
     spans = []
     for span in track.spans:

@@ -43,14 +43,18 @@ def read_visit_seconds(column: TableColumn) -> dict[int, float]:
     Raises:
         DataError: a cell is neither a date nor a time span, the column mixes both, or its numbers cannot be days.
     """
-    filled_column = replace(column, texts=column.known())  # ``known`` drops the cells that stand for a missing value
-    texts = filled_column.known(lambda text: bool(_NO_DATE.fullmatch(text)))
+    filled_column = replace(
+        column, texts=column.drop_placeholders()
+    )  # ``known`` drops the cells that stand for a missing value
+    texts = filled_column.drop_placeholders(lambda text: bool(_NO_DATE.fullmatch(text)))
     iso_texts = {row: _convert_dicom_date(text) for row, text in texts.items()}
     dates = {row: text for row, text in iso_texts.items() if parse_date_candidates(text)}
     numbers = {row: text for row, text in texts.items() if row not in dates}
     for row, text in numbers.items():
         if parse_number_cell(text) is None:
-            raise DataError(f"{column.where(row)}: it is neither a date such as 2021-03-04 nor a number of days.")
+            raise DataError(
+                f"{column.format_location(row)}: it is neither a date such as 2021-03-04 nor a number of days."
+            )
     seconds = _parse_durations(replace(column, texts=numbers))
     if dates and numbers:
         raise DataError(
@@ -91,14 +95,16 @@ def _parse_dates(column: TableColumn) -> dict[int, float]:
     """Read dates; those without a time zone count as UTC."""
     moments = column.dates()
     if len({moment.tzinfo is None for moment in moments.values()}) > 1:
-        column.note("only some dates have a time zone: the others are taken for UTC, which may be hours off")
+        column.add_note("only some dates have a time zone: the others are taken for UTC, which may be hours off")
     matches = (_SHORT_DATE.fullmatch(text) for text in column.texts.values())
     short_dates = [match for match in matches if match]
     year_may_be_first = all(len(date["first"]) == 2 and int(date["last"]) <= 31 for date in short_dates)
     if short_dates and year_may_be_first:
         if any(date["separator"] == "-" for date in short_dates):
-            raise DataError(f"{column.where(min(moments))}: a year of two digits could come first or last. {_ADVICE}")
-        column.note("the last two digits of each date are taken for its year: write all four to be sure")
+            raise DataError(
+                f"{column.format_location(min(moments))}: a year of two digits could come first or last. {_ADVICE}"
+            )
+        column.add_note("the last two digits of each date are taken for its year: write all four to be sure")
     return {row: moment.replace(tzinfo=moment.tzinfo or datetime.UTC).timestamp() for row, moment in moments.items()}
 
 
@@ -112,12 +118,16 @@ def _parse_durations(column: TableColumn) -> dict[int, float]:
     unit = header_unit or next(iter(cell_units.values()), "")
     for row, value in values.items():
         if unit and unit not in _SECONDS_PER_UNIT:
-            raise DataError(f"{column.where(row)}: {unit} is not a unit of time. {_ADVICE}")
+            raise DataError(f"{column.format_location(row)}: {unit} is not a unit of time. {_ADVICE}")
         lacks_unit = not header_unit and row not in cell_units
         if value and lacks_unit and unit not in ("", "days"):
-            raise DataError(f"{column.where(row)}: it has no unit, while others are in {unit}. Use one form for all.")
+            raise DataError(
+                f"{column.format_location(row)}: it has no unit, while others are in {unit}. Use one form for all."
+            )
         if not unit and (resemblance := _describe_implausible_days(column.texts[row], value)):
-            raise DataError(f"{column.where(row)}: it is not a number of days, but looks like {resemblance}. {_ADVICE}")
+            raise DataError(
+                f"{column.format_location(row)}: it is not a number of days, but looks like {resemblance}. {_ADVICE}"
+            )
     if not unit and values and all(1950 <= value <= 2100 for value in values.values()):
         raise DataError(
             f"{column.table}, column {column.name}: all numbers look like calendar years, not days. {_ADVICE} If only "
@@ -125,7 +135,7 @@ def _parse_durations(column: TableColumn) -> dict[int, float]:
         )
     if not unit and _MISSING_VALUE_CODES & set(values.values()):
         remedy = "empty the cell if the time is unknown, or else call the column 'visit_time (days)'"
-        column.note(Remark("guess", f"a code such as -99 or 9999 is taken for days: {remedy}"))
+        column.add_note(Remark("guess", f"a code such as -99 or 9999 is taken for days: {remedy}"))
     return {row: value * _SECONDS_PER_UNIT[unit or "days"] for row, value in values.items()}
 
 

@@ -248,7 +248,7 @@ def _check_gaps(timed_clips: Sequence[_TimedClip], column: TableColumn) -> None:
             )
             if gap_s > _MAX_GAP_S:
                 raise DataError(f"{column.table}, column {column.name}: {text}.")
-            column.note(text)
+            column.add_note(text)
 
 
 def _collect_values(timed_clips: Sequence[_TimedClip], target: str) -> set[float]:
@@ -280,7 +280,7 @@ def _is_hourly(clips_by_series: Mapping[str, Sequence[_TimedClip]], target: str,
         for earlier, later in itertools.pairwise(measured_clips):
             are_hours_apart = starts[later.time_s] <= earlier.time_s < later.time_s
             if are_hours_apart and len(_collect_values([earlier, later], target)) > 1:
-                column.note(
+                column.add_note(
                     f"{format_rows((earlier.row, later.row))} are only hours apart but differ in {target}, "
                     "so each time of day counts as a visit. If such clips are of one examination, "
                     "its measurement would be forecast from itself: give them one date and one value"
@@ -305,7 +305,7 @@ def _group_examinations(
         if starts_examination:
             examinations.append([visit])
             continue
-        column.note(
+        column.add_note(
             f"a patient's clips that are only hours apart count as one visit, whose {target} is forecast "
             "only from earlier visits"
         )

@@ -1,8 +1,9 @@
 """Align a NIfTI mask with the frames of a clip, by their positions in patient coordinates.
 
 A NIfTI mask has the axes (x, y, slice, time), and its affine may rotate or flip it relative to the clip, which is often
-DICOM. `align_nifti_mask` finds the slice and time that each frame shows, and the rotation or flip (a `Turn`) between
-them. For a cine of three frames that lies in slice 4 of its mask, these are (4, 0), (4, 1) and (4, 2).
+DICOM. `align_nifti_mask` finds the slice and time that each frame shows, and the rotation or flip (a
+`InPlaneTransform`) between them. For a cine of three frames that lies in slice 4 of its mask, these are (4, 0), (4, 1)
+and (4, 2).
 
 If the mask or the clip has no position, the mask is used as it is stored, with a warning. A header *is default* if it
 holds only what a converter writes when the position is unknown.
@@ -21,8 +22,8 @@ from medvid_core.remarks import Note, Remark
 from medvid_standard.formats import dicom, nifti, series
 from medvid_standard.formats.planes import (
     SAME_SLICE_MM,
+    InPlaneTransform,
     Plane,
-    Turn,
     build_plane,
     find_alignment,
     max_distance_from_plane,
@@ -32,7 +33,7 @@ _NO_POSITION_WARNING = (
     "the NIfTI mask or its clip gives no position in the patient, so the mask's orientation is assumed: x runs right "
     "and y down, from the top left pixel. Look at the masks on the page of data check"
 )
-ONE_PHASE = (
+SINGLE_PHASE_ADVICE = (
     "For NIfTI masks of one phase each, name each file after its frame, as in frame12_gt.nii.gz, give their folder or "
     "a pattern such as frame*_gt.nii.gz, and set dataset.mask_sparse=true."
 )
@@ -78,7 +79,7 @@ class MaskAlignment(NamedTuple):
 
     slice_time_indices: tuple[tuple[int, int], ...]
     depth_axis: int = 2
-    turn: Turn = Turn()
+    turn: InPlaneTransform = InPlaneTransform()
     notes: tuple[Note, ...] = ()
 
 
@@ -101,7 +102,7 @@ def read_frame_geometry(video: Source, num_frames: int) -> list[FrameGeometry]:
             for frame in series.list_frames_metadata(video)
         ]
     plane = None
-    layout = nifti.layout(video.paths[0]) if video.reader in ("nifti", nifti.SLICE_READER) else None
+    layout = nifti.read_geometry(video.paths[0]) if video.reader in ("nifti", nifti.SLICE_READER) else None
     if layout is not None and not layout.is_default:
         across, down, normal, origin = layout.affines[0][:3].T
         slice_index = (video.options or (0,))[0]
@@ -114,8 +115,8 @@ def align_with_stack(path: str, video: Source, times: int) -> MaskAlignment | No
     """Align a mask voxel to voxel if it has the shape of the clip's NIfTI stack, and one of them has no position."""
     if video.reader != nifti.SLICE_READER:
         return None
-    mask = nifti.layout(path)
-    stack = nifti.layout(video.paths[0])
+    mask = nifti.read_geometry(path)
+    stack = nifti.read_geometry(video.paths[0])
     if mask.shape != (*stack.shape[:3], times) or not (mask.is_default or stack.is_default):
         return None
     return MaskAlignment(tuple((video.options[0], time) for time in range(times)))
@@ -132,7 +133,7 @@ def align_nifti_mask(path: str, geometries: Sequence[FrameGeometry], size: tuple
     Raises:
         DataError: the mask lies elsewhere, has another number of frames, or its header is ambiguous.
     """
-    layout = nifti.layout(path)
+    layout = nifti.read_geometry(path)
     alignments: list[MaskAlignment] = []
     errors: list[DataError] = []
     affines = layout.affines if all(image.plane for image in geometries) else ()
@@ -146,7 +147,9 @@ def align_nifti_mask(path: str, geometries: Sequence[FrameGeometry], size: tuple
             f"The orientation of the mask {path} is ambiguous: its qform and sform contradict each other, and programs "
             "differ in which they follow. Save it with one affine in both forms."
         )
-    if alignments and layout.is_default and alignments[0].turn != Turn():  # a default header only fits by chance
+    if (
+        alignments and layout.is_default and alignments[0].turn != InPlaneTransform()
+    ):  # a default header only fits by chance
         alignments = []
     if alignments:
         return alignments[0]
@@ -156,7 +159,7 @@ def align_nifti_mask(path: str, geometries: Sequence[FrameGeometry], size: tuple
 
 
 def _align_as_stored(
-    path: str, layout: nifti.Layout, geometries: Sequence[FrameGeometry], size: tuple[int, int]
+    path: str, layout: nifti.NiftiGeometry, geometries: Sequence[FrameGeometry], size: tuple[int, int]
 ) -> MaskAlignment:
     """Align a mask with the frames pixel to pixel, without using positions."""
     slices, times = layout.shape[2:]
@@ -187,7 +190,7 @@ def _match_time_points(path: str, num_masks: int, geometries: Sequence[FrameGeom
     raise SettingNeededError(
         f"{path}: {num_masks} masks do not match the {len(geometries)} frames of their clip, and a NIfTI file does not "
         "say which frames they belong to. Give one mask per frame; if only some are annotated, leave the others empty "
-        f"and set dataset.mask_sparse=true. {ONE_PHASE}",
+        f"and set dataset.mask_sparse=true. {SINGLE_PHASE_ADVICE}",
         "dataset.mask_sparse",
     )
 
@@ -219,7 +222,7 @@ def _align_by_position(
     if len(set(slice_indices)) > 1 or first_slice not in (0, slices - 1):
         raise DataError(
             f"The mask {path} is a stack of {slices} slices at one time, and does not say which frame of the cine that "
-            f"is. {ONE_PHASE}"
+            f"is. {SINGLE_PHASE_ADVICE}"
         )
     time_indices = _match_time_points(path, slices, geometries)
     return MaskAlignment(tuple((abs(first_slice - time), 0) for time in time_indices), depth_axis, turn)
@@ -227,7 +230,7 @@ def _align_by_position(
 
 def _find_slice(
     path: str, to_pixels: Array, shape: Sequence[int], depth_axis: int, size: tuple[int, int]
-) -> tuple[int, Turn]:
+) -> tuple[int, InPlaneTransform]:
     """Return the index of a volume's slice in an image plane, and the flip or rotation onto the frame there.
 
     ``to_pixels`` is the affine from voxel indices to (column, row, mm from the plane).

@@ -14,7 +14,7 @@ from medvid_standard.datasets.masks.mask_alignment import (
     read_frame_geometry,
 )
 from medvid_standard.formats import dicom, nifti, series
-from medvid_standard.formats.planes import Turn, find_alignment
+from medvid_standard.formats.planes import InPlaneTransform, find_alignment
 
 if TYPE_CHECKING:
     from medvid_standard.datasets.clips import Media
@@ -28,7 +28,7 @@ def is_one_per_frame(masks: Media, num_frames: int = 0) -> bool:
         return False
     if len(masks.paths) > 1:
         return True
-    num_slices, num_times = nifti.layout(str(masks.paths[0])).shape[2:]
+    num_slices, num_times = nifti.read_geometry(str(masks.paths[0])).shape[2:]
     may_cover_whole_clip = num_times != 1 or num_frames in (1, num_slices)
     return bool(parse_frame_numbers(masks.paths)) and not may_cover_whole_clip
 
@@ -48,7 +48,7 @@ def place_volumes(paths: Sequence[str], video: Source, size: tuple[int, int]) ->
     for path, image in zip(paths, read_frame_geometry(video, len(paths)), strict=True):
         if not path:
             continue
-        times = nifti.layout(path).shape[3]
+        times = nifti.read_geometry(path).shape[3]
         if times > 1:
             raise DataError(f"The mask {path} holds {times} times. Give one file for all frames, or one for each.")
         single_frame = image._replace(
@@ -103,16 +103,16 @@ def pair_dicom(
     return paths, MaskAlignment(positions, turn=turn, notes=notes)
 
 
-def _find_orientation(masks: Media, video: Source, num_frames: int, size: tuple[int, int]) -> Turn:
+def _find_orientation(masks: Media, video: Source, num_frames: int, size: tuple[int, int]) -> InPlaneTransform:
     """Return the flip or rotation that aligns DICOM masks with their clip; the identity without image planes."""
     plane = read_frame_geometry(video, num_frames)[0].plane
     mask_plane = read_frame_geometry(masks.source(), len(masks.paths))[0].plane
     if plane is None or mask_plane is None:
-        return Turn()
+        return InPlaneTransform()
     mask_size = dicom.size(str(masks.paths[0]))
-    if not plane.holds(mask_plane, mask_size):
+    if not plane.contains_image(mask_plane, mask_size):
         raise OtherSliceError(f"The masks {masks} lie on another slice than their clip, by the headers of both.")
-    turn = find_alignment(plane.steps_of(mask_plane)[:2], mask_size, size)
+    turn = find_alignment(plane.map_pixels_of(mask_plane)[:2], mask_size, size)
     if turn is None:
         raise DataError(f"The masks {masks} do not lie where their clip does. Export them with the clip's geometry.")
     return turn

@@ -25,7 +25,7 @@ from medvid_standard.formats.nrrd_segments import (
     read_times,
     time_axis,
 )
-from medvid_standard.formats.nrrd_storage import Header, header
+from medvid_standard.formats.nrrd_storage import NrrdHeader, header
 from medvid_standard.formats.planes import SAME_SLICE_MM, find_alignment
 
 _TIME_FIRST = ((2, 1, 0), (1, 2, 0))
@@ -39,12 +39,12 @@ class _Grid(NamedTuple):
 
     Attributes:
         to_reference: the affine [3,4] from the file's voxel indices to those of the reference volume.
-        lengths: the shape of the reference volume; None if unknown.
+        reference_shape: the shape of the reference volume; None if unknown.
         has_position: whether it has a real position, and not the default origin that a converter writes.
     """
 
     to_reference: Array
-    lengths: tuple[int, ...] | None
+    reference_shape: tuple[int, ...] | None
     has_position: bool
 
 
@@ -60,7 +60,7 @@ class _ClipGeometry(NamedTuple):
     is_depth_time: bool
 
 
-def place_nrrd(mask_header: Header, video: Source, num_frames: int, size: tuple[int, int]) -> Placement:
+def place_nrrd(mask_header: NrrdHeader, video: Source, num_frames: int, size: tuple[int, int]) -> Placement:
     """Locate the frames of a clip in a segmentation or a label map. ``size`` is their height and width.
 
     Raises:
@@ -83,7 +83,7 @@ def place_nrrd(mask_header: Header, video: Source, num_frames: int, size: tuple[
             )
     if placement := _place_by_shape(mask_header, grid, num_frames, size, item_frames):
         return placement
-    mask_lengths = grid.lengths or tuple(mask_header.sizes[axis] for axis in mask_header.spatial)
+    mask_lengths = grid.reference_shape or tuple(mask_header.sizes[axis] for axis in mask_header.spatial_axes)
     time = time_axis(mask_header)
     count = mask_lengths[2] if time is None else mask_header.sizes[time]
     raise DataError(
@@ -94,7 +94,7 @@ def place_nrrd(mask_header: Header, video: Source, num_frames: int, size: tuple[
 
 
 def _place_by_position(
-    mask_header: Header,
+    mask_header: NrrdHeader,
     grid: _Grid,
     to_clip: Array,
     is_clip_depth_time: bool,
@@ -105,7 +105,7 @@ def _place_by_position(
     """Place a segmentation by ``to_clip``, the affine [3,4] from its voxels to the clip's (column, row, depth)."""
     is_volume = time_axis(mask_header) is None
     is_depth_time = is_clip_depth_time and is_volume
-    has_slice_per_frame = num_frames > 1 and (not grid.lengths or grid.lengths[2] == num_frames)
+    has_slice_per_frame = num_frames > 1 and (not grid.reference_shape or grid.reference_shape[2] == num_frames)
     if is_volume and not is_depth_time and has_slice_per_frame:
         # The cine was loaded as a volume. If its first slice lies in the clip's plane, the slice index is the frame.
         first_voxel = np.linalg.solve(grid.to_reference[:, :3], -grid.to_reference[:, 3])
@@ -114,19 +114,23 @@ def _place_by_position(
             return None
         to_clip = np.vstack([to_clip[:2], grid.to_reference[2]])
         is_depth_time = True
-    if is_depth_time and grid.lengths is not None and sorted(grid.lengths) != sorted((*size, num_frames)):
+    if (
+        is_depth_time
+        and grid.reference_shape is not None
+        and sorted(grid.reference_shape) != sorted((*size, num_frames))
+    ):
         return None
     return _fit_placement(mask_header, to_clip, num_frames, size, is_depth_time, item_frames)
 
 
 def _place_by_shape(
-    mask_header: Header, grid: _Grid, num_frames: int, size: tuple[int, int], item_frames: Sequence[int]
+    mask_header: NrrdHeader, grid: _Grid, num_frames: int, size: tuple[int, int], item_frames: Sequence[int]
 ) -> Placement | None:
     """Place a segmentation voxel to pixel, in the first order of its axes that gives the shape of the clip."""
     is_volume = time_axis(mask_header) is None
     height, width = size
     clip_shape = (width, height, num_frames if is_volume else 1)
-    reference_shape = grid.lengths or clip_shape
+    reference_shape = grid.reference_shape or clip_shape
     axis_orders = [(0, 1, 2), *_TIME_FIRST] if is_volume else [(0, 1, 2)]
     for order in axis_orders:
         if tuple(reference_shape[axis] for axis in order) != clip_shape:
@@ -138,10 +142,10 @@ def _place_by_shape(
     return None
 
 
-def find_reference_grid(mask_header: Header) -> _Grid:
+def find_reference_grid(mask_header: NrrdHeader) -> _Grid:
     """Return the position of a segmentation in its reference volume. Raises `DataError` if its header is damaged."""
-    if len(mask_header.spatial) != 3:
-        raise make_damage_error(mask_header, f"it has {len(mask_header.spatial)} axes in space, not 3")
+    if len(mask_header.spatial_axes) != 3:
+        raise make_damage_error(mask_header, f"it has {len(mask_header.spatial_axes)} axes in space, not 3")
     reference_volume = read_reference_geometry(mask_header)
     affine = mask_header.affine
     if reference_volume and affine is not None:
@@ -156,7 +160,9 @@ def find_reference_grid(mask_header: Header) -> _Grid:
     except ValueError:
         raise make_damage_error(mask_header, "its offset is not three integers") from None
     has_position = affine is not None and bool((affine[:3, 3] - affine[:3, :3] @ offset).round(3).any())
-    sizes = None if OFFSET in mask_header.fields else tuple(mask_header.sizes[axis] for axis in mask_header.spatial)
+    sizes = (
+        None if OFFSET in mask_header.fields else tuple(mask_header.sizes[axis] for axis in mask_header.spatial_axes)
+    )
     return _Grid(np.column_stack([np.eye(3), offset]), sizes, has_position)
 
 
@@ -172,20 +178,20 @@ def _read_clip_geometry(video: Source, num_frames: int) -> _ClipGeometry | None:
         x, y, time = nrrd.identify_axes(clip_header)
         if clip_header.affine is None:
             return None
-        x_column = clip_header.spatial.index(x)
-        y_column = clip_header.spatial.index(y)
+        x_column = clip_header.spatial_axes.index(x)
+        y_column = clip_header.spatial_axes.index(y)
         depth_column = 3 - x_column - y_column  # the remaining one of 0, 1 and 2
         affine = clip_header.affine[:, [x_column, y_column, depth_column, 3]]
-        return _ClipGeometry(affine, is_depth_time=time in clip_header.spatial)
+        return _ClipGeometry(affine, is_depth_time=time in clip_header.spatial_axes)
     if video.reader == "nifti":
-        layout = nifti.layout(video.paths[0])
+        layout = nifti.read_geometry(video.paths[0])
         if layout.affines and layout.shape[3] == 1:
             return _ClipGeometry(layout.affines[0], is_depth_time=True)
     plane = read_frame_geometry(video, num_frames)[0].plane
     return None if plane is None else _ClipGeometry(np.linalg.inv(plane.to_pixels()), is_depth_time=False)
 
 
-def _list_item_frames(mask_header: Header, video: Source, num_frames: int) -> Sequence[int]:
+def _list_item_frames(mask_header: NrrdHeader, video: Source, num_frames: int) -> Sequence[int]:
     """Return the frame of each item of a sequence. One with fewer items than frames is placed by its index values."""
     times = read_times(mask_header)
     if times is None or len(times) >= num_frames or video.reader != "nrrd":
@@ -200,7 +206,7 @@ def _list_item_frames(mask_header: Header, video: Source, num_frames: int) -> Se
 
 
 def _fit_placement(
-    mask_header: Header,
+    mask_header: NrrdHeader,
     to_clip: Array,
     num_frames: int,
     size: tuple[int, int],
@@ -221,11 +227,11 @@ def _fit_placement(
         return None
     depth_axis = int(np.argmax(np.abs(to_clip[2, :3])))
     x, y = (axis for axis in range(3) if axis != depth_axis)
-    axes: Sequence[int] = mask_header.spatial
+    axes: Sequence[int] = mask_header.spatial_axes
     lengths = [mask_header.sizes[axis] for axis in axes]
     slice_size = (lengths[y], lengths[x])
     num_slices = lengths[depth_axis]
-    turn = find_alignment(to_clip[:2, [x, y, 3]], slice_size, size, exact=True)
+    turn = find_alignment(to_clip[:2, [x, y, 3]], slice_size, size, trust_header=True)
     depth_step = to_clip[2, depth_axis]
     first_depth = to_clip[2, 3]
     tilt = abs(to_clip[2, x]) * lengths[x] + abs(to_clip[2, y]) * lengths[y]  # how much depth varies within a slice

@@ -30,9 +30,9 @@ from medvid_standard.datasets.masks.joined_masks import is_declared_healthy
 from medvid_standard.datasets.masks.mask_alignment import FrameGeometry, OtherSliceError
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
 from medvid_standard.formats import dicom_seg
-from medvid_standard.formats.dicom_seg import Layer, Segmentation
-from medvid_standard.formats.placed_masks import SEGMENTS, SegmentationFrame, SegmentationMasks, class_areas
-from medvid_standard.formats.planes import Plane, Turn, find_alignment
+from medvid_standard.formats.dicom_seg import MaskLayer, SegmentationHeader
+from medvid_standard.formats.placed_masks import SEGMENTS, SegmentationFrame, SegmentationMasks, read_masks_by_class
+from medvid_standard.formats.planes import InPlaneTransform, Plane, find_alignment
 
 _UNREFERENCED_WARNING = (
     "frames that the DICOM Segmentation does not refer to are unlabelled: set dataset.mask_sparse=true if they were "
@@ -91,7 +91,7 @@ def make_segments_source(
 
 
 def _match_layers(
-    segmentation: Segmentation, geometries: Sequence[FrameGeometry], notes: list[Note]
+    segmentation: SegmentationHeader, geometries: Sequence[FrameGeometry], notes: list[Note]
 ) -> list[tuple[int, int]]:
     """Return (layer, frame) for each layer that belongs to the clip, by its references to source images if possible."""
     is_dicom_clip = {image.instance_id for image in geometries} != {""}
@@ -134,19 +134,19 @@ def _match_layers(
     return pairs
 
 
-def _may_belong_to(segmentation: Segmentation, geometries: Sequence[FrameGeometry]) -> bool:
+def _may_belong_to(segmentation: SegmentationHeader, geometries: Sequence[FrameGeometry]) -> bool:
     """Return whether a Segmentation's references and frame of reference are compatible with these images."""
     if segmentation.instances:
         return any(image.instance_id in segmentation.instances for image in geometries)
     return (
-        not segmentation.space
+        not segmentation.frame_of_reference
         or not geometries[0].frame_of_reference
-        or segmentation.space == geometries[0].frame_of_reference
+        or segmentation.frame_of_reference == geometries[0].frame_of_reference
     )
 
 
 def _match_layers_by_plane(
-    segmentation: Segmentation, geometries: Sequence[FrameGeometry], notes: list[Note]
+    segmentation: SegmentationHeader, geometries: Sequence[FrameGeometry], notes: list[Note]
 ) -> list[tuple[int, int]]:
     """Match layers without usable references to frames: by position, then by temporal position, else in order."""
     layer_groups = _group_layers(segmentation, geometries)
@@ -173,7 +173,7 @@ def _match_layers_by_plane(
 
 
 def _group_layers(
-    segmentation: Segmentation, geometries: Sequence[FrameGeometry]
+    segmentation: SegmentationHeader, geometries: Sequence[FrameGeometry]
 ) -> dict[tuple[int, tuple[int, ...]], list[int]]:
     """Map (segment number, the clip's frames in a plane) to the indices of that segment's layers in that plane.
 
@@ -187,7 +187,7 @@ def _group_layers(
     def find_frames(layer_plane: Plane | None) -> tuple[int, ...]:
         frames: list[int] = []
         for clip_plane, plane_frames in frames_by_clip_plane.items():
-            if not clip_plane or not layer_plane or clip_plane.holds(layer_plane, segmentation.size):
+            if not clip_plane or not layer_plane or clip_plane.contains_image(layer_plane, segmentation.size):
                 frames += plane_frames
         return tuple(sorted(frames))
 
@@ -198,7 +198,7 @@ def _group_layers(
     return layer_groups
 
 
-def _read_temporal_positions(layers: Sequence[Layer], num_frames: int) -> list[int] | None:
+def _read_temporal_positions(layers: Sequence[MaskLayer], num_frames: int) -> list[int] | None:
     """Return the 0-based temporal positions of layers; None unless they can be frame indices."""
     phases = [layer.phase - 1 for layer in layers if layer.phase and 0 < layer.phase <= num_frames]
     only_first = phases == [0] and num_frames > 1  # programs without support for time write this too
@@ -213,20 +213,20 @@ def _make_other_slice_error() -> OtherSliceError:
 
 
 def _find_orientation(
-    segmentation: Segmentation, layer: int, image: FrameGeometry, size: tuple[int, int], resize: bool
-) -> Turn:
+    segmentation: SegmentationHeader, layer: int, image: FrameGeometry, size: tuple[int, int], resize: bool
+) -> InPlaneTransform:
     """Return the flip or rotation that aligns a layer with its frame; the identity without image planes."""
     plane = segmentation.layers[layer].plane
     if plane is None or image.plane is None:
         if segmentation.size == size or (resize and segmentation.size != size[::-1]):
-            return Turn()
+            return InPlaneTransform()
         raise SettingNeededError(
             f"The DICOM Segmentation is {segmentation.size[1]}x{segmentation.size[0]} pixels while its clip is "
             f"{size[1]}x{size[0]}. If both show the same field of view, set dataset.mask_resize=true; otherwise export "
             "it at the size of the frames.",
             "dataset.mask_resize",
         )
-    turn = find_alignment(image.plane.steps_of(plane)[:2], segmentation.size, size, exact=True)
+    turn = find_alignment(image.plane.map_pixels_of(plane)[:2], segmentation.size, size, trust_header=True)
     if turn is None:
         raise DataError(
             "The DICOM Segmentation is not aligned with the frames that it refers to, according to the position and "
@@ -376,7 +376,7 @@ def _apply_class_map(
     )
 
 
-def _reads_as_plain_cine(segments: SegmentationMasks, segmentation: Segmentation, mask_plan: MaskPlan) -> bool:
+def _reads_as_plain_cine(segments: SegmentationMasks, segmentation: SegmentationHeader, mask_plan: MaskPlan) -> bool:
     """Return whether a Segmentation gives the same masks if it is read as an ordinary DICOM cine.
 
     That simpler source is then used, because stored runs identify the masks by it.
@@ -393,7 +393,7 @@ def _reads_as_plain_cine(segments: SegmentationMasks, segmentation: Segmentation
         return False
 
     has_one_layer_per_frame = len(segmentation.layers) == len(segments.parts) and all(
-        layers == (SegmentationFrame(0, frame, Turn()),) for frame, layers in enumerate(segments.parts)
+        layers == (SegmentationFrame(0, frame, InPlaneTransform()),) for frame, layers in enumerate(segments.parts)
     )
     value_by_class = dict(enumerate(mask_plan.values))
     values_give_same_classes = mask_plan.nonzero or all(
@@ -408,7 +408,9 @@ def _has_overlap(source: Source) -> bool:
     """Return whether two classes share a pixel. Read errors are ignored here, and reported when masks are loaded."""
     with contextlib.suppress(DataError):
         for frame, layers in enumerate(source.options.parts):
-            areas = list(class_areas(source, frame).values()) if len(layers) > 1 and len(source.values) > 2 else []
+            areas = (
+                list(read_masks_by_class(source, frame).values()) if len(layers) > 1 and len(source.values) > 2 else []
+            )
             if len(areas) > 1 and np.sum(areas, axis=0).max() > 1:
                 return True
     return False
@@ -419,7 +421,7 @@ def _is_annotated_twice(source: Source) -> bool:
     with contextlib.suppress(DataError):
         for frame, layers in enumerate(source.options.parts):
             files = {layer.file for layer in layers}
-            areas_by_file = [class_areas(source, frame, file) for file in files] if len(files) > 1 else []
+            areas_by_file = [read_masks_by_class(source, frame, file) for file in files] if len(files) > 1 else []
             for first, second in itertools.combinations(areas_by_file, 2):
                 if any((first[number] & second[number]).any() for number in first.keys() & second.keys()):
                     return True

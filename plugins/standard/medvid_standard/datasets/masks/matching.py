@@ -62,7 +62,7 @@ from medvid_standard.formats.placed_masks import (
     NrrdMaskVolume,
     count_pages,
 )
-from medvid_standard.formats.planes import Turn
+from medvid_standard.formats.planes import InPlaneTransform
 
 if TYPE_CHECKING:
     from medvid_standard.datasets.clips import Media
@@ -104,7 +104,7 @@ def require_readable(masks: Media) -> None:
     """Raise `DataError` if the header of a file of masks cannot be read."""
     if masks.reader == "nifti":
         for path in masks.paths:
-            nifti.layout(str(path))
+            nifti.read_geometry(str(path))
     elif masks.reader == "nrrd":
         nrrd_storage.header(str(masks.paths[0]))
     elif _are_segmentations(masks):
@@ -187,7 +187,7 @@ def _has_dicom_file_per_frame(masks: Media, num_frames: int) -> bool:
 
 
 def _has_several_slices_and_times(nifti_path: str) -> bool:
-    return min(nifti.layout(nifti_path).shape[2:]) > 1
+    return min(nifti.read_geometry(nifti_path).shape[2:]) > 1
 
 
 def _match_images(images: Media, num_frames: int, masks: Media, plan: MaskPlan) -> _Match:
@@ -244,13 +244,13 @@ def _make_stack_source(reader: str, paths: tuple[str, ...], stack: MaskStack, pl
 def _match_nifti(video: Source, num_frames: int, path: str, plan: MaskPlan) -> _Match:
     """Match a NIfTI mask by its position."""
     size = image_size(video)
-    shape = nifti.layout(path).shape
+    shape = nifti.read_geometry(path).shape
     alignment = align_with_stack(path, video, num_frames)
     if alignment is None:
         alignment = align_nifti_mask(path, read_frame_geometry(video, num_frames), size)
     positions, depth_axis, turn, notes = alignment
     file_order = tuple((slice_index, time) for slice_index in range(shape[2]) for time in range(shape[3]))
-    is_already_aligned = positions == file_order and depth_axis == 2 and turn == Turn()
+    is_already_aligned = positions == file_order and depth_axis == 2 and turn == InPlaneTransform()
     if is_already_aligned:
         return _Match(plan.source("nifti", (path,)), notes=notes)
     stack = MaskStack(plan.source("nifti", ()), size, positions, depth_axis, turn)

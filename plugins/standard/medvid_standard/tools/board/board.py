@@ -15,7 +15,7 @@ from medvid.experiments.compare.grouping import read_groups
 from medvid.experiments.compare.page import write_comparison
 from medvid.experiments.train_many import TrainingRow, check_folders, train_rows
 from medvid.formatting import counted, number
-from medvid.reports.render.tables import Table, as_markdown
+from medvid.reports.render.tables import TextTable, as_markdown
 from medvid.reports.result_tables import name_with_arrow, tabulate_rows
 from medvid_core.errors import ConfigError, MedvidError, StoppedError, did_you_mean
 from medvid_core.io.files import write_text
@@ -115,7 +115,7 @@ def write_board(
     folders: Mapping[str, Path],
     out: Path,
     log: Callable[[str], None],
-) -> list[Table]:
+) -> list[TextTable]:
     """Train what is missing, compare, and write ``board.md``; return its tables.
 
     Finished runs are kept in ``out/<question>/<model>/seed<k>``. A model that fails does not affect the others: the
@@ -134,7 +134,7 @@ def write_board(
         ConfigError: a question or model is unknown, or nothing could be trained. StoppedError: the user stopped a run.
     """
     models_by_question = _select_models(question_names, models, folders)
-    tables: list[Table] = []
+    tables: list[TextTable] = []
     notes: list[str] = []
     failure_reasons: list[str] = []
     comparisons: dict[str, Comparison] = {}
@@ -187,7 +187,7 @@ def _train_models(
 
 
 def _write_markdown(
-    comparisons: Mapping[str, Comparison], tables: Sequence[Table], notes: Sequence[str], out: Path
+    comparisons: Mapping[str, Comparison], tables: Sequence[TextTable], notes: Sequence[str], out: Path
 ) -> None:
     entries = [entry for comparison in comparisons.values() for entry in comparison.rows]
     variant_notes = [f"{entry.name} is {entry.trained.variant}." for entry in entries if entry.trained.variant]
@@ -225,7 +225,7 @@ def _summarise_error(error: Exception) -> str:
     return text if isinstance(error, MedvidError) else f"{type(error).__name__}: {text}"
 
 
-def _tabulate_overview(comparisons: Mapping[str, Comparison]) -> Table:
+def _tabulate_overview(comparisons: Mapping[str, Comparison]) -> TextTable:
     """Return a row for each model and a column for each question."""
     models: dict[str, dict[str, str]] = {}
     baselines: dict[str, dict[str, str]] = {}
@@ -239,14 +239,14 @@ def _tabulate_overview(comparisons: Mapping[str, Comparison]) -> Table:
         *(f"{name}: {name_with_arrow(comparison, comparison.headline)}" for name, comparison in comparisons.items()),
     ]
     rows = [[label, *(cells.get(name, "") for name in comparisons)] for label, cells in (models | baselines).items()]
-    return Table("Overview", header, rows)
+    return TextTable("Overview", header, rows)
 
 
 def _describe_failures(failures: Mapping[str, str]) -> str:
     return " ".join(f"{name} failed: {reason}" for name, reason in failures.items())
 
 
-def _tabulate_question(question: BenchmarkQuestion, comparison: Comparison, failures: Mapping[str, str]) -> Table:
+def _tabulate_question(question: BenchmarkQuestion, comparison: Comparison, failures: Mapping[str, str]) -> TextTable:
     """Return the table of one question, the best model first."""
     metric = question.metric
     ranked = sorted(comparison.rows, key=lambda entry: entry[metric].value, reverse=comparison.is_higher_better(metric))

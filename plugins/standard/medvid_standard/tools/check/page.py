@@ -20,7 +20,7 @@ from medvid.prediction.drawing import overlay_prediction, resize_image
 from medvid.prediction.segments import make_timelines
 from medvid.reports.render.draw import as_webp, compute_display_size, data_uri
 from medvid.reports.render.pages import render
-from medvid.reports.render.tables import Table, as_plain_text
+from medvid.reports.render.tables import TextTable, as_plain_text
 from medvid.reports.render.timeline import render_legend, render_timeline
 from medvid.system.abandoned import is_empty
 from medvid_core.data.cases import UNLABELLED, Case
@@ -81,13 +81,13 @@ def _format_counts(values: Iterable[str], max_values: int = 4) -> str:
     return text + (f" and {len(counts) - max_values} others" if len(counts) > max_values else "")
 
 
-def tabulate_balance(findings: DataCheckFindings) -> Table:
+def tabulate_balance(findings: DataCheckFindings) -> TextTable:
     """Return a row for each class: how many cases and patients hold it and, for masks, how much of them it covers."""
     rows = [row for output in findings.outputs for row in _tabulate_output(output, findings.inspections)]
     header = list(dict.fromkeys(name for row in rows for name in row))
     cells = [[row.get(name, "") for name in header] for row in rows]
     styles = ["text" if name == "class" else "" for name in header]
-    return Table("Balance", header, cells, label_columns=2, column_styles=styles)
+    return TextTable("Balance", header, cells, label_columns=2, column_styles=styles)
 
 
 def _tabulate_output(output: OutputSpec, inspections: Sequence[CaseInspection]) -> list[dict[str, str]]:

@@ -13,7 +13,7 @@ from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.mask_detection import looks_like_mask
 from medvid_standard.formats.dicom_notes import find_marks
-from medvid_standard.formats.marks import Marks
+from medvid_standard.formats.marks import BurnedInMarks
 
 MAX_DECODED_BYTES = 100_000_000
 """Bytes of decoded frames that one thread holds."""
@@ -44,7 +44,7 @@ class CaseInspection:
     size: tuple[int, int]
     content: CaseContent
     problem: str = ""
-    marks: Marks | None = None
+    marks: BurnedInMarks | None = None
     has_mask_like_frames: bool = False
     black_frames: tuple[int, ...] = ()
     has_identical_masks: bool = False

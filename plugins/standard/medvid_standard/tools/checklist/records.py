@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from medvid.cohort.memory import CaseMemory
-from medvid.evaluation.analysis.contrast import Scores, collect_case_results
+from medvid.evaluation.analysis.contrast import ModelScores, collect_case_results
 from medvid.evaluation.analysis.finished import FinishedRun, read_finished
 from medvid.evaluation.metric_choice import build_metrics
-from medvid.evaluation.results import Value
+from medvid.evaluation.results import MetricValue
 from medvid.prediction.predictor import Predictor
 from medvid.runs.records import read_identities
 from medvid.runs.weights import hash_weights
@@ -43,13 +43,13 @@ class Evaluation:
         return self.tables.record
 
     @functools.cached_property
-    def values(self) -> dict[str, Value]:
+    def values(self) -> dict[str, MetricValue]:
         """Every metric of every output, with its 95 % interval over patients, as ``compare`` computes it."""
         Progress().say(f"resampling the patients of {self.name}")
         outputs = self.tables.info.outputs
         metrics = build_metrics(list(self.record["metrics"]), outputs)
         higher_is_better = {spec.name: spec.higher_is_better for spec in registry().specs(MetricSpec)}
-        estimates = Scores(
+        estimates = ModelScores(
             collect_case_results([self.tables], metrics), metrics, higher_is_better, RESAMPLES
         ).estimate_values()
         # Keep the overall metrics and, with several outputs, those named ``metric/output``; drop all finer ones.

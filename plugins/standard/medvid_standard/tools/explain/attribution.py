@@ -172,14 +172,14 @@ class Attribution:
 
     Attributes:
         maps: by stream, how much every pixel supports the target, float [T,H,W], on the CPU.
-        attributed: the sum of all maps; None for Grad-CAM, whose sum has no meaning.
-        difference: what that sum should be: the score of the clip minus that of the baseline.
+        attribution_sum: the sum of all maps; None for Grad-CAM, whose sum has no meaning.
+        expected_sum: what that sum should be: the score of the clip minus that of the baseline.
         map_sizes: by stream, frames, height and width of the original maps; empty: those of the clip.
     """
 
     maps: Mapping[str, Tensor]
-    attributed: float | None = None
-    difference: float | None = None
+    attribution_sum: float | None = None
+    expected_sum: float | None = None
     map_sizes: Mapping[str, tuple[int, int, int]] = field(default_factory=dict)
 
 

@@ -74,10 +74,10 @@ class Explanation:
         maps: by stream, float [T,h,w] in model pixels, or fewer for a long recording.
         affine: [3,3], from the pixels of the source to those of the maps.
         source_size: height and width of the video in pixels.
-        windows: how many windows the video was cut into.
-        attributed: the sum of a window's maps, averaged over the windows; None for Grad-CAM.
-        difference: what that sum should be: the window's score minus the baseline's; None for Grad-CAM.
-        gap: the largest difference between those two sums in any window.
+        num_windows: how many windows the video was cut into.
+        attribution_sum: the sum of a window's maps, averaged over the windows; None for Grad-CAM.
+        expected_sum: what that sum should be: the window's score minus the baseline's; None for Grad-CAM.
+        completeness_error: the largest difference between those two sums in any window.
         largest_expected_sum: the largest absolute expected sum of any window. In the mean, signs may cancel.
         map_sizes: by stream, frames, height and width of a window's maps before they were enlarged to the size of the
             clip; empty if they were not.
@@ -91,10 +91,10 @@ class Explanation:
     maps: Mapping[str, Tensor]
     affine: Tensor
     source_size: tuple[int, int]
-    windows: int
-    attributed: float | None = None
-    difference: float | None = None
-    gap: float | None = None
+    num_windows: int
+    attribution_sum: float | None = None
+    expected_sum: float | None = None
+    completeness_error: float | None = None
     map_sizes: Mapping[str, tuple[int, int, int]] = field(default_factory=dict)
     largest_expected_sum: float = field(default=0.0, kw_only=True)
     adaptation: Adaptation = field(default_factory=Adaptation, kw_only=True)
@@ -263,7 +263,9 @@ def _choose_adaptation(predictor: Predictor, case: Case, windows: Windows) -> Ad
     may_normalise = predictor.info.form or windows.clip.adapt
     first_masks = next(predictor.masks(case, windows), None) if may_normalise else None
     adaptation = first_masks.adaptation if first_masks else predictor.choose_adaptations(case, windows)[0]
-    return replace(adaptation, stretches=())  # one normalisation for the whole video, not one for each segment
+    return replace(
+        adaptation, segment_adaptations=()
+    )  # one normalisation for the whole video, not one for each segment
 
 
 def _withhold_prediction(explanation: Explanation, withheld: Withheld) -> Explanation:
@@ -318,7 +320,7 @@ def explain_case(
     Raises:
         DataError: a frame cannot be read.
     """
-    windows = replace(windows, whole_clip=True)
+    windows = replace(windows, is_video_level=True)
     starts = windows.starts(case.frames)
     weights = windows.weights
     size = _choose_map_size(case, windows)
@@ -331,11 +333,11 @@ def explain_case(
             attribution = method.attribute(to_device(collate([sample]), windows.device))
         for stream, maps in attribution.maps.items():
             if size != windows.clip.size:
-                maps = _downscale_maps(maps, size, keeps_sum=attribution.attributed is not None)
+                maps = _downscale_maps(maps, size, keeps_sum=attribution.attribution_sum is not None)
             blender = blenders.setdefault(stream, WindowBlender())
             blender.add_window(start, maps, weights, case.frames, windows.clip.stride)
-        if attribution.attributed is not None and attribution.difference is not None:
-            window_sums.append(_WindowSum(total=attribution.attributed, expected=attribution.difference))
+        if attribution.attribution_sum is not None and attribution.expected_sum is not None:
+            window_sums.append(_WindowSum(total=attribution.attribution_sum, expected=attribution.expected_sum))
     # The last window's sample and attribution stand for all: sizes and affine are the same in each.
     height, width = sample["source_size"].tolist()
     video_maps = {
@@ -348,7 +350,7 @@ def explain_case(
         maps=video_maps,
         affine=make_resize_affine(windows.clip.size, size) @ sample["affine"],
         source_size=(height, width),
-        windows=len(starts),
+        num_windows=len(starts),
         map_sizes=attribution.map_sizes,
         adaptation=windows.adaptation or Adaptation(),
     )
@@ -359,9 +361,9 @@ def _add_completeness(explanation: Explanation, window_sums: Sequence[_WindowSum
     """Return the explanation with the statistics of its completeness check."""
     return replace(
         explanation,
-        attributed=fmean(window.total for window in window_sums),
-        difference=fmean(window.expected for window in window_sums),
-        gap=max(abs(window.total - window.expected) for window in window_sums),
+        attribution_sum=fmean(window.total for window in window_sums),
+        expected_sum=fmean(window.expected for window in window_sums),
+        completeness_error=max(abs(window.total - window.expected) for window in window_sums),
         largest_expected_sum=max(abs(window.expected) for window in window_sums),
     )
 
@@ -438,10 +440,14 @@ def list_map_warnings(explanation: Explanation) -> list[str]:
         lines.append(
             f"nothing speaks for {explanation.target.label}; ask what speaks against it with {opposite_option}"
         )
-    elif explanation.gap is not None and explanation.gap > COMPLETENESS_TOLERANCE * explanation.largest_expected_sum:
+    elif (
+        explanation.completeness_error is not None
+        and explanation.completeness_error > COMPLETENESS_TOLERANCE * explanation.largest_expected_sum
+    ):
         lines.append(
-            f"the maps of a window add up to {explanation.gap:.3g} more or less than they should (the mean is "
-            f"{explanation.difference:.3g}): gradients vary too much between baseline and clip to be reliable"
+            f"the maps of a window add up to {explanation.completeness_error:.3g} more or less than they should "
+            f"(the mean is {explanation.expected_sum:.3g}): "
+            "gradients vary too much between baseline and clip to be reliable"
         )
     return lines
 
@@ -546,16 +552,16 @@ def _make_record(
         "explains": _get_unit(target),
         "method": method,
         "settings": attributor.settings(),
-        "windows": explanation.windows,
+        "windows": explanation.num_windows,
         "streams": streams,
         "affine": explanation.affine.tolist(),
         "notes": _list_notes(case, explanation),
     }
-    if explanation.gap is not None:
+    if explanation.completeness_error is not None:
         record["completeness"] = {
-            "sum": explanation.attributed,
-            "expected": explanation.difference,
-            "largest_gap": explanation.gap,
+            "sum": explanation.attribution_sum,
+            "expected": explanation.expected_sum,
+            "largest_gap": explanation.completeness_error,
         }
     return record
 

@@ -30,6 +30,6 @@ def run(arguments: argparse.Namespace) -> None:
     elif arguments.study or arguments.evaluation:
         raise ConfigError("--study and --evaluation are for checklists. Add --checklist claim or --checklist tripod.")
     else:
-        from medvid.reports.html import read_report
+        from medvid.reports.html import rewrite_report
 
-        print(read_report(arguments.run_directory))
+        print(rewrite_report(arguments.run_directory))

@@ -47,7 +47,7 @@ def record_masks(folder: Path, output: OutputSpec) -> Iterator[Callable[[LiveFra
 def _write_mask(frame: LiveFrame, folder: Path, output: OutputSpec) -> None:
     """Write a frame's mask atomically, so that a program that watches the folder never reads half a file."""
     temporary_path = folder / ".next.png"
-    save_mask(frame.answers[output.name].numpy(), temporary_path, output.classes)
+    save_mask(frame.predictions[output.name].numpy(), temporary_path, output.classes)
     temporary_path.replace(folder / f"{frame.number:06}.png")
 
 
@@ -93,7 +93,7 @@ class _OverlayVideo:
         assert self._first_frame is not None
         height, width = self._first_frame.image.shape[:2]
         image = resize_image(frame.image, compute_display_size(height, width, MIN_VIDEO_SIDE, _MAX_OVERLAY_SIDE))
-        mask = frame.answers[self._output.name].numpy()
+        mask = frame.predictions[self._output.name].numpy()
         self._writer.append(overlay_prediction(image, mask, len(self._output.classes)))
 
 

@@ -28,14 +28,14 @@ from torch import Tensor, nn
 from medvid.formatting import counted
 from medvid.media.video import probe_fps
 from medvid.prediction.adapting.levels import scale_video
-from medvid.prediction.adapting.reading import get_reading, harmonise_video
+from medvid.prediction.adapting.reading import get_storage_statistics, harmonise_video
 from medvid.prediction.adapting.unusable import list_input_warnings
 from medvid.prediction.agreement import warn_of_measurements
 from medvid.prediction.calibration import Decision
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.stages.base import LiveFrame
-from medvid.prediction.stages.judging import ALARM, STREAM_SUBJECT
+from medvid.prediction.stages.judging import ALARM_SUFFIX, STREAM_SUBJECT
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, shell_quote
@@ -169,7 +169,7 @@ def _normalise_cine(streamer: Streamer, cine: Case, predictor: Predictor) -> Cas
         # The cine is scaled below. Clear the streamer's statistics, so that it does not scale each frame again.
         streamer.info = replace(info, form=replace(info.form, reading=StorageStatistics()))
     if keeps_coordinates:
-        return scale_video(cine, get_reading(info).stretches)
+        return scale_video(cine, get_storage_statistics(info).stretches)
     return harmonise_video(info, cine)[0]
 
 
@@ -316,7 +316,7 @@ def _tabulate(streamer: Streamer, frame: LiveFrame) -> Row:
     The columns are ``<output>/<class>``, or ``<output>`` for one number; a mask gives ``area_pixels/<class>``. Alarms,
     decisions and the reasons why a value is withheld have columns of their own.
     """
-    predictions = frame.answers
+    predictions = frame.predictions
     row: Row = {"frame": frame.number, "time_s": "" if frame.time_s is None else round(frame.time_s, 6)}
     for output in streamer.info.outputs:
         if task_of(output).belongs_to == "pixel":
@@ -337,8 +337,8 @@ def _tabulate_output(output: OutputSpec, predictions: Mapping[str, Tensor]) -> R
     numbers = predictions[output.name].reshape(-1).tolist()
     names = [f"{output.name}/{label}" for label in task_of(output).labels(output)]
     row: Row = dict(zip(names if len(numbers) > 1 else [output.name], numbers, strict=True))
-    if output.name + ALARM in predictions:
-        row[f"alarm/{output.name}"] = int(predictions[output.name + ALARM])
+    if output.name + ALARM_SUFFIX in predictions:
+        row[f"alarm/{output.name}"] = int(predictions[output.name + ALARM_SUFFIX])
     for prefix, suffix in (("weighted", WEIGHTED_SUFFIX), ("confidence", CONFIDENCE_SUFFIX)):
         if (values := predictions.get(output.name + suffix)) is not None:
             names = [f"{prefix}/{output.name}/{name}" for name in output.classes]

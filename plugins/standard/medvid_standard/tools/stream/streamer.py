@@ -63,7 +63,7 @@ class Streamer:
         self.info = get_model_info(model)
         self.predictor = Predictor.load(model, device=device, trained=trained)
         self.clip = self.info.clip_config(adapt=adapt)
-        self._capabilities = self.predictor.abilities
+        self._capabilities = self.predictor.capabilities
         _require_streaming(self._capabilities)
         self.reset()
 
@@ -124,7 +124,7 @@ class Streamer:
             ``lesions`` lists those that were seen within the last second.
         """
         for frame in self.pacer.push(LiveFrame(next(self._frame_numbers), image, time_s)):
-            self._predictions = self.analyse(frame).answers
+            self._predictions = self.analyse(frame).predictions
         return {name: value.clone() for name, value in self._predictions.items()}
 
     def admit(self, frames: Iterator[LiveFrame]) -> Iterator[LiveFrame]:
@@ -143,13 +143,13 @@ class Streamer:
     def analyse(self, frame: LiveFrame) -> LiveFrame:
         """Run the remaining pipeline steps on a frame from `admit`. Its ``answers`` are then as `push` describes."""
         (frame,) = self._later_stages.push(frame)
-        predictions = dict(frame.answers)
+        predictions = dict(frame.predictions)
         if frame.masks:
             ((_, mask),) = frame.masks.masks()
             predictions[self._mask_output.name] = torch.from_numpy(mask)
         self.withheld = frame.withheld
         self.lesions = list(frame.lesions)
-        return replace(frame, answers=predictions)
+        return replace(frame, predictions=predictions)
 
     def measure_areas(self, found: Mapping[str, Tensor]) -> dict[str, float]:
         """Return the area of each class in pixels, given the result of `push`. ConfigError: it has no mask."""

@@ -146,9 +146,9 @@ def test_integrated_gradients_add_up(output, wanted):
         values = [question.score(net({"video": video})[output.name]) for video in (batch["video"], 0 * batch["video"])]
     expected = float(values[0] - values[1])
     assert abs(expected) > 1e-3
-    assert found.difference == pytest.approx(expected, abs=1e-6)
-    assert found.maps["video"].sum().item() == pytest.approx(found.attributed, abs=1e-5)
-    assert found.attributed == pytest.approx(expected, abs=0.02 * abs(expected) + 1e-4)
+    assert found.expected_sum == pytest.approx(expected, abs=1e-6)
+    assert found.maps["video"].sum().item() == pytest.approx(found.attribution_sum, abs=1e-5)
+    assert found.attribution_sum == pytest.approx(expected, abs=0.02 * abs(expected) + 1e-4)
 
 
 def test_more_steps_where_the_maps_do_not_add_up(monkeypatch):
@@ -160,11 +160,11 @@ def test_more_steps_where_the_maps_do_not_add_up(monkeypatch):
 
     batch = {**clip(), "video": torch.full((1, 4, 3, 12, 10), 1 / 1440)}
     found = attribute("integrated-gradients", Late(), parse_target(EF, "ef"), batch, info(EF))
-    assert found.difference == pytest.approx(0.03, rel=1e-3)
-    assert found.attributed == pytest.approx(found.difference, rel=0.05)
+    assert found.expected_sum == pytest.approx(0.03, rel=1e-3)
+    assert found.attribution_sum == pytest.approx(found.expected_sum, rel=0.05)
     monkeypatch.setattr("medvid_standard.tools.explain.attribution.INTEGRATION_STEPS", (32,))
     fewer = attribute("integrated-gradients", Late(), parse_target(EF, "ef"), batch, info(EF))
-    assert fewer.attributed != pytest.approx(fewer.difference, rel=0.05)
+    assert fewer.attribution_sum != pytest.approx(fewer.expected_sum, rel=0.05)
 
 
 def test_integrated_gradients_of_a_linear_network_are_exact():
@@ -180,7 +180,7 @@ def test_integrated_gradients_of_a_linear_network_are_exact():
     video[1] = 2 * batch["video"][0, 1].sum(0)
     torch.testing.assert_close(found.maps["video"], video)
     torch.testing.assert_close(found.maps["flow"], batch["flow"][0].sum(1))
-    assert found.attributed == pytest.approx(found.difference, abs=1e-3)
+    assert found.attribution_sum == pytest.approx(found.expected_sum, abs=1e-3)
 
 
 def test_a_map_for_each_stream():

@@ -191,11 +191,11 @@ def numbered():
 def test_windows_are_blended_as_predictions_are(numbered):
     """Windows begin at frames 0, 2 and 3; their frames weigh 1, 2, 2, 1."""
     _, found = numbered
-    assert found.windows == 3
+    assert found.num_windows == 3
     expected = [0, 0, (2 * 0 + 1 * 2) / 3, (1 * 0 + 2 * 2 + 1 * 3) / 4, (2 * 2 + 2 * 3) / 4, (1 * 2 + 2 * 3) / 3, 3]
     assert found.maps["video"].shape == (7, 8, 8)
     np.testing.assert_allclose(found.maps["video"][:, 3, 5], expected, rtol=1e-6)
-    assert (found.attributed, found.difference, found.gap) == (pytest.approx(8 / 3), 1.0, 3.0)
+    assert (found.attribution_sum, found.expected_sum, found.completeness_error) == (pytest.approx(8 / 3), 1.0, 3.0)
     assert found.prediction == 0.75
 
 
@@ -207,7 +207,7 @@ def test_with_few_windows_only_the_frames_that_they_span_have_maps():
     found = explain_case(
         asked, Numbered(), make_case(0, 7, (24, 20), VIEW), windows, torch.ones(2), True, Progress(False)
     )
-    assert (found.windows, found.maps["video"][:, 0, 0].tolist()) == (1, [0, 0, 2, 2, 2, 2, 0])
+    assert (found.num_windows, found.maps["video"][:, 0, 0].tolist()) == (1, [0, 0, 2, 2, 2, 2, 0])
 
 
 def test_what_should_be_known_before_maps_are_believed(numbered):
@@ -216,14 +216,18 @@ def test_what_should_be_known_before_maps_are_believed(numbered):
         "the maps of a window add up to 3 more or less than they should (the mean is 1): gradients vary too much "
         "between baseline and clip to be reliable"
     ]
-    assert list_map_warnings(replace(found, gap=0.01)) == list_map_warnings(replace(found, gap=None)) == []
-    assert list_map_warnings(replace(found, map_sizes={"video": (4, 4, 5)}, gap=None)) == []
+    assert (
+        list_map_warnings(replace(found, completeness_error=0.01))
+        == list_map_warnings(replace(found, completeness_error=None))
+        == []
+    )
+    assert list_map_warnings(replace(found, map_sizes={"video": (4, 4, 5)}, completeness_error=None)) == []
     coarse = replace(found, map_sizes={"video": (4, 2, 3), "flow": (3, 4, 4)})
     assert [line.split(" ", 6)[:4] for line in list_map_warnings(coarse)] == [
         ["maps", "of", "2x3", "places"],
         ["the", "maps", "of", "a"],
     ]
-    empty = replace(found, maps={"video": torch.zeros(7, 8, 8)}, gap=None)
+    empty = replace(found, maps={"video": torch.zeros(7, 8, 8)}, completeness_error=None)
     assert list_map_warnings(empty) == ['nothing speaks for psax; ask what speaks against it with "--class=not psax"']
 
 

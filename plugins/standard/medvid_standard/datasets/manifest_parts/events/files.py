@@ -19,7 +19,7 @@ from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard.datasets.manifest_parts.events.spans import CLIP_COLUMN, FRAME_COLUMN
 from medvid_standard.tables import Table, column_key, is_table, open_table
-from medvid_standard.tables.columns import Header
+from medvid_standard.tables.columns import HeaderIndex
 from medvid_standard.tables.lines import read_lines, split_lines
 from medvid_standard.tables.table import UNKNOWN
 from medvid_standard.tables.text import Line, decode
@@ -93,7 +93,7 @@ def open_time_table(path: Path) -> Table:
     if "label" in table.found and not find_time_columns(table.found):
         raise DataError(
             f"{path} has no column 'frame'. Beside label, it must have frame, or start and end, or time. Columns "
-            f"found: {table.listing()}."
+            f"found: {table.format_columns()}."
         )
     offsets = [cells[1] for _, cells in lines if column_key(cells[0]) == "timeoffsets" and any(cells[1:2])]
     for _, row in table.rows:
@@ -105,14 +105,16 @@ def open_time_table(path: Path) -> Table:
 def _find_header(lines: Sequence[Line]) -> list[str]:
     """Return the widest line without numbers that names a column of time, if other lines hold numbers."""
     text_lines = [cells for _, cells in lines if not any(map(_TIME.fullmatch, cells))]
-    headers = [cells for cells in text_lines if Header(cells).matches(_TIME_NAMES) and len(text_lines) < len(lines)]
+    headers = [
+        cells for cells in text_lines if HeaderIndex(cells).matches(_TIME_NAMES) and len(text_lines) < len(lines)
+    ]
     return max(headers, key=lambda cells: sum(map(bool, cells)), default=[])
 
 
 def _choose_columns(header: Sequence[str]) -> dict[str, Sequence[str]]:
     """Return the accepted names of each column, the best first. ELAN's tiers and BORIS's variables have any name."""
     columns: dict[str, Sequence[str]] = {key: (key, *names) for key, names in COLUMNS.items()}
-    find = Header(header).matches
+    find = HeaderIndex(header).matches
     # ELAN's export with one column for each tier: a tier called "phase" must not be taken for the column of labels.
     if any(map(ELAN_TIME.match, find(columns["start"]))) and not find(["tier", "label"]):
         return {key: columns[key] for key in ("start", "end", "duration", "video")}
@@ -146,7 +148,7 @@ def _read_label_lines(path: Path, lines: Sequence[Line], notes: list[Note]) -> T
     labels = {number: cells[0] for number, cells in lines if cells[0] not in UNKNOWN}
     first_number, (first_text, *_) = lines[0]
     last_number, _ = lines[-1]
-    is_column_name = Header([first_text]).matches(["label", *COLUMNS["label"]])
+    is_column_name = HeaderIndex([first_text]).matches(["label", *COLUMNS["label"]])
     has_header = is_column_name and list(labels.values()).count(first_text) == 1
     first_row = first_number + 1 if has_header else 1
     rows = [(row, {"label": labels.get(row, "")}) for row in range(first_row, last_number + 1)]

@@ -28,7 +28,7 @@ from medvid_standard.datasets.manifest_parts.events.spans import Span, Timecode
 BACKGROUND = "background"
 UNKNOWN = "?"
 MAX_OVERRUN_S = 1.0  # the end of a video is often rounded up to a whole second
-SLACK_FRAMES = 2  # tools count and round differently
+MAX_SLIP_FRAMES = 2  # tools count and round differently
 ROUNDING_S = 0.0006  # times are written to the millisecond
 _MAX_DRIFT = 0.02  # of the times in a table against the frames, as a fraction of the elapsed time
 _MAX_OFFSET_FRAMES = 1.5
@@ -59,7 +59,7 @@ Kind = Literal["range", "single", "bout", "action", "instant", "flag", "phase", 
 """
 
 
-class Track(NamedTuple):
+class EventTrack(NamedTuple):
     """Spans of one kind and one tier. Different tiers are independent layers of annotation, with separate outputs."""
 
     spans: list[Span]
@@ -78,7 +78,7 @@ class Mark(NamedTuple):
     tier: str = ""
 
 
-def convert_track_to_marks(track: Track, clip: CineInfo, location: str, notes: list[Note]) -> list[Mark]:
+def convert_track_to_marks(track: EventTrack, clip: CineInfo, location: str, notes: list[Note]) -> list[Mark]:
     """Return the sorted marks of a track. Raises `DataError` if they do not fit the clip."""
     spans = track.spans
     if track.kind == "start":
@@ -107,7 +107,7 @@ def convert_track_to_marks(track: Track, clip: CineInfo, location: str, notes: l
 
 def _fit_lines(spans: list[Span], num_frames: int, location: str, notes: list[Note]) -> list[Span]:
     """Check that there is about one line of labels for each frame, and drop the surplus."""
-    if abs(len(spans) - num_frames) > SLACK_FRAMES:
+    if abs(len(spans) - num_frames) > MAX_SLIP_FRAMES:
         raise DataError(
             f"{location}: there are {len(spans)} lines of labels, but the clip has {num_frames} frames. If they "
             "were made at another frame rate, give the table the columns time and label."
@@ -132,7 +132,7 @@ def is_slip(mark: Mark, following: Mark) -> bool:
     """Return whether a mark overlaps the next one by only a frame or two, which is less than half of each."""
     overlap = mark.last + 1 - following.first
     shorter_extent = min(mark.last - mark.first, following.last - following.first)
-    return 0 < overlap <= SLACK_FRAMES and 2 * overlap <= shorter_extent
+    return 0 < overlap <= MAX_SLIP_FRAMES and 2 * overlap <= shorter_extent
 
 
 def find_gaps(marks: Iterable[Mark], num_frames: int) -> list[range]:

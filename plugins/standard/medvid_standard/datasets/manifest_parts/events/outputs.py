@@ -22,13 +22,13 @@ from medvid_core.remarks import Note, Remark
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.manifest_parts.events.marks import (
     BACKGROUND,
-    SLACK_FRAMES,
+    MAX_SLIP_FRAMES,
     find_gaps,
     join_marks,
     paint_frames,
 )
 from medvid_standard.datasets.manifest_parts.events.unmarked import (
-    NEARLY_ALL,
+    MIN_COMPLETE_FRACTION,
     MarkedVideo,
     are_single_frames,
     infer_background,
@@ -147,7 +147,7 @@ def _find_single_frame_classes(videos: Sequence[MarkedVideo], classes: Sequence[
     """
     marks = [mark for video in videos for mark in video.marks]
     num_unknown_frames = sum(mark.last + 1 - mark.first for mark in marks if mark.kind == "flag" and not mark.name)
-    if num_unknown_frames > SLACK_FRAMES * len(videos):
+    if num_unknown_frames > MAX_SLIP_FRAMES * len(videos):
         return set()
     events = set(classes) - {BACKGROUND}
     return {name for name in events if are_single_frames([mark for mark in marks if mark.name == name])}
@@ -215,7 +215,7 @@ def _describe_gaps(
     videos = [video for video in videos if any(output.name in video.targets for output in outputs)]
     num_unmarked = sum(len(gap) for video in videos for gap in find_gaps(video.marks, video.frames))
     prefix = f"{num_unmarked:,} of {sum(video.frames for video in videos):,} frames have no mark, and are"
-    if num_unmarked <= (0 if has_background else SLACK_FRAMES):
+    if num_unmarked <= (0 if has_background else MAX_SLIP_FRAMES):
         return []
     if has_background:
         names = join_truncated([output.name for output in outputs])
@@ -231,4 +231,4 @@ def _describe_gaps(
 def _ends_early(video: MarkedVideo) -> bool:
     """Return whether a video's longest gap is at its end, and takes more than a tenth of its frames."""
     longest = max(video.list_gaps(), key=len, default=range(0))
-    return longest.stop == video.frames and longest.start < NEARLY_ALL * video.frames
+    return longest.stop == video.frames and longest.start < MIN_COMPLETE_FRACTION * video.frames

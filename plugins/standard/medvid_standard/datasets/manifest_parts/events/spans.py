@@ -167,7 +167,7 @@ def read_frame_numbers(column: TableColumn) -> dict[int, int]:
         if value < 0 or not value.is_integer():
             advice = " It may be a time in seconds." if value > 0 else ""
             raise DataError(
-                f"{column.where(row)}: "
+                f"{column.format_location(row)}: "
                 f"{column.texts[row][:MAX_QUOTED_CHARACTERS]!r} is not the number of a frame, counted from 0.{advice}"
             )
     return {row: int(value) for row, value in values.items()}

@@ -38,7 +38,7 @@ from medvid_standard.datasets.manifest_parts.events.files import (
     group_rows,
     open_time_table,
 )
-from medvid_standard.datasets.manifest_parts.events.marks import BACKGROUND, UNKNOWN, Kind, Track, list_times
+from medvid_standard.datasets.manifest_parts.events.marks import BACKGROUND, UNKNOWN, EventTrack, Kind, list_times
 from medvid_standard.datasets.manifest_parts.events.outputs import FRAME_LABEL, INSTANT, name_output
 from medvid_standard.datasets.manifest_parts.events.spans import (
     Span,
@@ -50,7 +50,7 @@ from medvid_standard.datasets.manifest_parts.events.spans import (
 from medvid_standard.tables import Table, TableColumn, column_key
 from medvid_standard.tables.columns import format_rows, split_header
 from medvid_standard.tables.numbers import parse_number_cell
-from medvid_standard.tables.spellings import is_error
+from medvid_standard.tables.spellings import is_spreadsheet_error
 
 _FLAGS = dict.fromkeys(("0", "false", "no", "falsch"), False) | dict.fromkeys(("1", "true", "yes", "wahr", "x"), True)
 _START_STATUSES = ("start", "begin", "onset", "state start")
@@ -134,15 +134,15 @@ def _label_by_tier(table: Table) -> None:
                 cells.update(label=tier, tier="")
 
 
-def read_cell(text: str, location: str, notes: list[Note]) -> Track:
+def read_cell(text: str, location: str, notes: list[Note]) -> EventTrack:
     """Return the ranges in a cell of ``frame_labels``. Raises `DataError` if it cannot be parsed."""
     spans = parse_spans(text, location, has_labels=True)
-    if any(is_error(span.name) for span in spans):
+    if any(is_spreadsheet_error(span.name) for span in spans):
         notes.append("frames labelled with a spreadsheet error such as #REF! are treated as unlabelled")
-    return Track([span for span in spans if not is_error(span.name)])
+    return EventTrack([span for span in spans if not is_spreadsheet_error(span.name)])
 
 
-def read_tracks(table: TimeTable, clip: CineInfo, notes: list[Note]) -> list[Track]:
+def read_tracks(table: TimeTable, clip: CineInfo, notes: list[Note]) -> list[EventTrack]:
     """Return the tracks in some rows of a table. Raises `DataError` if a row lacks its label or its time."""
     if not table.rows:
         return []
@@ -153,7 +153,7 @@ def read_tracks(table: TimeTable, clip: CineInfo, notes: list[Note]) -> list[Tra
     return _read_without_label_column(table, clip, notes)
 
 
-def _read_with_label_column(table: TimeTable, notes: list[Note]) -> list[Track]:
+def _read_with_label_column(table: TimeTable, notes: list[Note]) -> list[EventTrack]:
     """Read a table with a column ``label``: statuses, one label per line, starts, or ranges and single frames."""
     time_keys = find_time_columns(table.found)
     has_ranges = len(time_keys) == 2
@@ -163,17 +163,21 @@ def _read_with_label_column(table: TimeTable, notes: list[Note]) -> list[Track]:
         return _read_status_rows(table)
     if not time_keys:
         labels = {row: cells.get("label", "") for row, cells in table.rows}
-        return [Track(_read_spans(table, labels), kind="line")]
+        return [EventTrack(_read_spans(table, labels), kind="line")]
     has_unused_end = not has_ranges and table.found.keys() & {"end", "duration"}
     if has_unused_end:
-        table.column(time_keys[0]).note("each row labels one frame. To use its end or duration, call this column start")
+        table.column(time_keys[0]).add_note(
+            "each row labels one frame. To use its end or duration, call this column start"
+        )
     table_by_tier = group_rows(table, "tier")
     if time_keys == ("start",):
         return [_read_starts(rows, tier) for tier, rows in table_by_tier.items()]
-    return [Track(_read_spans(rows, rows.column("label").texts), tier=tier) for tier, rows in table_by_tier.items()]
+    return [
+        EventTrack(_read_spans(rows, rows.column("label").texts), tier=tier) for tier, rows in table_by_tier.items()
+    ]
 
 
-def _read_without_label_column(table: TimeTable, clip: CineInfo, notes: list[Note]) -> list[Track]:
+def _read_without_label_column(table: TimeTable, clip: CineInfo, notes: list[Note]) -> list[EventTrack]:
     """Read a table without a column ``label``: a column for each ELAN tier, times alone, or binary action columns."""
     time_keys = find_time_columns(table.found)
     other_columns = list_other_columns(table)
@@ -181,11 +185,11 @@ def _read_without_label_column(table: TimeTable, clip: CineInfo, notes: list[Not
     if is_elan_export:
         tiers = [column for column in other_columns if not ELAN_TIME.match(column.name)]
         notes += _describe_unlabelled(table, tiers)
-        return [Track(_read_spans(table, tier.texts), tier=tier.name) for tier in tiers]
+        return [EventTrack(_read_spans(table, tier.texts), tier=tier.name) for tier in tiers]
     has_only_times = time_keys and not other_columns and "status" not in table.found
     if has_only_times:
         labels = {row: "event" for row, cells in table.rows if cells[time_keys[0]]}
-        return [Track(_read_spans(table, labels))]
+        return [EventTrack(_read_spans(table, labels))]
     return [_read_flags(table, other_columns, clip)]
 
 
@@ -208,7 +212,9 @@ def _read_spans(table: TimeTable, labels: Mapping[int, str], are_instants: bool 
     stated_times = _read_stated_times(table, time_keys)
     for key, by_row in zip(time_keys, time_points, strict=True):
         if missing := [row for row in labels if row not in by_row]:
-            raise DataError(f"{table.column(key).where(missing[0])}: the row has a label, so this cell must be filled.")
+            raise DataError(
+                f"{table.column(key).format_location(missing[0])}: the row has a label, so this cell must be filled."
+            )
     spans = []
     for row, name in labels.items():
         start = time_points[0][row]
@@ -241,17 +247,17 @@ def _add_duration(start: TimePoint, duration: TimePoint, location: str) -> TimeP
     return start + duration
 
 
-def _read_starts(table: TimeTable, tier: str) -> Track:
+def _read_starts(table: TimeTable, tier: str) -> EventTrack:
     """Read starts without ends. A row without a label only ends the one before it."""
     labels = {row: cells.get("label", "") for row, cells in table.rows if cells["start"] or cells.get("label")}
     advice = "add a column end or, if these are instants, call the column time or frame"
     if len(labels) > 1 and len(set(labels.values())) == 1:
         raise DataError(f"{table.path}: the same label starts again and again, and never ends: {advice}.")
-    table.column("start").note(Remark("note", f"each label lasts until the next one starts; otherwise {advice}"))
-    return Track(_read_spans(table, labels), "start", tier)
+    table.column("start").add_note(Remark("note", f"each label lasts until the next one starts; otherwise {advice}"))
+    return EventTrack(_read_spans(table, labels), "start", tier)
 
 
-def _read_status_rows(table: TimeTable) -> list[Track]:
+def _read_status_rows(table: TimeTable) -> list[EventTrack]:
     """Read rows with the status STATE, POINT, START or STOP. A STOP ends the bout of the same subject and behaviour."""
     labels = table.column("label").texts
     statuses = {row: text.lower() for row, text in table.column(table.status_column).texts.items()}
@@ -276,20 +282,20 @@ def _read_status_rows(table: TimeTable) -> list[Track]:
         raise DataError(f"{table.path}, {unended.description}: {unended.name!r} has a START but no STOP. Add that row.")
     instants = _read_spans(table, points, are_instants=True)
     by_name = ([span for span in instants if span.name == name] for name in dict.fromkeys(points.values()))
-    return [Track(bouts, "bout"), *(Track(spans, "instant") for spans in by_name)]
+    return [EventTrack(bouts, "bout"), *(EventTrack(spans, "instant") for spans in by_name)]
 
 
-def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo) -> Track:
+def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo) -> EventTrack:
     """Read a column of 0 and 1 for each action. An empty cell is unknown if its column has zeros, and else 0."""
     actions = [column for column in columns if column.name in table.actions]
     if not actions or not (table.time_points or len(table.rows) == clip.frames):
         raise DataError(
             f"{table.path} has no column 'label'. It must have that, or a column of 0 and 1 for each action; and "
-            f"frame, or start and end, or time, or a row for every frame. Columns found: {table.listing()}."
+            f"frame, or start and end, or time, or a row for every frame. Columns found: {table.format_columns()}."
         )
     for column in columns:
         if column not in actions and len(set(column.texts.values())) > 1:
-            column.note("it holds values other than 0 and 1, so it is not treated as an action")
+            column.add_note("it holds values other than 0 and 1, so it is not treated as an action")
     rows = dict.fromkeys(dict(table.rows), BACKGROUND)
     # Every row first gets a background span, which records that its frames were annotated even if no action is set.
     span_by_row = dict(zip(rows, _read_spans(table, rows), strict=True))
@@ -299,10 +305,10 @@ def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo
         spans += [span_by_row[row]._replace(name=column.name) for row, is_set in flags.items() if is_set]
         if table.actions[column.name]:
             spans += [span_by_row[row]._replace(name=UNKNOWN) for row in rows if row not in flags]
-    return Track(spans, "flag")
+    return EventTrack(spans, "flag")
 
 
-def _read_segments(table: Table, clip: CineInfo, notes: list[Note]) -> Iterator[Track]:
+def _read_segments(table: Table, clip: CineInfo, notes: list[Note]) -> Iterator[EventTrack]:
     """Yield a track for each output of a corrected ``segments.csv``."""
     _fill_missing_outputs(table)
     # The times are computed only when needed, since corrections in frames work without a frame rate.
@@ -314,7 +320,7 @@ def _read_segments(table: Table, clip: CineInfo, notes: list[Note]) -> Iterator[
         ranges = read_corrected_segments(rows, clip.frames, get_times, notes, kind)
         is_tier = kind in ("bout", "phase") and output != FRAME_LABEL and class_names != {BACKGROUND}
         spans = [Span(first, last, labels[row], f"row {row}") for row, first, last in ranges]
-        yield Track(spans, kind, tier=output if is_tier else "")
+        yield EventTrack(spans, kind, tier=output if is_tier else "")
 
 
 def _fill_missing_outputs(table: Table) -> None:
@@ -365,7 +371,7 @@ def _are_times(columns: Sequence[TableColumn], keys: Sequence[str]) -> bool:
     if cells_have_unit or headers_have_unit or names_suggest_time:
         return True
     if "frame" not in names[0] and any(not number.value.is_integer() for number in numbers):
-        columns[0].note("it has decimals, so start and end are taken for seconds: name them start_s and end_s")
+        columns[0].add_note("it has decimals, so start and end are taken for seconds: name them start_s and end_s")
         return True
     return False
 
@@ -374,10 +380,12 @@ def _read_seconds(column: TableColumn) -> dict[int, float]:
     """Return the times in a column without timecodes, in seconds by row."""
     name = column_key(column.name)
     if "frame" in name and (unitless_rows := [row for row, text in column.texts.items() if text.isdecimal()]):
-        raise DataError(f"{column.where(unitless_rows[0])}: the table mixes frames and times. Write all in one form.")
+        raise DataError(
+            f"{column.format_location(unitless_rows[0])}: the table mixes frames and times. Write all in one form."
+        )
     # A name that ends in "ms" gives the unit, unless that is part of a format such as ELAN's "ss.msec".
     if re.search("(?<!ss)(ms|msec)$", name) and not split_header(column.name)[1]:
         column = replace(column, name=f"{column.name} (ms)")
     if split_header(column.name)[1] != "ms" and all("," in text for text in column.texts.values()):
-        column = replace(column, decimal=lambda: ",")  # seconds with three decimals, not thousands
+        column = replace(column, get_decimal_mark=lambda: ",")  # seconds with three decimals, not thousands
     return column.seconds()

@@ -16,14 +16,14 @@ from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard.datasets.manifest_parts.events.marks import (
     BACKGROUND,
-    SLACK_FRAMES,
+    MAX_SLIP_FRAMES,
     Mark,
     find_gaps,
     is_slip,
     join_marks,
 )
 
-NEARLY_ALL = 0.9  # the fraction of the frames from which labels count as complete
+MIN_COMPLETE_FRACTION = 0.9  # the fraction of the frames from which labels count as complete
 _REST_LABELS = {BACKGROUND, "rest", "none", "normal"}
 _GAPLESS_KINDS = ("phase", "start", "line")  # meant to cover a whole video, so their gaps are no evidence of background
 
@@ -61,7 +61,7 @@ class MarkedVideo:
 
     def list_gaps(self) -> list[range]:
         """Return the runs of unmarked frames that are too long to be slips."""
-        return [gap for gap in find_gaps(self.marks, self.frames) if len(gap) > SLACK_FRAMES]
+        return [gap for gap in find_gaps(self.marks, self.frames) if len(gap) > MAX_SLIP_FRAMES]
 
 
 def are_single_frames(marks: Sequence[Mark]) -> bool:
@@ -98,7 +98,7 @@ class _Coverage:
 
     def is_complete(self, num_ignored: int = 0) -> bool:
         """Return whether nearly all frames are marked, if ``num_ignored`` unmarked frames are not counted."""
-        return self.num_marked >= NEARLY_ALL * (self.num_frames - num_ignored)
+        return self.num_marked >= MIN_COMPLETE_FRACTION * (self.num_frames - num_ignored)
 
 
 def infer_background(videos: Sequence[MarkedVideo]) -> bool:
@@ -121,7 +121,7 @@ def infer_background(videos: Sequence[MarkedVideo]) -> bool:
         return any(video.list_gaps() or video.list_overlaps() for video in videos)
     if coverage.is_complete() or is_rest_marked(videos):
         return False
-    if any(later.first + SLACK_FRAMES < earlier.last < later.last for earlier, later in neighbours):
+    if any(later.first + MAX_SLIP_FRAMES < earlier.last < later.last for earlier, later in neighbours):
         return True  # actions overlap
     if coverage.is_complete(num_ignored=coverage.num_trailing):
         return False  # the annotator stopped before the end
@@ -160,7 +160,7 @@ def _infer_from_single_frames(
         return False
     # With three or more classes and no more marks than classes in any video, each mark may be the start of a phase.
     may_be_phase_starts = num_classes > 2 and all(len(video.marks) <= num_classes for video in videos)
-    classes_alternate = num_repeats < (1 - NEARLY_ALL) * len(neighbours)
+    classes_alternate = num_repeats < (1 - MIN_COMPLETE_FRACTION) * len(neighbours)
     if coverage.num_leading and classes_alternate and not may_be_phase_starts:
         return True
     return None
@@ -168,7 +168,7 @@ def _infer_from_single_frames(
 
 def _infer_from_ranges(neighbours: Sequence[tuple[Mark, Mark]], coverage: _Coverage) -> bool | None:
     """Return True for separate bouts, False for phases that lack only the start and the end, and None if unclear."""
-    num_separated = sum(later.first - earlier.last - 1 > SLACK_FRAMES for earlier, later in neighbours)
+    num_separated = sum(later.first - earlier.last - 1 > MAX_SLIP_FRAMES for earlier, later in neighbours)
     are_mostly_separated = 2 * num_separated >= len(neighbours)
     if are_mostly_separated:
         classes_often_repeat = 4 * _count_repeats(neighbours) > len(neighbours)
