@@ -140,5 +140,7 @@ def test_site_builds_without_warning_and_fetches_nothing(docs, tmp_path):
 
     build(load_config(str(docs.root / "mkdocs.yml"), site_dir=str(tmp_path), strict=True))
     fetched = re.compile(r"<(?:script|img|iframe)[^>]+src=[\"']?(?:https?:)?//|<link[^>]+rel=[\"']?stylesheet[^>]+//")
-    for path in tmp_path.rglob("*.html"):
+    pages = list(tmp_path.rglob("*.html"))
+    assert pages
+    for path in pages:
         assert not fetched.search(path.read_text(encoding="utf-8")), path

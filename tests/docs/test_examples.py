@@ -67,8 +67,10 @@ def walked(docs, medvid, tmp_path_factory) -> Path:
     write_clips(folder / "my_data", patients=5, seed=0)
     write_clips(folder / "other_data", patients=2, seed=1)
     write_video(folder / "video.mp4")
+    commands = "".join(docs.text("docs/index.md").blocks("bash")).splitlines()
+    assert commands
     with contextlib.chdir(folder):
-        for line in "".join(docs.text("docs/index.md").blocks("bash")).splitlines():
+        for line in commands:
             program, *words = shlex.split(line, comments=True)
             assert program == "medvid-run"
             if "--model" in words:

@@ -35,7 +35,9 @@ def test_links_resolve(docs, text):
 
 
 def test_links_of_the_benchmark_results_resolve(docs):
-    for path in docs.root.glob("benchmarks/results/*.md"):
+    pages = list(docs.root.glob("benchmarks/results/*.md"))
+    assert pages
+    for path in pages:
         assert broken_links(docs, docs.text(path)) == [], path
 
 

@@ -209,9 +209,14 @@ def test_one_bad_hook_leaves_the_others_of_its_plugin(site, head):
 
 
 def test_faulty_plugin_observes_nothing(site, head):
-    site.add("watcher", head + "@hookimpl\ndef medvid_run_started(run):\n    raise AssertionError\nsys.exit()")
+    observer = "@hookimpl\ndef medvid_run_started(run):\n    run.append(__name__)\n"
+    site.add("sound", head + observer)
+    site.add("faulty", head + observer + "raise SystemExit")
     registry = site.load()
-    Observers(registry).notify("medvid_run_started", run=None, cases=(), clip=ClipConfig())
+    assert [(problem.distribution, problem.stage) for problem in registry.problems] == [("faulty", "import")]
+    notified = []
+    Observers(registry).notify("medvid_run_started", run=notified, cases=(), clip=ClipConfig())
+    assert notified == ["sound"]
 
 
 @pytest.mark.filterwarnings("ignore:.*works without this plugin")

@@ -522,7 +522,10 @@ def test_weights_are_those_of_the_folder(folder, one):
 
 
 def test_nothing_is_fetched(folder, monkeypatch):
-    def refuse(*_):
+    requests = []  # a library may catch the error and fall back on its cache
+
+    def refuse(*arguments, **_):
+        requests.append(arguments)
         raise AssertionError("the network was asked")
 
     monkeypatch.setattr(socket.socket, "connect", refuse)
@@ -530,6 +533,7 @@ def test_nothing_is_fetched(folder, monkeypatch):
     SAM2Video(SAM2Config(weights=str(folder)), (ONE,))
     with pytest.raises(CheckpointError, match=r"there is no config.json and no model.safetensors"):
         SAM2Video(SAM2Config(weights="facebook/sam2.1-hiera-tiny"), (ONE,))
+    assert requests == []
 
 
 def test_builds_on_the_meta_device(folder, one):

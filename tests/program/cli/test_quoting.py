@@ -167,6 +167,7 @@ def test_an_unquoted_word_is_found():
 @pytest.mark.slow
 def test_no_command_holds_an_unquoted_word():
     sources = [path for pattern in ("medvid*/**/*.py", "plugins/*/medvid_*/**/*.py") for path in ROOT.glob(pattern)]
+    assert sources
     for path in sources:
         if re.search(r"medvid-run |=\[", source := path.read_text("utf-8")):
             assert set(find_unquoted(source)) <= OWN_WORDS, f"use quoted or quote_setting in {path}"

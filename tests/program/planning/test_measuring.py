@@ -255,9 +255,10 @@ def test_a_rehearsal_takes_the_steps_of_a_plugins_training_method(monkeypatch):
 
 def plan_on_processor(model, step_share, encoder_share=1.0, *words, data=HEARTS, bf16=True):
     """Return the plan for a processor on which bfloat16 takes these shares of the time, and its planned settings."""
+    rehearsed_settings = []  # checked afterwards, since the planner catches the errors of a benchmark
 
     def rehearse(plan, cases, seconds):
-        assert not any("precision" in key for choice in plan.choices for key in choice.settings)
+        rehearsed_settings.extend(key for choice in plan.choices for key in choice.settings)
         return {
             **{"training_s": 0.1, "training_bf16_s": 0.1 * step_share, "clip_gb": 0.01},
             **{"encoding_s": 0.4, "encoding_bf16_s": 0.4 * encoder_share},
@@ -268,6 +269,8 @@ def plan_on_processor(model, step_share, encoder_share=1.0, *words, data=HEARTS,
     machine = Machine(device="cpu", processes=1, cores=1, minutes=15, bf16=bf16)
     choose = partial(plan_benchmark, request, list_suitable(request, data), data)
     plan = plan_for(request, data, benchmarking.run_benchmarks(rehearse, machine, choose, lambda: 0.0))
+    assert rehearsed_settings
+    assert not any("precision" in key for key in rehearsed_settings)
     return plan, {key for choice in plan.choices for key, value in choice.settings.items() if value == "bf16"}
 
 

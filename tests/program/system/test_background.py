@@ -3,6 +3,7 @@
 import threading
 from dataclasses import replace
 from functools import partial
+from queue import SimpleQueue
 
 import numpy as np
 import pytest
@@ -118,12 +119,13 @@ def test_a_reading_goes_on_after_its_thread_has_ended():
 
 def test_ctrl_c_ends_a_long_job_at_its_next_frame():
     began, done = threading.Event(), []
+    cancellations = SimpleQueue()
 
     def work(_):
         for frame in iterate_until_cancelled(range(64)):
             done.append(frame)
             began.set()
-            assert threads._WORKER_CLOSED.get().wait(WAIT_S)
+            cancellations.put(threads._WORKER_CLOSED.get().wait(WAIT_S))
 
     def blocks():
         yield 0
@@ -132,6 +134,7 @@ def test_ctrl_c_ends_a_long_job_at_its_next_frame():
 
     with pytest.raises(KeyboardInterrupt):
         map_in_background(work, blocks())
+    assert cancellations.get(timeout=WAIT_S)
     assert done == [0]
 
 
@@ -242,12 +245,13 @@ def test_a_plugins_metric_gets_neighbouring_frames_together(monkeypatch):
 
 def test_a_batch_is_given_up_between_windows_and_read_again_if_it_is_wanted(monkeypatch):
     began, read = threading.Event(), []
+    cancellations = SimpleQueue()
 
     def window(self, case, start, compact):
         read.append(start)
         if start == 2 and not began.is_set():
             began.set()
-            assert threads._WORKER_CLOSED.get().wait(WAIT_S)
+            cancellations.put(threads._WORKER_CLOSED.get().wait(WAIT_S))
         return start
 
     monkeypatch.setattr(Windows, "read", window)
@@ -257,5 +261,6 @@ def test_a_batch_is_given_up_between_windows_and_read_again_if_it_is_wanted(monk
         batches = Windows(clips, 2, torch.device("cpu")).batches(case)
         next(batches)
         began.wait(WAIT_S)
+    assert cancellations.get(timeout=WAIT_S)
     assert read == [0, 1, 2]
     assert list(batches) == [([2, 3], [2, 3])]

@@ -120,7 +120,9 @@ def test_a_model_with_streams_of_its_own_reads_each_window_by_itself():
     case, how = video(6), windows(3)
     steps = (lambda sample: {**sample, "first": sample["video"][0]},)
     added = replace(how, clips=ClipPlan(how.clip, SPEC, steps))
-    for starts, samples in added.batches(case):
+    batches = list(added.batches(case))
+    assert batches
+    for starts, samples in batches:
         for start, sample in zip(starts, samples, strict=True):
             assert torch.equal(sample["first"], how.read(case, start)["video"][0])
 
