@@ -119,10 +119,10 @@ INTERNAL_MEMBERS = {
     "Measurements": "columns tables sentences",
     "OutputSpec": "to_dict from_dict",
     "PlainLoss": "of counts __call__",
-    "Prediction": "stills unused timelines shown_timelines add_measurements add_remarks is_distrusted event_tables "
-    "frame_rows scored adaptation agreement",
-    "Predictor": "scan loaded path members stored uncalibrated unused_calibrations announce write_lineage "
-    "abilities choose_adaptations conclude is_ensemble notes unlike say",
+    "Prediction": "stills input_warnings timelines plotted_timelines add_measurements add_remarks event_tables "
+    "has_withholding_warning frame_rows scored adaptation agreement",
+    "Predictor": "scan loaded path members stored uncalibrated describe_loaded_file announce write_lineage "
+    "capabilities choose_adaptations conclude is_ensemble notes unlike say",
     "ScoredCase": "clips weights uncalibrated label_anomalies",
     "ScoredFrames": "mask_array predicted_array",
     "Segment": "span length",
