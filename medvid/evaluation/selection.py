@@ -13,6 +13,14 @@ external data set. Without options, these cases are scored:
 
 "Namesakes" are patients who have the id of a training patient, while nothing else shows that they are the same
 person: two hospitals may both have a ``patient01``. The user must then decide, with ``split.same_ids``.
+
+`select_cases` takes three steps:
+
+1. `_find_training_overlap` recognises the run's recordings and patients among the cases.
+2. `_select_from_training_data` or `_select_from_external_data` takes the cases of one split, the candidates.
+3. `_choose_excluded_ids` removes the candidates of seen patients.
+
+A "case id" names a case of the data as they are now. A "run id" is the id that a case had when the run was trained.
 """
 
 import dataclasses
@@ -195,24 +203,18 @@ def select_cases(
     notes += candidates.notes
 
     # Exclude the patients that the model has seen.
-    leaked_ids = overlap.find_seen_cases(index.cases)
-    excluded_ids = _choose_excluded_ids(candidates, leaked_ids, overlap, loaded, index)
+    seen_ids = overlap.find_seen_cases(index.cases)
+    excluded_ids = _choose_excluded_ids(candidates, seen_ids, overlap, loaded, index)
     selected = candidates.cases
     if excluded_ids:
-        selected = [case for case in selected if case.case_id not in leaked_ids]
+        selected = [case for case in selected if case.case_id not in seen_ids]
         notes.append(
             f"{len(excluded_ids)} case(s) are excluded, as the model was trained on them or on their patients: "
             f"{join_truncated(excluded_ids)}. To score them too, set split.keep_shared=true"
         )
     if not selected:
-        raise DataError(
-            "\n".join(
-                [
-                    f"The data set has no {candidates.split} cases. Choose another {spell_option('split')}.",
-                    *map(str, notes),
-                ]
-            )
-        )
+        problem = f"The data set has no {candidates.split} cases. Choose another {spell_option('split')}."
+        raise DataError("\n".join([problem, *map(str, notes)]))
 
     # Masks that a model has labelled (pseudo-labels) are no ground truth, unless the settings allow them.
     if find_mask_output(get_model_info(loaded.model).outputs) is not None:
@@ -220,12 +222,12 @@ def select_cases(
         selected, mask_notes = _keep_scored_masks(selected, is_manual_only)
         notes += mask_notes
 
-    notes += _describe_leakage(selected, leaked_ids, overlap.unlabelled)
+    notes += _describe_leakage(selected, seen_ids, overlap.unlabelled)
     return Selection(
         split=candidates.split,
         cases=selected,
         split_by_case=overlap.split_by_case,
-        seen_ids=_list_ids_among(selected, leaked_ids),
+        seen_ids=_list_ids_among(selected, seen_ids),
         notes=notes,
         is_training_data=overlap.is_training_data,
         excluded_ids=excluded_ids,
@@ -233,19 +235,19 @@ def select_cases(
 
 
 def _choose_excluded_ids(
-    candidates: _Candidates, leaked_ids: set[str], overlap: _TrainingOverlap, loaded: LoadedModel, index: Index
+    candidates: _Candidates, seen_ids: set[str], overlap: _TrainingOverlap, loaded: LoadedModel, index: Index
 ) -> list[str]:
     """Return the ids of the candidates to exclude because of leakage. It raises an error if none would remain."""
-    leaked_candidate_ids = _list_ids_among(candidates.cases, leaked_ids)
+    seen_candidate_ids = _list_ids_among(candidates.cases, seen_ids)
     is_run_test = overlap.is_training_data and candidates.split == "test"
-    if leaked_candidate_ids and is_run_test and _has_unchanged_data(loaded, index):
+    if seen_candidate_ids and is_run_test and _has_unchanged_data(loaded, index):
         return []  # repeat the run's test exactly, even if an older medvid overlooked a shared patient in it
     if candidates.keeps_seen:
         return []
     overlap.patients.reject_namesakes(candidates.cases, f"{loaded.home} was trained on")
-    if leaked_candidate_ids and len(leaked_candidate_ids) == len(candidates.cases):
+    if seen_candidate_ids and len(seen_candidate_ids) == len(candidates.cases):
         raise _create_no_cases_error(loaded, overlap.is_training_data)
-    return leaked_candidate_ids
+    return seen_candidate_ids
 
 
 def _select_from_training_data(
@@ -264,10 +266,12 @@ def _select_from_training_data(
     split_by_case = overlap.split_by_case
     selected = [case for case in cases if scored_split == "all" or split_by_case.get(case.case_id) == scored_split]
     notes = list(_describe_changed_split(overlap, cases, scored_split))
-    if not selected and split == "test" and loaded.runs:  # each case has trained some model of the ensemble
-        raise _create_no_cases_error(loaded, is_training_data=True)
-    if not selected and split is None:  # none of the run's test cases is there, but new patients may be
-        return _Candidates("all", list(cases), keeps_seen=False, notes=notes)
+    if not selected:
+        is_ensemble = bool(loaded.runs)
+        if split == "test" and is_ensemble:  # each case has trained some model of the ensemble
+            raise _create_no_cases_error(loaded, is_training_data=True)
+        if split is None:  # none of the run's test cases is there, but new patients may be
+            return _Candidates("all", list(cases), keeps_seen=False, notes=notes)
     keeps_seen = resolved.config.split.allows_shared_patients or scored_split != "test"
     return _Candidates(scored_split, selected, keeps_seen, notes)
 
@@ -373,16 +377,18 @@ def _find_training_overlap(
     run_case_ids = _match_recordings(history.recordings, cases, StoredRun.of_model(loaded.file))
     is_same_location = _is_same_location(resolved, history.runs[0])
 
-    # Match the patients. A run's stored split.same_ids refers to its initial weights and unlabelled videos, so only
-    # an override counts. None means that the user has not stated whether equal ids are the same people.
+    # Do equal patient ids mean the same people? None if the user has not said so in this command.
+    # The value in the run's own settings does not count: it refers to its initial weights and unlabelled videos.
     same_ids = config.split.same_ids if SAME_IDS in parse_overrides(settings) else None
     patients = history.find_patients(cases, is_same_location, same_ids)
     reused_ids = [case.case_id for case in cases if case.case_id in history.ids_in_splits]
-    if patients.is_data_replaced and not same_ids:  # the run's folder now holds only other recordings
-        is_undecided = same_ids is None
-        if is_undecided and reused_ids and not config.split.keep_shared:
-            raise _create_replaced_data_error(loaded)
-        is_same_location = is_undecided  # with split.same_ids=false, they are treated as external data
+    if patients.is_data_replaced:  # the run's folder now holds only other recordings
+        if same_ids is False:  # they are of other people, so they are external data
+            is_same_location = False
+        elif same_ids is None:
+            if reused_ids and not config.split.keep_shared:
+                raise _create_replaced_data_error(loaded)
+            is_same_location = True
 
     if is_same_location:  # here an equal id is enough, so an edited video keeps its split
         run_case_ids = {case_id: case_id for case_id in reused_ids} | run_case_ids
@@ -427,11 +433,12 @@ def _match_recordings(run_recordings: Sequence[CaseMemory], cases: Sequence[Case
     run_case_ids: dict[str, str] = {}
     for memory in run_recordings:
         run_case_ids |= memory.match_recordings([case for case in cases if case.case_id not in run_case_ids])
-    # The run dropped its "shared" cases to keep the splits apart. One may be an exact copy of a test case, and must
-    # not be matched with that test case if the original is present too.
+    # To keep its splits apart, the run excluded some cases ("shared"), such as "a_copy", a copy of the test case "a".
+    # If both are present, only "a" is matched with the run's "a".
     for case_id in run.training_record.get("dataset", {}).get("shared", ()):
         matched_id = run_case_ids.get(case_id)
-        if matched_id != case_id and matched_id in run_case_ids:
+        is_copy_of_present_case = matched_id != case_id and matched_id in run_case_ids
+        if is_copy_of_present_case:
             del run_case_ids[case_id]
     return run_case_ids
 

@@ -139,6 +139,16 @@ def check_result(directory: Path, inputs: ResultInputs) -> bool:
     run = StoredRun(directory)
     if not run.is_run:
         return _check_evaluation(run, inputs)
+    code_edits = _require_valid_weights(directory, run, inputs)
+    has_changed_scoring = bool(_find_changed_scoring(run, inputs))
+    was_scoring_interrupted = run.record.get(IS_SCORING)
+    if code_edits or has_changed_scoring or was_scoring_interrupted:
+        return False
+    return _has_same_test_annotations(run, inputs)
+
+
+def _require_valid_weights(directory: Path, run: StoredRun, inputs: ResultInputs) -> Sequence[CodeChange]:
+    """Raise an error if a run's weights are stale. Otherwise return the code edits, which affect only its scores."""
     advice = inputs.advice or _advise_new_series(directory)
     if change := next(_describe_changed_training(run, inputs), ""):
         raise ConfigError(f"{directory} {change} {advice}")
@@ -146,15 +156,17 @@ def check_result(directory: Path, inputs: ResultInputs) -> bool:
         raise DataError(f"{directory} {change} {advice}")
     code_edits = find_changed_code(run, inputs.is_resumed) if inputs.resolved else []
     _reject_edited_training_code(directory, run, inputs, code_edits, advice)
-    changed_scoring = list_changed_scoring(run, inputs.resolved) if inputs.resolved and not inputs.is_resumed else {}
-    if "metrics" in changed_scoring and (change := _describe_changed_first_metric(run, inputs)):
+    has_changed_metrics = "metrics" in _find_changed_scoring(run, inputs)
+    if has_changed_metrics and (change := _describe_changed_first_metric(run, inputs)):
         raise ConfigError(f"{directory} {change} Or train again: {advice[0].lower()}{advice[1:]}")
+    return code_edits
 
-    # The weights are valid, so only the scores remain to be checked.
-    was_scoring_interrupted = run.record.get(IS_SCORING)
-    if code_edits or changed_scoring or was_scoring_interrupted:
-        return False
-    return _has_same_test_annotations(run, inputs)
+
+def _find_changed_scoring(run: StoredRun, inputs: ResultInputs) -> dict[str, Any]:
+    """Return the changed scoring settings. A resumed run has none, since it scores its test cases again anyway."""
+    if not inputs.resolved or inputs.is_resumed:
+        return {}
+    return list_changed_scoring(run, inputs.resolved)
 
 
 def _reject_edited_training_code(
@@ -181,16 +193,20 @@ def list_changed_scoring(run: StoredRun, resolved: ResolvedConfig) -> dict[str, 
 
 def _find_selection_metric(run: StoredRun, inputs: ResultInputs) -> str:
     """Return the metric that selected a run's checkpoint, or "" if any metric would have selected the same one."""
+    return read_validation_metric(run.record) if _has_metric_selected_checkpoint(run, inputs) else ""
+
+
+def _has_metric_selected_checkpoint(run: StoredRun, inputs: ResultInputs) -> bool:
+    """Return whether another validation metric could have led to another checkpoint."""
     validation_steps = {line["step"] for line in run.log if line.get("kind") == "evaluation"}
     if inputs.is_resumed or inputs.is_in_grid_search:
-        has_selected = True
-    elif not (run / run.LOG).is_file():  # without a log, assume so of any finished run with validation cases
-        has_selected = run.finished and bool(run.splits.get("val"))
-    elif run.finished:  # there was no choice with a single validation, or if the last weights were kept anyway
-        has_selected = len(validation_steps) > 1 and not run.record.get("keeps_last")
-    else:  # later values will be compared with the best so far
-        has_selected = bool(validation_steps)
-    return read_validation_metric(run.record) if has_selected else ""
+        return True
+    if not (run / run.LOG).is_file():  # without a log, assume so of any finished run with validation cases
+        return run.finished and bool(run.splits.get("val"))
+    if not run.finished:  # later values will be compared with the best so far
+        return bool(validation_steps)
+    keeps_last_weights = run.record.get("keeps_last")
+    return len(validation_steps) > 1 and not keeps_last_weights
 
 
 def _describe_changed_first_metric(run: StoredRun, inputs: ResultInputs) -> str:
@@ -377,10 +393,7 @@ def _describe_changed_data(run: StoredRun, inputs: ResultInputs) -> Iterator[str
     if not inputs.is_resumed and not _has_same_cohort(run, data):
         yield _describe_changed_cohort(run, data.index.cases)
 
-    excluded_ids = {*(dataset.get("skipped") or ()), *dataset.get("shared", ())}  # cases that the run put in no split
-    for split, case_ids in inputs.splits.items():
-        if set(run.splits.get(split, ())) != case_ids - excluded_ids:
-            yield f"was trained on another division of the data: its {split} split was different."
+    yield from _describe_changed_splits(run, inputs.splits)
 
     if case_hashes.get("annotations") and inputs.resolved and not inputs.is_resumed:
         run_recordings = CaseMemory.from_dict(case_hashes)
@@ -389,6 +402,17 @@ def _describe_changed_data(run: StoredRun, inputs: ResultInputs) -> Iterator[str
                 f"was trained on other unlabelled videos: {len(changed_ids)} are new, "
                 f"gone or changed ({join_truncated(changed_ids)})."
             )
+
+
+def _describe_changed_splits(run: StoredRun, splits: Mapping[str, Set[str]]) -> Iterator[str]:
+    """Yield a description of each split whose cases differ from the run's, apart from cases that the run excluded."""
+    dataset = run.training_record.get("dataset") or {}
+    skipped_ids = dataset.get("skipped") or ()
+    overlapping_ids = dataset.get("shared", ())  # excluded to keep the splits apart
+    excluded_ids = {*skipped_ids, *overlapping_ids}
+    for split, case_ids in splits.items():
+        if set(run.splits.get(split, ())) != case_ids - excluded_ids:
+            yield f"was trained on another division of the data: its {split} split was different."
 
 
 def _describe_changed_outputs(run_outputs: Sequence[OutputSpec], outputs: Sequence[OutputSpec]) -> Iterator[str]:
@@ -462,8 +486,10 @@ def _list_changed_unlabelled(
     splits = {"train": [case for case in index.cases if case.case_id in training_ids]}
     index = replace(index, skipped={**run.record["dataset"].get("skipped", {}), **index.skipped})
     videos = add_unlabelled(resolved, SplitData(index, splits)).unlabelled
-    new_or_gone = {video.case_id for video in videos}.symmetric_difference(read_unlabelled(run))
-    return sorted(new_or_gone.union(run_recordings.find_changed_ids(videos)).difference(run.record.get("damaged", ())))
+    new_or_gone_ids = {video.case_id for video in videos}.symmetric_difference(read_unlabelled(run))
+    edited_ids = set(run_recordings.find_changed_ids(videos))
+    damaged_ids = set(run.record.get("damaged", ()))
+    return sorted((new_or_gone_ids | edited_ids) - damaged_ids)
 
 
 def _find_changes(stored: Mapping[str, str], current: Mapping[str, str], kinds: Sequence[str]) -> dict[str, list[str]]:

@@ -72,16 +72,23 @@ def match(outputs: Sequence[OutputSpec], index: Index, resolved: ResolvedConfig)
     for pair in pairs:
         pair.prepare()
     notes = list(_describe_mapping(outputs, pairs, rules))
-    data_signatures = {(output.name, output.task, output.classes) for output in index.outputs}
-    model_signatures = {(output.name, output.task, output.classes) for output in outputs}
-    if not notes and not rules.all and model_signatures <= data_signatures:
+    needs_no_mapping = not notes and not rules.all and _have_same_outputs(outputs, index.outputs)
+    if needs_no_mapping:
         return None
     return DatasetMapping(outputs, pairs, resolved, notes)
 
 
+def _have_same_outputs(model_outputs: Sequence[OutputSpec], data_outputs: Sequence[OutputSpec]) -> bool:
+    """Return whether the data have every output of the model, with the same name, task and classes."""
+    data_signatures = {(output.name, output.task, output.classes) for output in data_outputs}
+    return all((output.name, output.task, output.classes) in data_signatures for output in model_outputs)
+
+
 def _get_mapped_output_name(side: str, output: OutputSpec, rules: Rules) -> str:
-    """Return an output's new name, or `DROP`. If one of its several classes has its name, a rule means that class."""
-    if output.name in output.classes and len(list_members(output)) > 1:
+    """Return an output's name after the user's rules, or `DROP`. ``side`` is `MODEL` or `DATA`."""
+    # In an output "polyp" with the classes "polyp" and "tool", a rule on "polyp" means the class, not the output.
+    is_named_like_a_class = output.name in output.classes and len(list_members(output)) > 1
+    if is_named_like_a_class:
         return output.name
     return rules.find_rule(side, output, output.name).target or output.name
 
@@ -360,9 +367,9 @@ def _map_unknown_classes(case: Case, masks: MaskMapping) -> Case:
 def _describe_area_bias(masks: MaskMapping, rows: Sequence[CaseRow]) -> Iterator[str]:
     """Yield the mean relative error of the area of each structure that model and data define differently."""
     confusion = np.array([row.rasterise for row in rows])  # [case, true class, predicted class]
-    for label, group in enumerate(masks.common_groups, 1):
-        true_areas = confusion[:, label].sum(1)
-        predicted_areas = confusion[:, :, label].sum(1)
+    for label, group in enumerate(masks.common_groups, start=1):
+        true_areas = confusion[:, label].sum(axis=1)
+        predicted_areas = confusion[:, :, label].sum(axis=1)
         is_present = true_areas > 0
         if masks.is_approximate(group) and is_present.any():
             bias_percent = 100 * np.mean(predicted_areas[is_present] / true_areas[is_present] - 1)
