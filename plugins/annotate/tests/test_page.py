@@ -266,10 +266,7 @@ def test_following_withdraws_a_vague_click_and_goes_on(editor):
     use(editor, "inside", (40, 30), frame=6)
     editor.follow(0)
     editor.propagation_worker._thread.join()
-    assert (
-        "The click on frame 6 selects most of the picture, so it was not kept"
-        in editor.propagation_worker.state()["problem"]
-    )
+    assert "frame 6 selects most of the image, so it was not kept" in editor.propagation_worker.state()["problem"]
     assert editor.state("", 0)["origins"] == "pmmmm?mm"
     assert editor.undo_or_redo("", is_undo=True) == {"video": 0, "frame": 0}
 
@@ -280,10 +277,7 @@ def test_a_vague_click_in_the_users_file_is_named_and_stays(editor, tmp_path):
     editor = Editor(Project(tmp_path / "out", prompts=tmp_path / "prompts.json"))
     editor.follow(0)
     editor.propagation_worker._thread.join()
-    assert (
-        "The click on frame 2 selects most of the picture, not one object"
-        in editor.propagation_worker.state()["problem"]
-    )
+    assert "frame 2 selects most of the image, not one object" in editor.propagation_worker.state()["problem"]
     assert editor.project.keyframes("clip0") == [2]
 
 
@@ -396,7 +390,7 @@ def test_only_the_page_itself_is_answered(editor):
     assert "no frame 8" in client.get("/secret/api/videos/0/frames/8").text
     for body, said in (
         ({"tool": "knife", "label": 1}, "cannot be understood"),
-        ({"tool": "box", "label": 1}, "needs a place"),
+        ({"tool": "box", "label": 1}, "needs a position"),
         ({"tool": "nothing", "label": 2}, "no such class"),
         ({"tool": "inside", "label": 1, "path": [[99, 1]]}, "outside the frame"),
     ):

@@ -108,7 +108,7 @@ def test_classes_are_matched_by_name_and_may_be_deleted(videos, tmp_path, capsys
         add_class(project, name)
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors", ("background", "wall", "square")))
     said = "".join(capsys.readouterr())
-    assert "wall of the model is no class here" in said
+    assert "no class for the model's wall" in said
     assert "does not know vessel" in said
     assert np.array_equal(project.mask("clear", 1)[0], 2 * square(1))
     delete_class(project, 1)

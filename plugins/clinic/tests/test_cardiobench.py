@@ -71,7 +71,8 @@ def test_missing_rows_are_counted_and_the_split_is_lowered(bench, capsys):
     files = bench(f"{EF} 0XA,55 0XC,55", "EchoNet-Dynamic/EF --truth list.csv", "predictions.csv")
     assert files["EchoNet-Dynamic/FileList.csv"] == "FileName,EF,Split 0XA,50,test 0XB,51,test 0XC,52,train"
     said = capsys.readouterr().out
-    assert "1 of the 2 test keys of list.csv have an answer; missing: 0XB" in said
+    assert "1 of the 2 test keys of list.csv" in said
+    assert "missing: 0XB" in said
     assert "tests 1277 rows, not 2" in said
 
 

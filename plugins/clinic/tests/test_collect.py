@@ -470,7 +470,8 @@ def test_slices_of_cardiac_mr_read_back_as_they_were_listed(capsys):
     collect()
     said = capsys.readouterr().out
     assert "9 other modality: not ultrasound (--include other)" in said
-    assert "9 MR files left out, as the export also holds ultrasound" in said
+    assert "9 MR files excluded" in said
+    assert "--include other" in said
     Path("labels.csv").write_text("PatientID,label\nSECRET1,a\nSECRET2,b\nSECRET3,a\n")
     main(["data", "collect", "export", "--overwrite", "--include", "other", "--labels", "labels.csv"])
     assert [row["path"] for row in read_rows(Path("files.csv")) if row["used"] == "no"] == [

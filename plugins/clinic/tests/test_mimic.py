@@ -84,7 +84,7 @@ def test_a_partial_download(root):
     index = open_dataset(root)
     assert {case.group_id: case.targets[EF] for case in index.cases} == {f"{k}": 40 + k for k in range(2, 12)}
     assert [*index.skipped] == ["91_1"]
-    assert "files left out: 1 (the file is missing)" in map(str, index.notes)
+    assert "files excluded: 1 (the file is missing)" in map(str, index.notes)
     table = root / "structured-measurement.csv.gz"
     table.write_bytes(table.read_bytes()[:-20])
     with pytest.raises(DataError, match="Download it again"):

@@ -301,7 +301,7 @@ def test_no_output_identifies_anyone_and_no_picture_leaves_the_cache(temporary_u
     run({"data check lists/manifest.csv --out gone": 1, "evaluate cnn --out gone2": 2})
     Path("python.log").write_text("\n".join([caplog.text, *(str(each.message) for each in recwarn)]), "utf-8")
     assert search.in_folder(Path()) == {}
-    assert "marks outside the sector are blacked out" in Path("cnn/run.json").read_text("utf-8")
+    assert "outside the sector are blacked out" in Path("cnn/run.json").read_text("utf-8")
     files = sum(path.is_file() for path in Path().rglob("*"))
     print(f"{len(search.words)} identifiers: none in {files} files and {search.pictures} pictures")
 

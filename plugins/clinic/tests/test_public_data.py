@@ -271,7 +271,7 @@ def test_operations_learnt_in_one_data_set_are_not_scored_in_the_other(
     for k, words in enumerate([("--split", "all"), ("dataset.val=[]", "dataset.test=[1,2,30-99]")]):
         run(*evaluate, made / other, *words, "--out", tmp_path / str(k))
         assert [row["case_id"] for row in read_rows(tmp_path / str(k) / "cases.csv")] == left
-        assert "2 case(s) are left out, as the model has" in (tmp_path / str(k) / "summary.json").read_text("utf-8")
+        assert "2 case(s) are excluded, as the model" in (tmp_path / str(k) / "summary.json").read_text("utf-8")
     capsys.readouterr()
     with pytest.raises(SystemExit):
         run(*evaluate, made / other, "dataset.test=[1]")

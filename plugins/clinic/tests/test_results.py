@@ -328,7 +328,7 @@ def test_cautions_accompany_every_result_and_strange_pictures_get_no_measurement
     assert [len(numbers(group)) for group in found] == ([0] if unlike else [1, 3])
     assert all("synthetic" in comments(group) for group in found)
     assert comments(found[0]).count("the video is unlike") == 2 * unlike
-    assert ("pictures in colour: the answer may be wrong" in comments(found[0])) == unlike
+    assert ("training images in colour" in comments(found[0])) == unlike
     assert "synthetic" in pydicom.dcmread(only(out, "seg")).ImageComments
     assert_valid(out)
 

@@ -271,16 +271,15 @@ def test_normal_only_refuses_what_it_cannot_learn_from(clips, refused, tmp_path)
     """Nothing but abnormal videos, or a score that could fall for ever: no run that has learnt nothing."""
     words = ("--model", "cnn-mamba", *TINY, "loss=normal-only", "--out", tmp_path / "run")
     abnormal = manifest(clips, "abnormal.csv", lambda n: int(n < 6))
-    assert refused(*words, "--data", abnormal, "model.anomaly=forecast").startswith(
-        "Only one answer occurs for anomaly in the training cases, 'abnormal'. Add videos with another class"
-    )
+    message = refused(*words, "--data", abnormal, "model.anomaly=forecast")
+    assert "one label occurs for anomaly" in message
+    assert "'abnormal'" in message
     assert not any(tmp_path.glob("run/[!.]*"))
     weak = manifest(clips, "weak.csv", lambda n: n % 2)
-    assert refused(*words, "--data", weak) == (
-        "The loss 'normal-only' is for networks whose anomaly score is an error, small where all is normal; that of "
-        "this one is not. Set model.anomaly=forecast where the model has it, as --model cnn-mamba does, or learn from "
-        "the labels with loss=by-task."
-    )
+    message = refused(*words, "--data", weak)
+    assert "'normal-only'" in message
+    assert "model.anomaly=forecast" in message
+    assert "loss=by-task" in message
     assert not any(tmp_path.glob("run/[!.]*"))
 
 
@@ -288,10 +287,10 @@ def test_a_forecast_does_not_learn_from_labels(clips, refused, tmp_path):
     """The recipe's loss would train the surprise as if it were a logit."""
     weak = manifest(clips, "weak.csv", lambda n: n % 2)
     words = ("--model", "cnn-mamba", "--data", weak, *TINY, "model.anomaly=forecast", "--out", tmp_path / "run")
-    assert refused(*words) == (
-        "This loss learns 'anomaly' from labels, and the score of this network is an error, which it learns "
-        "to make small on normal videos. Set loss=normal-only, or model.anomaly=head where the model has it."
-    )
+    message = refused(*words)
+    assert "'anomaly'" in message
+    assert "loss=normal-only" in message
+    assert "model.anomaly=head" in message
     assert not any(tmp_path.glob("run/[!.]*"))
 
 

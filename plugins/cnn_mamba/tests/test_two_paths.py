@@ -80,7 +80,7 @@ def test_a_refitted_probe_is_that_of_a_run_without_validation(medvid, refused, t
     weights = (load_file(run.model_file)["linear.lines.0.weight"] for run in (refitted, plain))
     torch.testing.assert_close(*weights, atol=1e-3, rtol=1e-3)
     assert plain.record["frames_alone"]["cases"] == 4 < len(plain.splits["test"])
-    assert "has learnt from its validation cases" in refused("calibrate", refitted.path)
+    assert "train.refit_probe=false" in refused("calibrate", refitted.path)
     words = (
         "--data",
         tmp_path / "a" / "data",

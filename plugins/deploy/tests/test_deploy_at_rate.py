@@ -168,7 +168,7 @@ def test_a_trained_decoder_keeps_its_answers_when_published_and_streamed(tmp_pat
     settings += " train.temporal_steps=2 train.max_steps=2 evaluate.changed_cases=1"
     run = medvid.train(data="motion-phantom", model="cnn-mamba", out="run", settings=settings.split())
     assert not any(change["unanswered"] for change in run.record["changed_cases"]["changes"].values())
-    assert "thinned to 5 fps" in next(describe_preprocessing(SimpleNamespace(run=Predictor.load("run"))))[0]
+    assert "subsampled to 5 fps" in next(describe_preprocessing(SimpleNamespace(run=Predictor.load("run"))))[0]
     clip = medvid.clips(model="run", split="test")[0]
     assert clip["time_s"][clip["frame_real"]].diff().mean() == pytest.approx(0.2, abs=0.03)
 

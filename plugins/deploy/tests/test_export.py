@@ -230,7 +230,7 @@ def test_one_picture_is_not_taken_for_a_narrow_video(script, channels):
     picture = np.zeros((20, 20, channels), np.uint8)
     np.save("frames.npy", picture)
     code, text = script("frames.npy")
-    assert (code, "looks like one picture" in text) == (2, True)
+    assert (code, "image[None]" in text) == (2, True)
     np.save("frames.npy", picture[None, ..., [0, 0, 0]])
     assert script("frames.npy")[0] == 0
 
@@ -362,7 +362,7 @@ def slow(*values):
         slow("untranslated", "odd.cube has no translation to ONNX. Give the module that calls it a method onnx_tr"),
         slow("branch", "depends on the values in its input"),
         slow("random", "draws random numbers"),
-        slow("spacing", "in the script's answer for the golden video"),
+        slow("spacing", "in the script's prediction"),
     ],
 )
 def test_a_refusal_is_one_line_and_leaves_nothing(odd, way, words, tmp_path, capfd, caplog):

@@ -166,7 +166,12 @@ def test_masks_are_those_of_predict_however_the_video_is_adapted(of_masks):
     assert found["half the gain"].masks.any()
     assert not found["ordinary"].masks[:, :40].any()  # the speck
     steps = {step for each in found.values() for step in each.adaptation.steps}
-    assert steps >= {"matched in brightness", "made grey", "cut to its ultrasound sector", "divided into stretches"}
+    assert steps >= {
+        "matched in brightness",
+        "made grey",
+        "cut to its ultrasound sector",
+        "divided into temporal segments",
+    }
     assert steps >= {"mirrored", "turned upside down", "turned by a quarter", "straightened"}
     assert "pace" in compare(of_masks, film(0, 30), fps=75).adaptation.summary
 
@@ -191,7 +196,7 @@ def test_the_script_needs_opencv_but_neither_medvid_nor_pytorch(of_masks, folder
 
 def test_an_export_is_checked_against_predict_with_its_adaptation(tmp_path, monkeypatch):
     monkeypatch.setattr("medvid_deploy.export.about._describe_normalisation", lambda info: None)
-    with pytest.raises(ExportError, match="the script's answer for the golden video"):
+    with pytest.raises(ExportError, match="the script's prediction"):
         export(build([MASK]), tmp_path / "export")
 
 

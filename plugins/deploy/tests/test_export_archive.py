@@ -35,7 +35,7 @@ class Only:
         if name.partition(".")[0] not in {*sys.stdlib_module_names, *libraries.split()} and name[0] != "_":
             raise ModuleNotFoundError(name)
 sys.meta_path.insert(0, Only())
-importer = runpy.run_path(script)["load_answering"](Path(archive), crops=False).importer
+importer = runpy.run_path(script)["load_normalising_inference"](Path(archive), needs_sector_crop=False).importer
 for name in modules:
     importer.import_module(name)
 """

@@ -168,8 +168,8 @@ def test_only_scored_cases_count_and_enough_patients():
     write_rows(Path("whole/cases.csv"), [row | {"group_id": "a"} for row in rows])
     run("push run shared --evaluation five --evaluation one --evaluation whole")
     assert card().count("test: 5 videos\n\n1 more could not be scored.") == card().count("| Accuracy") == 2
-    assert "test: 1 video\n\nLeft out" in card()
-    assert "test: 6 videos\n\nLeft out" in card()
+    assert "test: 1 video\n\nOmitted" in card()
+    assert "test: 6 videos\n\nOmitted" in card()
     assert ModelCard(card()).data.eval_results is None
 
 
@@ -296,8 +296,8 @@ def test_a_path_in_a_setting_is_refused_until_it_is_replaced(path):
 
 
 def test_no_other_setting_can_be_changed(refused):
-    assert "model.pooling=mean is no path" in refused("push run shared model.pooling=max")
-    with pytest.raises(ConfigError, match="is no path"):
+    assert "model.pooling=mean is not a path" in refused("push run shared model.pooling=max")
+    with pytest.raises(ConfigError, match="is not a path"):
         header.sanitise_model_info(
             described(preprocess={"name": "medvid-two-stream/gait", "size": 48}), {"preprocess.size": 64}, {}
         )

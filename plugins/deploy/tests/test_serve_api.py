@@ -457,5 +457,5 @@ def test_doubt_is_the_reason_for_a_withheld_measurement(served):
     assert {answer["quality"]["doubt"], *(one["withheld"] for one in answer["measurements"])} == {"the video is frozen"}
     page = made.words(server.trial.answer(made.UploadedClip("clip.mkv", frozen)))
     assert page.count("the video is frozen") == 1
-    assert "Withheld for the caution Ejection fraction" in page
+    assert "Withheld because of the caution Ejection fraction" in page
     assert "Estimated Dice 0." in page or "Estimated Dice 1.00" in page

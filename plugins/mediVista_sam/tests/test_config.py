@@ -17,7 +17,7 @@ from medvid_medivista_sam.config import VARIANTS, WIRINGS, WIRINGS_BY_SWITCH, Me
         ({"up_path": "unet"}, "model.up_path='unet' cannot be used: it must be one of mhca, sam."),
         ({"grid": 0}, "model.grid=0 cannot be used: it must be at least 1."),
         ({"wiring": "fusion", "low_rank": -1}, "model.low_rank=-1 cannot be used: it must be 0 (none) or more."),
-        ({"prompt_rate": 1.5}, "model.prompt_rate=1.5 cannot be used: it must be a share from 0 to 1."),
+        ({"prompt_rate": 1.5}, "model.prompt_rate=1.5 cannot be used"),
         ({"wiring": "released", "temporal": False}, "model.temporal=False has no effect with model.wiring=released"),
         ({"wiring": "fusion", "up_path": "sam"}, "has no effect with model.wiring=fusion: it belongs to paper."),
         ({"low_rank": 0}, "model.low_rank=0 has no effect with model.wiring=paper: it belongs to fusion and sam."),

@@ -88,7 +88,7 @@ def test_every_key_of_sam_vit_b(wiring):
     dropped = dict(report.dropped)
     assert len(report.loaded) + len(dropped) == 314
     assert set(report.loaded) | set(report.initialised) == set(model.state_dict())
-    assert sum("SAM's own masks" in why for why in dropped.values()) == 25
+    assert sum("instead of SAM's masks" in why for why in dropped.values()) == 25
     assert sum("quality" in why for why in dropped.values()) == 6
     if wiring == "fusion":
         assert len(dropped) == 31
@@ -183,7 +183,7 @@ def test_sam_fills_what_it_has(wiring, tmp_path):
     assert torch.equal(after[f"{last}.mlp.fc1.weight"], state["image_encoder.blocks.1.mlp.lin1.weight"])
     assert torch.equal(after["mask_decoder.iou_token.weight"], state["mask_decoder.iou_token.weight"])
     assert not torch.equal(after["mask_decoder.mask_tokens.weight"], state["mask_decoder.mask_tokens.weight"])
-    assert "  dropped, belongs to SAM's own masks, which are not the classes here: mask_decoder.mask_" in report.text()
+    assert "instead of SAM's masks: mask_decoder.mask_" in report.text()
     assert "left as initialised: " in report.text()
     assert "image_encoder.stem.levels.0.0.weight" in report.initialised or wiring == "fusion"
 
@@ -334,7 +334,7 @@ REFUSED = {
         lambda: {**meta_file(), "image_encoder.blocks.0.attn.gamma": torch.zeros(3)},
         medivista,
         import_meta,
-        "no place in the model: image_encoder.blocks.0.attn.gamma",
+        "unexpected in the file: image_encoder.blocks.0.attn.gamma",
     ),
     "another window": (
         lambda: {
@@ -402,7 +402,7 @@ def test_first_version_needs_as_many_classes():
     with pytest.raises(CheckpointError) as error:
         import_v1(first_version_file(4), medivista("released", 3))
     assert "mask_decoder.mask_tokens.weight: shape (4, 256) in the file, (3, 256) in the model" in str(error.value)
-    assert "The output must have as many classes as the file (mask_tokens)" in str(error.value)
+    assert "as many classes as the file" in str(error.value)
 
 
 @needs_tables

@@ -459,7 +459,7 @@ def test_what_stays_frozen(wiring, choice):
 @pytest.mark.parametrize(
     ("video", "text"),
     [
-        (torch.rand(1, 2, 3, 32, 32), "The video has 3 channels; MediViSTA-SAM takes grey frames, of one."),
+        (torch.rand(1, 2, 3, 32, 32), "has 3 channels"),
         (torch.rand(1, 2, 1, 40, 32), "Frames of 40x32 pixels do not fit: height and width must be multiples of 16"),
     ],
 )

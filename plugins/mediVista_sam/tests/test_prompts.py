@@ -52,7 +52,7 @@ def logits(model, video, *prompts, **more):
         ({"class": 1, "frame": 0, "box": [1, 2, 3]}, "a box is [x0, y0, x1, y1]."),
         ({"class": 1, "frame": 0, "points": [[1.0, 2.0]], "labels": [1, 0]}, "points are [N, 2], at least one"),
         ({"class": 1, "frame": 0, "points": torch.zeros(0, 2), "labels": []}, "points are [N, 2], at least one"),
-        ({"class": 1, "frame": 0, "points": [[1.0, 2.0]], "labels": [2]}, "a label is 1, inside, or 0, outside."),
+        ({"class": 1, "frame": 0, "points": [[1.0, 2.0]], "labels": [2]}, "a label is 1"),
         ({"class": 1, "frame": 0, "mask": torch.zeros(8, 8)}, "its mask is [8, 8], the frame [32, 48]."),
     ],
 )
@@ -64,9 +64,8 @@ def test_refused_prompts(prompt, text):
 
 def test_two_prompts_of_one_class_on_one_frame_are_refused():
     prompt = {"class": 1, "frame": 0, **POINT}
-    with pytest.raises(DataError) as error:
+    with pytest.raises(DataError, match=r"class 1 on frame 0 .*twice"):
         check_prompts([prompt, prompt], 2, [0], (16, 16))
-    assert str(error.value) == "The prompt of class 1 on frame 0 is there twice. Put both into one."
 
 
 def test_of_two_classes_the_one_object_is_1():

@@ -191,6 +191,6 @@ def test_what_stays_as_drawn_at_random_is_said(tmp_path, capsys):
     words = ("train.trainable=adapters", "train.max_steps=1")
     run("--model", "medivista-sam", *TINY, *words, "--out", tmp_path / "run")
     notes = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))["notes"]
-    (note,) = [note for note in notes if "drawn at random" in note]
-    assert note.endswith("stay as drawn at random: give them weights with --weights.")
+    (note,) = [note for note in notes if "frozen at random" in note]
+    assert "--weights" in note
     assert note in capsys.readouterr().err

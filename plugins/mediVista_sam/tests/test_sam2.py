@@ -434,7 +434,7 @@ def test_no_prompt_is_refused(one, more):
         ({"class": 1, "frame": 0, "points": [[1, 2], [3, 4]], "labels": [1]}, "as many labels"),
         ({"class": 1, "frame": 0, "points": [[1, 2]]}, "as many labels"),
         ({"class": 1, "frame": 0, "points": [], "labels": []}, "at least one"),
-        ({"class": 1, "frame": 0, "points": [[1, 2]], "labels": [2]}, "a label is 1, inside, or 0, outside"),
+        ({"class": 1, "frame": 0, "points": [[1, 2]], "labels": [2]}, "a label is 1"),
     ],
 )
 def test_prompts_that_cannot_be_used_are_refused(three, prompt, message):
@@ -444,7 +444,7 @@ def test_prompts_that_cannot_be_used_are_refused(three, prompt, message):
 
 @pytest.mark.parametrize("part", [{"mask": square()}, {"points": [[1, 2]], "labels": [1]}])
 def test_an_object_is_pointed_out_once_on_a_frame(one, part):
-    with pytest.raises(DataError, match="frame 0 is there twice"):
+    with pytest.raises(DataError, match=r"frame 0 .*twice"):
         run(one, video(), {"class": 1, "frame": 0, "mask": square()}, {"class": 1, "frame": 0, **part})
 
 

@@ -32,7 +32,7 @@ from medvid_two_stream.config import (
         ({"inputs": ("rgb+masked-rgb",)}, "'rgb+masked-rgb' names the same input twice."),
         ({"inputs": ("flow+flow",)}, "'flow+flow' names the same input twice."),
         ({"fusion": "sums"}, "it must be one of separate, sum, concat, learnt. Did you mean 'sum'?"),
-        ({"inputs": ("rgb",), "flow_trunk": "resnet50"}, "model.flow_trunk is set and model.inputs has no 'flow'."),
+        ({"inputs": ("rgb",), "flow_trunk": "resnet50"}, "model.flow_trunk is set, but model.inputs has no 'flow'"),
         ({"width": 0}, "model.width=0 cannot be used: it must be at least 1."),
         ({"blocks": (1, 2)}, "model.blocks=(1, 2) cannot be used: it must be four numbers of at least 1."),
         ({"dropout": 1.0}, "model.dropout=1.0 cannot be used: it must be from 0 to below 1."),

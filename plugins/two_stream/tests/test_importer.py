@@ -204,9 +204,9 @@ def test_checkpoints_that_do_not_fit():
         import_upstream(state, two_stream(fusion="concat"))
     with pytest.raises(CheckpointError, match=r"one stream beside flow, and the model has rgb, mask"):
         import_upstream(state, two_stream(inputs=("rgb", "mask")))
-    with pytest.raises(CheckpointError, match=r"(?s)model.scratch=true where.*shape"):
+    with pytest.raises(CheckpointError, match=r"(?s)model.scratch=true.*shape"):
         import_upstream(state, two_stream(scratch=True))
-    with pytest.raises(CheckpointError, match=r"no place in the model: streams.rgb.extra"):
+    with pytest.raises(CheckpointError, match=r"unexpected in the file: streams.rgb.extra"):
         import_upstream({**state, "model_rgb.extra": torch.ones(1)}, two_stream(compat=True))
 
 

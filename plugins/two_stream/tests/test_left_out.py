@@ -90,8 +90,10 @@ def test_folds_are_drawn_from_what_is_left(tmp_path):
         parts = json.loads((run / "splits.json").read_text("utf-8"))
         assert sorted(name for part in parts.values() for name in part) == names
         assert set(parts["test"]) == set(fold["test"])
-    note = f"2 case(s) could not be used when the folds were made, are in none, and are left out: {', '.join(lost)}"
-    assert note in json.loads((run / "run.json").read_text("utf-8"))["notes"]
+    notes = json.loads((run / "run.json").read_text("utf-8"))["notes"]
+    (note,) = [note for note in notes if "when the folds were made" in note]
+    assert note.startswith("2 case(s)")
+    assert note.endswith(f": {', '.join(lost)}")
     assert note in (tmp_path / "other" / "cv.md").read_text("utf-8")
 
 
@@ -101,6 +103,6 @@ def test_the_command_counts_all_that_is_left_out(tmp_path, capsys):
     words = ["preprocess", "--model", "two-stream", "--data", str(data), *GAIT, "--cache", str(tmp_path / "cache")]
     main(words)
     text = capsys.readouterr().err
-    assert "left out 2 case(s): 1 could not be read, 1 not be prepared" in text
-    assert "left out normal/broken: " in text
-    assert "left out autism/autism1: No walking person is found" in text
+    assert "2 case(s): 1 could not be read, 1 could not be prepared" in text
+    assert "excluded normal/broken: " in text
+    assert "excluded autism/autism1: No walking person is found" in text

@@ -71,7 +71,7 @@ def test_prediction_prepares_and_leaves_out_what_it_cannot(run, tmp_path, capsys
     with pytest.raises(SystemExit):
         main(["predict", str(run), str(videos), "--out", str(tmp_path / "out"), "--cache", str(tmp_path / "mine")])
     text = capsys.readouterr().err
-    assert "1 case(s) could not be read and are left out:\n  empty: No walking person is found" in text
+    assert "1 case(s) could not be read and are excluded:\n  empty: No walking person is found" in text
     assert (tmp_path / "out" / "walk" / "prediction.csv").is_file()
     assert not (tmp_path / "out" / "empty").exists()
     assert (tmp_path / "mine" / "entries").is_dir()

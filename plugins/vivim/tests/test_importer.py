@@ -110,7 +110,7 @@ def test_namespace_is_allowed_whatever_the_file_is_called(tmp_path):
 
 def test_only_the_leading_prefix_is_stripped():
     ours = vivim()
-    with pytest.raises(CheckpointError, match=r"no place in the model: encoder\.model\.extra"):
+    with pytest.raises(CheckpointError, match=r"unexpected in the file: encoder\.model\.extra"):
         import_upstream({**upstream_state(ours, "model."), "model.encoder.model.extra": torch.ones(1)}, ours)
     with pytest.raises(CheckpointError, match=r"with and without the prefix 'model\.'"):
         import_upstream(upstream_state(ours) | upstream_state(ours, "model."), ours)
@@ -190,7 +190,7 @@ def test_strictness_lists_everything_and_changes_nothing():
         import_upstream(state, ours)
     text = str(error.value)
     assert "missing from the file: decoder.linear_fuse.weight" in text
-    assert "no place in the model: edgeocr_cls_head.weight, edgeocr_cls_head.bias" in text
+    assert "unexpected in the file: edgeocr_cls_head.weight, edgeocr_cls_head.bias" in text
     assert "out.weight: shape (3, 8, 1, 1) in the file, (1, 8, 1, 1) in the model" in text
     assert "model.edge=true" in text
     assert all(torch.equal(before[name], x) for name, x in ours.state_dict().items())

@@ -245,7 +245,7 @@ def test_one_segmentation_only(outputs, asked):
 
 
 def test_output_may_not_take_the_edge_s_name():
-    with pytest.raises(ConfigError, match="is Vivim's own"):
+    with pytest.raises(ConfigError, match=r"model\.edge.* is reserved"):
         build(VivimConfig(**SMALLEST, edge=True), output(name="edge"))
 
 

@@ -114,7 +114,7 @@ def test_standardised_frames_give_the_same_masks_at_any_exposure(standardise):
     [
         ({"encoder": "resnet8"}, "timm has no such model. Did you mean"),
         ({"encoder": "timm/resnet18.a1_in1k"}, "Replace it by --weights timm/resnet18.a1_in1k"),
-        ({"encoder": "test_resnet", "details": 8}, "needs no details"),
+        ({"encoder": "test_resnet", "details": 8}, "Set model.details=0"),
         ({"encoder": "", "standardise": True}, "model.standardise needs a timm network"),
     ],
 )

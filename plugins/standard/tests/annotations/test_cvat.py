@@ -337,9 +337,9 @@ def test_a_video_that_is_missing_is_named_and_no_other_takes_its_place(root):
 @pytest.mark.parametrize(
     ("body", "meta", "said"),
     [
-        (single(12), task(size=20), "frame 12 was drawn on"),
+        (single(12), task(size=20), "frame 12 is annotated"),
         (single(2), task(size=20), "ends with frame 19"),
-        (single(2), task(width=96), "frame 2: it was drawn on 96 x 32"),
+        (single(2), task(width=96), "frame 2: .* 96 x 32 pixels"),
         (single(2).replace("4,4;", "4,nan;"), task(), "frame 2, the polygon of track 0"),
         (single(2).replace("points=", "p="), task(), "frame 2.*'points' is missing"),
         (track('<mask frame="3" rle="1, 9" left="0" top="0" width="2" height="2"/>'), task(), "frame 3.*10 pixels"),

@@ -294,5 +294,5 @@ def test_label_studio_videos(tmp_path):
     assert list(drawn(tmp_path, tracked([(2, 0, True), (4, 50, False)], 24, 0.25)).frames) == [2, 3, 4, 5, 6]
     with pytest.raises(DataError, match=re.escape("export.json has a box on frame 20")):
         drawn(tmp_path, tracked([(20, 0, True)], 48, 0.25))
-    with pytest.raises(DataError, match=re.escape("drawn on a video of 9.0 s")):
+    with pytest.raises(DataError, match=re.escape("a video of 9.0 s")):
         drawn(tmp_path, tracked([(2, 0, True)], 48, 9))

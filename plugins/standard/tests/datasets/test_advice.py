@@ -196,7 +196,7 @@ def test_parts_of_a_split_beside_each_other(tmp_path):
         for name in ("ill", "well"):
             for number in range(2):
                 clip(tmp_path / part / name / f"{number}.mkv", [INSIDE])
-    with pytest.raises(MedvidError, match=r"Name one of the parts, or write a manifest"):
+    with pytest.raises(MedvidError, match=r"a split, not a class.*manifest"):
         class_folders.index(tmp_path, class_folders.ClassFoldersConfig())
     assert len(opened(tmp_path / "train").cases) == 4
     rows = [f"{path.relative_to(tmp_path)},{path.parent.name},{path.parts[-3]}" for path in tmp_path.rglob("*.mkv")]

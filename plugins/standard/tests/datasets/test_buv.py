@@ -112,7 +112,9 @@ def test_the_download_gives_its_diagnoses_on_the_published_split(tmp_path):
         "malignant/b": ("train", 1, ["video"]),
         "malignant/d": ("test", 1, ["video"]),
     }
-    assert tuple(map(str, found.notes)) == ("1 clip left out, as the lists of the split do not name them: benign/e",)
+    (note,) = map(str, found.notes)
+    assert note.startswith("1 clip excluded")
+    assert note.endswith("do not name them: benign/e")
     shutil.rmtree(tmp_path / "rawframes/benign/c")
     assert index(tmp_path).skipped == {"benign/c": f"there is no folder {tmp_path / 'rawframes/benign/c'}"}
 

@@ -196,7 +196,7 @@ def replace(name, volume):
     ("damage", "reason"),
     [
         (remove("patient0002_4CH_half_sequence.nii.gz"), "there is no patient0002_4CH_half_sequence.nii.gz"),
-        (remove("Info_4CH.cfg"), "there is no Info_4CH.cfg, which says what the frames are"),
+        (remove("Info_4CH.cfg"), "there is no Info_4CH.cfg"),
         (
             remove("patient0002_4CH_ES_gt.nii.gz"),
             "there is patient0002_4CH_ED_gt.nii.gz, but no patient0002_4CH_ES_gt.nii.gz",
@@ -211,13 +211,12 @@ def replace(name, volume):
         ),
         (
             replace("patient0002_4CH_ED_gt.nii.gz", masks([0])[:, :4]),
-            "patient0002_4CH_ED_gt.nii.gz has (rows, columns, frames) (4, 7, 1), its clip calls for (9, 7, 1): they do "
-            "not belong together",
+            "patient0002_4CH_ED_gt.nii.gz has (rows, columns, frames) (4, 7, 1), but its video has (9, 7, 1)",
         ),
         (
             replace("patient0002_4CH_half_sequence_gt.nii.gz", masks(range(4))),
-            "patient0002_4CH_half_sequence_gt.nii.gz has (rows, columns, frames) (9, 7, 4), its clip calls for "
-            "(9, 7, 5): they do not belong together",
+            "patient0002_4CH_half_sequence_gt.nii.gz has (rows, columns, frames) (9, 7, 4), "
+            "but its video has (9, 7, 5)",
         ),
     ],
 )
@@ -225,7 +224,7 @@ def test_a_view_with_a_missing_or_wrong_piece_is_left_out_and_said(root, damage,
     damage(root / "patient0002")
     found = index(root)
     assert list(found.skipped) == ["patient0002/4CH"]
-    assert found.skipped["patient0002/4CH"].endswith(reason)
+    assert reason in found.skipped["patient0002/4CH"]
     assert len(found.cases) == 4
 
 

@@ -1,6 +1,7 @@
 """CardiacUDC: people, sites and views by name, labels in some frames, and nothing that leaks."""
 
 import pickle
+import re
 import zlib
 from pathlib import Path
 
@@ -84,10 +85,10 @@ def test_people_sites_and_views(root):
         "Site_R_52/patient-10-4": ("R/patient-10", "Site_R_52", "4", (3,)),
     }
     assert not found.skipped
-    assert tuple(map(str, found.notes)) == (
-        "1 clip left out, as the same clip is in label_all_frame, with as many labelled frames or more: "
-        "Site_R_52/patient-2-4",
-    )
+    (note,) = map(str, found.notes)
+    assert note.startswith("1 clip excluded")
+    assert "label_all_frame" in note
+    assert note.endswith(": Site_R_52/patient-2-4")
     assert [(output.name, output.task, output.classes) for output in found.outputs] == [
         ("mask", "segmentation", ("background", "lv", "la", "ra", "rv")),
         ("diagnosis", "classification", ("normal", "patient")),
@@ -193,7 +194,7 @@ def test_a_site_held_out(root, name):
         "Site_R_52/patient-10-4": "test",
     }
     reason = f"the patient is also in the held-out site {name}"
-    assert f"1 clip left out, as {reason}: Site_R_126/patient-10-4" in map(str, found.notes)
+    assert f"1 clip excluded, as {reason}: Site_R_126/patient-10-4" in map(str, found.notes)
     assert {case.split for case in index(root).cases} == {None}
 
 
@@ -227,10 +228,10 @@ def test_a_stray_mark_labels_no_frame(tmp_path):
         save(tmp_path / f"Site_R_52/patient-{number}-4_image.nii.gz", each + 9)
         save(tmp_path / f"Site_R_52/patient-{number}-4_label.nii.gz", each)
     found = index(tmp_path)
-    assert [(case.labelled, str(case.notes[-1])) for case in found.cases] == [
-        ((0, 1), "2 frames with only a stray mark, taken as unlabelled"),
-        ((0, 1), "1 frame with only a stray mark, taken as unlabelled"),
-    ]
+    assert [case.labelled for case in found.cases] == [(0, 1), (0, 1)]
+    first, second = (str(case.notes[-1]) for case in found.cases)
+    assert re.search(r"stray mark.* 2 frames$", first)
+    assert re.search(r"stray mark.* 1 frame$", second)
     assert found.skipped == {"Site_R_52/patient-3-4": "no frame is labelled"}
 
 
@@ -309,9 +310,7 @@ def test_clips_that_cannot_be_used_are_skipped_by_name(tmp_path):
     reasons = {name.removeprefix("Site_G_20/patient-"): reason for name, reason in found.skipped.items()}
     assert reasons["2-4"] == "there is no patient-2-4_label.nii.gz"
     assert reasons["3-4"] == "no frame is labelled"
-    assert reasons["4-4"].endswith(
-        "(rows, columns, frames) (6, 8, 3), its clip calls for (6, 8, 4): they do not belong together"
-    )
+    assert re.search(r"\(6, 8, 3\).*\(6, 8, 4\)", reasons["4-4"])
     assert "patient-5-4_label.nii.gz cannot be read" in reasons["5-4"]
     assert "patient-6-4_image.nii.gz cannot be read" in reasons["6-4"]
 

@@ -128,7 +128,7 @@ def test_folders_that_are_wrong(tmp_path):
     with pytest.raises(DataError, match=r"No usable clip in .* Expected: <class>/<clip>"):
         index(tmp_path)
     video(tmp_path / "Train/a/1.avi")
-    with pytest.raises(DataError, match=r"holds the folder Train, which is a part of a split, not a class"):
+    with pytest.raises(DataError, match=r"folder Train.* a split, not a class"):
         index(tmp_path)
 
 

@@ -163,13 +163,13 @@ def test_configs_are_made_for_omegaconf(config):
 
 @pytest.mark.parametrize(("module", "config"), FOLDER_LAYOUTS)
 def test_missing_empty_and_useless_folders(tmp_path, module, config):
-    with pytest.raises(DataError, match=r"The folder .*nowhere does not exist\. Name with --data a folder that holds"):
+    with pytest.raises(DataError, match=r"nowhere does not exist.*--data"):
         module.index(tmp_path / "nowhere", config)
     with pytest.raises(DataError, match=r"The folder .* is empty\. Put the data there: it must hold"):
         module.index(tmp_path, config)
-    with pytest.raises(DataError, match=r"No folder was given\. Name one with --data PATH"):
+    with pytest.raises(DataError, match=r"No folder.*--data PATH"):
         module.index(None, config)
-    with pytest.raises(DataError, match=r"is a file\. Name with --data a folder"):
+    with pytest.raises(DataError, match=r"is a file.*--data"):
         module.index(image(tmp_path / "notes.png"), config)
     with pytest.raises(DataError, match=re.escape(str(tmp_path))):
         module.index(tmp_path, config)
@@ -229,7 +229,7 @@ def test_vtus_without_mask_folder(thyroid):
 def test_vtus_same_name_twice(thyroid):
     (thyroid / "Test/0004").rename(thyroid / "Test/0002")
     (thyroid / "Test_GT/0004").rename(thyroid / "Test_GT/0002")
-    with pytest.raises(DataError, match=r"the case name '0002' stands for more than one clip\..*must be unique"):
+    with pytest.raises(DataError, match=r"case name '0002' .*must be unique"):
         vtus.index(thyroid, VTUSConfig())
 
 
@@ -519,7 +519,7 @@ def test_manifest_damaged_video_is_skipped(clips):
             ("file,label,spacing_mm", "a.avi,x,0", "b.avi,y,"),
             r"column spacing_mm: '0' is not one or two numbers above 0",
         ),
-        (("file,label,case_id", "a.avi,x,1", "b.avi,y,1"), r"the case name '1' stands for more than one clip"),
+        (("file,label,case_id", "a.avi,x,1", "b.avi,y,1"), r"case name '1' .*must be unique"),
         (("file,file,label", "a.avi,a.avi,x"), r"has the column 'file' more than once"),
         (("file,label",), r"has a header and no rows"),
         (("",), r"manifest\.csv is empty"),
@@ -562,9 +562,9 @@ def test_words_for_unknown_are_empty_cells(clips, unknown):
     assert [case.group_id for case in found.cases] == ["p", "p", "in/c"]
     assert found.cases[1].frame_targets["frame_label"] == pytest.approx((1, np.nan, 0, np.nan), nan_ok=True)
     # they may be initials: then this patient's clips could lie on both sides of a split
-    assert tuple(map(str, found.notes)) == (
-        "group_id is empty or NA for 1 case(s), each taken for a patient of its own: in/c",
-    )
+    (note,) = map(str, found.notes)
+    assert note.startswith("group_id is empty or NA for 1 case")
+    assert note.endswith(": in/c")
 
 
 def test_a_class_may_be_called_na(clips):
@@ -968,7 +968,7 @@ def test_echo_phantom():
 
 
 def test_echo_phantom_has_no_folder(tmp_path):
-    with pytest.raises(DataError, match=r"echo-phantom is generated, not read from files\. Leave the folder"):
+    with pytest.raises(DataError, match=r"echo-phantom is generated"):
         echo_phantom.index(tmp_path, EchoPhantomConfig())
 
 

@@ -88,10 +88,10 @@ def test_views_sizes_and_named_subjects_stay_together(tmp_path):
         ("individuals,m1,m1,m2,m2\n" + TABLE, "several individuals"),
         (TABLE.replace("elbow", "wrist"), "column 4: 'wrist' has a second x"),
         (TABLE.replace("wrist,wrist", "wrist,"), "needs a name"),
-        (TABLE.replace("img12", "img13"), "row 4: there is no picture"),
+        (TABLE.replace("img12", "img13"), "row 4: there is no image"),
         (TABLE.replace("img12", "img03"), "row 5: another row"),
         (TABLE.replace("7.125", "left"), "row 4, column wrist x"),
-        (TABLE.replace("7.125", "700"), "outside the picture"),
+        (TABLE.replace("7.125", "700"), "outside the image"),
         (HEADER, "give no points"),
     ],
 )

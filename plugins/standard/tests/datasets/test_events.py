@@ -256,7 +256,7 @@ def test_the_check_draws_timelines_and_refuses_a_single_answer(root):
     write(root / "clips.csv", "file,label", *(f"videos/v{number}.mkv,a" for number in range(3)))
     for data, setting in ((root, "frame_classes"), (root / "clips.csv", "labels")):
         (problem,) = check_data(str(data), [f"dataset.{setting}=[a,b]"], True, Progress(False)).problems
-        assert "Only one answer occurs" in problem
+        assert "Only one label" in problem
 
 
 @pytest.mark.parametrize("cells", [("3:a;10:b;30:c",), ("5-9:a;10-13:b", "5-9:a;10-13:b", "0-39:a")])
@@ -373,7 +373,7 @@ def test_a_choice_of_rows_is_applied_or_refused(root, column):
     assert describe(open_dataset(table, **{setting: ["eva"]})) == {"frame_label": "10-19:a"}
     with pytest.raises(DataError, match=r"no row has 'Mux'.*Eva, Max"):
         open_dataset(table, **{setting: ["Eva", "Mux"]})
-    with pytest.raises(DataError, match="choose rows in tables of time, and none is read"):
+    with pytest.raises(DataError, match=r"dataset\.observers and dataset\.subjects .*none is read"):
         read(root, "5-9:a", **{setting: ["Eva"]})
 
 
@@ -400,7 +400,7 @@ def test_a_tier_without_text_is_its_own_label(root, header):
 )
 def test_ranges_without_a_text_are_named(root, lines):
     write(root / "a.csv", *lines)
-    assert "tremor) are left out: fill row 3" in " ".join(map(str, read(root, "a.csv").notes))
+    assert "tremor) are excluded: fill row 3" in " ".join(map(str, read(root, "a.csv").notes))
 
 
 def test_a_start_ends_only_the_label_of_its_own_tier(root):

@@ -151,7 +151,7 @@ def test_the_mask_of_a_removed_picture_is_not_given_to_another(tmp_path, picture
         [4],
     ]
     (tmp_path / picture.format(names[1])).unlink()
-    with pytest.raises(DataError, match=f"named after another picture.*{names[1]}"):
+    with pytest.raises(DataError, match=f"another image.*{names[1]}"):
         medvid.open_dataset(tmp_path, stills=True)
 
 
@@ -185,7 +185,7 @@ def test_a_second_mask_with_a_bare_number_needs_a_clear_name(tmp_path):
     write_picture(tmp_path / "images/a.png")
     write_mask(tmp_path / "masks/a.png")
     write_mask(tmp_path / "masks/a_2.png", 2)
-    with pytest.raises(DataError, match=r"of a removed picture.*a_2\.png.*NAME_mask_2"):
+    with pytest.raises(DataError, match=r"removed image.*a_2\.png.*NAME_mask_2"):
         medvid.open_dataset(tmp_path)
     (tmp_path / "masks/a_2.png").rename(tmp_path / "masks/a_mask_2.png")
     assert list_rows(medvid.open_dataset(tmp_path).cases[0]) == {0: [1, 2]}
@@ -257,7 +257,7 @@ def test_a_timeline_that_ends_early_needs_a_stated_rate(tmp_path):
     [
         ("score", ["41", "52", "47", "999"], "999 in row 5 far from all other values"),
         ("score", ["41", "52", "47", "0.55"], "fractions among percentages"),
-        ("score,exclude", ["41,", "52,", "47,", "44,x"], "Remove rows to leave them out"),
+        ("score,exclude", ["41,", "52,", "47,", "44,x"], "uses every row"),
     ],
 )
 def test_a_table_with_a_doubtful_row_is_read_once_that_is_gone(tmp_path, columns, cells, cause):

@@ -80,7 +80,7 @@ def test_a_folder_of_healthy_videos_is_added_to_the_cases_of_the_layout(tmp_path
     assert {case.split for case in healthy} == {before.cases[0].split}
     assert after.outputs == before.outputs
     assert not after.skipped
-    assert not any("left out" in note or "not read" in note for note in map(str, after.notes))
+    assert not any("excluded" in note or "not read" in note for note in map(str, after.notes))
 
 
 def test_sun_seg_keeps_its_test_and_no_polyp_is_on_both_sides(tmp_path):

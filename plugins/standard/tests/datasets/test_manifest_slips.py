@@ -30,7 +30,7 @@ def read(folder, header, cells, separator=","):
         ("score", ["5", "525", "21", "53", "95", "157", "58"], ""),
         ("label", ["benign", "benign?", "malignant"], "'benign' and 'benign?'"),
         ("group_id", ["p1", "same", "p2", "same"], "'same'"),
-        ("Exclude", ["no", "yes", ""], "used all the same: row 3"),
+        ("Exclude", ["no", "yes", ""], "row 3 as excluded"),
         ("Exclude", ["no", "0", ""], ""),
     ],
 )

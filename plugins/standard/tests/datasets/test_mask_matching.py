@@ -319,7 +319,7 @@ def test_two_readers_are_noted(tmp_path):
 @pytest.mark.parametrize(
     ("reference", "message"),
     [
-        (lambda uid: (generate_uid(), 1), "drawn on another cine"),
+        (lambda uid: (generate_uid(), 1), "another cine"),
         (lambda uid: (uid, 0), "refers to frame 0 of a file whose frames are numbered 1 to 5"),
         (lambda uid: (uid, None), "does not say which they belong to"),
     ],
@@ -470,7 +470,8 @@ def test_stray_marks_in_a_sparse_volume(tmp_path, areas, labelled, is_at_edge):
     (tmp_path / "manifest.csv").write_text("file,mask\na.nii,m.nii\n")
     (case,) = manifest.index(tmp_path, manifest.ManifestConfig(mask_sparse=True)).cases
     assert case.labelled == labelled
-    assert ("2 frames with only a stray mark, taken as unlabelled" in map(str, case.notes)) == (labelled == (0, 3))
+    has_note = any(re.search(r"stray mark.* 2 frames$", str(note)) for note in case.notes)
+    assert has_note == (labelled == (0, 3))
     assert manifest.index(tmp_path, manifest.ManifestConfig()).cases[0].labelled is None
 
 
@@ -607,7 +608,7 @@ def test_masks_are_not_taken_for_clips(tmp_path):
         class_folders.index(tmp_path, class_folders.ClassFoldersConfig())
     found = class_folders.index(tmp_path, class_folders.ClassFoldersConfig(classes=("patient01", "patient02")))
     assert len(found.cases) == 4
-    assert "6 masks among the clips left out" in str(found.notes[0])
+    assert "6 masks found among the clips" in str(found.notes[0])
 
 
 # --- the verdict ---------------------------------------------------------------------------------------------------
@@ -627,7 +628,7 @@ def test_only_doubts_change_the_verdict(tmp_path):
         video(tmp_path / f"{name}_mask.mkv", 255 * np.uint8(np.roll(truth(), shift, -1) > 0))
     rows = [f"{name}.mkv,{name}_mask.mkv" for name in "abcdeff"]
     (tmp_path / "manifest.csv").write_text("\n".join(["file,mask", *rows]))
-    assert "left out as repeats" in (text := checked(tmp_path))
+    assert "repeats of earlier rows" in (text := checked(tmp_path))
     assert text.endswith("Training is safe.")
     nibabel.save(nibabel.Nifti1Image(255 * np.uint8(truth() > 0).T, np.eye(4)), tmp_path / "m.nii")
     opened(tmp_path, *rows[:5], "f.mkv,m.nii")

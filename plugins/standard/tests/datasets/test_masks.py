@@ -210,11 +210,11 @@ def test_mask_videos_stored_with_loss(tmp_path, codec, suffix):
 
 def test_class_numbers_stored_with_loss_are_refused(tmp_path):
     vos(tmp_path / "vos", [np.uint8(disc()) * 2], suffix="jpg")
-    with pytest.raises(DataError, match=r"0\.jpg is stored with loss or as YUV, which changes class numbers\. Export"):
+    with pytest.raises(DataError, match=r"0\.jpg has lossy compression"):
         medvid.open_dataset(tmp_path / "vos")
     for path in (tmp_path / "vos/Annotations").glob("*/*.jpg"):
         path.rename(path.with_suffix(".png"))
-    with pytest.raises(DataError, match=r"0\.png is stored with loss"):
+    with pytest.raises(DataError, match=r"0\.png has lossy compression"):
         medvid.open_dataset(tmp_path / "vos")
 
 
@@ -222,9 +222,7 @@ def test_class_numbers_in_a_video_with_loss_are_refused(tmp_path):
     frames = [np.uint8(disc())] * 3
     video(tmp_path / "a.mkv", "ffv1", frames, "gray")
     lossy = video(tmp_path / "a_mask.mp4", "mpeg4", frames)
-    with pytest.raises(
-        DataError, match=r"a_mask\.mp4 is stored with loss .* with the codec FFV1 and the pixel format gray\."
-    ):
+    with pytest.raises(DataError, match=r"a_mask\.mp4 has lossy compression.*FFV1.*gray"):
         first_masks(tmp_path, mask_values=[0, 1])
     lossy.unlink()
     video(tmp_path / "a_mask.mkv", "ffv1", frames, "gray")
@@ -238,9 +236,7 @@ def test_class_numbers_in_a_codec_without_loss(tmp_path, pixels):
     video(tmp_path / "a.mkv", "ffv1", [numbers], "gray")
     video(tmp_path / "a_mask.mkv", "ffv1", [numbers], pixels)
     classes = [f"c{number}" for number in range(8)]
-    with pytest.raises(
-        DataError, match=r"a_mask\.mkv is stored with loss or as YUV.* FFV1 and the pixel format gray\."
-    ):
+    with pytest.raises(DataError, match=r"a_mask\.mkv .*YUV.*FFV1.*gray"):
         first_masks(tmp_path, classes=classes)
     for exact in ("gray", "bgr0"):
         video(tmp_path / "a_mask.mkv", "ffv1", [numbers], exact)
@@ -254,7 +250,7 @@ def test_masks_as_webp(tmp_path):
         assert_shows(first_masks(root)[1][0], disc())
     numbers = levels(1, 2)
     root = lay_out(tmp_path / "numbers", "vos", [numbers], ".webp")
-    with pytest.raises(DataError, match=r"0\.webp is stored with loss"):
+    with pytest.raises(DataError, match=r"0\.webp has lossy compression"):
         medvid.open_dataset(root)
     save(root / "Annotations/a/0.webp", numbers, lossless=True)
     assert (first_masks(root)[1][0] == numbers).all()

@@ -134,7 +134,7 @@ def test_the_runs_mask_values_hold_only_if_they_fit(plan, new, output, of_run, v
 
 def test_the_user_decides_what_masks_leave_open(plan, new):
     write_masked(new, [255])
-    with pytest.raises(ConfigError, match="no class is common"):
+    with pytest.raises(ConfigError, match="no class in common"):
         plan(TWO, "videos")
     assert name_stripes(plan(TWO, "videos", "evaluate.map=[foreground:vein]"), 1) == ["vein"]
     assert name_stripes(plan(TWO, "videos", "dataset.mask_values=[0,9,255]"), 1) == ["vein"]
@@ -163,7 +163,7 @@ def test_one_class_is_a_test_set_but_no_training_set(plan, new, task):
     write(new / "stray.mkv")
     found = plan(OutputSpec(name="label", task=task, classes=LABEL.classes), "class-folders", classes=LABEL.classes)
     assert [case.targets for case in found.cases] == [{"label": 1}]
-    assert "left out stray" in str(found.notes)
+    assert "excluded stray" in str(found.notes)
     with pytest.raises(ConfigError, match="No data set knows"):
         open_dataset(new)
 
@@ -183,7 +183,7 @@ def test_tables_as_people_save_them(plan, new, file, text):
     (new / file).write_bytes(text.encode())
     found = plan(LABEL, "manifest", labels=LABEL.classes, label_column="dx", group_column="mrn", covariates=["bmi"])
     assert [case.targets for case in found.cases] == [{"label": 1}]
-    assert "1 video left out: b" in map(str, found.notes)
+    assert "excluded 1 video: b" in map(str, found.notes)
     assert ("dataset.label_column=dx" in str(found.notes)) == ("dx" in text.lower())
 
 
@@ -266,7 +266,7 @@ def test_a_copy_is_read_as_in_training_and_healthy_controls_are_scored(medvid, n
     write_masked(new, [], "vtus")
     write(new / "Test" / "bare" / "#.png")
     medvid("evaluate", tmp_path / "run", "--data", new, "evaluate.map=[foreground:nodule]")
-    assert "1 case without a label or mask to score left out: bare" in capsys.readouterr().err
+    assert "1 case without a label or mask to score: bare" in capsys.readouterr().err
 
 
 def test_clips_of_other_data_keep_their_empty_masks(load, new):

@@ -219,7 +219,9 @@ def test_davis_is_read_as_downloaded_with_its_split(tmp_path, lists, line):
         index = medvid.open_dataset(given)
         assert get_splits(index) == {"bear": "train", "boat": "train", "camel": "val"}
         assert Path(index.cases[0].streams["mask"].paths[0]).match("Annotations/480p/bear/00000.png")
-        assert tuple(map(str, index.notes)) == ("1 clip left out, as no list of a split names them: unlisted",)
+        (note,) = map(str, index.notes)
+        assert note.startswith("1 clip excluded")
+        assert note.endswith("names them: unlisted")
 
 
 def test_a_raw_folder_without_masks_is_only_predicted_on(tmp_path):

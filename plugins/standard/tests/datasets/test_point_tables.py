@@ -33,9 +33,9 @@ def read(folder, *tables, size=(80, 40), **config):
         ("Visible", "TRUE", "9,9,FALSE", ""),
         ("outside", "0", "9,9,1", ""),
         ("v", "2", "0,0,0", ""),
-        ("confidence", "0.98", "0,0,0", "at 0,0 are taken for not placed"),
-        ("remark", "", "0,0,", "at 0,0 are taken for not placed"),
-        ("remark", "", "-1,-1,", "at -1,-1 are taken for not placed"),
+        ("confidence", "0.98", "0,0,0", "at 0,0 are treated as missing"),
+        ("remark", "", "0,0,", "at 0,0 are treated as missing"),
+        ("remark", "", "-1,-1,", "at -1,-1 are treated as missing"),
     ],
 )
 def test_a_point_that_was_not_placed_is_unknown(tmp_path, column, placed, unplaced, note):
@@ -50,10 +50,10 @@ def test_a_point_that_was_not_placed_is_unknown(tmp_path, column, placed, unplac
     [
         ((HEADER, "0,a,0.4,0.7", "1,a,1.02,0.5"), r"1\.csv, row 2: .* not fractions"),
         ((HEADER, "0,a,10,70", "1,a,20,30"), "would fit with x and y swapped"),
-        ((HEADER, "0,a,300,200"), r"outside the picture of 80 x 40 pixels, first \(300, 200\) in frame 0"),
+        ((HEADER, "0,a,300,200"), r"outside .*80 x 40 .*\(300, 200\) in frame 0"),
         (("frame,point,x (%),y (%)", "0,a,30,20"), "Write it in px"),
         ((HEADER, "1,a,30,20", "2,a,30,20"), "if yours count from 1"),
-        ((f"{HEADER},image_width,image_height", "0,a,10,20,40,80"), "turned, cropped or stretched"),
+        ((f"{HEADER},image_width,image_height", "0,a,10,20,40,80"), "40 x 80 .* 80 x 40"),
     ],
 )
 def test_one_wrong_table_among_sound_ones_is_refused(tmp_path, lines, cause):
@@ -98,7 +98,7 @@ def test_points_of_a_larger_copy_are_scaled_if_the_table_gives_its_size(tmp_path
 def test_a_stray_point_is_left_out_and_one_at_the_edge_is_kept(tmp_path):
     (case,) = read(tmp_path, (HEADER, "0,a,500,6", "0,b,83,6", *(f"0,{name},9,9" for name in "cdef"))).cases
     np.testing.assert_array_equal(case.positions("points")[0, :2], [NAN, [83, 6]])
-    assert "outside the picture" in str(case.notes[0])
+    assert "outside the image" in str(case.notes[0])
 
 
 def test_percent_in_one_table_is_noted(tmp_path):

@@ -1,5 +1,6 @@
 """Polyp videos in the layouts of PNS-Net, Vivim and SUN-SEG."""
 
+import re
 from pathlib import Path
 
 import numpy as np
@@ -106,10 +107,9 @@ def test_the_layout_of_sun_seg(tmp_path):
         "TestEasyDataset/Unseen/case7_1": ("case7", "test", 1),
         "TestHardDataset/Unseen/case8_1": ("case8", "test", 1),
     }
-    assert tuple(map(str, found.notes)) == (
-        "2 clips left out, as the polyps were used in training: "
-        "TestEasyDataset/Seen/case1_2, TestHardDataset/Seen/case1_4",
-    )
+    (note,) = map(str, found.notes)
+    assert note.startswith("2 clips excluded")
+    assert note.endswith("were used in training: TestEasyDataset/Seen/case1_2, TestHardDataset/Seen/case1_4")
 
 
 def test_seen_polyps_can_be_tested_on(tmp_path):
@@ -117,7 +117,7 @@ def test_seen_polyps_can_be_tested_on(tmp_path):
     tests = [case for case in found.cases if case.split == "test"]
     assert [case.case_id for case in tests] == ["TestEasyDataset/Seen/case1_2", "TestHardDataset/Seen/case1_4"]
     assert {case.group_id for case in found.cases} == {case.case_id for case in found.cases}
-    assert "2 clips left out, as the polyps were not used in training" in str(found.notes[0])
+    assert re.match(r"2 clips excluded.* not used in training", str(found.notes[0]))
 
 
 def test_frames_without_a_mask_are_unlabelled_and_folders_without_frames_skipped(tmp_path):
@@ -171,7 +171,7 @@ def test_the_download_of_pns_net(tmp_path, above):
         "VPS-TestSet/CVC-ClinicDB-612-Valid/3": ("test", 2),
     }
     assert len({case.group_id for case in found.cases}) == 4
-    assert str(found.notes[0]).startswith("2 clips left out, as they repeat the frames of the training videos")
+    assert re.match(r"2 clips excluded.* repeat the frames", str(found.notes[0]))
 
 
 def test_without_the_training_videos_their_frames_are_stills_that_stay_together(tmp_path):

@@ -1,6 +1,7 @@
 """Collections of stills: pairing, the decision between stills and frames, healthy clips, and near copies."""
 
 import json
+import re
 import struct
 
 import numpy as np
@@ -129,7 +130,7 @@ def test_several_masks_of_a_picture_are_joined(data):
     assert areas == {"a": [200], "a_1": [100], "b": [100], "c": [100]}
     assert "are joined: if they are versions of one outline, keep only one (1 case: a)" in check(data)
     (data / "manifest.csv").write_text("file,mask\na.png,a_mask.png\n")
-    assert "left out: a_mask_1.png" in check(data)
+    assert "unused: a_mask_1.png" in check(data)
     (data / "manifest.csv").write_text("file,mask\na.png,a_mask*.png\nb.png,c_mask.png\n")
     assert [count_pixels(case) for case in medvid.open_dataset(data).cases] == [[200], [100]]
 
@@ -143,17 +144,17 @@ def test_suffixes_can_be_classes(data, classes, areas):
     save(data / "case0_tumor.png", draw_square(30))
     index = medvid.open_dataset(data, classes=classes)
     assert [count_pixels(case) for case in index.cases] == areas
-    assert any("called cyst are no class" in note for note in map(str, index.notes)) == (classes == ["tumor"])
+    assert any("cyst match no class" in note for note in map(str, index.notes)) == (classes == ["tumor"])
 
 
 def test_numbers_alone_pair_nothing_unless_all_match(data):
     save_stills(data, "images/scan{}.png", "masks/p{}.png")
     (data / "masks/p0.png").rename(data / "masks/p9.png")
-    with pytest.raises(DataError, match="No picture was found for 8 masks"):
+    with pytest.raises(DataError, match=r"No image .* 8 masks"):
         paired.index(data, VideosConfig())
 
 
-@pytest.mark.parametrize(("file", "text"), [("masks/10.png", "No picture was found"), ("gt/1.png", "several places")])
+@pytest.mark.parametrize(("file", "text"), [("masks/10.png", "No image was found"), ("gt/1.png", "several places")])
 def test_masks_in_doubt_are_refused(data, file, text):
     save_stills(data)
     save(data / file, draw_square(0))
@@ -244,7 +245,7 @@ def test_a_run_of_release_0_7_keeps_its_clips_and_patients(data, tmp_path, monke
         save_stills(data / folder, numbers=range(3 * number, 3 * number + 3))
     index = medvid.open_dataset(data, stills=stills)
     assert [(case.group_id, case.frames) for case in index.cases] == [(folder, 3) for folder in folders]
-    assert any("kept apart" in note for note in map(str, index.notes))
+    assert any("as different patients" in note for note in map(str, index.notes))
 
 
 @pytest.mark.parametrize("count", [2, 3, 5, 12])
@@ -282,7 +283,7 @@ def test_a_patient_in_several_class_folders_is_one(data, mask):
     index = medvid.open_dataset(data)
     assert [case.group_id[-1] for case in index.cases] == [folder[-1] for folder in folders for _ in range(3)]
     assert len({case.group_id for case in index.cases}) == 3
-    assert any("taken for one patient" in note for note in map(str, index.notes))
+    assert any("treated as one patient" in note for note in map(str, index.notes))
 
 
 @pytest.mark.parametrize(("places", "name"), [(("train", "test"), "case"), (("anna", "bert", "cleo"), "visit")])
@@ -291,7 +292,7 @@ def test_folders_of_one_name_that_stay_apart_are_named(data, places, name):
         save_stills(data, f"images/{folder}/{{}}.png", f"masks/{folder}/{{}}.png", [number])
     index = medvid.open_dataset(data)
     assert len({case.group_id for case in index.cases}) == 2 * len(places)
-    assert any("kept apart" in str(note) and as_remark(note).needs_action for note in index.notes)
+    assert any("as different patients" in str(note) and as_remark(note).needs_action for note in index.notes)
 
 
 @pytest.mark.parametrize(("places", "patients"), [(("site_A", "site_B"), 4), (("hospital1", "home"), 2)])
@@ -332,7 +333,7 @@ def test_near_copies_across_the_split_leave_training(data):
     rows = [f"images/{n}.png,masks/{n}.png,{'train' if n < 5 else 'val'}" for n in range(8)]
     rows += ["again.jpg,none,test", "whole,none,train", "trimmed,none,test"]
     (data / "manifest.csv").write_text("\n".join(["file,mask,split", *rows]))
-    assert "2 case(s) are left out, so that no patient is both learnt from and scored: images/0, whole." in check(data)
+    assert re.search(r"2 case\(s\) are excluded.*: images/0, whole\..*split\.keep_shared=true", check(data))
 
 
 @pytest.mark.parametrize(

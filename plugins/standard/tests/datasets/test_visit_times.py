@@ -72,7 +72,7 @@ def test_clips_of_one_examination_are_one_visit(tmp_path):
     found = read(tmp_path, "20201231093000", "20201231093412", "20210107093000", values=(50, 50, 40))
     assert [(case.frames, case.targets["next_ef"]) for case in found.cases] == [(2, 40)]
     assert (found.cases[0].case_id, found.cases[0].history) == ("p/visit-3", {"next_ef": ((0, 50),)})
-    assert "taken for one visit" in str(found.notes[0])
+    assert "as one visit" in str(found.notes[0])
 
 
 @pytest.mark.parametrize("values", [(50, 40, ""), (50, "", 40), (50, 40, 40)])

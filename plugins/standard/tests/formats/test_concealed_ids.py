@@ -326,7 +326,7 @@ def test_a_note_on_two_spellings_of_a_name_quotes_neither(numbered, header):
     rows = [f"88400{number}_a.png,{'ab'[number % 2]},{name},{name.title()}" for number, name in enumerate(names)]
     (numbered / "manifest.csv").write_text("\n".join([f"file,label,{header}", *rows]))
     notes = str(open_dataset(numbered, group_column=header.partition(",")[0]).notes)
-    assert "are taken for one patient" in notes
+    assert "are treated as one patient" in notes
     assert "roe" not in notes.lower()
 
 

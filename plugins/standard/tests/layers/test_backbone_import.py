@@ -94,7 +94,7 @@ def test_a_network_of_one_channel_takes_a_checkpoint_of_three():
 
 
 def test_a_deeper_network_is_refused_although_it_holds_every_key(tmp_path):
-    with pytest.raises(CheckpointError, match=r"(?s)encoder is test_resnet.*no place in the model: .*layer2\.1\."):
+    with pytest.raises(CheckpointError, match=r"(?s)encoder is test_resnet.*unexpected in the file: .*layer2\.1\."):
         load(tmp_path, put_under("model.", create(layers=(1, 2, 1, 1)).state_dict()))
 
 

@@ -1,6 +1,7 @@
 """The losses of every task but segmentation, against values worked out by hand."""
 
 import math
+import re
 from types import SimpleNamespace
 
 import pytest
@@ -141,9 +142,9 @@ def test_a_score_that_is_an_error_and_labels_do_not_go_together():
     by_task.check_training(plain, normal)
     normal_only.check_training(forecast, normal)
     create_loss("by-task", (output("classification"),)).check_training(forecast, normal)  # not of its score
-    with pytest.raises(ConfigError, match=r"^This loss learns 'x' from labels, and the score of this network"):
+    with pytest.raises(ConfigError, match=r"'x' on labels.*loss=normal-only"):
         by_task.check_training(forecast, normal)
-    with pytest.raises(ConfigError, match=r"^The loss 'normal-only' is for networks whose anomaly score is an error"):
+    with pytest.raises(ConfigError, match=r"'normal-only' .*model\.anomaly=forecast"):
         normal_only.check_training(plain, normal)
     with pytest.raises(DataError, match=r"^The loss 'normal-only' learns from normal videos, and all 0 training cases"):
         normal_only.check_training(forecast, [])
@@ -161,7 +162,7 @@ def test_labels_of_videos_longer_than_a_clip_are_remarked_on():
     plain.medvid = SimpleNamespace(frames=3, stride=2)
     assert loss.check_training(plain, [frames, Case(**video, targets={"x": 0})]) == []
     (note,) = loss.check_training(plain, [weak])
-    assert note.startswith("x: videos of up to 10 frames are labelled as a whole, and each clip of 6 is taught")
+    assert re.match(r"x: .*up to 10 frames.*clip of 6 .*clip\.frames", note)
     plain.medvid = SimpleNamespace(frames=5, stride=2)
     assert loss.check_training(plain, [weak]) == []
 

@@ -305,10 +305,10 @@ def test_an_impossible_prediction_enters_no_mean_and_is_counted():
     rows, found = completed((case_of([1, 2]), [SMALL, BIG], [BIG, SMALL]), (case_of([1, 2]), *[[BIG, SMALL]] * 2))
     assert (found["ejection-fraction"], found["ejection-fraction/undefined"]) == (0, 0.5)
     assert [row.get("withheld/ejection-fraction") for row in rows] == ["predicted EF: the value is impossible", None]
-    assert list_withheld_warnings(rows) == [
-        "EF from masks: values of 1 of 2 cases are withheld and enter no mean, so the model looks better than it is. "
-        "Reasons: predicted EF: the value is impossible (1)."
-    ]
+    (warning,) = list_withheld_warnings(rows)
+    assert warning.startswith("EF from masks: values of 1 of 2 cases")
+    assert "looks better than it is" in warning
+    assert "predicted EF: the value is impossible (1)" in warning
 
 
 def test_a_model_gains_nothing_by_failing():

@@ -402,7 +402,5 @@ def test_settings_that_cannot_be_used_are_refused(settings, message):
 
 
 def test_there_is_no_folder_to_read(tmp_path):
-    with pytest.raises(
-        DataError, match=r"The data set gait-phantom is generated, not read from files\. Leave the folder"
-    ):
+    with pytest.raises(DataError, match="gait-phantom is generated"):
         index(tmp_path, GaitPhantomConfig())

@@ -389,7 +389,7 @@ def test_the_settings_travel_through_yaml():
 
 
 def test_a_folder_is_refused():
-    with pytest.raises(DataError, match="Leave the folder somewhere out"):
+    with pytest.raises(DataError, match=r"is generated.*folder somewhere"):
         motion_phantom.index(Path("somewhere"), MotionPhantomConfig())
 
 

@@ -266,7 +266,7 @@ def test_a_class_that_is_lost_is_an_error():
         data(classes="0000000011", lost="ij")
     with pytest.raises(DataError, match="diagnosis: abnormal, as 1 cannot"):
         data(fixed="ttttttvvee", classes="1000001111", lost="a")
-    with pytest.raises(DataError, match="Only one answer occurs"):  # never trained on, so nothing was lost
+    with pytest.raises(DataError, match="Only one label"):  # never trained on, so nothing was lost
         data(fixed="ttttttvvee", classes="0000001111", lost="g")
 
 

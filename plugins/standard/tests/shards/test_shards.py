@@ -242,7 +242,7 @@ def test_a_damaged_case_costs_one_case_until_it_is_repaired(table, tmp_path, med
     file.write_bytes(whole[:100])
     with pytest.raises(SystemExit, match="1"):
         medvid(*command)
-    assert "left out c1: " in capsys.readouterr().err
+    assert "excluded c1: " in capsys.readouterr().err
     original = open_dataset(table, **TABLE)
     assert open_dataset(out).skipped == {"(unnamed 1)": packing.SKIPPED_CASE_REASON}
     assert_same(open_dataset(out), replace(original, cases=(original.cases[0], *original.cases[2:])))
@@ -278,7 +278,7 @@ def test_a_truncated_file_is_named_only_in_the_terminal_and_can_be_repaired(clip
     file.write_bytes(whole[: 20 if name.endswith("0.png") else len(whole) // 2])
     with pytest.raises(SystemExit, match="1"):
         medvid(*command)
-    assert "left out DOE_JOHN: " in capsys.readouterr().err
+    assert "excluded DOE_JOHN: " in capsys.readouterr().err
     assert b"DOE" not in everything(out)
     assert (len(open_dataset(out).cases), len(open_dataset(out).skipped)) == (3, 1)
     file.write_bytes(whole)
@@ -312,7 +312,7 @@ def test_a_forgotten_setting_is_said_once_and_leaves_nothing(clips, medvid, caps
     with pytest.raises(SystemExit, match="2"):
         medvid(*command)
     said = capsys.readouterr().err
-    assert (said.count("belong to no class"), "left out 4 cases (" in said) == (1, True)
+    assert (said.count("belong to no class"), "excluded 4 cases (" in said) == (1, True)
     assert not (tmp_path / "out").exists()
     medvid(*command[:3], "dataset.classes=[background,lv,wall]", *command[3:])
     assert len(open_dataset(tmp_path / "out").cases) == 4

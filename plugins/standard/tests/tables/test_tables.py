@@ -220,7 +220,7 @@ def test_numbers_are_read_with_their_column(texts, unit, values):
     ("texts", "cause"),
     [
         (("7", "1,234"), "may mean 1.234 or 1234"),
-        (("5 mm", "0.5 cm"), "another unit"),
+        (("5 mm", "0.5 cm"), "different unit"),
         (("55%", "0.6"), "may be a fraction"),
         (("7", "<20"), "bound"),
         (("7", "55-60"), "range"),
@@ -298,7 +298,7 @@ def test_workbooks_of_other_programs(changes):
 def test_struck_and_damaged_workbooks():
     path = workbook([["file"], ["a"]], lambda sheet: setattr(sheet["A2"], "font", openpyxl.styles.Font(strike=True)))
     (note,) = map(str, open_table(path).notes)
-    assert note == "manifest.xlsx: cells that are struck out are read too: row 2. Delete what is not meant"
+    assert re.match(r"manifest\.xlsx: .*struck out.*: row 2\.", note)
     with pytest.raises(DataError, match="is damaged"):
         open_table(edited(path, ("</sheetData>", "")))
 
@@ -338,11 +338,11 @@ def test_files_without_their_ending_or_in_another_case():
 @pytest.mark.parametrize(
     ("cells", "note"),
     [
-        ("yes Y no", "'Y' and 'yes' are kept apart"),
-        ("normal " * 4 + "nromal", "'normal' and 'nromal' are kept apart"),
-        ("0 1 -1", "'-1' is taken for a class"),
-        ("a b a;b", "'a;b' is taken for one class"),
-        ("1,5 1.5 2", "'1,5' and '1.5' are taken for one"),
+        ("yes Y no", "'Y' and 'yes' are treated as different"),
+        ("normal " * 4 + "nromal", "'normal' and 'nromal' are treated as different"),
+        ("0 1 -1", "'-1' is treated as a class"),
+        ("a b a;b", "'a;b' is treated as one class"),
+        ("1,5 1.5 2", "'1,5' and '1.5' are treated as one"),
         ("systole " * 4 + "asystole", ""),
         ("grade1 " * 4 + "grade2", ""),
         ("abduction adduction", ""),
@@ -361,7 +361,7 @@ def test_classes_that_may_be_none_of_their_own(cells, note):
     [
         ("ID", "1 1 2 2 3 3", 6, "group_column=ID"),
         ("MRN;x", "1; ; 2; ; 3; ;", 6, "MRN is empty for some clips"),
-        ("group_id", "1001 1,001 2 2 3 3", 4, "are kept apart"),
+        ("group_id", "1001 1,001 2 2 3 3", 4, "are treated as different"),
         ("Group ID;Subject", "x;1 x;2 x;3 y;4 y;5 y;6", 6, "seems to name groups of patients"),
         ("Group ID;MRN", "p;1 p;1 q;2 q;2 r;3 r;3", 3, ""),
         ("Group;Patient age", "x;1 x;1 x;1 y;2 y;2 y;2", 6, ""),
@@ -405,7 +405,7 @@ def test_few_columns_of_a_wide_table_are_tried_as_shortcuts():
     found = indexed(";".join(["label", *(f"c{k}" for k in range(300)), "site"]), *rows)
     tried = set(read_columns(found.cases)) & set(found.cases[0].metadata)
     assert (len(tried), "site" in tried) == (MAX_COLUMNS, True)
-    assert "tried as shortcuts" in str(found.notes[0])
+    assert "tested as shortcuts" in str(found.notes[0])
 
 
 def test_spellings_of_classes_patients_and_views_are_joined():
@@ -416,14 +416,15 @@ def test_spellings_of_classes_patients_and_views_are_joined():
     assert [case.targets.get("label") for case in found.cases] == [0, 0, 0, 1, 1, None]
     assert [case.group_id for case in found.cases] == ["101", "101", "101", "P01", "P01", "P-1"]
     assert {case.view for case in found.cases} == {"A4C", ""}
-    assert [w for w in ("'normal' and 'Normal'", "'101.0'", "'P-1' are kept apart") if w not in str(found.notes)] == []
+    expected = ("'normal' and 'Normal'", "'101.0'", "'P-1' are treated as different")
+    assert [words for words in expected if words not in str(found.notes)] == []
 
 
 def test_classes_that_only_look_odd():
     assert indexed("label", "b", "B", labels=("b", "B")).outputs[0].classes == ("b", "B")
     assert not indexed("label", "+", "-", "A+", "A-", "ND").notes
     notes = str(indexed("label", "unknown", "02-Jan", "3").notes)
-    assert [words for words in ("'unknown' is taken for a class", "looks like a date") if words not in notes] == []
+    assert [words for words in ("'unknown' is treated as a class", "looks like a date") if words not in notes] == []
 
 
 @pytest.mark.parametrize(

@@ -59,7 +59,7 @@ def test_a_question_about_real_patients_stays_open(tmp_path, capsys):
         (["--folder", "heart=here"], "The data of the question 'heart' are built in."),
         (["--models", "unett"], "Did you mean 'unet'?"),
         (["--questions", "gait", "--models", "vivim"], "None of these models can answer the question 'gait'. These"),
-        (["--questions", "order", "--models", "cnn", "train.epoch=3"], "No model could answer. The first reason: "),
+        (["--questions", "order", "--models", "cnn", "train.epoch=3"], "No model has a result. The first reason: "),
     ],
 )
 def test_mistakes(words, text, tmp_path: Path, capsys):

@@ -102,14 +102,14 @@ def test_export_pooling_calibration_and_other_data(medvid, checklist, refused, m
     assert checklist("claim")["33"] == "not stated"
     medvid("evaluate", "run", "--data", theirs, "evaluate.map=[ill:as]", "--by", "site", "--out", "external")
     claim, tripod = (checklist(name, "--evaluation", "external") for name in ("claim", "tripod"))
-    assert "Of 122 exported files, 120 were taken.<br>1 left out: still, one frame" in claim["8"]
+    assert "Of 122 exported files, 120 were taken.<br>1 excluded: still, one frame" in claim["8"]
     assert "test: 40 videos of 20 patients" in claim["19"]
     assert claim["20"] == "Disjoint by patient."
     assert "pooled by mean" in claim["22"]
     result = json.loads(Path("external/summary.json").read_text("utf-8"))["results"]["brier"]
     assert re.search(rf"20 of 20 studies .* {result:.3f} \(.* to .*as = ill", claim["33"])
     assert "north: 18 patients; 1 group of fewer than 10" in claim["36"]
-    assert "NOT independent: the model learnt from 40" in claim["37"]
+    assert "NOT independent: the model was trained on 40" in claim["37"]
     chosen = re.findall(r'"validation",\s*"threshold": ([\d.]+)', Path("run/a/summary.json").read_text("utf-8"))
     assert len(chosen) == 2  # the two rules may give the same threshold, which is then listed once
     assert claim["38"].count("sensitivity") == len(set(chosen))  # not the best possible one

@@ -308,7 +308,7 @@ def with_layer(layer):
     [
         ("", "test/net names no layer for Grad-CAM (the attribute attribution_layer of its network). "),
         ("nowhere", "test/net: Grad-CAM cannot use the layer 'nowhere': it is not in the network. "),
-        ("unused", "test/net: Grad-CAM cannot use the layer 'unused': it does not contribute to the answer. "),
+        ("unused", "test/net: Grad-CAM cannot use the layer 'unused': it does not contribute to the prediction. "),
         (
             "head",
             "test/net: Grad-CAM cannot use the layer 'head': it gives [1, 3], which are not maps [B,C,T,H,W] or "
@@ -325,5 +325,5 @@ def test_layers_that_grad_cam_cannot_use(layer, message):
 def test_a_layer_that_runs_beside_the_answer_is_refused():
     net = with_layer("unused")
     net.maps.register_forward_hook(lambda _layer, _inputs, features: (net.unused(2 * features), features)[1])
-    with pytest.raises(ConfigError, match="'unused': it does not contribute to the answer"):
+    with pytest.raises(ConfigError, match="'unused': it does not contribute"):
         attribute("grad-cam", net, AttributionTarget(VIEW, 0), clip(), info(VIEW))

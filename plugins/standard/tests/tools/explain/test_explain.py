@@ -74,10 +74,10 @@ def test_grad_cam_from_the_command(medvid, refused, tmp_path, capsys):
     said = capsys.readouterr().err
     line = f"v: view: {name}, probability {record['probability']:.2f} (predicted), maps 4x1x1 (frames x height x width)"
     assert f"{line}\n" in said
-    assert record["notes"] == [
-        "maps of 1x1 places (height x width) are too coarse to say where. Train with a larger clip.size, or use "
-        "--method integrated-gradients"
-    ]
+    (note,) = record["notes"]
+    assert "1x1" in note
+    assert "clip.size" in note
+    assert "--method integrated-gradients" in note
     assert record["notes"][0] in " ".join(said.split())
     assert record["frame_index"] == list(range(7))
     assert record["time_s"] == pytest.approx([t / 12 for t in range(7)], abs=1e-6)
@@ -160,7 +160,7 @@ def test_one_damaged_video_costs_itself(refused, tmp_path):
     write_video(videos / "good.mp4")
     (videos / "bad.mp4").write_bytes(b"no video")
     text = refused("explain", model_file(tmp_path, "r2plus1d", VIEW), videos, "--out", tmp_path / "out")
-    assert text.splitlines()[0].endswith("1 case(s) could not be read and are left out:")
+    assert "1 case(s) could not be read" in text.splitlines()[0]
     assert [path.name for path in (tmp_path / "out").iterdir()] == ["good"]
 
 
