@@ -100,7 +100,7 @@ def collect_from_cases[Result](
     results = gather_results(results, accelerator.num_processes, group)
     for case in cases:
         if isinstance(result := results[case.case_id], str):
-            session.note(f"left out {case.case_id}: {result}")
+            session.note(f"excluded {case.case_id}: {result}")
             session.run.add_damaged({case.case_id: result})
         else:
             yield case, result

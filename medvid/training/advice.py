@@ -396,7 +396,7 @@ def _describe_skipped_cases(session: Session) -> list[Note]:
     if session.composed.origins["train.unlabelled"].kind is OriginKind.PLAN:
         skipped = {case_id: reason for case_id, reason in skipped.items() if case_id not in index.unannotated}
     failures = describe_failures(skipped, max_cases=_MAX_LISTED_FAILURES)
-    messages = [f"left out {line}" for line in failures[:_MAX_LISTED_FAILURES]]
+    messages = [f"excluded {line}" for line in failures[:_MAX_LISTED_FAILURES]]
     if len(failures) > _MAX_LISTED_FAILURES:
         messages.append(f"… and more, {len(skipped)} cases in all: see {StoredRun.RECORD}")
     return [Flaw.SKIPPED_CASES.make_warning(message) for message in messages]

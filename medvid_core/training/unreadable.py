@@ -52,7 +52,7 @@ def record_readability_changes(trainer: Trainer, local_changes: Sequence[Readabi
         if problem:
             state.damaged[case_id] = problem
             until = ", until it can be read" if is_temporary else ""
-            trainer.note(f"left out {case_id} from step {step} on{until}: {problem}")
+            trainer.note(f"excluded {case_id} from step {step} on{until}: {problem}")
         else:
             del state.damaged[case_id]
             trainer.note(f"{case_id} can be read again, and is trained on from step {step} on")
