@@ -12,6 +12,8 @@ DICOM study, or an identifier in a header or a column. These links are transitiv
 - A *fingerprint* is a hash that exact copies of a recording share, whatever their names, titles and headers.
 - An *alias* is a further identifier of a patient, such as a cell of the column ``MRN``; see ``Case.aliases``.
 - A *placeholder* is a value that looks like an identifier but is shared by unrelated patients, such as ``ANONYMOUS``.
+- A *sketch* is a small summary of a video's content, by which near copies (re-encoded, resized) are found.
+- *Packed* data are shards that medvid has written. Their cases have no file paths, and were grouped before packing.
 """
 
 import dataclasses
@@ -195,12 +197,12 @@ def name_groups_stably(cases: Sequence[Case]) -> list[str]:
 
 def _drop_placeholder_studies(index: Index) -> Index:
     """Clear a study UID that an anonymiser has written into the recordings of many patients."""
-    patients: dict[str, set[str]] = {}
+    patients_by_study: dict[str, set[str]] = {}
     for case in index.cases:
         if case.study_uid and case.group_id != case.case_id:
-            patients.setdefault(case.study_uid, set()).add(case.group_id)
+            patients_by_study.setdefault(case.study_uid, set()).add(case.group_id)
     placeholder_studies = {
-        study: len(groups) for study, groups in patients.items() if len(groups) > MAX_PATIENT_IDS_PER_STUDY
+        study: len(groups) for study, groups in patients_by_study.items() if len(groups) > MAX_PATIENT_IDS_PER_STUDY
     }
     if not placeholder_studies:
         return index
@@ -244,11 +246,11 @@ def _add_aliases(index: Index) -> Index:
     """
     columns = sorted(filter(names_patients, set[str]().union(*(case.metadata for case in index.cases))))
     has_patient_ids = any(case.group_id != case.case_id for case in index.cases)
-    aliases = [_list_aliases(case, columns, has_patient_ids) for case in index.cases]
-    placeholders = _find_placeholder_aliases(index.cases, aliases, has_patient_ids)
+    aliases_by_case = [_list_aliases(case, columns, has_patient_ids) for case in index.cases]
+    placeholders = _find_placeholder_aliases(index.cases, aliases_by_case, has_patient_ids)
     cases = tuple(
         replace_fields(case, aliases=tuple(sorted(case_aliases - placeholders))) if case_aliases else case
-        for case, case_aliases in zip(index.cases, aliases, strict=True)
+        for case, case_aliases in zip(index.cases, aliases_by_case, strict=True)
     )
     notes = index.notes
     has_placeholder_ids = not all(alias.startswith(TRAIT) for alias in placeholders)
@@ -271,6 +273,7 @@ def _find_placeholder_aliases(cases: Sequence[Case], aliases: Sequence[set[str]]
             if has_patient_ids or alias in case.aliases:
                 groups_by_alias.setdefault(alias, set()).add(case.group_id)
     num_patients = len({case.group_id for case in cases})
+    # Of 20 patients, up to 10 may share an id and up to 3 a trait. Of 3 patients, up to 2 may share either.
     max_plausible_groups = max(MAX_PATIENT_IDS_PER_STUDY, num_patients // 2)
     max_groups_per_id = max(1, min(num_patients - 1, max_plausible_groups))
     max_groups_per_trait = min(max_groups_per_id, MAX_PATIENT_IDS_PER_STUDY)
@@ -282,7 +285,11 @@ def _find_placeholder_aliases(cases: Sequence[Case], aliases: Sequence[set[str]]
 
 
 def _list_aliases(case: Case, columns: Sequence[str], has_patient_ids: bool) -> set[str]:
-    """Return the identifiers of a case's patient. ``P-01``, ``p1`` and ``P 1.0`` in one column are the same."""
+    """Return the aliases of a case's patient: those it has already, its patient id, and its cells in ``columns``.
+
+    For example, ``patient=p7`` is the data set's own id, and ``mrn:p 1`` is the cell ``P-01`` or ``p1`` of column MRN.
+    If the data set has no patient ids, the first column takes their place.
+    """
     aliases = set(case.aliases)
     if case.streams["video"].paths and not case.aliases and has_patient_id(case):
         aliases.add(f"patient={case.group_id}")
@@ -315,17 +322,17 @@ def _merge_near_copies(index: Index) -> Index:
             for position, case in enumerate(cases)
         )
     pairs = ((cases[first], cases[second]) for first, second in copies.pairs)
-    joined = _merge_patients(dataclasses.replace(index, cases=cases), pairs, "are near copies")
-    patients_before = len({case.group_id for case in index.cases})
-    patients_after = len({case.group_id for case in joined.cases})
-    leaves_too_few = patients_after < min(_MIN_PATIENTS, patients_before)
-    loses_most = 2 * patients_after < patients_before
+    merged_index = _merge_patients(dataclasses.replace(index, cases=cases), pairs, "are near copies")
+    num_patients_before = len({case.group_id for case in index.cases})
+    num_patients_after = len({case.group_id for case in merged_index.cases})
+    leaves_too_few = num_patients_after < min(_MIN_PATIENTS, num_patients_before)
+    loses_most = 2 * num_patients_after < num_patients_before
     if leaves_too_few and loses_most:  # typical of toy data, whose videos all look alike
         note = (
             "nearly all cases look the same, so copies cannot be detected: the result says nothing about other videos"
         )
         return dataclasses.replace(index, notes=(*index.notes, Flaw.UNKNOWN_PATIENTS.make_warning(note)))
-    return joined
+    return merged_index
 
 
 def _merge_patients(index: Index, pairs: Iterable[tuple[Case, Case]], reason: str) -> Index:

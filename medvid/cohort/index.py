@@ -9,6 +9,9 @@ An *index* lists the cases of a data set: a case is a video with its labels and 
 The *content* of a case is the set of classes in its labels and masks (`CaseContent`), by which splits are balanced. A
 *model-labelled* mask was predicted by a model, and a *manual* one was drawn or corrected by a person.
 
+The other functions serve these two steps, or repeat a part of them for another command: `find_loose_videos` indexes
+videos that are in no known layout, and `try_splitting` is a dry run of the second step.
+
 ``data check`` must work without torch, so only the functions that coordinate several processes import it.
 """
 
@@ -185,12 +188,16 @@ def _identify_with_unlabelled(index: Index, all_videos: Index) -> Index:
 
 def add_unannotated(index: Index, all_videos: Index) -> Index:
     """Append the videos without annotation to the cases, and recognise the patients of both kinds together."""
-    ids = {case.case_id for case in index.cases}
-    unannotated_cases = {case.case_id: drop_masks(case) for case in all_videos.cases if case.case_id not in ids}
+    annotated_ids = {case.case_id for case in index.cases}
+    unannotated_cases = {
+        case.case_id: drop_masks(case) for case in all_videos.cases if case.case_id not in annotated_ids
+    }
     if all_videos.paths:  # these are named by pseudonyms, so an annotated video has another id among them
-        annotated = {case.streams["video"] for case in index.cases}
+        annotated_sources = {case.streams["video"] for case in index.cases}
         unannotated_cases = {
-            case_id: case for case_id, case in unannotated_cases.items() if case.streams["video"] not in annotated
+            case_id: case
+            for case_id, case in unannotated_cases.items()
+            if case.streams["video"] not in annotated_sources
         }
     skipped = {case_id: reason for case_id, reason in index.skipped.items() if case_id not in unannotated_cases}
     unannotated = index.unannotated.difference(unannotated_cases)
@@ -466,14 +473,18 @@ def scan_contents_cached(
     cases: Sequence[Case], outputs: Sequence[OutputSpec], root: str | None
 ) -> dict[str, CaseContent]:
     """Call `scan_contents` with a cache on disk, so that unchanged masks are not read again by later commands."""
-    readers = {case.streams["mask"].reader: case.streams["mask"] for case in cases if "mask" in case.streams}
-    may_change = any(map(has_third_party_reader, readers.values()))  # its author may correct it between two commands
-    if not root or find_mask_output(outputs) is None or may_change:
+    mask_source_by_reader = {
+        case.streams["mask"].reader: case.streams["mask"] for case in cases if "mask" in case.streams
+    }
+    reader_may_change = any(
+        map(has_third_party_reader, mask_source_by_reader.values())
+    )  # its author may correct it between two commands
+    if not root or find_mask_output(outputs) is None or reader_may_change:
         return scan_contents(cases, outputs)
     cached = load_file_cache(root, "masks", CaseContent)
     CaseContent.add_to_cache(cached.values())
     contents = scan_contents(cases, outputs)
-    # the classes of a case's labels may change without its masks, and are added again by the scan
+    # Cache only what the masks tell. ``classes`` also depends on the labels, so each scan computes it again.
     undamaged_contents = {
         content.key: replace(content, classes=frozenset())
         for content in contents.values()

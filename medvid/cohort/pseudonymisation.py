@@ -137,14 +137,14 @@ def _register_private_paths(
     return paths
 
 
-def pseudonymise_consistently(listing: Index, index: Index, root: Path | str | None = None) -> Index:
-    """Apply `pseudonymise_index` to another listing, so that the ids it shares with ``index`` get the same form."""
-    if not has_identifiers(listing):
-        return listing
+def pseudonymise_consistently(other_index: Index, index: Index, root: Path | str | None = None) -> Index:
+    """Pseudonymise another index of the same data. An id that both have gets a pseudonym in both, or in neither."""
+    if not has_identifiers(other_index):
+        return other_index
     ids = _collect_ids(index)
     hidden_ids = set(filter(is_pseudonym, ids))
     pseudonyms_of_shown_ids = set(pseudonyms("patient", ids - hidden_ids))
-    return pseudonymise_index(listing, root, always_shown=pseudonyms_of_shown_ids, always_hidden=hidden_ids)
+    return pseudonymise_index(other_index, root, always_shown=pseudonyms_of_shown_ids, always_hidden=hidden_ids)
 
 
 def pseudonymise_message(text: str, cases_by_label: Mapping[str, Case], root: Path) -> str:
@@ -219,6 +219,12 @@ class _IdentifierSearch:
     A *spelling* is an identifier without case, accents and separators, or one of its words: ``Doe, Jane`` has the
     spellings ``doejane``, ``janedoe``, ``doe`` and ``jane``. It is *distinctive* if it is too long to occur by chance.
 
+    `run` fills the attributes in three passes over the cases:
+
+    1. `_search_case`: which ids, paths and cells of a case repeat its own patient's identifiers?
+    2. `_add_related_ids`: which further ids must be replaced, judging by those of the other cases?
+    3. `_classify_paths`: which paths must be hidden, and which words are harmless?
+
     Attributes:
         folder: the absolute path of the data. Only path components below it are searched.
         case_ids: the ids of all cases.
@@ -256,15 +262,6 @@ class _IdentifierSearch:
             search._classify_paths(video)
         return search
 
-    def _classify_paths(self, case: Case) -> None:
-        """Record whether a case's paths identify a patient, or else that their words are harmless."""
-        files = self._list_files(case)
-        if case.case_id in self.ids or any(map(self.contains_identifier, files)):
-            self.cases_with_identifying_paths.add(case.case_id)
-        elif case.case_id not in self.cases_with_identifying_paths and not is_pseudonym(case.case_id):
-            self.harmless_words |= list_naming_words(" ".join([case.case_id, *files]))
-        self.folder_counts.update(os.path.dirname(path) for path in _list_first_paths(case))
-
     def has_identifying_case_ids(self) -> bool:
         """Whether any case id gets a pseudonym."""
         return not self.ids.isdisjoint(self.case_ids)
@@ -295,36 +292,42 @@ class _IdentifierSearch:
         ids = [name for name in all_ids if name in identifying_cells or not is_pseudonym(name)]
         files = self._list_files(case)
         other_cells = {(column, cell) for column, cell in case.metadata.items() if not is_identifying(column)}
-        texts = [*ids, *files, *sorted(cell for _, cell in other_cells)]
+        searched_texts = [*ids, *files, *sorted(cell for _, cell in other_cells)]
 
         # The identifiers to search for: those of the table, and those of the DICOM header that a text repeats.
         spellings = set[str]().union(*map(list_spellings, identifying_cells))
         self.spellings.update(filter(is_distinctive, spellings))
-        may_repeat_header = has_dicom_header(case) and (ids or any(map(str.isdigit, all_ids)))
-        if may_repeat_header:
-            spellings |= find_header_spellings(case, [*all_ids, *texts])
+        has_numeric_id = any(map(str.isdigit, all_ids))
+        if has_dicom_header(case) and (ids or has_numeric_id):
+            spellings |= find_header_spellings(case, [*all_ids, *searched_texts])
             # A record number of 16 digits looks like a pseudonym, and so is not yet among the ids.
             ids += [name for name in all_ids if name.lstrip("0") in spellings]
-        distinctive_spellings = set(filter(is_distinctive, spellings))
         self.cells.update(filter(None, identifying_cells))
         if not spellings:
             return other_cells
 
-        # The texts that repeat one of these identifiers.
-        repeating_ids = {name for name in ids if select_repeated(spellings, name)}
-        self.ids |= repeating_ids
-        if any(select_repeated(spellings, file) for file in files):
-            self.cases_with_identifying_paths.add(case.case_id)
-        repeating_cells = {
-            (column, cell) for column, cell in other_cells if _repeats_in_cell(distinctive_spellings, cell)
-        }
+        self._record_identifying_names(case.case_id, ids, files, spellings)
+        repeating_cells = _select_repeating_cells(other_cells, spellings)
         self.repeating_cells |= repeating_cells
-        for text in (*repeating_ids, *files):
-            self.spellings |= select_repeated(distinctive_spellings, text)
         return other_cells - repeating_cells
 
+    def _record_identifying_names(self, case_id: str, ids: list[str], files: list[str], spellings: set[str]) -> None:
+        """Record the ids and files of a case that repeat a spelling, as ``doe_1.mp4`` repeats ``doe``."""
+        identifying_ids = {name for name in ids if select_repeated(spellings, name)}
+        self.ids |= identifying_ids
+        if any(select_repeated(spellings, file) for file in files):
+            self.cases_with_identifying_paths.add(case_id)
+        distinctive_spellings = set(filter(is_distinctive, spellings))
+        for name in (*identifying_ids, *files):
+            self.spellings |= select_repeated(distinctive_spellings, name)
+
     def _add_related_ids(self, videos: Sequence[Case]) -> None:
-        """Add the ids whose own identifiers are unknown, or that spell an identifier in an unrecognised way."""
+        """Add the ids that probably identify a patient, although `_search_case` has found no identifier in them.
+
+        - An id contains the identifier of another case.
+        - Most ids of its field are identifying: if ``doe_1`` and ``roe_1`` are, ``poe_1`` is assumed to be too.
+        - Some case ids are identifying, and this case cannot be checked, because its identifying cell is blank.
+        """
         for id_field in ID_FIELDS:
             field_ids = {getattr(video, id_field) for video in videos} - {""}
             original_ids = {name for name in field_ids if name in self.ids or not is_pseudonym(name)}
@@ -337,6 +340,15 @@ class _IdentifierSearch:
         if self.has_identifying_case_ids():
             ids_with_blank_cells = (video.case_id for video in videos if "" in list_identifying_cells(video))
             self.ids.update(name for name in ids_with_blank_cells if not is_pseudonym(name))
+
+    def _classify_paths(self, case: Case) -> None:
+        """Record whether a case's paths identify a patient, or else that their words are harmless."""
+        files = self._list_files(case)
+        if case.case_id in self.ids or any(map(self.contains_identifier, files)):
+            self.cases_with_identifying_paths.add(case.case_id)
+        elif case.case_id not in self.cases_with_identifying_paths and not is_pseudonym(case.case_id):
+            self.harmless_words |= list_naming_words(" ".join([case.case_id, *files]))
+        self.folder_counts.update(os.path.dirname(path) for path in _list_first_paths(case))
 
     def _list_files(self, case: Case) -> list[str]:
         return [self.make_relative(path) for path in _list_first_paths(case)]
@@ -400,7 +412,10 @@ class _Pseudonymiser:
         return replacement
 
     def _may_be_ordinary_text(self, phrase: str) -> bool:
-        """Whether a phrase is a count below 1000, punctuation, or a word. A case id must be one letter to count."""
+        """Whether a phrase may be ordinary text: a count below 1000, punctuation, or a word.
+
+        If the phrase is a case id, only a single letter counts as a word: the id ``a`` stays, and ``doe`` is replaced.
+        """
         is_count = re.fullmatch(r"[1-9]\d{0,2}|0", phrase)
         is_word = re.fullmatch("[A-Za-z]" if phrase in self.case_ids else "[A-Za-z]+", phrase)
         is_punctuation = not any(map(str.isalnum, phrase))
@@ -434,6 +449,12 @@ class _Pseudonymiser:
         words = list_naming_words(case.case_id)  # these may be the patient's name in an unrecognised spelling
         name = Path(case.case_id).name
         return any(image == name or words & list_naming_words(image) for image in images)
+
+
+def _select_repeating_cells(cells: set[tuple[str, str]], spellings: set[str]) -> set[tuple[str, str]]:
+    """Return (column, value) of the cells that repeat a distinctive spelling, such as ``call Jane Doe``."""
+    distinctive_spellings = set(filter(is_distinctive, spellings))
+    return {(column, cell) for column, cell in cells if _repeats_in_cell(distinctive_spellings, cell)}
 
 
 def _repeats_in_cell(identifier_spellings: set[str], cell: str) -> bool:

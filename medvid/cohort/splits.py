@@ -4,12 +4,22 @@
 - `split_usable_cases` does that for a run in which some cases are *unusable*: unreadable, or failed in preprocessing.
 - `describe_missing_classes` reports which classes a split lacks.
 
-A *group* is the unit that stays in one split: a patient or, with ``split.group=none``, a recording. A patient is *seen*
-if the initial weights, or the model that made the masks, were trained on them (`medvid.cohort.lineage`).
+For example, with the patients A to J, ``split.test=0.2`` and ``split.val=0.1``::
+
+    the data set predefines    train        val           test
+    nothing                    the other 7  1, sampled    2, sampled
+    train A-H, test I and J    the other 7  1, sampled    I and J
+    all three splits           as given     as given      as given
+
+Terms:
+    group: the unit that stays in one split: a patient or, with ``split.group=none``, a recording.
+    seen: the initial weights, or the model that made the masks, were trained on this patient (`medvid.cohort.lineage`).
+    model-labelled: a mask that a model has predicted, and that no person has corrected.
+    file of folds: a stored cross-validation split, which ``split.file`` names.
 """
 
 import itertools
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -65,7 +75,7 @@ def split_cases(
         training: whether there must be a training case; a folder with only test cases can still be scored.
         outputs: all outputs of the data, so that models that predict different outputs get the same splits.
         contents: the classes of each case, by case id; None: they are taken from the targets.
-        model_labelled: whether such masks are scored. If not, a group that has nothing else stays in training.
+        model_labelled: whether model-labelled masks are scored. If not, a group with only these stays in training.
         seen_ids: ids of the cases whose patients the initial weights were trained on. They stay out of a sampled test
             split, unless nobody else can be tested.
         earlier_test_ids: ids of an earlier run's test cases. Those that can still be tested replace a sampled test
@@ -232,14 +242,7 @@ def split_usable_cases(
     unusable_cases = [case for case in cases if case.case_id not in usable_by_id]
 
     # 1. Plan the splits with the unusable cases in them, to find out later what their loss takes away.
-    if config.file:
-        ids_in_folds = _read_ids_in_folds(Path(config.file), cases)
-        # The file does not name cases that were unusable when it was made. Before preprocessing, they may look usable.
-        is_preprocessed_later = prepared is None and resolved.config.preprocess.name != NO_PREPROCESSOR
-        known_ids = ids_in_folds if is_preprocessed_later else {*ids_in_folds, *usable_by_id}
-        plan = _PlannedSplits(split_subset([case for case in cases if case.case_id in known_ids]), ids_in_folds)
-    else:
-        plan = _PlannedSplits(split_subset(cases), ids_in_folds=set())
+    plan = _plan_splits(resolved, cases, usable_by_id, split_subset, is_preprocessed=prepared is not None)
 
     # 2. Remove the unusable cases. A fold is kept without them; otherwise the remaining cases are split anew.
     splits = plan.splits
@@ -251,6 +254,25 @@ def split_usable_cases(
     _check_splits_left(plan.splits, splits, unusable_cases, index)
     check_classes_left(plan.select_potential_training_cases(unusable_cases), splits["train"], outputs, index.skipped)
     return splits, plan.list_unusable_fold_ids(usable_by_id)
+
+
+def _plan_splits(
+    resolved: ResolvedConfig,
+    cases: Sequence[Case],
+    usable_ids: Collection[str],
+    split_subset: Callable[[Sequence[Case]], Splits],
+    is_preprocessed: bool,
+) -> _PlannedSplits:
+    """Split the cases with ``split_subset``, as if the unusable ones could be used."""
+    folds_file = resolved.config.split.file
+    if not folds_file:
+        return _PlannedSplits(split_subset(cases), ids_in_folds=set())
+    ids_in_folds = _read_ids_in_folds(Path(folds_file), cases)
+    # The file omits the cases that were unusable when it was made. Such a case may look usable until its preprocessing
+    # fails again. So a case that is not in the file counts only once preprocessing is done.
+    awaits_preprocessing = not is_preprocessed and resolved.config.preprocess.name != NO_PREPROCESSOR
+    planned_ids = ids_in_folds if awaits_preprocessing else {*ids_in_folds, *usable_ids}
+    return _PlannedSplits(split_subset([case for case in cases if case.case_id in planned_ids]), ids_in_folds)
 
 
 @dataclass(frozen=True)
@@ -288,8 +310,8 @@ def _find_seen_ids(resolved: ResolvedConfig, cases: Sequence[Case]) -> set[str]:
     """
     config = resolved.config
     lineage = Lineage.from_run_inputs(resolved.weights_file, config.data_root)
-    is_test_sampled = config.split.test and not config.split.file and not has_predefined_splits(cases)
-    if is_test_sampled:
+    samples_test_split = config.split.test and not config.split.file and not has_predefined_splits(cases)
+    if samples_test_split:
         lineage.reject_namesakes(cases, tested=cases, config=config)
     return lineage.find_untestable(cases, config)
 
@@ -311,9 +333,10 @@ def _keep_usable_cases(splits: Splits, usable_by_id: Mapping[str, Case]) -> Spli
 def _check_splits_left(planned_splits: Splits, splits: Splits, unusable_cases: Sequence[Case], index: Index) -> None:
     """Raise a `DataError` if a split was planned, but has no case now that the unusable ones are removed."""
     for split in SPLIT_NAMES:
-        # Other cases cannot replace those of a predefined split.
+        # Other cases cannot replace those of a predefined split. A sampled case has None as its ``split``.
         predefined_splits = {case.split for case in planned_splits[split]}
-        if planned_splits[split] and not any(case.split in predefined_splits for case in splits[split]):
+        has_case_left = any(case.split in predefined_splits for case in splits[split])
+        if planned_splits[split] and not has_case_left:
             raise DataError(
                 f"No {split} case is left, as {len(unusable_cases)} of {len(index.cases)} case(s) cannot be used: "
                 f"{summarise_reasons(index.skipped, [case.case_id for case in unusable_cases])} Repair or replace "

@@ -3,6 +3,13 @@
 Each case gets a *stratum*, such as its class or the quartile of its target (`compute_strata`). `PatientPool` then
 samples whole patients several times, and keeps the sample that covers the most classes and whose strata are closest in
 proportion to those of all cases (`compute_imbalance`).
+
+The array shapes use these letters::
+
+    N   cases                 K   classes
+    G   groups (patients)     J   features to balance, such as "is in the first quartile"
+
+`separate_patients`, at the end, is for splits that are not sampled: it removes the overlap between predefined ones.
 """
 
 import itertools
@@ -22,6 +29,12 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+
+# The priorities of groups in `_order_for_class_coverage`. The lowest number is sampled first.
+_SAMPLE_FIRST = 0
+_SAMPLE_NEXT = 1
+_RESERVE_FOR_OTHER_SPLITS = 2
+_RESERVE_FOR_TRAINING = 3
 
 
 @dataclass(frozen=True)
@@ -208,15 +221,17 @@ def _order_for_class_coverage(order: Integers, group_has_class: Bools) -> Intege
         order: a permutation of the G groups, [G].
         group_has_class: which classes occur in each, [G,K].
     """
-    # Groups are sorted by priority, from 0 (sampled first) to 3 (sampled last). A later rule overrides an earlier one.
-    priority = np.ones(len(order), np.int8)
+    # Example: the groups a, b, c, d, e all have one class, and come in this order. Then a is sampled first, b and c
+    # follow, d is reserved for another split, and e for training. A later rule overrides an earlier one.
+    priority = np.full(len(order), _SAMPLE_NEXT, np.int8)
     positions_by_class = [np.flatnonzero(column) for column in group_has_class.take(order, 0).T if column.any()]
     for positions in positions_by_class:
-        priority[positions[0]] = 0  # the first group of a class is for this split
+        priority[positions[0]] = _SAMPLE_FIRST
     for positions in positions_by_class:
-        priority[positions[1:][-2:]] = 2  # the last two of its other groups are reserved for the other splits
+        later_positions = positions[1:]
+        priority[later_positions[-2:]] = _RESERVE_FOR_OTHER_SPLITS
     for positions in positions_by_class:
-        priority[positions[-1]] = 3  # its very last group is reserved for training
+        priority[positions[-1]] = _RESERVE_FOR_TRAINING
     return order[np.argsort(priority, kind="stable")]
 
 
