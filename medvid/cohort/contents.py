@@ -170,6 +170,9 @@ def _build_class_adder(mask_output: OutputSpec) -> Callable[..., frozenset[str]]
 class MaskScanner:
     """Finds the content of cases, and reads only the masks that have not been scanned before.
 
+    The constructor looks each case up in `_SCAN_CACHE`, and collects those that are missing. `scan` then reads their
+    masks, and adds the results to the cache.
+
     Attributes:
         unread_cases: the cases whose masks have to be read, by `CaseContent.compute_cache_key`.
     """
@@ -210,11 +213,11 @@ class MaskScanner:
         map_cases = read_in_parallel if len(unread_keys) > 1 else map
         scans = map_cases(lambda case: _scan_masks(case, class_names), list(self.unread_cases.values()))
         # The scans arrive in the order in which their keys first occur below.
-        for entry, target_classes in zip(self._contents_or_keys, classes_by_case, strict=True):
-            if isinstance(entry, str) and entry in unread_keys:
-                unread_keys.remove(entry)
-                _SCAN_CACHE[entry] = replace(next(scans), key=entry)
-            content = _SCAN_CACHE[entry] if isinstance(entry, str) else entry
+        for content_or_key, target_classes in zip(self._contents_or_keys, classes_by_case, strict=True):
+            if isinstance(content_or_key, str) and content_or_key in unread_keys:
+                unread_keys.remove(content_or_key)
+                _SCAN_CACHE[content_or_key] = replace(next(scans), key=content_or_key)
+            content = _SCAN_CACHE[content_or_key] if isinstance(content_or_key, str) else content_or_key
             classes = add_classes(target_classes, *map(bool, content.presence))
             yield content if classes == content.classes else _replace_classes(content, classes)
 

@@ -1,22 +1,23 @@
 """Verify near-duplicate candidates: tell copies of one recording from two subjects in front of the same camera.
 
-Both have nearly the same thumbnails (see `medvid.cohort.near_duplicates` for sketches and probes). But a copy differs
-from its original slightly everywhere, while two subjects differ strongly in one region and only by noise elsewhere.
-Overlays on a copy, such as calipers, are local too, but they are static and thin. So a candidate pair shows two
-subjects if:
+`medvid.cohort.near_duplicates` finds *candidates*: pairs of cases with nearly the same thumbnails. A case's *sketch* is
+its thumbnails, and its *probes* are the frames at its quartiles. The differences within a pair decide what it is::
 
-- something moves in one video, but not in the other; or
-- nothing moves, and they differ in a region wider than a stroke, or in any region if many cases share the scene.
+    difference                                       verdict
+    slight, and everywhere                           copies (compression, resizing)
+    static and thin, like a caliper or a letter      copies (an overlay), unless many cases share the scene
+    static, and wider than such a stroke             two subjects
+    something moves in only one of the videos        two subjects
 
-A pair is verified only if the data list it as two patients, or if it shares its scene with much of the data set. Other
-pairs, such as neighbouring frames of one examination, count as copies.
+There are two entry points:
 
-A stored run has only thumbnails, in which a stroke cannot be told from a region. There, a static subject is detected
-because it uncovers one region and covers another, whereas overlays only cover. And for a fixed camera, thumbnails
-override a listed patient id only if they are much closer to each other than to the empty scene.
+- `find_copied_cases` compares the cases of one data set, and reads their frames. It verifies a pair only if the data
+  list it as two patients, or if it comes from a fixed camera. All other candidates count as copies.
+- `find_copied_sketches` compares new cases with a stored run, which has only thumbnails. These are too small to show
+  the width of a stroke. Instead, a subject that has moved leaves both a brighter and a darker region, and an overlay
+  leaves only one of the two.
 """
 
-import functools
 from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
@@ -104,11 +105,12 @@ def find_copied_cases(cases: Sequence[Case], has_given_ids: Sequence[bool]) -> V
     ]
     common_scenes = find_common_scenes(sketches) if candidates else {}
     fixed_camera_indices = {index for index, fraction in common_scenes.items() if fraction >= _FIXED_CAMERA_FRACTION}
-    pairs_to_verify = [
-        pair
-        for pair in candidates
-        if fixed_camera_indices.intersection(pair) or all(has_given_ids[index] for index in pair)
-    ]
+
+    def needs_verification(pair: tuple[int, int]) -> bool:
+        is_fixed_camera = not fixed_camera_indices.isdisjoint(pair)
+        return is_fixed_camera or all(has_given_ids[index] for index in pair)
+
+    pairs_to_verify = list(filter(needs_verification, candidates))
     refuted_pairs, ambiguous_indices = _refute_pairs(pairs_to_verify, cases, common_scenes)
     return VerifiedCopies([pair for pair in candidates if pair not in refuted_pairs], ambiguous_indices)
 
@@ -151,19 +153,25 @@ def find_copied_sketches(
     common_scenes = find_common_scenes(sketches) if candidates else {}
     fixed_camera_indices = [index for index, fraction in common_scenes.items() if fraction >= _FIXED_CAMERA_FRACTION]
     sampling_step = 1 + len(fixed_camera_indices) // _SCENE_SAMPLE_SIZE
-    scene_probes = {index: _get_probes(sketches[index]) for index in sorted(fixed_camera_indices)[::sampling_step]}
+    scene_thumbnails = {
+        index: _get_probes(sketches[index])[0] for index in sorted(fixed_camera_indices)[::sampling_step]
+    }
 
-    def is_copy(first: int, second: int) -> bool:
-        is_common_scene = first in common_scenes or second in common_scenes
-        has_given_id = has_given_ids[second - len(stored_sketches)]
-        if not is_common_scene and not has_given_id:
+    def is_copy(stored_index: int, new_index: int) -> bool:
+        """Verify a candidate. Both indices refer to ``sketches``."""
+        stored_sketch = sketches[stored_index]
+        new_sketch = sketches[new_index]
+        is_common_scene = stored_index in common_scenes or new_index in common_scenes
+        has_given_id = has_given_ids[new_index - len(stored_sketches)]
+        if not is_common_scene and not has_given_id:  # nothing suggests two subjects
             return True
-        if _sketches_show_two_subjects(sketches[first], sketches[second], may_have_overlays=not is_common_scene):
+        if _sketches_show_two_subjects(stored_sketch, new_sketch, may_have_overlays=not is_common_scene):
             return False
-        scenes = [probes[0] for index, probes in scene_probes.items() if index not in (first, second)]
-        is_fixed_camera = common_scenes.get(first, 0) >= _FIXED_CAMERA_FRACTION
+        # All thumbnails of a fixed camera look alike. To override a patient id, the foreground must agree too.
+        scenes = [thumbnail for index, thumbnail in scene_thumbnails.items() if index not in (stored_index, new_index)]
+        is_fixed_camera = common_scenes.get(stored_index, 0) >= _FIXED_CAMERA_FRACTION
         if has_given_id and is_fixed_camera and scenes:
-            return _show_same_foreground(sketches[first], sketches[second], np.stack(scenes))
+            return _show_same_foreground(stored_sketch, new_sketch, np.stack(scenes))
         return True
 
     return [(first, second - len(stored_sketches)) for first, second in candidates if is_copy(first, second)]
@@ -194,9 +202,9 @@ def _show_same_foreground(sketch: str, other_sketch: str, scenes: Array) -> bool
     matched_scenes = np.concatenate([_match_probes(probes[:1], scene[None])[1] for scene in scenes])
     nearest = np.argsort(np.square(matched_scenes - probes[0]).sum((1, 2)))[:_SCENE_NEIGHBOURS]
     empty_scene = np.median(matched_scenes[nearest], axis=0, keepdims=True)
-    return _SCENE_DISTANCE_RATIO * _measure_distance(sketch, other_sketch) < _measure_peak_difference(
-        probes, empty_scene
-    )
+    distance_to_each_other = _measure_distance(sketch, other_sketch)
+    distance_to_empty_scene = _measure_peak_difference(probes, empty_scene)
+    return _SCENE_DISTANCE_RATIO * distance_to_each_other < distance_to_empty_scene
 
 
 def _sketches_show_two_subjects(sketch: str, other_sketch: str, may_have_overlays: bool = False) -> bool:
@@ -219,11 +227,11 @@ def _files_show_two_subjects(first: Case, second: Case, is_common_scene: bool) -
     def compare() -> bool:
         sizes = [image_size(case.streams["video"]) for case in (first, second)]
         height, width = np.min([*sizes, (_MAX_IMAGE_SIDE, _MAX_IMAGE_SIDE)], axis=0).tolist()
-        stroke = 0 if is_common_scene else round(_MAX_STROKE_FRACTION * max(height, width))
+        stroke_px = 0 if is_common_scene else round(_MAX_STROKE_FRACTION * max(height, width))
         probes, frames = _read_grey(first, height, width)
         other_probes, other_frames = _read_grey(second, height, width)
-        differ = functools.partial(_differ_locally, stroke=stroke)
-        return differ(probes, other_frames) and differ(other_probes, frames)  # either may be a part of the other
+        # Both directions must differ, because either video may be a part of the other.
+        return _differ_locally(probes, other_frames, stroke_px) and _differ_locally(other_probes, frames, stroke_px)
 
     query = (
         f"two subjects {first.recording} {second.recording} {len(first.sketch)} {len(second.sketch)} {is_common_scene}"
@@ -258,14 +266,16 @@ def _match_probes(probes: Array, frames: Array) -> tuple[Array, Array]:
     return probes, np.stack(nearest)
 
 
-def _differ_locally(probes: Array, frames: Array, stroke: int) -> bool:
-    """Whether probes [T,H,W] show a subject that the nearest frames lack. Marks of ``stroke`` pixels may differ."""
+def _differ_locally(probes: Array, frames: Array, stroke_px: int) -> bool:
+    """Whether probes [T,H,W] show a subject that the nearest frames lack. Marks up to ``stroke_px`` wide may differ."""
     from scipy import ndimage
 
     differences = _find_differences(probes, frames, _FRAME_SCALE)
-    return differences.has_motion or bool(
-        ndimage.minimum_filter(differences.brighter | differences.darker, stroke + 1, mode="constant").any()
-    )
+    if differences.has_motion:
+        return True
+    is_different = differences.brighter | differences.darker
+    is_in_wide_region = ndimage.minimum_filter(is_different, stroke_px + 1, mode="constant")  # erosion removes strokes
+    return bool(is_in_wide_region.any())
 
 
 def _find_differences(probes: Array, frames: Array, scale: _ComparisonScale) -> _Differences:
@@ -275,11 +285,17 @@ def _find_differences(probes: Array, frames: Array, scale: _ComparisonScale) -> 
     # [2,T,H,W]: the blurred probes, and the blurred frames nearest to them
     pair = ndimage.gaussian_filter(np.stack(_match_probes(probes, frames)), scale.blur, axes=(2, 3))
     difference = pair[0] - pair[1]
+
+    # The tolerance, [T,H,W], is the noise level, and more along the edges that both images have.
     noise = max(scale.min_contrast, _NOISE_FACTOR * np.quantile(np.abs(difference), _NOISE_QUANTILE))
     shared_edges = ndimage.morphological_gradient(pair, (1, 1, scale.edge_width, scale.edge_width)).min(0)
     tolerance = noise + _EDGE_TOLERANCE * shared_edges
+
+    # If the difference changes over time, something moves in only one of the videos.
     static_difference = np.median(difference, axis=0)
     has_motion = bool((np.abs(difference - static_difference) > tolerance).any())
+
+    # Static differences count only if the videos have no motion in common.
     shared_change = np.ptp(pair, axis=1).min(0)  # [H,W]: how much a pixel changes over time in both videos
     is_still = shared_change.max() <= 2 * noise
     brighter = is_still & (difference > tolerance).all(0)

@@ -1,7 +1,17 @@
 """Fingerprints (hashes) of a data set, which show whether a run's data have changed.
 
-The fingerprints of single videos are in `medvid.cohort.recordings`. The JSON to be hashed is assembled by hand, one
-field of many cases at a time, because `hash_value` takes ten times as long for a million cases.
+Each function covers another part of the data::
+
+    function                    result              covers
+    fingerprint                 one hash            ids, patients, frame counts and annotations of all cases
+    fingerprint_for_training    one hash            the same, without the annotations of the test cases
+    fingerprint_recordings      one hash            the content of all videos
+    fingerprint_test            one hash            the test cases, with their videos and mask pixels
+    fingerprint_annotations     hashes by case id   labels, masks and acquisition details, each on its own
+    fingerprint_files           hashes by case id   every byte of the frames and of the fan masks
+
+The fingerprints of single videos are in `medvid.cohort.recordings`. The ``_serialise_…`` functions assemble the JSON to
+be hashed by hand, one field of many cases at a time, because `hash_value` takes ten times as long for a million cases.
 """
 
 import functools
@@ -132,16 +142,17 @@ def fingerprint_annotations(index: Index, outputs: Sequence[OutputSpec]) -> dict
 
     Only the annotations of ``outputs`` count. Masks are hashed by their pixels; the hash is empty if one is damaged.
     """
-    unused = {output.name for output in index.outputs} - {output.name for output in outputs}
+    unused_outputs = {output.name for output in index.outputs} - {output.name for output in outputs}
     blocks = itertools.batched(index.cases, _CASES_PER_BLOCK, strict=False)
-    labels = (text for block in blocks for text in _serialise_labels(block, unused))
+    label_texts = (text for block in blocks for text in _serialise_labels(block, unused_outputs))
     hashes = {}
-    studies: dict[str, str] = {}
+    first_case_id_by_study: dict[str, str] = {}
     for case, label_text, content in zip(
-        index.cases, labels, CaseContent.scan_cases(index.cases, outputs), strict=True
+        index.cases, label_texts, CaseContent.scan_cases(index.cases, outputs), strict=True
     ):
         spacing = [float(size) for size in case.spacing or ()]
-        study = studies.setdefault(case.study_id, case.case_id) if case.study_id else ""  # its id may depend on the key
+        # A study's id may depend on the pseudonym key, so the id of its first case stands for it.
+        study = first_case_id_by_study.setdefault(case.study_id, case.case_id) if case.study_id else ""
         stated_fps, _ = case.stated_timing
         details = f"{spacing} {float(stated_fps or 0)} {case.view} {study}"
         hashes[case.case_id] = (
@@ -202,10 +213,10 @@ def _serialise_cases(cases: Sequence[Case], first_case_id_by_group: Mapping[str,
     )
     for case, names, frame_targets, history, sizes, sources, targets in zip(cases, *columns, strict=True):
         points_entry = f'"points": {to_canonical_json(case.points)}, ' if case.points else ""
+        model_labelled_entry = ""
+        if case.model_labelled:
+            model_labelled_entry = f'"model_labelled": {to_canonical_json(case.model_labelled)}, '
         _, times_s = case.stated_timing
-        model_labelled_entry = (
-            f'"model_labelled": {to_canonical_json(case.model_labelled)}, ' if case.model_labelled else ""
-        )
         yield (
             f'{{"case": {names}, "frame_targets": {{{frame_targets}}}, "history": {{{history}}}, '
             f"{model_labelled_entry}{points_entry}"

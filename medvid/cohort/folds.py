@@ -155,7 +155,7 @@ class Folds:
             outputs: what is predicted.
             contents: the classes of each case, by case id. For a missing case they are taken from its targets.
             config: the fraction of the training patients, the seed, and what is balanced.
-            model_labelled: whether such masks are scored. If not, a patient who has no others stays in training.
+            model_labelled: whether masks that a model made are scored. If not, a patient with only these is trained on.
         """
         if not self.lacks_validation:
             return self
@@ -179,19 +179,19 @@ class Folds:
         """
         unused = self.unused
         known_ids = dict.fromkeys(case.case_id for case in cases if case.case_id not in unused)
-        location_by_id: dict[str, str] = {}
+        list_title_by_id: dict[str, str] = {}
         id_lists = [(f"the test split of fold {fold_index}", names) for fold_index, names in enumerate(self.test)]
         id_lists += [("held_out", self.held_out), ("training_only", self.training_only)]
         for location, names in id_lists:
             for name in names:
                 _check_known(name, known_ids, location, file_name)
-                if name in location_by_id:
+                if name in list_title_by_id:
                     raise DataError(
-                        f"{file_name}: case {name!r} is in {location_by_id[name]} and in {location}. "
+                        f"{file_name}: case {name!r} is in {list_title_by_id[name]} and in {location}. "
                         "Leave it in one of them."
                     )
-                location_by_id[name] = location
-        if missing := [name for name in known_ids if name not in location_by_id]:
+                list_title_by_id[name] = location
+        if missing := [name for name in known_ids if name not in list_title_by_id]:
             raise DataError(
                 f"{file_name}: case {missing[0]!r} of the data is in no fold ({len(missing)} such). Put it into the "
                 "test split of one fold, or into held_out; or have new folds made (medvid-run cv with another --out)."

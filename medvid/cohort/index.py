@@ -476,9 +476,8 @@ def scan_contents_cached(
     mask_source_by_reader = {
         case.streams["mask"].reader: case.streams["mask"] for case in cases if "mask" in case.streams
     }
-    reader_may_change = any(
-        map(has_third_party_reader, mask_source_by_reader.values())
-    )  # its author may correct it between two commands
+    # The author of a third-party reader may correct it between two commands.
+    reader_may_change = any(map(has_third_party_reader, mask_source_by_reader.values()))
     if not root or find_mask_output(outputs) is None or reader_may_change:
         return scan_contents(cases, outputs)
     cached = load_file_cache(root, "masks", CaseContent)

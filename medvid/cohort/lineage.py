@@ -143,10 +143,11 @@ class Lineage:
             return cls()
         if weights_file := _locate_initial_weights(run, initial_weights):
             return cls.from_weights(weights_file)
-        # The weights were not found. That is a gap only if they were made by a run, as opposed to published.
+        # The weights were not found. Their patients are unknown only if a run made them, as opposed to a publisher.
         is_named_like_run_file = initial_weights["file"] in _MODEL_FILES
         has_other_source = initial_weights.get("source") not in (None, "encoder")
-        return cls(is_complete=not is_named_like_run_file or has_other_source)
+        was_made_by_run = is_named_like_run_file and not has_other_source
+        return cls(is_complete=not was_made_by_run)
 
     def write(self, run: StoredRun, with_sketches: bool = False) -> None:
         """Store a copy in the folder of a run that starts from these weights, or beside the masks that they predict.
@@ -176,28 +177,28 @@ class Lineage:
 
     def reject_namesakes(self, cases: Sequence[Case], tested: Sequence[Case], config: RunConfig) -> None:
         """Raise a `NamesakesError` if some ``tested`` cases match a patient of this lineage by their id alone."""
-        if tested and config.split.same_ids is None and not config.split.allows_shared_patients:
-            has_model_labels = bool(Lineage.from_masks(config.data_root).ancestors)
-            model_source = (
-                f"{spell_option('weights')} or the model that made the masks"
-                if has_model_labels
-                else spell_option("weights")
-            )
-            recognition = Lineage((*self.ancestors, *self.unlabelled)).recognise(cases, config)
-            recognition.reject_namesakes(tested, f"{model_source} was trained on")
+        is_decided_by_user = config.split.same_ids is not None or config.split.allows_shared_patients
+        if not tested or is_decided_by_user:
+            return
+        has_model_labels = bool(Lineage.from_masks(config.data_root).ancestors)
+        model_source = spell_option("weights")
+        if has_model_labels:
+            model_source += " or the model that made the masks"
+        recognition = Lineage((*self.ancestors, *self.unlabelled)).recognise(cases, config)
+        recognition.reject_namesakes(tested, f"{model_source} was trained on")
 
     def find_untestable(self, cases: Sequence[Case], config: RunConfig, min_patients: int = 1) -> set[str]:
         """Return the ids of the cases that must not be tested.
 
         Patients who were trained on only without masks are included if at least ``min_patients`` others remain.
         """
-        labelled = self.find_patients(cases, config)
-        if not (unlabelled := self.unlabelled_lineage.find_patients(cases, config)):
-            return labelled
-        seen = labelled | unlabelled
-        scorable = [case for case in cases if not case.only_model_labelled] or cases
-        remaining_patients = {case.group_id for case in scorable if case.case_id not in seen}
-        return seen if len(remaining_patients) >= min_patients else labelled
+        labelled_ids = self.find_patients(cases, config)
+        if not (unlabelled_ids := self.unlabelled_lineage.find_patients(cases, config)):
+            return labelled_ids
+        seen_ids = labelled_ids | unlabelled_ids
+        scorable_cases = [case for case in cases if not case.only_model_labelled] or cases
+        remaining_patients = {case.group_id for case in scorable_cases if case.case_id not in seen_ids}
+        return seen_ids if len(remaining_patients) >= min_patients else labelled_ids
 
     def describe_gaps(self, cases: Sequence[Case]) -> list[Note]:
         """Return notes on why some of these cases may have been trained on without being recognised."""

@@ -70,8 +70,11 @@ class CaseMemory:
         salt: random and unique to this run, so that the hashes of two runs cannot be matched. Recordings cannot be
             guessed and need no further secret, so they are recognised with any key.
         cases: the hashes, by case id.
-        key: the fingerprint of the pseudonym key with which ids were hashed. Empty if there was no key, so that no id
-            was hashed. None for runs from before keys, which used the salt alone. `SYNTHETIC` for generated data.
+        key: how patient and study ids were hashed. It is one of these:
+
+            - the fingerprint of a pseudonym key: their pseudonyms under that key were hashed;
+            - empty: the user had no key, so no id was hashed;
+            - None, in runs from before keys, or `SYNTHETIC`, for generated data: the ids themselves were hashed.
     """
 
     salt: str
@@ -225,15 +228,18 @@ class CaseMemory:
         return matches
 
     def find_former_ids(self, cases: Sequence[Case]) -> dict[str, str]:
-        """Map the id of each unknown case to that of a missing case of the run with the same recording, one to one."""
-        present = {case.case_id for case in cases}
-        missing: dict[str, list[str]] = {}
+        """Find renamed cases: map each id that the run does not know to the id that its recording had in the run.
+
+        Only an id that is no longer among ``cases`` can be a former id, and each is used once.
+        """
+        present_ids = {case.case_id for case in cases}
+        missing_ids_by_recording: dict[str, list[str]] = {}
         for run_id, hashed_case in self.cases.items():
-            if hashed_case.recording and run_id not in present:
-                missing.setdefault(hashed_case.recording, []).append(run_id)
+            if hashed_case.recording and run_id not in present_ids:
+                missing_ids_by_recording.setdefault(hashed_case.recording, []).append(run_id)
         former_ids = {}
         for case, recording in self._pair_with_recording_hashes(cases):
-            candidates = missing.get(recording)
+            candidates = missing_ids_by_recording.get(recording)
             if candidates and case.case_id not in self.cases:
                 former_ids[case.case_id] = candidates.pop(0)
         return former_ids

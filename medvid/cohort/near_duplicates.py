@@ -1,10 +1,19 @@
 """Near-duplicate detection: images and videos that were recompressed, resized, brightened or trimmed.
 
-The *sketch* of a case is a base64 string of 16x16 grey thumbnails of its frames. Its *probes* are the three frames at
-its quartiles. One case is a copy of another if its probes all occur among the other's frames, with the same motion
-between them. Still images are also compared after subtracting the median still, which finds mirrored and slightly
-cropped copies. Thumbnails lose small details, so `medvid.cohort.duplicate_verification` verifies the pairs that are
-found here.
+Terms:
+    sketch: the 16x16 grey thumbnails of a case's frames, as a base64 string.
+    probes: the three frames at the quartiles of a video.
+    details: the mixed second differences of a thumbnail, which keep its texture and remove smooth shading.
+    descriptor: the details as a vector. The dot product of two descriptors is their similarity.
+    still: a case with a single frame.
+
+`find_copies` takes three steps:
+
+1. `_find_candidates` pairs the cases that have a similar frame.
+2. `_contains_probes` keeps a pair if one case contains the probes of the other, with the same motion between them.
+3. `_find_copied_stills` adds the stills that are mirrored or slightly cropped copies.
+
+Thumbnails lose small structures, so `medvid.cohort.duplicate_verification` verifies the resulting pairs.
 """
 
 import base64
@@ -114,13 +123,13 @@ def find_common_scenes(sketches: Sequence[str]) -> dict[int, float]:
     indices = np.flatnonzero([bool(sketch) for sketch in sketches])
     clips = (decode_sketch(sketch) for sketch in sketches if sketch)
     descriptors = _compute_descriptors(_standardise(np.stack([clip[len(clip) // 2] for clip in clips])))
-    common: dict[int, float] = {}
+    similar_fractions: dict[int, float] = {}
     for block in _list_blocks(descriptors):
         num_similar = (descriptors[block] @ descriptors[block].T >= _MIN_SIMILARITY).sum(1)
         is_common = num_similar >= _MIN_CASES_IN_SCENE
         for index, count in zip(indices[block[is_common]].tolist(), num_similar[is_common].tolist(), strict=True):
-            common[index] = max(count / len(block), common.get(index, 0))
-    return common
+            similar_fractions[index] = max(count / len(block), similar_fractions.get(index, 0))
+    return similar_fractions
 
 
 def choose_probes(num_frames: int) -> list[int]:
@@ -195,6 +204,7 @@ def _find_candidates(frames: Array, case_indices: Array) -> set[tuple[int, int]]
     descriptors = np.concatenate([_compute_descriptors(_standardise(chunk)) for chunk in chunks])
     pairs: set[tuple[int, int]] = set()
     for block in _list_blocks(descriptors):
+        # Match each frame of the block with the most similar frame of an earlier case.
         is_earlier = case_indices[block] < case_indices[block, None]
         similarity = descriptors[block] @ descriptors[block].T * is_earlier
         is_alike = similarity.max(1) >= _MIN_SIMILARITY
