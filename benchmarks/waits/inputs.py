@@ -35,13 +35,13 @@ class Scale:
 
     cases: int = 1
     frames: float = 1
-    rasterise: float = 1
+    pixels: float = 1
     size: tuple[int, int] | None = None
-    """Width and height, in place of ``rasterise``."""
+    """Width and height, in place of ``pixels``."""
 
     def enlarge(self, picture: np.ndarray, interpolation: int = cv2.INTER_CUBIC) -> np.ndarray:
         """Resize a picture to even sides, as video codecs need them."""
-        height, width = (2 * round(side * math.sqrt(self.rasterise) / 2) for side in picture.shape[:2])
+        height, width = (2 * round(side * math.sqrt(self.pixels) / 2) for side in picture.shape[:2])
         return cv2.resize(picture, self.size or (width, height), interpolation=interpolation)
 
 

@@ -34,7 +34,7 @@ def build_training_clips(
     Raises:
         ConfigError: the ``transform`` would not reach the network.
     """
-    if transform is not None and (not clip_plan.rasterise or (clip_plan.features and not clip_plan.augmented_features)):
+    if transform is not None and (not clip_plan.pixels or (clip_plan.features and not clip_plan.augmented_features)):
         raise ConfigError(
             "With these settings, the network learns from cached features of the unchanged frames, which your "
             "transform cannot reach. Leave it out, or train the whole network."

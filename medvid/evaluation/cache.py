@@ -105,7 +105,7 @@ def _write_row(path: Path, row: CaseRow) -> None:
     tree = {
         "row": row,
         "scored": row.scored,
-        "pixels": row.rasterise,
+        "pixels": row.pixels,
         "holding": row.frames_per_class,
         "classes": [*row.classes],
     }
@@ -119,7 +119,7 @@ def _read_row(path: Path) -> CaseRow:
         decoder = json.JSONDecoder(object_hook=lambda entry: stored[entry[""]] if entry.keys() == {""} else entry)
         tree = decoder.decode(stored["tree"].tobytes().decode())
     row = CaseRow(tree["row"])
-    row.rasterise = tree["pixels"]
+    row.pixels = tree["pixels"]
     row.frames_per_class = tree["holding"]
     row.classes = frozenset(tree["classes"])
     if scored := tree["scored"]:

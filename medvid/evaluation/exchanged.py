@@ -144,9 +144,9 @@ def _count_in_case(row: CaseRow, output: OutputSpec) -> _ClassCounts | None:
     """Return the counts of one case, without the patient axis; None if it has no known classes of this output."""
     task = task_of(output)
     if output is find_mask_output([output]):
-        if row.rasterise is None:
+        if row.pixels is None:
             return None
-        pixels = row.rasterise.astype(np.float64)
+        pixels = row.pixels.astype(np.float64)
         return _ClassCounts(confusion=pixels, true=pixels.sum(1), predicted=pixels.sum(0))
     case = row.scored
     is_multilabel = task.several and task.belongs_to == "clip"

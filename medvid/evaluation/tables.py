@@ -30,12 +30,10 @@ def write_tables(directory: Path, rows: Sequence[CaseRow], outputs: Sequence[Out
 
 def _list_pixel_lines(row: CaseRow, classes: Sequence[str]) -> list[dict[str, Any]]:
     """Return a case's lines of ``pixels.csv``: one for each row of its confusion matrix."""
-    if row.rasterise is None or row.frames_per_class is None:
+    if row.pixels is None or row.frames_per_class is None:
         return []
     lines = []
-    for true_class, num_frames, counts in zip(
-        classes, row.frames_per_class.tolist(), row.rasterise.tolist(), strict=True
-    ):
+    for true_class, num_frames, counts in zip(classes, row.frames_per_class.tolist(), row.pixels.tolist(), strict=True):
         predicted_pixels = {f"pixels/{name}": count for name, count in zip(classes, counts, strict=True)}
         lines.append({"case_id": row["case_id"], "true": true_class, "frames": num_frames, **predicted_pixels})
     return lines

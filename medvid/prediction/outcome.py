@@ -86,7 +86,7 @@ class Prediction:
         adaptation: the test-time normalisation that made the video resemble the training videos; None for a study.
         masks: uint8 [T,H,W], the class of each pixel, at the frames' own size; None if the model predicts none.
         mask_probabilities: float32 [T,K,H,W], if they were requested.
-        rasterise: the number of pixels of each frame and class, [T,K]; None without masks.
+        pixels: the number of pixels of each frame and class, [T,K]; None without masks.
         stills: a few small frames with their masks, as JPEG, by frame.
         quality: the estimated ``dice`` of the masks, and as ``doubt`` why they are unreliable, if they are; None if
             there is no estimate.
@@ -115,7 +115,7 @@ class Prediction:
     # The segmentation.
     masks: Array | None = None
     mask_probabilities: Array | None = None
-    rasterise: Integers | None = None
+    pixels: Integers | None = None
     stills: Mapping[int, bytes] | None = None
     quality: Quality | None = None
 
@@ -196,7 +196,7 @@ class Prediction:
 
     @property
     def area_unit(self) -> str:
-        """``mm²`` if the scale is known, and otherwise ``rasterise``."""
+        """``mm²`` if the scale is known, and otherwise ``pixels``."""
         return "mm²" if "pixel_mm2" in self.measurements else "pixels"
 
     @property
@@ -443,9 +443,9 @@ class Prediction:
     def _get_pixel_counts(self) -> dict[str, Integers]:
         """Return the pixels of every frame [T] for each class but the background."""
         mask_output = find_mask_output(self.outputs)
-        if mask_output is None or self.rasterise is None:
+        if mask_output is None or self.pixels is None:
             return {}
-        return dict(zip(mask_output.mask_classes[1:], self.rasterise.T[1:], strict=True))
+        return dict(zip(mask_output.mask_classes[1:], self.pixels.T[1:], strict=True))
 
     def _get_arrays(self, level: str) -> list[tuple[OutputSpec, Floats]]:
         """Return the outputs with one value per ``frame`` or per ``clip``, each with its predicted array."""

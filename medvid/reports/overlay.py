@@ -427,7 +427,7 @@ def _write_predicted_masks(predicted: Predicted, mask_output: OutputSpec) -> Non
     source_size = image_size(case.streams["video"])
     overlay_size = compute_display_size(*source_size, MIN_VIDEO_SIDE, MAX_VIDEO_SIDE, case.shown_aspect)
     plain_size = compute_display_size(*source_size, min_side=1, max_side=MAX_REPORT_SIDE, aspect=case.shown_aspect)
-    pixel_counts = predicted.prediction.rasterise  # per frame and class, [T,K]; column 0 is the background
+    pixel_counts = predicted.prediction.pixels  # per frame and class, [T,K]; column 0 is the background
     poster_frame = 0 if pixel_counts is None else int(pixel_counts[:, 1:].sum(1).argmax())
 
     def read_predicted_mask(frame: int) -> Bytes:

@@ -359,7 +359,7 @@ def collect_run_data(scored: Scored, overlays: Sequence[Mapping[str, Any]] = ())
     run = dataclasses.replace(_read_files(StoredRun(scored.folder), record), overlays=overlays)
     run = run.with_rows([{name: row.get(name, "") for name in columns} for row in scored.rows])
     predictions = [row.scored for row in scored.rows if row["scored_frames"] and row.scored is not None]
-    return run.with_predictions(predictions, [row.rasterise for row in scored.rows if row.rasterise is not None])
+    return run.with_predictions(predictions, [row.pixels for row in scored.rows if row.pixels is not None])
 
 
 def _read_text(path: Path) -> str:

@@ -226,10 +226,10 @@ def _add_distant_pixels(mask: Array, other: Array, valid: Array) -> Array:
 
 def _misses_a_class(row: CaseRow) -> bool:
     """Return whether a case's pixel confusion matrix has a foreground class that is present but never predicted."""
-    if row.rasterise is None:
+    if row.pixels is None:
         return False
-    is_present = row.rasterise[1:].any(1)  # rows are true classes, columns predicted ones; class 0 is the background
-    is_predicted = row.rasterise[:, 1:].any(0)
+    is_present = row.pixels[1:].any(1)  # rows are true classes, columns predicted ones; class 0 is the background
+    is_predicted = row.pixels[:, 1:].any(0)
     return bool(np.any(is_present & ~is_predicted))
 
 

@@ -272,10 +272,10 @@ def cache_frames(session: Session, dataset: TrainingClips) -> Iterator[tuple[Tra
     """Yield a copy of the data set that caches decoded frames between epochs, and the frame cache for validation."""
     batches = session.batches
     # A plan with `pixels=False` reads only the cached features of a frozen encoder, and so needs no frame cache.
-    validation_cases = session.data.list_used("val") if session.clips.adapt_to(session.network).rasterise else ()
+    validation_cases = session.data.list_used("val") if session.clips.adapt_to(session.network).pixels else ()
     with open_frame_caches(
         config=session.config,
-        training=session.data.list_used("train") if dataset.clip_plan.rasterise else (),
+        training=session.data.list_used("train") if dataset.clip_plan.pixels else (),
         validation=subsample_videos(session.info, validation_cases),
         epochs=(batches.last_step - session.state.step) / count_steps_per_epoch(batches.items, batches.batch_size),
         accelerator=session.accelerator,

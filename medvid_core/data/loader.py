@@ -73,7 +73,7 @@ def load_sample(
     if test_time_normalisation is not None:
         case = test_time_normalisation.apply(case)
 
-    needs_pixels = clip_plan.rasterise
+    needs_pixels = clip_plan.pixels
     if needs_pixels:
         clip = _decode(case if masks else replace(case, labelled=()), indices, real, clip_plan)
         _augment_and_normalise(clip, clip_plan.spec, augment, compact=compact and not clip_plan.has_preprocessors)
@@ -124,7 +124,7 @@ class ClipPlan:
         features: returns a clip's cached features as entries of its sample, given ``(case, indices, real)``. Its
             ``str`` says where they are cached. None unless `adapt_to` has set it.
         augmented_features: with ``augment.variants``, returns the cached features of a sample's augmented ``video``.
-        rasterise: whether the network needs the frames too. If not, the sample's ``video`` is empty, [T,C,0,0].
+        pixels: whether the network needs the frames too. If not, the sample's ``video`` is empty, [T,C,0,0].
         cache: the folder in which features are cached; empty for the user's default folder.
         feature_precision: ``bf16`` if the cached features are computed in bfloat16; otherwise ``no``.
     """
@@ -135,7 +135,7 @@ class ClipPlan:
     framing: Framing | None = None
     cache: str = ""
     features: Callable[[Case, Array, Array], Sample] | None = None
-    rasterise: bool = True
+    pixels: bool = True
     frame_cache: FrameCache | None = None
     augmented_features: Callable[[Sample], Sample] | None = None
     adaptation: VideoAdaptation | None = None
@@ -152,7 +152,7 @@ class ClipPlan:
         """Return the plan with a network's cached features, if it has any. It suits only clips without augmentation.
 
         A network with a frozen encoder may have a method ``cached_clips(plan) -> plan``, which sets `features` and
-        `rasterise`. For any other network, the plan stays as it is.
+        `pixels`. For any other network, the plan stays as it is.
         """
         cached_clips = find_optional_methods(network).cached_clips
         return self if cached_clips is None else cached_clips(self)

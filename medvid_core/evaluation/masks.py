@@ -39,13 +39,13 @@ class MaskScores:
 
     Attributes:
         frames: the number of frames that were scored.
-        rasterise: the confusion matrix of their pixels, [K,K], with the true class in the rows.
+        pixels: the confusion matrix of their pixels, [K,K], with the true class in the rows.
         frames_per_class: the number of annotated frames that contain each class, [K].
         columns: the values of the metrics for each frame, by name.
     """
 
     frames: int
-    rasterise: Integers
+    pixels: Integers
     frames_per_class: Integers
     columns: Mapping[str, Floats]
 
@@ -58,7 +58,7 @@ class MaskScores:
         }
         return MaskScores(
             frames=sum(chunk.frames for chunk in chunks),
-            pixels=sum((chunk.rasterise for chunk in chunks), np.zeros((num_classes, num_classes), np.int64)),
+            pixels=sum((chunk.pixels for chunk in chunks), np.zeros((num_classes, num_classes), np.int64)),
             frames_per_class=sum((chunk.frames_per_class for chunk in chunks), np.zeros(num_classes, np.int64)),
             columns=columns,
         )

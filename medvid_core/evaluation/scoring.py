@@ -51,7 +51,7 @@ class CaseRow(dict[str, Any]):
 
     Attributes:
         scored: the predictions other than masks, for metrics over several cases; None if there are none.
-        rasterise: the confusion matrix of the annotated pixels, [K,K], with the true class in the rows; None without
+        pixels: the confusion matrix of the annotated pixels, [K,K], with the true class in the rows; None without
             masks.
         frames_per_class: for masks, the number of annotated frames that contain each class, [K].
         classes: its true classes, as ``output: class``.
@@ -59,7 +59,7 @@ class CaseRow(dict[str, Any]):
     """
 
     scored: ScoredCase | None = None
-    rasterise: Integers | None = None
+    pixels: Integers | None = None
     frames_per_class: Integers | None = None
     classes: frozenset[str] = frozenset()
     curves: Mapping[str, Floats] = MappingProxyType({})
@@ -147,7 +147,7 @@ class BaseScorer:
     def _add_mask_scores(self, row: CaseRow, total: MaskScores) -> None:
         """Reduce the values of a case's frames to its columns. Each metric gets those that begin with its name."""
         row["scored_frames"] = total.frames
-        row.rasterise = total.rasterise
+        row.pixels = total.pixels
         row.frames_per_class = total.frames_per_class
         for metric in self._mask_metrics:
             columns = {name: values for name, values in total.columns.items() if name.split("/")[0] == metric.name}

@@ -117,7 +117,7 @@ def score(device, metrics):
     scorer = Scorer((HEART,), build_metrics(metrics, (HEART,)), clips, predictor.device, EvaluateConfig())
     rows = score_cases(predictor.model, cases, scorer)
     scores = [row[name] for row in rows for name in metrics]
-    fractions = np.stack([row.rasterise / row.rasterise.sum() for row in rows])
+    fractions = np.stack([row.pixels / row.pixels.sum() for row in rows])
     return predictor.model.sizes, {"masks": fractions > 0.01, "scores": [*scores, *fractions.flat]}
 
 

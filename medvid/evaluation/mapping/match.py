@@ -366,7 +366,7 @@ def _map_unknown_classes(case: Case, masks: MaskMapping) -> Case:
 
 def _describe_area_bias(masks: MaskMapping, rows: Sequence[CaseRow]) -> Iterator[str]:
     """Yield the mean relative error of the area of each structure that model and data define differently."""
-    confusion = np.array([row.rasterise for row in rows])  # [case, true class, predicted class]
+    confusion = np.array([row.pixels for row in rows])  # [case, true class, predicted class]
     for label, group in enumerate(masks.common_groups, start=1):
         true_areas = confusion[:, label].sum(axis=1)
         predicted_areas = confusion[:, :, label].sum(axis=1)

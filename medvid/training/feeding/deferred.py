@@ -46,7 +46,7 @@ def can_defer(dataset: TrainingClips) -> bool:
     """Return whether the clips are only videos with their masks, and a GPU can apply all their augmentations."""
     clip_plan = dataset.clip_plan
     augmentation = dataset.augmentation
-    yields_uint8_frames = dataset.compact and clip_plan.rasterise and clip_plan.spec.channels == 3
+    yields_uint8_frames = dataset.compact and clip_plan.pixels and clip_plan.spec.channels == 3
     uses_encoder_features = clip_plan.features or clip_plan.augmented_features  # these are computed while loading
     if not yields_uint8_frames or uses_encoder_features:
         return False

@@ -43,7 +43,7 @@ class Sheet:
     def forget(self, name):
         return Sheet(self.settled - {name}, self.erase(name, np.ones(SIZE, bool)).piles)
 
-    def rasterise(self, name):
+    def pixels(self, name):
         return np.array([name in self.piles[at] for at in PIXELS]).reshape(SIZE)
 
 
@@ -132,9 +132,7 @@ class Session:
             assert all(layer["settled"] for layer in shown["layers"]) == (sheet.settled == set(self.classes))
             for name, layer in zip(self.classes, shown["layers"], strict=True):
                 assert (layer["origin"] == "drawn") == (name in sheet.settled)
-                assert name not in sheet.settled or np.array_equal(
-                    from_runs(layer["whole"], SIZE), sheet.rasterise(name)
-                )
+                assert name not in sheet.settled or np.array_equal(from_runs(layer["whole"], SIZE), sheet.pixels(name))
 
     def check_data_set(self):
         project = self.editor.project
@@ -152,8 +150,8 @@ class Session:
             assert not np.isin(mask, case.unknown_classes).any()
             if frame not in case.model_labelled:
                 sheet = self.sheets[frame]
-                assert np.array_equal(mask > 0, np.any([sheet.rasterise(name) for name in known.values()], axis=0))
-                assert all(sheet.rasterise(name)[mask == label].all() for label, name in known.items())
+                assert np.array_equal(mask > 0, np.any([sheet.pixels(name) for name in known.values()], axis=0))
+                assert all(sheet.pixels(name)[mask == label].all() for label, name in known.items())
         if project.is_current("a"):
             assert set(known.values()) == set().union(*(sheet.settled for sheet in self.sheets))
 

@@ -108,7 +108,7 @@ def test_rows_are_read_as_they_were_written(tmp_path):
         alarms={"fall": {"frame": 0.5}},
     )
     row = CaseRow({"case_id": "é/1", "frames": 5, "dice": np.float64(0.1) * 3, "hd95": math.nan, "kept": np.arange(3)})
-    row.scored, row.classes, row.rasterise = scored, frozenset({"phase: up"}), np.eye(2, dtype=np.int64)
+    row.scored, row.classes, row.pixels = scored, frozenset({"phase: up"}), np.eye(2, dtype=np.int64)
     mask = tmp_path / "mask.png"
     mask.write_bytes(b"old")
     streams = {"video": Source(reader="frames"), "mask": Source(reader="frames", paths=(str(mask),))}

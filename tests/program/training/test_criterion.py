@@ -39,7 +39,7 @@ def score_masks(metric, pairs):
         certain = torch.nn.functional.one_hot(predicted, 3).movedim(-1, 1).float()
         columns = metric.per_frame(ScoredFrames(certain, true, torch.ones(3, dtype=torch.bool)))
         rows.append(CaseRow(metric.per_case({k: v.double().numpy() for k, v in columns.items()}), scored_frames=3))
-        rows[-1].rasterise = compute_confusion_matrix(true.numpy().ravel(), predicted.numpy().ravel(), 3)
+        rows[-1].pixels = compute_confusion_matrix(true.numpy().ravel(), predicted.numpy().ravel(), 3)
     _add_cross_case_values(rows, [Case(case_id="a", group_id="a", frames=3, streams={})] * len(rows), [metric])
     return summarise(rows, [metric])
 

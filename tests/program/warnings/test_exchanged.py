@@ -28,10 +28,10 @@ def warn(random, task, true, predicted, classes=2):
             frames = {"x": truth.repeat(10).astype(float)}
             row.scored = ScoredCase(**ids, predicted={"x": one_hot[answer.repeat(10)]}, true={}, true_frames=frames)
         else:
-            row.rasterise = np.zeros((classes + 1, classes + 1), int)
-            row.rasterise[[0, truth[0] + 1]] = random.integers(0, 4, (2, classes + 1))  # stray pixels
-            row.rasterise[0, 0] = 9000
-            row.rasterise[truth[0] + 1, answer[0] + 1] = random.integers(300, 900)
+            row.pixels = np.zeros((classes + 1, classes + 1), int)
+            row.pixels[[0, truth[0] + 1]] = random.integers(0, 4, (2, classes + 1))  # stray pixels
+            row.pixels[0, 0] = 9000
+            row.pixels[truth[0] + 1, answer[0] + 1] = random.integers(300, 900)
     return list(warn_of_exchanged_classes(rows, [OutputSpec(name="x", task=task, classes=names)]))
 
 
@@ -74,6 +74,6 @@ def test_a_good_model_shows_whether_classes_are_exchanged(task, is_exchanged):
 def test_organs_in_one_image_need_few_patients(pixels, patients):
     rows = [CaseRow(group_id=str(patient)) for patient in range(patients)]
     for row in rows:
-        row.rasterise = np.array(pixels)
+        row.pixels = np.array(pixels)
     output = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "la"))
     assert "lv and la look exchanged" in next(warn_of_exchanged_classes(rows, [output]))

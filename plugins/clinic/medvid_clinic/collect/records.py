@@ -71,7 +71,7 @@ class Record:
         ids: the keys of `ID_ELEMENTS`, and ``date`` → the value, hashed by `hash_join_key`.
         day: the date of the study, in days since an origin that depends on the pseudonym key.
         series: the SeriesNumber.
-        rasterise: hash of a cine's size and stored pixels.
+        pixels: hash of a cine's size and stored pixels.
         fps: as in `medvid_core.data.cases.Case`, as are ``frames``, ``spacing``, ``times_s``, ``view`` and
             ``regions``.
         metadata: vendor, machine, sex and age band.
@@ -92,7 +92,7 @@ class Record:
     ids: dict[str, str] = field(default_factory=dict)
     day: int | None = None
     series: float = 0
-    rasterise: str = ""
+    pixels: str = ""
     frames: int = 0
     fps: float | None = None
     spacing: tuple[float, float] | None = None
@@ -133,8 +133,8 @@ def read_record(path: Path) -> Record:
         with dicom.open_elements(str(path), _KEYWORDS) as dataset:
             record = _read_header_record(dataset, path)
             if ALWAYS_EXCLUDED not in record.against:
-                record.rasterise = _hash_pixels(path, dataset)
-        if record.rasterise:
+                record.pixels = _hash_pixels(path, dataset)
+        if record.pixels:
             inspect_frames(Media("dicom", (path,)), record)
     except DataError as error:
         return mark_damaged(record, error)
@@ -225,7 +225,7 @@ def inspect_frames(media: Media, record: Record) -> Array:
     if all(np.array_equal(images[0], image) for image in images[1:]):
         record.kind = "still"
         record.against = {ALWAYS_EXCLUDED: "a frozen or blank image"}
-        record.rasterise = ""
+        record.pixels = ""
     elif record.kind == "cine" and kinds.measure_flow_fraction(images) > kinds.MAX_B_MODE_FLOW_FRACTION:
         record.kind = "colour"
         record.against = {"colour": "colour Doppler, by its pixels", **record.against}

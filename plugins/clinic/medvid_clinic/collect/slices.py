@@ -143,5 +143,5 @@ def _build_slice_record(media: Media, first_record: Record) -> Record:
     except DataError as error:
         return mark_damaged(record, error)
     if ALWAYS_EXCLUDED not in record.against:
-        record.rasterise = hashlib.sha256(f"{record.frames} ".encode() + images.tobytes()).hexdigest()[:32]
+        record.pixels = hashlib.sha256(f"{record.frames} ".encode() + images.tobytes()).hexdigest()[:32]
     return record

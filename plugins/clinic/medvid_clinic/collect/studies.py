@@ -100,7 +100,7 @@ def _assign_studies(files: Sequence[ExportFile]) -> None:
         record = file.record
         if record.study and len(patients[record.study]) <= MAX_PATIENT_IDS_PER_STUDY:
             file.study = record.study
-        elif record.patient or record.rasterise:
+        elif record.patient or record.pixels:
             folder = "" if record.patient and record.day else PurePosixPath(file.name).parent
             file.study = pseudonym("study", f"{record.patient} {record.day} {folder}")
 
@@ -122,13 +122,13 @@ def _mark_copies(files: Sequence[ExportFile], dicomdir_paths: Collection[str]) -
     # The files are visited from the best-ranked down, so the first one with a UID or with some pixels is the one kept.
     first_by_instance: dict[tuple[str, str], ExportFile] = {}
     first_by_pixels: dict[str, ExportFile] = {}
-    for file in sorted((file for file in files if file.record.rasterise or file.record.measured), key=rank):
+    for file in sorted((file for file in files if file.record.pixels or file.record.measured), key=rank):
         record = file.record
         original = first_by_instance.setdefault((file.study, record.instance or file.name), file)
-        is_identical = (original.record.rasterise, original.record.measured) == (record.rasterise, record.measured)
+        is_identical = (original.record.pixels, original.record.measured) == (record.pixels, record.measured)
         reason = "a copy of another file" if is_identical else "another version of a file, with the same SOPInstanceUID"
-        if original is file and record.rasterise:
-            original = first_by_pixels.setdefault(record.rasterise, file)
+        if original is file and record.pixels:
+            original = first_by_pixels.setdefault(record.pixels, file)
             reason = "the same pixels as another file"
         if original is not file:
             file.exclusion_reason = reason
@@ -162,7 +162,7 @@ def _join_patients(files: Sequence[ExportFile]) -> None:
     identities = _DisjointSets()
     # Link each study to its patient ids and to the hashes of its pixels. Studies that share any of these are merged.
     for file in files:
-        for identifier in filter(None, (file.record.patient, file.record.person, file.record.rasterise)):
+        for identifier in filter(None, (file.record.patient, file.record.person, file.record.pixels)):
             identities.merge(file.study, identifier)
 
     # An id without an issuer matches that id from any issuer. If both birth dates are known, `person` decides instead.

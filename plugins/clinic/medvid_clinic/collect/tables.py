@@ -26,7 +26,7 @@ _USED_REASON_BY_IS_MR = {False: "B-mode at rest", True: "an MR cine"}
 def exclude_unusable_names(root: Path, records: Mapping[str, Record]) -> None:
     """Exclude cines whose file names would prevent reading them through a manifest."""
     for name, record in records.items():
-        may_be_used = record.rasterise or record.placed  # it has a pixel hash, or may be a frame of an MR slice
+        may_be_used = record.pixels or record.placed  # it has a pixel hash, or may be a frame of an MR slice
         if not may_be_used:
             continue
         has_misleading_suffix = Path(name).suffix[1:2].isalpha() and clip_reader(root / name) != "dicom"
@@ -34,13 +34,13 @@ def exclude_unusable_names(root: Path, records: Mapping[str, Record]) -> None:
         if has_misleading_suffix or re.search(r"[\ud800-\udfff]|\s$", name):
             reason = "rename it: its path is not UTF-8, or ends in a space or like another format"
             record.against = {ALWAYS_EXCLUDED: reason}
-            record.rasterise = ""
+            record.pixels = ""
             record.placed = False
 
 
 def make_case_id(file: ExportFile) -> str:
     """Return the pseudonym of a cine; it stays the same when the file is moved."""
-    return pseudonym("file", f"{file.study} {file.record.instance or file.record.rasterise}")
+    return pseudonym("file", f"{file.study} {file.record.instance or file.record.pixels}")
 
 
 def make_study_id(file: ExportFile) -> str:

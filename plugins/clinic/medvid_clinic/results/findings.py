@@ -110,7 +110,7 @@ def _add_ventricle_measurements(findings: StoredFindings, predicted: Predicted, 
     """Add the measurements of the left ventricle, if the cine's header allows standard codes for them."""
     prediction = predicted.prediction
     # Measure again if the masks are annotations, which have no measurements yet, or if the header has another view.
-    if prediction.rasterise is None or gate.get_view(header_case) != gate.get_view(predicted.case):
+    if prediction.pixels is None or gate.get_view(header_case) != gate.get_view(predicted.case):
         header_prediction = Prediction(
             case=header_case, outputs=predicted.outputs, quality=prediction.quality, agreement=prediction.agreement
         ).add_remarks(prediction.remarks)

@@ -99,7 +99,7 @@ def _plot_curves(predicted: Predicted) -> Markup:
     """Plot the outputs that have no timeline, each with a cursor that ``viewer.js`` moves during playback."""
     prediction = predicted.prediction
     outputs = [output for output in prediction.outputs if not has_segments(output)]
-    plotted = replace(prediction, outputs=outputs, pixels=prediction.rasterise if prediction.organ_areas else None)
+    plotted = replace(prediction, outputs=outputs, pixels=prediction.pixels if prediction.organ_areas else None)
     if not plotted.curves:
         return Markup()
     charts = [replace(chart, has_cursor=True) for chart in plotted.frame_charts]

@@ -299,7 +299,7 @@ class _Scene:
         self.sector = case.sector
         depths, angles = self.sector.samples()
         self.beams = (depths[:, None] * np.sin(angles), depths[:, None] * np.cos(angles))  # x and z in mm, each [R, B]
-        self.rasterise = self.sector.rasterise()
+        self.pixels = self.sector.pixels()
         self.inside = self.sector.inside()
 
         # Measure the levels of plain tissue and of noise after the point spread; dividing by them calibrates the dB.
@@ -350,7 +350,7 @@ class _Scene:
 
     def masks(self, frames: slice) -> Bytes:
         """The masks of some frames."""
-        classes = self.case.ventricle.mask(*self.to_heart(*self.rasterise, frames), self.activation[frames])
+        classes = self.case.ventricle.mask(*self.to_heart(*self.pixels, frames), self.activation[frames])
         masks: Bytes = classes * self.inside
         return masks
 

@@ -85,7 +85,7 @@ class Sector:
         """Side of a (square) pixel: the depth and a small margin fill the shorter side."""
         return 1.04 * self.depth_mm / min(self.size)
 
-    def rasterise(self) -> tuple[Floats, Floats]:
+    def pixels(self) -> tuple[Floats, Floats]:
         """Centres of the pixels, x_mm and z_mm, each [H, W]."""
         rows, columns = np.indices(self.size, dtype=np.float32)
         x = (columns + 0.5 - self.size[1] / 2) * self.spacing_mm
@@ -93,12 +93,12 @@ class Sector:
         return x.astype(np.float32), z.astype(np.float32)
 
     def to_pixels(self, x: Floats, z: Floats) -> tuple[Floats, Floats]:
-        """Column and row of points, 0 at the centre of the first pixel: the inverse of `rasterise`."""
+        """Column and row of points, 0 at the centre of the first pixel: the inverse of `pixels`."""
         return x / self.spacing_mm + (self.size[1] - 1) / 2, (z + 0.02 * self.depth_mm) / self.spacing_mm - 0.5
 
     def inside(self) -> npt.NDArray[np.bool_]:
         """The pixels covered by the sector [H, W]."""
-        x, z = self.rasterise()
+        x, z = self.pixels()
         radius, angle = np.hypot(x, z), np.arctan2(x, z)
         within = (radius >= FACE_MM) & (radius <= self.depth_mm) & (np.abs(angle) <= np.deg2rad(self.half_angle_deg))
         return np.asarray(within, dtype=np.bool_)
@@ -113,7 +113,7 @@ class Sector:
         """Beam space [T, R, B] to image [T, H, W], bilinear; 0 outside the sector."""
         depths, angles = self.samples()
         inside = self.inside()
-        x, z = (c[inside] for c in self.rasterise())
+        x, z = (c[inside] for c in self.pixels())
         row = (np.hypot(x, z) - depths[0]) / (depths[1] - depths[0])
         column = (np.arctan2(x, z) - angles[0]) / (angles[1] - angles[0])
         i = np.clip(row.astype(np.intp), 0, len(depths) - 2)

@@ -230,7 +230,7 @@ def test_every_video_in_the_folders_of_sites_is_predicted(load, new, names):
 )
 def test_exchanged_masks_are_noticed(order, rules):
     row = CaseRow(group_id="a")
-    row.rasterise = (np.diag([900, 50, 30]) + 2)[order]
+    row.pixels = (np.diag([900, 50, 30]) + 2)[order]
     assert [rules in note for note in warn_of_exchanged_classes([row], [TWO])] == [True] * bool(rules)
 
 

@@ -169,7 +169,7 @@ def test_black_outside_the_sector_and_the_heart_lies_inside(vendor):
         assert not mask[:, ~inside].any()
         assert 0.25 < inside.mean() < 0.8
         scene = echo._Scene(case, np.random.default_rng(0))
-        x, y = scene.to_heart(*scene.rasterise, slice(None))
+        x, y = scene.to_heart(*scene.pixels, slice(None))
         assert (mask > 0).sum() > 0.95 * (case.ventricle.mask(x, y, scene.activation) > 0).sum()
 
 

@@ -126,9 +126,7 @@ def test_a_block_is_scored_in_parts(every_frame, monkeypatch):
     scored = [2, 4, 5, 7]
     true, predicted = drawn(source, scored), resample_to_source(maps, block.affine, (30, 40)).argmax(1)[scored].numpy()
     assert (tally.frames, tally.frames_per_class.tolist()) == (4, [4, 4, 4, 0, 4])
-    np.testing.assert_array_equal(
-        tally.rasterise, compute_confusion_matrix(true[true != 255], predicted[true != 255], 5)
-    )
+    np.testing.assert_array_equal(tally.pixels, compute_confusion_matrix(true[true != 255], predicted[true != 255], 5))
     np.testing.assert_array_equal(tally.columns["annotated/tp"], ((true == 1) & (predicted == 1)).sum((1, 2)))
     assert tally.columns["annotated"].tolist() == scored
     assert not every_frame or tally.columns["all"].tolist() == list(range(8))

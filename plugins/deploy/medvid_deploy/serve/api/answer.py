@@ -177,7 +177,7 @@ def _describe_areas(mask_output: OutputSpec, prediction: Prediction) -> schema.A
     """Return each class's area per frame: in cm² if the pixel size is known, and otherwise in pixels."""
     pixel_mm2 = prediction.measurements.get("pixel_mm2")
     unscaled_reason = next((value.withheld for value in prediction.values if value.name == "pixel"), Reason.NO_SCALE)
-    areas = np.asarray(prediction.rasterise) * (pixel_mm2 / _MM2_PER_CM2 if pixel_mm2 else 1)
+    areas = np.asarray(prediction.pixels) * (pixel_mm2 / _MM2_PER_CM2 if pixel_mm2 else 1)
     # Without its measurements, a prediction lists only the warnings that concern the masks themselves.
     mask_warnings = replace(prediction, measurements={}).caveats
     return schema.Areas(
