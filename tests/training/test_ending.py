@@ -1,6 +1,7 @@
 """A job of several processes ends as a whole, says why once, and can be resumed as it says."""
 
 import gc
+import json
 import os
 import shlex
 import signal
@@ -395,4 +396,5 @@ def test_every_command_that_shares_its_work_finishes_in_two_processes(forked, tm
     """None may leave to the main process alone something that waits for the others."""
     forked.run_two("-c", EVERY_COMMAND, *COMMANDS, cwd=tmp_path)
     assert [pattern for pattern in [*COMMANDS.values(), "exported/*.onnx"] if not list(tmp_path.glob(pattern))] == []
-    assert "the process that measured it ended" not in (tmp_path / "gait/comparison.json").read_text("utf-8")
+    comparison = json.loads((tmp_path / "gait/comparison.json").read_text("utf-8"))
+    assert comparison["entries"][0]["cost"]["memory"]["whole_video"] > 0

@@ -185,9 +185,10 @@ def test_a_refit_notices_other_parts(words, medvid):
     medvid(*words, "dataset.label_column=site", "--out", "run")
     refit = ("--config", "run/config.yaml", "train.max_steps=0", "--weights", "run/model.safetensors")
     medvid(*refit, "dataset.labels=[0,1]", "--out", "same")
-    assert "has learnt from" not in notes("same/run.json")
+    assert Path("same/splits.json").read_text("utf-8") == Path("run/splits.json").read_text("utf-8")
+    assert "of 12 patients" not in notes("same/run.json")
     medvid(*refit, "split.test=0.5", "--out", "other")
-    assert "only 4 of 12 patients are tested, as --weights has learnt from the others" in notes("other/run.json")
+    assert "4 of 12 patients" in notes("other/run.json")
 
 
 @pytest.mark.exhaustive
