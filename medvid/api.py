@@ -117,10 +117,10 @@ def train(
         model_registration = register_model_for_weights(stored_model_path, model)
     with (
         model_registration as model_name,
-        register_components(loss, metrics, callbacks) as component_overrides,
+        register_components(loss, metrics, callbacks) as loss_and_metric_overrides,
         register_optimizer_and_transform(optimizer, transform, settings, options["resume"]) as training_settings,
     ):
-        component_overrides = [*component_overrides, *to_overrides(training_settings)]
+        component_overrides = [*loss_and_metric_overrides, *to_overrides(training_settings)]
         overrides = [*to_overrides(settings)]
         if not resume:
             overrides += component_overrides

@@ -365,7 +365,8 @@ def predict_into(
         mask_files, pixel_counts = write_masks(blocks, folder / "masks", mask_output.classes, name_frames(case))
         written_masks = CollectedMasks(blocks, pixel_counts, lambda frame: read_mask(mask_files[frame]))
         return Predicted(folder=folder, prediction=predictor.conclude(case, windows, written_masks), masks=mask_files)
-    # The out-of-distribution check runs in the background: the few frames it reads may lie far from a keyframe.
+    # The model predicts no masks. The out-of-distribution (OOD) check runs in the background meanwhile: it reads only a
+    # few frames, but decoding them is slow if they lie far from a keyframe.
     with Worker("medvid-unlike") as worker:
         get_ood_result = None
         if has_safe_readers(case):
@@ -424,7 +425,8 @@ def _read_prompts(videos: Videos, file: Path | str) -> Mapping[str, Prompts]:
 
 def check_positions(predictor: Predictor, cases: Sequence[Case], windows: Windows) -> None:
     """Warn if predictions depend on a frame's position in its window, unless training has already tested that."""
-    if predictor.info.depends_on_position is None and depends_on_position(predictor.capabilities, cases, windows):
+    is_untested = predictor.info.depends_on_position is None
+    if is_untested and depends_on_position(predictor.capabilities, cases, windows):
         update_model_info(predictor.model, depends_on_position=True)
         predictor.say("caution", [POSITION_WARNING])
 

@@ -257,7 +257,8 @@ def watch_command() -> Iterator[None]:
     watchdog = Watchdog()
 
     def interrupt(signal_number: int, frame: object) -> None:
-        if all(received != signal.SIGINT for received, _ in watchdog.signals):  # else it is already stopping
+        is_already_stopping = any(received == signal.SIGINT for received, _ in watchdog.signals)
+        if not is_already_stopping:
             raise KeyboardInterrupt
 
     if os.getpid() == 1 or is_killed_soon():  # the first process of a container ignores signals that have no handler
@@ -266,7 +267,7 @@ def watch_command() -> Iterator[None]:
         with watchdog:
             yield
     finally:
-        if watchdog.signals:  # at its exit, Python waits for threads
+        if watchdog.signals:  # At its exit, Python may wait for a blocked thread. A new watchdog limits that wait.
             first_signal, _ = watchdog.signals[0]
             Watchdog().__enter__().take_over(first_signal, watchdog.patience_s)
     if is_distributed_launch():  # only a command is certain to be finished here; a script could still fail later
