@@ -14,7 +14,7 @@ in training, which is added to the logits after the calibration, and so must be 
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -26,10 +26,10 @@ from medvid.evaluation.analysis.calibration import describe_calibration
 from medvid.evaluation.evaluator import score_validation
 from medvid.evaluation.findings import TOO_FEW, encode_binary_targets, has_findings, list_findings
 from medvid.evaluation.gather import stack_predictions
+from medvid.fitting.operating_points import adjust_alarms, set_lesion_threshold
 from medvid.fitting.patients import HeldOutPredictions, predict_validation
 from medvid.fitting.scales import FitTargets, fit_scales
 from medvid.fitting.session import Session
-from medvid.fitting.thresholds import AlarmCurve
 from medvid.formatting import counted, escape_control_characters
 from medvid.measuring.names import respell
 from medvid.prediction.calibration import without_calibration
@@ -87,6 +87,11 @@ class CalibrationGoals:
         """Raise a ConfigError if the sensitivity or the prevalences are impossible for these outputs."""
         if not 0 < self.sensitivity <= 1:
             raise ConfigError(f"--sensitivity {self.sensitivity:g} must be above 0 and at most 1, such as 0.9.")
+        self._check_each_prevalence(outputs)
+        self._check_prevalence_sums(outputs)
+
+    def _check_each_prevalence(self, outputs: Sequence[OutputSpec]) -> None:
+        """Each prevalence must name a class or label, not a grade, and lie between 0 and 1."""
         output_labels = [
             (output.name, label)
             for output in outputs
@@ -102,6 +107,9 @@ class CalibrationGoals:
                 )
             if not 0 < prevalence < 1:
                 raise ConfigError(f"--prevalence {name}={prevalence:g} must lie between 0 and 1: 0.05 for 5 %.")
+
+    def _check_prevalence_sums(self, outputs: Sequence[OutputSpec]) -> None:
+        """The prevalences of exclusive classes must add up to 1, or leave a remainder for the unnamed classes."""
         for output in filter(is_distribution, outputs):
             prevalences = self.get_prevalences(output)
             has_unnamed_classes = np.isnan(prevalences).any()
@@ -171,16 +179,8 @@ def _apply_goals(
     if has_class_options:
         raise ConfigError("--threshold and --false-alarms need only the model. Leave out the data and other settings.")
     if predictor.info.lesions:
-        return _set_lesion_threshold(predictor.info, goals.threshold)
-    return _adjust_alarms(predictor.info, goals)
-
-
-def _set_lesion_threshold(info: ModelInfo, threshold: float | None) -> tuple[ModelInfo, list[str]]:
-    """Return the model's metadata with the peak probability that a lesion needs, and a line about it."""
-    if threshold is None or not 0 <= threshold < 1:
-        raise ConfigError("For lesions, give a --threshold from 0 to below 1. The report shows what each finds.")
-    lesions = {**info.lesions, "threshold": threshold}
-    return replace(info, lesions=lesions), [f"A lesion needs a peak probability of {threshold:g}."]
+        return set_lesion_threshold(predictor.info, goals.threshold)
+    return adjust_alarms(predictor.info, goals.threshold, goals.false_alarms)
 
 
 def _calibrate_classes(
@@ -198,32 +198,6 @@ def _calibrate_classes(
     goals.check(outputs)
     cases, dataset_name = score_validation(predictor.uncalibrated().stored, data, settings)
     return add_calibration(predictor.info, cases, dataset_name, goals)
-
-
-def _adjust_alarms(info: ModelInfo, goals: CalibrationGoals) -> tuple[ModelInfo, list[str]]:
-    """Return the model's metadata with a new operating point on each alarm curve, and a line about each new rule."""
-    curves = {name: curve for name in info.alarms if (curve := AlarmCurve.find(info, name))}
-    if not curves:
-        raise ConfigError("This model raises no alarms. Train one on anomalies, with normal validation videos.")
-    alarms = dict(info.alarms)
-    lines = []
-    for name, curve in curves.items():
-        if goals.threshold is None:
-            max_rate = goals.false_alarms or 0
-            rule = curve.choose_by_rate(max_rate)
-            is_supported = rule.false_alarms_per_hour <= max_rate and name in info.alarm_curves
-            if not is_supported:
-                raise ConfigError(
-                    f"The normal video that was held out from training cannot support --false-alarms "
-                    f"{goals.false_alarms:g}. It supports {rule.false_alarms_per_hour:g}. Give a --threshold instead."
-                )
-        elif math.isfinite(goals.threshold) and len(curves) == 1:
-            rule = curve.choose_by_threshold(goals.threshold)
-        else:
-            raise ConfigError("--threshold takes a finite score of a single output. Otherwise, give --false-alarms.")
-        alarms[name] = {**alarms[name], **asdict(rule)}
-        lines.append(f"{name}: {rule.describe()}")
-    return replace(info, alarms=alarms), lines
 
 
 def _respell_class(name: str, outputs: Sequence[OutputSpec]) -> str:

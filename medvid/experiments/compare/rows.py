@@ -10,34 +10,33 @@ A row is one model with its settings. Rows come from ``--models``, from a plugin
 
 `build_training_rows` merges the overrides in this way, and `plan_training_rows` adds the weights and the plans.
 
-Terms:
-    plan: the settings that medvid chooses from the data and the time budget, such as the clip size. For a fair
-        ablation, the rows of one model share a plan, so that they differ only in the settings that the row names.
-        Above, both rows get the same plan.
-    derived model: a variant of a registered model, its *base model*. It may add settings of its own, and may change
-        the defaults of others (its *recipe*).
-    method: the training protocol of a publication, selected with ``train.method``.
+A *plan* holds the settings that medvid chooses from the data and the time budget, such as the clip size. Above, both
+rows get the same plan; see `shared_plans`. A *derived model* is a variant of a registered model, its *base model*. It
+may add settings, and change the defaults of others.
 """
 
 import re
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
 
+from medvid.experiments.compare.row_settings import (
+    drop_overrides,
+    find_base_model,
+    format_overrides,
+    get_registered_name,
+)
+from medvid.experiments.compare.shared_plans import PLAN_INDEPENDENT_KEYS, share_plans
 from medvid.experiments.train_many import TrainingRow, get_row_folder
 from medvid.own.specs import is_custom_name, shorten_name
-from medvid.planning.request import Relative
 from medvid.settings.added import list_added_keys
-from medvid.settings.parsing import format_override, parse_overrides
-from medvid.settings.plan import Plan
-from medvid.training.planner import Planner, read_plan
+from medvid.settings.parsing import parse_overrides
+from medvid.training.planner import Planner
 from medvid.training.request import TrainingRequest
-from medvid.training.weights import PlanAndWeights
 from medvid_core.errors import ConfigError, did_you_mean, shell_quote
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
-from medvid_core.specs import ModelSpec, Row, Settings, Table
+from medvid_core.specs import ModelSpec, Row, Table
 
 _MODEL_SPECIFIC_KEYS = ("model.", "loss.", "preprocess.", "train.method")
 """Keys, or key prefixes, that apply only to the rows of the models that the user has named."""
@@ -47,18 +46,6 @@ _SHARED_KEYS = (
     *("evaluate.at", "evaluate.model_labelled", "train.partial_classes"),
 )
 """Keys, or key prefixes, in which rows must not differ."""
-
-_INHERITED_KEYS = (
-    *("clip.size", "clip.frames", "clip.stride", "clip.rate", "clip.patch"),
-    *("model.temporal_stage", "train.short_run"),
-)
-"""Keys that all rows of one model and method take from the plan of the first of them.
-
-The temporal stage is among them because the planner uses it as a substitute for long clips.
-"""
-
-_PLAN_INDEPENDENT_KEYS = ("optimizer.", "schedule.name", "loss.", "augment.", "train.accumulate")
-"""Keys that a row may set and still share a plan. Any other key may change the network or the cost of a step."""
 
 _WEIGHTS_KEY = "weights"
 """The key with which a row sets its initial weights, as ``--weights`` does for all rows."""
@@ -87,7 +74,7 @@ def _name_row(row: Row, rows: Sequence[Row], out: Path) -> str:
 
     The registered name of a user-defined network includes a checksum of its code, which the row's name omits.
     """
-    registered_name = _get_registered_name(row.model)
+    registered_name = get_registered_name(row.model)
     if not is_custom_name(registered_name):
         return registered_name
     if get_row_folder(out, registered_name).is_dir():  # written by medvid 0.8.0 or earlier, which kept the checksum
@@ -117,11 +104,11 @@ def build_training_rows(table: Table, models: Sequence[str], settings: Sequence[
         settings: the user's ``key=value`` overrides. The `_MODEL_SPECIFIC_KEYS` among them, like those of the table,
             reach only rows with the base model of one of ``models``, and not a baseline that the table adds.
     """
-    named_base_models = [_find_base_model(model) for model in models]
+    named_base_models = [find_base_model(model) for model in models]
     if "train.method" in parse_overrides(settings):  # a method is not forced on baselines, which define none
         models_with_methods = [model for model in named_base_models if registry().get(ModelSpec, model).methods]
         named_base_models = models_with_methods or named_base_models
-    common_overrides = [*_format_overrides(table.settings), *settings]
+    common_overrides = [*format_overrides(table.settings), *settings]
     model_agnostic_overrides = [override for override in common_overrides if not _is_model_specific(override)]
     common_keys = parse_overrides(common_overrides).keys()
     specs = [registry().get(ModelSpec, row.model or models[0]) for row in table.rows]
@@ -130,12 +117,12 @@ def build_training_rows(table: Table, models: Sequence[str], settings: Sequence[
     training_rows = []
     for row, spec in zip(map(_drop_weights, table.rows), specs, strict=True):
         _reject_shared_keys(row.settings, f"The row {row.name!r}")
-        model = _get_registered_name(row.model or models[0])
+        model = get_registered_name(row.model or models[0])
         _reject_shared_keys([key for key in spec.overrides if key not in common_keys], f"The recipe of {model}")
-        overrides = common_overrides if _find_base_model(model) in named_base_models else model_agnostic_overrides
+        overrides = common_overrides if find_base_model(model) in named_base_models else model_agnostic_overrides
         # A setting that a derived model has added applies only to the rows of that model.
-        overrides = _drop_overrides(overrides, keys_of_derived_models - list_added_keys(spec))
-        training_rows.append(TrainingRow(row.name, model, [*overrides, *_format_overrides(row.settings)]))
+        overrides = drop_overrides(overrides, keys_of_derived_models - list_added_keys(spec))
+        training_rows.append(TrainingRow(row.name, model, [*overrides, *format_overrides(row.settings)]))
     return training_rows
 
 
@@ -148,16 +135,6 @@ def _reject_shared_keys(keys: Iterable[str], subject: str) -> None:
     for key in keys:
         if key.startswith(_SHARED_KEYS):
             raise ConfigError(f"{subject} sets {key}, which all rows share. Give it outside the rows.")
-
-
-def _select_overrides(overrides: Sequence[str], keys: Set[str]) -> list[str]:
-    """Return the ``key=value`` overrides that set one of ``keys``."""
-    return [override for override in overrides if not keys.isdisjoint(parse_overrides([override]))]
-
-
-def _drop_overrides(overrides: Sequence[str], keys: Set[str]) -> list[str]:
-    """Return the ``key=value`` overrides that set none of ``keys``."""
-    return [override for override in overrides if keys.isdisjoint(parse_overrides([override]))]
 
 
 def plan_training_rows(
@@ -174,7 +151,7 @@ def plan_training_rows(
         out: the folder of the comparison, which may hold runs of an earlier call.
         folds: the number of cross-validation folds; 0 for a single split.
     """
-    named_base_models = [_find_base_model(model) for model in models]
+    named_base_models = [find_base_model(model) for model in models]
     rows = build_training_rows(table, models, request.settings)
     requests = [
         _build_row_request(request, row, table_row.settings.get(_WEIGHTS_KEY), named_base_models)
@@ -185,7 +162,7 @@ def plan_training_rows(
     if not _is_planned(table, requests, started_runs):
         return _resolve_unplanned_rows(rows, requests)
     planning_requests = list(map(_drop_plan_independent_settings, requests, table.rows, strict=True))
-    return _share_plans(rows, planning_requests, started_runs, folds)
+    return share_plans(rows, planning_requests, started_runs, folds)
 
 
 def _build_row_request(
@@ -195,7 +172,7 @@ def _build_row_request(
     row_request = replace(request, model=row.model, settings=row.settings)
     if row_weights:
         return replace(row_request, weights=Path(str(row_weights)).expanduser(), source=None)
-    if _find_base_model(row.model) not in named_base_models:
+    if find_base_model(row.model) not in named_base_models:
         return replace(row_request, weights=None, source=None)
     return row_request
 
@@ -221,123 +198,10 @@ def _resolve_unplanned_rows(rows: Sequence[TrainingRow], requests: Sequence[Trai
     ]
 
 
-class _PlanKey(NamedTuple):
-    """What a plan is made from. Rows with equal keys share one plan."""
-
-    base_model: str
-    weights: str
-    settings: tuple[str, ...]
-
-
-class _SharedPlan(NamedTuple):
-    """A plan, and the overrides that were added to make it. The rows that use the plan need them too."""
-
-    overrides: list[str]
-    plan_and_weights: PlanAndWeights
-
-
-def _share_plans(
-    rows: Sequence[TrainingRow], requests: Sequence[TrainingRequest], started_runs: Sequence[Path | None], folds: int
-) -> list[TrainingRow]:
-    """Plan the rows, so that they differ as little as possible. The three sequences have one item per row.
-
-    There are two levels of sharing:
-
-    - Rows with the same `_PlanKey`, such as two learning rates of one model, get the same plan.
-    - Rows with the same base model and training method (a *family*), such as two sizes of one network, may need
-      different plans, but get the same clips: they inherit the `_INHERITED_KEYS` from the family's first plan.
-
-    A row that has started training keeps its stored plan. It is handled first, so that the other rows follow it.
-    """
-    relatives = [_describe_relative(request) for request in requests]
-    requests = [_express_as_base_model(request) for request in requests]
-    plan_keys = [
-        _PlanKey(_find_base_model(row.model), str(request.weights), tuple(sorted(request.settings)))
-        for row, request in zip(rows, requests, strict=True)
-    ]
-    stored_clip_overrides = [_list_inherited_overrides(read_plan(run)) if run else [] for run in started_runs]
-    # First the rows with stored clip settings, then the other started rows, then the new ones.
-    planning_order = sorted(
-        range(len(rows)), key=lambda index: (not stored_clip_overrides[index], not started_runs[index])
-    )
-
-    clip_overrides_by_family: dict[tuple[str, object], list[str]] = {}
-    plans: dict[_PlanKey, _SharedPlan] = {}
-    planned_rows = list(rows)
-    for index in planning_order:
-        row = rows[index]
-        plan_key = plan_keys[index]
-        request = requests[index]
-        started_run = started_runs[index]
-        family = (plan_key.base_model, request.fixed_settings.get("train.method") or "")
-        if plan_key in plans and not started_run:
-            plan = plans[plan_key]
-        else:
-            family_overrides = clip_overrides_by_family.get(family, [])
-            clip_overrides = [override for override in family_overrides if override not in stored_clip_overrides[index]]
-            plan_users = {relative for relative, key in zip(relatives, plan_keys, strict=True) if key == plan_key}
-            plan = _make_shared_plan(request, clip_overrides, sorted(plan_users), started_run, folds)
-            plans.setdefault(plan_key, plan)
-            clip_overrides_by_family.setdefault(family, _list_inherited_overrides(plan.plan_and_weights.plan))
-        overrides = _drop_overrides(plan.overrides, request.model_spec.overrides.keys())  # the row's recipe wins
-        planned_rows[index] = replace(row, settings=[*overrides, *row.settings], plan_and_weights=plan.plan_and_weights)
-    return planned_rows
-
-
-def _make_shared_plan(
-    request: TrainingRequest,
-    clip_overrides: Sequence[str],
-    plan_users: Sequence[Relative],
-    started_run: Path | None,
-    folds: int,
-) -> _SharedPlan:
-    """Make one plan that leaves enough time and memory for all ``plan_users``, or take that of a ``started_run``."""
-    # Either all rows are planned or none, so "preset=auto" turns planning on for a row that might go without it.
-    overrides = ["preset=auto"] if request.weights or not request.wants_plan() else []
-    overrides += clip_overrides
-    model = _choose_planned_model(plan_users)
-    other_users = [relative for relative in plan_users if relative != Relative(model)]
-    planning_request = replace(request, model=model, settings=[*overrides, *request.settings])
-    return _SharedPlan(overrides, Planner(planning_request, started_run, folds, other_users).resolve(is_search=True))
-
-
-def _describe_relative(request: TrainingRequest) -> Relative:
-    """Return the model and the added settings that distinguish a row from the others that share its plan."""
-    added_overrides = _select_overrides(request.settings, list_added_keys(request.model_spec))
-    return Relative(str(request.model), tuple(added_overrides))
-
-
-def _express_as_base_model(request: TrainingRequest) -> TrainingRequest:
-    """Return the request with only settings of the base model. A derived model's recipe becomes explicit overrides."""
-    added_keys = list_added_keys(request.model_spec)
-    recipe = {
-        key: value
-        for key, value in request.fixed_settings.items()
-        if key not in request.user_layers.values and not key.startswith(_PLAN_INDEPENDENT_KEYS)
-    }
-    overrides = _drop_overrides(request.settings, added_keys)
-    return replace(request, settings=[*_format_overrides(recipe), *overrides])
-
-
-def _choose_planned_model(plan_users: Sequence[Relative]) -> str:
-    """Return the model for which a shared plan is made. That plan must not rely on the recipe of any one row."""
-    first = plan_users[0]
-    has_custom_settings = first.settings or registry().get(ModelSpec, first.model).overrides
-    return _find_base_model(first.model) if has_custom_settings else first.model
-
-
-def _list_inherited_overrides(plan: Plan | None) -> list[str]:
-    """Return the overrides that pass a plan's `_INHERITED_KEYS` settings on to another row."""
-    choices = plan.choices if plan else ()
-    return _format_overrides(
-        {key: value for choice in choices for key, value in choice.settings.items() if key in _INHERITED_KEYS}
-    )
-
-
 def _drop_plan_independent_settings(request: TrainingRequest, row: Row) -> TrainingRequest:
     """Return the request from which a row is planned: the shared settings, and those of the row that affect a plan."""
-    row_settings = {key: value for key, value in row.settings.items() if not key.startswith(_PLAN_INDEPENDENT_KEYS)}
-    return replace(request, settings=[*_list_shared_settings(request, row), *_format_overrides(row_settings)])
+    row_settings = {key: value for key, value in row.settings.items() if not key.startswith(PLAN_INDEPENDENT_KEYS)}
+    return replace(request, settings=[*_list_shared_settings(request, row), *format_overrides(row_settings)])
 
 
 def _list_shared_settings(request: TrainingRequest, row: Row) -> Sequence[str]:
@@ -362,16 +226,3 @@ def _is_planned(table: Table, requests: Sequence[TrainingRequest], started_runs:
         replace(request, settings=_list_shared_settings(request, row)).wants_plan()
         for row, request in zip(table.rows, requests, strict=True)
     )
-
-
-def _find_base_model(model: str) -> str:
-    """Return the name of a derived model's base model; for any other model, its name."""
-    return _get_registered_name(registry().get(ModelSpec, model).base or model)
-
-
-def _get_registered_name(model: str) -> str:
-    return registry().name_of("model", TrainingRequest(model=model).model_spec)
-
-
-def _format_overrides(settings: Settings) -> list[str]:
-    return [format_override(key, value) for key, value in settings.items()]

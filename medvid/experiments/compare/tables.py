@@ -4,14 +4,10 @@ Each `TextTable` has a title, a ``lead`` (the text above it) and an ``after`` (t
 model with its runs. The *headline* metric is the first, on which the comparison is judged, and the *reference* is the
 first row, from which the differences of the others are taken. *Baselines* are trivial predictors, such as a constant.
 
-Measured and estimated costs are in separate tables, and the estimates are followed by their limitations.
+The detailed tables of costs are in `cost_tables`.
 """
 
-import math
-import statistics
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict, replace
-from decimal import Decimal
+from dataclasses import asdict
 from typing import Any
 
 from medvid.evaluation.analysis.finished import FinishedRun
@@ -19,11 +15,18 @@ from medvid.evaluation.analysis.uncertainty import PER_CLASS_METRICS
 from medvid.evaluation.results import ResultRow, get_metric_name, read_baselines
 from medvid.experiments.compare.caption import format_paper_label, list_caption_sentences
 from medvid.experiments.compare.compare import Comparison, ComparisonRow
-from medvid.experiments.compare.cost import Cost
+from medvid.experiments.compare.cost_tables import (
+    ESTIMATED_COLUMNS,
+    MEASURED_COLUMNS,
+    VIDEO_COLUMNS,
+    drop_empty_columns,
+    format_quantity,
+    tabulate_costs,
+)
 from medvid.experiments.compare.differing import tabulate_settings
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
 from medvid.experiments.presentation import describe_data, merge_row_notes
-from medvid.formatting import UNDEFINED, counted, format_with_interval, metric_name, number
+from medvid.formatting import UNDEFINED, format_with_interval, metric_name, number
 from medvid.reports.render.tables import TextTable
 from medvid.reports.result_tables import (
     describe_cases,
@@ -37,77 +40,30 @@ from medvid.reports.result_tables import (
 )
 from medvid_core.tasks import task_of
 
-CostColumns = Mapping[str, Callable[[Cost], float | None]]
-"""For each column heading, the function that reads its value from a `Cost`."""
-
-VIDEO_COLUMNS: CostColumns = {
-    "frames of the video": lambda cost: cost.video.frames,
-    "frames/s": lambda cost: 1 / cost.video.seconds,
-    "preprocessing per frame, ms": lambda cost: cost.video.preparing_s * 1e3,
-    "GFLOP per frame": lambda cost: cost.gflop_per_frame,
-    "peak memory, MiB": lambda cost: cost.memory.whole_video,
-    "energy per frame, J": lambda cost: cost.video.joules,
-}
-"""Columns with counts and measurements of a whole video."""
-
-MEASURED_COLUMNS: CostColumns = {
-    "parameters, M": lambda cost: cost.parameters / 1e6,
-    "GFLOP per clip": lambda cost: cost.gflop_per_clip,
-    "time per clip, ms": lambda cost: cost.latency_s * 1e3,
-    "fastest, ms": lambda cost: cost.latency_min_s * 1e3,
-    "95th percentile, ms": lambda cost: cost.latency_p95_s * 1e3,
-    "clips/s": lambda cost: cost.clips_per_s,
-    "at batch": lambda cost: cost.best_batch,
-    "memory, MiB": lambda cost: cost.memory.model_and_clip,
-    "energy per clip, J": lambda cost: cost.energy.joules_per_call,
-    "above idle, J": lambda cost: cost.energy.joules_per_call_minus_idle,
-}
-"""Columns with counts and measurements of the network alone."""
-
-ESTIMATED_COLUMNS: CostColumns = {
-    "mean spike rate, %": lambda cost: _compute_mean_spike_rate(cost),
-    "MAC per clip, M": lambda cost: cost.estimate.macs / 1e6,
-    "AC per clip, M": lambda cost: cost.estimate.acs / 1e6,
-    "estimated energy per clip, µJ": lambda cost: cost.estimate.energy_j * 1e6,
-    "estimated energy per frame of a video, µJ": lambda cost: cost.video.estimated_joules * 1e6,
-}
-"""Columns with estimates for spiking networks."""
-
-
-def _compute_mean_spike_rate(cost: Cost) -> float | None:
-    """Return the mean spike rate over the layers that receive spikes, in percent; None if none does."""
-    rates = cost.estimate.spike_rates.values()
-    return 100 * statistics.fmean(rates) if rates else None
-
-
-def format_quantity(value: float | None, absent: str = "n/a") -> str:
-    """Return a measured quantity with three significant digits."""
-    if value is None or math.isnan(value):
-        return absent
-    return f"{value:,.0f}" if abs(value) >= 1000 else format(Decimal(f"{value:.3g}"), ",f")
-
 
 def list_tables(comparison: Comparison) -> list[TextTable]:
     """Return all tables that are not empty. The first is the one for a paper."""
     tables = [_tabulate_summary(comparison), _tabulate_results(comparison)]
-    if num_compared := sum(bool(row.differences) for row in comparison.rows):
-        correction = f", and with Holm's correction for {num_compared} models" if num_compared > 1 else ""
-        lead = (
-            f"Each model minus {comparison.reference}, on the same cases; 95 % interval over patients; p by "
-            f"permutation over patients ({comparison.resamples} at most){correction}."
-        )
-        tables.append(
-            tabulate_differences(
-                comparison, comparison.top_level_names, f"Differences from {comparison.reference}", lead
-            )
-        )
+    if any(row.differences for row in comparison.rows):
+        tables.append(_tabulate_differences_from_reference(comparison))
     if comparison.differing_settings:
         tables.append(tabulate_settings(comparison.differing_settings))
     if any(row.trained.steps is not None for row in comparison.rows):
         tables.append(_tabulate_training(comparison))
     if costs := {row.label: row.cost for row in comparison.rows if row.cost}:
-        tables += _tabulate_costs(costs)
+        tables += tabulate_costs(costs)
     return tables
+
+
+def _tabulate_differences_from_reference(comparison: Comparison) -> TextTable:
+    num_compared = sum(bool(row.differences) for row in comparison.rows)
+    correction = f", and with Holm's correction for {num_compared} models" if num_compared > 1 else ""
+    lead = (
+        f"Each model minus {comparison.reference}, on the same cases; 95 % interval over patients; p by "
+        f"permutation over patients ({comparison.resamples} at most){correction}."
+    )
+    title = f"Differences from {comparison.reference}"
+    return tabulate_differences(comparison, comparison.top_level_names, title, lead)
 
 
 def _tabulate_results(comparison: Comparison) -> TextTable:
@@ -248,63 +204,7 @@ def _tabulate_training(comparison: Comparison) -> TextTable:
     has_seeds_or_folds = any(len(row.runs) > 1 or len(row.runs[0].training_runs) > 1 for row in comparison.rows)
     lead = "These are the first runs. Other folds and seeds may differ in length." if has_seeds_or_folds else ""
     table = TextTable("Training", ["model", "published method", "clip", "steps", "minutes"], cells, lead, footnote)
-    return _drop_empty_columns(table, UNDEFINED)
-
-
-def _drop_empty_columns(table: TextTable, absent: str) -> TextTable:
-    """Return a table without the columns in which every row has the placeholder ``absent``."""
-    kept_indices = [
-        index for index in range(len(table.head)) if index == 0 or any(row[index] != absent for row in table.rows)
-    ]
-    head = [table.head[index] for index in kept_indices]
-    return replace(table, head=head, rows=[[row[index] for index in kept_indices] for row in table.rows])
-
-
-def _tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[TextTable]:
-    """Yield the measured costs of the rows and, if a network spikes, the estimated ones."""
-
-    def tabulate(title: str, columns: CostColumns, lead: str, after: str, absent: str = "n/a") -> TextTable:
-        rows = [
-            [label, *(format_quantity(get_value(cost), absent) for get_value in columns.values())]
-            for label, cost in costs.items()
-        ]
-        return _drop_empty_columns(TextTable(title, ["model", *columns], rows, lead, after), absent)
-
-    lead = (
-        "One test video is predicted end to end, with empty caches: decoding, preprocessing, frozen encoders, every "
-        "window, and any temporal stage or decoder. Operations are counted only in PyTorch's networks, "
-        "and so exclude decoding and classical methods, such as DIS flow. Time includes these. Memory is that of "
-        "the weights and of the tensors that are computed."
-    )
-    yield tabulate("Cost of a video", VIDEO_COLUMNS, lead, "")
-    lead = "The network alone, on one clip in memory, or several for clips/s. A multiply-add counts as two FLOP."
-    conditions = merge_row_notes({label: _describe_conditions(cost) for label, cost in costs.items()}, "All rows")
-    yield tabulate("Cost, measured", MEASURED_COLUMNS, lead, " ".join(conditions))
-
-    spike_rates = {label: cost.estimate.spike_rates for label, cost in costs.items() if cost.estimate.spike_rates}
-    if not spike_rates:
-        return
-    silent_layer_counts = {label: list(rates.values()).count(0) for label, rates in spike_rates.items()}
-    notes = [
-        f"{label}: {counted(count, 'layer')} never received a spike."
-        for label, count in silent_layer_counts.items()
-        if count
-    ]
-    yield tabulate("Energy, estimated", ESTIMATED_COLUMNS, "", " ".join([*notes, ENERGY_CAVEAT]), UNDEFINED)
-    for label, rates in spike_rates.items():
-        rows = [[layer, format_quantity(100 * rate)] for layer, rate in rates.items()]
-        lead = "For every layer that receives spikes, the fraction of its inputs that are 1, on one clip."
-        yield TextTable(f"Spike rates of {label}", ["layer", "spike rate, %"], rows, lead)
-
-
-def _describe_conditions(cost: Cost) -> Iterator[str]:
-    threads = counted(cost.threads, "thread")
-    yield f"measured on {cost.device}, {threads}, {cost.precision}, torch {cost.versions['torch']}"
-    if cost.was_busy:
-        yield f"the machine was not idle when the command started (load average {cost.load_average:.1f})"
-    scan = f", scan by {cost.scan}" if cost.scan else ""
-    yield f"{counted(cost.frames, 'frame')} of {cost.size[0]} x {cost.size[1]} per clip{scan}"
-    yield "; ".join(filter(None, (f"energy: {cost.energy.source}", cost.energy.note)))
+    return drop_empty_columns(table, UNDEFINED)
 
 
 def list_csv_lines(comparison: Comparison) -> list[dict[str, Any]]:

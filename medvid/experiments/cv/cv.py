@@ -277,44 +277,61 @@ def _check_same_validation(configs: Mapping[Path, ResolvedConfig]) -> None:
 
 
 def _train_final(trainer: _FoldTrainer, point: GridPoint, fold_runs: Sequence[FinishedRun]) -> FinalModel | None:
-    """Train on all cases that are not held out, without validation: the last weights are kept.
+    """Train on all cases that are not held out, if ``--final`` is given. Without validation, the last weights are kept.
 
-    Without ``--final``, nothing is trained, but the final model of an earlier call is still reported if it is the one
-    that would be trained now. Returns None if there is no final model to report.
+    Returns None if there is no final model to report.
     """
+    if not trainer.options.final:
+        return _reuse_final(trainer, point, fold_runs)
+    final_model = _choose_epochs(fold_runs, trainer.options.final_epochs)
     directory = trainer.out / FINAL
-    is_requested = trainer.options.final
-    if not is_requested and not StoredRun(directory).finished:
+    requested_configs = _list_final_configs(trainer, point, fold_runs, final_model.epochs)
+    resolved = _restore_defaults_silently(requested_configs)[directory]
+    has_valid_scores = trainer.check(directory, resolved, fold=None)
+    name = _name_final_run(final_model.epochs, resolved.config.train.max_steps)
+    trainer.train(directory, resolved, fold=None, name=name, has_valid_scores=has_valid_scores)
+    return _describe_early_stop(directory, resolved.config.train.max_steps) or final_model
+
+
+def _reuse_final(trainer: _FoldTrainer, point: GridPoint, fold_runs: Sequence[FinishedRun]) -> FinalModel | None:
+    """Return the final model of an earlier call, if there is one and its settings and data still match; else None."""
+    directory = trainer.out / FINAL
+    if not StoredRun(directory).finished:
         return None
     final_model = _choose_epochs(fold_runs, trainer.options.final_epochs)
-    if not is_requested:
-        stored_epochs = read_config_file(directory / StoredRun.CONFIG)["train.epochs"]
-        if stored_epochs != final_model.epochs:
-            final_model = FinalModel(FINAL, stored_epochs, "as --final-epochs said")
-
-    # The first fold is listed as well, so that the final model gets the defaults with which the folds were trained.
-    requested_configs = {
-        fold_runs[0].directory: trainer.resolve_config(point, "split.fold=0"),
-        directory: trainer.resolve_config(
-            point, "train.patience=0", f"train.epochs={final_model.epochs}", *_list_fitted_overrides(fold_runs)
-        ),
-    }
+    stored_epochs = read_config_file(directory / StoredRun.CONFIG)["train.epochs"]
+    if stored_epochs != final_model.epochs:
+        final_model = FinalModel(FINAL, stored_epochs, "as --final-epochs said")
+    requested_configs = _list_final_configs(trainer, point, fold_runs, final_model.epochs)
     try:
-        # Changed defaults have already been logged for the folds.
-        resolved = restore_original_defaults(requested_configs, log=lambda line: None)[directory]
+        resolved = _restore_defaults_silently(requested_configs)[directory]
         has_valid_scores = trainer.check(directory, resolved, fold=None)
     except MedvidError as error:
-        if is_requested:
-            raise
         trainer.log(f"note     the final model is excluded from the report: {error}")
         return None
+    if not has_valid_scores:  # the run has finished, so it is only scored again
+        name = _name_final_run(final_model.epochs, resolved.config.train.max_steps)
+        trainer.train(directory, resolved, fold=None, name=name, has_valid_scores=False)
+    return _describe_early_stop(directory, resolved.config.train.max_steps) or final_model
 
-    max_steps = resolved.config.train.max_steps
-    if is_requested or not has_valid_scores:
-        limit = "" if max_steps is None else f" or {counted(max_steps, 'step')}, whichever ends first"
-        name = f"on all cases, for {counted(final_model.epochs, 'epoch')}{limit}"
-        trainer.train(directory, resolved, fold=None, name=name, has_valid_scores=has_valid_scores)
-    return _describe_early_stop(directory, max_steps) or final_model
+
+def _list_final_configs(
+    trainer: _FoldTrainer, point: GridPoint, fold_runs: Sequence[FinishedRun], epochs: int
+) -> dict[Path, ResolvedConfig]:
+    """Return by folder the configs of the final model and of the first fold, whose stored defaults it must share."""
+    first_fold_config = trainer.resolve_config(point, "split.fold=0")
+    overrides = ["train.patience=0", f"train.epochs={epochs}", *_list_fitted_overrides(fold_runs)]
+    return {fold_runs[0].directory: first_fold_config, trainer.out / FINAL: trainer.resolve_config(point, *overrides)}
+
+
+def _restore_defaults_silently(configs: dict[Path, ResolvedConfig]) -> Mapping[Path, ResolvedConfig]:
+    """Call `restore_original_defaults` without a log: changed defaults have already been logged for the folds."""
+    return restore_original_defaults(configs, log=lambda line: None)
+
+
+def _name_final_run(epochs: int, max_steps: int | None) -> str:
+    limit = "" if max_steps is None else f" or {counted(max_steps, 'step')}, whichever ends first"
+    return f"on all cases, for {counted(epochs, 'epoch')}{limit}"
 
 
 def _describe_early_stop(directory: Path, max_steps: int | None) -> FinalModel | None:
