@@ -97,21 +97,26 @@ def train_or_resume(
         if not StoredRun(directory).is_run:
             log(f"training run {name}")
             train_resolved(resolved, PlanAndWeights(plan_and_weights.weights, plan_and_weights.source), out=directory)
-            return
-        if not StoredRun(directory).finished:
+        elif not StoredRun(directory).finished:
             log(f"resuming run {name}")
             train_resolved(compose_for_resuming(directory, resolved), PlanAndWeights(), resume=directory)
-            has_valid_scores = not list_changed_scoring(StoredRun(directory), resolved)
+            if list_changed_scoring(StoredRun(directory), resolved):
+                _rescore_run(directory, resolved, name, log)
         elif has_valid_scores:
             log(f"kept     run {name}: {directory}")
-        if not has_valid_scores:
-            changed = ", ".join(list_changed_scoring(StoredRun(directory), resolved))
-            cause = f"with other {changed}" if changed else "as a metric or the annotation of a test case has changed"
-            log(f"scoring  run {name} again, {cause}")
-            score_again(directory, compose_for_resuming(directory, resolved))
+        else:
+            _rescore_run(directory, resolved, name, log)
     except StoppedError as error:
         advice = f"Resume with the same {spell_invocation()}: what is finished is kept."
         raise StoppedError(f"Stopped in {directory}. {advice}") from error
+
+
+def _rescore_run(directory: Path, resolved: ResolvedConfig, name: str, log: LogFunction) -> None:
+    """Evaluate a finished run again, and log why."""
+    changed = ", ".join(list_changed_scoring(StoredRun(directory), resolved))
+    cause = f"with other {changed}" if changed else "as a metric or the annotation of a test case has changed"
+    log(f"scoring  run {name} again, {cause}")
+    score_again(directory, compose_for_resuming(directory, resolved))
 
 
 def log_reused_runs(has_valid_scores: Mapping[Path, bool], log: LogFunction) -> None:
@@ -278,8 +283,8 @@ def _check_stored_runs(
 ) -> dict[Path, bool]:
     """Check that the stored runs of a row can be reused, and return by folder whether their scores are still valid.
 
-    All seeds have the same data and split. A random split is stratified, so a corrected test label may change it.
-    That matters only if ``has_new_runs``: otherwise the stored split is accepted. See `check_result` for the errors.
+    All seeds have the same data and split. A random split is stratified, so correcting a test label may change it.
+    If no run is left to train, the stored split is accepted all the same. See `check_result` for the errors.
     """
     started_run = next((run for run in map(StoredRun, configs) if run.is_run), None)
     if started_run is None:
@@ -292,7 +297,8 @@ def _check_stored_runs(
     ids_by_split = {split: {case.case_id for case in cases} for split, cases in data.splits.items()}
     is_random_split = not first_config.config.split.file and not has_predefined_splits(index.cases)
     was_random_split = started_run.record.get("dataset", {}).get("has_random_split")
-    if is_random_split and was_random_split and not has_new_runs:
+    keeps_stored_split = is_random_split and was_random_split and not has_new_runs
+    if keeps_stored_split:
         ids_by_split = {split: set(case_ids) for split, case_ids in started_run.splits.items()}
     has_valid_scores = {}
     for directory, resolved in configs.items():

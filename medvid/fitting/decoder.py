@@ -6,15 +6,18 @@ A network sees only a short clip. A *decoder* revises its per-frame logits with 
                             +--  weighted sum  -->  Mamba (optional)  -->  Markov chain  -->  a class for each frame
     linear probe's logits --+    ("evidence")       ("memory")             (order and duration of the classes)
 
-The probe reads the features of a frozen encoder, and exists only if ``decoder.width`` is not 0. It has two variants:
-*plain* reads each frame's features, and *relative* first subtracts their running mean, which removes what all frames so
-far have in common, such as the patient's anatomy. The latter is used only if a recording seems to begin as the training
-videos do. For brief actions, the network scores motion. The weights of all these components form a `Blend`.
+The probe reads the features of a frozen encoder, and exists only if ``decoder.width`` is not 0. It has two variants.
+*Plain* reads each frame's features. *Relative* first subtracts their running mean, which removes what is constant, such
+as the patient's anatomy. A `Blend` holds the weights of the components:
 
-`fit_decoder` fits the probes and the chain, calibrates the probes, tunes the blend, and then tries Mamba. Each choice
-is made on *trials*: recordings that are scored by a copy of the decoder that was fitted without their patient. With
-only a few recordings, Mamba is usually dropped. Without validation patients, a trained network gets a fixed weight, and
-Mamba is not used.
+    network, probe    the factors on their logits in the sum
+    relative          0 to use only the plain probe
+    memory            the weight of Mamba; 0 to skip it
+    strength          the factor on the evidence, against the chain's prior
+
+`fit_decoder` takes four steps: fit the probes and the chain, calibrate the probes, tune the blend, and try Mamba. The
+last three use *trials*. A trial is a recording, with a copy of the decoder that was fitted without its patient. If
+there are no trials, the default blend stays, and Mamba is not used.
 """
 
 import statistics
@@ -160,11 +163,7 @@ def fit_decoder(
     trials = list(_cross_validate(decoder, training, recordings))
     if decoder.width:
         _calibrate_probes(decoder, trials or [_HeldOutRecording(recording, decoder) for recording in training])
-    # A trained network has seen the training patients, so only validation patients can judge a blend that includes it.
-    trials = [trial for trial in trials if trial.recording.is_validation or not has_network]
-    has_all_classes = _list_classes([trial.recording for trial in trials]) >= _list_classes(training)
-    if not has_all_classes:
-        trials = []  # they cannot show whether a blend stops predicting the missing class
+    trials = _select_trials_for_tuning(trials, training, has_network)
 
     blend = _make_default_blend(decoder, training, has_network)
     if trials:
@@ -179,6 +178,18 @@ def fit_decoder(
     if has_network and decoder.width and not trials:
         description += ". No such patients have weighed the network against the probe either (split.val)"
     return description
+
+
+def _select_trials_for_tuning(
+    trials: Sequence[_HeldOutRecording], training: Sequence[DecoderInputs], has_network: bool
+) -> list[_HeldOutRecording]:
+    """Return the trials that can judge a blend. A trained network has seen all but the validation patients.
+
+    Return none if they lack a class, since they could not show that a blend stops predicting it.
+    """
+    unseen_trials = [trial for trial in trials if trial.recording.is_validation or not has_network]
+    has_all_classes = _list_classes([trial.recording for trial in unseen_trials]) >= _list_classes(training)
+    return unseen_trials if has_all_classes else []
 
 
 def _make_default_blend(decoder: SequenceDecoder, training: Sequence[DecoderInputs], has_network: bool) -> Blend:
@@ -287,14 +298,23 @@ def _choose_blend(blend: Blend, trials: Sequence[_HeldOutRecording]) -> Blend:
     if blend.network and blend.probe:
         blend = _keep_best(blend, [blend._replace(network=0.0), blend._replace(probe=0.0)], trials)
     if blend.probe:
-        # Relative features mislead if a recording begins late, but help with the rare patient whose images look
-        # different. A few patients may not include such a one. So dropping the relative features is considered only
-        # with enough patients, or if the plain ones work well for all. Late starts are simulated in that comparison.
-        plain = blend._replace(relative=0.0)
-        scores = _compute_patient_jaccard(plain, trials)
-        if len(scores) >= MIN_PATIENTS_TO_OVERRULE or scores.min() >= _RELIABLE_JACCARD:
-            blend = _keep_best(blend, [plain], [*trials, *(trial.drop_first_half() for trial in trials)])
+        blend = _choose_probe_variant(blend, trials)
     return _keep_best(blend, [blend._replace(strength=factor * blend.strength) for factor in (2, 4)], trials)
+
+
+def _choose_probe_variant(blend: Blend, trials: Sequence[_HeldOutRecording]) -> Blend:
+    """Drop the relative probe if the plain one is clearly better, on whole recordings and on their second halves.
+
+    The relative probe misleads if a recording begins late, but helps with the rare patient whose images look different.
+    A few patients may not include such a one, so it then stays, unless the plain probe works well for all of them.
+    """
+    plain = blend._replace(relative=0.0)
+    scores = _compute_patient_jaccard(plain, trials)
+    can_judge = len(scores) >= MIN_PATIENTS_TO_OVERRULE or scores.min() >= _RELIABLE_JACCARD
+    if not can_judge:
+        return blend
+    late_starts = [trial.drop_first_half() for trial in trials]
+    return _keep_best(blend, [plain], [*trials, *late_starts])
 
 
 def _keep_best(best: Blend, candidates: Sequence[Blend], trials: Sequence[_HeldOutRecording]) -> Blend:

@@ -6,11 +6,11 @@ The model's final score for each output is::
 
     probe_weight * probe(features) + network_weight * network(video)
 
-How the two weights are chosen depends on `LinearProbe.is_rival`:
+How the two weights are chosen depends on the network:
 
-- Not a rival: the probe counts alone, unless adding the network is clearly better (`_add_network`).
-- A rival: the network predicts from motion and the probe from appearance, and either may win. Their weights sum to 1
-  (`_weigh_appearance_and_motion`).
+- Usually the probe counts alone, unless adding the network is clearly better (`_add_network`).
+- If the network sees only motion (`LinearProbe.is_rival`), it competes with the probe, which sees appearance. Their
+  weights then sum to 1 (`_weigh_appearance_and_motion`).
 
 "Clearly better" means by more than one standard error over the patients.
 """
@@ -94,7 +94,7 @@ def fit_probe(probe: LinearProbe, session: Session) -> HeldOutPredictions:
     motion_weights = []
     held_out = {}
     constant_names: list[str] = []
-    for output, line in zip(probe.outputs, cast("Sequence[OutputBlend]", probe.lines), strict=True):
+    for output, output_layer in zip(probe.outputs, cast("Sequence[OutputBlend]", probe.lines), strict=True):
         train_videos = [video for video in training if output.name in video.case.targets]
         val_videos = [video for video in validation if output.name in video.case.targets]
         fit, description, beats_constant = _fit_output(output, train_videos, probe.width)
@@ -114,7 +114,7 @@ def fit_probe(probe: LinearProbe, session: Session) -> HeldOutPredictions:
         if config.refit_probe and val_videos:
             fit, _, _ = _fit_output(output, [*train_videos, *val_videos], probe.width)
             note += ". The probe was then fitted again, with the validation patients"
-        _store_fit(line, fit, weights)
+        _store_fit(output_layer, fit, weights)
         if not weights.network:
             constant_names += compress(Withheld.list_value_names(output), fit.are_constant)
         session.note(note, "detail")
@@ -128,11 +128,11 @@ def fit_probe(probe: LinearProbe, session: Session) -> HeldOutPredictions:
     return held_out
 
 
-def _store_fit(line: OutputBlend, fit: RidgeFit, weights: _BlendWeights) -> None:
+def _store_fit(output_layer: OutputBlend, fit: RidgeFit, weights: _BlendWeights) -> None:
     """Write a fit into the layer. The probe's weight in the blend is folded into its coefficients."""
-    line.weight.copy_(torch.tensor(weights.probe * fit.weight))
-    line.bias.copy_(torch.tensor(weights.probe * fit.bias))
-    line.share.fill_(weights.network)
+    output_layer.weight.copy_(torch.tensor(weights.probe * fit.weight))
+    output_layer.bias.copy_(torch.tensor(weights.probe * fit.bias))
+    output_layer.share.fill_(weights.network)
 
 
 def _predict_held_out(

@@ -1,8 +1,8 @@
 """Statistical comparison of models on the same test cases: metrics, confidence intervals and paired tests.
 
 A *row* of the comparison is one model. Runs that differ only in the seed form one row, in which each case has its mean
-over the seeds. A cross-validation counts as one run that was tested on the cases of all folds; these folds are its
-``trainings``. Intervals and tests resample patients (`medvid.statistics.intervals`), and every row is compared with
+over the seeds. A cross-validation counts as one run that was tested on the cases of all folds (its ``training_runs``).
+Intervals and tests resample patients (`medvid.statistics.intervals`), and every row is compared with
 the first, the *reference*. A model that does not beat the trivial baselines, such as a constant prediction, in the
 first metric (the *headline*) is labelled "no result".
 """
@@ -184,16 +184,20 @@ def _find_unbeaten_baseline(seed_runs: Sequence[FinishedRun]) -> UnbeatenBaselin
         return None
     mean_value = statistics.fmean(seed_values)
     for kind, baseline in first_results.baselines.items():
-        # The untrained network counts as a trivial baseline only if the model has been trained at all.
-        is_trivial = kind not in MODEL_DEPENDENT_BASELINES or (
-            kind == "untrained" and seed_runs[0].training_runs[0].steps
-        )
+        is_trivial = _is_trivial_baseline(kind, seed_runs[0])
         baseline_value = baseline[metric].value
         if not is_trivial or not baseline[metric].is_defined:
             continue
         if not is_better(mean_value, baseline_value, first_results.is_higher_better(metric)):
             return UnbeatenBaseline(baseline.label, metric, mean_value, baseline_value)
     return None
+
+
+def _is_trivial_baseline(kind: str, run: FinishedRun) -> bool:
+    """Return whether a model must beat this baseline. The untrained network counts only if training took a step."""
+    if kind not in MODEL_DEPENDENT_BASELINES:
+        return True
+    return kind == "untrained" and bool(run.training_runs[0].steps)
 
 
 def _list_warnings(comparison: Comparison, metrics: Metrics) -> Iterator[str]:
@@ -256,9 +260,8 @@ def _list_notes(runs: Sequence[FinishedRun], metrics: Metrics) -> Iterator[str]:
         yield f"These metrics are excluded, as not every run was scored with them: {', '.join(excluded_metrics)}."
     if num_seen_cases := max(run.record.get("dataset", {}).get("left_out_as_learnt", 0) for run in runs):
         yield f"{num_seen_cases} case(s) are not scored, as the models were trained on them or on their patients."
-    if num_studies := sum(
-        (training.record.get("studies") or {}).get("studies", 0) for training in runs[0].training_runs
-    ):
+    study_records = [fold.record.get("studies") or {} for fold in runs[0].training_runs]
+    if num_studies := sum(record.get("studies", 0) for record in study_records):
         yield f"A case is a study: {len(runs[0].rows)} of {num_studies} were predicted and scored."
     training_sets = {tuple(map(_list_training_cases, run.training_runs)) for run in runs}
     if len(training_sets) > 1:

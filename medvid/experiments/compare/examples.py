@@ -22,7 +22,7 @@ import torch
 from medvid.evaluation.analysis.contrast import build_common_metrics
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import prepare_scoring
-from medvid.evaluation.plan import plan_evaluation
+from medvid.evaluation.plan import EvaluationPlan, plan_evaluation
 from medvid.experiments.compare.compare import Comparison, ComparisonRow
 from medvid.experiments.compare.external_test import ExternalTestData
 from medvid.formatting import metric_name, number
@@ -204,15 +204,7 @@ class _OverlayRenderer:
     ) -> Iterator[tuple[str, Bytes]]:
         """Yield the id and the overlay of each case, predicted by the model in ``directory``."""
         predictor = Predictor.load(directory, device=self.device)
-        if self.external_data:
-            data = self.external_data
-            plan = plan_evaluation(predictor.stored, data=data.location, split=None, settings=data.settings, by=())
-        else:
-            is_rescored = scored_run.training_runs[0].evaluation is not None
-            overridden_keys = VALIDATION_KEYS if is_rescored else ()
-            settings = [format_override(key, scored_run.settings[key]) for key in overridden_keys]
-            split = str(scored_run.record.get("split"))
-            plan = plan_evaluation(predictor.stored, data=None, split=split, settings=settings, by=())
+        plan = self._plan_evaluation(predictor, scored_run)
         plan = replace(plan, cases=[case for case in plan.cases if case.case_id in case_ids])
         scorer, cases, _ = prepare_scoring(plan, predictor)
         if len(cases) < len(case_ids):
@@ -234,6 +226,16 @@ class _OverlayRenderer:
                 still = draw_still(truth_frame, len(self.classes), case.shown_aspect)
                 self.example_frames[case.case_id] = _ExampleFrame(frame_index, still.image, still.overlay)
             yield case.case_id, draw_still(frame, len(self.classes), case.shown_aspect).overlay
+
+    def _plan_evaluation(self, predictor: Predictor, scored_run: FinishedRun) -> EvaluationPlan:
+        """Return the data and settings with which a run was scored: those of the external test, or its own."""
+        if data := self.external_data:
+            return plan_evaluation(predictor.stored, data=data.location, split=None, settings=data.settings, by=())
+        is_rescored = scored_run.training_runs[0].evaluation is not None
+        overridden_keys = VALIDATION_KEYS if is_rescored else ()
+        settings = [format_override(key, scored_run.settings[key]) for key in overridden_keys]
+        split = str(scored_run.record.get("split"))
+        return plan_evaluation(predictor.stored, data=None, split=split, settings=settings, by=())
 
 
 def choose_example_frame(case: Case, prompts: Prompts | None) -> int:

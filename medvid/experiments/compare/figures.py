@@ -40,6 +40,9 @@ _MIN_ROW_HEIGHT = 0.6
 _LINE_HEIGHT = 0.2
 """The height of one line of a label."""
 
+_FIT_SCORE = ""
+"""Stands in place of a metric's name for the task's fit score."""
+
 
 @dataclass(frozen=True)
 class PaperFigure:
@@ -104,25 +107,28 @@ def _find_output_with_fit_score(comparison: Comparison) -> OutputSpec | None:
 def _choose_patient_metric(comparison: Comparison) -> str:
     """Return the name of the metric that is plotted for each patient: the headline, if it is defined per case.
 
-    Otherwise return "", which stands for `Task.fit`. If there is no comparable fit either, return the first metric
-    that is defined per case.
+    Otherwise return `_FIT_SCORE`. If there is no comparable fit score either, return the first metric that is defined
+    per case.
     """
     run = comparison.first_run
     candidates = [comparison.headline] if _find_output_with_fit_score(comparison) else comparison.top_level_names
-    return next((name for name in candidates if any(math.isfinite(run.number(case, name)) for case in run.rows)), "")
+    for metric in candidates:
+        if any(math.isfinite(run.number(case_id, metric)) for case_id in run.rows):
+            return metric
+    return _FIT_SCORE
 
 
 def subtract_by_patient(comparison: Comparison, row: ComparisonRow, metric: str) -> list[float]:
     """Return each patient's difference from the reference in the metric ``metric``, averaged over cases and seeds.
 
-    An empty ``metric`` stands for `Task.fit`; see `_choose_patient_metric`.
+    ``metric`` may be `_FIT_SCORE`.
     """
     output = _find_output_with_fit_score(comparison)
 
     def score(run: FinishedRun, case_id: str) -> float:
-        if metric or output is None:
-            return run.number(case_id, metric)
-        return task_of(output).fit(output, run.scored[case_id])
+        if metric == _FIT_SCORE and output is not None:
+            return task_of(output).fit(output, run.scored[case_id])
+        return run.number(case_id, metric)
 
     by_patient: dict[str, list[float]] = {}
     for case_id, cells in comparison.first_run.rows.items():
@@ -194,7 +200,7 @@ def _format_gain_counts(gains: Floats) -> str:
 
 
 def _name_axis(comparison: Comparison, metric: str) -> str:
-    if not metric:
+    if metric == _FIT_SCORE:
         output = list_non_mask_outputs(comparison.outputs)[0]
         return f"gain, judged by {task_of(output).fit_meaning} (right is better)"
     return (

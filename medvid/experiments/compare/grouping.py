@@ -10,8 +10,8 @@ user names the rows, each is named after its model, and after the settings that 
     runs/d   vivim    0.001           0       vivim
 
 Runs are comparable if they predict the same outputs, and were tested on the same cases with the same ground truth,
-metrics and evaluation settings. A cross-validation counts as one run, whose ``trainings`` are its folds. An ordinary
-run has one training: itself.
+metrics and evaluation settings. A cross-validation counts as one run, whose ``training_runs`` are its folds. Those of
+an ordinary run are only the run itself.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -171,26 +171,28 @@ def _describe_setup_mismatch(first: FinishedRun, second: FinishedRun) -> str:
     if not (first.data.get("synthetic") or second.data.get("synthetic")):
         key_note = describe_other_key(first.record.get("key_fingerprint"), second.record.get("key_fingerprint"))
 
-    def list_conditions(run: FinishedRun) -> dict[str, object]:
-        """Return what must be equal in both runs, by the phrase that names it in the message."""
-        return {
-            "what they predict": describe_output_specs(run.info.outputs),
-            "the format of their records": run.record.get("format"),
-            f"the fingerprint of their data{cause}": str(run.data.get(fingerprint_key))[:16],
-            "the split they were scored on": run.record.get("split"),
-            "what they count (study.pool)": "studies" if run.info.pooling else "videos",
-            "evaluate.at": run.settings.get("evaluate.at"),
-            "train.partial_classes": sorted(run.settings.get("train.partial_classes") or ()),
-            "evaluate.model_labelled": Flaw.MODEL_LABELLED in read_flaws(run.record),
-        }
-
-    second_conditions = list_conditions(second)
-    for condition, value in list_conditions(first).items():
+    first_conditions = _list_test_conditions(first, fingerprint_key, cause)
+    second_conditions = _list_test_conditions(second, fingerprint_key, cause)
+    for condition, value in first_conditions.items():
         if value != second_conditions[condition]:
             is_scoring_setting = condition == "evaluate.at"
             remedy = "Add evaluate.at=source to score both alike" if is_scoring_setting else "Train both with the same"
             return f"they differ in {condition} ({value} and {second_conditions[condition]}). {remedy}.{key_note}"
     return ""
+
+
+def _list_test_conditions(run: FinishedRun, fingerprint_key: str, cause: str) -> dict[str, object]:
+    """Return what must be equal in two runs, by its phrase in the message. ``cause`` extends that of the data."""
+    return {
+        "what they predict": describe_output_specs(run.info.outputs),
+        "the format of their records": run.record.get("format"),
+        f"the fingerprint of their data{cause}": str(run.data.get(fingerprint_key))[:16],
+        "the split they were scored on": run.record.get("split"),
+        "what they count (study.pool)": "studies" if run.info.pooling else "videos",
+        "evaluate.at": run.settings.get("evaluate.at"),
+        "train.partial_classes": sorted(run.settings.get("train.partial_classes") or ()),
+        "evaluate.model_labelled": Flaw.MODEL_LABELLED in read_flaws(run.record),
+    }
 
 
 def _describe_case_mismatch(first: FinishedRun, second: FinishedRun) -> str:

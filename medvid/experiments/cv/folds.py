@@ -106,9 +106,8 @@ def _load_or_create_on_main(
     is_imported = source_path != folds_path
     if has_stored_folds or is_imported:
         folds = Folds.read(source_path, index.cases)
-        if num_folds not in (None, len(folds.test)):
-            advice = f"Leave {spell_option('folds')} out" if is_imported else f"Choose another {spell_option('out')}"
-            raise ConfigError(f"{source_path} holds {len(folds.test)} folds, not {num_folds}. {advice}.")
+        advice = f"Leave {spell_option('folds')} out" if is_imported else f"Choose another {spell_option('out')}"
+        _check_num_folds(folds, source_path, num_folds, advice)
         if has_stored_folds:
             _check_same_split(folds, folds_path, resolved, index.cases)
         contents = _read_contents(out, cases, outputs, progress)
@@ -128,11 +127,23 @@ def _load_or_create_on_main(
     if index.paths:  # the case ids are pseudonyms, so record which file each stands for
         progress.say(write_paths(out, index.paths))
     _log_folds(progress, folds, contents, folds_path)
+    return FoldedData(folds, contents, _list_skipped_classes(index, contents, outputs), CurrentData(index, outputs))
+
+
+def _check_num_folds(folds: Folds, source_path: Path, num_folds: int | None, advice: str) -> None:
+    """Raise a `ConfigError` if the user has asked for another number of folds than the file holds."""
+    if num_folds not in (None, len(folds.test)):
+        raise ConfigError(f"{source_path} holds {len(folds.test)} folds, not {num_folds}. {advice}.")
+
+
+def _list_skipped_classes(
+    index: Index, contents: Mapping[str, CaseContent], outputs: Sequence[OutputSpec]
+) -> dict[str, frozenset[str]]:
+    """Return, by id, the classes of the unusable cases, as far as they are known without reading masks."""
     unusable_cases = [case for case in index.cases if case.case_id not in contents]
-    skipped_classes = {
+    return {
         case.case_id: CaseContent.from_case(case, list_non_mask_outputs(outputs)).classes for case in unusable_cases
     }
-    return FoldedData(folds, contents, skipped_classes, CurrentData(index, outputs))
 
 
 def _check_cases_match(folds: Folds, source_path: Path, index: Index, contents: Mapping[str, CaseContent]) -> None:

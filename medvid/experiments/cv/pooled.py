@@ -41,7 +41,7 @@ from medvid.prediction.studies import merge_into_studies
 from medvid.reports.render.figures import confusion_plot
 from medvid.runs.records import count_frames_per_class
 from medvid_core.arrays import Integers
-from medvid_core.data.cases import Index
+from medvid_core.data.cases import Case, Index
 from medvid_core.metrics import ScoredCase
 from medvid_core.remarks import Remark
 from medvid_core.specs import OutputSpec
@@ -183,11 +183,7 @@ def pool_folds(
     over_folds = average_rows("mean ± SD over folds", _read_recorded_scores(runs, "results"))
     live = _average_scores("live", _read_recorded_scores(runs, "live"))
 
-    # Look for metadata columns that predict the label without the video.
-    held_out_ids = set(cv_data.folds.held_out)
-    fold_cases = [case for case in cv_data.data.index.cases if case.case_id not in held_out_ids]
-    studies = merge_into_studies(fold_cases, joined.info.pooling, cv_data.data.index.cases)
-    shortcuts = find_shortcuts(studies, outputs, original_index or cv_data.data.index)
+    studies, shortcuts = _find_metadata_shortcuts(joined, cv_data, original_index)
     predictions = [list(run.scored.values()) for run in runs]
     return CrossValidation(
         rows=[row for row in (pooled, per_patient, over_folds, live) if row.values],
@@ -210,6 +206,17 @@ def pool_folds(
         notes=list_notes(runs, cv_data, metrics, excluded_outputs if has_repeated_patients else None),
         resamples=resamples,
     )
+
+
+def _find_metadata_shortcuts(
+    joined: JoinedFolds, cv_data: FoldedData, original_index: Index | None
+) -> tuple[Sequence[Case], Sequence[Shortcut]]:
+    """Return the cases of the folds, merged into studies, and the metadata columns that predict their labels."""
+    index = cv_data.data.index
+    held_out_ids = set(cv_data.folds.held_out)
+    fold_cases = [case for case in index.cases if case.case_id not in held_out_ids]
+    studies = merge_into_studies(fold_cases, joined.info.pooling, index.cases)
+    return studies, find_shortcuts(studies, joined.info.outputs, original_index or index)
 
 
 def _read_recorded_scores(runs: Sequence[FinishedRun], key: str) -> list[ResultRow]:

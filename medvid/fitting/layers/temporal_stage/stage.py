@@ -1,7 +1,16 @@
 """The network of the temporal stage, which refines per-frame masks with the masks of neighbouring frames.
 
-Blending is safe only where the structures move little. So where consecutive masks have a Dice below 0.88, the stage
-corrects only *disturbed* frames (such as blurred or covered ones), and below 0.8 none.
+    images, masks --> cues on a 12 x 12 grid --> mixer along time --> attention over neighbouring frames
+    logits of the neighbouring frames --> parabola, weighted by that attention --> corrected logits
+
+Blending is safe only where the structures move little, which is measured by the Dice of consecutive masks:
+
+    above 0.88     every frame is corrected
+    0.8 to 0.88    only *disturbed* frames, such as blurred or covered ones
+    below 0.8      no frame
+
+`TemporalStage.forward` corrects a clip, and `TemporalStage.follow_video` a whole video, in overlapping sections.
+*Views* (warped copies of the frames) are used only with weights from release 0.5.0, whose ``revision`` is None.
 
 Axes are B clips, T frames, N = B*T frames, K classes, and D neighbours, of which the first is the frame itself.
 """
@@ -328,16 +337,20 @@ class TemporalStage(FittedLayer):
         if not self.strength:  # it is not trained yet, or was dropped
             yield from segment(frames)
         elif self.causal:
-            state: StageState = {}
-            for batch in segment(frames):
-                video, logits = self._unpack(batch, output)
-                corrected = _call_layers(partial(self, video[None], logits[None], state=state))
-                yield replace(batch, outputs={output: corrected.transpose(0, 1)})
+            yield from self._correct_causally(segment(frames), output)
         else:
             frames = map(_assign_views, frames) if self.revision is None else frames
             batches = (self._prepare_for_section(batch, output) for batch in segment(frames))
             for section, with_margins in _cut_into_sections(batches):
                 yield from self._correct_section(section, with_margins, output)
+
+    def _correct_causally(self, batches: Iterable[WindowBatch], output: str) -> Iterator[WindowBatch]:
+        """Correct each batch as it arrives, from the state that the earlier ones have left."""
+        state: StageState = {}
+        for batch in batches:
+            video, logits = self._unpack(batch, output)
+            corrected = _call_layers(partial(self, video[None], logits[None], state=state))
+            yield replace(batch, outputs={output: corrected.transpose(0, 1)})
 
     def _unpack(self, batch: WindowBatch, output: str) -> tuple[Tensor, Tensor]:
         """Return frames [N,C,H,W] and logits [N,K,H,W] in the stage's type."""
