@@ -5,8 +5,14 @@ They come from the data set itself, and from an optional folder of *extra* video
 1. `index_unlabelled` lists both kinds, and identifies the patients of all labelled and unlabelled videos together.
 2. `add_unlabelled` keeps those that share neither a patient nor a file with a validation or test case.
 
-An extra video whose only link to the data set is an equal patient id is a *namesake*: both folders may simply number
-their patients from 1. The user decides with ``split.same_ids``; see `medvid.cohort.recognition`.
+The two folders may both simply number their patients from 1, so some matches are uncertain:
+
+| an extra video | by default | with ``split.same_ids=false`` |
+| --- | --- | --- |
+| has only the patient id of a held-out case (a *namesake*) | an error | it is trained on |
+| has no patient id, but the name of a held-out case | it is excluded, with a note | it is trained on |
+
+With ``split.same_ids=true``, both are excluded. See `medvid.cohort.recognition`.
 """
 
 from collections.abc import Sequence, Set
@@ -85,9 +91,11 @@ def _join_listings(resolved: ResolvedConfig, index: Index) -> _MatchedVideos:
     if videos:
         with open_file_cache(root):
             combined = identify_patients(Index(cases=(*labelled, *videos), outputs=())).cases
-        labelled = combined[: len(labelled)]
-        labelled_recordings = {case.recording for case in labelled} - {""}
-        videos = [case for case in combined[len(labelled) :] if case.recording not in labelled_recordings]
+        num_labelled = len(labelled)
+        labelled = combined[:num_labelled]
+        labelled_recordings = {case.recording for case in labelled if case.recording != ""}
+        # A copy of a labelled recording is not used a second time.
+        videos = [case for case in combined[num_labelled:] if case.recording not in labelled_recordings]
     joined = Index(
         cases=labelled,
         outputs=index.outputs,
@@ -246,12 +254,11 @@ def _list_excluded(all_videos: Index, held_out: Sequence[Case]) -> list[Case]:
 
 def _revise_skipped(index: Index, all_videos: Index) -> Index:
     """Update ``skipped``: add the unlabelled videos that cannot be read, and remove those that only lack labels."""
-    readable = {case.case_id for case in all_videos.unlabelled if case.split in (None, "train")}
-    skipped = {
-        name: reason for name, reason in index.skipped.items() if not (name in readable and name in index.unannotated)
-    }
+    usable_ids = {case.case_id for case in all_videos.unlabelled if case.split in (None, "train")}
+    no_longer_skipped_ids = usable_ids.intersection(index.unannotated)
+    skipped = {case_id: reason for case_id, reason in index.skipped.items() if case_id not in no_longer_skipped_ids}
     notes = tuple(note for note in index.notes if as_remark(note).code != UNANNOTATED)
-    unannotated = index.unannotated.difference(readable, all_videos.skipped)
+    unannotated = index.unannotated.difference(usable_ids, all_videos.skipped)
     return replace(index, skipped={**skipped, **all_videos.skipped}, unannotated=unannotated, notes=notes)
 
 
@@ -260,19 +267,14 @@ def _drop_labels(case: Case) -> Case:
 
 
 def _warn_of_hidden_patients(videos: Sequence[Case], held_out: Sequence[Case]) -> list[str]:
-    """Warn if held-out patients cannot be recognised: one side has no patient ids, or only one has DICOM headers."""
+    """Warn of unlabelled videos that might show a held-out patient without being recognised."""
+    held_out_lack_ids = any(map(_lacks_patient_id, held_out))
+    held_out_lack_headers = not all(case.study_uid for case in held_out)  # only DICOM files have a study UID
 
-    def lacks_patient_id(case: Case) -> bool:
-        return case.group_id.removeprefix(_EXTRA_PREFIX) == case.case_id.removeprefix(_EXTRA_PREFIX)
-
-    def may_have_other_name(case: Case) -> bool:  # the data set's own table gives both sides the same pseudonyms
-        return is_pseudonym(case.group_id) and (bool(case.study_uid) or case.case_id.startswith(_EXTRA_PREFIX))
-
-    held_out_lack_ids = any(map(lacks_patient_id, held_out))
-    held_out_lack_headers = not all(case.study_uid for case in held_out)
-
-    def is_unmatchable(case: Case) -> bool:
-        return held_out_lack_ids or lacks_patient_id(case) or (held_out_lack_headers and may_have_other_name(case))
+    def is_unmatchable(video: Case) -> bool:
+        if held_out_lack_ids or _lacks_patient_id(video):
+            return True
+        return held_out_lack_headers and _may_have_other_pseudonym(video)
 
     num_unmatchable = sum(map(is_unmatchable, videos))
     if not num_unmatchable or not held_out:
@@ -282,6 +284,18 @@ def _warn_of_hidden_patients(videos: Sequence[Case], held_out: Sequence[Case]) -
         "if any shows one of these, the result is too optimistic. Name all patients in the column group_id of a "
         "manifest"
     ]
+
+
+def _lacks_patient_id(case: Case) -> bool:
+    """Return whether a case's patient is unknown, in which case its own id serves as the patient id."""
+    return case.group_id.removeprefix(_EXTRA_PREFIX) == case.case_id.removeprefix(_EXTRA_PREFIX)
+
+
+def _may_have_other_pseudonym(video: Case) -> bool:
+    """Return whether a video's pseudonym may differ from the one that the data set's table gives the same patient."""
+    is_dicom = bool(video.study_uid)
+    is_extra = video.case_id.startswith(_EXTRA_PREFIX)
+    return is_pseudonym(video.group_id) and (is_dicom or is_extra)
 
 
 def count_patients(data: SplitData) -> dict[str, int]:

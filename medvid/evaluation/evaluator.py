@@ -127,7 +127,7 @@ def score_model(
         split: ``train``, ``val``, ``test`` or ``all``; None for ``test`` if the run or the data define a test split,
             else ``all``.
         out: where to write; None for a folder beside the model.
-        settings: ``key=value`` overrides of the run's settings. `plan.SETTABLE` lists the allowed keys.
+        settings: ``key=value`` overrides of the run's settings. `plan.OVERRIDABLE_SETTINGS` lists the allowed keys.
         show: writes the HTML report of a result, after its tables are written.
         by: columns by which the result is also broken down, written as ``by_<column>.csv``.
         numbered: whether to take ``NAME-1``, ``NAME-2``, … if the folder beside the model holds an evaluation.
@@ -399,10 +399,9 @@ def _record_scores(
 ) -> dict[str, Any]:
     """Return the entries of ``summary.json`` on the model's scores."""
     plan = evaluation.plan
+    mapping_with_case_counts = plan.class_mapping.record(rows) if plan.class_mapping else {}
     entries = {
-        "mapping": plan.class_mapping.record(rows)
-        if plan.class_mapping
-        else {},  # now with the number of cases per class
+        "mapping": mapping_with_case_counts,
         "results": results,
         "test_sets": {
             column: find_test_sets(column, plan.cases, plan.index, plan.split_by_case) for column in plan.columns
@@ -475,10 +474,10 @@ def _record_baselines(
 def _matches_run_results(results: dict[str, float], run_results: dict[str, float | None]) -> bool:
     """Return whether the results equal those stored by the run, in which case its baselines still apply."""
     finite_results = {name: value for name, value in results.items() if math.isfinite(value)}
-    return all(
-        name in run_results and abs((run_results[name] or 0.0) - value) < _RESULT_TOLERANCE
-        for name, value in finite_results.items()
-    )
+    if any(name not in run_results for name in finite_results):
+        return False
+    differences = (abs((run_results[name] or 0.0) - value) for name, value in finite_results.items())
+    return all(difference < _RESULT_TOLERANCE for difference in differences)
 
 
 def _list_baseline_training_cases(plan: EvaluationPlan, run_record: Mapping[str, Any]) -> list[Case]:

@@ -97,11 +97,15 @@ class EvaluationPlan:
 def check_settings(settings: Sequence[str]) -> None:
     """Reject overrides of settings that were fixed in training, because they would be silently ignored."""
     for key in parse_overrides(settings):
-        if not any(
-            key.startswith(allowed) if allowed.endswith(".") else key == allowed for allowed in OVERRIDABLE_SETTINGS
-        ):
+        if not _is_overridable(key):
             kinds = ", ".join(f"{allowed}*" if allowed.endswith(".") else allowed for allowed in OVERRIDABLE_SETTINGS)
             raise ConfigError(f"{key} was fixed when the model was trained. evaluate takes {kinds}, not {key}.")
+
+
+def _is_overridable(key: str) -> bool:
+    """Return whether a key is one of `OVERRIDABLE_SETTINGS`, or lies in one of its sections, such as ``evaluate.``."""
+    sections = tuple(allowed for allowed in OVERRIDABLE_SETTINGS if allowed.endswith("."))
+    return key in OVERRIDABLE_SETTINGS or key.startswith(sections)
 
 
 def check_other_data(
@@ -250,9 +254,9 @@ def _read_config_and_index(
     runs = [StoredRun(folder) for folder in loaded.runs] or [StoredRun.of_model(loaded.file)]
     if only_measures:
         return inherited_settings.read(resolve_config, _index_all_videos)
-    return inherited_settings.read_copy(resolve_config, runs) or inherited_settings.read(
-        resolve_config, index_data, info.outputs
-    )
+    if training_data := inherited_settings.read_copy(resolve_config, runs):
+        return training_data
+    return inherited_settings.read(resolve_config, index_data, info.outputs)
 
 
 def _index_all_videos(resolved: ResolvedConfig) -> Index:

@@ -362,9 +362,14 @@ def _select_measurement(name: str, values: Sequence[Value]) -> Value:
     value = _find_measurement(name, values)
     if value is None:
         return Value(name, withheld="it was not measured" if values else "the video cannot be read")
-    unit = _normalise_column(name).rpartition("_")[2]
-    # A column that names no unit is assumed to have a physical one.
-    has_other_unit = not value.column.endswith(unit) if unit in _UNITS else value.unit == "pixels"
-    if has_other_unit and not value.withheld:
+    if not value.withheld and not _has_unit_of_column(value, name):
         return replace(value, withheld=f"it is measured in {value.unit}")
     return value
+
+
+def _has_unit_of_column(value: Value, column_name: str) -> bool:
+    """Return whether a value has a column's unit: ``EDV (ml)`` needs ml, and a plain ``EDV`` anything but pixels."""
+    last_word = _normalise_column(column_name).rpartition("_")[2]
+    if last_word in _UNITS:
+        return value.column.endswith(last_word)
+    return value.unit != "pixels"

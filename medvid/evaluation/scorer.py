@@ -4,7 +4,7 @@
 
 - Masks (``scorer.masks``) are too large to keep. They are predicted and scored in blocks of frames, and only the
   scores enter the row.
-- All other outputs (``scorer.others``), such as classes and numbers, are kept with their ground truth in
+- All other outputs (``scorer.non_mask_outputs``), such as classes and numbers, are kept with their ground truth in
   ``row.scored``. Their metrics, such as the AUROC, are computed later over all cases together.
 
 A model of the class `Answers` is no network: it returns predictions for a whole case directly, as baselines do.
@@ -172,11 +172,10 @@ class Scorer(BaseScorer):
         return make_scored_case(case, self.non_mask_outputs, self._map_classes(predicted))
 
     def _get_capabilities(self, model: nn.Module) -> Capabilities:
-        return (
-            self.cached_capabilities
-            if self.cached_capabilities and self.cached_capabilities.model is model
-            else detect_capabilities(model)
-        )
+        cached = self.cached_capabilities
+        if cached and cached.model is model:
+            return cached
+        return detect_capabilities(model)
 
     def _score_masks(self, case: Case, blocks: Iterable[FrameBlock], num_classes: int) -> MaskScores:
         """Accumulate the mask metrics of all blocks. If it is thread-safe, scoring overlaps with prediction."""

@@ -159,7 +159,7 @@ class ModelScores:
         return {name: _as_value(intervals[name], run_values) for name, run_values in self.values_by_run.items()}
 
     def _add_wilson_intervals(self, intervals: dict[str, Interval]) -> dict[str, Interval]:
-        """Give Wilson's interval to the proportions that have none, because all patients score alike, as at 100 %."""
+        """Fill in Wilson's interval for proportions whose interval is undefined, such as an accuracy of 100 %."""
         names_without_interval = [name for name in intervals if math.isnan(intervals[name].low)]
         for metric in _select_metrics(self.metrics, names_without_interval):
             inputs_by_patient = (_list_metric_inputs(cases, metric) for cases in group_by_patient(self.cases).values())
@@ -175,13 +175,17 @@ class ModelScores:
         if pooled_metrics := _select_metrics(self.metrics, set(names) - mean_names):
             results = self._resample_differences(reference, pooled_metrics)
         for name in mean_names:
-            differences = self._group_by_patient(self.case_values[name] - reference.case_values[name])
-            our_low, our_high = self._find_bounds(name)
-            their_low, their_high = reference._find_bounds(name)
-            interval = _estimate_mean(differences, (our_low - their_high, our_high - their_low))
-            test = sign_flip_test(differences, self.resamples)
-            results[name] = _as_difference(interval, test.p_value, test.discordant, test.doubts)
+            results[name] = self._estimate_mean_difference(reference, name)
         return {name: results[name] for name in names}
+
+    def _estimate_mean_difference(self, reference: ModelScores, name: str) -> Difference:
+        """Return the difference in a metric that is a mean over cases, with a sign-flip test."""
+        differences = self._group_by_patient(self.case_values[name] - reference.case_values[name])
+        our_low, our_high = self._find_bounds(name)
+        their_low, their_high = reference._find_bounds(name)
+        interval = _estimate_mean(differences, bounds=(our_low - their_high, our_high - their_low))
+        test = sign_flip_test(differences, self.resamples)
+        return _as_difference(interval, test.p_value, test.discordant, test.doubts)
 
     def _resample_differences(self, reference: ModelScores, metrics: Metrics) -> dict[str, Difference]:
         """Return the differences in metrics that only exist for all cases together."""
@@ -312,8 +316,9 @@ def estimate_subgroup_gaps(
 ) -> dict[str, Interval]:
     """Return every metric of a subgroup minus that of the other cases, bootstrapped over the patients of both."""
     cases = [*subgroup, *others]
-    scores = ModelScores(cases, metrics, {}, resamples)
-    summarise = _MetricStatistic(cases, _select_metrics(metrics, scores.values_by_run.keys() - scores.case_values))
+    scores = ModelScores(cases, metrics, higher_is_better={}, resamples=resamples)
+    pooled_metrics = _select_metrics(metrics, scores.values_by_run.keys() - scores.case_values)
+    summarise = _MetricStatistic(cases, pooled_metrics)
 
     def score(indices: Integers) -> dict[str, float]:
         if not len(indices):

@@ -334,7 +334,10 @@ def _read_frame_chunks(
 
 
 def _join_chunks(chunks: Sequence[_Chunk], frame_outputs: Sequence[str]) -> ScoredCase:
-    """Concatenate the chunks of a case in frame order. Time stamps are kept only if they are unevenly spaced."""
+    """Concatenate the chunks of a case in frame order. Time stamps are kept only if they are unevenly spaced.
+
+    Predictions for the whole case are the same in every chunk, so they are taken from the first.
+    """
     frame_indices, cases = zip(*chunks, strict=True)
     order = np.concatenate(frame_indices).argsort(kind="stable")
     first_chunk = chunks[0].case

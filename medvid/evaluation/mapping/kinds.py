@@ -114,11 +114,14 @@ class ClassMapping(OutputMapping):
 
     @property
     def scored(self) -> list[ClassGroup]:
-        """All of the model's classes. If they are merged into the data's two, the data's second is the positive one."""
+        """All of the model's classes, in its own order, with one exception.
+
+        If a model's ``benign, adenoma, cancer`` are merged into the data's ``benign, neoplastic``, the data's order is
+        used, so that the data's second class is the positive one.
+        """
         model_groups = [group for group in self.groups if group.model_indices]
-        are_two_classes_on_both_sides = (
-            len(self.common_groups) == len(model_groups) == len(self.names_by_side[DATA]) == 2
-        )
+        num_data_classes = len(self.names_by_side[DATA])
+        are_two_classes_on_both_sides = len(self.common_groups) == len(model_groups) == num_data_classes == 2
         has_merged_classes = len(self.model_output.classes) > 2
         if are_two_classes_on_both_sides and has_merged_classes:
             return sorted(model_groups, key=lambda group: group.data_indices)
@@ -199,9 +202,8 @@ class GradeMapping(ClassMapping):
         super().prepare()
         name = self.model_output.name
         grades = self.model_output.classes
-        are_groups_contiguous = [index for group in self.scored for index in group.model_indices] == list(
-            range(len(grades))
-        )
+        merged_order = [index for group in self.scored for index in group.model_indices]
+        are_groups_contiguous = merged_order == list(range(len(grades)))
         if not are_groups_contiguous:
             raise ConfigError(f"evaluate.map: only neighbouring grades of {name} can be merged: {' < '.join(grades)}.")
         if unknown_grades := self.list_unmatched(DATA):
@@ -367,9 +369,10 @@ class RenameOnlyMapping(OutputMapping):
 
     def prepare(self) -> None:
         """Reject any mapping other than renaming."""
-        if any(
-            group.model_indices != [index] or group.data_indices != [index] for index, group in enumerate(self.groups)
-        ):
+        keeps_every_index = all(
+            group.model_indices == group.data_indices == [index] for index, group in enumerate(self.groups)
+        )
+        if not keeps_every_index:
             model_names, data_names = (", ".join(names) for names in self.names_by_side.values())
             raise ConfigError(
                 f"The classes of the task {self.model_output.task} can only be renamed, but "

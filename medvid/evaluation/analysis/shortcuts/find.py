@@ -128,10 +128,11 @@ def _test_candidates(candidates: Sequence[_Candidate]) -> list[Shortcut]:
         predictor = LeaveOnePatientOut(problem.targets)
         previous = shortcuts.get((column, problem.name))
         explained = predictor.compute_explained(categories)
-        if explained < (previous.explained if previous else MIN_EXPLAINED):
+        explained_to_beat = previous.explained if previous else MIN_EXPLAINED
+        if explained < explained_to_beat:
             continue
         accuracy, chance = _compute_balanced_accuracy(problem, predictor.predict(categories))
-        if accuracy is not None and chance is not None and not is_better(accuracy, chance, is_higher_better=True):
+        if _is_no_better_than_guessing(accuracy, chance):
             continue
         if predictor.beats_chance(categories, SIGNIFICANCE_LEVEL / len(candidates)):
             shortcut = Shortcut(
@@ -145,6 +146,13 @@ def _test_candidates(candidates: Sequence[_Candidate]) -> list[Shortcut]:
             )
             shortcuts[column, problem.name] = shortcut
     return list(shortcuts.values())
+
+
+def _is_no_better_than_guessing(accuracy: float | None, chance: float | None) -> bool:
+    """Return whether a balanced accuracy is at most that of guessing; false for numbers and grades, which have none."""
+    if accuracy is None or chance is None:
+        return False
+    return not is_better(accuracy, chance, is_higher_better=True)
 
 
 def _has_files(case: Case) -> bool:
@@ -217,7 +225,8 @@ def predict_from_column(
         return []
     all_cases = [*training_cases, *(case_by_id[case.case_id] for case in scored)]
     columns = categorise(all_cases, read_columns(all_cases, shortcut.column))
-    categories = columns.get((shortcut.column, shortcut.in_bands), columns.get((shortcut.column, False)))
+    plain_categories = columns.get((shortcut.column, False))  # without bands
+    categories = columns.get((shortcut.column, shortcut.in_bands), plain_categories)
     if categories is None:
         return []
     predicted = {}
