@@ -23,7 +23,6 @@ With several processes, each runs all of this on its shard of the cases, and onl
 import dataclasses
 import functools
 import itertools
-import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
@@ -34,7 +33,6 @@ from torch import nn
 
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import check_processes_have_same_data
-from medvid.cohort.partial_labels import mark_unknown_classes
 from medvid.cohort.preparation import PreparedCases
 from medvid.cohort.pseudonyms import key_fingerprint, write_paths
 from medvid.evaluation.alarms import describe_in_sample_thresholds, set_alarm_thresholds
@@ -49,6 +47,7 @@ from medvid.evaluation.problems import compare_with_training_data, describe_inpu
 from medvid.evaluation.prompting import load_prompt_module
 from medvid.evaluation.reference_values import FOLDER as REFERENCE_FOLDER
 from medvid.evaluation.reference_values import PrecomputedMeasurements, measure_for_comparison, read_reference_values
+from medvid.evaluation.run_baselines import add_run_baselines, list_baseline_training_cases, matches_run_results
 from medvid.evaluation.scored import Scored
 from medvid.evaluation.scorer import Scorer, drop_extra_metrics, score_live, score_single_frames
 from medvid.evaluation.subgroups import find_test_sets
@@ -79,12 +78,8 @@ from medvid_core.models.build import MODEL_FILE
 from medvid_core.plugins import Observers, registry
 from medvid_core.remarks import Note
 from medvid_core.runs.stored import StoredRun
-from medvid_core.tasks import drop_unneeded_masks, find_mask_output
+from medvid_core.tasks import find_mask_output
 from medvid_core.tasks.scored_case import ScoredCase
-
-_RESULT_TOLERANCE = 1e-4
-"""Two values of a metric that differ by less than this count as the same result."""
-
 
 _MAPPING_LINES = "said"
 """The key under which the record of a class mapping holds the lines that describe it to the user."""
@@ -457,54 +452,18 @@ def _record_baselines(
     run_record = StoredRun(predictor.stored.home).training_record
     repeats_run_test = plan.is_training_data and plan.split == run_record.get("split")
     run_results = (run_record.get("results") or {}) if repeats_run_test else {}
-    reproduces_run_results = bool(run_results) and _matches_run_results(results, run_results)
+    reproduces_run_results = bool(run_results) and matches_run_results(results, run_results)
     if reproduces_run_results and run_record.get("baselines"):
         return {"baselines": run_record["baselines"]}
 
     scored_cases = [case for case, row in zip(cases, rows, strict=True) if row["scored_frames"]]
     can_fit_to_training_cases = repeats_run_test and not evaluation.is_reference_comparison
-    training_cases = _list_baseline_training_cases(plan, run_record) if can_fit_to_training_cases else []
+    training_cases = list_baseline_training_cases(plan, run_record) if can_fit_to_training_cases else []
     scores = _score_baselines(plan, training_cases, scored_cases, scorer, predictor.accelerator, predictor.progress)
     scores |= score_single_frames(rows, scorer)
     if training_cases:
-        return {"baselines": _add_run_baselines(scores, results, run_record)}
+        return {"baselines": add_run_baselines(scores, results, run_record)}
     return {"baselines": scores, "baselines_fitted_to": "scored"}
-
-
-def _matches_run_results(results: dict[str, float], run_results: dict[str, float | None]) -> bool:
-    """Return whether the results equal those stored by the run, in which case its baselines still apply."""
-    finite_results = {name: value for name, value in results.items() if math.isfinite(value)}
-    if any(name not in run_results for name in finite_results):
-        return False
-    differences = (abs((run_results[name] or 0.0) - value) for name, value in finite_results.items())
-    return all(difference < _RESULT_TOLERANCE for difference in differences)
-
-
-def _list_baseline_training_cases(plan: EvaluationPlan, run_record: Mapping[str, Any]) -> list[Case]:
-    """Return the cases to which the run has fitted its baselines; none if other classes are scored now."""
-    if plan.class_mapping:
-        return []
-    damaged = run_record.get("damaged", {})
-    cases = [case for case in plan.index.cases if plan.split_by_case.get(case.case_id) == "train"]
-    cases = [drop_unneeded_masks(case, plan.outputs) for case in cases if case.case_id not in damaged]
-    partial_classes = plan.resolved.config.train.partial_classes
-    return list(mark_unknown_classes(cases, plan.outputs, partial_classes)) if partial_classes else cases
-
-
-def _add_run_baselines(
-    scores: dict[str, dict[str, float]], results: dict[str, float], run_record: Mapping[str, Any]
-) -> dict[str, dict[str, float]]:
-    """Add the run's stored baselines, such as the untrained network, if the common metrics reproduce its results."""
-    earlier_results = run_record.get("results") or {}
-    common_results = {name: value for name, value in results.items() if name in earlier_results}
-    if not _matches_run_results(common_results, earlier_results):
-        return scores
-    combined = dict(scores)
-    for baseline, values in (run_record.get("baselines") or {}).items():
-        earlier_scores = {name: value for name, value in values.items() if name in common_results and value is not None}
-        if earlier_scores:
-            combined[baseline] = scores.get(baseline, {}) | earlier_scores
-    return combined
 
 
 def _score_baselines(

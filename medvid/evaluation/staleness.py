@@ -26,22 +26,21 @@ from pathlib import Path
 from typing import Any
 
 from medvid.cohort.fingerprints import (
-    ANNOTATION_KINDS,
-    FILE_KINDS,
     fingerprint,
     fingerprint_annotations,
-    fingerprint_files,
     fingerprint_for_training,
     fingerprint_test_annotations,
     salt_annotation_hashes,
-    salt_file_hashes,
 )
 from medvid.cohort.memory import CaseMemory
 from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
-from medvid.cohort.recordings import CaseFiles, read_sample_frames
-from medvid.cohort.split_data import SplitData
-from medvid.cohort.unlabelled import add_unlabelled, uses_unlabelled
+from medvid.cohort.recordings import CaseFiles
 from medvid.evaluation.analysis.finished import read_settings
+from medvid.evaluation.changed_cases import (
+    describe_changed_annotations,
+    describe_changed_files,
+    list_changed_unlabelled,
+)
 from medvid.evaluation.metric_choice import list_run_metrics
 from medvid.media.fan import find_fan_mask
 from medvid.own.callback_fingerprints import describe_changed_callbacks
@@ -49,7 +48,7 @@ from medvid.own.fingerprints import find_changed_code, find_changed_metrics, fin
 from medvid.own.recipes import describe_changed_recipe
 from medvid.own.specs import is_custom_name, shorten_name
 from medvid.own.stored_fingerprints import LAYOUT, CodeChange
-from medvid.runs.records import IS_SCORING, read_identities, read_unlabelled, read_validation_metric
+from medvid.runs.records import IS_SCORING, read_identities, read_validation_metric
 from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.loss_terms import parse_loss
 from medvid.settings.parsing import quote_setting
@@ -397,7 +396,7 @@ def _describe_changed_data(run: StoredRun, inputs: ResultInputs) -> Iterator[str
 
     if case_hashes.get("annotations") and inputs.resolved and not inputs.is_resumed:
         run_recordings = CaseMemory.from_dict(case_hashes)
-        if changed_ids := _list_changed_unlabelled(run, run_recordings, inputs.resolved, data.index):
+        if changed_ids := list_changed_unlabelled(run, run_recordings, inputs.resolved, data.index):
             yield (
                 f"was trained on other unlabelled videos: {len(changed_ids)} are new, "
                 f"gone or changed ({join_truncated(changed_ids)})."
@@ -437,35 +436,10 @@ def _describe_changed_cases(
         yield f"was trained on other recordings of {join_truncated(replaced_ids)}."
     cases = run_recordings.select_unchanged(cases)  # the others are damaged, and excluded when they are read
     if inputs.resolved and (run_hashes := case_hashes.get("files")):
-        yield from _describe_changed_files(run_hashes, run_recordings, cases, inputs.resolved)
+        yield from describe_changed_files(run_hashes, run_recordings, cases, inputs.resolved)
     if run_hashes := case_hashes.get("annotations"):
         current_hashes = salt_annotation_hashes(data.annotations, cases, run_recordings.salt)
-        yield from _describe_changed_annotations(run_hashes, current_hashes, inputs.is_resumed)
-
-
-def _describe_changed_files(
-    run_hashes: Mapping[str, str], run_recordings: CaseMemory, cases: Sequence[Case], resolved: ResolvedConfig
-) -> Iterator[str]:
-    """Yield a description for each of the `FILE_KINDS` that has changed in a case that can still be read."""
-    config = resolved.config
-    case_by_id = {case.case_id: case for case in cases if case.case_id in run_hashes}
-    unsalted_hashes = fingerprint_files(list(case_by_id.values()), config.clip.fan_crop, config.data_root)
-    current_hashes = salt_file_hashes(unsalted_hashes, run_recordings.salt)
-    for kind, changed_ids in _find_changes(run_hashes, current_hashes, FILE_KINDS).items():
-        readable_ids = [case_id for case_id in changed_ids if read_sample_frames(case_by_id[case_id]) is not None]
-        if readable_ids:
-            yield f"was trained on other {kind} of {join_truncated(readable_ids)}."
-
-
-def _describe_changed_annotations(
-    run_hashes: Mapping[str, str], current_hashes: Mapping[str, str], is_resumed: bool
-) -> Iterator[str]:
-    """Yield a description for each of the `ANNOTATION_KINDS` that has changed in some case."""
-    for kind, changed_ids in _find_changes(run_hashes, current_hashes, ANNOTATION_KINDS).items():
-        is_tolerated = is_resumed and kind not in ("labels", "masks")
-        if not is_tolerated:
-            change = f"the {kind} of {len(changed_ids)} case(s) have changed ({join_truncated(changed_ids)})"
-            yield f"was trained on different data: {change}."
+        yield from describe_changed_annotations(run_hashes, current_hashes, inputs.is_resumed)
 
 
 def _has_same_cohort(run: StoredRun, data: CurrentData) -> bool:
@@ -474,37 +448,6 @@ def _has_same_cohort(run: StoredRun, data: CurrentData) -> bool:
     if dataset.get("fingerprint") == data.fingerprint:
         return True
     return dataset.get("training_fingerprint") == fingerprint_for_training(data.index, list_train_and_val_ids(run))
-
-
-def _list_changed_unlabelled(
-    run: StoredRun, run_recordings: CaseMemory, resolved: ResolvedConfig, index: Index
-) -> list[str]:
-    """Return the ids of the unlabelled training videos that were added, removed or changed since a run."""
-    if not uses_unlabelled(resolved):
-        return []
-    training_ids = set(run.splits["train"])
-    splits = {"train": [case for case in index.cases if case.case_id in training_ids]}
-    index = replace(index, skipped={**run.record["dataset"].get("skipped", {}), **index.skipped})
-    videos = add_unlabelled(resolved, SplitData(index, splits)).unlabelled
-    new_or_gone_ids = {video.case_id for video in videos}.symmetric_difference(read_unlabelled(run))
-    edited_ids = set(run_recordings.find_changed_ids(videos))
-    damaged_ids = set(run.record.get("damaged", ()))
-    return sorted((new_or_gone_ids | edited_ids) - damaged_ids)
-
-
-def _find_changes(stored: Mapping[str, str], current: Mapping[str, str], kinds: Sequence[str]) -> dict[str, list[str]]:
-    """Return kind → ids of the cases whose hash of that kind has changed. Missing or unreadable cases are ignored.
-
-    Both mappings hold, by case id, a hash of each of the ``kinds``, separated by commas. With the kinds ``labels`` and
-    ``masks``, ``{"a": "1f,9c"}`` and ``{"a": "1f,07"}`` give ``{"masks": ["a"]}``.
-    """
-    differing = sorted(case_id for case_id, hashes in stored.items() if current.get(case_id, hashes) != hashes)
-    changes: dict[str, list[str]] = {kind: [] for kind in kinds}
-    for case_id in differing:
-        for kind, before, now in zip(kinds, stored[case_id].split(","), current[case_id].split(","), strict=True):
-            if before and now and before != now:
-                changes[kind].append(case_id)
-    return {kind: case_ids for kind, case_ids in changes.items() if case_ids}
 
 
 def _describe_changed_cohort(run: StoredRun, cases: Sequence[Case]) -> str:
