@@ -81,5 +81,5 @@ def test_an_answer_with_columns_points_to_the_changelog(register):
             return {"width": int(masks.read(1)[0].sum())}
 
     register(Earlier())
-    with pytest.raises(PluginError, match=r"answers medvid_measure with a dict, not with Measurements.* changelog"):
+    with pytest.raises(PluginError, match=r"dict from medvid_measure.* Measurements.* changelog"):
         medvid.Predictor.load(build_model((16, 24)))(np.zeros((2, 32, 32), np.uint8))

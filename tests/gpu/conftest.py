@@ -38,7 +38,7 @@ def on_card(medvid, route, monkeypatch):
                 medvid(*shlex.split(command))
         finally:
             print(f"medvid-run {command}\n{output.getvalue()}")
-        assert not re.search("same device|left out [^ ]+:", output.getvalue())  # as the reason for skipping a case
+        assert not re.search("same device|excluded [^ ]+:", output.getvalue())  # as the reason for skipping a case
         return output.getvalue()
 
     return run

@@ -131,7 +131,7 @@ def test_a_method_trains_validates_and_predicts(run_model, name):
     folder, seen = run_model(RUNS[name].split()[1])
     for command in (seen[name], seen[f"predict-{name}"]):
         assert not command["error"], command["said"] + command["error"]
-        assert not re.search("same device|cuda:0|left out [^ ]+:", command["said"])  # as the reason for skipping a case
+        assert not re.search("same device|cuda:0|excluded [^ ]+:", command["said"])  # as the reason for skipping a case
         assert command["elsewhere"] == [["torch.float32", False, False]]  # only steps take mixed precision
     half = "torch.float16" if name.endswith("fp16") else "torch.bfloat16"
     assert half in [dtype for dtype, *_ in seen[name]["in_steps"]]

@@ -150,7 +150,7 @@ def test_a_planned_run_trains_and_predicts_on_the_standin(on_standin, name):
     folder, seen = on_standin
     for command in (seen[name], seen[f"predict-{name}"]):
         assert not command["error"], command["said"] + command["error"]
-        assert not re.search("same device|cuda:0|left out [^ ]+:", command["said"])  # as the reason for skipping a part
+        assert not re.search("same device|cuda:0|excluded [^ ]+:", command["said"])  # as the reason for skipping a part
         assert command["elsewhere"]  # the stand-in has seen the network's products
     require_run_and_prediction(folder, name)
 

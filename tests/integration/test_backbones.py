@@ -47,7 +47,7 @@ def test_a_model_without_a_backbone_names_what_works(name):
 
 
 def test_an_unlisted_id_of_the_hub_is_told_which_are_taken():
-    with pytest.raises(CheckpointError, match="takes the ids listed there, and any timm/NAME"):
+    with pytest.raises(CheckpointError, match=r"Hugging Face Hub.* timm/NAME"):
         describe("unet", "somebody/network")
 
 

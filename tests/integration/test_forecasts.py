@@ -185,7 +185,7 @@ def test_the_model_file_holds_the_share(tmp_path):
     model = medvid.load_model(run)
     assert model(torch.randn(1, 4, 3, 32, 32))["size"].item() == pytest.approx(model.medvid.outputs[0].center[0])
     assert "size is withheld" in medvid.Predictor.load(run).cautions()[0]
-    with pytest.raises(ConfigError, match="no answer to explain"):
+    with pytest.raises(ConfigError, match="no prediction to explain"):
         explain(run.path, table.parent / "0.png", tmp_path / "explained")
     settings |= {"train.max_steps": 0, "train.shrink": False}
     undone = medvid.train("cnn-gru", table, settings, weights=tmp_path / "run", out=tmp_path / "undone")
@@ -196,7 +196,7 @@ def test_the_model_file_holds_the_share(tmp_path):
 def test_a_probe_proves_itself_without_validation(tmp_path):
     settings = QUICK | {"dataset.targets": ["size"], "model.frozen": True, "model.linear_probe": True, "split.val": 0}
     run = medvid.train("cnn-gru", write_table(tmp_path / "data", NUMBERS), settings, out=tmp_path / "run")
-    assert "left-out patients" in run.record["shrinkage"][0]
+    assert "held-out patients" in run.record["shrinkage"][0]
     assert run.record["video_shares"][0] > 0.8
 
 

@@ -134,13 +134,13 @@ def test_evaluate_compare_and_cv_with_another_key(medvid, change_key, capsys):
     manifest(numbers=range(12, 24), name="later.csv")
     text = said("evaluate", "mine", "--data", "later.csv", "--out", "without")
     assert "only recordings are compared" in text
-    without = int(re.search(r"(\d+) case\(s\) are left out, as the model has learnt", text)[1])
+    without = int(re.search(r"(\d+) case\(s\) are excluded, as the model", text)[1])
     medvid(*WORDS, "optimizer.lr=0.0123", "--out", "theirs")
     medvid("compare", "mine", "theirs", "--resamples", 100, "--out", "compared")
     medvid(*cv)
     change_key("aa")
     text = said("evaluate", "mine", "--data", "later.csv", "split.same_ids=true", "--out", "with")
-    assert int(re.search(r"(\d+) case\(s\) are left out, as the model has learnt", text)[1]) > without
+    assert int(re.search(r"(\d+) case\(s\) are excluded, as the model", text)[1]) > without
     assert "only recordings" not in text
 
 

@@ -192,7 +192,7 @@ def test_validation_patients_set_a_threshold_that_clears_healthy_pictures(data, 
         assert again.record["lesions"] == fitted.record["lesions"]
     larger = medvid.train(Bright(), data, [*unchanged, "clip.size=[48,48]"], weights=fitted.path, out=tmp_path / "48")
     assert larger.record["lesions"]["threshold"] == 0
-    assert any(note.endswith("settings differ: the threshold of lesions") for note in larger.notes)
+    assert any("threshold of lesions of --weights" in note for note in larger.notes)
 
 
 def test_a_dropped_class_gives_no_candidates(tmp_path):
@@ -287,7 +287,7 @@ def test_the_folds_of_a_cv_share_their_lesions_and_one_can_get_another_threshold
         "train.lesion_threshold=0.6",
     ]
     main(["cv", "--folds", "2", "--resamples", "100", *words, "--out", str(tmp_path / "cv")])
-    assert "Share of lesions found" in (tmp_path / "cv/cv.html").read_text("utf-8")
+    assert "Fraction of lesions found" in (tmp_path / "cv/cv.html").read_text("utf-8")
     assert medvid.Predictor.load(tmp_path / "cv").info.lesions["threshold"] == 0.6
     with pytest.raises(ConfigError, match="for its lesions, give --threshold"):
         calibrate(tmp_path / "cv/fold0")

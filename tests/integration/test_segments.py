@@ -243,7 +243,7 @@ def correct(folder, changes, form="csv", fps=2.0, predicted_fps=2.0):
         ({2: {"start_frame": 4, "start_s": 2}}, "wwwcsssss", ""),
         ({0: {"end_s": 1}}, "ww.cccsss", "gaps"),
         ({1: {"class": ""}}, "www...sss", "gaps"),
-        ({0: {"end_s": 3.5}}, "wwwwwwwss", "left out"),
+        ({0: {"end_s": 3.5}}, "wwwwwwwss", "excluded"),
         ({3: {"class": "wash", "start_s": 2.5, "end_s": 3.5}}, "wwwccwwss", ""),
         ({3: {"class": "sew", "start_frame": 1, "end_frame": 1}}, "wswcccsss", ""),
     ],

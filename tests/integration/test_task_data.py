@@ -133,7 +133,7 @@ def test_the_diagnosis_of_cardiac_udc_with_a_site_held_out(medvid, cardiac_udc, 
     medvid("--model", "cnn-mamba", "--data", cardiac_udc, *words, "--out", run)
     record = record_of(run)
     same = "the same clip is in label_all_frame, with as many labelled frames or more: Site_G_20/patient-2-4"
-    assert f"1 clip left out, as {same}" in record["notes"]
+    assert f"1 clip excluded, as {same}" in record["notes"]
     assert {row["case_id"].split("/")[0] for row in rows(run)} == {"Site_R_52"}
     assert {(row["group_id"].split("-")[0], row["true/diagnosis"]) for row in rows(run)} == {
         ("R/normal", "normal"),
@@ -399,14 +399,14 @@ def test_outputs_that_no_one_can_give(refused, clips, tmp_path):
         "outputs=['lable']: the data offer no 'lable'. Did you mean 'label'? They offer: label, anomaly."
     )
     assert refused("--model", "r2plus1d", *words, "outputs=[anomaly]") == (
-        "Model 'r2plus1d' does classification, multilabel, regression, ordinal, but the data ask for anomaly (output "
+        "Model 'r2plus1d' does classification, multilabel, regression, ordinal, but the data need anomaly (output "
         "'anomaly'). Choose another model, such as --model cnn-mamba."
     )
-    assert refused("--model", "unet", *words).startswith("Model 'unet' does segmentation, but the data ask for ")
+    assert refused("--model", "unet", *words).startswith("Model 'unet' does segmentation, but the data need ")
     assert refused("--model", "cnn", *words, "metrics=mae").startswith(
         "Metric 'mae' does segmentation, regression, but"
     )
-    assert refused("--model", "cnn", *words, "loss=dice").startswith("Loss 'dice' does segmentation, but the data ask")
+    assert refused("--model", "cnn", *words, "loss=dice").startswith("Loss 'dice' does segmentation, but the data need")
     assert not any(tmp_path.glob("run/[!.]*"))
 
 

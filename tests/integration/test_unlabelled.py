@@ -221,8 +221,8 @@ def test_unreadable_videos_are_named_and_skipped(medvid, tmp_path):
     shutil.copytree(write_videos(tmp_path / "x", [], ["xa"]) / "frames" / "xa", tmp_path / "more" / "sound")
     medvid(*QUICK, "--data", root, f"train.unlabelled_data={tmp_path / 'more'}", "--out", tmp_path / "run")
     notes = "\n".join(StoredRun(tmp_path / "run").record["notes"])
-    assert "left out unlabelled/broken" in notes
-    assert "left out u0a" in notes
+    assert "excluded unlabelled/broken" in notes
+    assert "excluded u0a" in notes
     assert read_unlabelled(StoredRun(tmp_path / "run")) == ["u0a", "unlabelled/sound"]
     assert "1 unlabelled video cannot be matched with the validation and test patients" in notes
 
@@ -355,7 +355,7 @@ def test_videos_without_masks_are_found_in_every_layout(medvid, data, tmp_path, 
     for name in LABELLED[:3]:
         shutil.copytree(data / "masks" / name, tmp_path / masks.format(name))
     medvid("--model", "unet", "--data", tmp_path, "--weights", "random", "--print-config")
-    assert "draws masks for 4 unlabelled videos" in capsys.readouterr().out
+    assert "pseudo-labels for 4 unlabelled videos" in capsys.readouterr().out
 
 
 def test_a_plugin_chooses_frames_and_changes_the_batch(medvid, data, tmp_path, monkeypatch):

@@ -43,7 +43,7 @@ def test_a_run_that_is_stopped_in_its_stage_resumes_to_the_bit(model, vtus, tmp_
     assert all(torch.equal(wanted[name], found[name]) for name in wanted)
     assert not api.Predictor.load(whole).notes()
     assert "this is a checkpoint" in api.Predictor.load(whole / whole.BEST).notes()[-1]
-    assert "the temporal stage is kept: on 1 left-out training patient, Dice is" in whole.printed
+    assert "the temporal stage is kept: on 1 held-out" in whole.printed
     assert whole.record["frames_alone"]["cases"] == 1
     assert pack._find_training_record(whole, wanted, api.load_model(whole))["results"] == whole.record["results"]
 
@@ -115,7 +115,7 @@ def test_a_model_without_a_stage_refuses_to_turn_it_off():
 def test_a_network_of_clips_gets_no_stage_without_training(vtus, tmp_path):
     settings = f"{SHORT} {NETWORKS['vivim']} clip.frames=3 model.temporal_stage=false train.max_steps=0".split()
     first = api.train("vivim", vtus(), settings, out=tmp_path / "first")
-    with pytest.raises(ConfigError, match="has learnt from clips of 3 frames"):
+    with pytest.raises(ConfigError, match=r"clips of 3 frames.*train.max_steps=0"):
         api.train(settings=["model.temporal_stage=true", "train.max_steps=0"], weights=first, out=tmp_path / "second")
 
 

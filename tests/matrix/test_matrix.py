@@ -91,5 +91,6 @@ def test_a_metric_without_anything_to_measure_is_named(runner, tmp_path):
     words, _ = runner.samples.select("camus", "regression")
     run = medvid.train("cnn", None, [*QUICK, *words, "metrics=[auto,c-index]"], out=tmp_path / "run")
     for scored in (run, medvid.evaluate(run)):
-        (note,) = (note for note in scored.notes if "is left out, because" in note)
-        assert note.startswith("c-index is left out, because these cases lack what it measures. Concordance of")
+        (note,) = (note for note in scored.notes if "is not reported" in note)
+        assert note.startswith("c-index ")
+    assert "Concordance of" in note

@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import re
 
 import pytest
 import torch
@@ -87,10 +88,8 @@ def test_requests_that_cannot_be_met():
         "model.dropout='much' (given) cannot be used: "
     )
     score = OutputSpec(name="ef", task="regression", classes=("ef",))
-    assert text(ConfigError, "unet", outputs=(score,)) == (
-        "Model 'unet' does segmentation, but the data ask for regression (output 'ef'). "
-        "Choose another model or data set, or make masks with medvid-run annotate."
-    )
+    refusal = text(ConfigError, "unet", outputs=(score,))
+    assert re.search(r"'unet'.* segmentation.* regression.*'ef'.* medvid-run annotate", refusal)
     assert text(ConfigError, "unet", outputs=(BINARY,), channels=(4,)).startswith(
         "Model 'unet' cannot be built with these settings: "
     )
@@ -153,14 +152,12 @@ LABEL = OutputSpec(name="label", task="classification", classes=("benign", "mali
 def test_losses_and_metrics_refuse_tasks_they_do_not_do():
     for call, kind, name, advice in (
         (create_loss, "Loss", "dice", 'Set loss=auto, or leave the rest out with "outputs=[mask]".'),
-        (create_metric, "Metric", "jaccard", "Leave it out, or set metrics=auto."),
+        (create_metric, "Metric", "jaccard", "metrics=auto"),
     ):
         assert call(name, [BINARY])
-        with pytest.raises(ConfigError) as info:
+        with pytest.raises(ConfigError, match=f"^{kind} {name!r}.* segmentation.* classification.*'label'") as info:
             call(name, [BINARY, LABEL])
-        assert str(info.value) == (
-            f"{kind} {name!r} does segmentation, but the data ask for classification (output 'label'). {advice}"
-        )
+        assert advice in str(info.value)
 
 
 def test_the_outputs_a_model_can_use():

@@ -135,7 +135,7 @@ def test_damage_inside_a_tensor_is_found(tmp_path, legacy):
         return
     model = torch.nn.Linear(400, 1, bias=False)
     state = {"weight": read_state(path)["weight"][None]}
-    with pytest.raises(CheckpointError, match=r"damaged: weight holds values that are no numbers \(NaN\)"):
+    with pytest.raises(CheckpointError, match=r"damaged: weight .*NaN"):
         load_strictly(model, state, source="test", dead={})
     assert not model.weight.isnan().any()
 

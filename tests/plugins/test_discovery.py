@@ -26,17 +26,17 @@ FAULTS = {
     "newer-minor": (
         "MEDVID_PLUGIN_API = (2, 99)",
         "api",
-        "PluginError: it needs plugin API (2, 99), this core speaks (2, 11). Upgrade medvid-core.",
+        "PluginError: it needs plugin API (2, 99), but this core has (2, 11). Upgrade medvid-core.",
     ),
     "newer-major": (
         "MEDVID_PLUGIN_API = (3, 0)",
         "api",
-        "PluginError: it needs plugin API (3, 0), this core speaks (2, 11). Upgrade medvid-core.",
+        "PluginError: it needs plugin API (3, 0), but this core has (2, 11). Upgrade medvid-core.",
     ),
     "older-major": (
         "MEDVID_PLUGIN_API = (0, 9)",
         "api",
-        "PluginError: it was written for plugin API (0, 9), this core speaks (2, 11). Upgrade the plugin; its "
+        "PluginError: it was written for plugin API (0, 9), but this core has (2, 11). Upgrade the plugin; its "
         "author finds what changed in medvid's changelog.",
     ),
     "without-api": (

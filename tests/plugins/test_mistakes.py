@@ -39,7 +39,7 @@ WHILE_TRAINING = {
         "network",
         "{self.output_name: logits}",
         "{self.output_name: logits.transpose(1, 2)}",
-        "The network of acme-video/acme-net returned 'blob' as [2, 1, 3, 16, 16]; of the task segmentation it must be "
+        "The network of acme-video/acme-net returned 'blob' as [2, 1, 3, 16, 16]; for the task segmentation it must be "
         "[B,T,K,H,W], here [2, 3, 1, 16, 16]. Swap two axes: .transpose(1, 2).",
     ),
     "no network": (
@@ -52,21 +52,21 @@ WHILE_TRAINING = {
         "losses",
         'return {"focal": (weight * error * valid).sum()}',
         "return (weight * error * valid).sum()",
-        "The loss 'acme-focal' returned a Tensor; it must return a dict: the sum of each part, {'part': tensor []}, "
+        "The loss 'acme-focal' returned a Tensor; it must return a dict: the sum of each term, {'term': tensor []}, "
         "beside counts(batch).",
     ),
     "a part without its count": (
         "losses",
         'return {"focal": self.valid(batch).sum()}',
         'return {"focus": self.valid(batch).sum()}',
-        "The loss 'acme-focal' returned the part 'focal', for which counts(batch) has no number. Did you mean 'focus'? "
-        "It has: focus. Let both name the same parts.",
+        "The loss 'acme-focal' returned the term 'focal', for which counts(batch) has no number. Did you mean 'focus'? "
+        "It has: focus. Let both name the same terms.",
     ),
     "a part that is no sum": (
         "losses",
         "(weight * error * valid).sum()",
         "(weight * error * valid).sum((2, 3))",
-        "The loss 'acme-focal' returned the part 'focal' as [2, 3]; it must be a scalar: the sum over all that "
+        "The loss 'acme-focal' returned the term 'focal' as [2, 3]; it must be a scalar: the sum over all that "
         "counts(batch) counts.",
     ),
     "a metric that is a number": (
@@ -105,7 +105,7 @@ WHILE_TRAINING = {
         "losses",
         "def counts(",
         "def count(",
-        "acme_video.losses:build returned a Focal without a method counts(batch). A loss returns the sum of each part "
+        "acme_video.losses:build returned a Focal without a method counts(batch). A loss returns the sum of each term "
         "when it is called with (outputs, batch), and counts(batch) what each is averaged over, such as the number of "
         "annotated pixels.",
     ),
@@ -133,7 +133,7 @@ AS_IT_LOADS = {
     "plugin API 1": (
         "MEDVID_PLUGIN_API = (2, 0)",
         "MEDVID_PLUGIN_API = (1, 0)",
-        "Plugin acme-video failed at stage 'api': PluginError: it was written for plugin API (1, 0), this core speaks "
+        "Plugin acme-video failed at stage 'api': PluginError: it was written for plugin API (1, 0), but this core has "
         "(2, 11). Upgrade the plugin; its author finds what changed in medvid's changelog.",
     ),
 }

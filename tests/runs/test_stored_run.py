@@ -81,7 +81,7 @@ def test_a_cross_validation_knows_its_runs(tmp_path):
 @pytest.mark.parametrize(
     ("files", "shown", "sentence"),
     [
-        ({}, "no run", r"is no run directory: it holds no run\.json"),
+        ({}, "no run", r"not a run directory.* run\.json"),
         ({"run.json": "{"}, "damaged", r"run\.json is damaged"),
         ({"run.json": {"format": 99}}, "damaged", "written by a later version"),
         ({"run.json": {"status": "stopped"}}, "run of model, stopped", r"not finished \(status 'stopped', no model"),
@@ -96,7 +96,7 @@ def test_a_folder_without_a_result_says_why_and_can_be_shown(tmp_path, files, sh
 
 
 def test_what_is_no_path_is_refused():
-    with pytest.raises(DataError, match=r"NoneType is no path\. Give the path of a run directory"):
+    with pytest.raises(DataError, match=r"NoneType is not a path.* run directory"):
         StoredRun(None)
 
 

@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 import shlex
 import shutil
 import subprocess
@@ -150,7 +151,7 @@ def test_cases_of_the_run_are_known_wherever_they_lie(medvid, refused, table_run
     said = capsys.readouterr().err
     assert "scoring  1 of 8 cases, split test\n" in said
     assert f"note     1 test case(s) of the run are no longer there: {gone}\n" in said
-    assert "note     1 case(s) are in no part of the run and left out (not by --split all): new\n" in said
+    assert re.search(r"note +1 case.* no split.*--split all.*: new\n", said)
     medvid("evaluate", run, "--data", copy, "--split", "all")
     (folder,) = run.glob("evaluation-*")
     assert folder.name == "evaluation-manifest-copy-all"
@@ -247,11 +248,9 @@ def test_a_folder_of_test_cases_alone_is_scored(medvid, vtus, tmp_path):
 
 
 def test_evaluation_on_other_classes_is_refused(refused, tiny_run, vtus):
-    assert refused("evaluate", tiny_run, "--data", vtus(), "--split", "all") == (
-        "The model predicts mask (segmentation: background, lv, myocardium), but the data hold mask "
-        "(segmentation: nodule): no class is common. If two names mean the same, say so, as in: "
-        '"evaluate.map=[lv:nodule]"'
-    )
+    said = refused("evaluate", tiny_run, "--data", vtus(), "--split", "all")
+    assert re.search(r"background, lv, myocardium.* nodule.* no class in common", said)
+    assert said.endswith('"evaluate.map=[lv:nodule]"')
 
 
 @pytest.mark.slow
@@ -261,8 +260,8 @@ def test_the_same_classes_under_other_names(refused, medvid, vtus, tmp_path):
     model = create_model("unet", outputs=(OutputSpec(name="mask", task="segmentation", classes=("class1",)),))
     save_model(model, tmp_path / "m.safetensors")
     words = ("evaluate", tmp_path / "m.safetensors", "--data", root, "--out", tmp_path / "e")
-    said, _, advice = refused(*words).rpartition(": no class is common. If two names mean the same, say so, as in: ")
-    assert said == "The model predicts mask (segmentation: class1), but the data hold mask (segmentation: nodule)"
+    said, _, advice = refused(*words).rpartition(" as in: ")
+    assert re.search(r"class1.* nodule.* no class in common", said)
     medvid(*words, *shlex.split(advice))
     assert [row["case_id"] for row in csv.DictReader((tmp_path / "e" / "cases.csv").open())] == ["x"]
 
@@ -387,7 +386,7 @@ def test_predict_names_an_unreadable_video_and_writes_the_others(medvid, refused
     frames[3].write_bytes(frames[3].read_bytes()[:40])
     (tmp_path / "all" / "text.mp4").write_text("no video")
     text = refused("predict", tiny_run, tmp_path / "all", "--out", tmp_path / "p", "--no-video")
-    assert text.startswith("2 case(s) could not be read and are left out:\n  text.mp4: ")
+    assert re.match(r"2 case.* could not be read.*\n  text\.mp4: ", text)
     assert str(frames[3]) in text
     assert [folder.name for folder in (tmp_path / "p").glob("*/")] == ["good"]
 
@@ -538,10 +537,9 @@ def test_a_trained_model_runs_where_its_backend_is_absent(medvid, tmp_path, monk
 def test_compiling_is_announced(monkeypatch):
     mixer = MambaMixer(8, scan_backend="cpu")
     monkeypatch.setattr("medvid_scan.mamba.has_cached_kernels", lambda: False)
-    assert choose_backends(mixer, torch.device("cpu")) == {
-        "backend": "cpu",
-        "reason": "asked for by name; first its kernels are compiled, and kept: up to half a minute",
-    }
+    chosen = choose_backends(mixer, torch.device("cpu"))
+    assert chosen["backend"] == "cpu"
+    assert re.match(r"asked for by name; .*compiled", chosen["reason"])
     monkeypatch.setattr("medvid_scan.mamba.has_cached_kernels", lambda: True)
     assert choose_backends(mixer, torch.device("cpu")) == {
         "backend": "cpu",

@@ -40,7 +40,7 @@ PROBLEMS = [
     {
         "distribution": "newer",
         "stage": "api",
-        "cause": "PluginError: it needs plugin API (9, 0), this core speaks (2, 11). Upgrade medvid-core.",
+        "cause": "PluginError: it needs plugin API (9, 0), but this core has (2, 11). Upgrade medvid-core.",
     },
     {"distribution": "raising", "stage": "medvid_losses", "cause": "RuntimeError: no licence file"},
 ]

@@ -154,13 +154,15 @@ def find_unquoted(source):
             expression = ast.unparse(part.value)
             in_command = re.search(r"medvid-run( (?!\S*[.,;:] )\S+)* \S*$", before)
             in_list = re.search(r"\b([Ss]et|[Aa]dd) [\w.]+=\[$", before)
-            if (in_command or in_list) and not re.fullmatch(r"quoted(_setting)?\(.*|(\w+\.)?[A-Z_]+", expression):
+            if (in_command or in_list) and not re.fullmatch(
+                r"(shell_quote|quote_setting)\(.*|(\w+\.)?[A-Z_]+", expression
+            ):
                 yield expression
             before += "word"
 
 
 def test_an_unquoted_word_is_found():
-    source = """f"Set a.b=[{one}]. Type: medvid-run predict {quoted(run)} --out {two}. See {log}" """
+    source = """f"Set a.b=[{one}]. Type: medvid-run predict {shell_quote(run)} --out {two}. See {log}" """
     assert list(find_unquoted(source)) == ["one", "two"]
 
 
@@ -170,7 +172,7 @@ def test_no_command_holds_an_unquoted_word():
     assert sources
     for path in sources:
         if re.search(r"medvid-run |=\[", source := path.read_text("utf-8")):
-            assert set(find_unquoted(source)) <= OWN_WORDS, f"use quoted or quote_setting in {path}"
+            assert set(find_unquoted(source)) <= OWN_WORDS, f"use shell_quote or quote_setting in {path}"
 
 
 @pytest.mark.parametrize("run", ["a b", "Jane's $5", "a"])

@@ -93,7 +93,7 @@ MISTAKES = {  # what was typed → how the message begins, and its advice
     "predict clips/a.mp4 runs/first": ("clips/a.mp4 is not a model", "Give a run directory, such as runs/first."),
     "predict a.pth clips": ("a.pth is not a model", "Convert it first: medvid-run import a.pth."),
     "evaluate runs/first --split tset": ("argument --split: invalid choice: 'tset'", "maybe you meant 'test'?"),
-    "report runs/first/run.json": ("runs/first/run.json is no run", "Give the run directory, runs/first."),
+    "report runs/first/run.json": ("runs/first/run.json is not a run", "Give the run directory, runs/first."),
 }
 
 

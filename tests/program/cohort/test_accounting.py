@@ -152,7 +152,7 @@ def read(root, *words):
 
 
 def list_unread(index):
-    return [note for note in map(str, index.notes) if "pictures or masks not read" in note]
+    return [note for note in map(str, index.notes) if "masks not read" in note]
 
 
 def test_every_layout_is_tried():

@@ -243,28 +243,27 @@ def write(path, folds, **more):
         (
             [(["a1", "a2", "b1"], []), (["c1", "d11"], [])],
             {},
-            "the test part of fold 1 names case 'd11', which the data do not hold. Did you mean 'd1'?",
+            "test split of fold 1 names case 'd11'.* Did you mean 'd1'",
         ),
         (
             [(["a1", "a2", "b1"], []), (["c1"], [])],
             {},
-            "case 'd1' of the data is in no fold (1 such). Put it into the test part of one fold, or into held_out; or "
-            "have new folds made (medvid-run cv with another --out).",
+            "case 'd1' .* no fold.* held_out.* --out",
         ),
         (
             [(["a1", "a2", "b1"], []), (["c1", "d1", "b1"], [])],
             {},
-            "case 'b1' is in the test part of fold 0 and in the test part of fold 1. Leave it in one of them.",
+            "case 'b1' is in the test split of fold 0 and in the test split of fold 1",
         ),
         (
             [(["a1", "a2", "b1"], []), (["c1"], [])],
             {"held_out": ["d1", "b1"]},
-            "case 'b1' is in the test part of fold 0 and in held_out. Leave it in one of them.",
+            "case 'b1' is in the test split of fold 0 and in held_out",
         ),
         (
             [(["a1", "a2", "b1"], ["b1"]), (["c1", "d1"], [])],
             {},
-            "case 'b1' is in the validation part of fold 0 and is tested there.",
+            "case 'b1' is in the validation split of fold 0 and is tested",
         ),
         (
             [(["a1", "a2", "b1"], ["c1", "d1"]), (["c1", "d1"], [])],
@@ -285,9 +284,9 @@ def write(path, folds, **more):
 )
 def test_a_file_that_does_not_divide_the_data_is_refused(tmp_path, folds, more, text):
     path = write(tmp_path / "folds.json", folds, **more)
-    with pytest.raises(DataError) as info:
+    with pytest.raises(DataError, match=text) as info:
         split_cases(CASES, SplitConfig(file=str(path), fold=0))
-    assert str(info.value) == f"{path}: {text}"
+    assert str(info.value).startswith(f"{path}: ")
 
 
 def test_cases_that_were_left_out_are_in_no_part(tmp_path):

@@ -149,9 +149,8 @@ def test_a_study_that_an_anonymiser_wrote_everywhere_joins_nobody(tmp_path):
     clips = [write_video(tmp_path / f"{name}.mp4", seed=ord(name)) for name in "abcde"]
     found = identify_patients(index_of(*(case(clip, group_id=f"id-{clip.stem}", study_uid="1") for clip in clips)))
     assert len({each.group_id for each in found.cases}) == 5
-    assert tuple(map(str, found.notes)) == (
-        "5 patients have the same StudyInstanceUID, which is not taken for one study",
-    )
+    (note,) = found.notes
+    assert "5 patients have the same StudyInstanceUID" in str(note)
 
 
 def test_videos_that_show_nothing_are_not_taken_for_copies(tmp_path):

@@ -74,7 +74,7 @@ def test_they_are_held_out_on_request_or_for_their_labels():
 
 def test_a_fixed_part_without_a_drawn_mask_is_refused():
     cases = [replace(case, split="test" if case.only_model_labelled else "train") for case in cohort(2, 1)]
-    with pytest.raises(DataError, match=r"None of the 1 test case.* drawn mask.*evaluate.model_labelled=true"):
+    with pytest.raises(DataError, match=r"None of the 1 test case.* manual mask.*evaluate.model_labelled=true"):
         try_splitting(cases, (MASK,), {case.case_id: CONTENT for case in cases})
 
 
@@ -85,7 +85,7 @@ def test_every_fold_trains_on_them(tmp_path):
     folds.check(cases, "folds.json")
     assert sorted(folds.test) == [("d0",), ("d1",)]
     assert all({"m0", "m1"} < folds.get_split_ids(fold)["train"] for fold in (0, 1, None))
-    with pytest.raises(DataError, match="2 patients with drawn masks cannot be divided into 3 folds"):
+    with pytest.raises(DataError, match="2 patients with manual masks cannot be divided into 3 folds"):
         make_folds(cases, (MASK,), [CONTENT] * 4, 3, SplitConfig())
     assert not make_folds(cases, (MASK,), [CONTENT] * 4, 3, SplitConfig(), model_labelled=True).training_only
 

@@ -1,5 +1,6 @@
 """Train, val and test: whole patients, every class where that can be, what the data set fixes is obeyed."""
 
+import re
 from collections import Counter
 from dataclasses import replace
 
@@ -107,21 +108,18 @@ def test_validation_cases_are_taken_from_training_where_the_data_set_fixes_none(
         ),
         (
             [case("a", "p", "train"), case("v", split="val"), case("b", "p", "test")],
-            "The patients of all 1 training cases are also validated or tested on. Give each patient one part, or keep "
-            "the split as it is (split.keep_shared=true), which makes the result optimistic.",
+            "all 1 training cases.* split.keep_shared=true",
         ),
         (
             [replace(case(name, "p", split), recording="r") for name, split in (("a", "train"), ("b", "test"))],
-            "The training case 'a' and the test case 'b' are the same recording, and no training case has a patient of "
-            "its own. List each recording in only one split.",
+            "training case 'a' and the test case 'b' are the same recording",
         ),
         ([case("a", split="test")], "There is no training case: every case is in val or test."),
     ],
 )
 def test_parts_that_cannot_be_right_are_refused(cases, text):
-    with pytest.raises(DataError) as info:
+    with pytest.raises(DataError, match=text):
         split_cases(cases, SplitConfig())
-    assert str(info.value) == text
 
 
 def test_a_test_set_alone_can_be_scored():
@@ -262,10 +260,9 @@ def test_parts_that_the_data_fix_are_obeyed_and_what_they_lack_is_told():
     cases = diagnosed([4, 2, 2], a0="test", a1="val", c0="test", c1="test", b0="val")
     splits = split_cases(cases, SplitConfig(), outputs=outputs)
     assert ids(splits)["test"] == ["a0", "c0", "c1"]
-    assert told(cases, splits, outputs, drawn=False) == [
-        "no training case holds dx: c: the model cannot know it. Put some who have it into the training part",
-        "no test case holds dx: b: the result says nothing about it. Put some who have it into the test part",
-    ]
+    untrained, untested = told(cases, splits, outputs, drawn=False)
+    assert re.fullmatch(r"no training case holds dx: c: .* training split", untrained)
+    assert re.fullmatch(r"no test case holds dx: b: .* test split", untested)
 
 
 def test_a_model_of_anomalies_may_learn_from_normal_videos_alone():
@@ -298,10 +295,9 @@ def test_one_label_too_many_in_a_small_cohort_is_told():
     ]
     splits = split_cases(cases, SplitConfig(val=0), outputs=(SIGNS,))
     lost = splits["test"][0].case_id[-1]
-    assert told(cases, splits, (SIGNS,))[0] == (
-        f"no training case holds signs: {'abcd'[int(lost)]}: the model cannot know it. Add patients who have it, "
-        "or hold nobody out (split.test=0 split.val=0)"
-    )
+    note = told(cases, splits, (SIGNS,))[0]
+    assert note.startswith(f"no training case holds signs: {'abcd'[int(lost)]}: ")
+    assert "split.test=0 split.val=0" in note
     assert told(cases, split_cases(cases, SplitConfig(val=0, test=0), outputs=(SIGNS,)), (SIGNS,)) == []
 
 

@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -75,7 +76,7 @@ def test_recordings_the_model_has_learnt_from_are_known_under_any_name(medvid, r
     medvid("evaluate", trained / "run", "--data", other, "--out", tmp_path / "e")
     assert ids(tmp_path / "e") == ["a", "b", "c"]
     assert (record(tmp_path / "e")["dataset"]["learnt_by_the_run"], record(tmp_path / "e")["flaws"]) == ([], {})
-    assert "note     1 case(s) are left out, as the model has learnt from them" in capsys.readouterr().err
+    assert "note     1 case(s) are excluded, as the model" in capsys.readouterr().err
     medvid("evaluate", trained / "run", "--data", other, "split.keep_shared=true", "--out", tmp_path / "kept")
     assert ids(tmp_path / "kept") == ["a", "b", "c", "z"]
     assert record(tmp_path / "kept")["dataset"]["learnt_by_the_run"] == ["z"]
@@ -96,7 +97,7 @@ def test_new_recordings_of_a_patient_the_model_has_learnt_from_are_left_out(medv
     other = hospital(tmp_path / "other", "pqr", 1, group_id={"p": groups[splits["train"][0]], "q": "new", "r": "r"})
     medvid("evaluate", trained / "run", "--data", other, "split.same_ids=true", "--out", tmp_path / "e")
     assert ids(tmp_path / "e") == ["q", "r"]
-    assert "from their patients: p. To score them too" in capsys.readouterr().err
+    assert "their patients: p. " in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -134,7 +135,7 @@ def test_fine_tuning_on_a_given_split_tests_only_new_patients(medvid, refused, t
     flaws = json.loads((tmp_path / "kept" / "run.json").read_text("utf-8"))["flaws"]
     assert (ids(tmp_path / "kept"), sorted(flaws)) == (["c", "old"], ["learnt_before", "straddling"])
     write_table(data, {name: name for name in ("a", "b", "old")}, group_id=groups, split=parts)
-    assert refused(*words, tmp_path / "none").startswith("Nobody can be tested")
+    assert refused(*words, tmp_path / "none").startswith("No patient can be tested")
 
 
 def test_test_cases_are_found_under_new_names(medvid, trained, tmp_path):
@@ -156,7 +157,7 @@ def test_data_at_their_place_are_the_runs_own_though_saved_anew(medvid, trained,
         Image.open(path).save(path, compress_level=1)
     medvid("evaluate", home / "run", "--out", tmp_path / "e")
     assert ids(tmp_path / "e") == json.loads((home / "run" / "splits.json").read_text("utf-8"))["test"]
-    assert "note     8 recording(s) have changed since, and are known by name: patient01, " in capsys.readouterr().err
+    assert re.search(r"note +8 recording.* changed.*: patient01, ", capsys.readouterr().err)
 
 
 @pytest.mark.slow

@@ -135,7 +135,7 @@ def test_a_comparison_follows_the_edits_of_its_data_and_its_test_data(data, tmp_
 
     table = (data / "manifest.csv").read_text()
     (data / "manifest.csv").write_text(table.replace("patient-a,train", "patient-a,test"))
-    assert "another division of the data: its train part" in refused(*words)
+    assert "another division of the data: its train split" in refused(*words)
     (data / "manifest.csv").write_text(table)
     redraw(data / "masks/b/1.bmp")
     assert "the masks of 1 case(s) have changed (b)" in refused(*words)

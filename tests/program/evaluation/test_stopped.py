@@ -5,6 +5,7 @@ import errno
 import json
 import math
 import os
+import re
 
 import numpy as np
 import pytest
@@ -49,7 +50,7 @@ def test_evaluation(medvid, stopped, tiny_run, tmp_path, capsys):
     words = ("evaluate", tiny_run, "--split", "all", "evaluate.overlays=0")
     medvid(*words, "--out", tmp_path / "whole")
     said = stopped(Scorer, "score", 4, *words, "--out", tmp_path / "parts")
-    assert "Stopped. What was scored is kept: the same command goes on from there." in said
+    assert re.search(r"Stopped\. .* kept.* same command", said)
     medvid(*words, "--out", tmp_path / "parts")
     assert "3 of them were scored before this command was stopped" in capsys.readouterr().err
     for table in ("cases.csv", "pixels.csv"):

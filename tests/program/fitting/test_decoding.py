@@ -123,7 +123,7 @@ def test_one_patient_with_sampled_labels_and_a_missing_class_is_enough():
     recording = record((0, 1, 3), 0, length=90)
     recording.labels[torch.arange(len(recording.labels)) % 3 > 0] = -1
     decoders, said = fit([recording], steps=5)
-    assert "it takes two patients" in said
+    assert "two held-out patients" in said
     assert accuracy(answer(decoders, new := record((0, 1, 3), 1, length=90))["phase"], new) > 0.95
 
 
@@ -169,5 +169,5 @@ def test_a_rare_class_is_not_given_up_for_the_sake_of_accuracy():
 
 def test_mamba_does_not_learn_from_the_patients_whose_score_is_reported():
     recordings = [record(USUAL, seed, is_validation=seed > 1) for seed in range(4)]
-    assert "on 2 patients left out" in fit(recordings, steps=1, reports_validation=True)[1]
+    assert "on 2 held-out patients" in fit(recordings, steps=1, reports_validation=True)[1]
     assert "stand in for a test" in fit(recordings, has_network=True, steps=1, reports_validation=True)[1]

@@ -131,7 +131,7 @@ def test_a_misfit_leads_with_the_remedy_and_keeps_the_whole_report():
     assert str(refusal.value).splitlines()[:3] == [
         "The weights (theirs) do not fit the model. Set model.width=3.",
         "  missing from the file: 0.weight, 0.bias, 1.weight and 297 more",
-        "  no place in the model: 200.weight, 201.weight, 202.weight and 97 more",
+        "  unexpected in the file: 200.weight, 201.weight, 202.weight and 97 more",
     ]
     assert str(refusal.value).endswith(
         "102.weight: shape (3, 3) in the file, (2, 2) in the model; 97 more differ in shape"

@@ -296,5 +296,5 @@ def test_a_study_is_compared_by_its_biplane_value_and_unusable_cells_are_named(r
     assert [row["biplane"] for row in compared.table()] == ["yes", "yes"]
     assert compared.record["results"]["mae"] < 3
     notes = " ".join(compared.record["notes"])
-    assert "EF (%) is no possible number in 4 cases" in notes
+    assert "4 cases in which EF (%) is not a possible" in notes
     assert "not compared: age" in notes

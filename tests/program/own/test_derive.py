@@ -149,7 +149,7 @@ def test_it_streams_only_if_its_steps_give_the_answers_of_a_clip(change, streams
 
 
 def test_a_stream_is_refused_with_the_reason():
-    with pytest.raises(ConfigError, match="'Ours' cannot stream: frame by frame, its changed network"):
+    with pytest.raises(ConfigError, match=r"'Ours' cannot stream: .* modified network"):
         Streamer(create(derive(look_ahead, "cnn-mamba"), PHASE), torch.device("cpu"))
 
 
@@ -182,7 +182,7 @@ def test_a_causal_stage_streams_only_if_its_mixer_keeps_to_the_latest_frames(bac
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("width", "error"), [(None, "lets a causal temporal stage look ahead"), (5, "The temporal stage, as the .* fails")]
+    ("width", "error"), [(None, "lets a causal temporal stage look ahead"), (5, "temporal stage, as modified .* fails")]
 )
 def test_a_faulty_stage_is_refused_before_training(width, error, tmp_path):
     with pytest.raises(ConfigError, match=error):

@@ -87,7 +87,7 @@ class Versioned(Network):
         (lambda: FrameByFrame(Versioned()), r"only tensors, unlike network\.network\._extra_state"),
         (use_closure_in_class, r"neither trained nor saved.*self\.layer, not a global variable or a closure"),
         (lambda: FrameByFrame(RandomFeatures()), r"differ in network\.network\.offset\..*register_buffer"),
-        (lambda: FrameByFrame(ShallowFirst()), "cannot tell which is the answer.*'out'"),
+        (lambda: FrameByFrame(ShallowFirst()), "several heads.*'out'"),
     ],
 )
 def test_what_would_not_run_as_written_is_refused_before_training(vtus, tmp_path, build, said):

@@ -84,7 +84,7 @@ def test_usual_transforms_pass(function):
         (lambda video, mask: (v2.RandomRotation(20)(video), v2.RandomRotation(20)(mask)), "does not move the masks"),
         (lambda video, mask: (video.flip(0), mask.flip(0)), "moves frames in time"),
         (lambda video: video / 255 * OWN_GENERATOR.random(), "different results for one seed"),
-        (lambda sample: sample["image"], "fails on a made-up clip"),
+        (lambda sample: sample["image"], "transform fails on a synthetic clip"),
     ],
 )
 def test_faults_are_named(function, said):

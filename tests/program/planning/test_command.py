@@ -58,8 +58,18 @@ def test_the_survey_measures_the_data(vtus):
     found = compute_dataset_statistics(resolve_config(plugins.registry(), "vivim", str(vtus()), plan=Plan()))
     assert replace(found, outputs=(), smallest_class_area=None) == replace(
         found,
-        **{"outputs": (), "smallest": None, "level": "pixel", "videos": 4, "patients": 4, "test": 0.25},
-        **{"length": 5, "labelled": 5, "fps": None, "size": (36, 40), "aspect": 40 / 36, "counts": ()},
+        outputs=(),
+        smallest_class_area=None,
+        level="pixel",
+        videos=4,
+        patients=4,
+        test_fraction=0.25,
+        length=5,
+        labelled_frames=5,
+        fps=None,
+        size=(36, 40),
+        aspect=40 / 36,
+        class_counts=(),
     )
     assert found.smallest_class_area == pytest.approx(16 * 18 / (36 * 40))
 
@@ -126,7 +136,7 @@ def test_offline_the_run_says_what_it_could_not_get(medvid, capsys, vtus, offlin
 
 SPOILT = {
     "unreadable": ("ab", "abcd", "No training case can be read"),
-    "one class": ("aa", "abcd", "Only one answer occurs"),
+    "one class": ("aa", "abcd", "Only one label occurs"),
     "one patient": ("ab", "aaaa", "none can be held out"),
     "fan": ("ab", "abcd", "is 8x4 pixels while the frames are 32x32"),
 }

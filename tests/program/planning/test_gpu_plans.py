@@ -26,13 +26,29 @@ from medvid_core.errors import CheckpointError
 
 HEARTS = DatasetStatistics(
     outputs=(OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myo")),),
-    **{"level": "pixel", "videos": 350, "patients": 350, "test": 0.2, "val": 0.15, "val_fixed": False},
-    **{"length": 2, "mean_length": 2, "labelled": 2, "fps": 30.0, "even": True, "size": (224, 224), "aspect": 1.0},
+    level="pixel",
+    videos=350,
+    patients=350,
+    test_fraction=0.2,
+    val_fraction=0.15,
+    is_val_predefined=False,
+    length=2,
+    mean_length=2,
+    labelled_frames=2,
+    fps=30.0,
+    is_evenly_spaced=True,
+    size=(224, 224),
+    aspect=1.0,
 )
 LABELS = replace(
     HEARTS,
     outputs=(OutputSpec(name="label", task="classification", classes=("a", "b")),),
-    **{"level": "clip", "videos": 1000, "patients": 1000, "length": 60, "mean_length": 60, "labelled": 60},
+    level="clip",
+    videos=1000,
+    patients=1000,
+    length=60,
+    mean_length=60,
+    labelled_frames=60,
 )
 
 
@@ -143,7 +159,7 @@ def test_half_precision_is_taken_unless_it_fails_or_is_slower(card, precision):
 def test_a_trial_that_fails_in_any_precision_does_not_blame_the_lower_one():
     plan = Card(fails_in=("bf16", "no")).plan(5)
     assert read_settings(plan)["train.precision"] == "bf16"
-    assert "a trial of a network has failed" in plan.notes[0]
+    assert "benchmark of a network has failed" in plan.notes[0]
 
 
 def test_timed_scoring_replaces_the_costs_of_a_core():

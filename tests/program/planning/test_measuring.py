@@ -37,8 +37,19 @@ from medvid_core.specs import Candidate
 
 HEARTS = DatasetStatistics(
     outputs=(OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myo")),),
-    **{"level": "pixel", "videos": 300, "patients": 300, "test": 0.2, "val": 0.15, "val_fixed": False},
-    **{"length": 60, "mean_length": 60, "labelled": 60, "fps": 30.0, "even": True, "size": (512, 512), "aspect": 1.0},
+    level="pixel",
+    videos=300,
+    patients=300,
+    test_fraction=0.2,
+    val_fraction=0.15,
+    is_val_predefined=False,
+    length=60,
+    mean_length=60,
+    labelled_frames=60,
+    fps=30.0,
+    is_evenly_spaced=True,
+    size=(512, 512),
+    aspect=1.0,
 )
 
 
@@ -148,7 +159,7 @@ def test_timings_are_kept_as_long_as_the_load_is_the_same(stand_in, tmp_path):
     [
         (["train.measure=false"], {}, "train.measure=false"),
         (["train.epochs=2"], {}, "you have set the length of training"),
-        ([], {"print_config": True}, "a run times this machine first, and may then choose otherwise"),
+        ([], {"print_config": True}, "benchmarks this machine first"),
     ],
 )
 def test_a_plan_without_timings_says_so(stand_in, words, options, reason):

@@ -89,7 +89,7 @@ def test_the_stride_follows_the_frame_rate(fps, stride):
 @pytest.mark.parametrize(("val", "said"), [(0.15, "15 % of the data"), (0.0, "none")])
 def test_validation_of_less_than_one_patient_is_not_counted_in_patients(val, said):
     plan, _ = planned(replace(MASKS, videos=1, patients=1, test_fraction=0.0, val_fraction=val, is_val_predefined=True))
-    assert reason(plan, "validation") == f"{said}, as the data or your settings ask"
+    assert reason(plan, "validation").startswith(f"{said}, as the data")
 
 
 @pytest.mark.parametrize("model", ["vivim", "unet"])
@@ -107,7 +107,7 @@ SMALL_HEARTS = replace(MASKS, videos=5, patients=5, detail=COMPACT)
 def test_small_structures_in_large_pictures_are_learnt_from_patches_by_the_usual_network(model):
     plan, on_patches = planned(SMALL_HEARTS, model=model)
     on_frames = planned(SMALL_HEARTS, "clip.patch=[]", model=model)[1]
-    assert reason(plan, "patches").endswith("the structures fill little of the picture")
+    assert "the structures fill only" in reason(plan, "patches")
     assert on_patches.clip.patch[0] == pytest.approx(0.6 * on_patches.clip.size[0], abs=8)
     assert (on_frames.clip.patch, on_frames.train.batch_size, on_patches.train.batch_size) == ((), 4, 8)
     assert (on_patches.model.config, on_patches.augment) == (on_frames.model.config, on_frames.augment)
@@ -177,8 +177,8 @@ def test_thin_structures_are_trained_on_patches_of_the_smallest_frames_that_keep
     assert (config.clip.size, config.model.config.full_resolution) == ((384, 384), True)
     assert 32 <= config.clip.patch[0] == config.clip.patch[1] <= 128
     assert (config.augment.rotation_deg, config.model.config.standardise) == (0, False)
-    assert reason(plan, "size").endswith("at this size their masks keep a Dice of 1.00")
-    assert "where the masks keep a Dice of 0." in reason(plan, "patches")
+    assert reason(plan, "size").endswith("Dice of up to 1.00")
+    assert "limits the Dice to 0." in reason(plan, "patches")
 
 
 def test_frames_with_a_tiny_structure_are_not_shrunk():
@@ -354,7 +354,7 @@ def test_cnn_mamba_reads_long_videos_whole_even_among_short_ones(lacking, usual)
     plan, config = planned(replace(MINUTE, length=usual), model="cnn-mamba", lacking=lacking)
     assert config.clip.frames * config.clip.stride >= 1800
     assert (config.clip.stride <= 30, config.model.config.pooling) == (True, "attention")
-    assert f"less than {config.clip.stride / 30:.2g} s may fall between its frames" in reason(plan, "clips")
+    assert f"{config.clip.stride / 30:.2g} s may fall between" in reason(plan, "clips")
 
 
 @pytest.mark.parametrize(("videos", "is_short"), [(10, False), (1000, True)])

@@ -128,7 +128,7 @@ def test_predict_cautions_in_console_and_table(sectors, tmp_path, capsys):
     predict(network, tmp_path / "in", tmp_path / "out", video=False)
     like, red = (row["cautions"] for row in read_rows(tmp_path / "out" / "predictions.csv"))
     assert like == SYNTHETIC_WARNING
-    assert red.startswith(f"{SYNTHETIC_WARNING} The video is unlike the model's training pictures in colour, ")
+    assert red.startswith(f"{SYNTHETIC_WARNING} The video is unlike the model's training images in colour, ")
     said = capsys.readouterr().err
     assert (said.count(SYNTHETIC_WARNING), said.count("unlike the"), "(1 case: red)" in said) == (1, 1, True)
     predict(network, tmp_path / "in", tmp_path / "out", video=False)
@@ -184,7 +184,7 @@ def test_an_older_published_file_is_known_by_its_manifest(synthetic, tmp_path):
 
 
 def test_a_damaged_summary_is_named():
-    with pytest.raises(CheckpointError, match="summary of its training pictures is damaged"):
+    with pytest.raises(CheckpointError, match="summary of its training images is damaged"):
         find_differing_aspects(
             OodStatistics({"colour": FeatureDistribution((0, 0), ((1,),), 2)}), compute_image_statistics([RED])
         )

@@ -170,7 +170,7 @@ def test_only_run_json(tmp_path, record):
 
 
 def test_no_run(tmp_path):
-    with pytest.raises(DataError, match=r"is no run directory: it holds no run\.json"):
+    with pytest.raises(DataError, match=r"not a run directory.* run\.json"):
         rewrite_report(tmp_path)
     (tmp_path / "run.json").write_text("{")
     with pytest.raises(DataError, match=r"run\.json cannot be read"):

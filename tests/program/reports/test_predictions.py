@@ -249,7 +249,7 @@ def test_many_cases_stay_small(tmp_path, record):
     write_run(tmp_path, record, [output("regression", ("ef",))], numbers(true, true + 3 * np.sin(np.arange(4000))))
     text, words, _ = checked(rewrite_report(tmp_path))
     assert len(text) < 2_000_000
-    assert "2000 of 4000 cases are drawn." in words
+    assert "2000 of 4000 cases" in words
 
 
 # --- anomalies

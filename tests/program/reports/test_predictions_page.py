@@ -155,7 +155,7 @@ def test_a_doubt_is_said_once_on_the_page_and_on_the_console(tmp_path, capsys):
         medvid.predict(made.finder(), path, out := tmp_path / f"out-{path.stem}", **options)
         html = (out / "predictions.html").read_text("utf-8")
         assert html.count("the video is frozen") == html.count(f"because the video is frozen.{cases}") == 1
-        assert "Withheld for the caution Ejection fraction, End-diastolic volume" in made.words(html)
+        assert "Withheld because of the caution Ejection fraction, End-diastolic volume" in made.words(html)
         assert html.count("possibly biased") == capsys.readouterr().err.count("the video is frozen") == 1
 
 
@@ -186,7 +186,7 @@ def test_a_single_file_holds_its_media_and_no_further_identifier(sent):
     body, linked_body = (made.words(page.partition("<main>")[2]) for page in (text, linked))
     assert set(body.split()) <= set(linked_body.split())
     assert "This model outlines Left ventricle (lv)." in body
-    assert "does not say what it has learnt from, nor how well it scored" in body
+    assert "does not say what it was trained on" in body
 
 
 def test_a_single_file_leaves_out_the_cases_of_earlier_commands(tmp_path):
@@ -236,7 +236,7 @@ def test_videos_beyond_the_room_in_a_single_file_leave_their_pictures(sent, monk
     out = sent.with_name("out")
     html = write_gallery(out, list(read_rows(out / "predictions.csv")), {}, single_file=True).read_text("utf-8")
     assert (html.count("<video"), html.count('src="data:image/jpeg')) == (0, 4)
-    assert "Some cases have only their pictures" in html
+    assert "Some cases have only still images" in html
 
 
 def test_a_folder_without_a_card_is_shown_from_its_row(sent, tmp_path):
@@ -278,17 +278,17 @@ def summarised(**changes):
 
 def test_what_a_model_has_learnt_from_and_scored():
     assert describe_training([summarised()])[:3] == [
-        "The model has learnt from 80 videos of 40 patients.",
+        "The model was trained on 80 videos of 40 patients.",
         "On 10 other patients it scored 0.912 (Dice; higher is better).",
         "The best simple baseline scored 0.500.",
     ]
     assert describe_training([summarised(split="train")])[1:] == ["It has not been tested on other patients."]
     assert "too few for a score" in describe_training([summarised(scored_patients=2, score=None)])[1]
-    assert "also chose its weights" in " ".join(describe_training([summarised(split="val")]))
+    assert "used to choose its weights" in " ".join(describe_training([summarised(split="val")]))
     flawed = Score(metric="dice", is_higher_better=True, value=0.8, baseline=None, may_flatter=True)
     of_folds = " ".join(describe_training([summarised(), summarised(videos=78, score=flawed)]))
-    assert "mean of 2 models. Each has learnt from 78 to 80 videos" in of_folds
-    assert ("scored 0.800 to 0.912" in of_folds, "may flatter" in of_folds) == (True, True)
+    assert "mean of 2 models. Each was trained on 78 to 80 videos" in of_folds
+    assert ("scored 0.800 to 0.912" in of_folds, "may be optimistic" in of_folds) == (True, True)
     assert "learnt anything" not in of_folds
     for is_higher_better, baseline in ((True, 0.8), (False, 0.7)):
         poor = replace(flawed, is_higher_better=is_higher_better, baseline=baseline)
@@ -306,6 +306,6 @@ def test_a_model_file_on_its_own_tells_the_page_of_its_training(tmp_path):
     (tmp_path / "clip.mkv").write_bytes(made.as_video())
     main(["predict", str(file), str(tmp_path / "clip.mkv"), "--single-file", "--out", str(tmp_path / "out")])
     html = (tmp_path / "out/predictions.html").read_text("utf-8")
-    assert f"learnt from {len(run.splits['train'])} synthetic videos" in html
+    assert f"trained on {len(run.splits['train'])} synthetic videos" in html
     assert f"scored {run.record['results']['dice']:.3f} (Dice" in html
     assert "data:video/webm" in html

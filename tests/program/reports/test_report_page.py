@@ -64,7 +64,7 @@ def test_the_ends_of_the_bars_for_other_scanners_are_in_view(page, run_files):
         "changes": {name: {"changed": value, "unchanged": 0.8, "unanswered": 0} for name, value in values.items()},
     }
     open_report(page, run_files)
-    section = find_section(page, "Under changes that imitate other scanners")
+    section = find_section(page, "Under perturbations that imitate other scanners")
     assert section.locator(".value").all_inner_texts() == ["0.800", "0.800", "0.400"]
     assert all(map(is_in_view, section.locator(".value").all()))
     _, darker, mirrored = (bar.bounding_box()["width"] for bar in section.locator(".track span").all())

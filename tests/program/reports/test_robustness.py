@@ -31,7 +31,7 @@ GAIT = (
     [
         (True, 0.85, 0, "None of"),
         (True, 0.5, 0, "worse on videos that are tilted (0.500), against Dice 0.900 unchanged, but that may be chance"),
-        (True, 0.9, 1, "tilted (0.900, no answer for 1 case)"),
+        (True, 0.9, 1, "tilted (0.900, no prediction for 1 case)"),
         (True, None, 0, "tilted (undefined)"),
         (False, 0.5, 0, "None of"),
         (False, 1.2, 0, "worse on"),
@@ -42,7 +42,7 @@ def test_the_verdict(higher, value, lost, words):
     found |= {"changes": {"tilted": {"changed": value, "unchanged": 0.9, "unanswered": lost}}}
     said = describe_changes(found | {"after_preparation": False, "quality_estimate": {"bad": 3, "bad_cautioned": 2}})
     assert words in said
-    assert "2 of 3 changed videos" in said
+    assert "2 of 3 perturbed videos" in said
     assert said.endswith("4 cases of 3 patients, so it is only a hint.")
 
 
@@ -97,7 +97,7 @@ def test_a_run_records_the_changes_for_its_report(medvid, vtus, tmp_path, capsys
     assert f"changes  {describe_changes(found)}" in capsys.readouterr().err
     run.report.unlink()
     medvid("report", run.path)
-    for words in (describe_changes(found), "Dice under each change", "own estimate of Dice"):
+    for words in (describe_changes(found), "Dice under each perturbation", "own estimate of Dice"):
         assert words in run.report.read_text("utf-8")
 
 
@@ -107,7 +107,7 @@ def test_a_failure_costs_neither_run_nor_report(medvid, tmp_path, monkeypatch):
     medvid(*MASKS, "--out", tmp_path / "run")
     run = StoredRun(tmp_path / "run")
     assert run.record["status"] == "done"
-    assert "could not be scored on changed videos: division by zero" in run.report.read_text("utf-8")
+    assert "could not be scored on perturbed videos: division by zero" in run.report.read_text("utf-8")
 
 
 @pytest.mark.slow
@@ -121,7 +121,7 @@ def test_one_process_prepares_again_and_two_change_the_prepared_clips(medvid, fo
     record = StoredRun(tmp_path / "run").record
     assert (found := record["changed_cases"]), record["notes"]
     assert not found["changes"]["tinted"]["unanswered"]
-    assert ("the prepared clips were changed" in describe_changes(found)) == (processes == 2)
+    assert ("perturbed after preprocessing" in describe_changes(found)) == (processes == 2)
 
 
 @pytest.mark.slow

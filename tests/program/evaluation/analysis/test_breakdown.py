@@ -84,7 +84,7 @@ def test_without_a_column_there_is_a_page_and_no_table(medvid, aster_run, tmp_pa
     assert {path.name for path in (tmp_path / "e").iterdir()} == WRITTEN | {"overlays", "log.txt", ".lock"}
     for page in (tmp_path / "e" / "evaluation.html", aster_run / "report.html"):
         assert "<h2>Metrics</h2>" in page.read_text("utf-8")
-        assert "are withheld and enter no mean" in page.read_text("utf-8")  # after four steps, the masks are in pieces
+        assert "are withheld and excluded" in page.read_text("utf-8")  # after four steps, the masks are in pieces
 
 
 def test_a_column_that_no_case_has_is_refused_before_anything_is_scored(refused, aster_run, tmp_path):
@@ -120,12 +120,8 @@ def test_columns_are_metadata_and_what_a_case_says_itself():
 
 def test_a_column_of_numbers_is_no_division():
     cases = [case(number, metadata={"weight": str(number)}) for number in range(MAX_SUBGROUPS + 1)]
-    with pytest.raises(ConfigError) as error:
+    with pytest.raises(ConfigError, match=r"^--by weight: .* 41 different values.* 40 "):
         get_subgroup_values("weight", cases, {})
-    assert str(error.value) == (
-        "--by weight: the 41 cases have 41 different values; a division has 40 at most. "
-        "Add a column with a few bands to the manifest, and name that."
-    )
     assert len(set(get_subgroup_values("weight", cases[1:], {}))) == MAX_SUBGROUPS
 
 

@@ -132,8 +132,8 @@ def test_epicardium_is_near_the_myocardium_unless_the_data_have_both():
         ("data/myo:-", "'myo' is unknown"),
         ("myo:rvv", "no class that both model and data have. Did you mean 'rv'"),
         ("myo:ra, myocardium:rv", "myo already has the rule myo:ra"),
-        ("lv:-, la:-", "no class is common. Drop less"),
-        ("mask:-", "no class is common"),
+        ("lv:-, la:-", "no class in common. Drop less"),
+        ("mask:-", "no class in common"),
         ("lv", "write a:b"),
         ("lv@mm", "between a number and its unit"),
         ("~rv", "no class that both"),
@@ -150,11 +150,12 @@ def test_the_model_keeps_its_classes_and_strange_cases_are_left_out():
     found = matched(ours, theirs, known=known)
     assert (found.outputs, truths(found), found.record()["left_out"]) == ((ours,), [1, 0], ["1", "3"])
     assert converted(found, [0.1, 0.2, 0.7]) == [0.1, 0.2, 0.7]
-    assert "2 videos left out (plax: 2); the result holds among videos with one of a2c, a4c" in said(found)
+    assert "excluded 2 videos (plax: 2)" in said(found)
+    assert "one of a2c, a4c" in said(found)
     assert truths(matched(ours, theirs, "plax:other", known)) == [1, 2, 0, 2]
     with pytest.raises(ConfigError, match="no class that both"):
         matched(output("classification", "a2c a4c"), theirs, "plax:other", known)
-    with pytest.raises(ConfigError, match="no answer could be wrong"):
+    with pytest.raises(ConfigError, match=r"evaluate\.map merges all classes"):
         matched(ours, theirs, "a2c+a4c:other", known)
     with pytest.raises(DataError, match="No case holds"):
         matched(ours, theirs, known=known[1:2])
@@ -178,7 +179,7 @@ def test_numbers_as_names_and_rules_for_one_side():
 
 def test_two_findings_are_not_matched_by_yes_and_no():
     ours, theirs = output("classification", "no yes", "stenosis"), output("classification", "yes no", "narrow")
-    assert truths(advised(ours, theirs, "", cases("narrow", [0]), "no class is common")) == [1]
+    assert truths(advised(ours, theirs, "", cases("narrow", [0]), "no class in common")) == [1]
 
 
 def test_grades_keep_the_common_cuts():
@@ -204,7 +205,7 @@ def test_frames_of_a_strange_class_are_unknown():
     found = matched(ours, theirs, "cut+clip:work", [case(frame_targets={"label": (0.0, 1.0, 2.0)})])
     np.testing.assert_equal(found.cases[0].frame_targets["label"], (1, NAN, 0))
     assert converted(found, [[0.3, 0.3, 0.4]]) == [[0.6, 0.4]]
-    assert "1 frame left out (sew: 1)" in said(found)
+    assert "excluded 1 frame (sew: 1)" in said(found)
 
 
 def test_points():

@@ -324,7 +324,7 @@ def test_different_numbers_of_seeds_have_no_swap_test(tmp_path):
     other = finish(tmp_path / "o", cases(0.7), "lab/gru")
     differences = compare([*runs, other], tmp_path / "out", resamples=RESAMPLES).rows[1].differences
     assert math.isnan(differences["f1"].p_value)
-    assert "no test: 1 runs cannot be swapped with 2" in differences["f1"].note
+    assert "numbers of runs, not 1 and 2" in differences["f1"].note
     assert not math.isnan(differences["accuracy"].p_value)
 
 
@@ -443,7 +443,7 @@ def test_few_patients_are_called_few(tmp_path):
             {"record": {"dataset": {"name": "views", "fingerprint": "cd" * 32}}},
             "differ in the fingerprint of their data",
         ),
-        ({"record": {"split": "val"}}, "differ in the part of the data they were scored on"),
+        ({"record": {"split": "val"}}, "differ in the split"),
         ({"settings": {"evaluate": {"at": "model"}}}, r"differ in evaluate\.at \(source and model\)"),
         ({"settings": {"train": {"partial_classes": ["la"]}}}, r"differ in train\.partial_classes"),
         ({"metrics": ("balanced-accuracy",)}, "have no metric in common"),
@@ -546,7 +546,7 @@ def test_other_test_cases_are_refused(tmp_path):
         DataError, match=r"not scored on the same test cases \(2 belong to only one of them, e\.g\. 'p24-0'\)"
     ):
         compare([one, two], tmp_path / "out")
-    with pytest.raises(DataError, match="is no run directory"):
+    with pytest.raises(DataError, match="not a run directory"):
         compare([one, tmp_path], tmp_path / "out")
     with pytest.raises(ConfigError, match="There is nothing to compare"):
         compare([], tmp_path / "out")
@@ -673,7 +673,7 @@ def test_the_first_table_has_the_difference_and_the_cost_under_a_short_caption(w
     assert better["difference"] == f"{gap.difference:.3f} ({gap.low:.3f} to {gap.high:.3f})"
     assert [better[name] for name in ("parameters, M", "GFLOP per frame", "frames/s")] == ["1.5", "0.5", "250"]
     assert table.lead == (
-        "50 cases of 25 patients, test part; one seed. Brackets hold 95 % intervals over patients. "
+        "50 cases of 25 patients, test split; one seed. Brackets hold 95 % intervals over patients. "
         "Differences from cnn are paired by patient; p is from a permutation test. The rows differ in network. "
         "Operations and speed are those of a whole video (x86_64, CPU, 2 threads, not idle)."
     )

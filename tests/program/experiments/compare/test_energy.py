@@ -153,7 +153,7 @@ def test_nvml_counter_is_in_millijoules(monkeypatch):
     ("how", "reason"),
     [
         ({"counter": False}, "NVML says: Not Supported"),
-        ({"mig": 1}, "the card is divided (MIG), and its parts have no energy counter of their own"),
+        ({"mig": 1}, "the GPU is partitioned (MIG), and its instances have no energy counter of their own"),
         ({"starts": False}, "NVML says: Driver Not Loaded"),
     ],
 )

@@ -87,7 +87,7 @@ def test_a_change_with_a_wrong_shape_fails_before_the_original_is_trained(folds,
         name = [name for name, each in network.named_modules() if isinstance(each, nn.Conv2d)][-1]
         network.set_submodule(name, nn.Conv2d(999, 2, 1))
 
-    with pytest.raises(ConfigError, match="as the change of wide has left it, fails"):
+    with pytest.raises(ConfigError, match="modified by wide, fails"):
         compare(tmp_path, misfit, folds=folds)
     assert not StoredRun.find(tmp_path)
 

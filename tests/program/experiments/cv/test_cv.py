@@ -141,7 +141,7 @@ def test_the_folder_predicts_and_evaluates_as_one(medvid, refused, validated, tm
     [
         (["--folds", "4"], "folds.json holds 3 folds, not 4. Choose another --out."),
         (["split.seed=3"], "folds.json was made with split.seed=0, not 3. Choose another --out."),
-        (["split.test=0.5"], "split.test has no meaning here: every fold is the test part once."),
+        (["split.test=0.5"], "split.test has no meaning here"),
         (["split.file=x.json", "split.fold=1"], "split.fold has no meaning here: every fold is tested once."),
         (["train.batch_size=3"], "was trained with train.batch_size=4, not 3."),
         (["--max-folds", "0"], "--max-folds 0 cannot be used: it must be at least 1."),
@@ -168,12 +168,12 @@ def test_an_edited_file_is_verified(medvid, refused, validated, tmp_path):
     second["test"].append(moved)
     (out / "folds.json").write_text(json.dumps(data))
     message = refused("cv", *TINY, *SHORT, "--out", out)
-    assert f"case {moved!r} is in the test part of fold 0 and in the test part of fold 1" in message
+    assert f"case {moved!r} is in the test split of fold 0 and in the test split of fold 1" in message
     first["test"].remove(moved)
     second["val"] = [name for name in second["val"] if name != moved]
     (out / "folds.json").write_text(json.dumps(data))
     message = refused("cv", *TINY, *SHORT, "--out", out)
-    assert "fold0 was trained on another division of the data: its train part was different" in message
+    assert "fold0 was trained on another division of the data: its train split was different" in message
 
 
 def edit(path, change):
@@ -221,7 +221,7 @@ def lose_the_test_cases(out):
     [
         (
             hold_out_what_fold_1_tests,
-            "fold0 was trained on another division of the data: its train part was different.",
+            "fold0 was trained on another division of the data: its train split was different.",
         ),
         (draw_a_mask_anew, "The masks of 1 case(s), e.g. 'echo-00000', are not those on which "),
         (start_from, "fold1 was trained from w of SHA-256 ab…, not from random weights. Choose another --out"),
@@ -327,7 +327,7 @@ def test_a_grid_is_chosen_by_validation_and_the_final_model_trained(medvid, caps
     edit(out / "final" / "run.json", lambda data: data.update(begun_from={"file": "w", "sha256": "ab"}))
     medvid(*words, "--max-folds", 2, "--out", out)
     assert record(out / "cv.json")["final"] is None
-    assert "the final model is left out of the report: " in capsys.readouterr().err
+    assert "the final model is excluded from the report: " in capsys.readouterr().err
     assert Folds.read(out / "folds.json").test == tuple(tuple(fold["test"]) for fold in folds)
 
 

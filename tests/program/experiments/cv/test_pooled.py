@@ -220,7 +220,7 @@ def test_what_was_left_out_and_noted_is_told(tmp_path):
     contents[runs[1].test_ids[0]] = CaseContent(frozenset({"gait: ill"}))
     lost = {"lost": frozenset({"gait: healthy"}), "lost1": frozenset({"gait: healthy"})}
     notes = list(map(str, pool_folds(runs, FoldedData(folds, contents, lost), tmp_path, 100).notes))
-    assert "3 case(s) are left out (2 × gait: healthy): they cannot be used, e.g. 'lost': no person is seen." in notes
+    assert "3 case(s) are excluded (2 × gait: healthy): they cannot be used, e.g. 'lost': no person is seen." in notes
     assert "All folds: patient names 4 for 9 cases." in notes
     assert "Fold 0: no test case holds gait: ill; its own values say nothing about that." in notes
     assert not any("only of fold" in note or "shows nobody" in note for note in notes)

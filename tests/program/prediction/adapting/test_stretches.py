@@ -151,7 +151,7 @@ def test_each_stretch_is_adapted_by_itself_and_no_window_spans_a_cut(tmp_path):
     )
     found = predictor(frames)
     steps = [each.steps for each in found.adaptation.segment_adaptations]
-    assert steps == [(), ("cut to its picture",), ("matched in brightness",)]
+    assert steps == [(), ("cut to its image area",), ("matched in brightness",)]
     assert np.array_equal(found.masks[:11], masks[:11])
     assert np.array_equal(found.masks[22:], masks[22:])
     assert dice(found.masks[11:22], masks[11:22]) > 0.95
@@ -167,7 +167,7 @@ def test_each_stretch_is_adapted_by_itself_and_no_window_spans_a_cut(tmp_path):
     stretches = json.loads((folder / "made.json").read_text())["adaptation"]["stretches"]
     assert [each["first_frame"] for each in stretches] == [0, 11, 22]
     assert '<img loading="lazy" src="clip/areas.svg"' in (tmp_path / "out/predictions.html").read_text("utf-8")
-    assert "the picture changes" in (folder / "areas.svg").read_text("utf-8")
+    assert "the image changes" in (folder / "areas.svg").read_text("utf-8")
 
 
 def test_stretches_may_have_different_clip_sizes():
@@ -219,7 +219,7 @@ def test_healthy_tissue_is_not_brightened_and_fluid_is_not_cut_off():
 
 
 def test_a_smaller_picture_at_the_top_of_the_screen_is_found():
-    assert build()(np.roll(put_on_screen(draw()[0]), -14, 1)).adaptation.steps == ("cut to its picture",)
+    assert build()(np.roll(put_on_screen(draw()[0]), -14, 1)).adaptation.steps == ("cut to its image area",)
 
 
 @pytest.mark.parametrize(
@@ -268,7 +268,7 @@ def test_a_frame_that_is_marked_all_over_is_a_failure():
     frames[10:13, :50] = 230
     found = build(**{"area/1": ValueRange(0.05, 0.07, 0.1)})(frames)
     assert found.doubtful_frames == [10, 11, 12]
-    assert found.quality.doubt.startswith("far more of the picture is marked than in any training frame")
+    assert found.quality.doubt.startswith("far more of the image is marked")
 
 
 def test_three_uncertain_frames_are_named_and_cautioned():
@@ -324,7 +324,7 @@ def test_colour_flow_is_cautioned_and_tints_and_logos_are_not():
         "cnn", outputs=[OutputSpec(name="y", task="classification", classes=("a", "b"))], preset="tiny"
     )
     classifier.medvid = replace(classifier.medvid, form=build().info.form)
-    assert f"The answer may be wrong, because {FLOW_REASON}." in api.Predictor.load(classifier)(frames).cautions
+    assert f"The prediction may be wrong, because {FLOW_REASON}." in api.Predictor.load(classifier)(frames).cautions
 
 
 def test_points_follow_their_stretch_and_have_no_confidence_out_of_view():

@@ -152,11 +152,11 @@ def test_commands_count_studies(words, medvid, refused, monkeypatch):
     assert answers("attention/cases.csv").items() <= predicted.items()
 
     medvid("evaluate", "run", "--split", "all", "study.views=[b]", "--by", "site", "--out", "b")
-    assert "8 of 12 studies got an answer" in Path("b/evaluation.html").read_text("utf-8")
+    assert "8 of 12 studies got" in Path("b/evaluation.html").read_text("utf-8")
     Path("1A.png").write_bytes(Path("1A.png").read_bytes()[:200])
     medvid("evaluate", "attention", "--split", "all", "--out", "damaged")
     assert answers("damaged/cases.csv")["s1"] == pytest.approx(answers("b/cases.csv")["s1"])
-    assert "left out 1A" in str(json.loads(Path("damaged/summary.json").read_text("utf-8"))["notes"])
+    assert "1A is excluded from study" in str(json.loads(Path("damaged/summary.json").read_text("utf-8"))["notes"])
 
 
 def notes(record):
@@ -171,7 +171,7 @@ def test_a_patient_named_in_one_row_holds_for_the_study(words):
 
 @pytest.mark.slow
 def test_views_are_never_ignored_in_silence(words, medvid, refused):
-    assert "needs one answer per study" in refused(*words, "study.views=[A]", "study.pool=none")
+    assert "study.views needs one prediction" in refused(*words, "study.views=[A]", "study.pool=none")
     medvid(*words, "study.views=[a,BB]", "--out", "run")
     assert "no video has the view 'BB'" in notes("run/run.json")
     assert "the view 'a'" not in notes("run/run.json")

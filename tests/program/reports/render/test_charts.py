@@ -57,7 +57,7 @@ def test_the_legend_names_all_marks_and_names_stay_text():
     forecast = make_forecast_chart("next_size", Forecast(((-30, 2), (0, 3)), 30, 4, (3.5, 4.5)))
     assert frames.spans == {"doubtful": [(1.5, 3.5), (6.5, 7.5)]}
     texts = find_texts(parse(frames, forecast))
-    assert {"end diastole (1)", "end systole (4)", "doubtful", "the picture changes"} < set(texts)
+    assert {"end diastole (1)", "end systole (4)", "doubtful", "the image changes"} < set(texts)
     assert {"size", "measured", "forecast", "90 % interval"} < set(texts)
     assert any(text.startswith("</text><script>$x$ & ") for text in texts)
 
