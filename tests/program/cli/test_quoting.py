@@ -22,7 +22,7 @@ from medvid_core.runs.stored import StoredRun
 PARTS = [*" !\"#$%&'()*+,-./:;<=>?@[\\]^_`{|}~\t", *"ab7é患’“", "$HOME", "%PATH%", "$(echo x)", "${a}", "\\\\", ": "]
 NAMES = ["007", "no", "1e3", "1.0e+3", "-.inf", "1.10", "null", "~", "", " a", "a ", "- a", "ab\tc\n", "a\x85", "#${a}"]
 ROOT = Path(__file__).parents[3]
-OWN_WORDS = {"command", "each", "name", "out", "part", "patients", "setting", "chosen['pool']"}
+OWN_WORDS = {"command", "name", "num_patients", "other", "setting", "split", "pooling['pool']"}
 """What stands in commands without a call: numbers, medvid's own words, and words that were quoted before."""
 ECHO = "import json, sys; print(json.dumps(sys.argv[1:]))"
 

@@ -100,7 +100,7 @@ def test_validation_cases_are_taken_from_training_where_the_data_set_fixes_none(
     [
         (
             [case("a", split="train"), case("b")],
-            "Some cases name a split and some do not (e.g. 'b'). Give every case one, or none.",
+            "name a split and some do not.*'b'",
         ),
         (
             [case("a", split="train"), case("b", split="tset")],

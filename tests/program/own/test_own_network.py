@@ -109,7 +109,7 @@ def test_the_answer_for_a_clip_is_the_mean_over_its_real_frames():
 @pytest.mark.parametrize(
     ("network", "said"),
     [
-        (nn.Conv2d(3, 3, 1), "medvid.FrameByFrame"),
+        (nn.Conv2d(3, 3, 1), r"\[B,T,C,H,W\].* medvid\.FrameByFrame"),
         (FrameByFrame(nn.Conv2d(3, 2, 1)), r"as \[1, 5, 2, 30, 21\].*here \[1, 5, 3, 30, 21\]"),
         (lambda outputs: None, "returned nothing"),
         (lambda width, depth: None, r"must take \(outputs\)"),
