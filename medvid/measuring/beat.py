@@ -3,13 +3,13 @@
 `find_beat` is the entry point. It works in these steps:
 
 1. `measure_outline` measures each frame's mask by the method of discs, which gives a curve of the volume over time.
-2. Frames with failed masks (missing, fragmented, untrusted, or a spike in the curve) are interpolated.
+2. Frames whose mask has failed are interpolated (`medvid.measuring.failed_frames`).
 3. `beat_obstacle` checks that the curve as a whole can show a beat: that it is long enough, smooth and not cut short.
-4. Each peak is an ED, and the trough that follows is its ES. `_is_heartbeat` checks the duration and shape of the fall.
+4. Each peak is an ED, and the next trough is its ES. `is_heartbeat` checks the duration and shape of this fall.
 5. The beats that pass are averaged. If none does, the result holds a `Reason` instead.
 
 The *discs* of a frame are 20 diameters followed by the length of the long axis. The *stroke* is the volume at ED minus
-that at ES, and a *limb* is the part of the curve between them. A *segment* is a part of the video between scene cuts.
+that at ES. A *segment* is a part of the video between scene cuts. ``interval_s`` is the time between frames, or 0.
 Functions that check something return the reason for a failure as text, which is empty if the check passes.
 """
 
@@ -23,6 +23,23 @@ from typing import Any, NamedTuple
 import numpy as np
 from scipy import ndimage
 
+from medvid.measuring.curve_shape import (
+    MASK_NOISE_PERCENT,
+    MAX_BEAT_S,
+    MIN_SYSTOLE_S,
+    VOLUME_TOLERANCE,
+    is_heartbeat,
+    measure_noise,
+    shows_ed_and_es,
+)
+from medvid.measuring.failed_frames import (
+    can_skip_frames,
+    find_spikes,
+    interpolate_failed,
+    is_mask_failure,
+    is_near_failed_frame,
+    list_gaps,
+)
 from medvid.measuring.reasons import Reason
 from medvid.measuring.shapes import fill_holes, find_box, keep_largest_component, list_rim
 from medvid.measuring.ventricle import (
@@ -46,41 +63,20 @@ _MAX_ROUGHNESS = 0.6
 """At frame intervals up to this, steps of the curve have less than this fraction of the power that white noise has."""
 _MIN_FRAMES_FOR_ROUGHNESS = 15
 """The roughness of a shorter curve is not judged."""
-MASK_NOISE_PERCENT = 5
-"""The volumes from a still image can vary by this many percent. A smaller stroke counts only between named frames."""
-_VOLUME_TOLERANCE = 0.1
-"""Volumes that differ by less than this fraction of the stroke volume count as equal."""
-_MIN_SYSTOLE_S = 0.15
 MIN_CINE_FRAMES = 5
-"""A clip that is shorter than either of these cannot hold a systole."""
+"""A clip with fewer frames cannot hold a systole."""
 
-# Frames whose mask has failed.
-_MAX_SKIPPED_FRACTION = 0.1
-_MAX_GAP_S = 0.07
-"""Failed frames are simply skipped if they are at most this fraction of a clip, and no run of them is longer."""
+# Limits on the masks.
 _MAX_FAILED_FRACTION = 0.5
-_GAP_MARGIN_FRAMES = 2
-"""With more, up to this fraction, only those beats count that are at least this many frames away from them."""
+"""A segment is rejected if the masks of a larger fraction of its frames have failed."""
 _MIN_COMPONENT_FRACTION = 0.75
 """Only the largest connected component of a mask is measured. It must hold this fraction of the area."""
 _MAX_BORDER_CONTACT = 0.4
 """A mask is cut off if it lies along a border for this fraction of the square root of its area."""
 
 # Limits on a single beat.
-_SYSTOLE_LIMITS_S = (0.13, 1.5)
-"""The shortest and the longest time from the largest to the smallest volume. A slower change may be breathing."""
-_MAX_BEAT_S = 4.0
-MIN_SYSTOLE_FRAMES = 3
-"""In a cine, end systole is at least this many frames away from end diastole."""
 _MIN_STROKE_FRACTION = 1 / 6
 """A beat is detected if its stroke volume is this fraction of the curve's range, and stands out from the noise."""
-_MAX_TOTAL_VARIATION = 1.6
-"""The largest sum of absolute steps from one end of a beat to the other, as a multiple of the stroke volume."""
-_MAX_NOISE = 0.17
-_MIN_FRAMES_FOR_NOISE = 15
-"""The largest median second difference, as a fraction of the stroke volume. It applies from this many frames on."""
-_MAX_STROKE_PER_FRAME = 0.75
-"""A mask that loses this fraction of the stroke volume from one frame to the next has collapsed."""
 _EF_AREA_TOLERANCE = 6
 """By this many points, changes of shape can take an ejection fraction beyond the range that the areas allow."""
 _COARSE_INTERVAL_S = 0.035
@@ -89,17 +85,6 @@ _COARSE_STEPS = 5
 
 _MIN_PLAUSIBLE_FRACTION = 0.75
 """At least this fraction of the falls of a curve must look like heartbeats."""
-
-# Clips that may hold only part of a beat.
-_PLATEAU_SLOPE_ED = 0.6
-_PLATEAU_SLOPE_ES = 0.4
-"""The volume has reached its plateau where its slope is below this fraction of the steepest, at end diastole and at end
-systole. What a clip may then lack of either costs about 3 points of the ejection fraction."""
-_MIN_FRAMES_FOR_FIT = 6
-"""A cubic is fitted to a contraction of at least this many frames."""
-_USUAL_SYSTOLE_S = 0.26
-_NUM_STANDARD_ERRORS = 1.0
-"""A clip as long as a usual systole counts as partial only if that is clear by this many standard errors."""
 
 _BeatFrames = tuple[int, int]
 """The frame indices of a beat's end diastole and end systole."""
@@ -217,7 +202,7 @@ def find_beat(
     num_detected = sum(len(segment.beats) + len(segment.excluded) for segment in segments.values())
     interruptions = [best_frames.start + frame for frame in best_segment.excluded]
     interruptions += [es for _, es in ed_es_frames[~is_measured].tolist()]
-    interruptions += _list_gaps(problems, interval_s)
+    interruptions += list_gaps(problems, interval_s)
     return _average_beats(ed_es_frames[is_measured], discs_by_frame, volumes, num_detected, interruptions)
 
 
@@ -236,13 +221,6 @@ def _average_beats(
         num_excluded=num_detected - len(ed_es_frames),
         interruptions=tuple(sorted(interruptions)),
     )
-
-
-def _list_gaps(problems: Sequence[str], interval_s: float) -> list[int]:
-    """Return the middle of each run of failed frames that is long enough to hide an end of a beat."""
-    runs, _ = ndimage.label([problem not in ("", Reason.CUT) for problem in problems])
-    gaps = [gap for (gap,) in ndimage.find_objects(runs) if not _is_short_gap(gap.stop - gap.start, interval_s)]
-    return [(gap.start + gap.stop) // 2 for gap in gaps]
 
 
 def explain_area_mismatch(ends: Floats) -> str:
@@ -271,16 +249,16 @@ def _list_beats(volumes: Floats, problems: Sequence[str], interval_s: float) -> 
         interval_s: the time between frames; 0 if unknown.
     """
     # A mask that is cut off by the border does not count as failed here. `find_beat` rejects it only at ED or ES.
-    mask_failures = [problem for problem in problems if problem not in ("", Reason.CUT)]
+    mask_failures = [problem for problem in problems if is_mask_failure(problem)]
     commonest_failure = statistics.mode(mask_failures or [Reason.JUMPS])
     is_failed = np.isin(problems, mask_failures)
     if is_failed.mean() > _MAX_FAILED_FRACTION:
         return _SegmentBeats(failure_reason=commonest_failure)
-    is_failed |= _find_spikes(_interpolate_failed(volumes, is_failed), interval_s)
-    has_gaps = not _can_skip_frames(is_failed, interval_s)
+    is_failed |= find_spikes(interpolate_failed(volumes, is_failed), interval_s)
+    has_gaps = not can_skip_frames(is_failed, interval_s)
 
     valid_frames = np.flatnonzero(~is_failed)
-    curve = _interpolate_failed(volumes, is_failed)[valid_frames[0] : valid_frames[-1] + 1]
+    curve = interpolate_failed(volumes, is_failed)[valid_frames[0] : valid_frames[-1] + 1]
     duration_s = interval_s * np.ptp(valid_frames) or None
     curve_problem = beat_obstacle(curve, duration_s)
     is_partial = curve_problem == Reason.PARTIAL
@@ -288,7 +266,7 @@ def _list_beats(volumes: Floats, problems: Sequence[str], interval_s: float) -> 
         return _SegmentBeats(failure_reason=commonest_failure if has_gaps else curve_problem)
 
     beats = _find_candidate_beats(volumes, valid_frames, interval_s, is_partial=is_partial, has_gaps=has_gaps)
-    beats_near_gaps = [beat for beat in beats if has_gaps and _is_near_failed_frame(beat, is_failed)]
+    beats_near_gaps = [beat for beat in beats if has_gaps and is_near_failed_frame(beat, is_failed)]
     beats = [beat for beat in beats if beat not in beats_near_gaps]
     if not beats:
         return _SegmentBeats(failure_reason=commonest_failure if has_gaps else Reason.PARTIAL)
@@ -308,13 +286,6 @@ def _find_candidate_beats(
     return beats
 
 
-def _is_near_failed_frame(beat: _BeatFrames, is_failed: Bools) -> bool:
-    """Return whether a frame has failed between ED and ES, or within `_GAP_MARGIN_FRAMES` of them."""
-    ed, es = beat
-    padded = np.pad(is_failed, _GAP_MARGIN_FRAMES)
-    return bool(padded[ed : es + 2 * _GAP_MARGIN_FRAMES + 1].any())
-
-
 def _select_heartbeats(
     candidates: Sequence[_BeatFrames],
     already_excluded: Sequence[_BeatFrames],
@@ -327,11 +298,11 @@ def _select_heartbeats(
     The ``curve`` of the volume begins at the first of the ``valid_frames``.
     """
     offset = valid_frames[0]
-    plausible = [(ed, es) for ed, es in candidates if _is_heartbeat(curve, ed - offset, es - offset, interval_s)]
+    plausible = [(ed, es) for ed, es in candidates if is_heartbeat(curve, ed - offset, es - offset, interval_s)]
     rejected = [beat for beat in candidates if beat not in plausible]
     are_most_plausible = len(plausible) >= _MIN_PLAUSIBLE_FRACTION * len(candidates)
     # There must be about as many beats as the slowest heart would make.
-    are_frequent_enough = (len(plausible) + 1) * _MAX_BEAT_S > interval_s * len(valid_frames)
+    are_frequent_enough = (len(plausible) + 1) * MAX_BEAT_S > interval_s * len(valid_frames)
     if are_most_plausible and are_frequent_enough:
         return _SegmentBeats(plausible, excluded=[es for _, es in (*already_excluded, *rejected)])
     return _SegmentBeats(failure_reason=Reason.COARSE if _are_undersampled(rejected, interval_s) else Reason.NO_BEAT)
@@ -343,68 +314,6 @@ def _are_undersampled(contractions: Sequence[_BeatFrames], interval_s: float) ->
     return interval_s >= _COARSE_INTERVAL_S and 2 * len(short) > len(contractions)
 
 
-def _is_heartbeat(curve: Floats, ed: int, es: int, interval_s: float) -> bool:
-    """Whether the volume goes steadily from one of these frames to the other, in a time that a heart could take."""
-    first, last = sorted((ed, es))
-    stroke = curve[ed] - curve[es]
-    shortest_systole_s, longest_systole_s = _SYSTOLE_LIMITS_S
-    is_too_brief = last - first < MIN_SYSTOLE_FRAMES or 0 < (last - first) * interval_s < shortest_systole_s
-    # A slow heart rests for long when it is full, so the limb starts where the volume leaves that plateau.
-    limb = curve[first : last + 1] if ed < es else curve[first : last + 1][::-1]
-    plateau_end = np.flatnonzero(limb >= curve[ed] - _VOLUME_TOLERANCE * stroke).max(initial=0)
-    limb = limb[plateau_end:]
-    # If ES comes first, the limb is the filling of the ventricle, which may take the rest of the longest beat.
-    longest_s = longest_systole_s if ed < es else _MAX_BEAT_S - longest_systole_s
-    is_timely = not is_too_brief and (len(limb) - 1) * interval_s <= longest_s
-    # Between distant frames, even a true beat has large second differences.
-    max_noise = _MAX_NOISE + (interval_s / _MIN_SYSTOLE_S) ** 2 / 2
-    steps = np.abs(np.diff(limb))
-    is_steady = steps.sum() < _MAX_TOTAL_VARIATION * stroke and steps.max(initial=0) < _MAX_STROKE_PER_FRAME * stroke
-    return bool(is_timely and is_steady and _measure_noise(curve) < max_noise * stroke)
-
-
-def _measure_noise(curve: Floats) -> float:
-    """Return the median absolute second difference of a curve; 0 if the curve is too short to estimate it."""
-    return float(np.median(np.abs(np.diff(curve, 2)))) if len(curve) >= _MIN_FRAMES_FOR_NOISE else 0.0
-
-
-def _can_skip_frames(failed: Bools, interval_s: float) -> bool:
-    """Return whether the failed frames [T] are few, and no run of them is long enough to hide an end of a beat."""
-    if failed.mean() > _MAX_SKIPPED_FRACTION:
-        return False
-    longest = int(np.diff(np.flatnonzero(~failed)).max(initial=1)) - 1
-    return _is_short_gap(longest, interval_s)
-
-
-def _is_short_gap(num_frames: int, interval_s: float) -> bool:
-    return num_frames <= 1 or 0 < num_frames * interval_s <= _MAX_GAP_S
-
-
-def _interpolate_failed(volumes: Floats, failed: Bools) -> Floats:
-    """Return the volumes [T], interpolated in the failed frames."""
-    return np.interp(np.arange(len(volumes)), np.flatnonzero(~failed), volumes[~failed])
-
-
-def _find_spikes(volumes: Floats, interval_s: float) -> Bools:
-    """Return the frames [T] in which a mask leaks or collapses: one or two, between steps far steeper than the rest."""
-    steps = np.diff(volumes)
-    is_spike = np.zeros(len(volumes), bool)
-    if len(volumes) < 1 / _MAX_SKIPPED_FRACTION:
-        return is_spike
-    typical_step = np.quantile(np.sort(np.abs(steps))[:-2], 0.9)  # without the two steps that one spike would cause
-    min_relative_step = max(0.1, 4 * interval_s)  # 10 % of a full ventricle, or 4 volumes per second
-    full_volume = np.quantile(volumes, 0.9)
-    threshold = max(1.5 * typical_step, min_relative_step * full_volume)
-    steep = np.sign(steps) * (np.abs(steps) > threshold)  # 1 for a steep rise, -1 for a steep fall, else 0
-    for length in (1, 2):
-        for start in np.flatnonzero(steep[:-length] * steep[length:] < 0):
-            is_spike[start + 1 : start + 1 + length] = True
-    # The first and the last frame have only one neighbour, so a single steep step suffices there.
-    is_spike[0] = steep[0] and not steep[1] and not is_spike[1]
-    is_spike[-1] = steep[-1] and not steep[-2] and not is_spike[-2]
-    return is_spike
-
-
 def _find_contractions(volumes: Floats, interval_s: float) -> list[_BeatFrames]:
     """Return the start and the end of each fall of the volumes [T] that may be a beat.
 
@@ -414,27 +323,32 @@ def _find_contractions(volumes: Floats, interval_s: float) -> list[_BeatFrames]:
     smoothing_frames = 2 * round(_DENSE_INTERVAL_S / interval_s) + 1 if interval_s else 3
     smooth = ndimage.uniform_filter1d(volumes, smoothing_frames)
     volume_range = np.ptp(smooth)
-    min_prominence = np.clip(6 * _measure_noise(volumes), _MIN_STROKE_FRACTION * volume_range, volume_range / 4)
+    min_prominence = np.clip(6 * measure_noise(volumes), _MIN_STROKE_FRACTION * volume_range, volume_range / 4)
     strong = _find_falls(volumes, smooth, min_prominence)
     if not interval_s:
         return strong
-    # Half of the noise level suffices as prominence here, since smoothing may halve the height of a short beat.
-    candidates = _find_falls(volumes, smooth, MASK_NOISE_PERCENT / 200 * volumes.max())
-    falls = [
-        (ed, es) for ed, es in candidates if compute_ejection_fraction(volumes[ed], volumes[es]) > MASK_NOISE_PERCENT
-    ]
+    falls = _find_falls_above_noise(volumes, smooth)
     num_weak = len(falls) - len(strong)
     do_weak_falls_recur = num_weak >= max(2, len(strong) - 1)
-    if do_weak_falls_recur and all(_is_heartbeat(volumes, ed, es, interval_s) for ed, es in falls):
+    if do_weak_falls_recur and all(is_heartbeat(volumes, ed, es, interval_s) for ed, es in falls):
         return falls
     return strong
+
+
+def _find_falls_above_noise(volumes: Floats, smooth: Floats) -> list[_BeatFrames]:
+    """Return all falls, strong or weak, that lose more of the volume than noise in the masks could explain."""
+    # Half of the noise level suffices as prominence here, since smoothing may halve the height of a short beat.
+    candidates = _find_falls(volumes, smooth, MASK_NOISE_PERCENT / 200 * volumes.max())
+    return [
+        (ed, es) for ed, es in candidates if compute_ejection_fraction(volumes[ed], volumes[es]) > MASK_NOISE_PERCENT
+    ]
 
 
 def _find_falls(volumes: Floats, smooth: Floats, min_prominence: float) -> list[_BeatFrames]:
     """Return each peak of the volumes [T] with the trough that follows it, of at least this prominence when smooth."""
     # A clip may begin at end diastole, but a first value is never a peak. So one value is put before the curve, a low
     # one if the ventricle starts full. That shifts the indices of the peaks by 1, which is undone below.
-    is_full = volumes[:2].max() >= volumes.max() - _VOLUME_TOLERANCE * np.ptp(volumes)
+    is_full = volumes[:2].max() >= volumes.max() - VOLUME_TOLERANCE * np.ptp(volumes)
     extended = np.insert(smooth, 0, smooth.min() if is_full else smooth[0])
     peaks = find_peaks(extended, min_prominence) - 1
     troughs = find_peaks(-smooth, min_prominence)
@@ -471,11 +385,12 @@ def _refine_peak(curve: Floats, frame: int) -> int:
 
 def beat_obstacle(volumes: Floats, seconds: float | None) -> str:
     """Return why a clip's volume curve [T] does not show both end diastole and end systole; empty if it does."""
-    if len(volumes) < MIN_CINE_FRAMES or (seconds is not None and seconds < _MIN_SYSTOLE_S):
+    if len(volumes) < MIN_CINE_FRAMES or (seconds is not None and seconds < MIN_SYSTOLE_S):
         return Reason.SHORT
     steps = np.diff(volumes)
     interval_s = (seconds or 0) / (len(volumes) - 1)
-    if np.abs(steps).max() > max(_MAX_STEP_FRACTION, _MAX_VOLUMES_PER_S * interval_s) * volumes.max():
+    max_step = max(_MAX_STEP_FRACTION, _MAX_VOLUMES_PER_S * interval_s) * volumes.max()
+    if np.abs(steps).max() > max_step:
         return Reason.JUMPS
     if volumes.min() == volumes.max():
         return Reason.STILL
@@ -483,52 +398,7 @@ def beat_obstacle(volumes: Floats, seconds: float | None) -> str:
     # The steps of white noise have a mean square of twice its variance. Those of a densely sampled beat have far less.
     if is_densely_sampled and np.mean(steps**2) > _MAX_ROUGHNESS * 2 * volumes.var():
         return Reason.JUMPS
-    return "" if _shows_ed_and_es(volumes, seconds) else Reason.PARTIAL
-
-
-def _shows_ed_and_es(volumes: Floats, duration_s: float | None) -> bool:
-    """Return whether a volume curve [T] reaches both ends of a beat.
-
-    An end is seen if the curve turns there, or if the clip starts or ends on its plateau. Filling also pauses before
-    the atrium contracts, so a plateau counts only before a contraction (ED) or after one (ES).
-    """
-    filling = (volumes - volumes.min()) / np.ptp(volumes)  # 1 at ED
-    emptying = 1 - filling  # 1 at ES
-    relative_noise = MASK_NOISE_PERCENT / 100 * volumes.max() / np.ptp(volumes)
-    margin = float(np.clip(relative_noise, _VOLUME_TOLERANCE, 0.5))
-    is_shorter_than_systole = duration_s is not None and duration_s < _USUAL_SYSTOLE_S
-    num_errors = 0 if is_shorter_than_systole else _NUM_STANDARD_ERRORS
-    has_ed = _has_inner_peak(filling, margin) or _starts_on_plateau(filling, _PLATEAU_SLOPE_ED, num_errors)
-    has_es = _has_inner_peak(emptying, margin) or _starts_on_plateau(emptying[::-1], _PLATEAU_SLOPE_ES, num_errors)
-    return has_ed and has_es
-
-
-def _has_inner_peak(curve: Floats, margin: float) -> bool:
-    """Whether a curve [T] from 0 to 1 is near its top in some frame, and lower by a margin both before and after."""
-    min_before = np.minimum.accumulate(curve)
-    min_after = np.minimum.accumulate(curve[::-1])[::-1]
-    return bool(((curve >= 1 - _VOLUME_TOLERANCE) & (curve - np.maximum(min_before, min_after) > margin)).any())
-
-
-def _starts_on_plateau(curve: Floats, max_slope_fraction: float, num_standard_errors: float) -> bool:
-    """Return whether a curve [T] from 0 to 1 may start at its top, with a slope below this fraction of its steepest.
-
-    Deviations within ``num_standard_errors`` of a cubic fit are attributed to noise, not to a partial beat.
-    """
-    limb = curve[: np.argmax(curve <= _VOLUME_TOLERANCE) + 1]
-    if len(limb) < MIN_SYSTOLE_FRAMES:
-        return False
-    if len(limb) < _MIN_FRAMES_FOR_FIT:
-        changes = -np.diff(limb)
-        return bool(curve[:2].max() >= 1 - _VOLUME_TOLERANCE and changes[0] < max_slope_fraction * changes.max())
-    frames = np.arange(len(limb))
-    cubic, covariance = np.polyfit(frames, limb, 3, cov=True)
-    noise = np.std(limb - np.polyval(cubic, frames), ddof=len(cubic))
-    slopes = -np.polyval(np.polyder(cubic), frames)
-    is_at_top = curve[:2].max() + num_standard_errors * noise >= 1 - _VOLUME_TOLERANCE
-    slope_error = covariance[2, 2] ** 0.5  # the slope at the first frame is the cubic's linear coefficient
-    is_flat = slopes[0] - num_standard_errors * slope_error < max_slope_fraction * slopes.max()
-    return bool(is_at_top and is_flat)
+    return "" if shows_ed_and_es(volumes, seconds) else Reason.PARTIAL
 
 
 def get_duration_s(case: Case) -> float | None:

@@ -26,9 +26,7 @@ import numpy as np
 
 from medvid.formatting import counted
 from medvid.measuring.beat import (
-    MASK_NOISE_PERCENT,
     MIN_CINE_FRAMES,
-    MIN_SYSTOLE_FRAMES,
     Beat,
     MapFrames,
     explain_area_mismatch,
@@ -37,6 +35,7 @@ from medvid.measuring.beat import (
     get_duration_s,
     measure_outline,
 )
+from medvid.measuring.curve_shape import MASK_NOISE_PERCENT, MIN_SYSTOLE_FRAMES
 from medvid.measuring.mask_quality import ClassQuality, Quality
 from medvid.measuring.quantities import QUANTITIES, find_quantity, split_unit
 from medvid.measuring.reasons import Reason

@@ -18,12 +18,11 @@ import functools
 import itertools
 import os
 import sys
-import zlib
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 import av
 import av.error
@@ -35,8 +34,18 @@ from av.video.stream import VideoStream
 
 from medvid.audience import for_commands, name_file
 from medvid.media import mp4
-from medvid.media.damage import Integrity, check_integrity
+from medvid.media.block_chain import Integrity
+from medvid.media.damage import check_integrity
 from medvid.media.files import FileVersion, check_limits
+from medvid.media.packets import (
+    PacketInfo,
+    PacketRecorder,
+    SeekPoint,
+    get_suspicious_zero_run,
+    has_hole,
+    has_placeholders,
+    is_trimmed,
+)
 from medvid.media.timing import NO_TIMESTAMP
 from medvid_core import limits
 from medvid_core.errors import DataError, TransientError, find_remedy, raise_if_unavailable, shell_quote
@@ -56,19 +65,12 @@ _PIPED_AVI_FRAME_COUNT = 2**30  # the frame count that FFmpeg writes if it canno
 _HIDDEN_FRAME_CODECS = ("vp8",)  # some packets are never displayed, so there are more packets than frames
 # AVI files store no timestamps, and FFmpeg guesses wrong ones for these codecs.
 _GUESSED_TIMESTAMP_CODECS = ("h264", "hevc")
-_DISC_CODECS = ("mpeg1video", "mpeg2video")  # the codecs of Video CDs and DVDs
 _STILL_IMAGE_CODECS = ("mjpeg", "png", "bmp")
-_ZERO_RUN_LIMITS = {"h264": 2048, "hevc": 2048, "vp8": 2048, "vp9": 2048}
-"""Codec → length of a run of zero bytes that, unless it is padding, indicates overwritten data."""
-# In MPEG streams, a much shorter run is an error already: followed by other data, it would look like a start code.
-_ZERO_RUN_LIMITS_IN_STREAMS = dict.fromkeys(("h264", "hevc", "mpeg4", *_DISC_CODECS), 128)
 _LARGE_FRAME_PIXELS = 2**24  # pixels: decoding several such frames at once takes gigabytes
 _PROGRESSIVE = 1  # AV_FIELD_PROGRESSIVE
 _MIN_FIELD_RATE = 45  # cameras record 50 or 60 fields a second
 _MAX_THREADS = 16  # FFmpeg's own limit when it chooses
 _NUM_VERIFIED_PACKETS = 8  # the container's index is trusted if this many first packets agree with it
-_MAX_PLACEHOLDER_BYTES = 8
-"""An MPEG-4 packet of up to this many bytes may be a placeholder for a dropped frame, and decode to nothing."""
 
 
 def suggest_repair(path: str) -> str:
@@ -221,27 +223,17 @@ def decode(
     Raises:
         DataError: at the first damaged frame. FFmpeg would conceal the damage in it and the following frames.
     """
-    zero_run_limits = _ZERO_RUN_LIMITS_IN_STREAMS if container.format.name in MPEG_STREAM_FORMATS else _ZERO_RUN_LIMITS
-    zeros = bytes(zero_run_limits.get(stream.codec_context.name, 0))  # empty for codecs that are not checked
+    is_mpeg_stream = container.format.name in MPEG_STREAM_FORMATS
+    zeros = get_suspicious_zero_run(stream.codec_context.name, is_mpeg_stream)
     if packets is None:
         packets = container.demux(stream)
     for packet_index, packet in enumerate(packets, start=first_packet_index or 0):
         if first_packet_index is not None and packet.size:
             packet.pts = packet.dts = packet_index
         frames = stream.decode(packet)
-        if any(frame.is_corrupt for frame in frames) or (zeros and _has_hole(packet, zeros)):
+        if any(frame.is_corrupt for frame in frames) or (zeros and has_hole(packet, zeros)):
             raise DataError(f"The {name_file('video', path)} contains damaged frames. {suggest_repair(path)}")
         yield from frames
-
-
-def _has_hole(packet: Packet[VideoStream], zeros: bytes) -> bool:
-    """Whether a long run of zeros interrupts the data of a frame. Padding comes last, or before a start code."""
-    if packet.size <= len(zeros):
-        return False
-    _, _, after_run = bytes(packet).partition(zeros)
-    after_run = after_run.lstrip(b"\0")
-    is_start_code = after_run.startswith(b"\1")  # 00 00 01, whose zeros were stripped with the run
-    return len(after_run) > 4 and not is_start_code
 
 
 def check_container_intact(container: InputContainer, path: str) -> None:
@@ -270,20 +262,6 @@ def _raise_if_damaged(integrity: Integrity, path: str) -> None:
             f"The {name_file('video', path)} is damaged: a part of it is missing or overwritten, so that frames would "
             f"be lost and later ones get wrong numbers. {suggest_repair(path)}"
         )
-
-
-class SeekPoint(NamedTuple):
-    """What is needed to find the packet of a keyframe in a file whose timestamps are unreliable.
-
-    Attributes:
-        block_offset: the byte offset of the container block in which the packet begins.
-        checksum: the packet's CRC-32, which tells it apart from other packets in that block.
-        decoding_stamp: its decoding timestamp.
-    """
-
-    block_offset: int
-    checksum: int
-    decoding_stamp: int
 
 
 @dataclass(frozen=True)
@@ -318,23 +296,6 @@ class FrameIndex:
         num_fields = len(SeekPoint._fields)
         start = num_fields * keyframe_position
         return SeekPoint(*self.flat_seek_points[start : start + num_fields])
-
-
-class _PacketInfo(NamedTuple):
-    """A packet's timestamp, flags and size in bytes. A timestamp of `NO_TIMESTAMP` sorts before all others.
-
-    ``is_hidden`` is FFmpeg's discard flag: the packet is decoded but never displayed, as when an edit list cuts it off.
-    """
-
-    stamp: int
-    is_keyframe: bool
-    is_hidden: bool = False
-    size: int = 0
-
-    @classmethod
-    def from_packet(cls, packet: Packet[VideoStream]) -> _PacketInfo:
-        stamp = NO_TIMESTAMP if packet.pts is None else packet.pts
-        return cls(stamp, packet.is_keyframe, packet.is_discard, packet.size)
 
 
 def _is_mp4(container: InputContainer) -> bool:
@@ -388,30 +349,9 @@ def _are_all_frames_shown(container: InputContainer, stream: VideoStream) -> boo
     """Return whether every declared frame decodes: none was dropped in recording, or lost its reference in trimming."""
     if container.format.name == "avi" and len(stream.index_entries) < stream.frames:
         return False
-    if _has_placeholders(stream, (entry.size for entry in stream.index_entries)):
+    if has_placeholders(stream, (entry.size for entry in stream.index_entries)):
         return False
-    return not _is_trimmed(stream, map(_PacketInfo.from_packet, container.demux(stream)))
-
-
-def _is_trimmed(stream: VideoStream, packets: Iterator[_PacketInfo]) -> bool:
-    """Return whether trimming may have removed the reference frames of the video's first frames.
-
-    That is suspected if frames precede the first keyframe, or follow it by less than a frame interval, which is where
-    FFmpeg moves some when trimming. In MPEG-1/2 copied from discs, most frames have no timestamp, and such frames may
-    appear to follow the keyframe by a whole interval.
-    """
-    first = next(packets, _PacketInfo(0, is_keyframe=True))
-    frame_ticks = 1 / (stream.average_rate * stream.time_base) if stream.average_rate and stream.time_base else 0
-    margin_ticks = (1.5 if stream.codec_context.name in _DISC_CODECS else 0.5) * frame_ticks
-    early_packets = itertools.takewhile(
-        lambda packet: packet.size and packet.stamp < first.stamp + margin_ticks, packets
-    )
-    return not first.is_keyframe or any(not packet.is_hidden and not packet.is_keyframe for packet in early_packets)
-
-
-def _has_placeholders(stream: VideoStream, sizes: Iterable[int]) -> bool:
-    """Whether some packets of these sizes may stand for dropped frames."""
-    return stream.codec_context.name == "mpeg4" and any(size <= _MAX_PLACEHOLDER_BYTES for size in sizes)
+    return not is_trimmed(stream, map(PacketInfo.from_packet, container.demux(stream)))
 
 
 def read_frame_rate(stream: VideoStream, file: FileVersion) -> float | None:
@@ -437,8 +377,8 @@ def list_frames(file: FileVersion) -> FrameIndex:
         packets = _list_packets_checked(container, stream, file.path)
         needs_decoding = (
             not _is_indexed(container, stream)
-            or _has_placeholders(stream, (packet.size for packet in packets))
-            or _is_trimmed(stream, iter(packets))
+            or has_placeholders(stream, (packet.size for packet in packets))
+            or is_trimmed(stream, iter(packets))
             or _has_one_field_per_packet(stream, file)
         )
         if not needs_decoding:
@@ -446,7 +386,7 @@ def list_frames(file: FileVersion) -> FrameIndex:
     return list_frames_by_decoding(file)
 
 
-def _list_packets_checked(container: InputContainer, stream: VideoStream, path: str) -> list[_PacketInfo]:
+def _list_packets_checked(container: InputContainer, stream: VideoStream, path: str) -> list[PacketInfo]:
     """Describe the packets of a file just opened, and raise a `DataError` if they show that frames were lost."""
     is_avi = container.format.name == "avi"
     num_declared = count_declared_frames(container, stream)
@@ -463,7 +403,7 @@ def _list_packets_checked(container: InputContainer, stream: VideoStream, path: 
     return packets
 
 
-def _index_packets(container: InputContainer, stream: VideoStream, packets: list[_PacketInfo]) -> FrameIndex:
+def _index_packets(container: InputContainer, stream: VideoStream, packets: list[PacketInfo]) -> FrameIndex:
     """Build the index of a video in which each packet is one frame, unless it is hidden."""
     frames = sorted(packet for packet in packets if not packet.is_hidden)  # by timestamp: presentation order
     raw_stamps = array("q", (frame.stamp for frame in frames))
@@ -473,24 +413,31 @@ def _index_packets(container: InputContainer, stream: VideoStream, packets: list
     keyframes = array("q", (index for index, frame in enumerate(frames) if frame.is_keyframe and is_seekable))
     is_h264_mp4 = _is_mp4(container) and stream.codec_context.name == "h264"
     reorder_depth = stream.codec_context.reorder_depth if is_h264_mp4 and len(container.streams.video) == 1 else None
-    return FrameIndex(len(frames), stamps, keyframes, raw_stamps, _frame_size(stream), reorder_depth=reorder_depth)
+    return FrameIndex(
+        frames=len(frames),
+        stamps=stamps,
+        keyframes=keyframes,
+        raw_stamps=raw_stamps,
+        size=_frame_size(stream),
+        reorder_depth=reorder_depth,
+    )
 
 
-def _list_packets(container: InputContainer, stream: VideoStream, path: str) -> list[_PacketInfo]:
+def _list_packets(container: InputContainer, stream: VideoStream, path: str) -> list[PacketInfo]:
     """Describe the packets of a file just opened. If its index agrees with the first packets, no others are read."""
     from_index = _list_indexed_packets(container, stream, path)
-    all_demuxed = map(_PacketInfo.from_packet, _demux_with_limit(container, stream, path))
+    all_demuxed = map(PacketInfo.from_packet, _demux_with_limit(container, stream, path))
     demuxed = (packet for packet in all_demuxed if packet.size)
     first_demuxed = list(itertools.islice(demuxed, _NUM_VERIFIED_PACKETS))
     if first_demuxed and from_index:
         # The index may count time from another origin than the demuxer, so align the two at the first packet.
         shift = first_demuxed[0].stamp - from_index[0].stamp
-        from_index = [_PacketInfo(packet.stamp + shift, *packet[1:]) for packet in from_index if packet.size]
+        from_index = [PacketInfo(packet.stamp + shift, *packet[1:]) for packet in from_index if packet.size]
     index_agrees = from_index[:_NUM_VERIFIED_PACKETS] == first_demuxed
     return from_index if index_agrees else [*first_demuxed, *demuxed]
 
 
-def _list_indexed_packets(container: InputContainer, stream: VideoStream, path: str) -> list[_PacketInfo]:
+def _list_indexed_packets(container: InputContainer, stream: VideoStream, path: str) -> list[PacketInfo]:
     """Describe the packets from the container's own index; empty if it is incomplete, or their times are unknown."""
     entries = list(stream.index_entries)
     file_size = os.path.getsize(path)
@@ -503,7 +450,7 @@ def _list_indexed_packets(container: InputContainer, stream: VideoStream, path: 
     if delays is None:
         return []
     return [
-        _PacketInfo(entry.timestamp + delay, entry.is_keyframe, entry.is_discard, entry.size)
+        PacketInfo(entry.timestamp + delay, entry.is_keyframe, entry.is_discard, entry.size)
         for entry, delay in zip(entries, delays, strict=False)
     ]
 
@@ -520,40 +467,6 @@ def _read_presentation_delays(
     return None
 
 
-class _PacketRecorder:
-    """A record of the packets that pass on their way to the decoder.
-
-    Attributes:
-        stamps: the timestamp of each packet.
-        seek_points: the index of a keyframe's packet → how to seek to it.
-    """
-
-    def __init__(self) -> None:
-        self.stamps = array("q")
-        self.seek_points: dict[int, SeekPoint] = {}
-
-    def record(self, packets: Iterator[Packet[VideoStream]]) -> Iterator[Packet[VideoStream]]:
-        """Yield each packet after recording it."""
-        block_offset = -1
-        checksums_in_block = set[int]()
-        for packet_index, packet in enumerate(packets):
-            stamp = NO_TIMESTAMP if packet.pts is None else packet.pts
-            if packet.pos is not None and packet.pos > block_offset:
-                block_offset = packet.pos
-                checksums_in_block = set()
-            # A seek stops at the first packet of the block with this checksum, so a later duplicate cannot be reached.
-            if packet.is_keyframe and (checksum := zlib.crc32(bytes(packet))) not in checksums_in_block:
-                checksums_in_block.add(checksum)
-                decoding_stamp = stamp if packet.dts is None else packet.dts
-                self.seek_points[packet_index] = SeekPoint(block_offset, checksum, decoding_stamp)
-            self.stamps.append(stamp)
-            yield packet
-
-    def get_stamp(self, packet_index: int) -> int:
-        """Return the timestamp of a packet; `NO_TIMESTAMP` if there is no such packet."""
-        return self.stamps[packet_index] if 0 <= packet_index < len(self.stamps) else NO_TIMESTAMP
-
-
 @functools.lru_cache(maxsize=4096)
 def list_frames_by_decoding(file: FileVersion) -> FrameIndex:
     """Build the index of a file by decoding all of it, and record the packet that each frame comes from.
@@ -561,7 +474,7 @@ def list_frames_by_decoding(file: FileVersion) -> FrameIndex:
     Raises:
         DataError: if the file is damaged.
     """
-    recorder = _PacketRecorder()
+    recorder = PacketRecorder()
     packet_indices = array("q")  # of each frame
     keyframes = array("q")
     flat_seek_points = array("q")
@@ -579,8 +492,15 @@ def list_frames_by_decoding(file: FileVersion) -> FrameIndex:
                 flat_seek_points.extend(recorder.seek_points.pop(packet_index))
             packet_indices.append(packet_index)
     raw_stamps = array("q", map(recorder.get_stamp, packet_indices))
-    stamps = _keep_if_increasing(raw_stamps)
-    return FrameIndex(len(packet_indices), stamps, keyframes, raw_stamps, frame_size, packet_indices, flat_seek_points)
+    return FrameIndex(
+        frames=len(packet_indices),
+        stamps=_keep_if_increasing(raw_stamps),
+        keyframes=keyframes,
+        raw_stamps=raw_stamps,
+        size=frame_size,
+        packet_indices=packet_indices,
+        flat_seek_points=flat_seek_points,
+    )
 
 
 def _demux_with_limit(container: InputContainer, stream: VideoStream, path: str) -> Iterator[Packet[VideoStream]]:

@@ -34,7 +34,6 @@ from av.video.stream import VideoStream
 from medvid.media.containers import (
     MPEG_STREAM_FORMATS,
     UNKNOWN_PACKET,
-    SeekPoint,
     decode,
     list_frames,
     list_frames_by_decoding,
@@ -44,6 +43,7 @@ from medvid.media.containers import (
 )
 from medvid.media.files import FileVersion
 from medvid.media.held import count_frame_bytes
+from medvid.media.packets import SeekPoint
 from medvid.media.timing import NO_TIMESTAMP
 from medvid_core.errors import DataError
 

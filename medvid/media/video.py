@@ -26,6 +26,7 @@ from av.video.reformatter import Colorspace, VideoReformatter
 from av.video.stream import VideoStream
 
 from medvid.audience import for_commands, name_file
+from medvid.media.block_chain import Integrity
 from medvid.media.containers import (
     ELEMENTARY_FORMATS,
     check_container_intact,
@@ -44,7 +45,6 @@ from medvid.media.containers import (
     translate_ffmpeg_errors,
 )
 from medvid.media.cursors import borrow_cursor, close_idle_cursors
-from medvid.media.damage import Integrity
 from medvid.media.files import HASHED_BLOCK_BYTES, NUM_HASHED_BLOCKS, FileVersion, check_range
 from medvid.media.frames import MAX_CHROMA_NOISE
 from medvid.media.held import get_frame_cache
