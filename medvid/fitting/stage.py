@@ -79,9 +79,8 @@ def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
     earlier_weights = nn.utils.parameters_to_vector(stage.parameters())
     with session.stop.waiting():
         stage.load_state_dict(session.accelerator.gather_objects(fitted.cpu().state_dict())[0])
-    # An inherited threshold of lesions was chosen for the masks of the earlier stage.
     has_changed = not earlier_weights.equal(nn.utils.parameters_to_vector(stage.parameters()))
-    if session.info.lesions and has_changed:
+    if session.info.lesions and has_changed:  # the inherited lesion threshold suited the masks of the earlier stage
         update_model_info(session.network, lesions={})
         session.note(
             "the threshold of lesions in --weights was for the earlier stage: train.lesion_threshold applies, where "
@@ -112,21 +111,30 @@ def _fit_and_validate(stage: TemporalStage, session: Session, steps: int) -> str
     model_spec = session.composed.model
     is_capturable = model_spec.capturable and model_spec.change is None  # as CUDA graphs
     fit_stage(stage, clips, steps, random, session.progress, is_capturable)
-    output = session.scorer.masks
-    filters_lesions = session.config.train.lesion_threshold != 0
-    if output and output.lesions and filters_lesions:
-        stage.is_lesion = torch.tensor([float(name in output.lesions) for name in output.mask_classes]).to(device)
+    _mark_lesion_classes(stage, session)
     val_clips = _segment_clips(session, val_ranges, "val", device)
     is_kept, evidence = validate_stage(stage, val_clips, patient_noun)
     nn.init.constant_(stage.strength, is_kept)
     return f"is kept: {evidence}" if is_kept else f"is dropped, so each frame is segmented alone: {evidence}"
 
 
-def _split_videos(session: Session, random: Random) -> tuple[list[Case], list[Case], str]:
-    """Return the stage's training videos, its validation videos, and the noun for the latter's patients in messages.
+def _mark_lesion_classes(stage: TemporalStage, session: Session) -> None:
+    """Tell the stage which classes are lesions, unless the run keeps every lesion whatever its score."""
+    output = session.scorer.masks
+    filters_lesions = session.config.train.lesion_threshold != 0
+    if output and output.lesions and filters_lesions:
+        is_lesion = [float(name in output.lesions) for name in output.mask_classes]
+        stage.is_lesion = torch.tensor(is_lesion).to(stage.strength.device)
 
-    Without validation patients, a quarter of the training patients are held out. The network was trained on their
-    masks, which favours single frames. A single patient serves both purposes, since the stage itself uses no labels.
+
+def _split_videos(session: Session, random: Random) -> tuple[list[Case], list[Case], str]:
+    """Return the stage's training videos, its validation videos, and what messages call the validation patients.
+
+    The stage is validated on the first of these that exists:
+
+    1. The validation patients.
+    2. A held-out quarter of the training patients. The network has seen their masks, which favours single frames.
+    3. The only training patient. This is no leak, since the stage itself uses no labels.
     """
     indices = sorted({item.case for item in session.items})
     training = _select_usable(session.training_cases[index] for index in indices)
@@ -163,10 +171,11 @@ def _segment_clips(
 ) -> Iterator[AnnotatedClip]:
     """Yield clips with the network's per-frame logits, for training or validating the stage."""
     network = session.network
-    windows = choose_windows(session, split)
     output = session.scorer.masks
-    title = "clips for the temporal stage" if split == "train" else "validating the temporal stage"
     assert output is not None
+    title = "clips for the temporal stage" if split == "train" else "validating the temporal stage"
+    # Read windows of one frame each, so that the network sees no neighbouring frames.
+    windows = choose_windows(session, split)
     single_frames = replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)).adapt_to(network)
     windows = replace(windows, clips=single_frames)
     batch_size = max(windows.batch_size, choose_gpu_batch_size(windows.clip, windows.device))
@@ -235,9 +244,12 @@ def fit_stage(
     if is_capturable and device.type == "cuda" and is_experimental_enabled():
         take_step = StepReplay(take_step, optimizer)
     for step in progress.track(range(steps), "temporal stage"):
-        learning_rate = _LEARNING_RATE * min((step + 1) / _WARM_UP_STEPS, 1 - step / steps)
+        warm_up_factor = (step + 1) / _WARM_UP_STEPS
+        decay_factor = 1 - step / steps
+        learning_rate = _LEARNING_RATE * min(warm_up_factor, decay_factor)
         clean, disturbed = sample_example(clips, random)
         example = [send(tensor, device) for tensor in (*clean, *disturbed)]
+        # A CUDA graph would freeze a Python number, so on a GPU the rate is passed as a tensor.
         take_step(torch.full((), learning_rate, device=device) if device.type == "cuda" else learning_rate, *example)
     nn.init.ones_(stage.strength)
 

@@ -56,8 +56,10 @@ from medvid_core.models.training_videos import AppearanceStatistics, OodStatisti
 from medvid_core.specs import OutputSpec
 
 MAX_VIDEOS = 96
+"""The number of training videos whose appearance is measured."""
+
 _MAX_SYNTHETIC_VIDEOS = 16
-"""The number of training videos whose appearance is measured. Synthetic videos are slow to render, so fewer are."""
+"""The same limit for synthetic videos, which are slow to render."""
 
 _FRAMES_PER_VIDEO = 3
 """The number of frames in which the appearance of a video is measured."""
@@ -385,9 +387,6 @@ def _find_useful_orientations(
     tells structures apart by their side (``is_sided``).
     """
 
-    def get_estimated_and_true_dice(result: ClipResult) -> Floats:
-        return np.array([estimate_dice(result.symptoms, statistics.quality), result.dice])
-
     useful_orientations = []
     is_sided = statistics.is_sided
     has_sector = statistics.sector_deg is not None
@@ -396,14 +395,23 @@ def _find_useful_orientations(
         if has_sector and not is_mirror:  # an ultrasound sector shows which way is up, so no test is needed
             useful_orientations.append(orientation)
             continue
-        drops = [
-            get_estimated_and_true_dice(original) - get_estimated_and_true_dice(reoriented)
-            for original, reoriented in zip(upright, tester.run(videos, turn=orientation), strict=False)
-        ]
-        estimated_drop, true_drop = np.median(drops or [np.zeros(2)], axis=0)
+        reoriented = tester.run(videos, turn=orientation)
+        estimated_drop, true_drop = _measure_dice_drops(statistics.quality, upright, reoriented)
         if min(estimated_drop, true_drop) > MIN_DICE_GAIN:
             useful_orientations.append(orientation)
         fails_undetected = true_drop > _SIDED_DICE_DROP and estimated_drop < true_drop / 10
         if is_mirror and fails_undetected:
             is_sided = True
     return replace(statistics, turns=tuple(useful_orientations), is_sided=is_sided)
+
+
+def _measure_dice_drops(
+    fit: QualityFit, upright: Sequence[ClipResult], reoriented: Iterator[ClipResult]
+) -> tuple[float, float]:
+    """Return the median drops of the estimated and of the true Dice when clips are reoriented; 0 without clips."""
+    drops = [
+        (estimate_dice(before.symptoms, fit) - estimate_dice(after.symptoms, fit), before.dice - after.dice)
+        for before, after in zip(upright, reoriented, strict=False)
+    ]
+    estimated_drop, true_drop = np.median(drops or [(0.0, 0.0)], axis=0)
+    return estimated_drop, true_drop

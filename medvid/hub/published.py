@@ -2,11 +2,14 @@
 
 Each model has a *model card*, which lists published weights (`Weights`): their name, address, checksum, licence terms,
 the settings that they need, and their *source*, the name of the importer that converts them for the model.
-`find_weights` accepts:
+`find_weights` is the entry point, and tells three cases apart::
 
-- a run's folder, or a file that medvid wrote: its header describes it;
-- a name from a card, or one that the model recognises, such as ``timm/NAME``: `WeightsFile.fetch` downloads it;
-- any other checkpoint file: it is identified by comparing its keys and its checksum with the card's entries.
+    --weights              where the description comes from                       function
+    a run or medvid file   the file's header                                      _describe_medvid_file
+    a name, or timm/NAME   the card, or the model's ``recognises`` function       find_by_name
+    any other checkpoint   the card's entry with the same keys and checksum       _identify_checkpoint
+
+Only weights that are given by name are downloaded, and only when `WeightsFile.fetch` is called.
 """
 
 import os
@@ -211,8 +214,10 @@ def find_backbone(model: ModelSpec, weights_file: WeightsFile, user_settings: Se
     """
     importer = find_backbone_importer(model)
     source_name, _, submodule = (weights_file.source or importer).partition(":")
+    if not importer or source_name != importer:  # the file is not read as a backbone
+        return weights_file
     description = weights_file.description
-    if not importer or source_name != importer or description is None or _is_identified(weights_file):
+    if description is None or _is_identified(weights_file):
         return weights_file
 
     user_backbones = [user_settings[key] for key in list_backbone_settings(model) if user_settings.get(key)]
@@ -341,8 +346,7 @@ def _describe_medvid_file(
     info = ModelInfo.from_header(header)
     file_spec = info.spec
     weights = describe_as_weights(info, file_spec, file.name)
-    # A derived model loads the weights as its base model, and applies its change afterwards.
-    target_spec = file_spec if file_spec in models or models[0].base == info.name else models[0]
+    target_spec = _choose_target_model(models, file_spec, info.name)
     is_same_model = target_spec is file_spec
     # Models with an importer "encoder" can exchange their encoders. Only a file of the same model is loaded whole.
     can_exchange_encoders = "encoder" in target_spec.importers and "encoder" in file_spec.importers
@@ -355,6 +359,13 @@ def _describe_medvid_file(
     is_complete_model = is_same_model and source is None and "imported" not in header
     trained_model = info if is_complete_model else None
     return WeightsFile(file, source, replace(weights, settings=settings), trained_model=trained_model)
+
+
+def _choose_target_model(models: Sequence[ModelSpec], file_spec: ModelSpec, file_model_name: str) -> ModelSpec:
+    """Return the model that will load a medvid file: the file's own model if that is wanted, else the first."""
+    # A derived model loads the weights as its base model, and applies its change afterwards.
+    is_wanted = file_spec in models or models[0].base == file_model_name
+    return file_spec if is_wanted else models[0]
 
 
 def _select_inherited_settings(file_settings: Settings, model: ModelSpec, is_same_model: bool) -> Settings:
@@ -400,19 +411,24 @@ def _confirm_download(weights: Weights, path: Path, agreed: bool) -> None:
     size = f"{weights.megabytes:,} MB" if weights.megabytes else "size unknown"
     terms = f"{weights.name}: {weights.address} ({size})\nterms: {weights.terms}"
     print(terms, file=sys.stderr)
-    needs_consent = weights.restricted or not 0 < weights.megabytes <= MAX_SILENT_DOWNLOAD_MB
-    if agreed or not needs_consent:
+    is_small = 0 < weights.megabytes <= MAX_SILENT_DOWNLOAD_MB
+    needs_consent = weights.restricted or not is_small
+    if agreed or not needs_consent or _ask_for_consent():
         return
-    is_distributed = "RANK" in os.environ  # the launcher sets it
-    if sys.stdin and sys.stdin.isatty() and not is_distributed:
-        print("Accept the terms and download? [y/N] ", end="", file=sys.stderr, flush=True)
-        if sys.stdin.readline().strip().lower() in ("y", "yes"):
-            return
     explanation = f"{weights.name} was not downloaded. To accept its terms and download it, add"
     argument = for_caller("--yes", "accept_terms=True")
     refusal = DownloadError(f"{explanation} {argument}.", stored_text=f"{explanation} --yes.")
     refusal.add_note(terms)  # a call from Python has not printed them
     raise refusal
+
+
+def _ask_for_consent() -> bool:
+    """Return whether the user accepts at the terminal. Without a terminal, or in a distributed job, nobody is asked."""
+    is_distributed = "RANK" in os.environ  # the launcher sets it
+    if not (sys.stdin and sys.stdin.isatty()) or is_distributed:
+        return False
+    print("Accept the terms and download? [y/N] ", end="", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 def choose_model_file(run_or_file: os.PathLike[str] | str) -> Path:

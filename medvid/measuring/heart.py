@@ -123,17 +123,17 @@ def measure_ventricle(masks: PredictedMasks, map_frames: MapFrames = map) -> Mea
     )
     ef, edv, esv = _make_function_values(ventricle.function)
     if ef.withheld:  # the other values need the same beats, so they are withheld for the same reason
-        others = [
+        withheld_values = [
             replace(template, title="", withheld=ef.withheld) for template in (_HEART_RATE, _STRAIN, _ATRIAL_VOLUME)
         ]
-        return Measurements([ef, edv, esv, *others], findings=[f"No ejection fraction: {ef.withheld}."])
+        return Measurements([ef, edv, esv, *withheld_values], findings=[f"No ejection fraction: {ef.withheld}."])
     beats = _list_beats(masks, cavity_label, ventricle)
     ed_frame, es_frame = map(int, ventricle.beat.frames)
     caveats = ventricle.list_caveats(case)
-    ef, edv, esv = (
-        replace(value, frames=frames, caution=ventricle.function.caution, caveats=caveats)
-        for value, frames in ((ef, [ed_frame, es_frame]), (edv, [ed_frame]), (esv, [es_frame]))
-    )
+    caution = ventricle.function.caution
+    ef = replace(ef, frames=[ed_frame, es_frame], caution=caution, caveats=caveats)
+    edv = replace(edv, frames=[ed_frame], caution=caution, caveats=caveats)
+    esv = replace(esv, frames=[es_frame], caution=caution, caveats=caveats)
     volumes = "" if edv.withheld else f", from {edv.describe()} at end diastole and {esv.describe()} at end systole"
     summary = f"{SUMMARY} {ef.describe()}{volumes}."
     ef, variability = _add_beat_variability(ef, ventricle.beat.ejection_fractions)
@@ -214,15 +214,19 @@ def _measure_rate(beats: Sequence[Heartbeat], detection: Beat) -> Value:
     if not len(intervals_s):
         return replace(_HEART_RATE, withheld="it needs two beats in a row")
     rate = 60 / float(intervals_s.mean())
-    warnings = {
-        _SLOW_MOTION_WARNING: rate < _SLOW_MOTION_BPM,
-        _IRREGULAR_WARNING: intervals_s.max() > _MAX_INTERVAL_RATIO * intervals_s.min(),
-        _WEAK_BEATS_WARNING: min(detection.ejection_fractions) < _MIN_EF_RATIO * max(detection.ejection_fractions),
-        _LOW_RATE_WARNING: rate < _LOW_RATE_BPM,
-    }
-    # Only the first warning that applies is shown.
-    caution = next((sentence for sentence, applies in warnings.items() if applies), "")
+    caution = _choose_rate_caution(rate, intervals_s, detection.ejection_fractions)
     return replace(_HEART_RATE, value=round(rate, 1), caution=caution)
+
+
+def _choose_rate_caution(rate_bpm: float, intervals_s: Floats, ef_per_beat: Sequence[float]) -> str:
+    """Return the first warning that applies to a heart rate; empty if none does."""
+    if rate_bpm < _SLOW_MOTION_BPM:
+        return _SLOW_MOTION_WARNING
+    if intervals_s.max() > _MAX_INTERVAL_RATIO * intervals_s.min():
+        return _IRREGULAR_WARNING
+    if min(ef_per_beat) < _MIN_EF_RATIO * max(ef_per_beat):
+        return _WEAK_BEATS_WARNING
+    return _LOW_RATE_WARNING if rate_bpm < _LOW_RATE_BPM else ""
 
 
 def _measure_atrium(masks: PredictedMasks, ventricle: gate.VentricleMeasurement) -> list[Value]:
@@ -232,16 +236,18 @@ def _measure_atrium(masks: PredictedMasks, ventricle: gate.VentricleMeasurement)
         return []
     frames = [int(es_frame) for (_, es_frame), _ in ventricle.beat.per_beat]
     template = replace(_ATRIAL_VOLUME, frames=frames)
-    unreliable_reasons = (
-        masks.quality.classes[atrium_label - 1].doubts if masks.quality and masks.quality.classes else ()
-    )
+    reason_by_frame = masks.quality.classes[atrium_label - 1].doubts if masks.quality and masks.quality.classes else ()
     measurements = [
         measure_atrium(masks.read(frame), masks.output, ventricle.pixel, ventricle.get_surroundings(frame))
         for frame in frames
     ]
     reading = gate.validate_value("la_volume", float(np.mean([volume for volume, _ in measurements])))
-    reasons = [ventricle.function.edv.reason, *(unreliable_reasons[frame] for frame in frames if unreliable_reasons)]
-    reasons += [*(fault for _, fault in measurements), reading.reason]
+    reasons = [
+        ventricle.function.edv.reason,  # volumes lack a valid scale
+        *(reason_by_frame[frame] for frame in frames if reason_by_frame),  # a mask is unreliable
+        *(fault for _, fault in measurements),  # an outline cannot be measured
+        reading.reason,  # the volume is implausible
+    ]
     if reason := next(filter(None, reasons), ""):
         return [replace(template, withheld=reason)]
     return [replace(template, value=round(reading.value, 1))]

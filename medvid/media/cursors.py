@@ -147,8 +147,14 @@ class Cursor:
     def _restart_with_fallback(self, error: Exception) -> None:
         """Rewind, and switch to a slower but safer way to locate frames. Raise the error if none is left.
 
-        The fallbacks are, in order: disable the fast path, index by decoding, and stop seeking. They are needed because
-        some files have timestamps in another order than their frames, and in some, decoding cannot start at a keyframe.
+        The fallbacks, in order::
+
+            frames are located by   condition                    fallback
+            timestamp               the fast path is on          turn it off
+            timestamp               an unexpected frame came     index by decoding, and locate by packet index
+            packet index            the cursor has seeked        never seek, and decode from the start
+
+        Some files have timestamps in another order than their frames, and in some, decoding cannot start at a keyframe.
         """
         self.close()
         is_mismatch = isinstance(error, _FrameMismatchError)
@@ -250,11 +256,18 @@ class Cursor:
         """Accept the next frame, and drop the recent frames that no longer fit."""
         self.next_index += 1
         self.recent_frames.append(frame)
-        capacity = MAX_RECENT_BYTES // count_frame_bytes(frame) if self._overlap else 0
-        # Keeping less than the whole overlap would not save any decoding.
-        max_recent = min(2 * self._overlap, capacity) if 0 < self._overlap <= capacity else 1
+        max_recent = self._count_frames_to_keep(frame)
         while len(self.recent_frames) > max_recent:
             self.recent_frames.popleft()
+
+    def _count_frames_to_keep(self, frame: VideoFrame) -> int:
+        """Return how many recent frames of this size to keep: up to twice the overlap, or else only the last one."""
+        if self._overlap <= 0:
+            return 1
+        capacity = MAX_RECENT_BYTES // count_frame_bytes(frame)
+        if capacity < self._overlap:  # keeping less than the whole overlap would not save any decoding
+            return 1
+        return min(2 * self._overlap, capacity)
 
     def _seek(self, container: InputContainer, keyframe_position: int) -> None:
         """Seek to a keyframe, given by its position among the keyframes, and start decoding there."""

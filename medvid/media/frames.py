@@ -233,18 +233,22 @@ def _get_palette_colours(image: Image.Image) -> Array:
 
 
 def _has_class_indices(image: Image.Image, colours: Array) -> bool:
-    """Return whether a palette image's indices are class indices: its background, black or else white, has index 0.
+    """Return whether a palette image's indices are class indices, as when its background has the index 0.
 
-    Programs that merely compress an image with few colours into a palette use any order, and mostly greys.
+    The background is black, or white if the image shows no black. Programs that merely compress an image with few
+    colours into a palette use any order, and mostly greys.
     """
-    if (colours == colours[:, :1]).all():  # a grey palette
+    is_grey_palette = (colours == colours[:, :1]).all()
+    if is_grey_palette:
         return False
-    used = np.array(image.histogram())[: len(colours)] > 0
-    used[255:] = False  # the index 255 means unlabelled, whatever its colour
+    is_used = np.array(image.histogram())[: len(colours)] > 0
+    is_used[255:] = False  # the index 255 means unlabelled, whatever its colour
     for background in (0, 255):  # black, then white
         is_background = (colours == background).all(axis=1)
-        if is_background[0] or (is_background & used).any():
-            return bool(is_background[0])
+        if is_background[0]:
+            return True
+        if (is_background & is_used).any():  # the background has another index
+            return False
     return True
 
 

@@ -179,19 +179,26 @@ def _find_in_video(source: Source, frames: tuple[int, ...], files: tuple[FileVer
 
 def _find_lines(darkest: Array, brightest: Array, max_clutter: float) -> Iterator[_TextLine]:
     """Yield the lines of coloured, white and dark letters, given the extremes of each pixel over time [H,W,3]."""
+    # Make three grey images, in each of which one kind of letter is bright.
     coloured = functools.reduce(cv2.max, cv2.split(darkest))
     white = functools.reduce(cv2.min, cv2.split(darkest))
     dark = cv2.bitwise_not(functools.reduce(cv2.min, cv2.split(brightest)))
-    is_grey = np.array_equal(coloured, white)
-    channels = (coloured, dark) if is_grey else (coloured, white, dark)  # in each, the letters of its kind are bright
-    for channel in channels:
-        num_levels = max(1, (min(channel.shape) // _MIN_PYRAMID_SIDE).bit_length())
-        for halvings in range(num_levels):
-            reduced = np.asarray(Image.fromarray(channel).reduce(2**halvings))
-            for reduced_box in _find_bright_lines(reduced, max_clutter):
-                box = Box(*(side * 2**halvings for side in reduced_box))
-                patch = box.cut_image(brightest if channel is dark else darkest).astype(np.float32)
-                yield _TextLine(box, patch - patch.mean((0, 1)))
+    yield from _search_pyramid(coloured, darkest, max_clutter)
+    if not np.array_equal(coloured, white):  # they are equal in a grey video
+        yield from _search_pyramid(white, darkest, max_clutter)
+    yield from _search_pyramid(dark, brightest, max_clutter)
+
+
+def _search_pyramid(grey: Array, template_image: Array, max_clutter: float) -> Iterator[_TextLine]:
+    """Yield the bright lines of a grey image at every scale, with their templates cut from ``template_image``."""
+    num_levels = max(1, (min(grey.shape) // _MIN_PYRAMID_SIDE).bit_length())
+    for level in range(num_levels):
+        factor = 2**level
+        reduced = np.asarray(Image.fromarray(grey).reduce(factor))
+        for reduced_box in _find_bright_lines(reduced, max_clutter):
+            box = Box(*(side * factor for side in reduced_box))
+            patch = box.cut_image(template_image).astype(np.float32)
+            yield _TextLine(box, patch - patch.mean((0, 1)))
 
 
 def _find_bright_lines(image: Array, max_clutter: float) -> Iterator[Box]:

@@ -264,14 +264,16 @@ def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Arr
                 frame_cache.offer(file, index, frame)
             with frame_cache.conversion_lock:
                 image = convert_to_upright_rgb(frame, reformatter, f"The {name_file('video', path)}")
-            stored_size = (frame.height, frame.width)
-            shape = shape or image.shape
-            has_expected_size = image.shape == shape and (
-                stored_size == header_size or stored_size == _inspect_first_frame(file).size
-            )
-            if not has_expected_size:
+            shape = shape or image.shape  # that of the first frame of this read
+            if image.shape != shape or not _has_expected_size(frame, header_size, file):
                 raise _make_size_change_error(path, index)
             yield positions[index], image
+
+
+def _has_expected_size(frame: VideoFrame, header_size: tuple[int, int], file: FileVersion) -> bool:
+    """Return whether a frame has the size that the header states, or else that of the file's first frame."""
+    stored_size = (frame.height, frame.width)
+    return stored_size == header_size or stored_size == _inspect_first_frame(file).size
 
 
 def list_keyframes(path: str) -> Sequence[int]:

@@ -9,6 +9,9 @@ clip, so all frames get the same deformation, and the motion between them is kep
     FindSector, RefillSector   run before and after a movement, so that the anatomy moves within a fixed sector
     MarkRegion                 prepares the search for that sector on a GPU
     Effusion                   darkens a band around the structures
+
+Frames and masks have the axes [N,T,C,H,W]: clips, frames, channels, height and width. ``ops`` holds the image
+operations of the CPU or the GPU, and ``ops.xp`` is its array library.
 """
 
 from collections.abc import Sequence
