@@ -7,8 +7,14 @@ creates for each output, tests the function before it scores real predictions:
 1. Make synthetic data: the ground truth ``true``, its exact prediction ``perfect``, and wrong predictions, ``poor``.
 2. List the candidate *forms*. A form converts medvid's predictions and targets to the function's two arguments.
 3. Keep the forms in which the function runs, and scores ``perfect`` differently from ``poor``. The sign of that
-   difference gives the metric's direction. A form with the choice of tensors or arrays is a *convention*.
-4. Choose one convention. For scikit-learn, MONAI and TorchMetrics it is the first. Other functions get further tests.
+   difference gives the metric's direction. A *convention* is such a form, with either tensors or NumPy arrays.
+4. Choose one convention. For scikit-learn, MONAI and TorchMetrics it is the first. Other functions get these tests:
+
+    observation                                     conclusion                      tested by
+    only logits give a perfect mask 0, 1 or 100     it has its own activation       `_find_logit_convention`
+    transposing the masks changes the value         it takes rows for a batch       `_choose_mask_convention`
+    a perfect mask of class 2 scores above 1        it is for binary masks only     `_reject_binary_only_overlap`
+    shuffling the predictions changes nothing       two shapes broadcast            `_drop_broadcasting`
 
 An unknown function for masks is tried with these forms, in this order (K is the number of channels):
 
@@ -19,6 +25,8 @@ An unknown function for masks is tried with these forms, in this order (K is the
     _as_label_map_batch    class indices [1,H,W]            class indices [1,H,W]
 
 The ``_as_logits_…`` forms are for a function that applies its own sigmoid, softmax or argmax.
+
+The file has four parts: choosing a convention, the tests on a convention, the forms, and the synthetic data.
 """
 
 import copy
@@ -81,6 +89,7 @@ class _Convention:
         function: the metric.
         form: converts predictions and targets to its arguments.
         takes_arrays: whether it gets NumPy arrays instead of tensors.
+        data: the synthetic data on which it is tested.
         directions: for each poor prediction that scored differently, whether the perfect one scored higher. So
             ``{True}`` means that higher is better, ``{False}`` that lower is better, and both that the evidence
             conflicts. It is empty if the metric could not distinguish the predictions.
@@ -89,6 +98,7 @@ class _Convention:
     function: Any
     form: ArgumentFormat
     takes_arrays: bool
+    data: _SyntheticData
     directions: frozenset[bool] = frozenset()
 
     @property
@@ -121,6 +131,10 @@ class _Convention:
             return self.score(predicted, true)
         return math.nan
 
+    def score_perfect(self) -> float:
+        """Return the value of the perfect synthetic prediction, or NaN if the function fails."""
+        return self.try_to_score(self.data.perfect, self.data.true)
+
 
 class MetricCall:
     """A metric function together with the argument format that suits it.
@@ -150,7 +164,7 @@ class MetricCall:
             converted_prediction, _ = self.convention.form(data.perfect, data.true)
             self.takes_predicted_classes = not converted_prediction.is_floating_point()
             if self.is_mask and self.higher_is_better is not None:
-                perfect_value, empty_value, _ = _score_reference_masks(self.convention, data.true, data.perfect)
+                perfect_value, empty_value, _ = _score_reference_masks(self.convention)
                 self.scores_empty_as_perfect = empty_value == perfect_value
 
     def __call__(self, predicted: Tensor, true: Tensor) -> float:
@@ -162,42 +176,47 @@ class MetricCall:
         try:
             return self.convention.score(predicted, true)
         except ValueError, RuntimeError, IndexError, ZeroDivisionError:
-            # Metrics such as the AUC are undefined if a class is absent, which gives NaN. The error is a real fault
-            # if all classes occur, if the targets are not class indices, or if the synthetic data failed too.
-            label_sets = [true, to_classes(predicted[None])] if self.is_mask else [true]
-            has_all_classes = all(len(set(labels.flatten().tolist())) >= self.num_classes for labels in label_sets)
-            if self.failure or true.is_floating_point() or has_all_classes:
-                raise
-            return math.nan
+            if self._is_undefined_for(predicted, true):
+                return math.nan
+            raise
+
+    def _is_undefined_for(self, predicted: Tensor, true: Tensor) -> bool:
+        """Return whether an absent class explains the function's error, as for the AUC of only healthy cases."""
+        label_sets = [true, to_classes(predicted[None])] if self.is_mask else [true]
+        lacks_class = any(len(set(labels.flatten().tolist())) < self.num_classes for labels in label_sets)
+        has_class_indices = not true.is_floating_point()
+        return lacks_class and has_class_indices and not self.failure
+
+
+# Choosing a convention.
 
 
 def _choose_convention(
     function: Any, output: OutputSpec, forms: list[ArgumentFormat], data: _SyntheticData
 ) -> tuple[_Convention, Exception | None]:
     """Return the way to call a metric, and the function's error if it could not score the synthetic data at all."""
-    true, perfect, poor = data
     preferred_form = forms[0]
     is_mask = task_of(output).belongs_to == "pixel"
     is_known_library = any(is_from_library(library, function) for library in _KNOWN_LIBRARIES)
-    conventions, failure = _find_conventions(function, forms, true, perfect, poor)
+    conventions, failure = _find_conventions(function, forms, data)
     if is_mask and not is_known_library:
-        logit_convention = _find_logit_convention(function, conventions, output)
+        logit_convention = _find_logit_convention(function, conventions, data)
         if logit_convention:  # the function applies its own activation, so errors in the other forms do not matter
             return logit_convention, None
     if not conventions:  # real predictions are still tried, in the preferred form
-        return _Convention(function, preferred_form, takes_arrays=is_from_library("sklearn", function)), failure
+        takes_arrays = is_from_library("sklearn", function)
+        return _Convention(function, preferred_form, takes_arrays, data), failure
     if is_known_library:  # the forms were listed for this library, so the first that works needs no further test
         return conventions[0], None
     if is_mask:
-        convention = _choose_mask_convention(conventions, true, perfect, poor)
-        _reject_binary_only_overlap(convention, true, perfect)
+        convention = _choose_mask_convention(conventions)
+        _reject_binary_only_overlap(convention)
         return convention, None
-    conventions = _drop_broadcasting(conventions, true, poor[0])
-    return _choose_prediction_convention(conventions, preferred_form, true, perfect), None
+    return _choose_prediction_convention(_drop_broadcasting(conventions), preferred_form), None
 
 
 def _find_conventions(
-    function: Any, forms: list[ArgumentFormat], true: Tensor, perfect: Tensor, poor: list[Tensor]
+    function: Any, forms: list[ArgumentFormat], data: _SyntheticData
 ) -> tuple[list[_Convention], Exception | None]:
     """Return the conventions in which a function distinguishes a perfect prediction from a poor one.
 
@@ -214,17 +233,15 @@ def _find_conventions(
     for form, takes_arrays in itertools.product(forms, array_options):
         if form in conventions:
             continue
-        convention = _Convention(function, form, takes_arrays)
+        convention = _Convention(function, form, takes_arrays, data)
         try:
-            values = [convention.score(poor[0], true)]
+            first_poor_value = convention.score(data.poor[0], data.true)
         except Exception as error:  # libraries reject a shape with any kind of error
             errors.append(error)
             continue
-        best = convention.try_to_score(perfect, true)
-        values += [convention.try_to_score(prediction, true) for prediction in poor[1:]]
-        directions = frozenset(best > value for value in values if abs(best - value) > 0)
+        directions = _measure_directions(convention, first_poor_value)
         may_be_constant = form is forms[0] and not is_from_library("monai", function)
-        if directions or (may_be_constant and not math.isnan(values[0])):
+        if directions or (may_be_constant and not math.isnan(first_poor_value)):
             conventions[form] = replace(convention, directions=directions)
     if errors and not conventions:
         # scikit-learn's last error is the most useful: it names a missing option once the shapes are right.
@@ -232,41 +249,39 @@ def _find_conventions(
     return list(conventions.values()), None
 
 
-def _find_logit_convention(function: Any, conventions: list[_Convention], output: OutputSpec) -> _Convention | None:
+def _measure_directions(convention: _Convention, first_poor_value: float) -> frozenset[bool]:
+    """Return `_Convention.directions`, given the value of the first poor prediction."""
+    data = convention.data
+    perfect_value = convention.score_perfect()
+    poor_values = [first_poor_value, *(convention.try_to_score(prediction, data.true) for prediction in data.poor[1:])]
+    return frozenset(perfect_value > value for value in poor_values if abs(perfect_value - value) > 0)
+
+
+def _find_logit_convention(function: Any, conventions: list[_Convention], data: _SyntheticData) -> _Convention | None:
     """Return the convention of a metric that applies its own sigmoid, softmax or argmax, or None for any other metric.
 
-    Such a metric reaches its ideal value (0, 1 or 100) for a perfect mask only if it receives logits.
+    Such a metric reaches its ideal value for a perfect mask only if it receives logits.
     """
-    true, perfect, poor = _make_synthetic_masks(output)
-
-    def is_exact(convention: _Convention) -> bool:
-        ideal_values = {True: (1, 100), False: (0,), None: ()}[convention.higher_is_better]
-        best = convention.try_to_score(perfect, true)
-        return any(abs(best - ideal) < _SMOOTHING_TOLERANCE * max(1, ideal) for ideal in ideal_values)
-
-    if any(map(is_exact, conventions)):
+    if any(map(_reaches_ideal_value, conventions)):
         return None
     # A function that already works on plain masks gets logits only on stronger evidence: it must behave like Dice.
     takes_masks = any(
-        convention.form is _as_label_maps and _is_transpose_invariant(convention, true, poor)
-        for convention in conventions
+        convention.form is _as_label_maps and _is_transpose_invariant(convention) for convention in conventions
     )
     forms: list[ArgumentFormat] = [
         _as_logits_and_label_map_batch,
         _as_logits_and_label_map,
         _as_logits_and_one_hot_batch,
     ]
-    logit_conventions, _ = _find_conventions(function, forms, true, perfect, poor)
+    logit_conventions, _ = _find_conventions(function, forms, data)
     for convention in logit_conventions:
-        is_plausible = is_exact(convention) and _is_transpose_invariant(convention, true, poor)
-        if is_plausible and (not takes_masks or _is_overlap_measure(convention, true, perfect)):
+        is_plausible = _reaches_ideal_value(convention) and _is_transpose_invariant(convention)
+        if is_plausible and (not takes_masks or _is_overlap_measure(convention)):
             return convention
     return None
 
 
-def _choose_mask_convention(
-    conventions: list[_Convention], true: Tensor, perfect: Tensor, poor: list[Tensor]
-) -> _Convention:
+def _choose_mask_convention(conventions: list[_Convention]) -> _Convention:
     """Return the first convention, unless the metric then mistakes an image axis for the batch or channel axis.
 
     For example, a Dice score that is written for batches accepts one mask [H,W], but scores each row as an image. That
@@ -276,25 +291,24 @@ def _choose_mask_convention(
         ConfigError: the metric seems to be written for batches, but the evidence is too weak to pass it one unasked.
     """
     preferred = conventions[0]
-    discriminating = [convention for convention in conventions if convention.directions]
-    invariant = [convention for convention in discriminating if _is_transpose_invariant(convention, true, poor)]
-    if invariant and invariant[0] is preferred:
+    # A convention is *sound* if it tells good masks from poor ones, and treats rows and columns alike.
+    sound = [convention for convention in conventions if convention.directions and _is_transpose_invariant(convention)]
+    if sound and sound[0] is preferred:
         return preferred
+    for_batches = list(filter(_is_for_batches, sound))
 
-    # The preferred convention gives a constant value, or treats rows and columns differently. In the second case it
-    # may be intended, so only a convention that demonstrably handles batches may replace it.
-    batched = [convention for convention in invariant if _is_for_batches(convention, true, poor)]
+    # A constant value is a mistake, so any sound convention that behaves like Dice may take over. Treating rows and
+    # columns differently may be intended, so then that convention must also be shown to handle batches.
     is_preferred_constant = not preferred.directions
-    replacements = invariant if is_preferred_constant else batched
-    for convention in replacements:
-        if _is_overlap_measure(convention, true, perfect):
+    for convention in sound if is_preferred_constant else for_batches:
+        if _is_overlap_measure(convention):
             return convention
 
     # No replacement behaves like Dice, so the evidence for one is weak.
     accepts_single_mask = preferred.form is _as_label_maps
     if not accepts_single_mask:
-        return batched[0] if batched else preferred
-    accepts_mask_batch = any(convention.form is _as_label_map_batch for convention in batched)
+        return for_batches[0] if for_batches else preferred
+    accepts_mask_batch = any(convention.form is _as_label_map_batch for convention in for_batches)
     if accepts_mask_batch and not is_preferred_constant:
         raise ConfigError(
             f"Your metric {_quote_name(preferred)} seems to be written for a batch of masks, but gets one mask [H,W], "
@@ -304,92 +318,7 @@ def _choose_mask_convention(
     return preferred
 
 
-def _reject_binary_only_overlap(convention: _Convention, true: Tensor, perfect: Tensor) -> None:
-    """Reject an overlap measure that is written for binary masks, and would treat class indices above 1 as weights.
-
-    The same structure is scored perfectly as class 1 and as class 2. A measure such as ``2 * (p * t).sum() / (p.sum() +
-    t.sum())`` gives 1 for the first, and 2 for the second. Two classes, or one-hot masks, cannot have this problem.
-    """
-    if len(perfect) <= 2 or convention.form is _as_one_hot_batch:
-        return
-    binary_true = true * (true == 1)
-    binary_perfect = encode_one_hot(binary_true[None], len(perfect))[0]
-    is_one_for_binary = abs(convention.try_to_score(binary_perfect, binary_true) - 1) < _SMOOTHING_TOLERANCE
-    second_perfect = encode_one_hot(2 * binary_true[None], len(perfect))[0]
-    is_weighted = convention.try_to_score(second_perfect, 2 * binary_true) > 1 + _SMOOTHING_TOLERANCE
-    if is_weighted and is_one_for_binary and _is_overlap_measure(convention, binary_true, binary_perfect):
-        best = convention.try_to_score(perfect, true)
-        raise ConfigError(
-            f"Your metric {_quote_name(convention)} gives {best:.3g} for a perfect prediction, instead of 1. It is "
-            f"written for masks of 0 and 1, but gets the class numbers 0 to {len(perfect) - 1}. Compute it for each "
-            "class k, on `predicted == k` and `true == k`."
-        )
-
-
-def _is_transpose_invariant(convention: _Convention, true: Tensor, poor: list[Tensor]) -> bool:
-    """Return whether the values stay the same when rows and columns are swapped."""
-    values = [convention.try_to_score(prediction, true) for prediction in poor]
-    swapped = [convention.try_to_score(prediction.mT.contiguous(), true.mT.contiguous()) for prediction in poor]
-    return bool(np.allclose(values, swapped, rtol=_ROUNDING_TOLERANCE, equal_nan=True))
-
-
-def _is_for_batches(convention: _Convention, true: Tensor, poor: list[Tensor]) -> bool:
-    """Return whether the function gives the mean or the sum of its per-mask values for a batch in this format.
-
-    A function that is meant to reduce over an image's rows adds up the masks of a batch instead, so that opposite
-    mistakes cancel. If it only counts pixels they do not cancel, but its result is then a mean over the columns, which
-    changes when background is appended.
-    """
-    if convention.form not in (_as_one_hot_batch, _as_label_map_batch):
-        return False
-
-    def score(predicted: Tensor, true: Tensor) -> float:
-        return replace(convention, form=lambda predicted, true: (predicted, true)).try_to_score(predicted, true)
-
-    pairs = [convention.form(prediction, true) for prediction in poor]
-    # Add the last pair with its roles swapped, which makes the opposite mistake, and a perfect prediction.
-    last_predicted, last_true = pairs[-1]
-    pairs += [(last_true, last_predicted), (last_true, last_true)]
-    total = sum(score(*pair) for pair in pairs)
-    predictions, truths = (torch.cat(masks) for masks in zip(*pairs, strict=True))
-    batch_value = score(predictions, truths)
-    if math.isclose(batch_value, total / len(pairs), rel_tol=_ROUNDING_TOLERANCE):
-        return True
-    widened = (torch.cat([masks, masks[..., :1]], -1) for masks in (predictions, truths))
-    return all(math.isclose(value, total, rel_tol=_ROUNDING_TOLERANCE) for value in (batch_value, score(*widened)))
-
-
-def _score_reference_masks(convention: _Convention, true: Tensor, perfect: Tensor) -> list[float]:
-    """Return the values of a perfect mask, an empty mask, and a mask that does not overlap the ground truth."""
-    empty = perfect[:, :1, :1].expand_as(perfect)  # the corner pixel is background
-    disjoint = perfect.roll(_BAR_LENGTH, -1)  # each bar is moved by its own length
-    return [convention.try_to_score(prediction, true) for prediction in (perfect, empty, disjoint)]
-
-
-def _is_overlap_measure(convention: _Convention, true: Tensor, perfect: Tensor) -> bool:
-    """Return whether the metric scores empty and disjoint masks alike, with 0 at one end of its scale, as Dice does."""
-    best, empty, wrong = _score_reference_masks(convention, true, perfect)
-    tolerance = _SMOOTHING_TOLERANCE * abs(best - empty)
-    return abs(empty - wrong) < tolerance and min(abs(best), abs(empty)) < tolerance
-
-
-def _drop_broadcasting(conventions: list[_Convention], true: Tensor, predicted: Tensor) -> list[_Convention]:
-    """Remove the conventions that broadcast each prediction against all labels, as shapes [N] and [N,1] do.
-
-    Their value does not change when the predictions are shuffled. If that holds for all conventions, it is intended,
-    as for a mean bias, and all are kept.
-    """
-
-    def depends_on_order(convention: _Convention) -> bool:
-        values = [convention.try_to_score(predicted.roll(shift, 0), true) for shift in range(4)]
-        return not np.allclose(values, values[0], rtol=_ROUNDING_TOLERANCE, atol=_ROUNDING_TOLERANCE, equal_nan=True)
-
-    return list(filter(depends_on_order, conventions)) or conventions
-
-
-def _choose_prediction_convention(
-    conventions: list[_Convention], documented_form: ArgumentFormat, true: Tensor, perfect: Tensor
-) -> _Convention:
+def _choose_prediction_convention(conventions: list[_Convention], documented_form: ArgumentFormat) -> _Convention:
     """Choose the convention of a clip-level or frame-level metric.
 
     The ``documented_form`` is the one that the manual promises: probabilities [N,K]. If it does not suit, the first
@@ -399,30 +328,140 @@ def _choose_prediction_convention(
     if conventions[0].form is documented_form:
         # A constant value may be intended, as for a mean confidence. Another convention replaces it only if that gives
         # an ideal value for a perfect prediction.
-        has_rival = any(convention.try_to_score(perfect, true) in (0, 1, 100) for convention in discriminating)
-        if conventions[0].directions or not has_rival:
+        has_ideal_alternative = any(convention.score_perfect() in (0, 1, 100) for convention in discriminating)
+        if conventions[0].directions or not has_ideal_alternative:
             return conventions[0]
-    chosen, *others = discriminating
+    chosen, *alternatives = discriminating
     names = [argument.name for argument in list_arguments(chosen.function)[:2]]
-    if any(re.search(_SCORE_ARGUMENT_PATTERN, name) for name in names):
-        # An argument such as `y_score` settles that the function takes probabilities, which are tried before classes.
-        return chosen
-    best = chosen.try_to_score(perfect, true)
-    for other in others:
-        other_best = other.try_to_score(perfect, true)
-        if abs(best - other_best) > _ROUNDING_TOLERANCE:
+    # An argument such as `y_score` shows that the function takes probabilities, which are tried before classes.
+    names_probabilities = any(re.search(_SCORE_ARGUMENT_PATTERN, name) for name in names)
+    if not names_probabilities:
+        _require_agreement(chosen, alternatives)
+    return chosen
+
+
+# The tests on a convention.
+
+
+def _require_agreement(chosen: _Convention, alternatives: list[_Convention]) -> None:
+    """Raise a `ConfigError` if an alternative gives a perfect prediction another value than the chosen convention."""
+    value = chosen.score_perfect()
+    for alternative in alternatives:
+        other_value = alternative.score_perfect()
+        if abs(value - other_value) > _ROUNDING_TOLERANCE:
             raise ConfigError(
                 f"Your metric {_quote_name(chosen)} does not work with probabilities [N,K]. For a perfect prediction "
-                f"it gives {best:.3g} with the probability of the second class, and {other_best:.3g} with the "
+                f"it gives {value:.3g} with the probability of the second class, and {other_value:.3g} with the "
                 "predicted class. Say which it means: let it begin with `predicted = predicted[:, 1]` or with "
                 "`predicted = predicted.argmax(1)`."
             )
-    return chosen
+
+
+def _reject_binary_only_overlap(convention: _Convention) -> None:
+    """Reject an overlap measure that is written for binary masks, and would treat class indices above 1 as weights.
+
+    The same structure is scored perfectly as class 1 and as class 2. A measure such as ``2 * (p * t).sum() / (p.sum() +
+    t.sum())`` gives 1 for the first, and 2 for the second. Two classes, or one-hot masks, cannot have this problem.
+    """
+    true = convention.data.true
+    num_classes = len(convention.data.perfect)
+    if num_classes <= 2 or convention.form is _as_one_hot_batch:
+        return
+
+    def test_on(mask: Tensor) -> _Convention:
+        perfect = encode_one_hot(mask[None], num_classes)[0]
+        return replace(convention, data=_SyntheticData(mask, perfect, poor=[]))
+
+    structure = true * (true == 1)
+    as_class_1 = test_on(structure)
+    as_class_2 = test_on(2 * structure)
+    is_one_for_binary = abs(as_class_1.score_perfect() - 1) < _SMOOTHING_TOLERANCE
+    is_weighted = as_class_2.score_perfect() > 1 + _SMOOTHING_TOLERANCE
+    if is_weighted and is_one_for_binary and _is_overlap_measure(as_class_1):
+        value = convention.score_perfect()
+        raise ConfigError(
+            f"Your metric {_quote_name(convention)} gives {value:.3g} for a perfect prediction, instead of 1. It is "
+            f"written for masks of 0 and 1, but gets the class numbers 0 to {num_classes - 1}. Compute it for each "
+            "class k, on `predicted == k` and `true == k`."
+        )
+
+
+def _reaches_ideal_value(convention: _Convention) -> bool:
+    """Return whether a perfect prediction scores about 1 or 100 if higher is better, or about 0 if lower is."""
+    ideal_values = {True: (1, 100), False: (0,), None: ()}[convention.higher_is_better]
+    value = convention.score_perfect()
+    return any(abs(value - ideal) < _SMOOTHING_TOLERANCE * max(1, ideal) for ideal in ideal_values)
+
+
+def _is_transpose_invariant(convention: _Convention) -> bool:
+    """Return whether the values stay the same when rows and columns are swapped."""
+    true, _, poor = convention.data
+    values = [convention.try_to_score(prediction, true) for prediction in poor]
+    swapped = [convention.try_to_score(prediction.mT.contiguous(), true.mT.contiguous()) for prediction in poor]
+    return bool(np.allclose(values, swapped, rtol=_ROUNDING_TOLERANCE, equal_nan=True))
+
+
+def _is_for_batches(convention: _Convention) -> bool:
+    """Return whether the function's value for a batch is the mean or the sum of its values for the single masks.
+
+    For masks that score 0.2 and 0.6 alone, the batch must score 0.4 or 0.8.
+    """
+    if convention.form not in (_as_one_hot_batch, _as_label_map_batch):
+        return False
+    score = replace(convention, form=lambda predicted, true: (predicted, true)).try_to_score
+
+    pairs = [convention.form(prediction, convention.data.true) for prediction in convention.data.poor]
+    # Add the opposite of the last mistake, and a perfect prediction. In a function that is not for batches, opposite
+    # mistakes may cancel, so that it fails the test.
+    last_predicted, last_true = pairs[-1]
+    pairs += [(last_true, last_predicted), (last_true, last_true)]
+    total = sum(score(*pair) for pair in pairs)
+    predictions, truths = (torch.cat(masks) for masks in zip(*pairs, strict=True))
+    batch_value = score(predictions, truths)
+    is_mean = math.isclose(batch_value, total / len(pairs), rel_tol=_ROUNDING_TOLERANCE)
+    if is_mean:
+        return True
+    # A count of pixels that is averaged over the columns also gives the sum. One more background column exposes it.
+    widened = (torch.cat([masks, masks[..., :1]], -1) for masks in (predictions, truths))
+    return all(math.isclose(value, total, rel_tol=_ROUNDING_TOLERANCE) for value in (batch_value, score(*widened)))
+
+
+def _is_overlap_measure(convention: _Convention) -> bool:
+    """Return whether the metric scores empty and disjoint masks alike, with 0 at one end of its scale, as Dice does."""
+    perfect_value, empty_value, disjoint_value = _score_reference_masks(convention)
+    tolerance = _SMOOTHING_TOLERANCE * abs(perfect_value - empty_value)
+    return abs(empty_value - disjoint_value) < tolerance and min(abs(perfect_value), abs(empty_value)) < tolerance
+
+
+def _score_reference_masks(convention: _Convention) -> list[float]:
+    """Return the values of a perfect mask, an empty mask, and a mask that does not overlap the ground truth."""
+    true, perfect, _ = convention.data
+    empty = perfect[:, :1, :1].expand_as(perfect)  # the corner pixel is background
+    disjoint = perfect.roll(_BAR_LENGTH, -1)  # each bar is moved by its own length
+    return [convention.try_to_score(prediction, true) for prediction in (perfect, empty, disjoint)]
+
+
+def _drop_broadcasting(conventions: list[_Convention]) -> list[_Convention]:
+    """Remove the conventions that broadcast each prediction against all labels, as shapes [N] and [N,1] do.
+
+    Their value does not change when the predictions are shuffled. If that holds for all conventions, it is intended,
+    as for a mean bias, and all are kept.
+    """
+    return list(filter(_depends_on_order, conventions)) or conventions
+
+
+def _depends_on_order(convention: _Convention) -> bool:
+    true, _, poor = convention.data
+    values = [convention.try_to_score(poor[0].roll(shift, 0), true) for shift in range(4)]
+    return not np.allclose(values, values[0], rtol=_ROUNDING_TOLERANCE, atol=_ROUNDING_TOLERANCE, equal_nan=True)
 
 
 def _quote_name(convention: _Convention) -> str:
     function = unwrap_partial(convention.function)
     return repr(getattr(function, "__name__", type(function).__name__))
+
+
+# The forms, and what each library needs.
 
 
 def _call_monai(metric: Any, arguments: list[Tensor]) -> Any:
@@ -572,6 +611,9 @@ def _list_prediction_forms(function: Any, output: OutputSpec) -> list[ArgumentFo
     return forms
 
 
+# The synthetic data.
+
+
 def _make_synthetic_masks(output: OutputSpec) -> _SyntheticData:
     """Return a mask with one bar per structure, its probabilities, and those of shifted, short and long bars."""
     num_classes = max(2, len(output.classes))
@@ -596,8 +638,8 @@ def _make_synthetic_predictions(output: OutputSpec) -> _SyntheticData:
     """Return labels, their perfect prediction, and poor predictions in which every second case is wrong."""
     task = task_of(output)
     num_classes = len(output.classes)
-    # The shape of one prediction, without the batch axis and, for a frame-level task, without the time axis.
-    shape = task.shape(output, (1, 1, 3, 1, 1))[1 if task.belongs_to == "clip" else 2 :]
+    num_leading_axes = 1 if task.belongs_to == "clip" else 2  # [B] or [B,T]
+    shape = task.shape(output, (1, 1, 3, 1, 1))[num_leading_axes:]  # of one prediction, for a dummy video
     cases = torch.arange(12 * max(2, num_classes))
     # Each label occurs twice in a row. Below, one case of each such pair gets a wrong prediction.
     if task.exclusive:

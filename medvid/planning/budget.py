@@ -11,7 +11,17 @@ each candidate network, and compares them. The budget is spent in this order::
 
 The checks are the single-frame ablation and the robustness check on perturbed test videos. The later fits are the
 temporal refinement stage and the decoder (see `medvid.fitting`). The test split is always scored in full, so time that
-it needs beyond its fraction comes on top of the budget (`Schedule.overtime_s`).
+it needs beyond its fraction of the budget is *overtime*, which comes on top.
+
+For example, with a budget of 10 minutes and 0.5 s per step::
+
+    budget_s            600
+    non_training_s      200     start-up, reading, checks and later fits
+    affordable_steps    800     (600 - 200) / 0.5
+    useful_steps        700     more would not improve the model
+    steps               700     the smaller of the two, in whole epochs
+    overtime_s           50
+    minutes              10     (200 + 700 * 0.5 + 50) / 60, the estimated length of the run
 
 Names that end in ``_s`` are seconds. Times "of one core" refer to the reference core; see `Machine.slowness`.
 """
@@ -70,6 +80,10 @@ SINGLE_FRAMES_PER_VIDEO = 8
 
 _MAX_NON_TRAINING_FRACTION = 0.95
 """If the work besides training takes more than this fraction of the budget, the run cannot finish in time."""
+
+_TRAINING_DIVISOR = 6
+_LATE_TRAINING_DIVISOR = 3
+"""Training gets at least the budget divided by these: normally, and if the run cannot finish in time anyway."""
 
 _TEST_PASSES = 2.5
 """The test costs as much as this many passes over its videos, since they are also scored for two baselines."""
@@ -144,6 +158,18 @@ class Schedule(Workload):
     It is immutable, so the planner tries alternatives with `dataclasses.replace`. A plugin may subclass it and override
     the public members; see `SpecialCandidate.schedule`. Members that return a constant here, such as `is_paced` or
     `is_reduced`, exist for that purpose.
+
+    The formulas use these inherited members::
+
+        data, machine, candidate    the data set's statistics, the hardware, and the network with its recipe
+        fixed                       the settings that the plan must not change, by key
+        frozen                      whether the encoder is frozen, so that its features are cached
+        frames, windows             the frames of a clip, and the clips (*windows*) on which one video is scored
+        read_fractions[split]       the fraction of all videos that is read for a split
+        step_s, epoch_steps         the seconds of a training step, and the steps of an epoch
+        _costs                      unit costs: ``forward_s`` per window, ``preparing_s`` and ``encoding_s`` per frame
+        _encoder_s                  the seconds that the frozen encoder takes for one clip
+        _estimate_pass_s(f)         the seconds to score the fraction f of all videos once
     """
 
     @classmethod
@@ -199,6 +225,16 @@ class Schedule(Workload):
             return fixed_count
         return max(allowance.min_count, min(allowance.max_count, affordable_count))
 
+    @property
+    def _window_loading_s(self) -> float:
+        """The seconds to load the frames of one window."""
+        return self._costs["reading_s"]
+
+    @property
+    def _video_scoring_s(self) -> float:
+        """The seconds to score one video of the mean length."""
+        return self._estimate_pass_s(1 / self.data.videos)
+
     # Reading: preprocessing, encoding and scoring the splits.
 
     @property
@@ -220,16 +256,18 @@ class Schedule(Workload):
 
         A linear probe needs one pass over the training videos, and one more over the validation videos.
         """
-        if self.has_decoder:  # training videos are read only to fit its linear probe; its baselines need no pass
-            return {"train": 1 if self.candidate.encoder_cost else 0, "val": self.num_validations + 1, "test": 1}
+        if self.has_decoder:  # the baselines of such a network need no further pass over the test videos
+            probe_passes = 1 if self.candidate.encoder_cost else 0
+            return {"train": probe_passes, "val": self.num_validations + 1, "test": 1}
         has_probe = self.candidate.encoder_cost > 0 and not self.frozen and self.data.level == "clip"
         probe_passes = 1 if has_probe else 0
         return {"train": probe_passes, "val": self.num_validations + probe_passes, "test": _TEST_PASSES}
 
     def _estimate_scoring_s(self, split: str) -> float:
+        """Return the seconds of all passes over a split. The test also computes further metrics."""
         fraction = self.read_fractions[split]
-        further_s = self._estimate_further_metrics_s(fraction) if split == "test" else 0.0
-        return self._estimate_pass_s(self.scorings[split] * fraction, split) + further_s
+        test_metrics_s = self._estimate_further_metrics_s(fraction) if split == "test" else 0.0
+        return self._estimate_pass_s(self.scorings[split] * fraction, split) + test_metrics_s
 
     def estimate_reading_s(self, split: str) -> float:
         """Return the seconds to preprocess, encode and score a split: the work that grows with the data."""
@@ -255,9 +293,9 @@ class Schedule(Workload):
     @property
     def reads_too_much(self) -> bool:
         """Whether reading takes so much of the budget that training falls short."""
-        wanted_s = self.fixed.get("train.max_steps", self.useful_steps) * self.step_s
+        full_training_s = self.fixed.get("train.max_steps", self.useful_steps) * self.step_s
         exceeds_fraction = self.reading_s > _MAX_READING_FRACTION * self.budget_s
-        return bool(exceeds_fraction and self.non_training_s + wanted_s > self.budget_s)
+        return bool(exceeds_fraction and self.non_training_s + full_training_s > self.budget_s)
 
     # Cached augmentation, and the checks after training.
 
@@ -281,11 +319,10 @@ class Schedule(Workload):
     @property
     def _perturbed_video_s(self) -> float:
         """The seconds to score one video under all perturbations, whose frames and features are not cached."""
-        # Seconds for each window, for preprocessing the video, and for the network and the metrics.
-        window_s = self._encoder_s + 2 * self._costs["reading_s"]
+        window_s = self._encoder_s + 2 * self._window_loading_s
         preparing_s = self._costs["preparing_s"] * self.data.mean_length
         # The main process scores these videos alone, so the time is not divided among the processes.
-        scoring_s = self._estimate_pass_s(1 / self.data.videos) * self.machine.processes
+        scoring_s = self._video_scoring_s * self.machine.processes
         return _SCORINGS_PER_PERTURBED_CASE * (scoring_s + self.windows * window_s + preparing_s)
 
     @property
@@ -303,15 +340,14 @@ class Schedule(Workload):
     @property
     def _single_frame_video_s(self) -> float:
         """The seconds to score one video with each frame shown alone."""
-        if self.data.level != "clip":
-            scoring_s = self._estimate_pass_s(1 / self.data.videos)
-            has_cache = self.machine.device == "cpu" and self.fixed.get("train.cache_gb") != 0
-            if self.frames == 1 and has_cache:  # the test has already cached the network's outputs
-                return scoring_s - self._mean_windows["test"] * self._costs["forward_s"] / self.machine.processes
-            return scoring_s + self._encoder_s + FRAME_S * self.data.mean_length
-        # A video with one label is scored on only a few of its frames.
-        network_s = self._costs["forward_s"] / self.frames + self._costs["encoding_s"]
-        return SINGLE_FRAMES_PER_VIDEO * (network_s + FRAME_S) + self.windows * self._costs["reading_s"]
+        if self.data.level == "clip":  # a video with one label is scored on only a few of its frames
+            network_s = self._costs["forward_s"] / self.frames + self._costs["encoding_s"]
+            return SINGLE_FRAMES_PER_VIDEO * (network_s + FRAME_S) + self.windows * self._window_loading_s
+        has_cache = self.machine.device == "cpu" and self.fixed.get("train.cache_gb") != 0
+        if self.frames == 1 and has_cache:  # the test has already cached the network's outputs
+            saved_s = self._mean_windows["test"] * self._costs["forward_s"] / self.machine.processes
+            return self._video_scoring_s - saved_s
+        return self._video_scoring_s + self._encoder_s + FRAME_S * self.data.mean_length
 
     @property
     def num_single_frame_cases(self) -> int:
@@ -374,7 +410,7 @@ class Schedule(Workload):
         cached_frames = min(self.data.labelled_frames, max_clips)
         uncached_fraction = max(0.0, 1 - cached_frames / self.data.mean_length)
         encoding_s = self._encoder_s / self.encoding_speedup * uncached_fraction
-        frame_s = (self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
+        frame_s = (self._costs["forward_s"] + self._window_loading_s + encoding_s) / self.frames
         return (1 + VALIDATION_CLIP_RATIO) * CLIP_FRAMES * frame_s
 
     @cached_property
@@ -401,8 +437,9 @@ class Schedule(Workload):
         machine = self.machine
         if machine.device == "cpu":
             return 0.0
-        is_spawning = not (self.frozen or (machine.is_experimental and machine.device == "cuda"))
-        return _GPU_START_S + (_SPAWN_S if is_spawning else 0.0)
+        forks_workers = machine.is_experimental and machine.device == "cuda"
+        spawns_workers = not self.frozen and not forks_workers
+        return _GPU_START_S + (_SPAWN_S if spawns_workers else 0.0)
 
     @cached_property
     def non_training_s(self) -> float:
@@ -430,7 +467,7 @@ class Schedule(Workload):
         However long the other work takes, training gets at least a sixth of the budget. If the other work alone uses up
         the budget, so that the run will be late anyway, training gets a third.
         """
-        min_training_s = self.budget_s / (6 if self.can_keep_budget else 3)
+        min_training_s = self.budget_s / (_TRAINING_DIVISOR if self.can_keep_budget else _LATE_TRAINING_DIVISOR)
         return int(max(self.budget_s - self.non_training_s, min_training_s) / self.step_s)
 
     @property
@@ -451,7 +488,7 @@ class Schedule(Workload):
         It is at most three times the duration of those steps, since an overrun budget leaves training a third.
         """
         steps_s = self.candidate.least_steps * self.step_s
-        return min(self.non_training_s + steps_s, 3 * steps_s) / 60
+        return min(self.non_training_s + steps_s, _LATE_TRAINING_DIVISOR * steps_s) / 60
 
     @property
     def suits_long_runs(self) -> bool:
@@ -464,11 +501,12 @@ class Schedule(Workload):
     @property
     def useful_steps(self) -> int:
         """The number of steps beyond which a plan does not train, even if the budget would allow more."""
-        min_steps = self.candidate.least_steps * (_TEACHER_STEPS_FACTOR if self.has_teacher else 1)
-        if self.suits_long_runs:
-            long_run_steps = min(_LONG_RUN_FACTOR * self.candidate.least_steps, _LONG_RUN_EPOCHS * self.epoch_steps)
-            min_steps = max(min_steps, long_run_steps)
-        return max(min_steps, MAX_EPOCHS[self.data.level] * self.epoch_steps)
+        recipe_steps = self.candidate.least_steps * (_TEACHER_STEPS_FACTOR if self.has_teacher else 1)
+        max_epoch_steps = MAX_EPOCHS[self.data.level] * self.epoch_steps
+        if not self.suits_long_runs:
+            return max(recipe_steps, max_epoch_steps)
+        long_run_steps = min(_LONG_RUN_FACTOR * self.candidate.least_steps, _LONG_RUN_EPOCHS * self.epoch_steps)
+        return max(recipe_steps, long_run_steps, max_epoch_steps)
 
     @property
     def is_affordable(self) -> bool:

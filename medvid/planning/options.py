@@ -8,8 +8,8 @@ The planner calls `list_options`, and then takes the first of `rank_options` who
 is fitted by nested functions, each of which may call the next several times with different settings::
 
     fit_option        chooses the frame rate
-    _limit_reading    reads fewer cases or clips, if reading all of them would leave no time to train
-    _fit_teacher      decides on self-training with unlabelled videos
+    _limit_reading    reads fewer cases or clips, if reading all would leave no time to train (``reading_limits.py``)
+    _fit_teacher      decides on self-training with unlabelled videos (``self_training.py``)
     _fit_candidate    chooses the validation split and the frame size, and adds the candidate's own choices
 
 Throughout, ``fixed`` holds the settings that the plan must not change. In rising priority, they come from a published
@@ -17,23 +17,23 @@ method, the candidate, the user's weights or backbone, and the user. A decision 
 """
 
 import bisect
-import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import NamedTuple
 
-from medvid.formatting import counted
 from medvid.planning import rules
 from medvid.planning.authors import FEW_PATIENTS, MIN_VALIDATION_PATIENTS, Outline, SpecialCandidate
-from medvid.planning.budget import READING_FRACTIONS, Schedule
+from medvid.planning.budget import Schedule
 from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.machine import Machine
 from medvid.planning.rate import MAX_MOTION_GAP_S, choose_rate, describe_rate
+from medvid.planning.reading_limits import choose_limits, describe_limits
 from medvid.planning.request import PlanRequest
 from medvid.planning.rules import is_for_detail
+from medvid.planning.self_training import choose_unlabelled
 from medvid.planning.sizes import AMPLE_DICE_CEILING, MIN_DICE_CEILING, fit_frame_size
 from medvid.planning.suitable import find_foreign_settings, find_given_backbone
-from medvid.settings.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
 from medvid_core.plan import Choice
 from medvid_core.plugins import registry
@@ -47,34 +47,17 @@ MAX_OVERRUN = 3
 """A faster network with random weights replaces a pretrained one that needs more than this many times the budget."""
 
 READING_FACTORS = tuple(0.9**step for step in range(16))
-"""The factors on `READING_FRACTIONS` from which a plan chooses, down to a fifth."""
+"""The factors by which the time to read each split may be scaled, from 1 down to a fifth; see `choose_limits`."""
 
 MIN_CASES = {"train": FEW_PATIENTS, "val": MIN_VALIDATION_PATIENTS}
 LAST_RESORT_MIN_CASES = {"train": FEW_PATIENTS, "val": 2}
 """The minimum numbers of cases that are read whatever they cost: normally, and if that would rule out the network."""
 
-_MIN_VALIDATION_SAVING = 1 / 3
-"""A smaller saving is not worth an incomplete validation."""
-
 _MIN_READING_SPEEDUP = 1.2
 """Limits on the data are set only if they make reading more than this many times as fast, or the network affordable."""
 
-_MIN_CASES_PER_CLASS = 4
-"""Limits on the data keep at least this many cases for each class, on average."""
-
 _TOLERATED_ENCODER_SLOWDOWN = 1.5
 """If no option fits the budget for long recordings, a frozen encoder may take this many times the fastest's time."""
-
-_CLIPS_KEY = "train.max_clips_per_case"
-
-_MAX_PATIENTS_FOR_TEACHER = 20
-"""From this many labelled patients on, the steps are better spent on their masks than on pseudo-labels."""
-
-_MIN_TEACHER_STEPS = 500
-"""In a shorter run, the teacher's first pseudo-labels are poor, and the network learns their errors."""
-
-_TEACHER_EMA_DECAY = 0.99
-"""The decay of the teacher's moving average. A network with a frozen encoder is too large to average in every step."""
 
 
 @dataclass(frozen=True)
@@ -151,13 +134,14 @@ def fit_option(
     """
     fixed = {**paper_settings, **candidate.settings}
     fixed.pop("train.batch_size", None)  # the workload rounds it up for the machine
+    # `find_foreign_settings` gives the network settings that the user's own weights or backbone require.
     fixed |= {**find_foreign_settings(request, candidate), **request.user_settings}
     schedule_class = _find_schedule_class(candidate)
     subsampled = choose_rate(schedule_class.read_labels(data, fixed), fixed, schedule_class.is_paced(data, candidate))
     fit = partial(_fit_teacher, request, subsampled, machine, candidate)
-    # If the user has set the length of training, reading less would gain no steps.
     option = fit(fixed)
-    if not request.user_settings.keys() & LENGTH_SETTINGS:
+    has_fixed_length = bool(request.user_settings.keys() & LENGTH_SETTINGS)
+    if not has_fixed_length:  # with a fixed length of training, reading less would gain no steps
         option = _limit_reading(option, lambda limits: fit({**fixed, **limits}))
     if not subsampled.rate or "clip.rate" in fixed:
         return option
@@ -172,30 +156,34 @@ def _limit_reading(unlimited: PlanOption, fit: Callable[[Settings], PlanOption])
         fit: fits the candidate again with further settings, such as ``train.max_train_cases``.
     """
 
-    def limit(factor: float, min_cases: dict[str, int] = MIN_CASES) -> PlanOption:
-        if not (limits := choose_limits(unlimited.schedule, factor, min_cases)):
+    def fit_with_limits(factor: float, min_cases: dict[str, int] = MIN_CASES) -> PlanOption:
+        limits = choose_limits(unlimited.schedule, factor, min_cases)
+        if not limits:
             return unlimited
         option = fit(limits)
         return replace(option, extra_choices=(*option.extra_choices, describe_limits(unlimited.schedule, limits)))
 
-    def suffices(option: PlanOption) -> bool:
-        """Whether reading leaves time to train, and the option fits the budget if the tightest limits do."""
-        return not option.schedule.reads_too_much and option.has_enough_time == tightest.has_enough_time
-
     if unlimited.has_enough_time and not unlimited.schedule.reads_too_much:
         return unlimited
+
+    # Try the tightest limits first, to learn whether limits can make the option fit the budget at all.
     *factors, smallest_factor = READING_FACTORS
-    tightest = limit(smallest_factor)
-    if not tightest.has_enough_time:
-        last_resort = limit(smallest_factor, LAST_RESORT_MIN_CASES)
+    can_fit_budget = fit_with_limits(smallest_factor).has_enough_time
+    if not can_fit_budget:
+        last_resort = fit_with_limits(smallest_factor, LAST_RESORT_MIN_CASES)
         if last_resort.has_enough_time:
             return last_resort
-    # The factors decrease, so a binary search finds the mildest limits that suffice. If none does, the index is that of
-    # the smallest factor.
-    factor_index = bisect.bisect_left(factors, True, key=lambda factor: suffices(limit(factor)))
-    best = limit(READING_FACTORS[factor_index])
-    saves_little = unlimited.schedule.reading_s <= _MIN_READING_SPEEDUP * best.schedule.reading_s
-    return unlimited if saves_little and unlimited.has_enough_time == best.has_enough_time else best
+
+    def is_tight_enough(factor: float) -> bool:
+        option = fit_with_limits(factor)
+        return not option.schedule.reads_too_much and option.has_enough_time == can_fit_budget
+
+    # A binary search finds the mildest limits that are tight enough. If none are, it ends at the smallest factor.
+    factor_index = bisect.bisect_left(factors, True, key=is_tight_enough)
+    limited = fit_with_limits(READING_FACTORS[factor_index])
+    saves_little = unlimited.schedule.reading_s <= _MIN_READING_SPEEDUP * limited.schedule.reading_s
+    changes_affordability = unlimited.has_enough_time != limited.has_enough_time
+    return unlimited if saves_little and not changes_affordability else limited
 
 
 def _fit_teacher(
@@ -221,7 +209,8 @@ def _fit_candidate(
     needs_validation = data.is_val_predefined or _needs_validation(request, data, fixed)
     validation = _choose_default_validation(data, fixed, needs_validation)
     option = _fit_size(request, data, machine, candidate, fixed, validation)
-    if not candidate.inspect or inspects_videos(candidate):
+    makes_own_choices = bool(candidate.inspect) and not inspects_videos(candidate)
+    if not makes_own_choices:
         return option
 
     candidate_choices = []
@@ -371,25 +360,57 @@ def rank_options(options: Sequence[PlanOption]) -> list[PlanOption]:
         return [*rank_options(able_to_learn), *frozen_random]
 
     has_long_recordings = all(_is_sampled_sparsely(option.schedule.data) for option in eligible)
-    if not has_long_recordings:
+    if has_long_recordings:
+        ranked = _rank_for_long_recordings(eligible)
+    else:
         eligible = _drop_without_training_time(eligible)
-    pretrained = [option for option in eligible if option.schedule.candidate.weights]
-    from_scratch = [option for option in eligible if not option.schedule.candidate.weights]
-    affordable = [option for option in pretrained if option.schedule.is_affordable]
-    over_budget = [option for option in pretrained if option.schedule.fits_memory and not option.schedule.is_affordable]
-    if not has_long_recordings:
-        over_budget = _keep_tolerable_overruns(over_budget, from_scratch, options[0].schedule.machine.minutes)
-    elif not affordable:
-        affordable = _keep_fast_frozen_encoders(over_budget)
-
-    ranked = [
-        *sorted(affordable, key=lambda option: option.schedule.is_reduced),
-        *sorted(over_budget, key=lambda option: (option.schedule.needed_minutes, option.schedule.step_s)),
-        *sorted(
-            from_scratch, key=lambda option: 0 if option.schedule.is_affordable else option.schedule.needed_minutes
-        ),
-    ]
+        ranked = _rank_within_budget(eligible, budget_minutes=options[0].schedule.machine.minutes)
     return ranked or [min(eligible, key=lambda option: option.schedule.needed_minutes)]
+
+
+class _OptionGroups(NamedTuple):
+    """The three groups of `rank_options`. Pretrained options that do not fit the memory are in none of them."""
+
+    affordable: list[PlanOption]
+    over_budget: list[PlanOption]
+    from_scratch: list[PlanOption]
+
+
+def _rank_within_budget(options: Sequence[PlanOption], budget_minutes: float) -> list[PlanOption]:
+    """Rank the options, without the pretrained ones that exceed the budget by far."""
+    groups = _group_options(options)
+    tolerable = _keep_tolerable_overruns(groups.over_budget, groups.from_scratch, budget_minutes)
+    return _sort_groups(groups._replace(over_budget=tolerable))
+
+
+def _rank_for_long_recordings(options: Sequence[PlanOption]) -> list[PlanOption]:
+    """Rank the options. If no pretrained one is affordable, the fast frozen encoders count as affordable."""
+    groups = _group_options(options)
+    affordable = groups.affordable or _keep_fast_frozen_encoders(groups.over_budget)
+    return _sort_groups(groups._replace(affordable=affordable))
+
+
+def _group_options(options: Sequence[PlanOption]) -> _OptionGroups:
+    pretrained = [option for option in options if option.schedule.candidate.weights]
+    unaffordable = [option for option in pretrained if not option.schedule.is_affordable]
+    return _OptionGroups(
+        affordable=[option for option in pretrained if option.schedule.is_affordable],
+        over_budget=[option for option in unaffordable if option.schedule.fits_memory],
+        from_scratch=[option for option in options if not option.schedule.candidate.weights],
+    )
+
+
+def _sort_groups(groups: _OptionGroups) -> list[PlanOption]:
+    """Sort each group, and join them. Options that tie keep the model's order."""
+
+    def get_minutes_if_over_budget(option: PlanOption) -> float:
+        return 0 if option.schedule.is_affordable else option.schedule.needed_minutes
+
+    return [
+        *sorted(groups.affordable, key=lambda option: option.schedule.is_reduced),
+        *sorted(groups.over_budget, key=lambda option: (option.schedule.needed_minutes, option.schedule.step_s)),
+        *sorted(groups.from_scratch, key=get_minutes_if_over_budget),
+    ]
 
 
 def _is_sampled_sparsely(data: DatasetStatistics) -> bool:
@@ -437,88 +458,3 @@ def omit_fixed(choice: Choice, fixed: Settings, user_settings: Settings) -> Choi
         return Choice(choice.topic, f"{', '.join(choice.settings)} as set by {origin}")
     suffix = f" (but you set {', '.join(user_keys)})" if user_keys else ""
     return Choice(choice.topic, choice.reason + suffix, settings)
-
-
-def choose_limits(schedule: Schedule, factor: float, min_cases: dict[str, int]) -> dict[str, int]:
-    """Return the limits with which reading each split stays within ``factor`` times its fraction of the budget.
-
-    Clips are dropped before cases, since the clips of a video are similar. The split that gives the result (test, or
-    validation if there is no test) is always read in full.
-    """
-    limits = {}
-    limited_splits = ("train", "val") if schedule.data.test_fraction else ("train",)
-    for split in limited_splits:
-        num_cases = schedule.count_cases(split)
-        allowed_s = factor * READING_FRACTIONS[split] * schedule.budget_s
-        readable_fraction = allowed_s / max(schedule.estimate_reading_s(split), 1e-9)
-        sufficient_fraction = 1 if split == "train" else 1 - _MIN_VALIDATION_SAVING
-        if not num_cases or readable_fraction >= sufficient_fraction:
-            continue
-        may_limit_clips = split == "train" and schedule.reads_only_its_clips and _CLIPS_KEY not in schedule.fixed
-        if may_limit_clips:
-            all_clips = schedule.count_encoded_clips()
-            max_clips = max(round(readable_fraction * all_clips), math.ceil(min_cases[split] / num_cases))
-            if max_clips < all_clips:
-                limits[_CLIPS_KEY] = max_clips
-                readable_fraction *= all_clips / schedule.count_encoded_clips(max_clips)
-        cases_for_classes = _MIN_CASES_PER_CLASS * len(schedule.data.class_counts)
-        max_cases = max(int(readable_fraction * num_cases), min_cases[split], cases_for_classes)
-        cases_key = f"train.max_{split}_cases"
-        if max_cases < num_cases and cases_key not in schedule.fixed:
-            limits[cases_key] = max_cases
-    return limits
-
-
-def describe_limits(schedule: Schedule, limits: dict[str, int]) -> Choice:
-    """Return the `Choice` for the result of `choose_limits`."""
-    phrases = [
-        f"{limits[key]:,} of about {schedule.count_cases(split):,} {name} cases"
-        for split, name in (("train", "training"), ("val", "validation"))
-        if (key := f"train.max_{split}_cases") in limits
-    ]
-    if _CLIPS_KEY in limits:
-        phrases.append(f"{counted(limits[_CLIPS_KEY], 'clip')} of each training video")
-    reason = f"the run reads only {', '.join(phrases)}, to leave time to train. A larger train.minutes reads more"
-    return Choice("reading", reason, limits)
-
-
-def choose_unlabelled(schedule: Schedule, patients: int, draft: ResolvedConfig) -> Choice:
-    """Decide on ``train.unlabelled``, given the schedule that it would have and the labelled training patients."""
-    data = schedule.data
-    train = draft.config.train
-    videos = counted(data.num_unlabelled_videos, "unlabelled video")
-    obstacle = _find_teacher_obstacle(schedule, draft)
-    drawback = _find_teacher_drawback(schedule, patients)
-    # A drawback is ignored if the user has supplied videos for this purpose (``train.unlabelled_data``).
-    is_discouraged = bool(drawback) and not train.unlabelled_data
-    if train.unlabelled or not (obstacle or is_discouraged):
-        reason = f"a teacher network predicts pseudo-labels for {videos}, and the network is trained on these too"
-        may_enable_ema = not (train.ema or "train.ema" in schedule.fixed or schedule.candidate.encoder_cost)
-        averaging = {"train.ema": _TEACHER_EMA_DECAY} if may_enable_ema else {}
-        return Choice("unlabelled", reason, {"train.unlabelled": True, **averaging})
-    counts = f"{counted(data.patients, 'patient')} with labels, and {data.num_unlabelled_patients:,} without"
-    remedy = "" if obstacle else ". To use them anyway, set train.unlabelled=true"
-    reason = f"{videos} will not be used ({counts}), because {obstacle or drawback}{remedy}"
-    return Choice("unlabelled", reason, {"train.unlabelled": False})
-
-
-def _find_teacher_obstacle(schedule: Schedule, draft: ResolvedConfig) -> str:
-    """Return why a teacher cannot work with this network; empty if it can."""
-    if schedule.data.is_preprocessed or {*draft.input_spec.streams, *draft.loss.streams} != {"video"}:
-        return "this model reads more than the plain frames"
-    if schedule.candidate.encoder_cost and not schedule.fixed.get("augment.skip_encoder"):
-        return "this network trains on the cached features of a frozen encoder"
-    return ""
-
-
-def _find_teacher_drawback(schedule: Schedule, patients: int) -> str:
-    """Return why a teacher is unlikely to be worth the steps that it takes from the labels; empty if it is."""
-    if patients >= _MAX_PATIENTS_FOR_TEACHER:
-        return f"with {_MAX_PATIENTS_FOR_TEACHER} labelled patients or more, the time is better spent on those"
-    if is_for_detail(schedule.candidate):
-        return "no gain from them is known for such thin structures"
-    if schedule.data.num_unlabelled_videos < schedule.training_videos:
-        return "they are fewer than the labelled training videos"
-    if schedule.steps < _MIN_TEACHER_STEPS:
-        return "the run is too short for the network to predict useful pseudo-labels"
-    return ""
