@@ -117,7 +117,8 @@ class _Rebinder:
         memo: the copy of each object, by the ``id`` of its original. Rebinding adds to it.
         originals: the objects that were copied.
         values: all objects that are reachable from them, by ``id``. Holding them keeps their ids valid.
-        dependent_ids: the ids of the module's objects, and of everything that refers to them, even indirectly.
+        dependent_ids: the ids of the module's objects, and of everything that refers to them, even indirectly. For
+            ``lambda x: net.norm(x)``, these include ``net``, the closure cell that holds it, and the lambda.
     """
 
     def __init__(self, module: nn.Module, memo: Memo) -> None:
@@ -131,22 +132,28 @@ class _Rebinder:
     def rebind_copies(self) -> None:
         """Rebind the contents of every copy, including the copies that are made during this loop."""
         for original in self.originals:
-            duplicate = self.memo[id(original)]
-            if isinstance(duplicate, dict):
-                self._rebind_entries(duplicate, duplicate.items())
-            elif isinstance(duplicate, list):
-                self._rebind_entries(duplicate, enumerate(duplicate))
-            elif isinstance(duplicate, functools.partial):
-                function = self._rebind(duplicate.func)
-                arguments = self._rebind(duplicate.args)
-                state = (function, arguments, duplicate.keywords, vars(duplicate))
-                duplicate.__setstate__(state)  # type: ignore[attr-defined]
-            elif isinstance(duplicate, Tensor):
-                self._copy_hooks(original, duplicate)
-            attributes = getattr(duplicate, "__dict__", None)
-            # The __dict__ of a bound method is that of its function, which is shared with the original.
-            if isinstance(attributes, dict) and not isinstance(duplicate, MethodType):
-                self._rebind_entries(attributes, attributes.items())
+            self._rebind_contents(original, duplicate=self.memo[id(original)])
+
+    def _rebind_contents(self, original: Any, duplicate: Any) -> None:
+        """Rebind, in place, the items and the attributes of one copy."""
+        if isinstance(duplicate, dict):
+            self._rebind_entries(duplicate, duplicate.items())
+        elif isinstance(duplicate, list):
+            self._rebind_entries(duplicate, enumerate(duplicate))
+        elif isinstance(duplicate, functools.partial):
+            self._rebind_partial(duplicate)
+        elif isinstance(duplicate, Tensor):
+            self._copy_hooks(original, duplicate)
+        attributes = getattr(duplicate, "__dict__", None)
+        # The __dict__ of a bound method is that of its function, which is shared with the original.
+        if isinstance(attributes, dict) and not isinstance(duplicate, MethodType):
+            self._rebind_entries(attributes, attributes.items())
+
+    def _rebind_partial(self, duplicate: functools.partial[Any]) -> None:
+        """Rebind the function and the arguments of a partial. They are read-only, so its pickle state is set."""
+        function = self._rebind(duplicate.func)
+        arguments = self._rebind(duplicate.args)
+        duplicate.__setstate__((function, arguments, duplicate.keywords, vars(duplicate)))  # type: ignore[attr-defined]
 
     def _rebind_entries(self, container: Any, entries: Iterable[tuple[Any, Any]]) -> None:
         for key, value in list(entries):

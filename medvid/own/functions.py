@@ -153,8 +153,8 @@ class FunctionLoss:
     def _make_probe(self, output_shape: Sequence[int]) -> LossProbe:
         task = task_of(self.output)
         sample_shape = tuple(output_shape[1 if task.belongs_to == "clip" else 2 :])
-        has_classes = sample_shape[0] > 1 if task.belongs_to == "pixel" else task.exclusive
-        return LossProbe(self.function, sample_shape, has_class_indices=has_classes, is_numeric=task.numeric)
+        has_class_indices = sample_shape[0] > 1 if task.belongs_to == "pixel" else task.exclusive
+        return LossProbe(self.function, sample_shape, has_class_indices=has_class_indices, is_numeric=task.numeric)
 
     def _call_plain(self, outputs: Mapping[str, Tensor], batch: Batch, labelled: Tensor) -> Any:
         """Call a function of ``(logits, target)`` on the labelled samples, with auxiliary heads if it takes a list."""
@@ -193,17 +193,23 @@ class FunctionLoss:
             targets = batch["targets"] if task.belongs_to == "clip" else batch["frame_targets"]
             target = targets[self.output.name][labelled]
             return logits, target.long() if task.exclusive else target.float().reshape(logits.shape)
-        # Few losses can ignore pixels. So unlabelled pixels become correctly predicted background, which costs nothing.
-        mask = batch["mask"][labelled]
-        is_binary = logits.shape[1] == 1
-        # The logits [1,K,1,1] of a certain background: class 0 is high and the others are low, or the only one is low.
-        background = torch.full_like(logits[:1, :, :1, :1], -_SATURATED_LOGIT)
-        background[:, 0] = -_SATURATED_LOGIT if is_binary else _SATURATED_LOGIT
-        is_unlabelled = mask == UNLABELLED
-        logits = torch.where(is_unlabelled[:, None], background, logits)
-        mask = mask.masked_fill(is_unlabelled, 0)
-        target = mask[:, None].float() if is_binary else mask
-        return logits, target
+        return _pair_with_mask(logits, batch["mask"][labelled])
+
+
+def _pair_with_mask(logits: Tensor, mask: Tensor) -> tuple[Tensor, Tensor]:
+    """Return logits [N,K,H,W] with their target. Unlabelled pixels become correctly predicted background.
+
+    Few losses can ignore pixels, but a correct prediction costs nothing.
+    """
+    is_binary = logits.shape[1] == 1
+    # The logits [1,K,1,1] of a certain background: class 0 is high and the others are low, or the only one is low.
+    background = torch.full_like(logits[:1, :, :1, :1], -_SATURATED_LOGIT)
+    background[:, 0] = -_SATURATED_LOGIT if is_binary else _SATURATED_LOGIT
+    is_unlabelled = mask == UNLABELLED
+    logits = torch.where(is_unlabelled[:, None], background, logits)
+    mask = mask.masked_fill(is_unlabelled, 0)
+    target = mask[:, None].float() if is_binary else mask
+    return logits, target
 
 
 def build_metric(name: str, outputs: tuple[OutputSpec, ...]) -> Metric | CaseMetric:

@@ -79,6 +79,11 @@ def encode_one_hot(labels: Tensor, num_classes: int) -> Tensor:
     return F.one_hot(labels, num_classes).movedim(-1, 1).float().contiguous()
 
 
+def _to_logits(prediction: Tensor) -> Tensor:
+    """Return a prediction of 0 and 1 as logits: 3 for the predicted class, and -2 for the others."""
+    return 5 * prediction - 2
+
+
 class LossProbe:
     """Tests a loss on synthetic predictions that have the shape of real ones, and are the same in every process.
 
@@ -92,8 +97,8 @@ class LossProbe:
 
     Attributes:
         target: a synthetic target of a few samples, in which the labels form stripes.
-        perfect_prediction: the target as values 0 and 1 in the shape of the logits. The tests scale it to get logits:
-            ``5 * prediction - 2``, for example, gives 3 for the true class and -2 for the others.
+        perfect_prediction: the target as values 0 and 1 in the shape of the logits. The tests scale it to get logits,
+            as `_to_logits` does.
         wrong_prediction: the same for labels that are wrong everywhere.
     """
 
@@ -113,7 +118,8 @@ class LossProbe:
         num_samples = 3 if self.num_channels == 2 else 2
         shape = (num_samples, *(sample_shape[1:] if has_class_indices else sample_shape))
         positions = torch.arange(math.prod(shape)).reshape(shape)
-        labels = positions // max(1, shape[-1] // 4) % self.num_label_values
+        stripe_width = max(1, shape[-1] // 4)
+        labels = positions // stripe_width % self.num_label_values
         self.target = labels if has_class_indices else labels.float()
         self.perfect_prediction = self._encode(labels)
         self.wrong_prediction = self._encode((labels + 1) % self.num_label_values)
@@ -151,10 +157,7 @@ class LossProbe:
         return ignores_target and value != self._score(LossForm(), 2 * logits + 1, target)
 
     def _list_working_forms(self) -> list[LossForm]:
-        """List the forms in which the loss runs.
-
-        The plain form is first if it works. Otherwise, the forms in which a perfect prediction scores best are first.
-        """
+        """List the forms in which the loss runs. The target is converted only if the plain form does not suit."""
         plain = LossForm()
         squeezed = LossForm("squeezed")
         is_binary_mask = self.is_mask and self.num_channels == 1
@@ -166,12 +169,16 @@ class LossProbe:
         if not math.isnan(gain) and not needs_background:
             can_squeeze = self.num_channels == 1 and not math.isnan(self._measure_gain(squeezed))
             return [plain, squeezed] if can_squeeze else [plain]
+        return self._list_working_converted_forms(is_binary_mask)
+
+    def _list_working_converted_forms(self, is_binary_mask: bool) -> list[LossForm]:
+        """List the other forms in which the loss runs. Those with a positive gain are first."""
         forms = self._list_converted_forms(is_binary_mask)
         gains = {form: self._measure_gain(form) for form in forms}
         working_forms = [form for form in forms if not math.isnan(gains[form])]
         if not working_forms:  # a loss for probabilities may fail on any logits, which `check` then explains
             working_forms = [
-                form for form in (plain, *forms) if not math.isnan(self._score(form, self.perfect_prediction))
+                form for form in (LossForm(), *forms) if not math.isnan(self._score(form, self.perfect_prediction))
             ]
         return sorted(working_forms, key=lambda form: gains.get(form, 0) > 0, reverse=True)
 
@@ -215,13 +222,14 @@ class LossProbe:
     def _ignores_order(self, form: LossForm) -> bool:
         """Return whether the loss prefers correct predictions, yet ignores their order among the samples."""
         target = self._make_varied_targets()
-        logits = target if self.is_numeric else 5 * self._encode(target) - 2
+        logits = target if self.is_numeric else _to_logits(self._encode(target))
         correct_loss = self._score(form, logits, target)
         wrong_loss = self._score(form, -logits, target)
         shuffled_losses = (self._score(form, logits.roll(shift, 0), target) for shift in (1, 2))
-        gain = abs(wrong_loss - correct_loss)
-        is_sensitive = gain > _NEGLIGIBLE_FRACTION * abs(correct_loss)
-        return is_sensitive and all(abs(loss - correct_loss) < _ROUNDING_TOLERANCE * gain for loss in shuffled_losses)
+        loss_range = abs(wrong_loss - correct_loss)
+        if not loss_range > _NEGLIGIBLE_FRACTION * abs(correct_loss):  # it hardly reacts to errors, or has failed
+            return False
+        return all(abs(loss - correct_loss) < _ROUNDING_TOLERANCE * loss_range for loss in shuffled_losses)
 
     def _make_varied_targets(self) -> Tensor:
         """Return targets that differ widely: all classes, masks from empty to full, or numbers of all magnitudes."""
@@ -256,9 +264,16 @@ class LossProbe:
         return self._check_direction(form)
 
     def _check_takes_logits(self, form: LossForm) -> list[str]:
-        """Reject a loss that certainly expects probabilities, and return a warning for one that probably does."""
-        # The perfect prediction holds 0 and 1. Unscaled, it is a perfect *probability*, for which a loss that expects
-        # probabilities is about 0. Scaled by 100 or 1000 it is a confident logit, which only a loss for logits takes.
+        """Reject a loss that certainly expects probabilities, and return a warning for one that probably does.
+
+        The perfect prediction, which holds 0 and 1, is scored at three scales. Typical values are::
+
+            loss                        x 1        x 100       x 1000      verdict
+            nn.BCEWithLogitsLoss        above 0    bounded     the same    takes logits
+            nn.BCELoss                  0          fails       fails       rejected
+            nn.NLLLoss                  -1         -100        -1000       rejected
+            nn.MSELoss                  0          large       larger      warning
+        """
         loss_at_1 = self._score(form, self.perfect_prediction)
         loss_at_100 = self._score(form, 100 * self.perfect_prediction)
         loss_at_1000 = self._score(form, 1000 * self.perfect_prediction)
@@ -334,8 +349,8 @@ class LossProbe:
 
     def _measure_gain(self, form: LossForm) -> float:
         """Return the loss of a wrong prediction minus that of a perfect one. It is positive for a sound loss."""
-        wrong_loss = self._score(form, 5 * self.wrong_prediction - 2)
-        perfect_loss = self._score(form, 5 * self.perfect_prediction - 2)
+        wrong_loss = self._score(form, _to_logits(self.wrong_prediction))
+        perfect_loss = self._score(form, _to_logits(self.perfect_prediction))
         return wrong_loss - perfect_loss
 
     def _score(self, form: LossForm, logits: Tensor, target: Tensor | None = None) -> float:

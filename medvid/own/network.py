@@ -144,25 +144,24 @@ class CustomNetwork(nn.Module):
         return auxiliary | outputs
 
     def _crop_output(self, name: str, output: Tensor, padded: Tensor, batch: Batch) -> Tensor:
-        """Remove the padding from an output. For a clip-level task, average per-frame predictions over real frames."""
+        """Remove the padding from an output. One of an unexpected shape is passed on, for `OutputHook` to report."""
         task = self.tasks[name]
         _, frames, _, height, width = batch["video"].shape
         if task.belongs_to == "clip":
-            if output.ndim != 3 or output.shape[1] != padded.shape[1]:
-                return output
-            # The output is [B,T,K]. `frame_real` is false for the frames that only fill up a short clip.
-            real = batch["frame_real"][..., None]
-            return (output[:, :frames] * real).sum(1) / real.sum(1).clamp(min=1)
-        if task.belongs_to == "pixel" and output.ndim == 5:
+            is_per_frame = output.ndim == 3 and output.shape[1] == padded.shape[1]  # [B,T,K]
+            return _average_real_frames(output[:, :frames], batch["frame_real"]) if is_per_frame else output
+        has_image_axes = output.ndim == 5  # [B,T,K,H,W]
+        if task.belongs_to == "pixel" and has_image_axes:
             if name in self.single_structures and output.shape[2] == 2:
                 # Reduce background and foreground to one logit: the sigmoid of their difference equals their softmax.
                 output = output[:, :, 1:] - output[:, :, :1]
             output = _upsample_logits(output, padded)
-        if output.ndim == 5 and output.shape[3:] == padded.shape[3:]:
+        if has_image_axes and output.shape[3:] == padded.shape[3:]:
             output = output[..., :height, :width]
-        if task.axes == "[B,T]" and output.ndim == 3:
+        if task.axes == "[B,T]" and output.ndim == 3:  # one number per frame, returned as [B,T,1]
             output = output.squeeze(2)
-        return output[:, :frames] if output.shape[:2] == padded.shape[:2] else output
+        has_padded_length = output.shape[:2] == padded.shape[:2]
+        return output[:, :frames] if has_padded_length else output
 
 
 class _StagedNetwork(CustomNetwork):
@@ -177,6 +176,9 @@ class _StagedNetwork(CustomNetwork):
     def after_step(self, step: int) -> None:
         with self.scheduled.record():
             find_optional_methods(self.network).call_after_step(step)
+
+
+# The wrapper's stored state, heads and shapes.
 
 
 def _store_scheduled(network: CustomNetwork, state: dict[str, Tensor], prefix: str, *_: object) -> None:
@@ -261,6 +263,12 @@ def _list_heads(result: Any) -> list[Tensor]:
     return [value for value in result if isinstance(value, Tensor)]
 
 
+def _average_real_frames(predictions: Tensor, is_real_frame: Tensor) -> Tensor:
+    """Average predictions [B,T,K] over time, without the frames that only fill up a short clip."""
+    real = is_real_frame[..., None]
+    return (predictions * real).sum(1) / real.sum(1).clamp(min=1)
+
+
 def _upsample_logits(logits: Tensor, video: Tensor) -> Tensor:
     """Upsample logits to the video's size if their sides are an exact fraction of it, such as SegFormer's quarter."""
     height, width = logits.shape[3:]
@@ -279,13 +287,15 @@ def _pad(video: Tensor, length_multiple: int, side_multiple: int) -> Tensor:
     return F.pad(video, (0, -width % side_multiple, 0, -height % side_multiple)) if side_multiple > 1 else video
 
 
+# Building the wrapper.
+
+
 def build_network(name: str, config: Any, outputs: tuple[OutputSpec, ...], clip: ClipSpec) -> nn.Module:
     """Build the registered custom network with this name; see `ModelSpec.build`. The user's module is copied."""
     user_model = get_registered_object("model", name)
     if isinstance(user_model, ModelSpec):
-        return _call_builder(
-            user_model.build if callable(user_model.build) else resolve(user_model.build), clip, config, outputs
-        )
+        build = user_model.build if callable(user_model.build) else resolve(user_model.build)
+        return _call_builder(build, clip, config, outputs)
     network = copy_module(user_model) if isinstance(user_model, nn.Module) else _call_builder(user_model, clip, outputs)
     wrapper_class = _StagedNetwork if find_optional_methods(network).has_step_hooks else CustomNetwork
     wrapped = wrapper_class(network, outputs)
@@ -331,6 +341,9 @@ def reject_lazy_layers(module: nn.Module, kind: str) -> None:
         )
 
 
+# Evaluation mode.
+
+
 @contextmanager
 def set_to_evaluation(network: nn.Module, keeps_dropout: bool = False) -> Iterator[None]:
     """Context manager for evaluation mode, which restores each layer's mode. See `set_to_prediction` for dropout."""
@@ -365,6 +378,9 @@ def set_to_prediction(network: nn.Module) -> None:
     network.eval()
     for layer in dropout:
         layer.train()
+
+
+# Finding the padding by trial.
 
 
 def make_trial_batch(network: nn.Module, clip: ClipSpec, frames: int) -> Any:
@@ -441,7 +457,8 @@ def _describe_wrong_channels(network: CustomNetwork, outputs: OutputHook, clip: 
     for channels in sorted({1, first_in_channels} - {0, clip.channels}):
         other_clip = replace(clip, channels=channels, mean=(0.0,) * channels, std=(1.0,) * channels)
         failures = _try_paddings(network, outputs, other_clip)
-        if not failures or any(isinstance(error, MedvidError) for error in failures):  # only its result is wrong
+        has_run = not failures or any(isinstance(error, MedvidError) for error in failures)  # even with a wrong result
+        if has_run:
             axis = 1 if isinstance(network.network, FrameByFrame | AsVolume) else 2
             grey_hint = f", or begin its forward with `x = x.mean({axis}, keepdim=True)`" if channels == 1 else ""
             return (

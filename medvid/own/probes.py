@@ -279,21 +279,41 @@ def probe_loss(
     examples = list(make_examples(num_clips, replace(clip, streams=(*clip.streams, *streams)), outputs))
     listener = module if find_optional_methods(module).has_step_hooks else loss_copy
     for step in _announce_steps(listener):
-        values = []
-        gradients: list[tuple[str, Tensor]] = []
-        for index, (predictions, batch) in enumerate(examples):
-            if reference:
-                predictions = _complete_outputs(predictions, reference.outputs)
-            inputs = tree_map_only(Tensor, lambda tensor: _make_leaf(tensor, perturbation), predictions)
-            value = _compute_mean_loss(loss_copy, inputs, batch)
-            if value.requires_grad:
-                value.backward()  # type: ignore[no-untyped-call]
-            values.append(value)
-            leaves = _name_float_tensors(inputs)
-            gradients += [(f"{index} {name}", leaf.grad) for name, leaf in leaves if leaf.grad is not None]
-        details = f"{num_clips}x{_format_clip_shape(clip)}, {len(tree_leaves(inputs))} outputs, step {step}"
-        gradient = sum_buckets(gradients)
-        yield f"{VALUES}: {details}", (torch.stack(values), LayerGradient(gradient) if has_layers else gradient)
+        results = [
+            _differentiate_loss(loss_copy, predictions, batch, reference, perturbation)
+            for predictions, batch in examples
+        ]
+        values = torch.stack([result.value for result in results])
+        gradient = sum_buckets(
+            [
+                (f"{index} {name}", input_gradient)
+                for index, result in enumerate(results)
+                for name, input_gradient in result.gradients
+            ]
+        )
+        details = f"{num_clips}x{_format_clip_shape(clip)}, {results[-1].num_inputs} outputs, step {step}"
+        yield f"{VALUES}: {details}", (values, LayerGradient(gradient) if has_layers else gradient)
+
+
+class _LossResult(NamedTuple):
+    """A loss's value on one example, the gradients of its inputs by name, and the number of those inputs."""
+
+    value: Tensor
+    gradients: list[tuple[str, Tensor]]
+    num_inputs: int
+
+
+def _differentiate_loss(
+    loss: Loss, predictions: Mapping[str, Tensor], batch: Any, reference: ClipOutputs | None, perturbation: float
+) -> _LossResult:
+    """Run a loss forward and backward on one example; see `probe_loss` for the arguments."""
+    outputs = _complete_outputs(predictions, reference.outputs) if reference else predictions
+    inputs = tree_map_only(Tensor, lambda tensor: _make_leaf(tensor, perturbation), outputs)
+    value = _compute_mean_loss(loss, inputs, batch)
+    if value.requires_grad:
+        value.backward()  # type: ignore[no-untyped-call]
+    gradients = [(name, leaf.grad) for name, leaf in _name_float_tensors(inputs) if leaf.grad is not None]
+    return _LossResult(value, gradients, num_inputs=len(tree_leaves(inputs)))
 
 
 def _count_clips(outputs: tuple[OutputSpec, ...]) -> int:

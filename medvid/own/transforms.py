@@ -38,11 +38,13 @@ from medvid_core.tasks import find_mask_output
 _SIGNATURE_HINT = "It gets (video, mask), uint8 [T,3,H,W] and [T,H,W], and returns both."
 
 _TRIAL_PIXELS = 2**22
-"""A test transforms about this many pixels, but at least 8 and at most 48 clips."""
+_MIN_TRIALS = 8
+_MAX_TRIALS = 48
+"""A test transforms about this many pixels in all, within these limits on the number of clips."""
 
-_DARK = 30
-_BRIGHT = 220
-_VISIBLE = 40
+_DARK_LEVEL = 30
+_BRIGHT_LEVEL = 220
+_MIN_VISIBLE_DIFFERENCE = 40
 """The grey levels of a marker in two test clips, and the smallest difference that locates it after a transform."""
 
 _MARKER_POSITIONS = ((0, 1 / 8, 5 / 16), (1 / 2, 3 / 8, 9 / 16), (1 / 2, 11 / 16, 3 / 8))
@@ -143,12 +145,12 @@ class ClipTransform:
         has happened to the colours.
         """
         videos = []
-        for level in (_DARK, _BRIGHT):
+        for level in (_DARK_LEVEL, _BRIGHT_LEVEL):
             transformed, mask = self.apply_seeded(video.masked_fill(marker[:, None], level), marker.byte(), seed)
             videos.append(transformed.short())
         dark_video, bright_video = videos
         difference = (bright_video - dark_video).abs().amax(1)
-        in_video = difference > max(_VISIBLE, int(difference.max()) // 2)
+        in_video = difference > max(_MIN_VISIBLE_DIFFERENCE, int(difference.max()) // 2)
         return _MarkerTrace(marker, in_video, in_mask=(mask != 0) & (mask != UNLABELLED))
 
     def _require_pixels_in_place(self, video: Tensor, seed: int, other_annotations: Sequence[str]) -> None:
@@ -307,7 +309,8 @@ def probe_transform(name: str, info: ModelInfo, perturbation: float) -> Results:
 
 
 def _count_trials(info: ModelInfo) -> int:
-    return min(48, max(8, _TRIAL_PIXELS // (info.frames * info.size[0] * info.size[1])))
+    clip_pixels = info.frames * info.size[0] * info.size[1]
+    return min(_MAX_TRIALS, max(_MIN_TRIALS, _TRIAL_PIXELS // clip_pixels))
 
 
 def _make_trial_video(frames: int, size: Sequence[int]) -> Tensor:

@@ -114,14 +114,7 @@ def measure_machine(
     """Return the machine with its timings. All processes call this together, and the slowest decides."""
     start_time = time.monotonic()
 
-    def reduce_max(values: Mapping[str, float]) -> dict[str, float]:
-        """Return the maximum of each value over all processes."""
-        all_values = accelerator.gather_objects(values)
-        return {
-            name: max(process_values[name] for process_values in all_values if name in process_values)
-            for name in set().union(*all_values)
-        }
-
+    reduce_max = partial(_reduce_max, accelerator)
     layers = _describe_editable_networks(request, lambda: choose(machine)[0].data.outputs)
     get_cache_path = partial(_get_cache_path, request, machine, accelerator.device, layers)
     load = reduce_max(probe_load(accelerator.device))
@@ -140,6 +133,15 @@ def measure_machine(
         with suppress(MedvidError, OSError):
             _write_cache(get_cache_path(), measured, load)
     return measured
+
+
+def _reduce_max(accelerator: Accelerator, values: Mapping[str, float]) -> dict[str, float]:
+    """Return the maximum of each value over all processes."""
+    all_values = accelerator.gather_objects(values)
+    return {
+        name: max(process_values[name] for process_values in all_values if name in process_values)
+        for name in set().union(*all_values)
+    }
 
 
 def _read_cache(path: Path, machine: Machine, load: Mapping[str, float]) -> _Measurements | None:
@@ -176,6 +178,9 @@ def run_benchmarks(
 ) -> Machine:
     """Benchmark the plan that the timings so far lead to, and repeat until it is already timed or time runs out.
 
+    The time spent is added to the machine's ``planning_s``, which the plan subtracts from its budget. Compiling
+    kernels is counted apart: it does not use up the time for benchmarks, and only a limited part of it is added.
+
     Args:
         time_step: benchmarks a plan.
         machine: the machine, with any timings that are already known.
@@ -187,7 +192,7 @@ def run_benchmarks(
     allowed_s = max(_MIN_BENCHMARK_S, _BENCHMARK_FRACTION * budget_s)
     # The planning time before this call. A CPU's cached value is that of an earlier run, and is not counted again.
     earlier_planning_s = 0.0 if machine.timings and machine.device == "cpu" else machine.planning_s
-    compiling_s = 0.0  # only the first run on a machine compiles, so a plan pays for little of that
+    compiling_s = 0.0
     while True:
         benchmark = _find_next_benchmark(machine, choose)
         # All processes stop together, even if their hosts or their data lead them to different plans.
@@ -292,7 +297,8 @@ def _list_benchmarks(machine: Machine, choose: PlanChooser) -> Iterator[tuple[Sc
     """
     if not machine.valid_timings:
         minutes = _FIRST_CORE_MINUTES[machine.kind] / machine.speed
-        yield choose(replace(machine, minutes=min(minutes, machine.minutes) if machine.device == "cpu" else minutes))
+        first_minutes = min(minutes, machine.minutes) if machine.device == "cpu" else minutes
+        yield choose(replace(machine, minutes=first_minutes))
         return
     schedule, plan = choose(machine)
     yield schedule, plan
@@ -303,12 +309,15 @@ def _list_benchmarks(machine: Machine, choose: PlanChooser) -> Iterator[tuple[Sc
     # Some GPUs are slower in fp16 than in float32, so the same plan is timed once in float32 for comparison.
     is_compared = any(timing.precision == "no" for timing in machine.timings)
     if machine.precision == "fp16" and not is_compared and "train.precision" not in schedule.fixed:
-        choices = tuple(choice for choice in plan.choices if choice.topic != "precision")
-        in_float32 = tuple(replace(timing, precision="no") for timing in machine.timings)  # the best guess so far
-        yield (
-            replace(schedule, machine=replace(machine, fp16=False, timings=in_float32)),
-            replace(plan, choices=choices),
-        )
+        yield _convert_to_float32(schedule, plan, machine)
+
+
+def _convert_to_float32(schedule: Schedule, plan: Plan, machine: Machine) -> tuple[Schedule, Plan]:
+    """Return the same schedule and plan without half precision. The fp16 timings serve as the first estimate."""
+    choices = tuple(choice for choice in plan.choices if choice.topic != "precision")
+    timings = tuple(replace(timing, precision="no") for timing in machine.timings)
+    float32_machine = replace(machine, fp16=False, timings=timings)
+    return replace(schedule, machine=float32_machine), replace(plan, choices=choices)
 
 
 def _get_benchmark_key(schedule: Schedule) -> tuple[str, str]:
@@ -351,10 +360,10 @@ def _get_cache_path(request: PlanRequest, machine: Machine, device: torch.device
     device_name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
     settings = {key: value for key, value in draft.settings.items() if key not in ("seed", "train.minutes")}
     hardware = platform.node(), device_name, machine.processes, machine.cores, machine.count_loaders(), machine.bf16
-    route = (machine.is_experimental,) if machine.device != "cpu" else ()  # replayed steps take other times
+    gpu_mode = (machine.is_experimental,) if machine.device != "cpu" else ()  # replayed steps take other times
     models: list[object] = [(draft.model.name, draft.model.candidates)]
     for relative in request.relatives:
         spec = registry().get(ModelSpec, relative.model)
         models.append((relative, spec.candidates, spec.overrides))
-    key = repr((hardware, *route, torch.__version__, medvid_core.__version__, settings, models, layers))
+    key = repr((hardware, *gpu_mode, torch.__version__, medvid_core.__version__, settings, models, layers))
     return find_cache_root(draft.config.cache) / "timings" / f"{hash_value(key)[:32]}.json"

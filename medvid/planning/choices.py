@@ -47,11 +47,11 @@ _ANOMALY_LABEL_PHRASES = {
 }
 
 
-def build_plan(request: PlanRequest, option: PlanOption, whole_frame_schedule: Schedule, outlook: str) -> Plan:
+def build_plan(request: PlanRequest, option: PlanOption, whole_frame_schedule: Schedule, network_remark: str) -> Plan:
     """Return the settings of an option, each with its reason.
 
-    ``whole_frame_schedule`` is the best schedule without patches, to which the reason for patches refers. ``outlook``
-    is appended to the reason for the network.
+    ``whole_frame_schedule`` is the best schedule without patches, to which the reason for patches refers.
+    ``network_remark`` is appended to the reason for the network.
     """
     schedule = option.schedule
     choices = [
@@ -64,7 +64,7 @@ def build_plan(request: PlanRequest, option: PlanOption, whole_frame_schedule: S
         # Only the user's settings count as fixed here, so the plan names the method unless the user has.
         method_choice = omit_fixed(method_choice, fixed=request.user_settings, user_settings=request.user_settings)
         choices = [method_choice, *(choice for choice in choices if choice.topic not in _TOPICS_LEFT_TO_METHODS)]
-    explanation = _ANOMALY_LABEL_PHRASES.get(schedule.data.anomaly_labels, "") + outlook
+    explanation = _ANOMALY_LABEL_PHRASES.get(schedule.data.anomaly_labels, "") + network_remark
     network_choices = _raise_learning_rate(request, schedule, _describe_network(request, schedule, explanation))
     weights = schedule.candidate.weights if request.chooses_weights else ""
     return Plan((*network_choices, *option.extra_choices, *choices), weights)
@@ -161,8 +161,8 @@ def _describe_changed_network(request: PlanRequest, schedule: Schedule) -> str:
     """Describe the network if the user's weights or backbone make the candidate's summary untrue; else return ""."""
     candidate = schedule.candidate
     user_weights = request.draft.weights
-    borrowed = "the recipe" if schedule.machine.timings else "the recipe and the time estimate"
-    recipe_phrase = f"with {borrowed} of: {candidate.summary}"
+    reused_parts = "the recipe" if schedule.machine.timings else "the recipe and the time estimate"
+    recipe_phrase = f"with {reused_parts} of: {candidate.summary}"
     if name := _find_replacement_name(request, candidate):
         return candidate.summary if candidate.summary.startswith(f"{name}, ") else f"{name}, {recipe_phrase}"
     if user_weights is not None and find_foreign_settings(request, candidate):
@@ -274,8 +274,10 @@ def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
     """
     planned_terms = find_terms(registry(), candidate.settings.get("loss") or request.draft.inherited_loss)
     weighted_term = next((term for term in planned_terms if "class_weights" in term.settings), None)
-    if weighted_term is None or "loss.name" not in request.user_settings:
-        return weighted_term is not None
+    if weighted_term is None:
+        return False
+    if "loss.name" not in request.user_settings:
+        return True
     user_terms = request.draft.loss_terms
     return is_sum(user_terms) and any(map(weighted_term.is_same_as, user_terms))
 

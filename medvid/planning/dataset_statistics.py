@@ -386,8 +386,8 @@ def _summarise_segments(cases: Sequence[Case], outputs: Sequence[OutputSpec]) ->
             durations_s[output.name, class_index].append(frames / (case.fps or DEFAULT_FPS))
     if not has_changes:
         return ()
-    brief_s, usual_s = np.quantile(np.concatenate(list(durations_s.values())), (0.1, 0.5))
-    return float(min(brief_s, *map(statistics.median, durations_s.values()))), float(usual_s)
+    brief_s, median_s = np.quantile(np.concatenate(list(durations_s.values())), (0.1, 0.5))
+    return float(min(brief_s, *map(statistics.median, durations_s.values()))), float(median_s)
 
 
 def _measure_rarest(cases: Sequence[Case], output: OutputSpec) -> float:
@@ -410,18 +410,19 @@ def _count_videos_without_masks(draft: ResolvedConfig, index: Index) -> tuple[in
     """Return how many videos without masks the data set does not hold out, and how many further patients they show."""
     all_videos = index_unlabelled(draft, index)
     outputs = draft.outputs(index.outputs)
-    videos = [case for case in all_videos.cases if not has_target(case, *outputs)]
-    videos = [case for case in (*videos, *all_videos.unlabelled) if case.split in (None, "train")]
-    labelled = {case.group_id for case in all_videos.cases if case.mask_count}
-    return len(videos), len({case.group_id for case in videos} - labelled)
+    without_target = [case for case in all_videos.cases if not has_target(case, *outputs)]
+    videos = [case for case in (*without_target, *all_videos.unlabelled) if case.split in (None, "train")]
+    labelled_patients = {case.group_id for case in all_videos.cases if case.mask_count}
+    return len(videos), len({case.group_id for case in videos} - labelled_patients)
 
 
 def _count_unlabelled(index: Index, labelled: Sequence[Case], training_fraction: float) -> int:
     """Return about how many videos without annotation are trained on: those of held-out patients are not."""
-    patients = {case.group_id for case in labelled}
-    of_other_patients = sum(case.group_id not in patients for case in index.unlabelled)
-    num_to_split = len(index.cases) - len(labelled) + len(index.unlabelled) - of_other_patients
-    return of_other_patients + round(training_fraction * num_to_split)
+    labelled_patients = {case.group_id for case in labelled}
+    # Videos of patients without any label are all trained on. The remaining ones follow their patient's split.
+    num_always_trained = sum(case.group_id not in labelled_patients for case in index.unlabelled)
+    num_without_annotation = len(index.cases) - len(labelled) + len(index.unlabelled)
+    return num_always_trained + round(training_fraction * (num_without_annotation - num_always_trained))
 
 
 def _select_benchmark_cases(cases: Sequence[Case], draft: ResolvedConfig, step: int) -> list[Case]:
@@ -433,11 +434,11 @@ def _select_benchmark_cases(cases: Sequence[Case], draft: ResolvedConfig, step: 
     cases = [case for case in cases if draft.config.study.includes_view(case.view)] or cases
     median_length = statistics.median_low(case.frames for case in cases)
     by_distance_to_median = sorted(_sample_evenly(cases), key=lambda case: abs(case.frames - median_length))
-    typical = by_distance_to_median[:_NUM_BENCHMARK_CASES]
+    median_cases = by_distance_to_median[:_NUM_BENCHMARK_CASES]
     max_frames = step * MAX_PREPARED_FRAMES
     return [
         replace(case, frames=max_frames, times_s=case.times_s[:max_frames]) if 0 < max_frames < case.frames else case
-        for case in typical
+        for case in median_cases
     ]
 
 
@@ -471,9 +472,9 @@ def _measure_frame_shape(cases: Sequence[Case]) -> tuple[tuple[int, int], float]
     for case in cases[:: math.ceil(len(cases) / NUM_SAMPLED_VIDEOS)]:
         with contextlib.suppress(DataError):  # damaged files are reported during training
             height, width = frame_size(case)
-            rows, columns = case.spacing or (1.0, 1.0)
+            row_spacing, column_spacing = case.spacing or (1.0, 1.0)
             sizes.append((height, width))
-            aspects.append(width * columns / (height * rows))
+            aspects.append(width * column_spacing / (height * row_spacing))
     if not sizes:
         return None
     height, width = map(statistics.median_low, zip(*sizes, strict=True))
