@@ -16,6 +16,14 @@ have none, because tests keep their results fixed.
 
 The probes are in ``probes.py``; ``sketches.py`` reduces their results, and ``stored_fingerprints.py`` compares them.
 A probe's ``perturbation`` is 0, except in a second pass that measures how much rounding errors can change its results.
+
+How strict a comparison is depends on its occasion:
+
+    occasion                  initial weights     a plugin of another version     code that starts or stops failing
+                              (``with_initial``)  (``allows_upgrade``)            (``must_run``)
+    a stored run is used      compared            compared                        is a change
+    a run is resumed          skipped             skipped                         is a change
+    a model file is loaded    skipped             skipped                         is no change
 """
 
 import dataclasses
@@ -64,7 +72,7 @@ from medvid_core.caller import spell_argument
 from medvid_core.config.sections import build_section
 from medvid_core.errors import CheckpointError, MedvidError
 from medvid_core.io import checkpoint
-from medvid_core.losses.base import build_loss
+from medvid_core.losses.base import Loss, build_loss
 from medvid_core.models.build import build_model, get_model_info, load_model
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import normalise_name, registry
@@ -83,24 +91,30 @@ def keep_initial_loss(name: str, function: Any) -> Iterator[None]:
     """
     layers = function.modules() if isinstance(function, nn.Module) else ()
     buffers = [(layer, key, buffer) for layer in layers for key, buffer in layer.named_buffers(recurse=False)]
-    values = [None if nn.parameter.is_lazy(buffer) else buffer.detach().clone() for *_, buffer in buffers]
+    initial_values = [None if nn.parameter.is_lazy(buffer) else buffer.detach().clone() for *_, buffer in buffers]
     _initial_losses[name] = copy_for_trial(function)
     try:
         yield
     finally:
         _initial_losses.pop(name, None)
-        for (layer, key, buffer), value in zip(buffers, values, strict=True):
+        for (layer, key, buffer), value in zip(buffers, initial_values, strict=True):
             if value is not None:
-                # Training may have replaced the buffer or moved the loss to a GPU. Put the original tensor back, with
-                # its initial values, on the device that the loss is on now.
-                buffer.data = value
-                current_device = getattr(getattr(layer, key), "device", None)
-                setattr(layer, key, buffer.to(current_device))
+                _restore_buffer(layer, key, buffer, value)
+
+
+def _restore_buffer(layer: nn.Module, key: str, buffer: torch.Tensor, value: torch.Tensor) -> None:
+    """Put the original buffer back with this value, on the current device. Training may have replaced or moved it."""
+    buffer.data = value
+    current_device = getattr(getattr(layer, key), "device", None)
+    setattr(layer, key, buffer.to(current_device))
 
 
 def is_editable(kind: str, name: str) -> bool:
     """Return whether a component, such as a ``model`` or a ``loss``, is custom or from a third-party plugin."""
     return normalise_name(registry().find(kind, name).distribution) not in (*PACKAGES, "medvid", "medvid-core")
+
+
+# The fingerprints of a run.
 
 
 def fingerprint_code(
@@ -120,11 +134,7 @@ def fingerprint_code(
     # A loss may need inputs that the network does not read. Their preprocessors are fingerprinted too.
     streams = dict.fromkeys(stream for term in loss_terms for stream in term.spec.streams)
     preprocessor_fingerprints = _fingerprint_preprocessors(info, tuple(streams))
-    training_fingerprints = {
-        kind: Fingerprint(name, (), take_sketches(_choose_probe(kind, name, info)), _identify_machine())
-        for kind, name in (("optimizer", optimizer), ("transform", transform))
-        if is_custom_name(name)
-    }
+    training_fingerprints = _fingerprint_optimizer_and_transform(info, optimizer, transform)
     has_editable_code = any(
         (network_fingerprint, loss_fingerprints, metric_fingerprints, preprocessor_fingerprints, training_fingerprints)
     )
@@ -149,6 +159,15 @@ def fingerprint_metrics(outputs: tuple[OutputSpec, ...], names: Sequence[str]) -
         name: msgspec.to_builtins(_take_fingerprint("metric", name, partial(_probe_metric, name, outputs)))
         for name in names
         if is_editable("metric", name)
+    }
+
+
+def _fingerprint_optimizer_and_transform(info: ModelInfo, optimizer: str, transform: str) -> dict[str, Fingerprint]:
+    """Return the fingerprints of those that are custom, by kind. They come from no plugin, so they have no version."""
+    return {
+        kind: Fingerprint(name, (), take_sketches(_choose_probe(kind, name, info)), _identify_machine())
+        for kind, name in (("optimizer", optimizer), ("transform", transform))
+        if is_custom_name(name)
     }
 
 
@@ -230,7 +249,10 @@ def _compare_losses(stored: RunFingerprints, info: ModelInfo, is_resumed: bool) 
 def _compare_optimizer_and_transform(stored: RunFingerprints, info: ModelInfo) -> list[CodeChange]:
     changes: list[CodeChange] = []
     for kind, fingerprint in (("optimizer", stored.optimizer), ("transform", stored.transform)):
-        if fingerprint and fingerprint.probes == PROBE_VERSION and fingerprint.name in get_registered_objects(kind):
+        if not fingerprint:
+            continue
+        is_comparable = fingerprint.probes == PROBE_VERSION and fingerprint.name in get_registered_objects(kind)
+        if is_comparable:
             changes += _compare(kind, fingerprint, _choose_probe(kind, fingerprint.name, info), must_run=True)
     return changes
 
@@ -244,6 +266,9 @@ def find_changed_metrics(
         if is_present("metric", name) and _is_comparable("metric", fingerprint, allows_upgrade):
             changes += _compare("metric", fingerprint, partial(_probe_metric, name, outputs), must_run=True)
     return changes
+
+
+# The fingerprints of a model file.
 
 
 def fingerprint_model(network: nn.Module) -> dict[str, Any]:
@@ -340,6 +365,9 @@ def _compare_model_file(file: Path) -> list[CodeChange]:
     return []
 
 
+# The probe of each kind of component.
+
+
 def _probe_network(info: ModelInfo, perturbation: float, with_initial: bool = True) -> Results:
     """Probe a newly built network: its initial weights, if ``with_initial``, and what its architecture computes."""
     network = build_model(info)
@@ -359,13 +387,7 @@ def _probe_loss(
 ) -> Results:
     """Probe a loss on the model's declared outputs, and also on any extra outputs that the network has in training."""
     spec = registry().get(LossSpec, name)
-    outputs = tuple(output for output in info.outputs if output.task in spec.tasks)
-    # Build the loss from the copy that `keep_initial_loss` made, since training may have changed the user's object.
-    initial_state = (
-        register_temporarily("loss", name, _initial_losses[name]) if name in _initial_losses else nullcontext()
-    )
-    with initial_state:
-        loss = build_loss(spec, build_section(spec.config, "loss", config), outputs)
+    loss = _build_initial_loss(spec, name, config, info)
     module = getattr(loss, "__wrapped__", loss)
     if isinstance(module, nn.Module):
         if with_initial and not _differs_among_processes("loss", name):
@@ -383,6 +405,14 @@ def _probe_loss(
     has_extra_outputs = reference.outputs.keys() > {output.name for output in info.outputs}
     if not ran_on_declared_outputs or has_extra_outputs:
         yield from probes.probe_loss(loss, info.outputs, spec.streams, reference, perturbation)
+
+
+def _build_initial_loss(spec: LossSpec, name: str, config: Mapping[str, Any], info: ModelInfo) -> Loss:
+    """Build a loss from the copy that `keep_initial_loss` made, since training may have changed the user's object."""
+    outputs = tuple(output for output in info.outputs if output.task in spec.tasks)
+    has_copy = name in _initial_losses
+    with register_temporarily("loss", name, _initial_losses[name]) if has_copy else nullcontext():
+        return build_loss(spec, build_section(spec.config, "loss", config), outputs)
 
 
 def _probe_metric(name: str, outputs: tuple[OutputSpec, ...], perturbation: float) -> Results:
@@ -404,6 +434,9 @@ def _differs_among_processes(kind: str, name: str) -> bool:
         and is_custom_name(name)
         and isinstance(get_registered_object(kind, name), nn.Module)
     )
+
+
+# Taking and comparing one fingerprint.
 
 
 def _take_fingerprint(kind: str, name: str, probe: Probe) -> Fingerprint:
@@ -446,7 +479,10 @@ def _compare(kind: str, stored: Fingerprint, probe: Probe, must_run: bool = Fals
     """
     current_sketches = run_probe(probe)
     aspect = find_differing_aspect(stored.sketches, current_sketches)
-    runs_as_before = bool(list_computed_results(current_sketches)) == bool(list_computed_results(stored.sketches))
-    if must_run and not aspect and not runs_as_before and stored.machine == _identify_machine():
-        aspect = VALUES if list_computed_results(current_sketches) else FAILURE
-    return [CodeChange(kind, stored.name, aspect)] if aspect else []
+    if aspect:
+        return [CodeChange(kind, stored.name, aspect)]
+    runs_now = bool(list_computed_results(current_sketches))
+    ran_before = bool(list_computed_results(stored.sketches))
+    if must_run and runs_now != ran_before and stored.machine == _identify_machine():
+        return [CodeChange(kind, stored.name, VALUES if runs_now else FAILURE)]
+    return []
