@@ -253,7 +253,7 @@ def _fit_size(
         machine=machine,
         candidate=candidate,
         fixed=fixed,
-        val=val_fraction,
+        val_fraction=val_fraction,
         size=(size[0], size[1]),
         patch=clip.patch,
     )
