@@ -154,9 +154,8 @@ def find_unquoted(source):
             expression = ast.unparse(part.value)
             in_command = re.search(r"medvid-run( (?!\S*[.,;:] )\S+)* \S*$", before)
             in_list = re.search(r"\b([Ss]et|[Aa]dd) [\w.]+=\[$", before)
-            if (in_command or in_list) and not re.fullmatch(
-                r"(shell_quote|quote_setting)\(.*|(\w+\.)?[A-Z_]+", expression
-            ):
+            is_safe = re.fullmatch(r"(shell_quote|quote_setting)\(.*|(\w+\.)?[A-Z_]+", expression)
+            if (in_command or in_list) and not is_safe:
                 yield expression
             before += "word"
 

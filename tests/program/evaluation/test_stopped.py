@@ -69,7 +69,7 @@ def test_an_evaluation_with_other_settings_starts_anew(medvid, stopped, tiny_run
 @pytest.mark.slow
 def test_an_evaluation_that_is_stopped_at_its_page(medvid, stopped, refused, tiny_run, tmp_path):
     words = ("evaluate", tiny_run, "evaluate.overlays=0", "--out", tmp_path / "e")
-    assert "the same command goes on" in stopped(evaluating, "show_scored", 1, *words)
+    assert "the same command resumes" in stopped(evaluating, "show_scored", 1, *words)
     assert "already holds another evaluation" in refused(*words, "evaluate.at=model")
     medvid(*words)
     assert (tmp_path / "e" / "evaluation.html").exists()

@@ -934,7 +934,11 @@ ANOMALIES = replace(
 
 @pytest.mark.parametrize(
     ("labels", "method", "said"),
-    [("none", "memory", "normal videos alone"), ("videos", "memory", "whole videos"), ("frames", "head", "of frames")],
+    [
+        ("none", "memory", "normal videos only"),
+        ("videos", "memory", "video-level labels"),
+        ("frames", "head", "frame-level labels"),
+    ],
 )
 def test_the_labels_of_anomalies_choose_the_method(labels, method, said):
     plan, config = planned(replace(ANOMALIES, anomaly_labels=labels), model="cnn-mamba")
@@ -969,7 +973,7 @@ def test_labels_of_videos_leave_the_other_methods_as_they_are():
     assert planned(replace(data, lacks_normal_videos=True), model="cnn-mamba")[1].model.config.anomaly == "head"
     plan, config = planned(data, "model.anomaly=forecast", "loss=normal-only", model="cnn-mamba")
     assert config.clip.frames <= 32
-    assert "normal videos alone" in reason(plan, "network")
+    assert "normal videos only" in reason(plan, "network")
 
 
 @pytest.mark.parametrize(

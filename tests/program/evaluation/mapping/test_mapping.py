@@ -157,7 +157,7 @@ def test_the_model_keeps_its_classes_and_strange_cases_are_left_out():
         matched(output("classification", "a2c a4c"), theirs, "plax:other", known)
     with pytest.raises(ConfigError, match=r"evaluate\.map merges all classes"):
         matched(ours, theirs, "a2c+a4c:other", known)
-    with pytest.raises(DataError, match="No case holds"):
+    with pytest.raises(DataError, match="No case is annotated"):
         matched(ours, theirs, known=known[1:2])
 
 
