@@ -65,7 +65,7 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
     assert add_class(project, "right") == 2
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.model_labelled) == ((2,), (1, 2, 3, 4))
-    assert str(case.notes[-1]).startswith("nobody has looked for right")
+    assert str(case.notes[-1]).startswith("right has not been annotated")
     project = Project(project.out)
     assert project.is_current("a")
     project.draw("a", 4, Drawing(mask=paint(left=1, right=2)))
@@ -245,7 +245,7 @@ def test_a_new_class_is_learnt_and_scored_only_where_someone_has_looked(tmp_path
     main(["annotate", str(project.out)])
     main(["data", "check", str(project.out), "--out", str(tmp_path / "check")])
     said = " ".join("".join(capsys.readouterr()).split())
-    assert "nobody has looked for right" in said
+    assert "right has not been annotated" in said
     assert "outlined in only" not in said
     words = ["--model", "unet", "--data", str(project.out), "preset=tiny", "train.max_steps=2"]
     main([*words, "--out", str(tmp_path / "run")])
