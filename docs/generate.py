@@ -134,7 +134,7 @@ INTERNAL_MEMBERS = {
     "model_name config_file",
     "Task": "outlines_objects is_instant alarms shrink choose_metrics adapt_to may_mirror axes fits list_findings "
     "estimate_confidence logits conclude choose_alarms heads cells about_positive to_recording mark",
-    "Videos": "opened study_notes folders prepare",
+    "Videos": "listing opened study_notes folders prepare",
     "Weights": "address download",
 }
 """The members that hardly any code but medvid's own needs, by class. The manual leaves them to their docstrings."""

@@ -37,7 +37,7 @@ from medvid.cohort.model_labels import (
 )
 from medvid.cohort.recognition import SAME_IDS, Recognition, recognise_patients
 from medvid.cohort.splits import SPLIT_NAMES, has_predefined_splits, split_cases
-from medvid.evaluation.training_overlap import _TrainingOverlap, find_training_overlap
+from medvid.evaluation.training_overlap import TrainingOverlap, find_training_overlap
 from medvid.prediction.loading import LoadedModel
 from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw
 from medvid.settings.parsing import parse_overrides
@@ -161,7 +161,7 @@ def select_cases(
 
 
 def _choose_excluded_ids(
-    candidates: _Candidates, seen_ids: set[str], overlap: _TrainingOverlap, loaded: LoadedModel, index: Index
+    candidates: _Candidates, seen_ids: set[str], overlap: TrainingOverlap, loaded: LoadedModel, index: Index
 ) -> list[str]:
     """Return the ids of the candidates to exclude because of leakage. It raises an error if none would remain."""
     seen_candidate_ids = _list_ids_among(candidates.cases, seen_ids)
@@ -182,7 +182,7 @@ def _select_from_training_data(
     cases: Sequence[Case],
     split: str | None,
     settings: Sequence[str],
-    overlap: _TrainingOverlap,
+    overlap: TrainingOverlap,
 ) -> _Candidates:
     """Return the cases that were in a split when the model was trained; by default, its test cases."""
     fixed_keys = parse_overrides(settings).keys() - {"split.keep_shared", SAME_IDS}
@@ -290,7 +290,7 @@ def _keep_scored_masks(cases: list[Case], is_manual_only: bool) -> tuple[list[Ca
     return [case.drop_model_labels() for case in cases if not case.only_model_labelled], notes
 
 
-def _describe_changed_split(overlap: _TrainingOverlap, cases: Sequence[Case], split: str) -> Iterator[str]:
+def _describe_changed_split(overlap: TrainingOverlap, cases: Sequence[Case], split: str) -> Iterator[str]:
     """Yield notes on the cases that are missing from a run's split, and on cases that are new since the run."""
     present_ids = set(overlap.run_case_ids.values())
     expected_ids = [run_id for name in SPLIT_NAMES if split in ("all", name) for run_id in overlap.run_splits[name]]

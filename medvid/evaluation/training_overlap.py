@@ -31,7 +31,7 @@ from medvid_core.runs.stored import StoredRun
 
 
 @dataclass(frozen=True)
-class _TrainingOverlap:
+class TrainingOverlap:
     """The overlap between some cases and the data of a model's runs.
 
     Attributes:
@@ -102,7 +102,7 @@ class _TrainingHistory:
 
 def find_training_overlap(
     resolved: ResolvedConfig, loaded: LoadedModel, cases: Sequence[Case], settings: Sequence[str]
-) -> _TrainingOverlap:
+) -> TrainingOverlap:
     """Match cases against the recordings and patients that a model's runs have recorded.
 
     The cases count as the training data if they lie at the run's path and any of them is the run's, or if they lie
@@ -136,7 +136,7 @@ def find_training_overlap(
     lineage = Lineage.read_inherited(history.runs)
     unlabelled_lineages = [Lineage.from_run(run) for run in history.runs if read_unlabelled(run)]
     full_lineage = Lineage.join([lineage, *unlabelled_lineages])
-    return _TrainingOverlap(
+    return TrainingOverlap(
         run_splits=history.splits,
         run_case_ids=run_case_ids,
         is_training_data=is_training_data,

@@ -16,8 +16,8 @@ from PIL import Image
 from medvid.cohort.identity import identify_patients
 from medvid.cohort.recognition import Recognition
 from medvid.evaluation.analysis.shortcuts.columns import MAX_COLUMNS, read_columns
-from medvid.evaluation.selection import _TrainingOverlap
 from medvid.evaluation.subgroups import get_subgroup_values
+from medvid.evaluation.training_overlap import TrainingOverlap
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_standard import limits
@@ -484,7 +484,7 @@ def test_columns_that_may_name_the_patient_or_the_clip():
 def test_a_patient_whom_the_run_did_not_know_is_found_on_both_sides():
     cases = indexed("label;Group ID", "a;p", "b;p", "a;q", "b;r").cases
     splits = {"train": ["0", "3"], "test": ["1", "2"]}
-    known = _TrainingOverlap(splits, {name: name for name in "0123"}, True, [], Recognition(), Recognition())
+    known = TrainingOverlap(splits, {name: name for name in "0123"}, True, [], Recognition(), Recognition())
     assert known.find_seen_cases(cases) == {"0", "1", "3"}
 
 
