@@ -54,7 +54,7 @@ def test_the_spellings_of_a_class_are_one_unless_all_are_listed(exports, root, t
     names = {0: "B-lines", 2: "B-lines", 5: "b lines"}
     exports.write(root, getattr(exports, tool)({f"a_{n}.png": [(name, NODULE[1])] for n, name in names.items()}))
     assert exports.areas(root) == {("a", n): {"B-lines": 100} for n in names}
-    assert "'B-lines' and 'b lines' are taken for one" in str(open_dataset(root).notes[0])
+    assert "'B-lines' and 'b lines' are treated as one" in str(open_dataset(root).notes[0])
     assert exports.areas(root, classes=["B-lines", "b lines"]) == {("a", n): {name: 100} for n, name in names.items()}
 
 

@@ -213,7 +213,7 @@ def test_spellings_across_clips_are_one_class(tmp_path):
     found = manifest(tmp_path, "0-9:rest;10-19:walk", "0-19:rest", "b.csv")
     assert (found.outputs[0].classes, found.notes, found.cases[0].notes) == (("rest", "walk"), (), ())
     np.testing.assert_array_equal(found.cases[2].frame_targets["frame_label"], [0] * 10 + [1] * 5 + [np.nan] * 5)
-    assert "'rest' and 'Rest' are taken for one class" in str(found.cases[2].notes[0])
+    assert "'rest' and 'Rest' are treated as one class" in str(found.cases[2].notes[0])
 
 
 @pytest.mark.parametrize(("cell", "note"), [("0-1:a;2-4:b", "if seconds are meant"), ("1-5:a;6-15:b", "count from 0")])

@@ -255,7 +255,7 @@ def test_a_timeline_that_ends_early_needs_a_stated_rate(tmp_path):
 @pytest.mark.parametrize(
     ("columns", "cells", "cause"),
     [
-        ("score", ["41", "52", "47", "999"], "999 in row 5 far from all other values"),
+        ("score", ["41", "52", "47", "999"], "999 in row 5 is far from all other values"),
         ("score", ["41", "52", "47", "0.55"], "fractions among percentages"),
         ("score,exclude", ["41,", "52,", "47,", "44,x"], "uses every row"),
     ],
@@ -284,8 +284,8 @@ def open_table(root, columns, cells):
 @pytest.mark.parametrize(
     ("columns", "ambiguous", "cause", "clear"),
     [
-        ("score", ["0", "2", "4", "99"], "99 in row 5 far from", ["5", "12", "20", "99"]),
-        ("score", ["30", "45", "61", "-1"], "-1 in row 5 far from", ["-3", "0", "12", "-1"]),
+        ("score", ["0", "2", "4", "99"], "99 in row 5 is far from", ["5", "12", "20", "99"]),
+        ("score", ["30", "45", "61", "-1"], "-1 in row 5 is far from", ["-3", "0", "12", "-1"]),
         ("score", ["41", "52", "47", "0.4"], "fractions among", ["7", "22", "60", "0.4"]),
         ("score,comment", ["41,", "52,5", "47,", "44,"], "decimal comma", ["41,", "52.5,", "47,", "44,"]),
         ("score,site", ["41,x", '52,"', '47,"', "44,y"], "quotation marks", ["41,x", '52,"x, y,\nand z, too"', "47,x"]),

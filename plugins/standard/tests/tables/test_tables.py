@@ -444,14 +444,14 @@ def test_contradictions_are_refused(header, rows, cause):
 @pytest.mark.parametrize(
     ("name", "cells", "values", "note"),
     [
-        ("LVEF", "55 -1 999 0 35", [55, None, None, None, 35], "-1, 0, 999 in rows 3, 4, 5 impossible"),
-        ("ef", "0.55 0.6 -1", [0.55, 0.6, None], "-1 in row 4 impossible"),
+        ("LVEF", "55 -1 999 0 35", [55, None, None, None, 35], "-1, 0, 999 in rows 3, 4, 5 .*impossible"),
+        ("ef", "0.55 0.6 -1", [0.55, 0.6, None], "-1 in row 4 is impossible"),
         ("ef", "6.9 55 96.9", [6.9, 55, 96.9], ""),
         ("lvidd", "48 52 39", [48, 52, 39], ""),
-        ("age", "40 60 999", [40, 60, 999], "999 in row 4 far from all other values"),
+        ("age", "40 60 999", [40, 60, 999], "999 in row 4 is far from all other values"),
         ("age", "40 60 99", [40, 60, 99], ""),
-        ("age", "40 60 51 33 -45", [40, 60, 51, 33, -45], "-45 in row 6 far from all other values"),
-        ("height", "160 171 1.75 182 166", [160, 171, 1.75, 182, 166], "1.75 in row 4 far from all other values"),
+        ("age", "40 60 51 33 -45", [40, 60, 51, 33, -45], "-45 in row 6 is far from all other values"),
+        ("height", "160 171 1.75 182 166", [160, 171, 1.75, 182, 166], "1.75 in row 4 is far from all other values"),
         ("troponin", "2 9 30 80 4000", [2, 9, 30, 80, 4000], ""),
         ("change", "-1 2 -4", [-1, 2, -4], ""),
         ("stenosis", "70 0.5 40", [70, 0.5, 40], "may be fractions among percentages"),
@@ -460,7 +460,7 @@ def test_contradictions_are_refused(header, rows, cause):
 def test_impossible_values_and_codes(name, cells, values, note):
     found = indexed(name, *cells.split(), targets=(name,))
     assert [case.targets.get(name) for case in found.cases] == values
-    assert [note in each for each in map(str, found.notes)] == [True] * bool(note)
+    assert [bool(re.search(note, str(remark))) for remark in found.notes] == [True] * bool(note)
 
 
 def test_one_file_in_two_rows():
