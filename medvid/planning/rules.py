@@ -126,9 +126,8 @@ def choose_validation(data: DatasetStatistics, is_required: bool, calibrates: bo
     if data.has_lesions:
         num_patients = min(num_patients, _MAX_LESION_VALIDATION_PATIENTS)
         reason = f"about {num_patients} patients are used to select the checkpoint and the lesion threshold"
-        return Choice(
-            "validation", reason, {"split.val": min(data.val_fraction, round(num_patients / data.patients, 4))}
-        )
+        fraction = min(data.val_fraction, round(num_patients / data.patients, 4))
+        return Choice("validation", reason, {"split.val": fraction})
     if data.level == "pixel" and num_patients > MAX_PIXEL_VALIDATION_PATIENTS:
         num_patients = MAX_PIXEL_VALIDATION_PATIENTS
         reason = f"about {num_patients} patients are used to select the checkpoint, which is enough with pixel labels"
@@ -146,15 +145,40 @@ def is_for_detail(candidate: Candidate) -> bool:
 
 def has_dense_masks(data: DatasetStatistics) -> bool:
     """Whether videos have masks throughout, and not only at a few moments."""
-    return find_mask_output(data.outputs) is not None and data.manually_labelled_frames >= max(
-        3, SPARSE_LABEL_FRACTION * data.mean_length
-    )
+    if find_mask_output(data.outputs) is None:
+        return False
+    return data.manually_labelled_frames >= max(3, SPARSE_LABEL_FRACTION * data.mean_length)
 
 
 def has_long_videos(data: DatasetStatistics) -> bool:
     """Whether videos are labelled as a whole, and at least a tenth of them are long."""
     is_long = max(data.length, data.length_p90) > LONG_VIDEO_S * (data.fps or DEFAULT_FPS)
     return data.level == "clip" and data.is_evenly_spaced and is_long
+
+
+def has_numbers(data: DatasetStatistics) -> bool:
+    """Whether videos are labelled with numbers, which plans shrink towards their baseline."""
+    return any(output.task == "regression" for output in data.outputs)
+
+
+def choose_clip_shape(data: DatasetStatistics, candidate: Candidate) -> ClipShape:
+    """Return the length and stride of the clips, and the reason for them.
+
+    A clip is longer than the median video only if it has to cover long videos.
+    """
+    if data.visit_length:
+        return _fit_visits(data, candidate.frames)
+    if data.level == "clip" and math.isinf(candidate.span_s):
+        return fit_whole_videos(data, candidate.frames)
+    if data.anomaly_labels == "videos":
+        return fit_whole_videos(data, WHOLE_VIDEO_FRAMES)
+    frames = min(candidate.frames, data.length)
+    if data.level == "clip" or (candidate.span_s and has_dense_masks(data)):
+        return _fit_duration(data, frames, candidate.span_s or SPAN_S)
+    can_span_video = data.is_evenly_spaced and 1 < frames < data.length
+    if candidate.if_still and _has_static_masks(data) and can_span_video:
+        return _fit_static_masks(data, frames)
+    return _fit_motion(data, frames)
 
 
 def fit_whole_videos(data: DatasetStatistics, max_frames: int) -> ClipShape:
@@ -186,40 +210,29 @@ def _fit_visits(data: DatasetStatistics, max_frames: int) -> ClipShape:
     return ClipShape(frames, stride, reason)
 
 
-def has_numbers(data: DatasetStatistics) -> bool:
-    """Whether videos are labelled with numbers, which plans shrink towards their baseline."""
-    return any(output.task == "regression" for output in data.outputs)
+def _fit_duration(data: DatasetStatistics, frames: int, span_s: float) -> ClipShape:
+    """Return the shape of a clip that lasts ``span_s``: 16 frames for 2 s at 32 fps → a stride of 4."""
+    stride = round(span_s * (data.fps or DEFAULT_FPS) / frames)
+    return _limit_stride(data, ClipShape(frames, stride, f"a clip should span {span_s:g} s"))
 
 
-def choose_clip_shape(data: DatasetStatistics, candidate: Candidate) -> ClipShape:
-    """Return the length and stride of the clips, and the reason for them.
+def _fit_static_masks(data: DatasetStatistics, max_frames: int) -> ClipShape:
+    """Return the shape of a clip that is spread over the median video: 8 of 80 frames → a stride of 10."""
+    stride = math.ceil(data.length / max_frames)
+    reason = f"{_describe_videos(data)}, and a clip spans them, since the masks do not move"
+    return ClipShape(math.ceil(data.length / stride), stride, reason)
 
-    A clip is longer than the median video only if it has to cover long videos.
-    """
-    if data.visit_length:
-        return _fit_visits(data, candidate.frames)
-    if data.level == "clip" and math.isinf(candidate.span_s):
-        return fit_whole_videos(data, candidate.frames)
-    if data.anomaly_labels == "videos":
-        return fit_whole_videos(data, WHOLE_VIDEO_FRAMES)
-    frames = min(candidate.frames, data.length)
-    fps = data.fps or DEFAULT_FPS
-    if data.level == "clip" or (candidate.span_s and has_dense_masks(data)):
-        span_s = candidate.span_s or SPAN_S
-        ideal = ClipShape(frames, round(span_s * fps / frames), f"a clip should span {span_s:g} s")
-        return _limit_stride(data, ideal)
-    if candidate.if_still and _has_static_masks(data) and data.is_evenly_spaced and 1 < frames < data.length:
-        stride = math.ceil(data.length / frames)
-        reason = f"{_describe_videos(data)}, and a clip spans them, since the masks do not move"
-        return ClipShape(math.ceil(data.length / stride), stride, reason)
-    motion_stride = round(fps / FRAMES_PER_S)
-    if data.manually_labelled_frames < SPARSE_LABEL_FRACTION * data.mean_length:
-        ideal = ClipShape(
-            min(frames, 3), motion_stride, f"only {data.manually_labelled_frames:.3g} of them are labelled"
-        )
+
+def _fit_motion(data: DatasetStatistics, frames: int) -> ClipShape:
+    """Return the shape of a clip with about `FRAMES_PER_S` frames a second: 60 fps → a stride of 4."""
+    stride = round((data.fps or DEFAULT_FPS) / FRAMES_PER_S)
+    has_sparse_labels = data.manually_labelled_frames < SPARSE_LABEL_FRACTION * data.mean_length
+    if has_sparse_labels:
+        frames = min(frames, 3)
+        reason = f"only {data.manually_labelled_frames:.3g} of them are labelled"
     else:
-        ideal = ClipShape(frames, motion_stride, f"about {FRAMES_PER_S} frames a second are enough to show motion")
-    return _limit_stride(data, ideal)
+        reason = f"about {FRAMES_PER_S} frames a second are enough to show motion"
+    return _limit_stride(data, ClipShape(frames, stride, reason))
 
 
 def _limit_stride(data: DatasetStatistics, ideal: ClipShape) -> ClipShape:
@@ -232,14 +245,19 @@ def _limit_stride(data: DatasetStatistics, ideal: ClipShape) -> ClipShape:
         reason = "and this network sees one at a time"
     elif data.rate and (data.fps or DEFAULT_FPS) < FRAMES_PER_S:
         reason = "and they are already subsampled to the analysis rate"
-    elif (
-        data.is_preprocessed or not data.is_evenly_spaced or any(task_of(output).is_instant for output in data.outputs)
-    ):
+    elif _needs_every_frame(data):
         reason = "and no frame can be skipped"
     else:
         stride = max(1, min(ideal.stride, data.length // frames))
         reason = f"and {ideal.reason}"
     return ClipShape(frames, stride, f"{_describe_videos(data)}, {reason}")
+
+
+def _needs_every_frame(data: DatasetStatistics) -> bool:
+    """Whether a preprocessor has chosen the frames, they are unevenly spaced, or a label marks a single instant."""
+    return (
+        data.is_preprocessed or not data.is_evenly_spaced or any(task_of(output).is_instant for output in data.outputs)
+    )
 
 
 def _describe_videos(data: DatasetStatistics) -> str:
@@ -269,11 +287,11 @@ def choose_augmentation(
 ) -> Choice:
     """Choose label-preserving augmentation for this number of training patients.
 
-    ``is_cached`` says that the encoder is frozen, so that training reads only cached features. Augmentation is then
-    limited to ``variants``, the number of augmented copies of each clip that the encoder has the time for, unless the
-    candidate's trained layers also learn from fresh clips without features (``augment.skip_encoder``).
+    ``is_cached`` says that the encoder is frozen, so that training reads only cached features. ``variants`` is then the
+    number of augmented copies of each clip that the encoder has the time for.
     """
-    if is_cached and not variants and not candidate.settings.get("augment.skip_encoder"):
+    augments_without_encoder = candidate.settings.get("augment.skip_encoder")
+    if is_cached and not variants and not augments_without_encoder:
         return Choice("augmentation", "none: the frozen encoder's features are computed once")
     groups = [*_choose_transforms(data, candidate, is_cached), _choose_mirroring(data, candidate, patients)]
     if variants:
@@ -399,10 +417,9 @@ def choose_class_weights(data: DatasetStatistics) -> Choice | None:
         return Choice("classes", f"equal weights: {examples}")
     inverse = [min(MAX_CLASS_WEIGHT, max_count / count) if count else 1.0 for count in data.class_counts]
     # Normalise the weights, so that their mean over all examples is 1 and the scale of the loss stays the same.
-    mean = sum(weight * count for weight, count in zip(inverse, data.class_counts, strict=True)) / sum(
-        data.class_counts
-    )
-    weights = tuple(round(weight / mean, 2) for weight in inverse)
+    total_weight = sum(weight * count for weight, count in zip(inverse, data.class_counts, strict=True))
+    mean_weight = total_weight / sum(data.class_counts)
+    weights = tuple(round(weight / mean_weight, 2) for weight in inverse)
     weights_text = ", ".join(f"{weight:g}" for weight in weights[:_MAX_SHOWN_WEIGHTS])
     if len(weights) > _MAX_SHOWN_WEIGHTS:
         weights_text += ", …"

@@ -10,7 +10,7 @@ upscaled again; see `medvid.planning.detail`.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from medvid.measuring.vocabulary import has_laterality
@@ -81,9 +81,8 @@ def fit_frame_size(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     candidate = draft.candidate
     if is_for_detail(candidate):
         return _fit_patches(draft, multiple)
-    sides = [side for side in candidate.sides if side**2 <= _MAX_UPSCALING * math.prod(data.size)] or candidate.sides[
-        :1
-    ]
+    max_pixels = _MAX_UPSCALING * math.prod(data.size)
+    sides = [side for side in candidate.sides if side**2 <= max_pixels] or candidate.sides[:1]
     schedules = _list_sized_schedules(draft, sides, multiple)
     size_phrase = f"the videos are {_format_size(data.size)}"
     if len(candidate.sides) == 1:
@@ -159,15 +158,19 @@ def _fit_batch(schedule: Schedule) -> Schedule:
     fixed_keys = {*schedule.fixed, *schedule.candidate.settings}
     if not schedule.overhead_s or fixed_keys & {"train.batch_size", "train.epochs", "train.max_steps"}:
         return schedule
-    for factor, is_better in ((0.5, _gains_needed_steps), (2.0, _fills_device)):
-        best = schedule
-        for _ in range(_MAX_BATCH_CHANGES):
-            changed = replace(best, batch_factor=factor * best.batch_factor)
-            if changed.batch_size == best.batch_size or not is_better(changed, best):
-                break
-            best = changed
-        if best is not schedule:
-            return best
+    smaller = _scale_batch(schedule, 0.5, _gains_needed_steps)
+    if smaller is not schedule:
+        return smaller
+    return _scale_batch(schedule, 2.0, _fills_device)
+
+
+def _scale_batch(schedule: Schedule, factor: float, is_better: Callable[[Schedule, Schedule], bool]) -> Schedule:
+    """Multiply the batch size by a factor while ``is_better(changed, current)``, up to `_MAX_BATCH_CHANGES` times."""
+    for _ in range(_MAX_BATCH_CHANGES):
+        changed = replace(schedule, batch_factor=factor * schedule.batch_factor)
+        if changed.batch_size == schedule.batch_size or not is_better(changed, schedule):
+            break
+        schedule = changed
     return schedule
 
 
@@ -221,8 +224,16 @@ def _separates_points(schedule: Schedule) -> bool:
 
 def _fit_patches(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     """Choose the smallest frames that keep the masks' detail, and the largest patches that leave ample steps."""
+    best = _choose_size_for_detail(draft, multiple)
+    if draft.candidate.patches and "clip.patch" not in draft.fixed:
+        best = _choose_patch(best)
+    size_phrase = f"the videos are {_format_size(draft.data.size)}"
+    return best, f"{size_phrase}, and this size allows a Dice of up to {best.dice_ceiling:.2f}"
+
+
+def _choose_size_for_detail(draft: Schedule, multiple: int) -> Schedule:
+    """Return the schedule with the smallest frames that keep the masks' detail, or else with the largest."""
     data = draft.data
-    candidate = draft.candidate
     step = math.lcm(16, multiple)
 
     def round_side(side: float) -> int:
@@ -230,21 +241,25 @@ def _fit_patches(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
 
     sizes = [(round_side(scale * data.size[0]), round_side(scale * data.size[1])) for scale in SCALES]
     sizes = [size for size in sizes if draft.frames * math.prod(size) <= MAX_CLIP_PIXELS] or sizes[:1]
-    sized_options = [draft] if "clip.size" in draft.fixed else [replace(draft, size=size) for size in sizes]
-    large_enough = [
-        option
-        for option in sized_options
-        if (data.smallest_class_area or 1.0) * math.prod(option.size) >= MIN_CLASS_AREA
-    ]
-    best = next((option for option in large_enough if option.dice_ceiling >= AMPLE_DICE_CEILING), sized_options[-1])
-    if candidate.patches and "clip.patch" not in draft.fixed:
-        patches = [(min(side, best.size[0]), min(side, best.size[1])) for side in candidate.patches]
-        options = [_fit_batch(replace(best, patch=patch)) for patch in patches]
-        options = [option for option in options if option.has_context] or options[-1:]
-        ample = [option for option in options if option.affordable_steps >= AMPLE_STEPS_FACTOR * candidate.least_steps]
-        best = ample[-1] if ample else options[0]
-    size_phrase = f"the videos are {_format_size(data.size)}"
-    return best, f"{size_phrase}, and this size allows a Dice of up to {best.dice_ceiling:.2f}"
+    schedules = [draft] if "clip.size" in draft.fixed else [replace(draft, size=size) for size in sizes]
+    return next(filter(_keeps_detail, schedules), schedules[-1])
+
+
+def _keeps_detail(schedule: Schedule) -> bool:
+    """Whether the smallest class covers enough pixels at this frame size, and the Dice ceiling is high."""
+    class_pixels = (schedule.data.smallest_class_area or 1.0) * math.prod(schedule.size)
+    return class_pixels >= MIN_CLASS_AREA and schedule.dice_ceiling >= AMPLE_DICE_CEILING
+
+
+def _choose_patch(draft: Schedule) -> Schedule:
+    """Return the schedule with the largest patch that leaves ample steps, or else the smallest with enough context."""
+    height, width = draft.size
+    patches = [(min(side, height), min(side, width)) for side in draft.candidate.patches]
+    schedules = [_fit_batch(replace(draft, patch=patch)) for patch in patches]
+    schedules = [schedule for schedule in schedules if schedule.has_context] or schedules[-1:]
+    ample_steps = AMPLE_STEPS_FACTOR * draft.candidate.least_steps
+    ample = [schedule for schedule in schedules if schedule.affordable_steps >= ample_steps]
+    return ample[-1] if ample else schedules[0]
 
 
 def _limit_windows(schedule: Schedule) -> Schedule:

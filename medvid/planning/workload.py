@@ -8,8 +8,22 @@ this class what each costs, and `Schedule` how many steps fit into the budget. A
 2. Once the machine has been benchmarked, each unit cost is scaled by measured / declared of the most similar timing.
 3. The other members multiply the unit costs by numbers of clips, windows or frames, as `Workload.step_s` does.
 
+The unit costs are:
+
+    training_s     the forward and backward pass of one clip
+    forward_s      the forward pass of one window
+    encoding_s     the frozen encoder's pass over one frame
+    reading_s      reading one window from the video files
+    loading_s      taking one clip from the cache, and augmenting it
+    preparing_s    preprocessing one frame
+    clip_gb        the memory for one clip in training
+    weights_gb     the memory for the weights and the optimiser
+
 A *clip* is an input in training, and a *window* is a clip on which a video is scored. Names that end in ``_s`` are
 seconds. Times "of one core" refer to the reference core; see `Machine.slowness`.
+
+`ClipLayout` provides the inputs (``data``, ``machine``, ``candidate``, and the user's ``fixed`` settings) and the shape
+of a clip (``frames``, ``stride``, ``size``, ``patch``). ``frozen`` says that training uses only cached features.
 """
 
 import math
@@ -17,6 +31,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
+from medvid.planning.batch_sizes import choose_default_batch
 from medvid.planning.dataset_statistics import MAX_PREPARED_FRAMES
 from medvid.planning.layout import ClipLayout
 from medvid.planning.machine import BenchmarkTiming, correct_cost, find_bf16_speedup, find_nearest_timing
@@ -60,15 +75,6 @@ _OVERHEAD_S = 0.005
 _MAX_OVERHEAD_FRACTION = 0.9
 """The largest fraction of a timed micro-batch that counts as such overhead."""
 
-FRAMES_PER_BATCH = 512
-"""A batch of whole videos has about this many frames."""
-
-_LABELLED_FRAMES_PER_BATCH = {"cpu": 4, "gpu": 32}
-"""A batch has about this many frames if they have masks or points, or are labelled and come as cached features."""
-
-PATCHES_PER_BATCH = {"cpu": 12, "gpu": 32}
-"""A patch shows little of its video. With fewer in a batch, the statistics of batch normalisation vary too much."""
-
 USABLE_MEMORY_FRACTION = 0.7
 """The fraction of a device's memory that a step may fill."""
 
@@ -83,13 +89,6 @@ TEACHER_WARM_UP_FRACTION = 0.25
 
 UNLABELLED_CLIP_REPEATS = 4
 """An unlabelled clip is sampled about this often. The number of clips to decode thus depends only on the steps."""
-
-_MAX_CLASSIFICATION_BATCH = 16
-_MIN_CLASSIFICATION_BATCH = 4
-"""The range of the default batch size for labels of whole videos, and for per-frame labels with a trained encoder."""
-
-_LONG_CLIP_FRAMES = 16
-"""On a CPU, clips with more frames than this get the smallest of those batch sizes, and shorter clips twice that."""
 
 _BF16_BENCHMARK_FACTOR = 1.5
 """A CPU's benchmark computes for this many times as long if it also times bfloat16."""
@@ -112,9 +111,11 @@ class Workload(ClipLayout):
 
     batch_factor: float = 1.0
 
+    # The unit costs: as declared, and as corrected by the benchmark.
+
     @cached_property
     def declared_costs(self) -> dict[str, float]:
-        """The unit costs before any benchmark, for one process. `benchmarking.Timer` lists their names and units."""
+        """The unit costs before any benchmark, for one process."""
         candidate = self.candidate
         machine = self.machine
         # The time that one process's device takes, relative to the reference core.
@@ -133,14 +134,19 @@ class Workload(ClipLayout):
             "clip_gb": candidate.memory * training_megapixels if self._needs_pixels else 0.0,
             "weights_gb": FIXED_GB - _LIBRARIES_GB,
         }
-        if machine.device == "cpu":
-            return costs
-        # A GPU's benchmark also measures these three costs, so each needs a declared value to correct.
+        return costs if machine.device == "cpu" else costs | self._declare_gpu_costs(costs)
+
+    def _declare_gpu_costs(self, costs: dict[str, float]) -> dict[str, float]:
+        """Return three more unit costs, which only a GPU's benchmark measures.
+
+        They are the fixed time per micro-batch, and the time to score one frame without and with the slow metrics.
+        """
+        machine = self.machine
         frame_s = (costs["forward_s"] + costs["reading_s"]) / self.frames
         labelled_megapixels = math.prod(self.data.size) / 1e6 * self.data.labelled_frames / self.data.mean_length
         scoring_s = frame_s + machine.slowness * SCORE_S * labelled_megapixels
         testing_s = scoring_s + machine.slowness * FURTHER_METRICS_S * labelled_megapixels
-        return costs | {"overhead_s": _OVERHEAD_S, "scoring_s": scoring_s, "testing_s": testing_s}
+        return {"overhead_s": _OVERHEAD_S, "scoring_s": scoring_s, "testing_s": testing_s}
 
     @property
     def _declared_loading_s(self) -> float:
@@ -159,6 +165,17 @@ class Workload(ClipLayout):
         # Skipped frames must be decoded too, but over a gap wider than the key frames' interval the decoder seeks.
         decoded_per_frame = self.stride * min(self.data.interval, KEY_FRAME_INTERVAL)
         return self.frames * (FRAME_S / 4 + self._frame_decoding_s * decoded_per_frame)
+
+    @property
+    def _frame_decoding_s(self) -> float:
+        """The seconds to decode one frame: of the preprocessor's output if there is one, or else of the recording."""
+        stored_size = self.size if self.data.is_preprocessed else self.data.size
+        return DECODE_S * math.prod(stored_size) / 1e6
+
+    @property
+    def _needs_pixels(self) -> bool:
+        """Whether a batch holds images or feature maps, and not just a small vector of cached features per frame."""
+        return not self.frozen or self.data.level == "pixel"
 
     @cached_property
     def _costs(self) -> dict[str, float]:
@@ -209,82 +226,20 @@ class Workload(ClipLayout):
         timings = self.machine.valid_timings if self.machine.bf16 else ()
         return find_bf16_speedup(timings, self.candidate.summary, work, self.declared_costs[f"{work}_s"])
 
-    @property
-    def _needs_pixels(self) -> bool:
-        """Whether a batch holds images or feature maps, and not just a small vector of cached features per frame."""
-        return not self.frozen or self.data.level == "pixel"
-
-    @property
-    def _frame_decoding_s(self) -> float:
-        """The seconds to decode one frame: of the preprocessor's output if there is one, or else of the recording."""
-        stored_size = self.size if self.data.is_preprocessed else self.data.size
-        return DECODE_S * math.prod(stored_size) / 1e6
-
-    @property
-    def budget_s(self) -> float:
-        """The seconds that the run may take."""
-        return 60 * self.machine.minutes
+    # The batch and its memory.
 
     @cached_property
     def batch_size(self) -> int:
         """The number of clips in a step. It can be divided evenly among the processes and their micro-batches."""
         micro_batches = self.machine.processes * self._get_fixed_count("train.accumulate", 1)
         # `batch_factor` may shrink a GPU's batch, but not below the size that a CPU would use.
-        min_size = self._choose_default_batch("cpu")
-        target_size = max(min_size, self.batch_factor * self._choose_default_batch(self.machine.kind))
+        min_size = choose_default_batch(self, "cpu")
+        target_size = max(min_size, self.batch_factor * choose_default_batch(self, self.machine.kind))
         clips_per_micro_batch = max(self._min_micro_batch, math.ceil(target_size / micro_batches))
         if not self._can_hold(clips_per_micro_batch):
             # `accumulate` will split it further, so make it a multiple of the smallest micro-batch.
             clips_per_micro_batch += clips_per_micro_batch % self._min_micro_batch
         return self._get_fixed_count("train.batch_size", micro_batches * clips_per_micro_batch)
-
-    def _choose_default_batch(self, device: str) -> int:
-        """Return the default batch size for ``cpu`` or ``gpu``, ignoring memory.
-
-        A CPU gets small batches, since it gains more from many steps than from large ones.
-        """
-        if isinstance(candidate_size := self.candidate.settings.get("train.batch_size"), int):
-            return candidate_size
-        if self.reads_whole_videos:
-            return min(_MAX_CLASSIFICATION_BATCH, max(_MIN_CLASSIFICATION_BATCH, FRAMES_PER_BATCH // self.frames))
-        trains_frame_classifier = self.data.level == "frame" and not self.frozen
-        if self.data.level == "clip" or trains_frame_classifier:
-            if device == "gpu" or self.frozen:
-                return _MAX_CLASSIFICATION_BATCH
-            return _MIN_CLASSIFICATION_BATCH if self.frames > _LONG_CLIP_FRAMES else 2 * _MIN_CLASSIFICATION_BATCH
-        return self._choose_dense_batch(device)
-
-    def _choose_dense_batch(self, device: str) -> int:
-        """Return the default batch size for masks, landmarks, or per-frame labels on cached features."""
-        is_full_resolution = not self.candidate.sides
-        if is_full_resolution:  # one such clip has as many pixels as a large batch of patches
-            return 1 if device == "cpu" else 4
-        if self.patch and self.candidate.patches:
-            return PATCHES_PER_BATCH[device]
-        frames = _LABELLED_FRAMES_PER_BATCH[device]
-        if self.patch:  # some patches miss the structures
-            frames *= 2
-        return max(2, round(frames / self.frames))
-
-    @property
-    def _min_micro_batch(self) -> int:
-        """The smallest micro-batch. On a single clip, batch normalisation would remove what distinguishes that clip.
-
-        The exception is a candidate without ``sides``, which works at full resolution and cannot fall back on smaller
-        frames if two clips do not fit. Our own such networks therefore use no batch normalisation.
-        """
-        return 2 if self.candidate.sides or self.fixed.get("train.method") else 1
-
-    def estimate_memory_gb(self, accumulate: int) -> float:
-        """Return the memory of a process that divides its part of the batch into ``accumulate`` micro-batches."""
-        return self._estimate_gb_for_clips(self.batch_size / (self.machine.processes * accumulate))
-
-    def _estimate_gb_for_clips(self, clips: float) -> float:
-        return max(FIXED_GB, _LIBRARIES_GB + self._costs["weights_gb"]) + clips * self._costs["clip_gb"]
-
-    def _can_hold(self, clips: float) -> bool:
-        """Whether a micro-batch of so many clips fits into the device's memory."""
-        return self._estimate_gb_for_clips(clips) <= USABLE_MEMORY_FRACTION * self.machine.memory_gb
 
     @cached_property
     def accumulate(self) -> int:
@@ -302,9 +257,36 @@ class Workload(ClipLayout):
         return max(1, self.batch_size // (self.machine.processes * self.accumulate))
 
     @property
+    def _min_micro_batch(self) -> int:
+        """The fewest clips in a micro-batch: two, since batch normalisation needs more than one.
+
+        A candidate without ``sides`` may have a single clip. It works at full resolution, so it cannot fall back on
+        smaller frames if two clips do not fit. Our own such networks therefore use no batch normalisation.
+        """
+        return 2 if self.candidate.sides or self.fixed.get("train.method") else 1
+
+    @property
     def fits_memory(self) -> bool:
         """Whether a micro-batch fits into the device's memory."""
         return self._can_hold(self.batch_size / (self.machine.processes * self.accumulate))
+
+    def estimate_memory_gb(self, accumulate: int) -> float:
+        """Return the memory of a process that divides its part of the batch into ``accumulate`` micro-batches."""
+        return self._estimate_gb_for_clips(self.batch_size / (self.machine.processes * accumulate))
+
+    def _can_hold(self, clips: float) -> bool:
+        """Whether a micro-batch of so many clips fits into the device's memory."""
+        return self._estimate_gb_for_clips(clips) <= USABLE_MEMORY_FRACTION * self.machine.memory_gb
+
+    def _estimate_gb_for_clips(self, clips: float) -> float:
+        return max(FIXED_GB, _LIBRARIES_GB + self._costs["weights_gb"]) + clips * self._costs["clip_gb"]
+
+    # The time to train.
+
+    @property
+    def budget_s(self) -> float:
+        """The seconds that the run may take."""
+        return 60 * self.machine.minutes
 
     @cached_property
     def epoch_steps(self) -> int:
@@ -321,54 +303,6 @@ class Workload(ClipLayout):
         if max_per_case := self._get_fixed_count("train.max_clips_per_case", 0):
             clips_per_video = min(clips_per_video, max_per_case)
         return math.ceil(self.training_videos * clips_per_video / self.batch_size)
-
-    @property
-    def _encoder_s(self) -> float:
-        """The seconds in which the frozen encoder of one process computes a window."""
-        return self.encoded_frames * self._costs["encoding_s"]
-
-    @property
-    def encoded_frames(self) -> int:
-        """The frames of a window that the frozen encoder sees."""
-        return self.frames
-
-    @property
-    def encoder_reading_s(self) -> float:
-        """The seconds to read those frames from the files."""
-        return self._costs["reading_s"]
-
-    @cached_property
-    def _loaders(self) -> int:
-        """How many clips the run will load at once. Cached features are read without workers."""
-        if self.frozen:
-            return self.machine.processes
-        pixels = self.micro_batch_size * self.frames * math.prod(self.size)
-        workers = self.fixed.get("train.workers")
-        return self.machine.count_loaders(pixels, workers if isinstance(workers, int) else None)
-
-    @property
-    def _decoding_s(self) -> float:
-        """The seconds to decode all training videos once, into the cache of frames.
-
-        It is 0 if training needs no frames, or if this would take over a quarter of the budget. Decoding is then
-        counted in each step instead; see `_clip_loading_s`.
-        """
-        span = self.frames * (self.stride if self.data.is_compressed else 1)
-        windows = self.training_videos * min(self.data.mean_length / span, 2 * self.data.labelled_frames)
-        seconds = windows * self._costs["reading_s"] / self._loaders
-        return seconds if self._needs_pixels and seconds < self.budget_s / 4 else 0.0
-
-    @property
-    def _clip_loading_s(self) -> float:
-        """The seconds in which one loader provides a clip. It must decode those that the cache of frames lacks."""
-        if not self._needs_pixels:
-            return self._costs["loading_s"]
-        frames_decoded_to_seek = min(KEY_FRAME_INTERVAL, self.data.length // 2) if self.data.is_compressed else 0
-        seeking_s = frames_decoded_to_seek * self._frame_decoding_s * self.machine.slowness
-        # Once the labelled videos are cached, only the first use of each unlabelled clip needs decoding.
-        unlabelled_fraction = (1 - TEACHER_WARM_UP_FRACTION) / 2 if self.has_teacher else 0.0
-        uncached_fraction = unlabelled_fraction / UNLABELLED_CLIP_REPEATS if self._decoding_s else 1
-        return self._costs["loading_s"] + uncached_fraction * (self._costs["reading_s"] + seeking_s)
 
     @cached_property
     def step_s(self) -> float:
@@ -391,6 +325,48 @@ class Workload(ClipLayout):
         return max(device_s, self.batch_size * loading_s, logging_s) * slowdown
 
     @property
+    def _clip_loading_s(self) -> float:
+        """The seconds in which one loader provides a clip. It must decode those that the cache of frames lacks."""
+        if not self._needs_pixels:
+            return self._costs["loading_s"]
+        frames_decoded_to_seek = min(KEY_FRAME_INTERVAL, self.data.length // 2) if self.data.is_compressed else 0
+        seeking_s = frames_decoded_to_seek * self._frame_decoding_s * self.machine.slowness
+        return self._costs["loading_s"] + self._uncached_fraction * (self._costs["reading_s"] + seeking_s)
+
+    @property
+    def _uncached_fraction(self) -> float:
+        """The fraction of the training clips that are missing from the cache of frames."""
+        has_frame_cache = self._decoding_s != 0
+        if not has_frame_cache:
+            return 1
+        # The labelled videos are cached, so only the first use of each unlabelled clip needs decoding.
+        unlabelled_fraction = (1 - TEACHER_WARM_UP_FRACTION) / 2 if self.has_teacher else 0.0
+        return unlabelled_fraction / UNLABELLED_CLIP_REPEATS
+
+    @property
+    def _decoding_s(self) -> float:
+        """The seconds to decode all training videos once, into the cache of frames.
+
+        It is 0 if training needs no frames, or if this would take over a quarter of the budget. Decoding is then
+        counted in each step instead; see `_clip_loading_s`.
+        """
+        frames_per_window = self.frames * (self.stride if self.data.is_compressed else 1)
+        windows_per_video = min(self.data.mean_length / frames_per_window, 2 * self.data.labelled_frames)
+        num_windows = self.training_videos * windows_per_video
+        decoding_s = num_windows * self._costs["reading_s"] / self._loaders
+        fills_cache = self._needs_pixels and decoding_s < self.budget_s / 4
+        return decoding_s if fills_cache else 0.0
+
+    @cached_property
+    def _loaders(self) -> int:
+        """How many clips the run will load at once. Cached features are read without workers."""
+        if self.frozen:
+            return self.machine.processes
+        pixels = self.micro_batch_size * self.frames * math.prod(self.size)
+        workers = self.fixed.get("train.workers")
+        return self.machine.count_loaders(pixels, workers if isinstance(workers, int) else None)
+
+    @property
     def benchmark_s(self) -> float:
         """The seconds of the shortest benchmark: it builds the network, and does each kind of work a few times."""
         length = min(self.data.length, MAX_PREPARED_FRAMES) if self.data.level == "clip" else self.data.length
@@ -401,30 +377,7 @@ class Workload(ClipLayout):
             computing_s *= _BF16_BENCHMARK_FACTOR
         return building_s + preparing_s + computing_s
 
-    def _estimate_pass_s(self, fraction: float, split: str = "test") -> float:
-        """Return the seconds to score a fraction of all videos once, with the windows of a split."""
-        if self._find_timing("scoring_s"):  # a measured total per frame is better than a sum of estimates
-            return self._count_frames(fraction) * self._costs["scoring_s"]
-        window_s = self._costs["forward_s"] + self._costs["reading_s" if self._needs_pixels else "loading_s"]
-        windows_s = fraction * self.data.videos * self._mean_windows[split] * window_s / self.machine.processes
-        return windows_s + self._estimate_metrics_s(fraction, SCORE_S)
-
-    def _estimate_further_metrics_s(self, fraction: float) -> float:
-        """Return the seconds for the slow metrics, which only the test computes, on a fraction of all videos."""
-        if self._find_timing("testing_s"):
-            return self._count_frames(fraction) * max(0.0, self._costs["testing_s"] - self._costs["scoring_s"])
-        return self._estimate_metrics_s(fraction, FURTHER_METRICS_S)
-
-    def _count_frames(self, fraction: float) -> float:
-        """Return the number of frames per process in a fraction of all videos."""
-        return fraction * self.data.videos * self.data.mean_length / self.machine.processes
-
-    def _estimate_metrics_s(self, fraction: float, megapixel_s: float) -> float:
-        """Return the seconds for the metrics on a fraction of all videos. Only those of masks take any time."""
-        if self.data.level != "pixel":
-            return 0.0
-        megapixels = fraction * self.data.videos * self.data.labelled_frames * math.prod(self.data.size) / 1e6
-        return megapixels * megapixel_s * self.machine.slowness / self.machine.processes
+    # The time to cache the features of a frozen encoder.
 
     @property
     def encoding_s(self) -> float:
@@ -442,3 +395,45 @@ class Workload(ClipLayout):
             encoder_s /= self.encoding_speedup
         num_videos = self.read_fractions[split] * self.data.videos
         return num_videos * windows * (encoder_s + self.encoder_reading_s) / self.machine.processes
+
+    @property
+    def _encoder_s(self) -> float:
+        """The seconds in which the frozen encoder of one process computes a window."""
+        return self.encoded_frames * self._costs["encoding_s"]
+
+    @property
+    def encoded_frames(self) -> int:
+        """The number of frames of a window that the frozen encoder sees."""
+        return self.frames
+
+    @property
+    def encoder_reading_s(self) -> float:
+        """The seconds to read the `encoded_frames` of a window from the files."""
+        return self._costs["reading_s"]
+
+    # The time to score videos. `Schedule` calls these.
+
+    def _estimate_pass_s(self, fraction: float, split: str = "test") -> float:
+        """Return the seconds to score a fraction of all videos once, with the windows of a split."""
+        if self._find_timing("scoring_s"):  # a measured total per frame is better than a sum of estimates
+            return self._count_frames(fraction) * self._costs["scoring_s"]
+        window_s = self._costs["forward_s"] + self._costs["reading_s" if self._needs_pixels else "loading_s"]
+        windows_s = fraction * self.data.videos * self._mean_windows[split] * window_s / self.machine.processes
+        return windows_s + self._estimate_metrics_s(fraction, SCORE_S)
+
+    def _estimate_further_metrics_s(self, fraction: float) -> float:
+        """Return the seconds for the slow metrics, which only the test computes, on a fraction of all videos."""
+        if self._find_timing("testing_s"):
+            return self._count_frames(fraction) * max(0.0, self._costs["testing_s"] - self._costs["scoring_s"])
+        return self._estimate_metrics_s(fraction, FURTHER_METRICS_S)
+
+    def _estimate_metrics_s(self, fraction: float, megapixel_s: float) -> float:
+        """Return the seconds for the metrics on a fraction of all videos. Only those of masks take any time."""
+        if self.data.level != "pixel":
+            return 0.0
+        megapixels = fraction * self.data.videos * self.data.labelled_frames * math.prod(self.data.size) / 1e6
+        return megapixels * megapixel_s * self.machine.slowness / self.machine.processes
+
+    def _count_frames(self, fraction: float) -> float:
+        """Return the number of frames per process in a fraction of all videos."""
+        return fraction * self.data.videos * self.data.mean_length / self.machine.processes

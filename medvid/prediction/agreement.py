@@ -1,7 +1,8 @@
 """Bias of a model's measurements against those from manual masks, on held-out patients (Bland-Altman analysis).
 
 A *check* is the result for one measurement: the number of ``patients``, the mean ``bias``, and the ``margin``, which is
-half the width of the bias's 95 % confidence interval.
+half the width of the bias's 95 % confidence interval. For example, ``{"patients": 30, "bias": -7.0, "margin": 3.0}``
+says that an ejection fraction was 4 to 10 points too low. That gives a warning, but the value is still reported.
 
 `collect_agreement` runs when a model is loaded. It reads the result tables of the model's runs and evaluations, and
 selects one check per measurement. Each prediction then uses these checks:
@@ -80,7 +81,8 @@ def find_biases(agreement: Agreement, *, biplane: bool = False) -> dict[str, str
     for name in _CARDIAC_MEASUREMENTS:
         check = agreement.get(name, {})
         is_significant = abs(check.get("bias", 0)) - check.get("margin", math.inf) > WITHHOLDING_BIAS
-        if is_significant and (biplane or not name.startswith("biplane/")):
+        applies = biplane or not name.startswith("biplane/")
+        if is_significant and applies:
             reasons[name.removeprefix("biplane/")] = f"on {_describe_bias(name, check)}"
     if reason := reasons.get("ejection_fraction_percent"):
         return dict.fromkeys(_TIED_TO_EJECTION_FRACTION, reason) | reasons
@@ -179,19 +181,23 @@ def measure_agreement(folders: Sequence[StoredRun]) -> Agreement:
         with suppress(MedvidError, OSError, KeyError, TypeError, ValueError, AttributeError):
             for name, patient, true, predicted in list(_read_pairs(folder)):
                 pairs.setdefault(name, {}).setdefault(patient, []).append((true, predicted))
-    agreement = {}
-    for name, by_patient in pairs.items():
-        num_patients = len(by_patient)
-        if num_patients < MIN_SCORED_PATIENTS:
-            continue
-        truths, predictions = np.array([np.mean(patient_pairs, axis=0) for patient_pairs in by_patient.values()]).T
-        # The errors of a percentage are in points. All others are in percent of the mean true value.
-        errors = (predictions - truths) * (1 if _is_in_points(name) else 100 / truths.mean())
-        bias = errors.mean()
-        t_quantile = stdtrit(num_patients - 1, 0.975)  # Student's t, 95 % two-sided
-        margin = t_quantile * errors.std(ddof=1) / math.sqrt(num_patients)
-        agreement[name] = {"patients": num_patients, "bias": round(float(bias), 1), "margin": round(float(margin), 1)}
-    return agreement
+    return {
+        name: _compute_check(name, list(by_patient.values()))
+        for name, by_patient in pairs.items()
+        if len(by_patient) >= MIN_SCORED_PATIENTS
+    }
+
+
+def _compute_check(name: str, pairs_by_patient: Sequence[Sequence[tuple[float, float]]]) -> dict[str, float]:
+    """Return the check of one measurement, given the (true, predicted) pairs of each patient."""
+    num_patients = len(pairs_by_patient)
+    truths, predictions = np.array([np.mean(pairs, axis=0) for pairs in pairs_by_patient]).T
+    # The errors of a percentage are in points. All others are in percent of the mean true value.
+    errors = (predictions - truths) * (1 if _is_in_points(name) else 100 / truths.mean())
+    bias = errors.mean()
+    t_quantile = stdtrit(num_patients - 1, 0.975)  # Student's t, 95 % two-sided
+    margin = t_quantile * errors.std(ddof=1) / math.sqrt(num_patients)
+    return {"patients": num_patients, "bias": round(float(bias), 1), "margin": round(float(margin), 1)}
 
 
 def _count_checked_patients(check: Mapping[str, float]) -> float:
@@ -209,12 +215,13 @@ def _is_in_points(name: str) -> bool:
 
 def _read_pairs(folder: StoredRun) -> Iterator[_Pair]:
     """Yield the pairs of a run or an evaluation, if it counts as a check."""
-    stated = folder.record.get("stated", {})
-    if not (stated or (folder / StoredRun.PIXELS).is_file()) or not _is_valid_check(folder):
+    has_reported_values = bool(folder.record.get("stated"))  # such as the ejection fractions in a data set's table
+    has_reference = has_reported_values or (folder / StoredRun.PIXELS).is_file()
+    if not has_reference or not _is_valid_check(folder):
         return
     training_case_ids = set(folder.record["dataset"].get("learnt_by_the_run", ()))
     rows = {row["case_id"]: row for row in folder.table() if row["case_id"] not in training_case_ids}
-    if stated:
+    if has_reported_values:
         yield from _read_reported_pairs(folder, list(rows.values()))
         return
     for row in rows.values():

@@ -45,6 +45,9 @@ from medvid_core.tasks import task_of
 MIN_POINT_CONFIDENCE = 0.5
 """A predicted point with a lower confidence gives a warning."""
 
+_PACE_TOLERANCE = 1.15
+"""The factor by which the frame rate may differ from training, for a model that cannot compensate for it."""
+
 
 @dataclass(frozen=True)
 class DistributionShift:
@@ -212,10 +215,10 @@ def note_inactive_temporal_stage(capabilities: Capabilities) -> list[str]:
 
 
 def note_frame_rate_mismatch(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False) -> list[str]:
-    """Warn of videos whose frame rate differs from that of every training video by more than a factor of three.
+    """Warn of videos whose frame rate is far from that of every training video.
 
-    ``adapt`` is ``clip.adapt``. If it is on, the stride compensates for a higher rate, and for a lower one until it
-    reaches 1.
+    Without test-time normalisation (``adapt`` is ``clip.adapt``), that means by more than a factor of three. With it,
+    the stride compensates for any higher rate, and for a lower one until the stride is 1.
     """
     if info.rate:
         return _warn_of_analysed_rates(info, cases)
@@ -233,14 +236,20 @@ def note_frame_rate_mismatch(info: ModelInfo, cases: Sequence[Case], adapt: bool
     mismatched = [_format_case_with_rate(case) for case in cases if case.fps and not min_fps <= case.fps <= max_fps]
     if not mismatched:
         return []
-    trained_fps = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
     advice = for_commands(
         ". If the training data were read by a data set that skips frames, name it here too: dataset=NAME"
     )
     return [
-        f"the model was trained at {trained_fps} fps, far from the rate of {join_truncated(mismatched)}: "
-        f"its predictions may be wrong{advice}"
+        f"the model was trained at {_format_training_rates(info)} fps, "
+        f"far from the rate of {join_truncated(mismatched)}: its predictions may be wrong{advice}"
     ]
+
+
+def _format_training_rates(info: ModelInfo) -> str:
+    """Return the frame rates of the training videos, such as ``30`` or ``25 to 50``."""
+    low = min(info.fps)
+    high = max(info.fps)
+    return f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
 
 
 def _format_case_with_rate(case: Case) -> str:
@@ -280,9 +289,9 @@ def _warn_of_pace(info: ModelInfo, video: Case) -> list[str]:
         fps = video.fps * (frames[-1] - frames[0]) / (len(frames) - 1)
     low = min(info.fps)
     high = max(info.fps)
-    if low / 1.15 <= fps <= 1.15 * high:
+    if low / _PACE_TOLERANCE <= fps <= _PACE_TOLERANCE * high:
         return []
-    trained_fps = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
+    trained_fps = _format_training_rates(info)
     return [
         f"The video has {fps:.3g} frames a second, and the model was trained at {trained_fps}: movements seem "
         f"{'slower' if fps > high else 'faster'} to it. Convert the video to the rate of training."

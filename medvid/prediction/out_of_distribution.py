@@ -141,8 +141,9 @@ def _choose_frames(video: Case) -> set[int]:
     chosen = {int(video.frames * (index + 0.5) / _NUM_SPREAD_FRAMES) for index in range(_NUM_SPREAD_FRAMES)}
     for labels in map(np.asarray, video.frame_targets.values()):
         classes, counts = np.unique(labels[~np.isnan(labels)], return_counts=True)
-        for rare in counts.argsort(kind="stable")[:_NUM_SPREAD_FRAMES]:
-            chosen.add(int(np.nonzero(labels == classes[rare])[0][counts[rare] // 2]))
+        for class_index in counts.argsort(kind="stable")[:_NUM_SPREAD_FRAMES]:
+            frames_of_class = np.nonzero(labels == classes[class_index])[0]
+            chosen.add(int(frames_of_class[counts[class_index] // 2]))
     return chosen
 
 
@@ -212,9 +213,9 @@ def _estimate_limit(distances: Sequence[Floats]) -> float:
     """
     num_patients = len(distances)
     log_distances = np.log1p(np.concatenate(distances))
-    bound = log_distances.mean() + special.stdtrit(num_patients - 1, 1 - FALSE_ALARM_RATE) * log_distances.std(
-        ddof=1
-    ) * np.sqrt(1 + 1 / num_patients)
+    t_quantile = special.stdtrit(num_patients - 1, 1 - FALSE_ALARM_RATE)
+    margin = t_quantile * log_distances.std(ddof=1) * np.sqrt(1 + 1 / num_patients)
+    bound = log_distances.mean() + margin
     second_largest = sorted(patient_distances.max() for patient_distances in distances)[-2]
     return float(max(np.expm1(bound), 1.25 * second_largest, MIN_DISTANCE_LIMIT))
 
@@ -229,15 +230,17 @@ def find_differing_aspects(summary: OodStatistics, video_statistics: Statistics)
         return [
             aspect
             for aspect, distribution in summary.statistics.items()
-            if _compute_distances(
-                video_statistics[aspect], np.array(distribution.mean), np.array(distribution.whitening)
-            )
-            > distribution.limit
+            if _exceeds_limit(video_statistics[aspect], distribution)
         ]
     except (KeyError, ValueError) as error:
         raise CheckpointError(
             f"The model file's summary of its training images is damaged ({error!r}). Get the file again."
         ) from error
+
+
+def _exceeds_limit(values: Floats, distribution: FeatureDistribution) -> bool:
+    distance = _compute_distances(values, np.array(distribution.mean), np.array(distribution.whitening))
+    return bool(distance > distribution.limit)
 
 
 def find_ood_aspects(info: ModelInfo, video: Case) -> list[str]:

@@ -15,14 +15,13 @@ A prediction has four kinds of message, each of which is a `Remark`:
 - *note*: other information, such as how the video was normalised.
 
 A value that is known to be wrong is *withheld*: it is not reported, and the reason is given instead. A *doubt* is the
-reason why masks or numbers are unreliable, and an empty string if they are not. *Stills* are a few preview frames.
+reason why masks or numbers are unreliable, and an empty string if they are not.
 """
 
 from __future__ import annotations
 
 import base64
 import bisect
-import io
 import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -32,17 +31,14 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from PIL import Image
 
 from medvid.measuring.mask_quality import Quality
 from medvid.measuring.reasons import Reason
-from medvid.media.text import read_redacted_frame
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.agreement import Agreement, find_biases, warn_of_measurements
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.calibration import Decision
 from medvid.prediction.colours import palette, to_hex
-from medvid.prediction.drawing import overlay_prediction
 from medvid.prediction.forecasts import Forecast, read_forecasts
 from medvid.prediction.frame_table import iterate_frame_rows
 from medvid.prediction.lesion_list import Lesion
@@ -66,12 +62,6 @@ from medvid_core.tasks.scored_case import ScoredCase
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
-
-_NUM_STILLS = 4
-"""The number of preview frames (stills) that a notebook shows."""
-
-_STILL_SIDE_PIXELS = 192
-"""The longer side of a still."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
@@ -139,44 +129,64 @@ class Prediction:
     notes: tuple[str, ...] = ()
     input_warnings: tuple[str, ...] = ()
 
-    def add_remarks(self, remarks: Iterable[Remark]) -> Prediction:
-        """Return a copy with more remarks. Their texts are also appended to `findings`, `cautions` or `notes`."""
-        added = tuple(remarks)
-
-        def list_texts(kind: Kind) -> tuple[str, ...]:
-            return tuple(remark.text for remark in added if remark.kind == kind)
-
-        # A warning concerns the input if it neither applies to every video of the model nor withholds a value.
-        added_cautions = (remark for remark in added if remark.kind == "caution")
-        input_warnings = (remark.text for remark in added_cautions if not (remark.of_model or remark.withholds))
-        return replace(
-            self,
-            remarks=(*self.remarks, *added),
-            findings=(*self.findings, *list_texts("finding")),
-            cautions=(*self.cautions, *list_texts("caution")),
-            notes=(*self.notes, *list_texts("note")),
-            input_warnings=(*self.input_warnings, *input_warnings),
-        )
+    # The results, for Python users.
 
     @property
-    def has_withholding_warning(self) -> bool:
-        """Whether a warning withholds measurements: the masks are unreliable, or the video is out of distribution."""
-        return any(remark.withholds for remark in self.remarks)
-
-    @property
-    def event_tables(self) -> dict[str, list[dict[str, Any]]]:
-        """The rows of each table of `events` and of a preprocessor, by the name of its file."""
-        preprocessor_tables = self.case.assessment.tables if self.case.assessment else {}
-        return {**preprocessor_tables, **Measurements(events=self.events).tables}
-
-    @property
-    def plotted_timelines(self) -> list[Timeline]:
-        """The timeline of the lesions, if there are any, and those of the segments."""
+    def classes(self) -> dict[str, tuple[str, ...]]:
+        """The names of classes, numbers or points, in the order of the arrays; for masks, of the pixel values."""
         mask_output = find_mask_output(self.outputs)
-        lesion_timelines = (
-            [make_lesion_timeline(self.case, mask_output, self.lesions)] if mask_output and self.lesions else []
-        )
-        return [*lesion_timelines, *self.timelines]
+        return {
+            output.name: output.mask_classes if output is mask_output else task_of(output).labels(output)
+            for output in self.outputs
+        }
+
+    @property
+    def probabilities(self) -> dict[str, dict[str, float]]:
+        """The probability of each class, label or ``>grade`` of the whole video; calibrated if the model is."""
+        return self._get_video_values(numeric=False)
+
+    @property
+    def numbers(self) -> dict[str, float]:
+        """The numbers for the whole video; an output with several has ``<output>/<number>`` for each.
+
+        One that is `withheld` is NaN.
+        """
+        return {
+            name if len(values) == 1 else f"{name}/{label}": value
+            for name, values in self._get_video_values(numeric=True).items()
+            for label, value in values.items()
+        }
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """The predicted class or grade of the whole video."""
+        row = self.row
+        return {name: row[f"predicted/{name}"] for name in self.probabilities if row.get(f"predicted/{name}")}
+
+    @property
+    def forecasts(self) -> dict[str, Forecast]:
+        """For each number with earlier values: its ``value``, ``interval``, ``days_ahead`` and the ``earlier`` ones."""
+        return read_forecasts(self.case, self.scored) if self.scored else {}
+
+    @property
+    def per_frame(self) -> dict[str, Floats]:
+        """The values of every frame: probabilities [T,K], numbers or scores."""
+        return {output.name: values for output, values in self._get_arrays("frame") if not task_of(output).located}
+
+    @property
+    def points(self) -> dict[str, Floats]:
+        """The points of every frame, [T,K,2]: x and y in pixels."""
+        return {output.name: values for output, values in self._get_arrays("frame") if task_of(output).located}
+
+    @property
+    def confidence(self) -> dict[str, Floats]:
+        """The confidence in each of `points`, [T,K], from 0 to 1. A network that gives no maps has none."""
+        predicted = self.scored.predicted if self.scored else {}
+        return {
+            name: predicted[name + CONFIDENCE_SUFFIX][..., 0]
+            for name in self.points
+            if name + CONFIDENCE_SUFFIX in predicted
+        }
 
     @property
     def segments(self) -> dict[str, list[Segment]]:
@@ -184,9 +194,9 @@ class Prediction:
         return {timeline.name: list(timeline.segments) for timeline in self.timelines}
 
     @property
-    def forecasts(self) -> dict[str, Forecast]:
-        """For each number with earlier values: its ``value``, ``interval``, ``days_ahead`` and the ``earlier`` ones."""
-        return read_forecasts(self.case, self.scored) if self.scored else {}
+    def frame_index(self) -> Sequence[int]:
+        """The index of each frame in the original video; a preprocessor may drop some frames."""
+        return self.case.source_frames or range(self.case.frames)
 
     @property
     def areas(self) -> dict[str, Floats]:
@@ -200,16 +210,38 @@ class Prediction:
         return "mm²" if "pixel_mm2" in self.measurements else "pixels"
 
     @property
-    def caveats(self) -> list[str]:
-        """Warnings on `measurements` and `areas` that are clearly biased, or validated on too few held-out patients."""
-        areas = (f"area/{name}" for name, pixels in self._get_pixel_counts().items() if pixels.any())
-        return warn_of_measurements(self.agreement, [*self.measurements, *areas])
-
-    @property
     def organ_areas(self) -> dict[str, Floats]:
         """The `areas` of the classes that are not lesions."""
         mask_output = find_mask_output(self.outputs)
         return {name: area for name, area in self.areas.items() if mask_output and name not in mask_output.lesions}
+
+    def _get_pixel_counts(self) -> dict[str, Integers]:
+        """Return the pixels of every frame [T] for each class but the background."""
+        mask_output = find_mask_output(self.outputs)
+        if mask_output is None or self.pixels is None:
+            return {}
+        return dict(zip(mask_output.mask_classes[1:], self.pixels.T[1:], strict=True))
+
+    def _get_arrays(self, level: str) -> list[tuple[OutputSpec, Floats]]:
+        """Return the outputs with one value per ``frame`` or per ``clip``, each with its predicted array."""
+        predicted = self.scored.predicted if self.scored else {}
+        return [(output, predicted[output.name]) for output in self.outputs if task_of(output).belongs_to == level]
+
+    def _get_video_values(self, numeric: bool) -> dict[str, dict[str, float]]:
+        """Return the video-level values by output and label: those of numeric outputs, or else the probabilities."""
+        return {
+            output.name: dict(zip(task_of(output).labels(output) or (output.name,), values.tolist(), strict=True))
+            for output, values in self._get_arrays("clip")
+            if task_of(output).numeric == numeric
+        }
+
+    # How far they can be trusted.
+
+    @property
+    def caveats(self) -> list[str]:
+        """Warnings on `measurements` and `areas` that are clearly biased, or validated on too few held-out patients."""
+        areas = (f"area/{name}" for name, pixels in self._get_pixel_counts().items() if pixels.any())
+        return warn_of_measurements(self.agreement, [*self.measurements, *areas])
 
     @property
     def doubt(self) -> str:
@@ -220,12 +252,48 @@ class Prediction:
             return self.quality.doubt
         return Reason.UNLIKE.value if self.has_withholding_warning else ""
 
+    @property
+    def has_withholding_warning(self) -> bool:
+        """Whether a warning withholds measurements: the masks are unreliable, or the video is out of distribution."""
+        return any(remark.withholds for remark in self.remarks)
+
+    @property
+    def doubtful_frames(self) -> list[int]:
+        """The frames in which the mask of some class should not be trusted."""
+        estimates = self.quality.classes if self.quality else ()
+        return sorted({frame for estimate in estimates for frame, warning in enumerate(estimate.doubts) if warning})
+
+    # The steps by which `Predictor.conclude` builds a prediction.
+
+    def add_remarks(self, remarks: Iterable[Remark]) -> Prediction:
+        """Return a copy with more remarks. Their texts are also appended to `findings`, `cautions` or `notes`."""
+        added = tuple(remarks)
+
+        def list_texts(kind: Kind) -> tuple[str, ...]:
+            return tuple(remark.text for remark in added if remark.kind == kind)
+
+        # A warning concerns the input if it neither applies to every video of the model nor withholds a value.
+        input_warnings = (
+            remark.text for remark in added if remark.kind == "caution" and not remark.of_model and not remark.withholds
+        )
+        return replace(
+            self,
+            remarks=(*self.remarks, *added),
+            findings=(*self.findings, *list_texts("finding")),
+            cautions=(*self.cautions, *list_texts("caution")),
+            notes=(*self.notes, *list_texts("note")),
+            input_warnings=(*self.input_warnings, *input_warnings),
+        )
+
     def withhold_answers(self, constants: Withheld) -> Prediction:
-        """Return a copy with NaN for the model's constant outputs, and for other values that are known to be wrong."""
+        """Return a copy with NaN for each value that is known to be wrong, and with warnings that say why.
+
+        ``constants`` names the outputs for which the model predicts the same in every video.
+        """
         if self.scored is None:
             return self
         video_reasons = Withheld.for_video(self.scored, self.outputs, self.doubt)
-        # A value may be withheld for two reasons. That of the model takes priority, and is among the cautions already.
+        # The constant outputs have their reason and their warning already.
         additional_reasons = Withheld({name: reason for name, reason in video_reasons.items() if name not in constants})
         withheld = Withheld(constants | additional_reasons)
         scored = withheld.erase_predictions(self.scored, self.outputs)
@@ -262,118 +330,7 @@ class Prediction:
             lesions=tuple(event for event in events if isinstance(event, Lesion)),
         ).add_remarks(findings)
 
-    def plot(self) -> Figure:
-        """Plot some frames with their masks, the curves over time, and the results. Save it with ``savefig``."""
-        numbers = (f"{name}: {value:.4g}" for name, value in self.numbers.items() if name not in self.withheld)
-        lines = [*numbers, *self.findings, *self.caveats, *self.cautions]
-        return self._plot(lines, self.stills or {}, self.probabilities)
-
-    def plot_curves(self) -> Figure:
-        """Plot only the curves over time, marking the unreliable frames and both ends of every beat."""
-        return self._plot(lines=(), stills={}, probabilities={})
-
-    def _plot(
-        self, lines: Sequence[str], stills: Mapping[int, bytes], probabilities: Mapping[str, Mapping[str, float]]
-    ) -> Figure:
-        from medvid.prediction.plotting.figure import plot_prediction  # Matplotlib is slow to import
-
-        return plot_prediction(lines, stills, [*self.frame_charts, *self.forecast_charts], probabilities)
-
-    @property
-    def frame_charts(self) -> list[Chart]:
-        """A chart for each axis of `curves`."""
-        beats = [(event.start_frame, event.end_frame) for event in self.events if event.label == "beat"]
-        # The frames at which a new temporal segment begins. They are the same for all classes.
-        cuts = self.quality.classes[0].cuts if self.quality and self.quality.classes else ()
-        return [
-            make_frame_chart(label, curves, beats, self.doubtful_frames, cuts) for label, curves in self.curves.items()
-        ]
-
-    @property
-    def forecast_charts(self) -> list[Chart]:
-        """A chart for each of `forecasts`."""
-        return [make_forecast_chart(name, forecast) for name, forecast in self.forecasts.items()]
-
-    @property
-    def doubtful_frames(self) -> list[int]:
-        """The frames in which the mask of some class should not be trusted."""
-        estimates = self.quality.classes if self.quality else ()
-        return sorted({frame for estimate in estimates for frame, warning in enumerate(estimate.doubts) if warning})
-
-    @property
-    def curves(self) -> dict[str, Mapping[str, Floats]]:
-        """What `plot_curves` draws: the label of each axis over time, with its curves by name."""
-        curves: dict[str, Mapping[str, Floats]] = {}
-        if self.areas:
-            curves[f"area ({self.area_unit})"] = self.areas
-        for name, values in self.per_frame.items():
-            curve_names = self.classes[name] or (name,)
-            values_by_class = values.reshape(len(values), -1).T  # [T] or [T,K] becomes [K,T]
-            curves[name] = dict(zip(curve_names, values_by_class, strict=False))
-        for output, points in self._get_arrays("frame"):
-            if not task_of(output).located:
-                continue
-            # Points [T,K,2] get two axes, one for x and one for y, each with a curve per point.
-            for axis, values in zip("xy", points.T, strict=True):
-                curves[f"{axis} of {output.name} (pixels)"] = dict(zip(output.classes, values, strict=True))
-        return curves
-
-    @property
-    def classes(self) -> dict[str, tuple[str, ...]]:
-        """The names of classes, numbers or points, in the order of the arrays; for masks, of the pixel values."""
-        mask_output = find_mask_output(self.outputs)
-        return {
-            output.name: output.mask_classes if output is mask_output else task_of(output).labels(output)
-            for output in self.outputs
-        }
-
-    @property
-    def probabilities(self) -> dict[str, dict[str, float]]:
-        """The probability of each class, label or ``>grade`` of the whole video; calibrated if the model is."""
-        return self._get_video_values(numeric=False)
-
-    @property
-    def numbers(self) -> dict[str, float]:
-        """The numbers for the whole video; an output with several has ``<output>/<number>`` for each.
-
-        One that is `withheld` is NaN.
-        """
-        return {
-            name if len(values) == 1 else f"{name}/{label}": value
-            for name, values in self._get_video_values(numeric=True).items()
-            for label, value in values.items()
-        }
-
-    @property
-    def labels(self) -> dict[str, str]:
-        """The predicted class or grade of the whole video."""
-        row = self.row
-        return {name: row[f"predicted/{name}"] for name in self.probabilities if row.get(f"predicted/{name}")}
-
-    @property
-    def per_frame(self) -> dict[str, Floats]:
-        """The values of every frame: probabilities [T,K], numbers or scores."""
-        return {output.name: values for output, values in self._get_arrays("frame") if not task_of(output).located}
-
-    @property
-    def points(self) -> dict[str, Floats]:
-        """The points of every frame, [T,K,2]: x and y in pixels."""
-        return {output.name: values for output, values in self._get_arrays("frame") if task_of(output).located}
-
-    @property
-    def confidence(self) -> dict[str, Floats]:
-        """The confidence in each of `points`, [T,K], from 0 to 1. A network that gives no maps has none."""
-        predicted = self.scored.predicted if self.scored else {}
-        return {
-            name: predicted[name + CONFIDENCE_SUFFIX][..., 0]
-            for name in self.points
-            if name + CONFIDENCE_SUFFIX in predicted
-        }
-
-    @property
-    def frame_index(self) -> Sequence[int]:
-        """The index of each frame in the original video; a preprocessor may drop some frames."""
-        return self.case.source_frames or range(self.case.frames)
+    # The rows of CSV files.
 
     @property
     def row(self) -> dict[str, Any]:
@@ -440,42 +397,72 @@ class Prediction:
         unit = self.area_unit.replace("²", "2")
         return {f"area_{unit}/{name}": area.round(4) for name, area in self.areas.items()}
 
-    def _get_pixel_counts(self) -> dict[str, Integers]:
-        """Return the pixels of every frame [T] for each class but the background."""
+    @property
+    def event_tables(self) -> dict[str, list[dict[str, Any]]]:
+        """The rows of each table of `events` and of a preprocessor, by the name of its file."""
+        preprocessor_tables = self.case.assessment.tables if self.case.assessment else {}
+        return {**preprocessor_tables, **Measurements(events=self.events).tables}
+
+    # Plots and notebooks.
+
+    def plot(self) -> Figure:
+        """Plot some frames with their masks, the curves over time, and the results. Save it with ``savefig``."""
+        numbers = (f"{name}: {value:.4g}" for name, value in self.numbers.items() if name not in self.withheld)
+        lines = [*numbers, *self.findings, *self.caveats, *self.cautions]
+        return self._plot(lines, self.stills or {}, self.probabilities)
+
+    def plot_curves(self) -> Figure:
+        """Plot only the curves over time, marking the unreliable frames and both ends of every beat."""
+        return self._plot(lines=(), stills={}, probabilities={})
+
+    def _plot(
+        self, lines: Sequence[str], stills: Mapping[int, bytes], probabilities: Mapping[str, Mapping[str, float]]
+    ) -> Figure:
+        from medvid.prediction.plotting.figure import plot_prediction  # Matplotlib is slow to import
+
+        return plot_prediction(lines, stills, [*self.frame_charts, *self.forecast_charts], probabilities)
+
+    @property
+    def curves(self) -> dict[str, Mapping[str, Floats]]:
+        """What `plot_curves` draws: the label of each axis over time, with its curves by name."""
+        curves: dict[str, Mapping[str, Floats]] = {}
+        if self.areas:
+            curves[f"area ({self.area_unit})"] = self.areas
+        for name, values in self.per_frame.items():
+            curve_names = self.classes[name] or (name,)
+            values_by_class = values.reshape(len(values), -1).T  # [T] or [T,K] becomes [K,T]
+            curves[name] = dict(zip(curve_names, values_by_class, strict=False))
+        for output, points in self._get_arrays("frame"):
+            if not task_of(output).located:
+                continue
+            # Points [T,K,2] get two axes, one for x and one for y, each with a curve per point.
+            for axis, values in zip("xy", points.T, strict=True):
+                curves[f"{axis} of {output.name} (pixels)"] = dict(zip(output.classes, values, strict=True))
+        return curves
+
+    @property
+    def frame_charts(self) -> list[Chart]:
+        """A chart for each axis of `curves`."""
+        beats = [(event.start_frame, event.end_frame) for event in self.events if event.label == "beat"]
+        # The frames at which a new temporal segment begins. They are the same for all classes.
+        cuts = self.quality.classes[0].cuts if self.quality and self.quality.classes else ()
+        return [
+            make_frame_chart(label, curves, beats, self.doubtful_frames, cuts) for label, curves in self.curves.items()
+        ]
+
+    @property
+    def forecast_charts(self) -> list[Chart]:
+        """A chart for each of `forecasts`."""
+        return [make_forecast_chart(name, forecast) for name, forecast in self.forecasts.items()]
+
+    @property
+    def plotted_timelines(self) -> list[Timeline]:
+        """The timeline of the lesions, if there are any, and those of the segments."""
         mask_output = find_mask_output(self.outputs)
-        if mask_output is None or self.pixels is None:
-            return {}
-        return dict(zip(mask_output.mask_classes[1:], self.pixels.T[1:], strict=True))
-
-    def _get_arrays(self, level: str) -> list[tuple[OutputSpec, Floats]]:
-        """Return the outputs with one value per ``frame`` or per ``clip``, each with its predicted array."""
-        predicted = self.scored.predicted if self.scored else {}
-        return [(output, predicted[output.name]) for output in self.outputs if task_of(output).belongs_to == level]
-
-    def _get_video_values(self, numeric: bool) -> dict[str, dict[str, float]]:
-        """Return the video-level values by output and label: those of numeric outputs, or else the probabilities."""
-        return {
-            output.name: dict(zip(task_of(output).labels(output) or (output.name,), values.tolist(), strict=True))
-            for output, values in self._get_arrays("clip")
-            if task_of(output).numeric == numeric
-        }
-
-    def _summarise(self) -> dict[str, str]:
-        """Return a short text for each output, for ``repr`` and notebooks."""
-        texts = {}
-        if self.masks is not None:
-            texts["masks"] = str(list(self.masks.shape))
-        if "lesion_count" in self.measurements:
-            texts["lesions"] = str(len(self.lesions))
-        if self.quality:
-            texts["estimated_dice"] = f"{self.quality.dice:.2f}"
-        for name, values in self.probabilities.items():
-            top_three = sorted(values.items(), key=lambda item: -item[1])[:3]
-            listed = ", ".join(f"{label} {probability:.2f}" for label, probability in top_three)
-            texts[name] = f"{self.labels[name]} ({listed})" if name in self.labels else listed
-        texts |= {name: f"{value:.4g}" for name, value in self.numbers.items()}
-        texts |= dict.fromkeys(self.withheld, "withheld")
-        return texts | {output.name: str(list(values.shape)) for output, values in self._get_arrays("frame")}
+        lesion_timelines = (
+            [make_lesion_timeline(self.case, mask_output, self.lesions)] if mask_output and self.lesions else []
+        )
+        return [*lesion_timelines, *self.timelines]
 
     def __repr__(self) -> str:
         counts = {"decisions": len(self.decisions), "cautions": len(self.cautions)}
@@ -498,6 +485,23 @@ class Prediction:
         template: Template = Template(source, autoescape=True)
         return template.render(rows=rows, stills=stills)
 
+    def _summarise(self) -> dict[str, str]:
+        """Return a short text for each output, for ``repr`` and notebooks."""
+        texts = {}
+        if self.masks is not None:
+            texts["masks"] = str(list(self.masks.shape))
+        if "lesion_count" in self.measurements:
+            texts["lesions"] = str(len(self.lesions))
+        if self.quality:
+            texts["estimated_dice"] = f"{self.quality.dice:.2f}"
+        for name, values in self.probabilities.items():
+            top_three = sorted(values.items(), key=lambda item: -item[1])[:3]
+            listed = ", ".join(f"{label} {probability:.2f}" for label, probability in top_three)
+            texts[name] = f"{self.labels[name]} ({listed})" if name in self.labels else listed
+        texts |= {name: f"{value:.4g}" for name, value in self.numbers.items()}
+        texts |= dict.fromkeys(self.withheld, "withheld")
+        return texts | {output.name: str(list(values.shape)) for output, values in self._get_arrays("frame")}
+
 
 def _describe_implausible_values(columns: Mapping[str, Any]) -> list[str]:
     """Return a warning for each column ``implausible/<name>`` of a video's CSV row."""
@@ -518,9 +522,8 @@ def gather_masks(
     if keeps_probabilities:
         num_channels = first_block.probabilities.shape[1]
         probability_maps = np.empty((num_frames, num_channels, *first_block.source_size), np.float32)
-    pixel_counts = np.empty(
-        (num_frames, max(2, num_classes)), np.int64
-    )  # a single foreground class also needs a background column
+    num_columns = max(2, num_classes)  # a single foreground class also needs a column for the background
+    pixel_counts = np.empty((num_frames, num_columns), np.int64)
 
     def fill(block: FrameBlock) -> None:
         for index, (frame, mask, counts) in enumerate(iterate_until_cancelled(block.count_masks())):
@@ -532,32 +535,6 @@ def gather_masks(
 
     map_in_background(fill, itertools.chain([first_block], blocks))
     return masks, pixel_counts, probability_maps
-
-
-def read_stills(case: Case) -> dict[int, Array]:
-    """Return a few evenly spaced frames as thumbnails, with their burnt-in text blacked out."""
-    stills = {}
-    for frame in np.unique(np.linspace(0, case.frames - 1, _NUM_STILLS).round().astype(int)).tolist():
-        image = Image.fromarray(read_redacted_frame(case, frame))
-        height = image.height
-        width = image.width * case.shown_aspect
-        longer_side = max(height, width)
-        size = (
-            max(1, round(_STILL_SIDE_PIXELS * width / longer_side)),
-            max(1, round(_STILL_SIDE_PIXELS * height / longer_side)),
-        )
-        stills[frame] = np.array(image.resize(size))
-    return stills
-
-
-def draw_stills(images: Mapping[int, Array], masks: Array, num_classes: int) -> dict[int, bytes]:
-    """Overlay the frames of `read_stills` with their masks, taken from all masks [T,H,W], and encode them as JPEG."""
-    stills = {}
-    for frame, image in images.items():
-        buffer = io.BytesIO()
-        Image.fromarray(overlay_prediction(image, masks[frame], num_classes)).save(buffer, "JPEG", quality=85)
-        stills[frame] = buffer.getvalue()
-    return stills
 
 
 def tabulate_quality(quality: Quality | None, class_names: Sequence[str]) -> dict[str, list[Any]]:

@@ -66,15 +66,15 @@ def build_pipeline(
         live: for a stream, the callback that reports its remarks as they arise; None for a recording.
     """
     if live:
-        stages = _list_stream_stages(capabilities, outputs, windows, video, prompts, live)
+        steps = _list_stream_steps(capabilities, outputs, windows, video, prompts, live)
     elif mask_output := find_mask_output(outputs):
-        stages = _list_mask_stages(capabilities, mask_output, windows, video, prompts)
+        steps = _list_mask_steps(capabilities, mask_output, windows, video, prompts)
     else:
-        stages = _list_non_mask_stages(capabilities, outputs)
-    return Pipeline(stages)
+        steps = _list_non_mask_steps(capabilities, outputs)
+    return Pipeline(steps)
 
 
-def _list_stream_stages(
+def _list_stream_steps(
     capabilities: Capabilities,
     outputs: Sequence[OutputSpec],
     windows: Windows,
@@ -88,23 +88,23 @@ def _list_stream_stages(
     mask_output = find_mask_output(outputs)
     lesion_filter = _create_lesion_filter(info, mask_output, windows, prompts, recording=None)
     normalises = info.uses_test_time_normalisation(windows.clip.adapt)
-    stages: list[PipelineStep[Any]] = [
+    steps: list[PipelineStep[Any]] = [
         LiveSubsampler(capabilities, normalises, report),
         LiveAdapter(info, normalises, report),
         LiveRunner(capabilities, windows),
     ]
     if lesion_filter:
-        stages.append(lesion_filter)
-    stages.append(StreamMonitor(info, report))
+        steps.append(lesion_filter)
+    steps.append(StreamMonitor(info, report))
     if mask_output:
-        stages.append(SizeRestorer())
+        steps.append(SizeRestorer())
         if lesion_filter:
-            stages.append(LiveLesionMeasurer(mask_output, lesion_filter.follower, video))
-    stages.append(LiveOutputFilter(capabilities))
-    return stages
+            steps.append(LiveLesionMeasurer(mask_output, lesion_filter.follower, video))
+    steps.append(LiveOutputFilter(capabilities))
+    return steps
 
 
-def _list_mask_stages(
+def _list_mask_steps(
     capabilities: Capabilities, output: OutputSpec, windows: Windows, video: Case | None, prompts: Prompts | None
 ) -> list[PipelineStep[Any]]:
     """Return the steps that segment a recording. Every frame gets a mask, so there is no subsampling."""
@@ -114,17 +114,17 @@ def _list_mask_stages(
     # The runner can begin the estimator's per-frame statistics early, unless a lesion filter changes the masks.
     begins_summaries = estimates_quality and lesion_filter is None
     runner = MaskRunner(capabilities, output, prompts, begins_summaries=begins_summaries)
-    stages: list[PipelineStep[Any]] = [RecordingAdapter(info, splits_segments=runner.is_local, runner=runner), runner]
+    steps: list[PipelineStep[Any]] = [RecordingAdapter(info, splits_segments=runner.is_local, runner=runner), runner]
     if lesion_filter:
-        stages.append(lesion_filter)
+        steps.append(lesion_filter)
     if info and video and estimates_quality:
         removes_stray_components = windows.clip.adapt is not False
-        stages.append(QualityEstimator(info, video, removes_stray_components))
-    stages.append(SizeRestorer())
-    return stages
+        steps.append(QualityEstimator(info, video, removes_stray_components))
+    steps.append(SizeRestorer())
+    return steps
 
 
-def _list_non_mask_stages(capabilities: Capabilities, outputs: Sequence[OutputSpec]) -> list[PipelineStep[Any]]:
+def _list_non_mask_steps(capabilities: Capabilities, outputs: Sequence[OutputSpec]) -> list[PipelineStep[Any]]:
     """Return the steps that predict the classes, numbers and points of a recording."""
     info = capabilities.info
     # Only points can be predicted for each temporal segment separately. Other outputs need the whole video.
@@ -157,8 +157,8 @@ def _can_estimate_quality(info: ModelInfo, windows: Windows) -> bool:
 
 def subsample_and_normalise(info: ModelInfo | None, video: Case, windows: Windows) -> RecordedVideo:
     """Return a video subsampled and normalised as for inference, for tools that call the network themselves."""
-    first_stages = Pipeline[RecordedVideo]([Subsampler(info), RecordingAdapter(info, splits_segments=False)])
-    (recording,) = first_stages.push(RecordedVideo(video, windows))
+    first_steps = Pipeline[RecordedVideo]([Subsampler(info), RecordingAdapter(info, splits_segments=False)])
+    (recording,) = first_steps.push(RecordedVideo(video, windows))
     return recording
 
 
@@ -183,12 +183,12 @@ def predict_case(
 ) -> Values:
     """Return the predictions for a case other than masks, on the CPU, in the shapes of `ScoredCase.predicted`.
 
-    Clip values are averaged over the windows, at most ``clip.windows`` (with ``clip.overlap`` one less than
-    ``clip.frames``: over every clip of the video, as EchoNet-Dynamic does). Frame values of a causal model come from
-    one pass through the whole video, as in a stream; for other models, or if ``clip.overlap`` or ``clip.blend`` asks
-    for it, they are blended over the windows. For an ensemble, all values are means over its models. For a study, see
-    `PoolingSpec`. Each model applies its `Calibration`. With ``clip.rate``, the values of frames that are not analysed
-    are interpolated.
+    - Values of the whole video are averaged over at most ``clip.windows`` windows. With ``clip.overlap`` one less than
+      ``clip.frames``, they are averaged over every clip of the video, as EchoNet-Dynamic does.
+    - Values of frames are blended over the windows. A causal model makes one pass through the video instead, as in a
+      stream, unless ``clip.overlap`` or ``clip.blend`` asks for blending.
+    - With ``clip.rate``, the values of frames that are not analysed are interpolated.
+    - Each model applies its `Calibration`, and an ensemble averages its models. For a study, see `PoolingSpec`.
 
     Raises:
         DataError: a frame cannot be read.
@@ -217,19 +217,11 @@ def measure_loads(
     A case runs alone if it needs code that is not thread-safe, or a network that does more than predict independent
     windows: one that tracks, carries a state, or pools the videos of a study.
     """
-
-    def takes_plain_windows(member: Capabilities) -> bool:
-        """Return whether a network's windows are independent of each other, and can be made in any thread."""
-        uses_stage = member.uses_temporal_stage(windows)
-        if member.is_tracker or (member.carries_state(windows) and not uses_stage):
-            return False
-        plan = windows.clips.adapt_to(member.network)
-        return replace(windows, clips=plan).is_thread_safe and (not uses_stage or thread_safe(member.temporal_stage))
-
     frames_per_batch = choose_gpu_batch_size(windows.clip, windows.device) * windows.clip.frames
     has_safe_tasks = all(thread_safe(task_of(output)) for output in outputs)
     holds_one_window = frames_per_batch == windows.clip.frames
-    if holds_one_window or not has_safe_tasks or not all(map(takes_plain_windows, capabilities.members)):
+    has_independent_windows = (_has_independent_windows(member, windows) for member in capabilities.members)
+    if holds_one_window or not has_safe_tasks or not all(has_independent_windows):
         return [math.inf] * len(cases)
 
     def measure(case: Case) -> float:
@@ -241,6 +233,17 @@ def measure_loads(
     return list(map(measure, cases))
 
 
+def _has_independent_windows(member: Capabilities, windows: Windows) -> bool:
+    """Return whether a network's windows are independent of each other, and can be made in any thread."""
+    uses_stage = member.uses_temporal_stage(windows)
+    if member.is_tracker or (member.carries_state(windows) and not uses_stage):
+        return False
+    clip_plan = windows.clips.adapt_to(member.network)
+    if not replace(windows, clips=clip_plan).is_thread_safe:
+        return False
+    return not uses_stage or thread_safe(member.temporal_stage)
+
+
 def _run_recording(
     capabilities: Capabilities,
     outputs: Sequence[OutputSpec],
@@ -248,9 +251,9 @@ def _run_recording(
     windows: Windows,
     prompts: Prompts | None = None,
 ) -> Iterator[RecordedVideo]:
-    steps = build_pipeline(capabilities, outputs, windows, video, prompts)
-    yield from steps.push(RecordedVideo(video, windows))
-    yield from steps.finish()
+    pipeline = build_pipeline(capabilities, outputs, windows, video, prompts)
+    yield from pipeline.push(RecordedVideo(video, windows))
+    yield from pipeline.finish()
 
 
 def _predict_study(member: Capabilities, outputs: Sequence[OutputSpec], study: Case, windows: Windows) -> Values:

@@ -65,8 +65,9 @@ from medvid.prediction.cautions import (
 from medvid.prediction.class_order import read_orders
 from medvid.prediction.ensemble import Ensemble, list_members
 from medvid.prediction.loading import LoadedModel, load, load_ensemble, locate_model, note_unused_calibrations
-from medvid.prediction.outcome import Prediction, draw_stills, gather_masks, read_stills
+from medvid.prediction.outcome import Prediction, gather_masks
 from medvid.prediction.pipeline import predict_case, segment_case, subsample_and_normalise
+from medvid.prediction.plotting.stills import draw_stills, read_stills
 from medvid.prediction.prompts import PromptReader, Prompts
 from medvid.prediction.segments import make_timelines
 from medvid.prediction.stages.adapting import choose_adaptation
@@ -123,65 +124,6 @@ class CollectedMasks(NamedTuple):
     read: Callable[[int], Array]
 
 
-@contextmanager
-def _use_evaluation_mode(model: nn.Module) -> Iterator[None]:
-    """Temporarily set evaluation mode, as the user may have trained further. Warn if that switches dropout off."""
-    dropout = [layer for layer in model.modules() if isinstance(layer, nn.modules.dropout._DropoutNd)]
-    active_dropout = [layer for layer in dropout if layer.training and layer.p > 0]
-    with set_to_evaluation(model, keeps_dropout=True):
-        if not all(layer.training for layer in active_dropout):
-            warnings.warn(
-                "The model, or a block of it, is in training mode, so it predicts in evaluation mode, without dropout. "
-                "For Monte Carlo dropout, call model.eval(), and then .train() on each dropout layer.",
-                stacklevel=5,
-            )
-        yield
-
-
-def _load_files(source: object, path: Path | None, network: Network | None) -> LoadedModel | None:
-    """Load the model file at ``path``, or the ensemble that ``source`` lists. Return None for a module in memory."""
-    if isinstance(source, list | tuple):
-        return load_ensemble([locate_model(member) for member in source], network)
-    if path is not None:
-        with register_trained_model(path, network):
-            return load(path)
-    return source if isinstance(source, LoadedModel) else None
-
-
-def _copy_in_bfloat16(model: nn.Module, device: torch.device) -> nn.Module:
-    """Return a copy of a model that computes its large layers in bfloat16."""
-    if not has_bfloat16(device):
-        raise ConfigError("This device has no bfloat16, and would only be slower. Leave --precision bf16 out.")
-    for member in list_members(model):
-        # This tests whether frame-by-frame steps reproduce the output for a whole clip, and caches the result.
-        # It must run now, in float32, because the rounding errors of bfloat16 would make it fail.
-        has_exact_steps(member)
-    model = copy_module(model)
-    enable_bfloat16(model, device)
-    return model
-
-
-def _override_headers(videos: Videos, fps: float | None, spacing: float | Sequence[float] | None) -> Videos:
-    """Return the videos with the caller's frame rate and pixel spacing, in place of those from the file headers."""
-    named_cases = [(override_fps_and_spacing(case, fps, spacing), name) for case, name in videos.listing.cases]
-    return Videos(videos.predictor, replace(videos.listing, cases=named_cases))
-
-
-def _prepend_input_notes(prediction: Prediction, videos: Videos, case: Case, prompts: Prompts | None) -> Prediction:
-    """Return a prediction whose notes begin with those on its input."""
-    prompt_notes = prompts.notes if prompts else ()
-    input_notes = (*videos.notes, *map(str, case.notes), *prompt_notes, *note_unreadable_clips(case, prediction.scored))
-    ordered_notes = (*input_notes, *prediction.notes)  # `add_remarks` alone would put them last
-    return replace(prediction.add_remarks(make_remarks("note", input_notes)), notes=ordered_notes)
-
-
-def _require_valid_overlap(overlap: int, window_frames: int) -> None:
-    """Require an integer from 0 to below the window length. A model of single frames has no upper limit."""
-    is_natural_number = hasattr(overlap, "__index__") and overlap >= 0
-    if not is_natural_number or (window_frames > 1 and overlap >= window_frames):
-        raise ConfigError(f"overlap={overlap} cannot be used: it must be from 0 to {window_frames - 1}.")
-
-
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Predictor:
     """A trained model, ready for inference. Get one from `load`, and call it with the frames of a video.
@@ -205,8 +147,7 @@ class Predictor:
     scan: dict[str, Any] | None = None
     loaded: LoadedModel | None = None
     path: Path | None = None
-    # Detected once, by `load`. `model` may since have been replaced by a shallow copy with another `ModelInfo`, so the
-    # property `capabilities` binds these to the current one.
+    # What `load` has detected. The property `capabilities` binds this to `model`, which may be a later copy.
     _loaded_capabilities: Capabilities
 
     def __new__(cls, *positional: object, **_: object) -> Self:
@@ -315,9 +256,7 @@ class Predictor:
                 source = [stack.enter_context(as_case(frames, by_content=bool(cache)))]
             videos = local_predictor.open(source, settings=settings, overlap=overlap, cache=cache or folder / "cache")
             videos = _override_headers(videos, fps, spacing).by_study()
-            num_videos = len(videos.found) + len(videos.listing.errors)
-            if num_videos > 1:
-                raise DataError(f"{frames} holds {num_videos} videos. Name one, or use medvid.predict for all of them.")
+            _require_single_video(videos, frames)
             prompts_by_case: Mapping[str, Prompts] = {}
             if prompts is not None:
                 prompts_by_case = read_prompt_input(prompts, folder / "prompts.json", videos.read_prompts)
@@ -332,6 +271,8 @@ class Predictor:
         outputs = ", ".join(f"{output.name} ({output.task})" for output in self.info.outputs)
         mean = f", mean of {len(self.members)} models" if self.is_ensemble else ""
         return f"Predictor({self.info.name}{mean}, on {self.device}: {outputs})"
+
+    # The model, and copies of it with other metadata.
 
     @property
     def info(self) -> ModelInfo:
@@ -380,6 +321,198 @@ class Predictor:
         """Return a copy of this predictor for a shallow copy of its model: the same weights, but other metadata."""
         return replace(self, model=model, loaded=replace(self.loaded, model=model) if self.loaded else None)
 
+    def _with_clip_settings(self, changes: Mapping[str, Any]) -> Predictor:
+        """Return a predictor with the same weights that crops its videos, or cuts them into windows, in another way."""
+        if self.info.preprocess and changes.get("fan_crop", "none") != "none":
+            raise ConfigError(f"This model's preprocessor crops the videos itself. Leave {FAN_CROP_KEY} out.")
+        other = self._with_model(copy.copy(self.model))
+        for model in (other.model, *other.members):
+            update_model_info(model, **changes)
+        return other
+
+    # The steps of a prediction.
+
+    def open(
+        self,
+        source: os.PathLike[str] | str | Sequence[os.PathLike[str] | str] | Sequence[Case],
+        *,
+        settings: GivenSettings = (),
+        overlap: int = 0,
+        batch_size: int = BATCH_SIZE,
+        cache: Path | str = "",
+    ) -> Videos:
+        """Find videos, and plan how the model reads them. They are preprocessed when they are first needed.
+
+        Args:
+            source: a video, a folder of frames, a folder of either, or data that a data set reads; or cases.
+            settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the folder layout does not determine the data set;
+                ``clip.fan_crop=auto`` to crop ultrasound to its sector, whatever the model was trained with;
+                ``clip.adapt=false`` to turn off test-time normalisation; ``clip.windows=0`` to cover
+                every frame; ``model.temporal_stage=false`` to segment each frame alone.
+            overlap: the number of frames by which neighbouring windows overlap; 0 for as many as in the model's run.
+            batch_size: windows per batch; on a CUDA GPU, it is increased until the GPU is fully used.
+            cache: folder of prepared videos and features; empty: in the user's cache folder.
+
+        Raises:
+            DataError: there are no videos.
+            ConfigError: a setting or the overlap does not fit, or a stream is missing.
+        """
+        overrides = to_overrides(settings)
+        clip_overrides = [override for override in overrides if override.startswith(CLIP_OVERRIDE_PREFIXES)]
+        data_overrides = [override for override in overrides if not override.startswith(CLIP_OVERRIDE_PREFIXES)]
+
+        # Apply the clip settings. They are validated first, since the search for videos may take long.
+        has_temporal_stage = self.capabilities.temporal_stage is not None
+        changes = parse_clip_settings(expand_stage_setting(clip_overrides, has_temporal_stage))
+        adapt_setting = changes.pop("adapt", None)  # the only one that is not a field of `ModelInfo`
+        predictor = self._with_clip_settings(changes) if changes else self
+        require_dataset_overrides(data_overrides)
+        config_file = StoredRun.of_model(self.loaded.file).config_file if self.loaded else None
+        info = predictor.info
+        _require_valid_overlap(overlap, info.frames)
+        config = info.clip_config(overlap=overlap or info.overlap, adapt=adapt_setting)
+
+        # Find the videos, and plan how to read them.
+        index = index_videos(info, source, data_overrides, config_file)
+        clip_plan, preparation = plan_clips(info, config, index.cases, str(cache))
+        folder_names = make_safe_names([case.case_id for case in index.cases])
+        listing = VideoListing(
+            cases=list(zip(index.cases, folder_names, strict=True)),
+            errors=index.skipped,
+            windows=Windows(clip_plan, batch_size, self.device),
+            preparation=preparation,
+            paths=index.paths,
+            notes=tuple(map(str, index.notes)),
+        )
+        return Videos(predictor, listing)
+
+    def predict(
+        self, case: Case, windows: Windows, prompts: Prompts | None = None, *, mask_probabilities: bool = False
+    ) -> Prediction:
+        """Return the complete `Prediction` for a prepared case."""
+        output = find_mask_output(self.info.outputs)
+        if output is None:
+            return self.conclude(case, windows)
+        num_classes = len(output.classes)
+        blocks = TrackedBlocks(self.masks(case, windows, prompts))
+        with cache_frames(), Worker("medvid-stills") as worker:
+            get_stills = self._start_reading_stills(case, worker)
+            masks, pixel_counts, probability_maps = gather_masks(
+                iter(blocks), case.frames, num_classes, mask_probabilities
+            )
+            prediction = self.conclude(case, windows, CollectedMasks(blocks, pixel_counts, masks.__getitem__))
+            return replace(
+                prediction,
+                masks=masks,
+                mask_probabilities=probability_maps,
+                stills=draw_stills(get_stills(), masks, num_classes),
+            )
+
+    def _start_reading_stills(self, case: Case, worker: Worker) -> Callable[[], dict[int, Array]]:
+        """Return a function that returns the preview frames. With a GPU, the worker begins to read them now.
+
+        Finding the burnt-in text in them takes as long as predicting many frames.
+        """
+        read: Callable[[], dict[int, Array]] = partial(read_stills, case)
+        if self.device.type == "cuda" and has_safe_readers(case):
+            return worker.submit(read).result
+        return read
+
+    def masks(self, case: Case, windows: Windows, prompts: Prompts | None = None) -> Iterator[FrameBlock]:
+        """Yield the masks of a prepared case in blocks of frames, in fixed memory; none if the model predicts none."""
+        if (output := find_mask_output(self.info.outputs)) is not None:
+            yield from segment_case(self.capabilities, output, case, windows, prompts)
+
+    def conclude(
+        self,
+        case: Case,
+        windows: Windows,
+        masks: CollectedMasks | None = None,
+        get_shift: Callable[[], DistributionShift] | None = None,
+    ) -> Prediction:
+        """Predict the outputs other than masks, add warnings and measurements, and return the finished prediction.
+
+        Args:
+            case: the prepared video or study.
+            windows: how it is read.
+            masks: its masks, after all blocks have been consumed; None if the model predicts none.
+            get_shift: returns the result of `detect_distribution_shift`, if the caller computes it in the background.
+        """
+        # Everything below uses the normalisation under which the masks were predicted. A study has one for each of its
+        # videos, so no single one is passed on for it.
+        adaptations = [masks.blocks.adaptation] if masks else self.choose_adaptations(case, windows)
+        adaptation = None if case.clips else adaptations[0]
+        prediction = self._start_prediction(case, windows, adaptation)
+        is_normalised = any(video_adaptation.streams for video_adaptation in adaptations)
+        if get_shift and not is_normalised:  # the caller has examined the frames without normalisation
+            shift = get_shift()
+        else:
+            shift = detect_distribution_shift(self.info, case, adaptations)
+        if masks:
+            prediction = _add_mask_statistics(prediction, masks, shift)
+
+        # The order matters: the warnings decide which values are withheld, and decisions use only the remaining ones.
+        prediction = prediction.add_remarks(self.list_remarks_on_model())
+        prediction = prediction.add_remarks(collect_video_remarks(self.model, prediction, windows.clip, adaptations))
+        prediction = prediction.add_remarks(collect_reliability_remarks(prediction, shift))
+        prediction = prediction.withhold_answers(Withheld.for_model(self.model))
+        if prediction.scored:
+            prediction = replace(prediction, decisions=Decision.all_for(self.info, prediction.scored.predicted))
+        if masks:
+            prediction = prediction.add_measurements(masks.read, masks.blocks.tracks)
+        return prediction.add_remarks(make_remarks("caveat", prediction.caveats))
+
+    def choose_adaptations(self, case: Case, windows: Windows) -> list[Adaptation]:
+        """Return the test-time normalisation of each video of a prepared case, chosen without predicting masks."""
+        if not case.clips:
+            return [choose_adaptation(self.info, case, windows)]
+        adaptations = [Adaptation()] * len(case.clips)
+        for index, video in enumerate(case.clips):
+            with suppress(DataError):  # a study is predicted from its readable videos
+                adaptations[index] = choose_adaptation(self.info, video, windows)
+        return adaptations
+
+    def _start_prediction(self, case: Case, windows: Windows, adaptation: Adaptation | None) -> Prediction:
+        """Return a prediction with the outputs other than masks, and with the preprocessor's measurements."""
+        prediction = Prediction(
+            case=case, outputs=self.info.outputs, adaptation=adaptation, agreement=self.info.agreement
+        )
+        if case.assessment:
+            prediction = replace(prediction, measurements=case.assessment.measurements, values=case.assessment.values)
+        non_mask_outputs = list_non_mask_outputs(self.info.outputs)
+        if not non_mask_outputs:
+            return prediction
+        values = self.answers(case, windows.with_adaptation(adaptation))
+        scored = replace(make_scored_case(case, non_mask_outputs, values), alarms=self.info.alarms)
+        timelines = make_timelines(scored, non_mask_outputs, read_orders(self.model), case.source_frames)
+        return replace(prediction, scored=scored, timelines=timelines)
+
+    def answers(self, case: Case, windows: Windows, outputs: Sequence[OutputSpec] = ()) -> dict[str, Tensor]:
+        """Return some outputs for a prepared case, by default all but masks, shaped as in `ScoredCase.predicted`."""
+        outputs = outputs or list_non_mask_outputs(self.info.outputs)
+        return predict_case(self.capabilities, outputs, case, windows) if outputs else {}
+
+    def step(self, batch: Batch, state: Any) -> tuple[dict[str, Tensor], Any]:
+        """Return raw outputs and next state of a streaming model for the next frames of a video."""
+        return stream_step(self.model, to_device(batch, self.device), state)
+
+    def write_lineage(self, folder: Path) -> None:
+        """Record beside predicted masks which patients the model was trained on.
+
+        A student model that is trained on these masks is then never tested on those patients.
+        """
+        if self.loaded is not None and find_mask_output(self.info.outputs) and self.accelerator.is_main_process:
+            files = self.loaded.files or [self.loaded.file]
+            try:
+                lineage = Lineage.join([Lineage.from_masks(str(folder)), *map(Lineage.from_weights, files)])
+            except DataError as error:
+                self.say("note", [f"a model that is trained on these masks cannot know this one's patients: {error}"])
+                return
+            if lineage.ancestors and not self.info.synthetic:
+                lineage.write(StoredRun(folder))
+
+    # Notes and warnings.
+
     def notes(self, answers: str = "", *, decides: bool = True) -> list[str]:
         """Return what a user should know about the calibration, the alarms and the temporal stage.
 
@@ -426,197 +559,10 @@ class Predictor:
         self.say("note", self.notes(prediction_unit, decides=uses_thresholds))
         self.say("caution", self.cautions(prediction_unit, decides=uses_thresholds))
 
-    def write_lineage(self, folder: Path) -> None:
-        """Record beside predicted masks which patients the model was trained on.
-
-        A student model that is trained on these masks is then never tested on those patients.
-        """
-        if self.loaded is not None and find_mask_output(self.info.outputs) and self.accelerator.is_main_process:
-            files = self.loaded.files or [self.loaded.file]
-            try:
-                lineage = Lineage.join([Lineage.from_masks(str(folder)), *map(Lineage.from_weights, files)])
-            except DataError as error:
-                self.say("note", [f"a model that is trained on these masks cannot know this one's patients: {error}"])
-                return
-            if lineage.ancestors and not self.info.synthetic:
-                lineage.write(StoredRun(folder))
-
     def say(self, kind: str, lines: Sequence[Note]) -> None:
         """Print messages, each after a label such as ``note``."""
         for line in lines:
             self.progress.say(f"{kind:<8} {line}", "once" if kind in ("note", "warning") else "message")
-
-    def open(
-        self,
-        source: os.PathLike[str] | str | Sequence[os.PathLike[str] | str] | Sequence[Case],
-        *,
-        settings: GivenSettings = (),
-        overlap: int = 0,
-        batch_size: int = BATCH_SIZE,
-        cache: Path | str = "",
-    ) -> Videos:
-        """Find videos, and plan how the model reads them. They are preprocessed when they are first needed.
-
-        Args:
-            source: a video, a folder of frames, a folder of either, or data that a data set reads; or cases.
-            settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the folder layout does not determine the data set;
-                ``clip.fan_crop=auto`` to crop ultrasound to its sector, whatever the model was trained with;
-                ``clip.adapt=false`` to turn off test-time normalisation; ``clip.windows=0`` to cover
-                every frame; ``model.temporal_stage=false`` to segment each frame alone.
-            overlap: the number of frames by which neighbouring windows overlap; 0 for as many as in the model's run.
-            batch_size: windows per batch; on a CUDA GPU, it is increased until the GPU is fully used.
-            cache: folder of prepared videos and features; empty: in the user's cache folder.
-
-        Raises:
-            DataError: there are no videos.
-            ConfigError: a setting or the overlap does not fit, or a stream is missing.
-        """
-        # The settings are of two kinds. Clip settings change how the model reads any video, and the others select the
-        # data set that lists the videos.
-        overrides = to_overrides(settings)
-        clip_overrides = [override for override in overrides if override.startswith(CLIP_OVERRIDE_PREFIXES)]
-        has_temporal_stage = self.capabilities.temporal_stage is not None
-        changes = parse_clip_settings(expand_stage_setting(clip_overrides, has_temporal_stage))
-        # ``clip.adapt`` goes into the clip config below. The other changes go into a copy of the model's `ModelInfo`.
-        adapt_setting = changes.pop("adapt", None)
-        predictor = self._with_clip_settings(changes) if changes else self
-        data_overrides = [override for override in overrides if not override.startswith(CLIP_OVERRIDE_PREFIXES)]
-        require_dataset_overrides(data_overrides)
-        config_file = StoredRun.of_model(self.loaded.file).config_file if self.loaded else None
-        info = predictor.info
-        _require_valid_overlap(overlap, info.frames)
-        # The clip settings are validated first, since the search for videos may take long.
-        config = info.clip_config(overlap=overlap or info.overlap, adapt=adapt_setting)
-        index = index_videos(info, source, data_overrides, config_file)
-        clip_plan, preparation = plan_clips(info, config, index.cases, str(cache))
-        folder_names = make_safe_names([case.case_id for case in index.cases])
-        listing = VideoListing(
-            cases=list(zip(index.cases, folder_names, strict=True)),
-            errors=index.skipped,
-            windows=Windows(clip_plan, batch_size, self.device),
-            preparation=preparation,
-            paths=index.paths,
-            notes=tuple(map(str, index.notes)),
-        )
-        return Videos(predictor, listing)
-
-    def _with_clip_settings(self, changes: Mapping[str, Any]) -> Predictor:
-        """Return a predictor with the same weights that crops its videos, or cuts them into windows, in another way."""
-        if self.info.preprocess and changes.get("fan_crop", "none") != "none":
-            raise ConfigError(f"This model's preprocessor crops the videos itself. Leave {FAN_CROP_KEY} out.")
-        other = self._with_model(copy.copy(self.model))
-        for model in (other.model, *other.members):
-            update_model_info(model, **changes)
-        return other
-
-    def answers(self, case: Case, windows: Windows, outputs: Sequence[OutputSpec] = ()) -> dict[str, Tensor]:
-        """Return some outputs for a prepared case, by default all but masks, shaped as in `ScoredCase.predicted`."""
-        outputs = outputs or list_non_mask_outputs(self.info.outputs)
-        return predict_case(self.capabilities, outputs, case, windows) if outputs else {}
-
-    def masks(self, case: Case, windows: Windows, prompts: Prompts | None = None) -> Iterator[FrameBlock]:
-        """Yield the masks of a prepared case in blocks of frames, in fixed memory; none if the model predicts none."""
-        if (output := find_mask_output(self.info.outputs)) is not None:
-            yield from segment_case(self.capabilities, output, case, windows, prompts)
-
-    def step(self, batch: Batch, state: Any) -> tuple[dict[str, Tensor], Any]:
-        """Return raw outputs and next state of a streaming model for the next frames of a video."""
-        return stream_step(self.model, to_device(batch, self.device), state)
-
-    def predict(
-        self, case: Case, windows: Windows, prompts: Prompts | None = None, *, mask_probabilities: bool = False
-    ) -> Prediction:
-        """Return the complete `Prediction` for a prepared case."""
-        output = find_mask_output(self.info.outputs)
-        if output is None:
-            return self.conclude(case, windows)
-        num_classes = len(output.classes)
-        blocks = TrackedBlocks(self.masks(case, windows, prompts))
-        with cache_frames(), Worker("medvid-stills") as worker:
-            get_stills: Callable[[], dict[int, Array]] = partial(read_stills, case)
-            # Finding burnt-in text in the stills takes as long as predicting many frames, so it runs in parallel.
-            if self.device.type == "cuda" and has_safe_readers(case):
-                # The worker starts now, and `get_stills` becomes a call that waits for its result.
-                get_stills = worker.submit(get_stills).result
-            masks, pixel_counts, probability_maps = gather_masks(
-                iter(blocks), case.frames, num_classes, mask_probabilities
-            )
-            prediction = self.conclude(case, windows, CollectedMasks(blocks, pixel_counts, masks.__getitem__))
-            return replace(
-                prediction,
-                masks=masks,
-                mask_probabilities=probability_maps,
-                stills=draw_stills(get_stills(), masks, num_classes),
-            )
-
-    def choose_adaptations(self, case: Case, windows: Windows) -> list[Adaptation]:
-        """Return the test-time normalisation of each video of a prepared case, chosen without predicting masks."""
-        if not case.clips:
-            return [choose_adaptation(self.info, case, windows)]
-        adaptations = [Adaptation()] * len(case.clips)
-        for index, video in enumerate(case.clips):
-            with suppress(DataError):  # a study is predicted from its readable videos
-                adaptations[index] = choose_adaptation(self.info, video, windows)
-        return adaptations
-
-    def conclude(
-        self,
-        case: Case,
-        windows: Windows,
-        masks: CollectedMasks | None = None,
-        get_shift: Callable[[], DistributionShift] | None = None,
-    ) -> Prediction:
-        """Predict the outputs other than masks, add warnings and measurements, and return the finished prediction.
-
-        Args:
-            case: the prepared video or study.
-            windows: how it is read.
-            masks: its masks, after all blocks have been consumed; None if the model predicts none.
-            get_shift: returns the result of `detect_distribution_shift`, if the caller computes it in the background.
-        """
-        # Everything below uses the normalisation under which the masks were predicted. A study has one for each of its
-        # videos, so no single one is passed on for it.
-        adaptations = [masks.blocks.adaptation] if masks else self.choose_adaptations(case, windows)
-        adaptation = None if case.clips else adaptations[0]
-        prediction = self._start_prediction(case, windows, adaptation)
-        is_normalised = any(video_adaptation.streams for video_adaptation in adaptations)
-        if get_shift and not is_normalised:  # it has examined the original frames
-            shift = get_shift()
-        else:
-            shift = detect_distribution_shift(self.info, case, adaptations)
-        quality = masks.blocks.quality if masks else None
-        has_other_outputs = bool(prediction.scored)
-        if quality and quality.doubt and shift and has_other_outputs:
-            # Unreliable masks of an out-of-distribution video: drop the per-class estimates, so that none is trusted.
-            quality = replace(quality, classes=())
-        prediction = replace(prediction, pixels=masks.pixel_counts if masks else None, quality=quality)
-
-        # The order matters. The remarks determine `Prediction.doubt`, which decides what is withheld (set to NaN).
-        # Decisions use the values that remain, and the caveats refer to the measurements.
-        prediction = prediction.add_remarks(self.list_remarks_on_model())
-        prediction = prediction.add_remarks(collect_video_remarks(self.model, prediction, windows.clip, adaptations))
-        prediction = prediction.add_remarks(collect_reliability_remarks(prediction, shift))
-        prediction = prediction.withhold_answers(Withheld.for_model(self.model))
-        if prediction.scored:
-            prediction = replace(prediction, decisions=Decision.all_for(self.info, prediction.scored.predicted))
-        if masks:
-            prediction = prediction.add_measurements(masks.read, masks.blocks.tracks)
-        return prediction.add_remarks(make_remarks("caveat", prediction.caveats))
-
-    def _start_prediction(self, case: Case, windows: Windows, adaptation: Adaptation | None) -> Prediction:
-        """Return a prediction with the outputs other than masks, and with the preprocessor's measurements."""
-        prediction = Prediction(
-            case=case, outputs=self.info.outputs, adaptation=adaptation, agreement=self.info.agreement
-        )
-        if case.assessment:
-            prediction = replace(prediction, measurements=case.assessment.measurements, values=case.assessment.values)
-        non_mask_outputs = list_non_mask_outputs(self.info.outputs)
-        if not non_mask_outputs:
-            return prediction
-        values = self.answers(case, windows.with_adaptation(adaptation))
-        scored = replace(make_scored_case(case, non_mask_outputs, values), alarms=self.info.alarms)
-        timelines = make_timelines(scored, non_mask_outputs, read_orders(self.model), case.source_frames)
-        return replace(prediction, scored=scored, timelines=timelines)
 
 
 @dataclass(frozen=True, eq=False)
@@ -757,6 +703,86 @@ class Videos:
         for case, name in selection.cases:
             prepared_videos = result.select(case.videos)
             if prepared_videos:
-                prepared_case = replace(case, clips=tuple(prepared_videos)) if case.clips else prepared_videos[0]
-                prepared_cases.append((prepared_case, name))
+                prepared_cases.append((_replace_with_prepared(case, prepared_videos), name))
         return replace(selection, cases=prepared_cases, errors={**selection.errors, **result.skipped})
+
+
+def _load_files(source: object, path: Path | None, network: Network | None) -> LoadedModel | None:
+    """Load the model file at ``path``, or the ensemble that ``source`` lists. Return None for a module in memory."""
+    if isinstance(source, list | tuple):
+        return load_ensemble([locate_model(member) for member in source], network)
+    if path is not None:
+        with register_trained_model(path, network):
+            return load(path)
+    return source if isinstance(source, LoadedModel) else None
+
+
+def _copy_in_bfloat16(model: nn.Module, device: torch.device) -> nn.Module:
+    """Return a copy of a model that computes its large layers in bfloat16."""
+    if not has_bfloat16(device):
+        raise ConfigError("This device has no bfloat16, and would only be slower. Leave --precision bf16 out.")
+    for member in list_members(model):
+        # This tests whether frame-by-frame steps reproduce the output for a whole clip, and caches the result.
+        # It must run now, in float32, because the rounding errors of bfloat16 would make it fail.
+        has_exact_steps(member)
+    model = copy_module(model)
+    enable_bfloat16(model, device)
+    return model
+
+
+@contextmanager
+def _use_evaluation_mode(model: nn.Module) -> Iterator[None]:
+    """Temporarily set evaluation mode, as the user may have trained further. Warn if that switches dropout off."""
+    dropout = [layer for layer in model.modules() if isinstance(layer, nn.modules.dropout._DropoutNd)]
+    active_dropout = [layer for layer in dropout if layer.training and layer.p > 0]
+    with set_to_evaluation(model, keeps_dropout=True):
+        if not all(layer.training for layer in active_dropout):
+            warnings.warn(
+                "The model, or a block of it, is in training mode, so it predicts in evaluation mode, without dropout. "
+                "For Monte Carlo dropout, call model.eval(), and then .train() on each dropout layer.",
+                stacklevel=5,
+            )
+        yield
+
+
+def _override_headers(videos: Videos, fps: float | None, spacing: float | Sequence[float] | None) -> Videos:
+    """Return the videos with the caller's frame rate and pixel spacing, in place of those from the file headers."""
+    named_cases = [(override_fps_and_spacing(case, fps, spacing), name) for case, name in videos.listing.cases]
+    return Videos(videos.predictor, replace(videos.listing, cases=named_cases))
+
+
+def _require_single_video(videos: Videos, source: object) -> None:
+    """Require that ``source`` holds no more than one video or study, whether it is readable or not."""
+    num_videos = len(videos.found) + len(videos.listing.errors)
+    if num_videos > 1:
+        raise DataError(f"{source} holds {num_videos} videos. Name one, or use medvid.predict for all of them.")
+
+
+def _prepend_input_notes(prediction: Prediction, videos: Videos, case: Case, prompts: Prompts | None) -> Prediction:
+    """Return a prediction whose notes begin with those on its input."""
+    prompt_notes = prompts.notes if prompts else ()
+    input_notes = (*videos.notes, *map(str, case.notes), *prompt_notes, *note_unreadable_clips(case, prediction.scored))
+    ordered_notes = (*input_notes, *prediction.notes)  # `add_remarks` alone would put them last
+    return replace(prediction.add_remarks(make_remarks("note", input_notes)), notes=ordered_notes)
+
+
+def _require_valid_overlap(overlap: int, window_frames: int) -> None:
+    """Require an integer from 0 to below the window length. A model of single frames has no upper limit."""
+    is_natural_number = hasattr(overlap, "__index__") and overlap >= 0
+    if not is_natural_number or (window_frames > 1 and overlap >= window_frames):
+        raise ConfigError(f"overlap={overlap} cannot be used: it must be from 0 to {window_frames - 1}.")
+
+
+def _add_mask_statistics(prediction: Prediction, masks: CollectedMasks, shift: DistributionShift) -> Prediction:
+    """Return a prediction with the pixel counts and the estimated quality of its masks."""
+    quality = masks.blocks.quality
+    has_other_outputs = bool(prediction.scored)
+    if quality and quality.doubt and shift and has_other_outputs:
+        # Unreliable masks of an out-of-distribution video: drop the per-class estimates, so that none is trusted.
+        quality = replace(quality, classes=())
+    return replace(prediction, pixels=masks.pixel_counts, quality=quality)
+
+
+def _replace_with_prepared(case: Case, prepared_videos: Sequence[Case]) -> Case:
+    """Return a study with its preprocessed videos, or the preprocessed version of a single video."""
+    return replace(case, clips=tuple(prepared_videos)) if case.clips else prepared_videos[0]

@@ -4,11 +4,14 @@ The pipeline step `QualityEstimator` passes each block of masks to a `MaskJudge`
 
 1. Each mask gets a *penalty* for two symptoms of failure: uncertain probabilities, and fragmentation. A mask that
    cannot be right, such as one on a blank frame, gets a fixed high penalty.
-2. The estimate is ``usual Dice * exp(-penalty)``, where the usual Dice is the model's own, measured in training.
-   A frame has the mean penalty of its masks. The video has the mean of all, plus a penalty for flicker.
+2. The estimate is ``usual Dice * exp(-penalty)``, where the usual Dice is the model's own, measured in training. For
+   example, a usual Dice of 0.9 and a penalty of 0.3 give 0.67. A frame has the mean penalty of its masks. The video has
+   the mean of all, plus a penalty for flicker.
 3. A mask gets a warning if its estimate is low, or if it is below the usual Dice in a frame whose estimate is low.
 4. The video gets a warning if its estimate is low, if several consecutive frames fail, or if it is blank, frozen or
    shows colour flow.
+
+A mask is *expected* if its class is anatomy that nearly all training frames show. It may then not be empty.
 
 Arrays have the axes T for frames and K for the classes without the background. Areas are fractions of the frame.
 """
@@ -57,8 +60,8 @@ _FAILED_FRAMES_FOR_WARNING = 3
 """This many consecutive failed frames give the whole video a warning."""
 
 _MAX_UNVALIDATED_DICE_LIMIT = 0.75
-"""The highest Dice limit for a model without validation patients. Its usual symptoms then come from patients that the
-network has memorised, and even good masks of other patients exceed them."""
+"""The highest Dice limit for a model without validation patients. Such a model's symptoms were measured on patients
+that it has memorised, so even good masks of new patients get low estimates."""
 
 _DICE_TOLERANCE = 0.05
 """In an unreliable frame, a class is still trusted if its estimate lies within this of the usual Dice."""
@@ -111,11 +114,9 @@ class MaskJudge:
         self._training_statistics = get_appearance_statistics(info)
         self._quality_fit = self._training_statistics.quality
         # A frame or a video with a lower estimate is unreliable.
-        self._dice_limit = (
-            self._quality_fit.limit
-            if self._quality_fit.patients
-            else min(self._quality_fit.limit, _MAX_UNVALIDATED_DICE_LIMIT)
-        )
+        self._dice_limit = self._quality_fit.limit
+        if not self._quality_fit.patients:
+            self._dice_limit = min(self._dice_limit, _MAX_UNVALIDATED_DICE_LIMIT)
         self._model_penalty = _compute_model_penalty(self._quality_fit.dice)
         self._symptoms = SymptomCollector()
         output = find_mask_output(info.outputs)
@@ -185,9 +186,8 @@ class MaskJudge:
         penalties = np.where(can_fail | frame_has_mask, uncertainty_penalty + fragmentation_penalty, 0.0)
 
         # Each later reason overrides the earlier ones.
-        reasons = np.where(fragmentation_penalty > uncertainty_penalty, _REASON_FRAGMENTED, _REASON_UNCERTAIN).astype(
-            object
-        )
+        is_mainly_fragmented = fragmentation_penalty > uncertainty_penalty
+        reasons = np.where(is_mainly_fragmented, _REASON_FRAGMENTED, _REASON_UNCERTAIN).astype(object)
         reasons[penalties < self._model_penalty] = _REASON_POOR_MODEL
         reasons[is_expected & (areas == 0)] = _REASON_FRAGMENTED
 
@@ -230,7 +230,9 @@ class MaskJudge:
         fails_by_flicker = dice < self._dice_limit and flicker_penalty > mask_penalty
         if fault or not fails_by_flicker:
             return dice, fault
-        return dice, _REASON_POOR_MODEL if flicker_penalty < self._model_penalty else _REASON_FLICKER
+        if flicker_penalty < self._model_penalty:
+            return dice, _REASON_POOR_MODEL
+        return dice, _REASON_FLICKER
 
     def _find_fault(self, timeline: ShotTimeline) -> str:
         """Return a warning if the whole video is blank or frozen: a network can be confident of its masks for both."""
@@ -244,10 +246,10 @@ class MaskJudge:
         is_unexpectedly_still = self._training_statistics.moves and not appearance.moves
         return _REASON_FROZEN if is_unexpectedly_still else ""
 
-    def _summarise_reasons(self, warnings: Array) -> str:
+    def _summarise_reasons(self, reasons: Array) -> str:
         """Return the most common of the warnings [T,K], noting if it concerns only some frames or some classes."""
-        has_warning = warnings != ""
-        summary: str = statistics.mode(warnings[has_warning].tolist() or [_REASON_UNCERTAIN])
+        has_warning = reasons != ""
+        summary: str = statistics.mode(reasons[has_warning].tolist() or [_REASON_UNCERTAIN])
         fraction_of_frames = has_warning.any(1).mean()
         if 0 < fraction_of_frames < 0.5:
             summary += " in some frames"
@@ -258,9 +260,9 @@ class MaskJudge:
 
 
 def _compute_model_penalty(usual_dice: float) -> float:
-    """Return the penalty by which a poor model's usual Dice falls short of 1; minus infinity for any other model.
+    """Return the penalty that a symptom must reach for a warning to blame it, and not the model.
 
-    A warning blames the model rather than a symptom, unless the symptom's penalty is at least this.
+    For a poor model, this is the penalty that turns a Dice of 1 into its usual Dice. A good model is never blamed.
     """
     return -math.log(max(usual_dice, 0.1)) if usual_dice < _FAILED_DICE else -math.inf
 
@@ -274,17 +276,18 @@ def _find_substantial_masks(areas: Floats, uncertainty: Floats) -> Bools:
     return np.where(foreground_area > 0, is_large_enough, is_nearly_predicted)
 
 
-def _list_estimates(dice: Floats, warnings: Array, timeline: ShotTimeline) -> tuple[ClassQuality, ...]:
+def _list_estimates(dice: Floats, reasons: Array, timeline: ShotTimeline) -> tuple[ClassQuality, ...]:
     """Return an estimate for each class, given the Dice and the warnings of all masks, [T,K]."""
     cuts = tuple(segment.start for segment in timeline.segments[1:])
-    by_class = zip(dice.T.round(3).tolist(), warnings.T.tolist(), strict=True)
-    return tuple(
-        ClassQuality(tuple(class_dice), tuple(class_warnings), cuts) for class_dice, class_warnings in by_class
-    )
+    by_class = zip(dice.T.round(3).tolist(), reasons.T.tolist(), strict=True)
+    return tuple(ClassQuality(tuple(class_dice), tuple(class_reasons), cuts) for class_dice, class_reasons in by_class)
 
 
 def _find_out_of_view(has_no_mask: Bools, timeline: ShotTimeline) -> Bools:
-    """Return which frames [T] have no mask and lie in a segment mostly without masks, unless every segment does."""
+    """Return in which frames [T] the anatomy is out of view: those without a mask, in a segment that mostly has none.
+
+    If all segments mostly lack masks, no frame counts as out of view.
+    """
     is_mostly_empty = [has_no_mask[segment.start : segment.stop].mean() > 0.5 for segment in timeline.segments]
     if all(is_mostly_empty):
         return np.zeros_like(has_no_mask)

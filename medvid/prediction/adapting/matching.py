@@ -34,6 +34,15 @@ from medvid.prediction.adapting.form import (
     get_appearance_statistics,
     wrap_angle,
 )
+from medvid.prediction.adapting.framing import (
+    SCALE_FACTOR,
+    CropBox,
+    add_training_margins,
+    has_extra_lettering,
+    has_usual_edges,
+    is_screen_capture,
+    is_smaller_than_in_training,
+)
 from medvid.prediction.adapting.warp import Warp, to_rows
 from medvid_core.arrays import Floats
 from medvid_core.cases import Case
@@ -57,12 +66,9 @@ _QUICK_CHECK_FRAMES = (0, 3)
 _NUM_SPREAD_FRAMES = 12
 """The number of frames on which any other video is measured."""
 
-# How far a video may exceed the training range before it is normalised: three additive margins, and two factors.
-_EDGE_MARGIN = 0.07  # a fraction of the frame
-_LETTERING_MARGIN = 0.002
+# How far a video may exceed the training range before it is normalised.
 _TILT_MARGIN_DEG = 6.0
 _TONE_FACTOR = 1.15
-_SCALE_FACTOR = 1.15  # for field of view, aspect ratio and frame rate
 
 _MAX_GAIN = 4.0
 """The largest brightness gain. A darker image holds mostly noise."""
@@ -78,16 +84,12 @@ _MAX_FIELD_RATIO = 4
 """A field of view that is off by this factor or more is taken as a wrong spacing in the header, and left as it is."""
 
 
-@dataclass(frozen=True)
-class _Box:
-    """A rectangle in pixels: its top left corner (x, y), and its (width, height)."""
-
-    corner: Floats
-    extent: Floats
-
-
 def match_video(info: ModelInfo, video: Case, segment: range | None = None) -> NormalisationCandidate:
-    """Measure a video or a segment, and compare it with the training videos. Raises `DataError` if unreadable."""
+    """Measure a video or a segment, and compare it with the training videos. Raises `DataError` if unreadable.
+
+    If its first frames match the training statistics, it is not examined further. Its masks are then not clipped to the
+    sector, since some data sets annotate a wall beyond it.
+    """
     frames = segment or range(video.frames)
     first_frames = sorted({frames[min(offset, len(frames) - 1)] for offset in _QUICK_CHECK_FRAMES})
     match = NormalisationCandidate(info, video, measure_video(video, first_frames, info.clip_config()))
@@ -105,7 +107,7 @@ def match_stride(info: ModelInfo, fps: float) -> int:
     """Return the stride at which a clip spans the time that it did in training, as nearly as whole frames allow."""
     rates = get_appearance_statistics(info).spans.get("fps")
     # A model with ``clip.rate`` is subsampled to that rate already.
-    if info.rate or info.frames == 1 or not rates or rates.holds(fps, _SCALE_FACTOR):
+    if info.rate or info.frames == 1 or not rates or rates.holds(fps, SCALE_FACTOR):
         return info.stride
     return max(1, round(info.stride * fps / rates.usual))
 
@@ -132,7 +134,7 @@ class NormalisationCandidate:
 
     @cached_property
     def training_statistics(self) -> AppearanceStatistics:
-        """The model's appearance statistics. If its file has none, a video with a sector is assumed to suit it."""
+        """The model's appearance statistics. If its file has none, a video with a sector implies a model of sectors."""
         statistics = get_appearance_statistics(self.info)
         has_stored_statistics = bool(self.info.form.scanner)
         shows_sector = self.appearance.picture.direction_deg is not None
@@ -230,97 +232,53 @@ class NormalisationCandidate:
             return UPRIGHT
         if not image_area.has_sharp_flanks or self.info.preprocess:
             return UPRIGHT
-        tilt = wrap_angle(image_area.direction_deg - training_direction)
+        tilt_deg = wrap_angle(image_area.direction_deg - training_direction)
         training_tilts = self.training_statistics.spans.get("tilt")
-        if abs(tilt) <= _TILT_MARGIN_DEG or (training_tilts and training_tilts.holds(tilt, margin=_TILT_MARGIN_DEG)):
+        was_seen_in_training = training_tilts and training_tilts.holds(tilt_deg, margin=_TILT_MARGIN_DEG)
+        if abs(tilt_deg) <= _TILT_MARGIN_DEG or was_seen_in_training:
             return UPRIGHT
-        flip = UPRIGHT
-        if abs(tilt) > _MIN_FLIP_TILT_DEG:  # a scanner's up/down switch flips the image, and does not rotate it
-            flip = TURNS["mirror" if training_direction % 180 else "invert"]
-            tilt = wrap_angle(180 - tilt)
-        # A tilt close to a right angle is rounded to it, so that the frame is turned exactly.
-        nearest_right_angle = 90 * round(tilt / 90)
-        angle = math.radians(nearest_right_angle if abs(tilt - nearest_right_angle) <= _TILT_MARGIN_DEG else tilt)
-        rotation: Floats = np.round([[math.cos(angle), -math.sin(angle)], [math.sin(angle), math.cos(angle)]], 9)
-        return rotation @ flip
+        return _undo_tilt(tilt_deg, training_direction)
 
     @cached_property
     def _rotation(self) -> Floats:
+        """The map [2,2] that straightens the sector, and then applies ``turn``."""
         return self._straightening if self.turn is None else self.turn @ self._straightening
 
     @cached_property
     def _needs_reframing(self) -> bool:
         """Whether to crop to the image area: it lies elsewhere than in training, or among more lettering."""
-        spans = self.training_statistics.spans
-        if EDGE_KEYS[0] not in spans or self.info.preprocess:  # a preprocessor chooses the crop itself
+        appearance = self.appearance
+        training = self.training_statistics
+        has_recorded_edges = EDGE_KEYS[0] in training.spans
+        if not has_recorded_edges or self.info.preprocess:  # a preprocessor chooses the crop itself
             return False
-        has_lettering = self.appearance.picture.lettering > spans["lettering"].high + _LETTERING_MARGIN
+        has_lettering = has_extra_lettering(appearance, training)
         if self.keeps_framing_and_brightness and not has_lettering:
             return False
-        is_trained_on_sectors = self.training_statistics.sector_deg is not None
+        is_trained_on_sectors = training.sector_deg is not None
         if not is_trained_on_sectors:
-            return self._is_smaller_than_in_training and self._is_screen_capture
-        fills_frame = self.appearance.picture.inside.all()
+            is_smaller = is_smaller_than_in_training(appearance, training)
+            return is_smaller and is_screen_capture(appearance, training, self.video.shown_aspect)
+        fills_frame = appearance.picture.inside.all()
         if fills_frame:
             return False
-        named_edges = zip(EDGE_KEYS, self.appearance.edges, strict=True)
-        has_usual_edges = all(spans[name].holds(edge, margin=_EDGE_MARGIN) for name, edge in named_edges)
-        return bool(not has_usual_edges or has_lettering or _is_oblique(self._straightening))
-
-    @property
-    def _is_smaller_than_in_training(self) -> bool:
-        """Whether the training images all covered over half of the frame, and this one is at least a fifth smaller."""
-        left, top, right, bottom = (self.training_statistics.spans[name] for name in EDGE_KEYS)
-        min_training_area = max(0, right.low - left.high) * max(0, bottom.low - top.high)
-        top_left, bottom_right = np.reshape(self.appearance.edges, (2, 2))
-        area = np.prod(bottom_right - top_left)
-        return bool(min_training_area > 0.5 and area < 0.8 * min_training_area)
-
-    @property
-    def _is_screen_capture(self) -> bool:
-        """Whether the dark margins are screen background: plain, and on three sides or beside a usually shaped image.
-
-        Fluid, a shadow and a lifted probe also darken one side of an image, but leave the aspect ratio of its frame.
-        """
-        top_left, bottom_right = np.reshape(self.appearance.edges, (2, 2))  # as fractions of the frame
-        margins = np.append(top_left, 1 - bottom_right)
-        is_surrounded = np.count_nonzero(margins > _EDGE_MARGIN / 2) >= 3
-
-        frame = self.appearance.frame
-        width, height = bottom_right - top_left
-        frame_aspect = frame.width * self.video.shown_aspect / frame.height
-        image_aspect = frame_aspect * width / height
-        aspects = self.training_statistics.spans["aspect"]
-        is_widened = aspects.holds(image_aspect, _SCALE_FACTOR) and not aspects.holds(frame_aspect, _SCALE_FACTOR)
-        return self.appearance.has_plain_background and bool(is_surrounded or is_widened)
+        return bool(not has_usual_edges(appearance, training) or has_lettering or _is_oblique(self._straightening))
 
     @cached_property
-    def _crop_box(self) -> _Box:
+    def _crop_box(self) -> CropBox:
         """The network's crop of the rotated video."""
         if self._needs_reframing:
-            return self._add_training_margins(self._find_bounding_box(self.appearance.outline))
+            image_area = self._find_bounding_box(self.appearance.outline)
+            pixel_shape = np.abs(self._rotation) @ (self.video.shown_aspect, 1)
+            return add_training_margins(image_area, self.appearance, self.training_statistics, pixel_shape)
         frame = self.appearance.frame
         frame_corners = np.add([(0, 0), (frame.width, frame.height)], (frame.left - 0.5, frame.top - 0.5))
         return self._find_bounding_box(frame_corners)
 
-    def _find_bounding_box(self, points: Floats) -> _Box:
+    def _find_bounding_box(self, points: Floats) -> CropBox:
         """Return the bounding box of points [N,2] after the rotation."""
         rotated = points @ self._rotation.T
-        return _Box(corner=rotated.min(0), extent=np.ptp(rotated, axis=0))
-
-    def _add_training_margins(self, image_area: _Box) -> _Box:
-        """Enlarge the box of the image area by its usual margins in training, and pad it to a usual aspect ratio."""
-        spans = self.training_statistics.spans
-        usual_top_left, usual_bottom_right = np.reshape([spans[name].usual for name in EDGE_KEYS], (2, 2))
-        extent = image_area.extent / np.maximum(usual_bottom_right - usual_top_left, 0.05)
-        # A narrow or partly dark sector is padded, because stretching it would distort the anatomy.
-        pixel_shape = np.abs(self._rotation) @ (self.video.shown_aspect, 1)
-        shown_width, shown_height = extent * pixel_shape
-        aspect = shown_width / shown_height
-        aspects = spans["aspect"]
-        min_aspect = aspects.low if self.appearance.picture.has_sharp_flanks else aspects.usual
-        padded = extent * np.maximum(1, (min_aspect / aspect, aspect / aspects.high))
-        return _Box(corner=image_area.corner - usual_top_left * extent - (padded - extent) / 2, extent=padded)
+        return CropBox(corner=rotated.min(0), extent=np.ptp(rotated, axis=0))
 
     @cached_property
     def _field_of_view_ratio(self) -> Floats:
@@ -329,13 +287,12 @@ class NormalisationCandidate:
         spans = self.training_statistics.spans
         if not spacing or FIELD_OF_VIEW_KEYS[0] not in spans:
             return np.ones(2)
-        millimetres = self._crop_box.extent * np.linalg.norm(self._rotation * spacing[::-1], axis=1)
-        if all(
-            spans[name].holds(length, _SCALE_FACTOR)
-            for name, length in zip(FIELD_OF_VIEW_KEYS, millimetres, strict=True)
-        ):
+        pixel_size_mm = np.linalg.norm(self._rotation * spacing[::-1], axis=1)
+        extent_mm = self._crop_box.extent * pixel_size_mm
+        named_lengths = zip(FIELD_OF_VIEW_KEYS, extent_mm, strict=True)
+        if all(spans[name].holds(length_mm, SCALE_FACTOR) for name, length_mm in named_lengths):
             return np.ones(2)
-        ratio: Floats = millimetres / [spans[name].usual for name in FIELD_OF_VIEW_KEYS]
+        ratio: Floats = extent_mm / [spans[name].usual for name in FIELD_OF_VIEW_KEYS]
         is_plausible = np.abs(np.log(ratio)).max() < math.log(_MAX_FIELD_RATIO)
         return ratio if is_plausible else np.ones(2)
 
@@ -353,7 +310,7 @@ class NormalisationCandidate:
     def _input_size(self) -> tuple[int, int]:
         """The input size of the network. It is changed to keep a segmenter's pixel spacing without cropping."""
         info = self.info
-        # An operator sets the depth of a sector so that the organ fills it, whatever its size in millimetres.
+        # A sector is not scaled: its operator sets the depth so that the organ fills it, whatever its size in mm.
         factors = self._field_of_view_ratio if self.training_statistics.sector_deg is None else np.ones(2)
         if (factors == 1).all():
             return info.size
@@ -395,6 +352,19 @@ class NormalisationCandidate:
         outline = self.appearance.outline
         centre = (outline.min(0) + outline.max(0)) / 2
         return to_rows((centre + factor * (outline - centre)).round(1))
+
+
+def _undo_tilt(tilt_deg: float, training_direction_deg: float) -> Floats:
+    """Return the rotation or flip [2,2] that removes a sector's tilt: 30° → a rotation, 180° → a flip."""
+    flip = UPRIGHT
+    if abs(tilt_deg) > _MIN_FLIP_TILT_DEG:  # a scanner's up/down switch flips the image, and does not rotate it
+        flip = TURNS["mirror" if training_direction_deg % 180 else "invert"]
+        tilt_deg = wrap_angle(180 - tilt_deg)
+    # A tilt close to a right angle is rounded to it, so that the frame is turned exactly.
+    right_angle_deg = 90 * round(tilt_deg / 90)
+    angle = math.radians(right_angle_deg if abs(tilt_deg - right_angle_deg) <= _TILT_MARGIN_DEG else tilt_deg)
+    rotation: Floats = np.round([[math.cos(angle), -math.sin(angle)], [math.sin(angle), math.cos(angle)]], 9)
+    return rotation @ flip
 
 
 def _depends_on_size(output: OutputSpec) -> bool:

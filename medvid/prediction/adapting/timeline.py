@@ -7,9 +7,6 @@ because the temporal stage can repair its masks from the neighbouring frames.
 `CutFinder` is the detector, which live streams use too. `find_timeline` runs it over a recording, and also records
 which frames are empty or show colour Doppler flow. Test-time normalisation treats each segment separately
 (`restrict_to_segment`), and the estimate of mask quality uses the same timeline.
-
-In test-time normalisation, a segment whose first frames match the training statistics is not examined further. Its
-masks are not clipped to the sector, since some data sets annotate a wall beyond it.
 """
 
 import itertools
@@ -49,6 +46,9 @@ _MIN_COMPARED_FRAMES = 10
 
 _MIN_FROZEN_FRAMES = 5
 """The fewest frames in a frozen segment."""
+
+_MIN_FROZEN_DIFFERENCE = 0.02
+"""Smaller frame differences are rounded up to this in the test for a freeze, in grey levels."""
 
 _JUMP_RATIO = 1.8
 """A jump is a frame difference that is this many times as large as any other near it."""
@@ -154,7 +154,7 @@ def _is_frozen(differences: Sequence[float], reference: Sequence[float]) -> bool
     """Return whether some frame differences are tiny, compared with the median of the reference differences."""
     reference_median = sorted(reference)[(len(reference) - 1) // 2]
     is_long_enough = len(differences) + 1 >= _MIN_FROZEN_FRAMES
-    return is_long_enough and reference_median > _FREEZE_RATIO * max(*differences, _MIN_JUMP / 50)
+    return is_long_enough and reference_median > _FREEZE_RATIO * max(*differences, _MIN_FROZEN_DIFFERENCE)
 
 
 def sample_pixels(image: Array, side: int) -> Array:
@@ -169,22 +169,29 @@ def shows_flow(image: Array) -> bool:
     The margins do not count, since they hold logos and colour bars.
     """
     middle = sample_pixels(image, 96)
-    rows, columns = (side // 7 for side in middle.shape[:2])
-    middle = middle[rows : len(middle) - rows, columns : middle.shape[1] - columns]
+    margin_rows, margin_columns = (side // 7 for side in middle.shape[:2])
+    middle = middle[margin_rows : len(middle) - margin_rows, margin_columns : middle.shape[1] - margin_columns]
     _, saturation, value = cv2.split(cv2.cvtColor(middle, cv2.COLOR_RGB2HSV))
     is_strong = (saturation > 128) & (value > 100)
     if not is_strong.any():
         return False
-    # On a tinted image, each channel is the same fraction of the brightest one in all pixels that are not dark. A pixel
-    # is foreign to the tint if one of its fractions lies far from their median.
-    is_foreign = np.zeros_like(is_strong)
-    for channel in cv2.split(middle):
-        ratios = channel / np.maximum(value, 1)
-        sorted_ratios = np.sort(ratios[value > 30])  # several times as fast as NumPy's median
-        median = (sorted_ratios[(len(sorted_ratios) - 1) // 2] + sorted_ratios[len(sorted_ratios) // 2]) / 2
-        is_foreign |= np.abs(ratios - median) > 0.45
+    is_flow = is_strong & _find_other_colours(middle, value)
     # The erosion removes single pixels and thin lines. What remains must cover 0.3 % of the middle.
-    return bool(cv2.erode((is_strong & is_foreign).view(np.uint8), np.ones((2, 2), np.uint8)).mean() > 0.003)
+    return bool(cv2.erode(is_flow.view(np.uint8), np.ones((2, 2), np.uint8)).mean() > 0.003)
+
+
+def _find_other_colours(image: Array, brightest_channel: Array) -> Bools:
+    """Return which pixels [H,W] differ from the image's overall tint, such as red ones on sepia.
+
+    On a tinted image, each channel is the same fraction of the brightest one in all pixels that are not dark.
+    """
+    differs = np.zeros(brightest_channel.shape, bool)
+    for channel in cv2.split(image):
+        ratios = channel / np.maximum(brightest_channel, 1)
+        sorted_ratios = np.sort(ratios[brightest_channel > 30])  # several times as fast as NumPy's median
+        median = (sorted_ratios[(len(sorted_ratios) - 1) // 2] + sorted_ratios[len(sorted_ratios) // 2]) / 2
+        differs |= np.abs(ratios - median) > 0.45
+    return differs
 
 
 @dataclass(frozen=True)
@@ -243,7 +250,10 @@ def _scan_video(source: Source, num_frames: int, finds_flow: bool) -> ShotTimeli
 
 
 def restrict_to_segment(adaptation: Adaptation, video: Case, segment: range) -> Adaptation:
-    """Return an adaptation whose streams hold only the frames of one temporal segment."""
+    """Return an adaptation whose streams hold only the frames of one temporal segment.
+
+    Each stream gets the reader `read_stretch`, which adds the segment's start to every frame index.
+    """
     streams = {}
     for name, source in {**video.streams, **adaptation.streams}.items():
         if source.reader and name not in ("mask", "fan"):

@@ -142,8 +142,8 @@ class TrackLinker:
     """Data association: assigns each component to a track that was last seen nearby, or to a new one."""
 
     def __init__(self) -> None:
-        self.tracks: list[LesionTrack] = []
-        self._previous: list[LesionTrack] = []
+        self.tracks: list[LesionTrack] = []  # those that may still continue
+        self._previous: list[LesionTrack] = []  # the track of each component of the previous frame
 
     def link(self, cells: Array, time_s: float) -> list[LesionTrack]:
         """Return the track of each component of the next frame, given the cells from `find_components`.
@@ -164,19 +164,24 @@ class TrackLinker:
         are_close = _measure_gaps(distances, cells) < np.maximum.outer(widths, widths)
         linked = []
         for component, component_distances in enumerate(distances):
-            # An unmatched component joins a track that it touches, unless that track's own match lies far away.
-            distant_tracks = [track for other, track in matched.items() if not are_close[component, other]]
-            touched_tracks = (self.tracks[index] for index in np.flatnonzero(is_touching[:, component]))
-            joinable_tracks = (track for track in touched_tracks if track not in distant_tracks)
-            linked.append(
-                matched.get(component) or next(joinable_tracks, None) or LesionTrack(component_distances, time_s)
+            track = matched.get(component) or self._find_touched_track(
+                is_touching[:, component], are_close[component], matched
             )
+            linked.append(track or LesionTrack(component_distances, time_s))
         for track in dict.fromkeys(linked):
             track.distances = distances[[other_track is track for other_track in linked]].min(0)
             track.last_seen_s = time_s
         self.tracks = list(dict.fromkeys([*self.tracks, *linked]))
         self._previous = linked
         return linked
+
+    def _find_touched_track(
+        self, touches_track: Array, is_near_component: Array, matched: dict[int, LesionTrack]
+    ) -> LesionTrack | None:
+        """Return the track that an unmatched component joins: one that it touches, and whose match is not far away."""
+        distant_tracks = [track for component, track in matched.items() if not is_near_component[component]]
+        touched_tracks = (self.tracks[index] for index in np.flatnonzero(touches_track))
+        return next((track for track in touched_tracks if track not in distant_tracks), None)
 
     def _match(self, cells: Array, distances: Array, time_s: float) -> tuple[dict[int, LesionTrack], Array]:
         """Match components to tracks by the Hungarian method. Also return which tracks touch which of them, [M,N]."""
@@ -190,7 +195,7 @@ class TrackLinker:
         gaps = _measure_gaps(earlier, cells)
         is_touching = gaps < _TOUCH_DISTANCE
         is_in_reach = gaps < _DRIFT_DISTANCE * np.sqrt(elapsed_s) + _JUMP_DISTANCE * area_similarity
-        # A lost track must not drift into another lesion, and take one of its components.
+        # A component that touches tracks may match only those. Otherwise a lost track could drift in and take it.
         is_allowed = np.where(is_touching.any(0), is_touching, is_in_reach)
         # The cost is the mean distance from each shape to the other. A forbidden pair costs 2, more than any distance.
         mean_distances = (earlier @ cells.T / areas + earlier_cells @ distances.T / earlier_areas) / 2
@@ -206,7 +211,17 @@ def _measure_gaps(distances: Array, cells: Array) -> Array:
 
 @dataclass(frozen=True)
 class _PendingFrame:
-    """A frame that is not decided yet, with the track of each component, and each track's rank in this frame."""
+    """A frame that is not decided yet.
+
+    Attributes:
+        number: its index in the video.
+        maps: its class probabilities, [K,h,w].
+        affine: from the video's pixels to those of the maps, [3,3].
+        components: its lesion components.
+        tracks: the track of each component.
+        ranks: how well each track can be measured here, as a sort key: whether it reaches the threshold, whether it is
+            apart from other lesions, and its area above the threshold.
+    """
 
     number: int
     maps: Array
@@ -217,13 +232,13 @@ class _PendingFrame:
 
 
 class LesionFollower:
-    """Tracks and filters the lesions of one video or stream. The linking depends on neither threshold nor level.
+    """Tracks the lesions of one video or stream, and erases the false detections. No threshold affects the tracking.
 
     Args:
         classes: the mask values of the lesions. Classes that touch belong to one lesion.
         threshold: the `LesionTrack.peak` that a lesion needs.
         gap_s: the usual time from frame to frame; infinite for a still.
-        level: the peak that each component of such a lesion needs, unless it reaches the threshold itself.
+        level: a second threshold, for single components. One that reaches neither is erased even if its track is kept.
         delay: the number of frames by which each decision is delayed; 0 for a stream.
 
     Attributes:
@@ -272,16 +287,22 @@ class LesionFollower:
         for track in dict.fromkeys(tracks):
             indices = [index for index, other_track in enumerate(tracks) if other_track is track]
             peak = float(components.peaks[indices].max())
-            # Between close frames, a probability counts fully only as far as the previous sighting reached it too.
-            confirmed_peak = peak
-            if self.frame_interval_s <= _NEIGHBOUR_S:
-                confirmed_peak = max(peak / 2, min(peak, track.latest_peak))
-            track.peak = max(track.peak, confirmed_peak)
-            track.latest_peak = peak
+            self._update_peak(track, peak)
             is_alone = all((track.distances + other.distances).min() >= _TOUCH_DISTANCE for other in hidden_tracks)
-            # The frame with the highest rank is the one in which the lesion is measured. Tuples compare from the left.
             ranks[track] = (peak >= self.threshold, is_alone, int(confident_areas[indices].max()))
         return _PendingFrame(number, maps, affine, components, tracks, ranks)
+
+    def _update_peak(self, track: LesionTrack, probability: float) -> None:
+        """Update a track's peak with its highest probability in a new frame.
+
+        Between close frames, only as much counts as the previous sighting reached too, but at least half. So 0.9 after
+        0.6 counts as 0.6, and 0.9 at the first sighting counts as 0.45.
+        """
+        confirmed = probability
+        if self.frame_interval_s <= _NEIGHBOUR_S:
+            confirmed = max(probability / 2, min(probability, track.latest_peak))
+        track.peak = max(track.peak, confirmed)
+        track.latest_peak = probability
 
     def decide(self, frame: _PendingFrame) -> tuple[Array, Array]:
         """Return the probabilities without the rejected components, and a score map [h,w].
@@ -290,16 +311,18 @@ class LesionFollower:
         of -1, so that metrics can count the same components.
         """
         components = frame.components
+        # A component's score is its track's peak. The score of a faint one is limited to its own peak.
         scores = np.array([track.peak for track in frame.tracks])
-        # A component has the peak of its track. One that is below `component_threshold` has at most its own peak.
-        scores = np.where(components.peaks < self.component_threshold, np.minimum(scores, components.peaks), scores)
+        is_faint = components.peaks < self.component_threshold
+        scores = np.where(is_faint, np.minimum(scores, components.peaks), scores)
         for track, rank in frame.ranks.items():
             is_kept = [
                 other_track is track and score >= self.threshold
                 for other_track, score in zip(frame.tracks, scores, strict=True)
             ]
             if any(is_kept):
-                self._add_sighting(track, frame, np.array([False, *is_kept])[components.ids], rank)
+                kept_pixels = np.array([False, *is_kept])[components.ids]  # the id 0 is the background
+                self._add_sighting(track, frame, kept_pixels, rank)
         score_map = np.append(0.0, scores)[components.ids]
         score_map[components.bridges] = -1
         maps = self._erase(frame.maps, score_map) if self.threshold else frame.maps
@@ -326,8 +349,9 @@ class LesionFollower:
     def _erase(self, maps: Array, score_map: Array) -> Array:
         """Redistribute the lesion probability to the other classes, except in kept lesions and their soft borders."""
         is_kept = score_map >= self.threshold
-        # Clear the rejected components, and all other pixels that lie more than 2 pixels from a kept lesion.
-        is_cleared = ~is_kept & ((score_map > 0) | ~ndimage.maximum_filter(is_kept, 5))
+        is_rejected_component = score_map > 0
+        is_near_kept = ndimage.maximum_filter(is_kept, 5)  # within 2 pixels
+        is_cleared = ~is_kept & (is_rejected_component | ~is_near_kept)
         if len(maps) == 1:
             return np.asarray(maps * ~is_cleared)
         without_lesions = maps.copy()
