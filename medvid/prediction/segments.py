@@ -44,6 +44,9 @@ _MAX_MOMENTS = 10
 _MIN_MOMENT_GAP_S = 5.0
 """The smallest time between the peaks of two listed moments."""
 
+_MAX_ALARM_FRACTION = 0.9
+"""A video gets a warning if the alarm is on for more than this fraction of it."""
+
 _ALARM_ON = 1
 """The index of the class ``abnormal``."""
 
@@ -111,9 +114,10 @@ class FrameClock:
     def __init__(self, case: ScoredCase, num_frames: int, source_frames: Sequence[int] = ()) -> None:
         self.frames = np.append(source_frames, source_frames[-1] + 1) if source_frames else np.arange(num_frames + 1)
         self.seconds: Floats | None = None
-        if case.times_s is not None and len(case.times_s) == num_frames > 1:
+        if num_frames > 1 and case.times_s is not None and len(case.times_s) == num_frames:
             # Times count from the recording's first frame. If the case begins later, they are kept as they are.
-            times = case.times_s - (0 if self.frames[0] else case.times_s[0])
+            begins_with_recording = self.frames[0] == 0
+            times = case.times_s - (case.times_s[0] if begins_with_recording else 0)
             # The last frame is taken to last as long as the one before it.
             self.seconds = np.append(times, 2 * times[-1] - times[-2])
         elif case.fps > 0:
@@ -140,18 +144,26 @@ class FrameClock:
 class Timeline:
     """The segments of one output for one video.
 
+    The attributes say which kind of timeline it is:
+
+        kind        marked by                              each segment is
+        phases      nothing                                a run of frames of one class
+        instants    ``is_instant``                         a single event; the background is omitted
+        alarms      an ``alarm_rule`` that is armed        a period with the alarm on (``abnormal``) or off
+        moments     an ``alarm_rule`` that is not armed    a peak of the anomaly score, the highest first
+        lesions     ``lesions``                            the time in which a lesion is visible; these may overlap
+
     Attributes:
-        name: of the output.
+        name: the name of the output.
         classes: the index of each class, in their usual order.
         span: where the video begins and ends, like `Segment.span`.
-        is_timed: whether spans are seconds.
-        segments: as predicted.
-        truth: as labelled; empty if there are no labels.
+        is_timed: whether spans are in seconds rather than frames.
+        segments: the predicted segments.
+        truth: the labelled segments; empty if there are no labels.
         doubts: the spans of the low-confidence frames.
-        is_instant: whether each segment is a single moment. The background between them is then left out.
-        alarm_rule: for anomalies, what has raised the alarms, which are the segments of the class ``abnormal``. If
-            it is not armed, the segments are the most ``unusual`` moments instead, the highest first.
-        lesions: for masks, the lesion of each segment by its label. These segments may overlap.
+        is_instant: whether the segments are events without a duration.
+        alarm_rule: for anomalies, the rule that turns scores into alarms.
+        lesions: for masks, the lesion of each segment by its label.
         is_still: whether these lesions lie in a single image, so that there is no time axis.
         is_measured: whether the segments come from a preprocessor rather than from the model.
     """
@@ -187,11 +199,12 @@ class Timeline:
         """The total length and the number of each class's segments, as columns of ``predictions.csv``."""
         if self.lists_moments:
             return {}
+        length_column = "duration_s" if self.is_timed else "frames"
         columns: dict[str, float] = {}
         for label in self.classes:
             lengths = [segment.length for segment in self.segments if segment.label == label]
             if not self.is_instant:
-                columns[f"{'duration_s' if self.is_timed else 'frames'}/{self.name}/{label}"] = round(sum(lengths), 3)
+                columns[f"{length_column}/{self.name}/{label}"] = round(sum(lengths), 3)
             columns[f"count/{self.name}/{label}"] = len(lengths)
         return columns
 
@@ -220,11 +233,11 @@ class Timeline:
             yield _LOW_CONFIDENCE_WARNING
         alarms = [segment for segment in self.segments if self.alarm_rule and segment.label == "abnormal"]
         alarm_length = sum(segment.length for segment in alarms)
-        if alarm_length > 0.9 * video_length:
+        if alarm_length > _MAX_ALARM_FRACTION * video_length:
             yield _ALWAYS_ABNORMAL_WARNING
 
     def list_rows(self) -> Iterator[dict[str, Any]]:
-        """Yield the rows of ``segments.csv``. From the last column, training can detect which cells a user edited."""
+        """Yield the rows of ``segments.csv``. ``as_predicted`` repeats the borders, so that edits can be detected."""
         for segment in self.segments:
             times = {name: getattr(segment, name) for name in ("start_s", "end_s", "duration_s") if self.is_timed}
             original = f"frames {segment.start_frame} to {segment.end_frame}"
@@ -282,23 +295,26 @@ def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, sour
     rule = AlarmRule.find(case.alarms, output.name)
     if rule:
         output = replace(output, classes=task_of(output).classes(output))
-    predicted_classes, confidence = _classify_frames(case, output.name, clock, rule)
+        frame_classes, confidence = _classify_by_alarm(case.predicted[output.name], rule, clock)
+    else:
+        frame_classes, confidence = _classify_by_probability(case, output.name)
+
     segments: list[Segment] = []
-    for class_index, frames in _list_runs(predicted_classes):
+    for class_index, frames in _list_runs(frame_classes):
         label = output.classes[class_index]
         has_unusual_order = bool(segments) and order.is_unusual(segments[-1].label, label)
         segment = replace(_make_scored_segment(label, frames, clock, confidence), unusual_order=has_unusual_order)
         if rule:
-            segment = replace(segment, confidence=None)
-        if rule and class_index == _ALARM_ON:
-            peak_frame = frames.start + int(np.nanargmax(case.predicted[output.name][frames]))
-            segment = replace(segment, peak=_locate_peak(case, output.name, clock, peak_frame))
+            peak = _locate_highest_peak(case, output.name, clock, frames) if class_index == _ALARM_ON else None
+            segment = replace(segment, confidence=None, peak=peak)
         segments.append(segment)
     truth = _list_true_segments(case, output, clock)
-    # The first occurrence of a name sets its position: the order from training, then as they occur, then the rest.
-    names = (*order.classes, *(segment.label for segment in (*truth, *segments)), *output.classes)
+
+    # Classes are listed in the order from training, then in the order in which they occur here, then the rest.
+    occurring_names = [segment.label for segment in (*truth, *segments)]
+    names = (*order.classes, *occurring_names, *output.classes)
     is_instant = task_of(output).is_instant
-    shown_classes = output.classes[1:] if is_instant else output.classes
+    shown_classes = output.classes[1:] if is_instant else output.classes  # class 0 of instants is the background
     timeline = Timeline(
         name=output.name,
         classes={name: output.classes.index(name) for name in names if name in shown_classes},
@@ -313,19 +329,25 @@ def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, sour
     return _replace_segments_with_moments(timeline, case, output, clock) if timeline.lists_moments else timeline
 
 
-def _classify_frames(case: ScoredCase, output: str, clock: FrameClock, rule: AlarmRule | None) -> tuple[Array, Floats]:
-    """Return each frame's class and its probability, both [T]. With a rule, the classes are alarm off and alarm on."""
-    probabilities = case.predicted[output]
-    weighted_probabilities = case.get_weighted(output)
-    if rule:
-        scores = case.predicted[output]
-        is_on, _ = rule.apply(scores, clock.assumed_seconds[:-1])
-        is_off = ~is_on & ~np.isnan(scores)  # a frame without a score is in neither class, so its confidence is 0
-        probabilities = np.stack([is_off, is_on], axis=1)
-        classes = probabilities.argmax(1)
-    else:
-        classes = weighted_probabilities.argmax(1)
-    return classes, np.nan_to_num(probabilities[np.arange(len(classes)), classes])
+def _classify_by_probability(case: ScoredCase, output: str) -> tuple[Array, Floats]:
+    """Return each frame's likeliest class, after class weighting, and its unweighted probability; both [T]."""
+    classes = case.get_weighted(output).argmax(1)
+    return classes, _select_confidence(case.predicted[output], classes)
+
+
+def _classify_by_alarm(scores: Floats, rule: AlarmRule, clock: FrameClock) -> tuple[Array, Floats]:
+    """Return each frame's class (0: alarm off, 1: on) and its confidence (1, or 0 without a score); both [T]."""
+    is_on, _ = rule.apply(scores, clock.assumed_seconds[:-1])
+    is_off = ~is_on & ~np.isnan(scores)
+    one_hot = np.stack([is_off, is_on], axis=1)
+    classes = one_hot.argmax(1)
+    return classes, _select_confidence(one_hot, classes)
+
+
+def _select_confidence(probabilities: Array, classes: Array) -> Floats:
+    """Return from probabilities [T,K] that of each frame's class, [T]; 0 where it is undefined."""
+    confidence: Floats = np.nan_to_num(probabilities[np.arange(len(classes)), classes])
+    return confidence
 
 
 def _make_scored_segment(label: str, frames: slice, clock: FrameClock, confidence: Floats) -> Segment:
@@ -375,6 +397,14 @@ def _find_moments(case: ScoredCase, output: str, clock: FrameClock) -> Iterator[
         peak = _locate_peak(case, output, clock, frame)
         yield replace(segment, confidence=None, peak=peak, score=float(f"{scores[frame]:.4g}"))
         scores[distances_s < _MIN_MOMENT_GAP_S] = np.nan
+
+
+def _locate_highest_peak(
+    case: ScoredCase, output: str, clock: FrameClock, frames: slice
+) -> tuple[int, float, float] | None:
+    """Return `_locate_peak` for the frame with the highest anomaly score among these."""
+    peak_frame = frames.start + int(np.nanargmax(case.predicted[output][frames]))
+    return _locate_peak(case, output, clock, peak_frame)
 
 
 def _locate_peak(case: ScoredCase, output: str, clock: FrameClock, frame: int) -> tuple[int, float, float] | None:

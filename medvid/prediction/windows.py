@@ -8,11 +8,14 @@ There are two ways to read a video. With 8 frames, windows of 4 frames and a str
 - `Windows.batches` yields batches of windows, which may overlap: 0-3, 2-5 and 4-7 with an overlap of 2.
 - `Windows.steps` yields one window at a time without overlap, 0-3 and 4-7, for a network that carries a state.
 
-Both yield *chunks*: pairs of the windows' start frames and their samples. The samples are *compact*: where possible,
-their frames stay uint8 until `Windows.upload` normalises them on the device. Each ``_plan_…_reads`` method yields one
-function per chunk instead of the chunk itself, so that a background thread can call it ahead of the network.
+Both yield *chunks*: pairs of the windows' start frames and their samples. A chunk passes through these steps:
 
-``self.clip`` is the window settings (a `ClipConfig`), and ``self.clips`` is the `ClipPlan` that loads one window.
+    ``_plan_…_reads``    yields a *read*: a function without arguments that loads one chunk
+    ``_prefetch``        calls the reads, in a background thread that runs ahead of the network
+    `Windows.upload`     moves the samples to the device and normalises them; until then they are *compact* (uint8)
+
+From the base class come ``clip`` (the settings of a window: frames, stride and size), ``clips`` (the `ClipPlan` that
+loads one), ``starts`` (the start frames of all windows), ``read``, ``batch_size`` and ``device``.
 """
 
 import itertools
@@ -66,7 +69,7 @@ class Windows(SlidingWindows):
 
     @property
     def adaptation(self) -> Adaptation | None:
-        """The normalisation that `with_adaptation` has set; None if none has been chosen yet."""
+        """The video's test-time normalisation, which makes it resemble the training videos; None if none is set."""
         return cast(Adaptation | None, self.clips.adaptation)
 
     def with_adaptation(self, adaptation: Adaptation | None) -> Windows:
@@ -92,7 +95,7 @@ class Windows(SlidingWindows):
     def group_starts(self, frames: int) -> list[list[int]]:
         """Split the window `starts` into batches. All batches after the first are large enough to fill a GPU.
 
-        The first has the same size on every device, since its masks decide whether another normalisation is tried.
+        The first batch has the same size on every device, because its masks decide whether `adaptation` is changed.
         """
         starts = self.starts(frames)
         gpu_batch_size = max(self.batch_size, choose_gpu_batch_size(self.clip, self.device))
@@ -125,8 +128,8 @@ class Windows(SlidingWindows):
     def _prefetch(self, case: Case, plan_reads: ChunkReads[Chunk]) -> Iterator[Chunk]:
         """Execute the planned reads, in a background thread if that is safe, and report progress."""
         if self.adaptation:
-            # The prefetcher reads on into the next video of its queue, which must not get this video's normalisation.
-            # `apply` returns a new case if it changes the frames. That is in no queue, so prefetching ends with it.
+            # Prefetching continues into the next queued video, which must not get this video's normalisation.
+            # If `apply` changes the frames, it returns a new case. That case is not queued, so prefetching stops there.
             case = self.adaptation.apply(case)
         chunks: Iterable[Chunk]
         if self.is_thread_safe and has_safe_readers(case):
@@ -161,8 +164,8 @@ class Windows(SlidingWindows):
     def _benefits_from_cache(self, case: Case, starts: Sequence[int]) -> bool:
         """Return whether a batch is read faster through a frame cache.
 
-        Windows that overlap or interleave would otherwise decode frames twice. Short windows can be read in one call,
-        if the reader's pixels do not depend on which frames it reads together.
+        That is so in two cases. Windows that overlap or interleave would otherwise decode their shared frames twice.
+        And several short windows can be loaded in one call, if the video's readers return each frame independently.
         """
         window_span = self.clip.stride * (self.clip.frames - 1)  # from the first frame of a window to its last
         gaps = (later - earlier for earlier, later in itertools.pairwise(starts))

@@ -3,8 +3,13 @@
 `make_card` turns a `Prediction` into a `ResultCard`, which holds only what is displayed, mostly as titles and text. It
 is stored in the case's folder, so that the page can be written again without predicting again.
 
-A value is "withheld" if medvid does not report it, because it would be unreliable. The kinds of `Remark` are
-``caution`` (a warning about the result), ``caveat`` (a limitation), ``finding`` and ``note``.
+A *value* is a measurement, such as the ejection fraction. A value or prediction is *withheld* if medvid does not report
+it, because it would be unreliable. A *remark* is a sentence on the card, of one of four kinds:
+
+    caution   a warning about the result
+    caveat    a limitation
+    finding   an observation in the video
+    note      general information
 """
 
 import math
@@ -116,15 +121,20 @@ class ResultCard:
         if stored := read_json(folder / CARD):
             remarks = [replace(Remark(**remark), cases=()) for remark in stored["remarks"]]
             return replace(ResultCard(**stored), values=values, remarks=remarks)
-        remarks = [
-            *make_remarks("caution", [row.get("cautions", ""), *(value.caution for value in values)]),
-            *make_remarks("finding", [row.get("findings", "")]),
-            *make_remarks("caveat", [row.get("caveats", "")]),
-        ]
-        classes = read_json(folder / "masks.json").get("classes", ())
-        facts = dict(read_json(folder / DISPLAYED).get("numbers", ()))
-        predictions = dict(_list_predictions(row, units={}))
-        return ResultCard(answers=predictions, values=values, facts=facts, classes=classes, remarks=remarks)
+        return _make_card_from_row(folder, row, values)
+
+
+def _make_card_from_row(folder: Path, row: Mapping[str, str], values: Sequence[Value]) -> ResultCard:
+    """Return the card of a case that was stored without one, from its row of ``predictions.csv`` and its files."""
+    remarks = [
+        *make_remarks("caution", [row.get("cautions", ""), *(value.caution for value in values)]),
+        *make_remarks("finding", [row.get("findings", "")]),
+        *make_remarks("caveat", [row.get("caveats", "")]),
+    ]
+    classes = read_json(folder / "masks.json").get("classes", ())
+    facts = dict(read_json(folder / DISPLAYED).get("numbers", ()))
+    predictions = dict(_list_predictions(row, units={}))
+    return ResultCard(answers=predictions, values=values, facts=facts, classes=classes, remarks=remarks)
 
 
 def make_assessment_card(assessment: Assessment, model_remarks: Sequence[Remark] = ()) -> ResultCard:
@@ -302,13 +312,15 @@ def _list_areas(prediction: Prediction) -> Iterator[tuple[str, str]]:
 def _deduplicate_remarks(remarks: Sequence[Remark], values: Sequence[Value], common_reason: str = "") -> list[Remark]:
     """Return the remarks for a card, so that each message appears once.
 
-    The remarks of a prediction partly repeat what its values carry, so they are filtered:
+    A prediction's remarks partly repeat what its values already show. The result is the values' own cautions and
+    caveats, preceded by the prediction's remarks, which are treated as follows:
 
-    - A remark that quotes ``common_reason``, the reason for withholding all values, is dropped, unless it is the
-      warning that withholds them.
-    - The summary of the heart's measurements is dropped.
-    - A finding that quotes why a single value is withheld becomes a caveat.
-    - A remark with the text of a value's own warning or caveat is replaced by that one, which has the proper kind.
+        a remark that                                                  is
+        quotes ``common_reason``, why the whole video is unreliable    dropped, unless it is the original warning
+        summarises the heart's measurements                            dropped
+        is a finding, and quotes why a value is withheld               kept as a caveat
+        has the text of a value's own caution or caveat                dropped
+        does none of these                                             kept
     """
     value_remarks = make_remarks("caution", (value.caution for value in values))
     value_remarks += make_remarks("caveat", (caveat for value in values for caveat in value.caveats))

@@ -10,47 +10,32 @@ is blacked out in both. The terms for the files are:
     poster        the frame that a page shows until the video plays
     timeline      the predicted segments over time, as JSON; see `medvid.reports.playback`
     time-lapse    a short video of frames selected from a long one
-    plain         without masks, for the switch on the page that hides them
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from av.error import FFmpegError
-from PIL import Image
 
 from medvid.evaluation.scored import Scored
 from medvid.measuring.beat import beat_obstacle, get_annotated_ed_es_frames, get_duration_s
 from medvid.measuring.vocabulary import find_term
-from medvid.media.held import FRAMES_PER_READ, cache_frames
+from medvid.media.held import cache_frames
 from medvid.media.text import iterate_redacted_frames
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.class_order import has_segments, read_orders
 from medvid.prediction.colours import name_foreground_classes
-from medvid.prediction.drawing import Bytes, overlay_prediction, resize_image
+from medvid.prediction.drawing import overlay_prediction, resize_image
 from medvid.prediction.results import Predicted
 from medvid.prediction.segments import Timeline, make_timelines
-from medvid.prediction.writing import read_mask
-from medvid.reports.playback import (
-    FULL_IMAGE,
-    PLAIN_POSTER,
-    PLAIN_VIDEO,
-    POSTER,
-    RECORDING,
-    TIMELINE,
-    VIDEO,
-    copy_recording,
-    describe_video,
-    write_playback,
-)
+from medvid.reports.playback import POSTER, RECORDING, TIMELINE, VIDEO, copy_recording, describe_video, write_playback
 from medvid.reports.ranking import select_best_and_worst
 from medvid.reports.render.captions import draw_captioned, draw_captioned_strip, list_caption_lines
 from medvid.reports.render.draw import (
     MAX_STILL_SIDE,
-    MAX_VIDEO_SIDE,
     MIN_STILL_SIDE,
     MIN_VIDEO_SIDE,
     NUM_STILLS,
@@ -58,13 +43,14 @@ from medvid.reports.render.draw import (
     compute_display_size,
     draw_strip,
 )
-from medvid.reports.render.previews import TIME_LAPSE_FPS, choose_preview_frames
-from medvid.reports.render.video import VideoWriter
+from medvid.reports.render.overlay_frames import MAX_REPORT_SIDE, ShownFrame, make_writer, read_frames_with_masks
+from medvid.reports.render.predicted_video import write_poster, write_predicted_captions, write_predicted_masks
+from medvid.reports.render.previews import choose_preview_frames
 from medvid.reports.studies import choose_leading_video
 from medvid.system.file_names import make_safe_names
 from medvid_core.data.cases import Case
-from medvid_core.data.readers import image_size, read_case_masks, split_into_chunks
-from medvid_core.errors import DataError, MedvidError, describe_system_error
+from medvid_core.data.readers import image_size, read_case_masks
+from medvid_core.errors import MedvidError, describe_system_error
 from medvid_core.io.json import write_json
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
@@ -73,32 +59,12 @@ from medvid_core.tasks import find_mask_output, task_of
 FOLDER = "overlays"
 MAX_REPORT_FRAMES = 64
 """Maximum number of frames per video in the report, which keeps it small."""
-MAX_REPORT_SIDE = 512
-"""Longer side of a video in the report, in pixels."""
 _LONG_VIDEO_FRAMES = 1000
 """A longer video gets only a time-lapse from ``predict``, if timelines and captions can show all its predictions."""
 _TIME_LAPSE_FRAMES = 500
 _REPORT_TIME_LAPSE_FRAMES = 90
 _TIMELINE_VIDEO_SIDE = 256  # pixels: four such videos fit into a report
-_JPEG_QUALITY = 85
 _PNG_LEVEL = 3  # over twice as fast as the default, for files that are a tenth larger
-
-
-@dataclass(frozen=True)
-class ShownFrame:
-    """One frame with its masks.
-
-    Attributes:
-        index: its index in the source.
-        image: uint8 [H,W,3].
-        predicted_mask: class of each pixel, uint8 [H,W].
-        true_mask: annotated class of each pixel, uint8 [H,W], 255 = unlabelled; None: not annotated.
-    """
-
-    index: int
-    image: Bytes
-    predicted_mask: Bytes
-    true_mask: Bytes | None
 
 
 def choose_report_frames(case: Case) -> range:
@@ -136,30 +102,7 @@ def iterate_shown_frames(blocks: Iterable[FrameBlock], case: Case, frame_range: 
             return
         row_by_frame = {frame: row for row, frame in enumerate(block.frames) if frame in frame_range}
         predicted_masks = map(block.classes, row_by_frame.values())
-        yield from _read_frames_with_masks(case, list(row_by_frame), predicted_masks, block.source_size)
-
-
-def _read_frames_with_masks(
-    case: Case, frame_indices: Sequence[int], predicted_masks: Iterable[Bytes], size: tuple[int, int]
-) -> Iterator[ShownFrame]:
-    """Read frames of a size (height, width), and yield each with its predicted and its annotated mask."""
-    true_masks = _read_true_masks(case, frame_indices, size)
-    images = iterate_redacted_frames(case, frame_indices)
-    for index, image, predicted_mask, true_mask in zip(frame_indices, images, predicted_masks, true_masks, strict=True):
-        if image.shape[:2] != size:
-            raise DataError(
-                f"{case.case_id}: frame {index} has {image.shape[1]} x {image.shape[0]} pixels, but its video has "
-                f"{size[1]} x {size[0]}. Give all frames one size."
-            )
-        yield ShownFrame(index, image, predicted_mask, true_mask)
-
-
-def _read_true_masks(case: Case, frame_indices: Sequence[int], size: tuple[int, int]) -> Iterator[Bytes | None]:
-    """Yield the annotated mask of each frame, or None. Masks are read in chunks, to limit memory."""
-    for chunk in split_into_chunks(case.streams["video"], frame_indices, FRAMES_PER_READ):
-        annotated = [frame for frame in chunk if case.is_labelled(frame)]
-        mask_by_frame = dict(zip(annotated, read_case_masks(case, annotated, size)[0], strict=True))
-        yield from map(mask_by_frame.get, chunk)
+        yield from read_frames_with_masks(case, list(row_by_frame), predicted_masks, block.source_size)
 
 
 def name_phases(case: Case, classes: Sequence[str]) -> dict[int, str]:
@@ -180,7 +123,7 @@ def _find_phases_by_area(case: Case, classes: Sequence[str], annotated_frames: S
         index for index, label in name_foreground_classes(classes).items() if find_term(label) == find_term("lv")
     ]
     is_frame_pair = len(annotated_frames) == 2
-    is_short_annotated_clip = len(annotated_frames) == case.frames <= MAX_REPORT_FRAMES
+    is_short_annotated_clip = len(annotated_frames) == case.frames and case.frames <= MAX_REPORT_FRAMES
     if len(ventricle_classes) != 1 or not (is_frame_pair or is_short_annotated_clip):
         return None
     size = image_size(case.streams["video"])
@@ -189,7 +132,8 @@ def _find_phases_by_area(case: Case, classes: Sequence[str], annotated_frames: S
     if not 0 < areas.min() < areas.max():
         return None
     # A whole clip must also look like a heartbeat. For that check, area to the power 1.5 approximates the volume.
-    if not is_frame_pair and beat_obstacle(areas**1.5, get_duration_s(case)):
+    is_no_heartbeat = not is_frame_pair and beat_obstacle(areas**1.5, get_duration_s(case))
+    if is_no_heartbeat:
         return None
     return annotated_frames[int(areas.argmax())], annotated_frames[int(areas.argmin())]
 
@@ -218,7 +162,7 @@ def _write_mask_overlay(blocks: Iterable[FrameBlock], case: Case, stem: Path, cl
 
     stills = []
     annotated_areas = {}
-    with _make_writer(video_path, case, shown_frames) as writer:
+    with make_writer(video_path, case, shown_frames) as writer:
         for frame in iterate_shown_frames(blocks, case, shown_frames):
             image = resize_image(frame.image, size)
             writer.append(overlay_prediction(image, frame.predicted_mask, len(classes), frame.true_mask))
@@ -228,7 +172,8 @@ def _write_mask_overlay(blocks: Iterable[FrameBlock], case: Case, stem: Path, cl
     draw_strip(stills).save(strip_path, compress_level=_PNG_LEVEL)
 
     # The poster is the end-diastolic frame, or else the still with the largest annotated area.
-    poster_frame = next(iter(phases), max(annotated_areas, key=annotated_areas.__getitem__))
+    largest_area_frame = max(annotated_areas, key=lambda index: annotated_areas[index])
+    poster_frame = next(iter(phases), largest_area_frame)
     entry = _make_index_entry(case, video_path, strip_path, shown_frames, writer.fps)
     return entry | {
         "shows": "masks",
@@ -255,7 +200,7 @@ def _write_caption_overlay(
         shown_frames = choose_report_frames(case)
         max_side = MAX_REPORT_SIDE
 
-    with _make_writer(video_path, case, shown_frames) as writer:
+    with make_writer(video_path, case, shown_frames) as writer:
         for image in draw_captioned(case, prediction, outputs, shown_frames, max_side):
             writer.append(image)
     draw_captioned_strip(case, prediction, outputs, shown_frames).save(strip_path, compress_level=_PNG_LEVEL)
@@ -266,13 +211,6 @@ def _write_caption_overlay(
         write_playback(timeline_path, case, timelines, describe_video(video_path, case, shown_frames))
         entry |= {"poster": len(shown_frames) // 2, "timeline": timeline_path.name}
     return entry
-
-
-def _make_writer(path: Path, case: Case, frames: Sequence[int]) -> VideoWriter:
-    """Return a video writer for these frames: in real time if they are a range, otherwise as a time-lapse."""
-    if isinstance(frames, range):
-        return VideoWriter(path, case.fps, times_s=case.times_s[frames.start : frames.stop : frames.step])
-    return VideoWriter(path, TIME_LAPSE_FPS)
 
 
 def _make_index_entry(
@@ -375,15 +313,15 @@ def write_predicted(predicted: Predicted) -> None:
         recording_info = copy_recording(folder / RECORDING, case)
         if recording_info:
             (middle_image,) = iterate_redacted_frames(case, [case.frames // 2])
-            _write_poster(middle_image, folder / POSTER, case.shown_aspect)
+            write_poster(middle_image, folder / POSTER, case.shown_aspect)
             write_playback(folder / TIMELINE, case, timelines, recording_info)
             return
 
     shown_frames = choose_preview_frames(case, timelines, _TIME_LAPSE_FRAMES) if is_time_lapse else range(case.frames)
     if mask_output:
-        _write_predicted_masks(predicted, mask_output)
+        write_predicted_masks(predicted, mask_output)
     else:
-        _write_predicted_captions(predicted, case, shown_frames, is_time_lapse)
+        write_predicted_captions(predicted, case, shown_frames, is_time_lapse)
     if timelines:
         video_info = describe_video(folder / VIDEO, case, shown_frames)
         if case.frames <= 1:  # a still image has no video file
@@ -394,77 +332,3 @@ def write_predicted(predicted: Predicted) -> None:
 def _is_drawn_on_each_frame(output: OutputSpec) -> bool:
     """Return whether an output needs every frame: it has neither a timeline nor a single value for the clip."""
     return not has_segments(output) and task_of(output).belongs_to != "clip"
-
-
-def _write_predicted_captions(
-    predicted: Predicted, case: Case, shown_frames: Sequence[int], is_time_lapse: bool
-) -> None:
-    """Write the video with the predictions as captions. Its first frame is the poster."""
-    assert predicted.scored is not None
-    extra_lines = [*_describe_decisions(predicted), *predicted.prediction.withheld.describe()]
-    if is_time_lapse:
-        extra_lines.append("time-lapse")
-    max_side = MAX_REPORT_SIDE if is_time_lapse else MAX_VIDEO_SIDE
-    images = draw_captioned(case, predicted.scored, predicted.outputs, shown_frames, max_side, extra_lines)
-    _write_video_and_poster(predicted.folder, case, shown_frames, images, poster_frame=shown_frames[0])
-
-
-def _describe_decisions(predicted: Predicted) -> list[str]:
-    """Return a caption line with the findings that are positive under the first decision rule, if there is a rule."""
-    decisions = predicted.prediction.decisions
-    if not decisions:
-        return []
-    rule = decisions[0].rule
-    positive = [decision.label for decision in decisions if decision.rule == rule and decision.positive]
-    return [f"positive at {rule}: {', '.join(positive) or 'none'}"]
-
-
-def _write_predicted_masks(predicted: Predicted, mask_output: OutputSpec) -> None:
-    """Write the video with and without its masks. The frame with the largest masks is the poster."""
-    folder = predicted.folder
-    case = predicted.case
-    all_frames = range(case.frames)
-    source_size = image_size(case.streams["video"])
-    overlay_size = compute_display_size(*source_size, MIN_VIDEO_SIDE, MAX_VIDEO_SIDE, case.shown_aspect)
-    plain_size = compute_display_size(*source_size, min_side=1, max_side=MAX_REPORT_SIDE, aspect=case.shown_aspect)
-    pixel_counts = predicted.prediction.pixels  # per frame and class, [T,K]; column 0 is the background
-    poster_frame = 0 if pixel_counts is None else int(pixel_counts[:, 1:].sum(1).argmax())
-
-    def read_predicted_mask(frame: int) -> Bytes:
-        """Return a frame's predicted mask. The file is not read if the counts show that it is empty."""
-        is_empty = pixel_counts is not None and not pixel_counts[frame, 1:].any()
-        return np.zeros(source_size, np.uint8) if is_empty else read_mask(predicted.masks[frame])
-
-    def write_plain_and_draw_overlay(frame: ShownFrame, plain_writer: VideoWriter) -> Bytes:
-        """Write a frame without masks, and return it with masks. Doing both at once decodes the video only once."""
-        plain_image = resize_image(frame.image, plain_size)
-        if case.frames > 1:
-            plain_writer.append(plain_image)
-        if frame.index == poster_frame:
-            _write_poster(plain_image, folder / PLAIN_POSTER)
-        image = resize_image(frame.image, overlay_size)
-        return overlay_prediction(image, frame.predicted_mask, len(mask_output.classes), frame.true_mask)
-
-    with _make_writer(folder / PLAIN_VIDEO, case, all_frames) as writer:
-        frames = _read_frames_with_masks(case, all_frames, map(read_predicted_mask, all_frames), source_size)
-        overlays = (write_plain_and_draw_overlay(frame, writer) for frame in frames)
-        _write_video_and_poster(folder, case, all_frames, overlays, poster_frame)
-
-
-def _write_video_and_poster(
-    folder: Path, case: Case, frames: Sequence[int], images: Iterable[Bytes], poster_frame: int
-) -> None:
-    """Write rendered frames as `VIDEO`, or a still image as `FULL_IMAGE`, and one of them as `POSTER`."""
-    with _make_writer(folder / VIDEO, case, frames) as writer:
-        for frame, image in zip(frames, images, strict=True):
-            if case.frames > 1:
-                writer.append(image)
-            elif max(image.shape[:2]) > MAX_REPORT_SIDE:
-                Image.fromarray(image).save(folder / FULL_IMAGE, quality=_JPEG_QUALITY)
-            if frame == poster_frame:
-                _write_poster(image, folder / POSTER)
-
-
-def _write_poster(image: Bytes, path: Path, aspect: float = 1.0) -> None:
-    size = compute_display_size(image.shape[0], image.shape[1], min_side=1, max_side=MAX_REPORT_SIDE, aspect=aspect)
-    Image.fromarray(resize_image(image, size)).save(path, quality=_JPEG_QUALITY)

@@ -52,7 +52,12 @@ _MIN_PATIENTS_FOR_INTERVAL = 3
 class RunData:
     """The contents of a run directory, with the results and columns that the report derives from them.
 
-    A "column" is the name of one value of a metric, such as ``dice``, ``dice/lv`` or ``bland-altman/edv/bias``.
+    A *row* holds the results of one case. A *column* is the name of one value of a metric, such as ``dice``,
+    ``dice/lv`` or ``bland-altman/edv/bias``. To look up a column:
+
+        run.values("dice")     its value for each scored case
+        run.result("dice")     its value over all cases
+        run.results            all columns over all cases, with their intervals and the baselines
 
     Attributes:
         directory: the run directory.
@@ -87,9 +92,8 @@ class RunData:
             for kind in _CLASS_COLUMN_PREFIXES
         ]
         reason_columns = {name for row in rows for name in row if name and name.startswith((WITHHELD, IMPLAUSIBLE))}
-        return dataclasses.replace(
-            self, rows=[_parse_row(row, {*TEXT_COLUMNS, *class_columns, *reason_columns}) for row in rows]
-        )
+        text_columns = {*TEXT_COLUMNS, *class_columns, *reason_columns}
+        return dataclasses.replace(self, rows=[_parse_row(row, text_columns) for row in rows])
 
     def with_predictions(self, predictions: Sequence[ScoredCase], pixels: Sequence[Integers]) -> RunData:
         """Return a copy with the predictions that have every output, and the sum of the cases' confusion matrices."""
@@ -104,9 +108,10 @@ class RunData:
 
     @functools.cached_property
     def stored(self) -> StoredRun:
-        """The `StoredRun` of the folder, with this record, which is newer than the file while a run is in progress."""
+        """The `StoredRun` of the folder. It uses `record`, which is newer than the file while a run is in progress."""
         run = StoredRun(self.directory)
-        run.record = run.training_record = dict(self.record)  # assigning them keeps the file from being read
+        run.record = dict(self.record)  # assigning these cached properties keeps the file from being read
+        run.training_record = run.record
         return run
 
     @functools.cached_property
@@ -151,7 +156,7 @@ class RunData:
         return dataclasses.replace(value, low=interval.low, high=interval.high)
 
     def _is_proportion(self, column: str) -> bool:
-        """Return whether a column is a proportion, overall or for one output or class, rather than a raw count."""
+        """Return whether a column is a proportion: ``recall`` and ``recall/CLASS`` are, ``recall/count`` is not."""
         metric = get_metric_name(column)
         proportions = {metric}
         for output in self.outputs:
@@ -235,7 +240,8 @@ class RunData:
     def split_off_class(self, column: str) -> tuple[str, str]:
         """Split a column into the column over all classes, and the class: ``f1/lv`` → ``f1``, ``lv``.
 
-        Other components stay: ``bland-altman/edv/bias`` → ``bland-altman/bias``, ``edv``. Without a class, it is "".
+        Other components stay: ``bland-altman/edv/bias`` → ``bland-altman/bias``, ``edv``. A column without a class is
+        returned unchanged, with "".
         """
         metric, *components = column.split("/")
         output_names = [output.name for output in self.outputs] if len(self.outputs) > 1 else []
@@ -313,11 +319,8 @@ def _read_predictions(run: RunData) -> RunData:
     masks = find_mask_output(run.outputs)
     try:
         pixels = read_pixels(run.directory, masks) if masks and (run.directory / StoredRun.PIXELS).is_file() else {}
-        predictions = (
-            read_with_alarms(run.directory, run.non_mask_outputs, run.record)
-            if run.non_mask_outputs and run.rows
-            else []
-        )
+        has_predictions = bool(run.non_mask_outputs and run.rows)
+        predictions = read_with_alarms(run.directory, run.non_mask_outputs, run.record) if has_predictions else []
         return run.with_predictions(predictions, list(pixels.values()))
     except (DataError, KeyError, IndexError, TypeError, ValueError, csv.Error) as error:
         return dataclasses.replace(run, problem=str(error) or type(error).__name__)
@@ -352,9 +355,10 @@ def collect_run_data(scored: Scored, overlays: Sequence[Mapping[str, Any]] = ())
     """
     record = scored.record
     if not scored.trained:
-        data = record["dataset"]
         # The record of an evaluation: add the entries that the report expects from the record of a training run.
-        record = {**record, "metrics": dict(scored.metrics), "split": data["split"] if data.get("of_the_run") else ""}
+        dataset = record["dataset"]
+        is_training_dataset = bool(dataset.get("of_the_run"))
+        record = {**record, "metrics": dict(scored.metrics), "split": dataset["split"] if is_training_dataset else ""}
     columns = dict.fromkeys(name for row in scored.rows for name in row)
     run = dataclasses.replace(_read_files(StoredRun(scored.folder), record), overlays=overlays)
     run = run.with_rows([{name: row.get(name, "") for name in columns} for row in scored.rows])

@@ -2,8 +2,11 @@
 
 They hold the tables of studies and videos, the scores of simpler pooling methods, and the weight of each video.
 
-A study is a `Case` whose ``clips`` are its N videos. Its `ScoredCase` has, for each output, the pooled prediction in
-``predicted``, and one row per video in both ``clips`` (that video's prediction) and ``weights`` (its pooling weights).
+A study is a `Case` whose ``clips`` are its N videos. Its prediction is a `ScoredCase`. For an output of K values:
+
+    predicted[output]   [K]     the pooled prediction of the study
+    clips[output]       [N,K]   the prediction of each video
+    weights[output]     [N,K]   the pooling weights of each video; NaN if it could not be read
 """
 
 import math
@@ -54,7 +57,7 @@ def _list_readable_videos(prediction: ScoredCase) -> list[int]:
 
 
 def _average_videos(prediction: ScoredCase, video_indices: Sequence[int]) -> ScoredCase:
-    """Return the prediction that results from mean pooling over some of a study's videos; one index gives its own."""
+    """Return the mean of the predictions of some of a study's videos. For one index, it is that video's prediction."""
     means = {name: values[list(video_indices)].mean(0) for name, values in prediction.clips.items()}
     return replace(prediction, predicted=means)
 
@@ -159,12 +162,16 @@ def _predict_by_pooling(studies: Sequence[PredictedStudy], pool: str) -> dict[st
     views = sorted({video.view for study, _ in studies for video in study.clips if video.view})
     if len(views) > 1:
         for view in views:
-            view_predictions = []
-            for study, prediction in studies:
-                if indices := [index for index in _list_readable_videos(prediction) if study.clips[index].view == view]:
-                    view_predictions.append(_average_videos(prediction, indices))
-            by_pooling[f"view {view} alone"] = view_predictions
+            by_pooling[f"view {view} alone"] = list(_predict_from_view(studies, view))
     return by_pooling
+
+
+def _predict_from_view(studies: Sequence[PredictedStudy], view: str) -> Iterator[ScoredCase]:
+    """Yield each study's mean prediction over its videos of one view. A study without such a video is skipped."""
+    for study, prediction in studies:
+        video_indices = [index for index in _list_readable_videos(prediction) if study.clips[index].view == view]
+        if video_indices:
+            yield _average_videos(prediction, video_indices)
 
 
 def _score_poolings(studies: Sequence[PredictedStudy], metric: CaseMetric, pool: str) -> Iterator[dict[str, Any]]:
@@ -178,7 +185,8 @@ def _score_poolings(studies: Sequence[PredictedStudy], metric: CaseMetric, pool:
         if cases:
             cases_by_patient = group_by_patient(cases)
             num_patients = count_patients(metric, cases_by_patient.values())[column]
-            interval = fall_back_to_wilson(bootstrap(cases_by_patient, score, resamples=1000)["value"], num_patients)
+            bootstrap_interval = bootstrap(cases_by_patient, score, resamples=1000)["value"]
+            interval = fall_back_to_wilson(bootstrap_interval, num_patients)
             yield _make_score_entry(name, cases, interval.value, interval.low, interval.high)
     videos = [
         _average_videos(prediction, [index]) for _, prediction in studies for index in _list_readable_videos(prediction)
@@ -200,8 +208,9 @@ def _describe_study(study: Case, prediction: ScoredCase, outputs: Sequence[Outpu
         return "; ".join(line for output in outputs for line in task_of(output).words(output, case))
 
     weights = _compute_video_weights(prediction)
+    heaviest_first = sorted(_list_readable_videos(prediction), key=lambda index: -weights[index])
     videos = []
-    for index in sorted(_list_readable_videos(prediction), key=lambda index: -weights[index])[:MAX_SHOWN_VIDEOS]:
+    for index in heaviest_first[:MAX_SHOWN_VIDEOS]:
         video = study.clips[index]
         try:
             image = Image.fromarray(read_redacted_frame(video, video.frames // 2))

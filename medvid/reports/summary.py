@@ -1,7 +1,11 @@
 """The summary at the top of a report: the headline metric, the baselines, and how far the result can be trusted.
 
 The "headline" is the run's first metric. A "trivial baseline" is a simple predictor that is scored on the same cases,
-such as a constant. The "verdict" is the sentence that compares the model with these baselines.
+such as a constant. The "verdict" is the sentence that compares the model with these baselines:
+
+    a baseline is not beaten    "The model does not beat the …", highlighted as bad
+    a win is not significant    "The model scores better than the …, but on these cases that may be chance."
+    every win is significant    "The model beats all trivial baselines", highlighted as good
 """
 
 import math
@@ -234,14 +238,21 @@ def describe_frames_alone(ablation: Mapping[str, Any]) -> str:
     )
 
 
-def _interpret_ablation(ablation: Mapping[str, Any]) -> str:
-    """Return the conclusion of the single-frame ablation. An effect is claimed only if it is significant."""
+def _find_plausible_differences(ablation: Mapping[str, Any]) -> tuple[float, float]:
+    """Return the lowest and the highest difference that the cases support; NaN if there are too few patients."""
     low = as_float(ablation["low"])
     high = as_float(ablation["high"])
-    if not has_width(low, high):
-        # With enough patients, the same difference in all of them is significant by a sign test.
-        passes_sign_test = ablation["patients"] >= MIN_SIGN_TEST_GROUPS
-        low = high = as_float(ablation["difference"]) if passes_sign_test else math.nan
+    if has_width(low, high):
+        return low, high
+    # All patients show the same difference. With enough of them, it is significant by a sign test.
+    passes_sign_test = ablation["patients"] >= MIN_SIGN_TEST_GROUPS
+    difference = as_float(ablation["difference"]) if passes_sign_test else math.nan
+    return difference, difference
+
+
+def _interpret_ablation(ablation: Mapping[str, Any]) -> str:
+    """Return the conclusion of the single-frame ablation. An effect is claimed only if it is significant."""
+    low, high = _find_plausible_differences(ablation)
     excludes_zero = low > 0 or high < 0
     if not excludes_zero or _has_large_p_value(ablation):
         return "These cases do not show that the model relies on other frames"
@@ -272,6 +283,12 @@ def _has_large_p_value(ablation: Mapping[str, Any]) -> bool:
 def describe_numbers(run: RunData) -> Iterator[str]:
     """Yield sentences on numeric outputs: what the videos add, the coverage of intervals, and forecast baselines."""
     yield from run.record.get("shrinkage", ())
+    yield from _describe_interval_coverage(run)
+    yield from _compare_forecasts_with_baselines(run)
+
+
+def _describe_interval_coverage(run: RunData) -> Iterator[str]:
+    """Yield, for each output with prediction intervals, in how many cases they contain the true value."""
     for output in run.non_mask_outputs:
         columns = [f"{kind}/{output.name}" for kind in ("lower", "true", "upper")]
         rows = ([as_float(row.get(column)) for column in columns] for row in run.scored_rows)
@@ -279,6 +296,10 @@ def describe_numbers(run: RunData) -> Iterator[str]:
         if is_covered:
             cases = counted(len(is_covered), "case")
             yield f"The 90 % interval of {output.name} held the true value in {sum(is_covered)} of {cases}."
+
+
+def _compare_forecasts_with_baselines(run: RunData) -> Iterator[str]:
+    """Yield, for each metric of forecasts, the model's value and that of the best baseline."""
     for metric in ("c-index", "auroc-worsened"):
         scores = [(row[metric].value, row.label) for row in run.results.baselines.values()]
         if defined_scores := [(score, label) for score, label in scores if math.isfinite(score)]:

@@ -11,7 +11,8 @@ split. A *generic* one, such as class folders, fits many folders, so it is used 
     --data downloads                is corrected to downloads/echo, if it holds no other data
     --data downloads/echo/Videos    is rejected, since a generic layout would lose the patients and the split
 
-Throughout this module, a location of type `Path` is local, and one of type `str` is a URL.
+Throughout this module, a location of type `Path` is local, and one of type `str` is a URL. Each *spec* is a
+`DatasetSpec`, and a *reader* of a folder is a spec whose ``can_read`` accepts it.
 """
 
 import re
@@ -72,23 +73,29 @@ def detect_dataset(registry: Registry, root: Path | str) -> DatasetSpec:
     if len(readers) == 1:
         return readers[0]
     if not readers:
-        hints = [str(hint) for _, hint in registry.probe_path(DatasetSpec, "hint", root, problems) if hint]
-        if root.is_dir() and not any(root.iterdir()):
-            problem = f"{root} is empty."
-        else:
-            problem = f"No data set knows the layout of {root} (see: medvid-run plugins)."
-        lines = [problem, *hints] if hints else [f"{problem} {suggest_layout(root)}"]
-        raise ConfigError("\n".join([*lines, *map(str, problems)]))
+        raise _make_unknown_layout_error(registry, root, problems)
     reader_names = ", ".join(spec.name for spec in readers)
     raise ConfigError(
         f"{spell_option('data')} {root} can be read as {reader_names}. Say which: dataset={readers[0].name}."
     )
 
 
+def _make_unknown_layout_error(registry: Registry, root: Path, problems: list[PluginProblem]) -> ConfigError:
+    """Return the error for a path that no data set reads, with the plugins' hints and their ``problems``."""
+    hints = [str(hint) for _, hint in registry.probe_path(DatasetSpec, "hint", root, problems) if hint]
+    if root.is_dir() and not any(root.iterdir()):
+        problem = f"{root} is empty."
+    else:
+        problem = f"No data set knows the layout of {root} (see: medvid-run plugins)."
+    lines = [problem, *hints] if hints else [f"{problem} {suggest_layout(root)}"]
+    return ConfigError("\n".join([*lines, *map(str, problems)]))
+
+
 def find_matching_datasets(registry: Registry, root: Path | str, needs_labels: bool = True) -> list[DatasetSpec]:
     """Return the data sets that can read a folder, file or URL, judging by file names; none if it does not exist.
 
-    A folder that `find_root` rejects matches only if the caller does not need its labels and patients.
+    `find_root` rejects a folder such as ``echo/Videos``, whose labels and patients lie outside it. Such a folder
+    matches only with ``needs_labels=False``.
     """
     if isinstance(root, str):
         return [spec for spec in registry.specs(DatasetSpec) if spec.urls and spec.can_read]
@@ -101,8 +108,8 @@ def find_matching_datasets(registry: Registry, root: Path | str, needs_labels: b
 def find_root(registry: Registry, root: Path, named_spec: DatasetSpec | None = None) -> Path:
     """Return the folder below ``root`` that holds a data set with a specific layout, or else ``root`` itself.
 
-    A generic layout would read such files without their patients and splits. It does so only if the user names it:
-    ``named_spec`` is the layout that the user chose with ``dataset=``, if any, and no other is then considered.
+    Otherwise a generic layout would read these files, and lose their patients and splits. If the user chose a layout
+    with ``dataset=``, it is passed as ``named_spec``, and no other layout is considered.
 
     Raises:
         ConfigError: ``root`` is a subfolder of a published data set, or holds a data set beside other data.
@@ -111,17 +118,25 @@ def find_root(registry: Registry, root: Path, named_spec: DatasetSpec | None = N
     specific_specs = [spec for spec in specs if spec.can_read and not (spec.generic or spec.fallback)]
     if not root.is_dir() or not specific_specs:
         return root
-    if not named_spec:  # a user who names the layout may predict on a subfolder; listing the cases decides on that
+    if not named_spec:  # a user who names the layout may predict on a subfolder
         reject_dataset_subfolder(registry, root, specific_specs)
-    if any(_can_read(spec, root) for spec in specific_specs) or _find_enclosing_dataset(root.resolve(), specific_specs):
+    is_dataset = any(_can_read(spec, root) for spec in specific_specs)
+    if is_dataset or _find_enclosing_dataset(root.resolve(), specific_specs):
         return root
-    # Formats that hold copies (with an `origin`) are not searched for: shards may lie beside their original videos.
-    nested_datasets = _find_nested_datasets(root, [spec for spec in specific_specs if not spec.origin])
+    # Converted copies (with an `origin`) are not searched for: shards may lie beside their original videos.
+    original_specs = [spec for spec in specific_specs if not spec.origin]
+    return _descend_to_dataset(registry, root, original_specs)
+
+
+def _descend_to_dataset(registry: Registry, root: Path, specs: Sequence[DatasetSpec]) -> Path:
+    """Return the only data set below ``root``, as in ``downloads`` → ``downloads/echo``; ``root`` if there is none."""
+    nested_datasets = _find_nested_datasets(root, specs)
     if not nested_datasets:
         return root
     folder, spec = next(iter(nested_datasets.items()))
     other_files = find_media(root, excluded_folder=folder).files
-    if len(nested_datasets) > 1 or len(other_files) > _MAX_FIGURES or not all(map(is_image_file, other_files)):
+    are_only_figures = len(other_files) <= _MAX_FIGURES and all(map(is_image_file, other_files))
+    if len(nested_datasets) > 1 or not are_only_figures:
         problem = f"holds other data beside a data set ({spec.name}). Move that, or give its folder"
         raise _make_folder_error(registry, root, problem, folder)
     return folder
@@ -161,17 +176,25 @@ def _find_nested_datasets(root: Path, specs: Sequence[DatasetSpec]) -> dict[Path
 
 
 def _find_enclosing_dataset(folder: Path, specs: Sequence[DatasetSpec]) -> DatasetSpec | None:
-    """Return the data set of the parent folder, if this is one of its top-level folders and has no table of its own."""
-    # `owners` read the parent folder and expect this one in it. `readers` can read this folder by itself.
-    owners = [spec for spec in specs if _is_top_folder(folder, spec) and _can_read(spec, folder.parent)]
-    readers = [spec for spec in specs if owners and _can_read(spec, folder)]
-    if any(not spec.folders for spec in readers):
+    """Return the data set of the parent folder, if this folder is only a part of it, as ``echo/Videos`` is of ``echo``.
+
+    A folder that can be read by itself, with the same layout or with an unpublished one, is a data set of its own.
+    """
+    parent_readers = [spec for spec in specs if _is_top_folder(folder, spec) and _can_read(spec, folder.parent)]
+    if not parent_readers:
         return None
-    return next((spec for spec in owners if spec not in readers), None)
+    folder_readers = [spec for spec in specs if _can_read(spec, folder)]
+    has_unpublished_layout = any(not spec.folders for spec in folder_readers)  # only published ones list `folders`
+    if has_unpublished_layout:
+        return None
+    return next((spec for spec in parent_readers if spec not in folder_readers), None)
 
 
 def _is_top_folder(folder: Path, spec: DatasetSpec) -> bool:
-    """Return whether a folder matches one of the patterns in `DatasetSpec.folders`."""
+    """Return whether a layout expects this folder at its top level.
+
+    The pattern ``Videos`` matches a folder of that name, and ``*/*_frame.png`` any folder that holds such a file.
+    """
     for pattern in spec.folders:
         name, _, content = pattern.partition("/")
         if folder.match(name) and (not content or any(folder.glob(content))):
@@ -210,7 +233,7 @@ def choose_dataset(registry: Registry, data: str | None, user: Layers, default_n
 
 
 def _read_name_and_root(registry: Registry, data: str | None, user: Layers) -> tuple[object, str]:
-    """Return the data set's name (None if the user gave none) and its root ("" likewise). ``--data`` may be either."""
+    """Return the data set's name, or None, and its root, or "". ``--data`` may be a name or a path."""
     name = user.get("dataset.name")
     root = user.get("dataset.root") or ""
     if data is None:

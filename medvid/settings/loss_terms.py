@@ -1,7 +1,12 @@
 """A loss as a weighted sum of terms: its syntax, and the settings and outputs of each term.
 
 ``loss=[dice,0.5*focal]`` is stored as the name ``dice + 0.5*focal``. So whatever compares the names of two losses also
-compares their terms and weights. The settings of a term are stored under its label, as in ``loss.focal.gamma``.
+compares their terms and weights. Each term has a *label*, and its settings are stored in a *section*:
+
+    loss                   labels              key of the setting ``gamma``
+    focal                  focal               loss.gamma
+    [dice,0.5*focal]       dice, focal         loss.focal.gamma
+    [focal,0.5*focal]      focal, focal-2      loss.focal.gamma and loss.focal-2.gamma
 """
 
 import dataclasses
@@ -64,7 +69,7 @@ class LossTerm:
 
 @dataclass(frozen=True)
 class LossSumConfig:
-    """The configuration of a sum: its terms, each with its own."""
+    """The configuration of a sum of losses. Each term holds its own settings."""
 
     terms: tuple[LossTerm, ...]
 
@@ -75,7 +80,7 @@ class LossSumConfig:
 
 
 def pair_with_weights(loss: Any) -> list[tuple[Any, Any]]:
-    """Return each term of a loss, as Python or YAML gives it, with its weight. Neither is checked."""
+    """Pair each term with its weight, unchecked: ``["dice", ("focal", 0.5)]`` → ``[("dice", 1.0), ("focal", 0.5)]``."""
     terms = loss if isinstance(loss, list | tuple) and not _is_pair(loss) else [loss]
     return [tuple(term) if _is_pair(term) else (term, 1.0) for term in terms]
 
@@ -85,7 +90,7 @@ def _is_pair(value: Any) -> bool:
 
 
 def parse_loss(loss: Any) -> list[tuple[str, float]]:
-    """Return the name and the weight of each term of a name, of the stored name of a sum, or of a list.
+    """Return the name and the weight of each term, given ``"dice"``, ``"dice + 0.5*focal"`` or a list of terms.
 
     Raises:
         ConfigError: there is no term, a term is no name, or a weight is not a number of at least 0.
@@ -135,7 +140,7 @@ def find_terms(registry: Registry, loss: Any) -> tuple[LossTerm, ...]:
         PluginError: no plugin offers one of them. ConfigError: as `parse_loss`.
     """
     weighted_names = parse_loss(loss)
-    is_single = [weight for _, weight in weighted_names] == [1]
+    is_single = len(weighted_names) == 1 and weighted_names[0][1] == 1  # one term, with a weight of 1
     used_labels = set(_RESERVED_LABELS)
     terms = []
     for name, weight in weighted_names:
@@ -197,7 +202,7 @@ def find_terms_with_setting(key: str, terms: Sequence[LossTerm]) -> list[tuple[L
 
 
 def qualify_key(key: str, terms: Sequence[LossTerm]) -> str:
-    """Return the key under which a setting of a loss is stored. One that no term has is returned as it is.
+    """Return the stored key of a loss setting: in a sum, ``loss.gamma`` → ``loss.focal.gamma``. Unknown keys stay.
 
     Raises:
         ConfigError: several terms have it, and the key names none of them.
@@ -209,7 +214,7 @@ def qualify_key(key: str, terms: Sequence[LossTerm]) -> str:
 
 
 def configure_terms(terms: Sequence[LossTerm], settings: Settings) -> tuple[LossTerm, ...]:
-    """Return the terms with their settings, which are given as after ``loss.``; the rest keep their defaults.
+    """Return the terms with settings such as ``{"focal.gamma": 2}`` applied. All others keep their defaults.
 
     Raises:
         ConfigError: a setting is unknown or ambiguous, or has the wrong type.

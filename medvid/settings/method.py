@@ -91,7 +91,7 @@ def describe_method(resolved: ResolvedConfig, length: TrainingLength | None = No
     method = resolved.method
     if method is None:
         return None
-    # Each difference, with the origin of the setting that causes it, or "" if there is no single one.
+    # Maps the sentence of each difference to the origin of the setting that causes it; "" if there is no single one.
     origins = dict.fromkeys(_compare_network_and_weights(resolved, method), "")
     origins |= dict(_compare_settings(resolved, method, length))
     if length and length.clips != length.published_clips_per_epoch:
@@ -104,7 +104,7 @@ def describe_method(resolved: ResolvedConfig, length: TrainingLength | None = No
     differences = [f"{difference} ({origin})" if origin else difference for difference, origin in origins.items()]
     record = {"name": method.name, "source": method.source, "differences": differences}
     if resolved.model.change:
-        record["changed_network"] = resolved.model.base.rpartition("/")[2]
+        record["changed_network"] = _get_base_model_name(resolved.model)
     return record | {"without_origins": list(origins)}
 
 
@@ -126,22 +126,28 @@ def _format_epochs(*epochs: float) -> str:
     return "1 epoch" if span == "1" else f"{span} epochs"
 
 
+def _get_base_model_name(model: ModelSpec) -> str:
+    """Return the name of the model from which this one is derived, without the prefix of its plugin."""
+    return model.base.rpartition("/")[2]
+
+
 def _get_departures(resolved: ResolvedConfig, method: PublishedMethod) -> Mapping[str, Settings]:
     """Return the method's known departures from the paper, each with the settings under which it applies.
 
-    The keys of loss settings are translated to those that they have in this run.
+    The keys of loss settings are translated to this run's: the paper's ``loss.gamma`` becomes ``loss.focal.gamma`` if
+    the run uses that loss as a term of a sum.
     """
     if not isinstance(method.departures, Mapping):
         return {departure: {} for departure in method.departures}
     published_terms = _find_published_terms(resolved, method)
-    keys = {
+    run_key_by_published_key = {
         f"{published.section}.{setting}": f"{term.section}.{setting}"
         for term in resolved.loss_terms
         for published in filter(term.is_same_as, published_terms)
         for setting in term.settings
     }
     return {
-        departure: {keys.get(key, key): value for key, value in premises.items()}
+        departure: {run_key_by_published_key.get(key, key): value for key, value in premises.items()}
         for departure, premises in method.departures.items()
     }
 
@@ -153,7 +159,7 @@ def _find_published_terms(resolved: ResolvedConfig, method: PublishedMethod) -> 
 def _compare_network_and_weights(resolved: ResolvedConfig, method: PublishedMethod) -> Iterator[str]:
     """Yield a sentence for a changed network, and for other weights. Another file format is no difference."""
     if resolved.model.change:
-        yield f"the network is changed: {resolved.model.name} instead of {resolved.model.base.rpartition('/')[2]}"
+        yield f"the network is changed: {resolved.model.name} instead of {_get_base_model_name(resolved.model)}"
     run_weights = resolved.weights
     run_weights_name = run_weights.name if run_weights else getattr(resolved.weights_file, "name", RANDOM)
     if run_weights and not run_weights.source:  # a model file has the name of the weights that it started from
@@ -180,23 +186,15 @@ def _compare_settings(
     if length:
         run_settings["train.batch_size"] = length.batch_size
     published = dict(_list_published_values(resolved, method))
-    ignored_keys = _find_optional_file_keys(resolved, method)
+    ignored_keys = _find_optional_file_keys(resolved, method) | _find_inactive_length_keys(resolved, length)
     sampling_modes = {run_settings["clip.sampling"], published["clip.sampling"]}
     both_use_per_case = sampling_modes <= {"random", "equispaced"}  # these take a fixed number of clips per case
     if not both_use_per_case:
         ignored_keys.add("clip.per_case")
 
-    # Both train.epochs and train.max_steps limit the training. Only the limit that ends it is reported.
-    if length is None:
-        if _has_step_limit_over_planned_epochs(resolved):
-            ignored_keys.add("train.epochs")
-    elif length.epochs < run_settings["train.epochs"]:
-        # The step limit ends the training first. Report the number of epochs that it amounts to.
-        ignored_keys.add("train.epochs")
-        if length.epochs != published["train.epochs"]:
-            yield f"the schedule has {_format_epochs(length.epochs)} instead of {published['train.epochs']}", ""
-    else:
-        ignored_keys.add("train.max_steps")
+    # If the step limit ends the training, report the number of epochs that it amounts to.
+    if length and _is_ended_by_step_limit(resolved, length) and length.epochs != published["train.epochs"]:
+        yield f"the schedule has {_format_epochs(length.epochs)} instead of {published['train.epochs']}", ""
 
     for key in published:
         if key in ignored_keys:
@@ -207,10 +205,22 @@ def _compare_settings(
             yield f"{key}={run_value} instead of {published_value}", _format_origin(resolved.origins[key])
 
 
-def _find_optional_file_keys(resolved: ResolvedConfig, method: PublishedMethod) -> set[str]:
-    """Return the settings that name a file which the paper uses and the user may add. Adding it is no difference.
+def _find_inactive_length_keys(resolved: ResolvedConfig, length: TrainingLength | None) -> set[str]:
+    """Return whichever of ``train.epochs`` and ``train.max_steps`` does not end the training, if that is known."""
+    if length is None:
+        return {"train.epochs"} if _has_step_limit_over_planned_epochs(resolved) else set()
+    return {"train.epochs"} if _is_ended_by_step_limit(resolved, length) else {"train.max_steps"}
 
-    The method declares the lack of such a file as a departure, which applies while the setting is None.
+
+def _is_ended_by_step_limit(resolved: ResolvedConfig, length: TrainingLength) -> bool:
+    return bool(length.epochs < resolved.settings["train.epochs"])
+
+
+def _find_optional_file_keys(resolved: ResolvedConfig, method: PublishedMethod) -> set[str]:
+    """Return the settings for files that the paper uses, and that the user has to supply.
+
+    The method declares the lack of such a file as a departure, with the premise that the setting is None. A run that
+    sets it comes closer to the paper, so the setting is not reported as a difference.
     """
     departures = _get_departures(resolved, method)
     return {key for premises in departures.values() for key, value in premises.items() if value is None}

@@ -41,11 +41,18 @@ type GivenSettings = Mapping[str, Any] | Sequence[str] | None
 """Settings as the Python API takes them: a dict with dotted or nested keys, or a list of ``key=value`` overrides."""
 
 _ESCAPED = "[\x00-\x1f\x85\xa0\u2028\u2029]"  # what YAML makes of \t, \n, \N, \_, \P and the like
-# The start of a Windows path (a drive, a dot or a server) whose next backslash YAML has read as an escape.
 _MANGLED_PATH = re.compile(rf"([A-Za-z]:|\.\.?|\\[\w.-]+){_ESCAPED}")
-# The keys of settings that hold a path.
+"""The start of a Windows path (a drive, a dot or a server) whose next backslash YAML has read as an escape."""
+_CONTROL_CHARACTER = re.compile("[\x00-\x1f\x85\u2028\u2029]")
 _PATH_KEY = re.compile(r"(^|[._])(root|cache|file|folder|dir|path|table|weights)$")
+"""The keys of settings that hold a path."""
 _OVERRIDE_AT_LINE_START = re.compile(r"^(\w[\w.-]*)=", re.MULTILINE)  # as --print-config writes a setting
+_SPECIAL_IN_YAML = re.compile(
+    r"(?i)[][{},#?]|:$|: | $"  # YAML would split or shorten the text
+    r"""|^(-( |$)|[ '"&*!|>%@`:])"""  # it would take the first sign for syntax
+    r"|^(|~|null|[-+\d.]+(e[-+]\d+|inf|nan))$"  # it would read nothing, or a number
+)
+"""Matches a text that YAML reads back unchanged only if it is quoted."""
 
 SETTING_SEPARATOR = "  "
 """What separates ``key=value`` settings that share a line of a file. Such a line has no comment."""
@@ -74,9 +81,10 @@ def _reject_interpolation(settings: Settings, origin: str, literal_texts: Collec
     """Reject ``${``, except in texts that are tagged ``!!str`` and in the names of existing files and folders."""
 
     def blank_if_literal(text: str) -> str:
-        # Match the text up to the end of the path component that holds the last "${".
+        # Match the text up to the end of the path component that holds the last "${": data/${x}/a.mp4 → data/${x}
         path = re.match(r".*\$\{[^/\\]*", text, re.DOTALL)
-        return "" if text in literal_texts or (path and os.path.exists(path[0])) else text
+        is_literal = text in literal_texts or (path is not None and os.path.exists(path[0]))
+        return "" if is_literal else text
 
     for key, value in settings.items():
         if "${" in str(map_strings(value, blank_if_literal)):
@@ -110,30 +118,41 @@ def parse_overrides(overrides: Sequence[str]) -> dict[str, Any]:
     """
     settings: dict[str, Any] = {}
     for override in overrides:
-        if override[:1] and override[0] in SMART_QUOTES:
-            raise ConfigError(f"{override} has typographic quotes. Use straight quotes.")
-        # Windows' cmd does not remove single quotes around an argument, as other shells do.
-        unquoted = override[1:-1] if override.startswith("'") and override.endswith("'") else override
-        key, separator, text = unquoted.partition("=")
-        if not separator or not key:
-            raise ConfigError(f"{override!r} is not a setting. {_HOW_TO_TYPE}")
-        is_yaml_syntax = text.lstrip().startswith(("[", "{", "'", '"', "!!str "))
-        if "#" in text and not is_yaml_syntax:  # quote it, or YAML would cut a name such as "Patient #" at a comment
-            text = "'" + text.replace("'", "''") + "'"
-        try:
-            parsed, literal_texts = parse_yaml(f"value: {text}")
-        except yaml.YAMLError as error:
-            _reject_interpolation({key: text}, "command line")
-            excerpt = override if len(override) < 200 else f"{override[:200]}…"
-            raise ConfigError(
-                f"{excerpt!r} cannot be read as YAML ({_describe_yaml_error(error)}). Check brackets and quotes."
-            ) from error
-        flat_values = flatten({key: parsed["value"]})
-        _reject_interpolation(flat_values, "command line", literal_texts)
-        settings.update(flat_values)
+        key, text = _split_override(override)
+        settings.update(_parse_override_value(override, key, text))
     for key, value in settings.items():
         check_text(key, value, "command line")
     return convert_settings(expand_short_keys(settings), SECTIONS)
+
+
+def _split_override(override: str) -> tuple[str, str]:
+    """Return the key of an override, and its value as YAML text."""
+    if override.startswith(tuple(SMART_QUOTES)):
+        raise ConfigError(f"{override} has typographic quotes. Use straight quotes.")
+    # Windows' cmd does not remove single quotes around an argument, as other shells do.
+    unquoted = override[1:-1] if override.startswith("'") and override.endswith("'") else override
+    key, separator, text = unquoted.partition("=")
+    if not separator or not key:
+        raise ConfigError(f"{override!r} is not a setting. {_HOW_TO_TYPE}")
+    is_yaml_syntax = text.lstrip().startswith(("[", "{", "'", '"', "!!str "))
+    if "#" in text and not is_yaml_syntax:  # quote it, or YAML would cut a name such as "Patient #" at a comment
+        text = "'" + text.replace("'", "''") + "'"
+    return key, text
+
+
+def _parse_override_value(override: str, key: str, text: str) -> dict[str, Any]:
+    """Return the dotted settings of one override. There are several if its value is a mapping."""
+    try:
+        parsed, literal_texts = parse_yaml(f"value: {text}")
+    except yaml.YAMLError as error:
+        _reject_interpolation({key: text}, "command line")  # the likelier mistake, if the text has one
+        excerpt = override if len(override) < 200 else f"{override[:200]}…"
+        raise ConfigError(
+            f"{excerpt!r} cannot be read as YAML ({_describe_yaml_error(error)}). Check brackets and quotes."
+        ) from error
+    settings = flatten({key: parsed["value"]})
+    _reject_interpolation(settings, "command line", literal_texts)
+    return settings
 
 
 def read_config_file(path: Path) -> dict[str, Any]:
@@ -150,7 +169,7 @@ def read_config_file(path: Path) -> dict[str, Any]:
     for section, content in loaded.items():
         for key, value in expand_short_keys(flatten({str(section): content})).items():
             first_value = settings.setdefault(key, value)
-            if first_value is not value and first_value != value:
+            if first_value is not value and first_value != value:  # `is`, since NaN does not equal itself
                 raise ConfigError(f"{path} sets {key} twice, to {first_value!r} and to {value!r}. Remove one.")
     _reject_interpolation(settings, str(path), literal_texts)
     # Only a file outside a run's folder is checked for typing accidents. medvid wrote those inside.
@@ -189,15 +208,17 @@ def _load_yaml_file(path: Path) -> tuple[dict[Any, Any], set[str], bool]:
 
 
 def _split_shared_lines(text: str) -> str:
-    """Give each ``key=value`` setting its own line; see `SETTING_SEPARATOR`."""
+    """Give each ``key=value`` setting its own line: ``a=1  b=2`` becomes two lines. See `SETTING_SEPARATOR`."""
     return _UNCOMMENTED_OVERRIDE_LINE.sub(lambda line: _SEPARATOR_BEFORE_KEY.sub("\n", line[0]), text)
 
 
 def _find_source_line(path: Path, split_index: int) -> int:
-    """Return the number of the file's line that `_split_shared_lines` has turned into the line at this index."""
-    lines = _decode(path.read_bytes()).split("\n")
-    numbers = [number for number, line in enumerate(lines, 1) for _ in _split_shared_lines(line).split("\n")]
-    return numbers[min(split_index, len(numbers) - 1)]
+    """Return the line number in the file, given the index of a line in the result of `_split_shared_lines`."""
+    source_numbers: list[int] = []
+    for number, line in enumerate(_decode(path.read_bytes()).split("\n"), 1):
+        num_split_lines = len(_split_shared_lines(line).split("\n"))
+        source_numbers += [number] * num_split_lines
+    return source_numbers[min(split_index, len(source_numbers) - 1)]
 
 
 def _decode(content: bytes) -> str:
@@ -236,7 +257,8 @@ def check_text(key: str, value: Any, origin: str) -> None:
             raise ConfigError(
                 f"{key}={text} ({spell_origin(origin)}) has typographic quotes. Use straight quotes, or none."
             )
-        if _MANGLED_PATH.match(text) or (_PATH_KEY.search(key) and re.search("[\x00-\x1f\x85\u2028\u2029]", text)):
+        has_lost_backslash = _MANGLED_PATH.match(text) or (_PATH_KEY.search(key) and _CONTROL_CHARACTER.search(text))
+        if has_lost_backslash:
             raise ConfigError(f"{key}={text!r} ({spell_origin(origin)}) cannot be used: {BACKSLASH_ADVICE}.")
 
 
@@ -298,10 +320,3 @@ def _quote_for_yaml(text: str) -> str:
     if text.isprintable():
         return tag + "'" + text.replace("'", "''") + "'"
     return tag + '"' + text.encode("unicode_escape").decode().replace('"', r"\"") + '"'
-
-
-_SPECIAL_IN_YAML = re.compile(
-    r"(?i)[][{},#?]|:$|: | $"  # YAML would split or shorten the text
-    r"""|^(-( |$)|[ '"&*!|>%@`:])"""  # it would take the first sign for syntax
-    r"|^(|~|null|[-+\d.]+(e[-+]\d+|inf|nan))$"  # it would read nothing, or a number
-)

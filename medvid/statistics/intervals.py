@@ -134,7 +134,18 @@ def pair_by_patient[C: PatientCase](first: Sequence[C], second: Sequence[C]) -> 
             f"The models were scored on different cases: {len(unmatched_ids)} of one are missing from the other, the "
             f"first is {unmatched_ids[0]!r}. Evaluate both on the same split."
         )
-    # Another pseudonymisation key gives the same patients other ids, so pseudonyms need only correspond one to one.
+    _require_same_patients(first, second_by_id)
+    return {
+        group: [(case, second_by_id[case.case_id]) for case in cases]
+        for group, cases in group_by_patient(first).items()
+    }
+
+
+def _require_same_patients(first: Sequence[PatientCase], second_by_id: Mapping[str, PatientCase]) -> None:
+    """Check that each case has the same patient for both models.
+
+    Another pseudonymisation key gives the same patients other ids, so pseudonyms need only correspond one to one.
+    """
     first_to_second: dict[str, str] = {}
     second_to_first: dict[str, str] = {}
     for case in first:
@@ -149,10 +160,6 @@ def pair_by_patient[C: PatientCase](first: Sequence[C], second: Sequence[C]) -> 
                 f"Case {case.case_id!r} is of patient {first_patient!r} for one model and of "
                 f"{second_patient!r} for the other. Evaluate both on the same data."
             )
-    return {
-        group: [(case, second_by_id[case.case_id]) for case in cases]
-        for group, cases in group_by_patient(first).items()
-    }
 
 
 @dataclass(frozen=True)
@@ -245,7 +252,8 @@ def bootstrap_indices(
     random groups, which are as independent as patients are. A jackknife over all patients would take quadratic time.
     """
     patient_ids, patient_indices = np.unique(np.asarray(patients), return_inverse=True)
-    group_of_case = np.random.default_rng(0).permutation(len(patient_ids))[patient_indices] % MAX_BOOTSTRAP_GROUPS
+    shuffled_patient_numbers = np.random.default_rng(0).permutation(len(patient_ids))
+    group_of_case = shuffled_patient_numbers[patient_indices] % MAX_BOOTSTRAP_GROUPS
     indices_by_group = {str(group): [np.flatnonzero(group_of_case == group)] for group in np.unique(group_of_case)}
     intervals = bootstrap(indices_by_group, lambda index_arrays: statistic(np.concatenate(index_arrays)), resamples)
     return {name: replace(interval, groups=len(patient_ids)) for name, interval in intervals.items()}
@@ -313,10 +321,13 @@ def _warn_of_narrow_interval(num_groups: int) -> tuple[Remark, ...]:
 def mean_interval(values_by_group: Mapping[str, Sequence[float]]) -> Interval:
     """Return the mean over cases with Student's interval over patients.
 
-    The standard error is that of a ratio of sums over patients, √(G/(G-1) Σ (S_g - m n_g)²) / Σ n_g where S_g is the
-    sum and n_g the number of a patient's values (Cochran, Sampling Techniques, 1977, §6.4), and there are G - 1 degrees
-    of freedom. If every patient has the same number of cases, this is the t-interval of the patients' means. It is not
-    clipped to the range of a metric, 0 to 1: see `find_value_range`.
+    If every patient has the same number of cases, this is the t-interval of the patients' means. In general, with G
+    patients, the mean m, and the sum S_g and the number n_g of the values of patient g:
+
+        standard error = √(G/(G-1) Σ (S_g - m n_g)²) / Σ n_g,   with G - 1 degrees of freedom
+
+    This is the ratio estimator of Cochran, Sampling Techniques, 1977, §6.4. The interval is not clipped to the range of
+    the metric; see `find_value_range`.
 
     Args:
         values_by_group: the values of each patient's cases; NaN is ignored.

@@ -208,10 +208,12 @@ def format_counts(counts: Integers) -> tuple[list[list[str]], str]:
     """Return counts [K,K] as text and a note on their common unit: thousands if a count has seven digits."""
     if counts.max(initial=0) < 1_000_000:
         return [[f"{count:,}" for count in row] for row in counts.tolist()], ""
-    thousands = [
-        [f"{count / 1000:,.0f}" if count >= 500 or not count else "< 0.5" for count in row] for row in counts.tolist()
-    ]
-    return thousands, " (counts in thousands)"
+    return [[_format_thousands(count) for count in row] for row in counts.tolist()], " (counts in thousands)"
+
+
+def _format_thousands(count: int) -> str:
+    rounds_to_zero = count != 0 and count < 500
+    return "< 0.5" if rounds_to_zero else f"{count / 1000:,.0f}"
 
 
 def normalise_rows(counts: npt.NDArray[Any]) -> Floats:

@@ -9,7 +9,8 @@
     A           #####                  lanes: one row for each class
     B                ##########
 
-A card is a button with the thumbnail and the times of one segment. An "event" is a segment that is not background.
+Each row is a `_Lane`. A *span* is a start and an end, in seconds or else in frames. An *event* is a segment that is not
+background. A *card* is a button below the timeline, with the thumbnail and the times of one segment.
 
 ``timeline.css`` lays it out, and ``timeline.js`` connects it with the video in the ``data-playback`` around it.
 """
@@ -47,7 +48,16 @@ class _Bars(NamedTuple):
 
 
 class _Lane(NamedTuple):
-    """A row of the timeline. ``total`` summarises its bars, ``labelled`` the ground truth; ``kind`` is a CSS class."""
+    """A row of the timeline.
+
+    Attributes:
+        kind: its CSS class: ``ribbon``, ``warning`` or ``class``.
+        name: its title.
+        bars: what is drawn in it.
+        total: the total length or the number of its bars, as text.
+        labelled: the same for the ground truth; empty without labels.
+        colour: the colour of its class, if it shows only one.
+    """
 
     kind: str
     name: str
@@ -125,7 +135,7 @@ def render_cards(timeline: Timeline, sheet: str = "", aspect_ratio: float = 1.0,
         "medvid/reports/templates/segments.html",
         timeline=timeline,
         buttons=buttons,
-        is_selection=len(buttons) == MAX_CARDS < len(timeline.segments),
+        is_selection=len(buttons) == MAX_CARDS and len(timeline.segments) > MAX_CARDS,
         sheet=sheet,
         shape=aspect_ratio,
     )
@@ -244,7 +254,8 @@ def _make_ribbons(timeline: Timeline) -> Iterator[_Lane]:
 
 def _make_lanes(timeline: Timeline) -> Iterator[_Lane]:
     """Yield the segments of each class with their total, below a thin line where it is labelled."""
-    for label in list(timeline.lesions)[:_MAX_LANES] or timeline.classes:
+    labels = list(timeline.lesions)[:_MAX_LANES] if timeline.lesions else list(timeline.classes)
+    for label in labels:
         predicted = _list_spans(timeline.segments, label)
         true = _list_spans(timeline.truth, label)
         if not predicted and not true and len(timeline.classes) > _MAX_LANES:
@@ -256,11 +267,12 @@ def _make_lanes(timeline: Timeline) -> Iterator[_Lane]:
             total = _format_total(timeline, predicted) + (f" in {len(predicted)} parts" if len(predicted) > 1 else "")
             labelled = _format_total(timeline, true)
         colour = _get_colour(timeline, label)
+        # Of a lane's 10 units of height, the ground truth takes the top 2, and the prediction begins at 3.
         bars = [
             _Bars(_draw_spans(timeline, predicted, top=3 if timeline.truth else 0), colour),
             _Bars(_draw_spans(timeline, true, bottom=2)),
         ]
-        yield _Lane("class", label, bars, total, labelled if timeline.truth else "", colour)
+        yield _Lane("class", label, bars, total, labelled=labelled if timeline.truth else "", colour=colour)
 
 
 def _format_total(timeline: Timeline, spans: Sequence[Sequence[float]]) -> str:
@@ -286,9 +298,10 @@ def _draw_ribbon(timeline: Timeline, segments: Sequence[Segment]) -> list[_Bars]
     spans: dict[str, list[tuple[float, float]]] = {}
     for segment in segments:
         spans.setdefault(segment.label, []).append(segment.span)
+    background_first = sorted(timeline.classes, key=lambda label: label != background)
     return [
         _Bars(_draw_spans(timeline, spans[label], min_width=min_width), _get_colour(timeline, label), label)
-        for label in sorted(timeline.classes, key=lambda label: label != background)
+        for label in background_first
         if label in spans
     ]
 
@@ -301,9 +314,11 @@ def _draw_spans(
     A lane is `_LANE_RESOLUTION` units wide and 10 high. ``top``, ``bottom`` and ``min_width`` are in these units.
     """
     is_covered = np.zeros(_LANE_RESOLUTION, np.int64)
-    step_spans = np.interp(np.reshape(list(spans), (-1, 2)), timeline.span, (0, _LANE_RESOLUTION)).round().astype(int)
-    for start_step, end_step in step_spans:
-        is_covered[min(start_step, _LANE_RESOLUTION - min_width) : max(end_step, start_step + min_width)] = 1
+    spans_in_units = np.interp(np.reshape(list(spans), (-1, 2)), timeline.span, (0, _LANE_RESOLUTION))
+    for span_start, span_end in spans_in_units.round().astype(int):
+        bar_start = min(span_start, _LANE_RESOLUTION - min_width)
+        bar_end = max(span_end, span_start + min_width)
+        is_covered[bar_start:bar_end] = 1
     _, starts, ends = find_runs(is_covered, excluded_class=0)
     return "".join(f"M{start} {top}H{end}V{bottom}H{start}z" for start, end in zip(starts, ends, strict=True))
 
