@@ -32,6 +32,7 @@ from medvid.prediction.drawing import overlay_prediction, resize_image
 from medvid.prediction.results import Predicted
 from medvid.prediction.segments import Timeline, make_timelines
 from medvid.reports.playback import POSTER, RECORDING, TIMELINE, VIDEO, copy_recording, describe_video, write_playback
+from medvid.reports.predicted_video import write_poster, write_predicted_captions, write_predicted_masks
 from medvid.reports.ranking import select_best_and_worst
 from medvid.reports.render.captions import draw_captioned, draw_captioned_strip, list_caption_lines
 from medvid.reports.render.draw import (
@@ -44,7 +45,6 @@ from medvid.reports.render.draw import (
     draw_strip,
 )
 from medvid.reports.render.overlay_frames import MAX_REPORT_SIDE, ShownFrame, make_writer, read_frames_with_masks
-from medvid.reports.render.predicted_video import write_poster, write_predicted_captions, write_predicted_masks
 from medvid.reports.render.previews import choose_preview_frames
 from medvid.reports.studies import choose_leading_video
 from medvid.system.file_names import make_safe_names
