@@ -6,14 +6,24 @@
 - a model file of medvid: it is loaded as it is or, for other classes, through `medvid.training.transfer`;
 - any other file: only a user-defined network takes it, as a plain state dict.
 
-A model file also holds *post-training fits*, such as calibration and thresholds. A run that trains makes them anew. A
-run without steps (``train.max_steps=0``) inherits those that still apply.
+A model file also holds *fits*: values that were fitted after training, such as a calibration or thresholds. They are
+fields of `ModelInfo`. A run that trains fits them anew. A run without steps (``train.max_steps=0``) inherits them:
+
+    fit                                 inherited if
+    appearance statistics               always
+    alarm thresholds                    the clips are made alike (size, stride, rate and crop)
+    shrinkage, class weights            the classes are the same
+    calibration                         the classes, the clips and the pooling of studies are the same
+    lesion threshold                    the lesion classes and the clips are the same
+
+Throughout, ``info`` describes the model of the new run, and ``stored`` the model in the file of ``--weights``.
 """
 
 import dataclasses
 import os
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import nn
@@ -57,7 +67,7 @@ from medvid_core.models.build import (
 )
 from medvid_core.models.info import INFERENCE_FLAG_FIELDS, ModelInfo
 from medvid_core.optional_methods import find_optional_methods
-from medvid_core.specs import RANDOM
+from medvid_core.specs import RANDOM, OutputSpec
 from medvid_core.tasks import find_mask_output
 from medvid_core.weights import MAX_EXAMPLE_KEYS, ImportReport, compare, load_strictly, read_state
 
@@ -66,6 +76,9 @@ OWN_WEIGHTS = "those of your code"
 
 _CLASS_INDEPENDENT_FITS = ("pictures", "form", "alarms", "alarm_curves", *INFERENCE_FLAG_FIELDS)
 """Fields of `ModelInfo` that hold for any classes. The first two are appearance statistics of the training videos."""
+
+_CLASS_DEPENDENT_FITS = frozenset({"shrinkage", "class_weights", "constants"})
+"""Fields of `ModelInfo` that hold only for the same outputs, with the same classes."""
 
 _CLIP_DEPENDENT_FITS = frozenset({"alarms", "alarm_curves", "calibration", "lesions"})
 """Fields of `ModelInfo` that were fitted to the network's scores, which change if its clips are made differently."""
@@ -88,19 +101,32 @@ def build_initial_network(setup: RunSetup, info: ModelInfo) -> tuple[nn.Module, 
         _copy_normalisation_to_settings(setup, info)
     info = _add_weights_origin(info, setup.weights)
     if setup.weights and header.get("model"):  # a model file of medvid
-        stored = read_model_info(setup.weights, header)
-        will_train = resolved.config.train.max_steps != 0 or must_refit(resolved, import_report)
-        if not will_train:
-            _require_same_temporal_context(info, stored, setup.weights)
-            info = _inherit_fits(info, stored, resolved)
-            if isinstance(import_report, TransferReport):
-                import_report = dataclasses.replace(import_report, lost_fits=_list_lost_fits(info, stored))
-        elif resolved.config.train.lesions is None and (lesions := _map_lesion_classes(info, stored)):
-            info = _add_lesions(info, lesions)
-            if isinstance(import_report, TransferReport):
-                import_report = dataclasses.replace(import_report, lesions=stored.lesions)
+        info, import_report = _inherit_from_model_file(setup, info, setup.weights, header, import_report)
     set_model_info(model, info)
     return model, info, import_report
+
+
+def _inherit_from_model_file(
+    setup: RunSetup, info: ModelInfo, weights_file: Path, header: dict[str, Any], import_report: ImportReport | None
+) -> tuple[ModelInfo, ImportReport | None]:
+    """Add to ``info`` what the run takes from a model file besides the weights, and note that in the import report."""
+    resolved = setup.resolved
+    stored = read_model_info(weights_file, header)
+    will_train = resolved.config.train.max_steps != 0 or must_refit(resolved, import_report)
+    if not will_train:
+        _require_same_temporal_context(info, stored, weights_file)
+        info = _inherit_fits(info, stored, resolved)
+        if isinstance(import_report, TransferReport):
+            import_report = dataclasses.replace(import_report, lost_fits=_list_lost_fits(info, stored))
+        return info, import_report
+
+    # A run that trains inherits only which classes are lesions, unless the user has set these.
+    lesions = _map_lesion_classes(info, stored) if resolved.config.train.lesions is None else ()
+    if not lesions:
+        return info, import_report
+    if isinstance(import_report, TransferReport):
+        import_report = dataclasses.replace(import_report, lesions=stored.lesions)
+    return _add_lesions(info, lesions), import_report
 
 
 def _copy_normalisation_to_settings(setup: RunSetup, info: ModelInfo) -> None:
@@ -146,12 +172,14 @@ def build_from_weights(
 ) -> tuple[nn.Module, ImportReport | None]:
     """Build a network and load any weights; return it with the import report.
 
-    Weights of a derived model's base are loaded into the base network, which is modified afterwards.
+    A *derived model* is a base model that the user modifies. If the weights are those of the base model, they are
+    loaded before the modification.
     """
-    is_changed_later = holds_base_model_weights(checkpoint.read_header(weights) if weights else {}, info)
-    model = build_model(info.base_info if is_changed_later else info)
+    header = checkpoint.read_header(weights) if weights else {}
+    has_base_weights = holds_base_model_weights(header, info)
+    model = build_model(info.base_info if has_base_weights else info)
     import_report = None if weights is None else load_initial_weights(model, weights, source)
-    if is_changed_later:
+    if has_base_weights:
         model = derive_model(model, info)
     return model, import_report
 
@@ -166,7 +194,7 @@ def _map_lesion_classes(info: ModelInfo, stored: ModelInfo) -> tuple[str, ...]:
 
 
 def _add_lesions(info: ModelInfo, lesions: tuple[str, ...]) -> ModelInfo:
-    """Keep the lesion classes when fine-tuning. Its few patients may not suffice to detect them as lesions again."""
+    """Mark these classes as lesions. The few patients of a fine-tuning may not suffice to detect that again."""
     masks = find_mask_output(info.outputs)
     assert masks is not None
     all_lesions = tuple(name for name in masks.classes if name in lesions or name in masks.lesions)
@@ -175,41 +203,54 @@ def _add_lesions(info: ModelInfo, lesions: tuple[str, ...]) -> ModelInfo:
 
 
 def _inherit_fits(info: ModelInfo, stored: ModelInfo, resolved: ResolvedConfig) -> ModelInfo:
-    """Return the description of a network that is not trained further, with the stored fits that still apply.
-
-    ``info`` describes the model as the present settings and data would make it, and ``stored`` the one in the weights'
-    file. The names in ``inherited_fields`` are fields of `ModelInfo`, and are copied from ``stored``.
-    """
+    """Return ``info`` with the stored fits that still apply; see the table at the top of this module."""
     config = resolved.config
-    inherited_fields = set(_CLASS_INDEPENDENT_FITS)
+    fits = set(_CLASS_INDEPENDENT_FITS)
     outputs = info.outputs
-    stored_classes = [(output.name, output.classes) for output in stored.outputs]
-    if stored_classes == [(output.name, output.classes) for output in info.outputs]:
-        inherited_fields |= {"shrinkage", "class_weights", "constants"}
+    if _list_classes(stored) == _list_classes(info):
+        fits |= _CLASS_DEPENDENT_FITS | _choose_pooling_fits(info, stored, config.study)
         outputs = stored.outputs  # regression outputs keep their centre, their scale and their baseline
-        inherited_fields |= _choose_pooling_fits(info, stored, config.study)
+
     masks = find_mask_output(info.outputs)
-    stored_masks = find_mask_output(stored.outputs) if masks else None
-    if masks and stored_masks and are_outputs_equivalent([masks], [stored_masks]):
+    if masks and _has_equivalent_masks(stored, masks):
         stored_lesions = _map_lesion_classes(info, stored)
         is_set_by_user = config.train.lesions is not None or (config.train.lesion_threshold and not stored_lesions)
         lesions = masks.lesions if is_set_by_user else stored_lesions
         outputs = tuple(
             dataclasses.replace(output, lesions=lesions) if output.name == masks.name else output for output in outputs
         )
-        if set(lesions) == set(stored_lesions):  # the stored lesion threshold holds only for the same lesion classes
-            inherited_fields.add("lesions")
-    has_other_clips = any(
-        getattr(info, name) != getattr(stored, name) for name in ("size", "stride", "rate", "fan_crop")
-    )
-    if has_other_clips:
-        inherited_fields -= _CLIP_DEPENDENT_FITS
-    # Drop a fit that the user has explicitly turned off on the command line.
-    for name, setting in (("shrinkage", "shrink"), ("calibration", "calibrate")):
-        if not getattr(config.train, setting) and resolved.origins[f"train.{setting}"] == COMMAND_LINE:
-            inherited_fields.discard(name)
-    inherited = {name: getattr(stored, name) for name in inherited_fields}
+        if set(lesions) == set(stored_lesions):
+            fits.add("lesions")  # the lesion threshold
+
+    if _has_other_clips(info, stored):
+        fits -= _CLIP_DEPENDENT_FITS
+    fits -= _list_disabled_fits(resolved)
+    inherited = {name: getattr(stored, name) for name in fits}
     return dataclasses.replace(info, outputs=outputs, synthetic=info.synthetic or stored.synthetic, **inherited)
+
+
+def _list_classes(info: ModelInfo) -> list[tuple[str, tuple[str, ...]]]:
+    """Return the name and the classes of each output."""
+    return [(output.name, output.classes) for output in info.outputs]
+
+
+def _has_equivalent_masks(stored: ModelInfo, masks: OutputSpec) -> bool:
+    stored_masks = find_mask_output(stored.outputs)
+    return stored_masks is not None and are_outputs_equivalent([masks], [stored_masks])
+
+
+def _has_other_clips(info: ModelInfo, stored: ModelInfo) -> bool:
+    return any(getattr(info, name) != getattr(stored, name) for name in ("size", "stride", "rate", "fan_crop"))
+
+
+def _list_disabled_fits(resolved: ResolvedConfig) -> set[str]:
+    """Return the fits that the user has turned off on the command line, as with ``train.calibrate=false``."""
+    setting_by_fit = {"shrinkage": "shrink", "calibration": "calibrate"}
+    return {
+        fit
+        for fit, setting in setting_by_fit.items()
+        if not getattr(resolved.config.train, setting) and resolved.origins[f"train.{setting}"] == COMMAND_LINE
+    }
 
 
 def _choose_pooling_fits(info: ModelInfo, stored: ModelInfo, study: StudyConfig) -> set[str]:
@@ -247,25 +288,28 @@ def load_initial_weights(model: nn.Module, weights: Path, source: str | None) ->
         raise CheckpointError(
             f"{weights} is for {spell_option('resume')} alone. Give the folder of its run to {spell_option('weights')}."
         )
+    return _load_model_file(model, weights, header)
+
+
+def _load_model_file(model: nn.Module, weights: Path, header: dict[str, Any]) -> ImportReport:
+    """Load a model file of medvid. If it has other outputs, load it into a second network, and transfer from that."""
     tensors = read_weights(weights)
-    trained = model  # the network with the stored outputs, into which the file is loaded
+    loaded_network = model
     if isinstance(header.get("model"), dict):
         info = get_model_info(model)
         stored = ModelInfo.from_header(header)
         record_normalisation(model, stored.clip.mean, stored.clip.std)
         if stored.spec is info.spec and not are_outputs_equivalent(info.outputs, stored.outputs):
-            trained = build_for_outputs(info, stored.outputs)
-    tensors = _reset_incompatible_temporal_stage(tensors, trained)
+            loaded_network = build_for_outputs(info, stored.outputs)
+    tensors = _reset_incompatible_temporal_stage(tensors, loaded_network)
     try:
-        trained.load_state_dict(tensors)
+        loaded_network.load_state_dict(tensors)
     except RuntimeError as error:
-        reason = _explain_mismatch(trained, tensors, error)
+        reason = _explain_mismatch(loaded_network, tensors, error)
         raise CheckpointError(f"The weights in {weights} do not fit this model: {reason}") from error
-    if trained is model:
-        return TransferReport(
-            source="", loaded=tuple(tensors), summary=f"all weights of {weights.name}", is_complete=True
-        )
-    return transfer_weights(trained, model)
+    if loaded_network is not model:
+        return transfer_weights(loaded_network, model)
+    return TransferReport(source="", loaded=tuple(tensors), summary=f"all weights of {weights.name}", is_complete=True)
 
 
 def _explain_unknown_file(model: nn.Module, weights: Path) -> str:
@@ -289,7 +333,7 @@ def read_weights(file: Path) -> dict[str, torch.Tensor]:
 
 
 def _reset_incompatible_temporal_stage(tensors: dict[str, torch.Tensor], model: nn.Module) -> dict[str, torch.Tensor]:
-    """Return ``tensors`` with the model's untrained temporal refinement, if they have none or one of another kind."""
+    """Keep the temporal stage in ``tensors`` if it is of the model's kind; else put in the model's untrained one."""
     initial_stage = {name: tensor for name, tensor in model.state_dict().items() if name.startswith("temporal_stage.")}
     other_tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith("temporal_stage.")}
     buffers = {*dict(model.named_buffers()), "temporal_stage.is_lesion"}  # not every stage has all of them
@@ -335,6 +379,9 @@ def _explain_mismatch(model: nn.Module, tensors: dict[str, torch.Tensor], error:
     return "\n".join([f"its outputs or settings differ. {remedy}", *mismatches])
 
 
+# -- Frozen weights, which a model file need not store -----------------------------------------------------------------
+
+
 def describe_frozen_base(
     setup: RunSetup, model: nn.Module, import_report: ImportReport | None
 ) -> FrozenWeightsFile | None:
@@ -359,7 +406,7 @@ def describe_frozen_base(
             f"({spell_option('weights', 'FILE')} {spell_option('source', 'KIND')}) and "
             "freeze a part of the model (train.trainable), or set train.save=all."
         )
-    former_names = get_changes(model).former_names
+    former_names = get_changes(model).former_names  # the parameters' names before a derived model moved them
     if missing := sorted({former_names.get(name, name) for name in frozen} - set(import_report.loaded)):
         raise ConfigError(
             f"train.save=trained would lose {len(missing)} frozen parameters that {weights} does not hold: "
@@ -389,12 +436,12 @@ def describe_weights_file(weights: Path | None, source: str | None) -> dict[str,
 
 def find_frozen_parameters(network: nn.Module) -> dict[str, nn.Parameter]:
     """Return, by name, the parameters that neither the optimiser nor a layer's ``after_training`` changes."""
-    late_prefixes = tuple(f"{name}." for name in detect_capabilities(network).post_training_layers)
+    post_training_prefixes = tuple(f"{name}." for name in detect_capabilities(network).post_training_layers)
     parameters = network.named_parameters()
     return {
         name: parameter
         for name, parameter in parameters
-        if not parameter.requires_grad and not name.startswith(late_prefixes)
+        if not parameter.requires_grad and not name.startswith(post_training_prefixes)
     }
 
 

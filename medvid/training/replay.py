@@ -53,6 +53,7 @@ _NON_TENSOR_KEYS = frozenset({"case_id", "group_id", "problem", "is_unavailable"
 
 type _Losses = dict[str, Tensor]
 type _Backpropagate = Callable[[Trainer, Any, Mapping[str, Tensor]], _Losses]
+type _Update = Callable[[Trainer, float | Tensor], Tensor]
 
 
 class StepRunners(NamedTuple):
@@ -121,11 +122,15 @@ class _Replay[T]:
         self._captured_signature = None
         self._repeats = 0
 
-    def _find_graph(self, signature: object) -> CapturedGraph[T] | None:
-        """Count a call, and return the graph if it was captured for this signature."""
+    def _count_call(self, signature: object) -> None:
+        """Record the signature of the current call, and how many calls in a row have had it before."""
         self._repeats = self._repeats + 1 if signature == self._last_signature else 0
         self._last_signature = signature
-        return self.graph if signature == self._captured_signature else None
+
+    @property
+    def _matching_graph(self) -> CapturedGraph[T] | None:
+        """The graph, if it was captured for the signature of the current call."""
+        return self.graph if self._last_signature == self._captured_signature else None
 
     @property
     def _is_capture_due(self) -> bool:
@@ -173,7 +178,8 @@ class MicroBatchReplay(_Replay[_PassResult]):
                 return _PassResult(losses, [weight.grad for weight in trainer.parameters])
 
         signature = (structure, [(tensor.shape, tensor.dtype) for tensor in inputs], self._describe_modules())
-        graph = self._find_graph(signature)
+        self._count_call(signature)
+        graph = self._matching_graph
         if self._is_capture_due:
             buffers = [buffer for module in self._modules for buffer in module.buffers(recurse=False)]
             self._capture(lambda: _CaptureTrial(compute, inputs, buffers).capture_and_check())
@@ -256,28 +262,32 @@ class _CaptureTrial:
 
     def _capture_and_check(self) -> CapturedGraph[_PassResult]:
         expected, eager_s = self._run(lambda: self.compute(*self.inputs))
-        torch.cuda.empty_cache()
-        held_bytes = torch.cuda.memory_reserved()
-        # A second eager call gives the noise between two calls, the memory that a graph will need, and any operations
-        # that cannot be captured (`obstacles`).
-        with self._preserve_state(), warm_up() as obstacles:
-            repeated = _flatten(self.compute(*self.inputs))
-        if obstacles:
-            raise CaptureError(obstacles[0])
-        _require_memory(graph_bytes=torch.cuda.memory_reserved() - held_bytes)
+        repeated = self._rehearse()
         with self._preserve_state():
             graph = CapturedGraph(self.compute, self.inputs)
-        replayed, _ = self._run(lambda: graph.replay(self.inputs))  # the first replay uploads the graph
+        replayed, _ = self._run(lambda: graph.replay(self.inputs))  # not timed: the first replay uploads the graph
         for name, values in expected.items():
-            allowed = _TOLERANCE * values.norm() + _NOISE_FACTOR * (repeated[name] - values).norm()
-            # With fp16, the first steps overflow on purpose, in the replay as in the eager call.
-            is_overflow = not (values.isfinite().all() or replayed[name].isfinite().all())
-            if not (is_overflow or (replayed[name] - values).norm() <= allowed):
+            if not _is_within_noise(replayed[name], expected=values, repeated=repeated[name]):
                 raise CaptureError(f"its {name} differ from those of the eager call")
         _, replay_s = self._run(lambda: graph.replay(self.inputs))
         if replay_s >= eager_s:
             raise CaptureError("it is no faster")
         return graph
+
+    def _rehearse(self) -> dict[str, Tensor]:
+        """Repeat the eager call, and return its result.
+
+        Raises:
+            CaptureError: it has an operation that cannot be captured, or its graph would need too much memory.
+        """
+        torch.cuda.empty_cache()
+        held_bytes = torch.cuda.memory_reserved()
+        with self._preserve_state(), warm_up() as obstacles:
+            result = _flatten(self.compute(*self.inputs))
+        if obstacles:
+            raise CaptureError(obstacles[0])
+        _require_memory(graph_bytes=torch.cuda.memory_reserved() - held_bytes)
+        return result
 
     def _run(self, call: Callable[[], _PassResult]) -> tuple[dict[str, Tensor], float]:
         """Return what a call computes, and its seconds."""
@@ -293,6 +303,14 @@ class _CaptureTrial:
     def _preserve_state(self) -> Iterator[None]:
         with torch.random.fork_rng([torch.cuda.current_device()]), preserve_buffers(self.buffers):
             yield
+
+
+def _is_within_noise(replayed: Tensor, expected: Tensor, repeated: Tensor) -> bool:
+    """Return whether a replay's result is about as close to an eager call's as that of a second eager call is."""
+    allowed_difference = _TOLERANCE * expected.norm() + _NOISE_FACTOR * (repeated - expected).norm()
+    # With fp16, the first steps overflow on purpose, in the replay as in the eager call.
+    do_both_overflow = not (expected.isfinite().all() or replayed.isfinite().all())
+    return bool(do_both_overflow or (replayed - expected).norm() <= allowed_difference)
 
 
 def _flatten(result: _PassResult) -> dict[str, Tensor]:
@@ -317,24 +335,33 @@ class UpdateReplay(_Replay[Tensor]):
         super().__init__("the optimiser's step", report)
         self._micro_batches = micro_batches
 
-    def __call__(self, eager: Callable[[Trainer, float | Tensor], Tensor], trainer: Trainer, lr: float) -> Tensor:
+    def __call__(self, eager: _Update, trainer: Trainer, lr: float) -> Tensor:
         """Update the weights, and return the norm that their gradients had."""
         groups = trainer.optimizer.param_groups
         if self._micro_batches.graph is None or not all(group.get("fused") for group in groups):
             return eager(trainer, lr)  # only fused optimisers keep their step count and learning rate on the GPU
         weights = trainer.parameters
         signature = [None if weight.grad is None else (weight.data_ptr(), weight.grad.data_ptr()) for weight in weights]
-        graph = self._find_graph(signature)
-        rate = torch.full((), lr, device=trainer.accelerator.device)
+        self._count_call(signature)
+        graph = self._matching_graph
+        lr_tensor = torch.full((), lr, device=trainer.accelerator.device)
         if graph is not None:
-            return graph.replay([rate])
-        if not self._is_capture_due:
-            return eager(trainer, lr)
-        # Capturing only records kernels and does not run them. So this step's update is done eagerly first, which also
-        # reveals any operations that cannot be captured.
+            return graph.replay([lr_tensor])
+        if self._is_capture_due:
+            return self._update_and_capture(eager, trainer, lr_tensor)
+        return eager(trainer, lr)
+
+    def _update_and_capture(self, eager: _Update, trainer: Trainer, lr_tensor: Tensor) -> Tensor:
+        """Update the weights eagerly, and then capture the update for later steps. Return the gradients' norm.
+
+        The eager call is needed because capturing records kernels without running them. It also reveals any operations
+        that cannot be captured.
+        """
+        groups = trainer.optimizer.param_groups
+        weights = trainer.parameters
         gradients = [weight.grad for weight in weights]
         with warm_up() as obstacles:
-            norm = eager(trainer, rate)
+            norm = eager(trainer, lr_tensor)
 
         def capture() -> CapturedGraph[Tensor]:
             if obstacles:
@@ -342,7 +369,7 @@ class UpdateReplay(_Replay[Tensor]):
             for weight, gradient in zip(weights, gradients, strict=True):
                 weight.grad = gradient  # put them back: the update above has cleared some, as the optimiser Muon does
             with allow_capture(groups):
-                return CapturedGraph(lambda rate: eager(trainer, rate), [rate])
+                return CapturedGraph(lambda lr: eager(trainer, lr), [lr_tensor])
 
         self._capture(capture)
         return norm

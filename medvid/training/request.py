@@ -7,8 +7,13 @@
 3. `wants_plan` decides whether to make a *plan*: settings chosen automatically for the data and the machine.
 4. `compose` merges the defaults, the plan and the user's input into the final settings.
 
-A resumed run needs only `compose_resumed`. A model's *recipe* is its default training settings. A *derived model* is an
-installed model, its *base*, that the user has modified with ``medvid.derive``.
+A resumed run needs only `compose_resumed`.
+
+Terms:
+
+- An *override* is a setting that is given as text, such as ``train.epochs=50``.
+- A model's *recipe* is its default training settings.
+- A *derived model* is an installed model, its *base*, that the user has modified with ``medvid.derive``.
 """
 
 import copy
@@ -44,6 +49,19 @@ if TYPE_CHECKING:
 
 _NON_ARCHITECTURE_KEYS = ("model.name", "model.scan_backend", "model.inputs")
 """Model settings that a user can give without turning off the planning of the network's size and weights."""
+
+_INHERITED_PREFIXES = ("dataset.", "split.", "study.", "outputs")
+"""The settings that describe the data. A run that continues from another one on the same data inherits them."""
+
+_RESUME_OVERRIDES = (
+    "cache=",
+    "train.cache_gb=",
+    "train.workers=",
+    "train.unlabelled_data=",
+    "train.precision=no",
+    "train.feature_precision=no",
+)
+"""The beginnings of the only overrides that may be given when a run is resumed."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,16 +122,14 @@ class TrainingRequest:
         user_settings = self.user_layers.to_dict()
         trained_model_name = read_model_name(self.weights) or None
         model = self.model or user_settings.get("model.name") or trained_model_name
-        # The weights count as this model's if they are of its base, or have its name apart from the "package/" prefix.
-        base = plugins.registry().get(ModelSpec, model).base if model and trained_model_name else ""
-        is_other_model = (
-            trained_model_name != base and str(model).rpartition("/")[2] != str(trained_model_name).rpartition("/")[2]
-        )
+        spec = plugins.registry().get(ModelSpec, model) if model and trained_model_name else None
+        base_name = spec.base if spec else ""
+        are_weights_of_base = trained_model_name == base_name
+        if not are_weights_of_base and not _is_same_model_name(str(model), str(trained_model_name)):
+            return replace(self, model=model, settings=[*self.settings])
         # What a derived model sets itself is not inherited, just as what the user sets is not.
-        recipe = plugins.registry().get(ModelSpec, model).overrides if model and base else {}
-        inherited_overrides = (
-            [] if is_other_model else list_data_settings(self.weights, self.data, {**recipe, **user_settings})
-        )
+        derived_settings = spec.overrides if spec and base_name else {}
+        inherited_overrides = list_data_settings(self.weights, self.data, {**derived_settings, **user_settings})
         return replace(self, model=model, settings=[*inherited_overrides, *self.settings])
 
     def find_weights(self) -> WeightsFile | None:
@@ -134,13 +150,13 @@ class TrainingRequest:
         if located is None:
             return PlanAndWeights()
         fixed_settings = self.fixed_settings
-        # Fine-tuning a complete medvid model keeps its clip settings, unless a config file or a preset gives others.
-        if located.trained_model and located.description and self.config is None and not fixed_settings.get("preset"):
-            settings = add_clip_settings(located.description.settings, located.trained_model, fixed_settings)
-            return PlanAndWeights(
-                located.path, None, replace(located.description, settings=settings), continues_training=True
-            )
-        return PlanAndWeights(located.path, located.source, located.description)
+        has_config_or_preset = self.config is not None or fixed_settings.get("preset")
+        if not located.trained_model or not located.description or has_config_or_preset:
+            return PlanAndWeights(located.path, located.source, located.description)
+        # The run fine-tunes a complete medvid model, and keeps its clip settings.
+        settings = add_clip_settings(located.description.settings, located.trained_model, fixed_settings)
+        description = replace(located.description, settings=settings)
+        return PlanAndWeights(located.path, None, description, continues_training=True)
 
     def fetch_initial_weights(self) -> PlanAndWeights:
         """Locate ``--weights`` and, unless the settings are only printed, download them. The result has no plan.
@@ -187,9 +203,10 @@ class TrainingRequest:
         fixed_settings = self.fixed_settings
         if not can_be_planned(model):
             return False
-        # An explicit preset decides. A published method (`train.method`) without a preset is planned.
-        if fixed_settings.get("preset") or fixed_settings.get("train.method"):
-            return bool(fixed_settings.get("preset", AUTO_PRESET) == AUTO_PRESET)
+        if fixed_settings.get("preset"):
+            return bool(fixed_settings["preset"] == AUTO_PRESET)
+        if fixed_settings.get("train.method"):  # a published method is planned, unless the preset is set to nothing
+            return "preset" not in fixed_settings
         sets_architecture = self._sets_architecture(model, fixed_settings)
         configures_recipe_loss = _configures_recipe_loss(model, fixed_settings)
         has_data = bool(self.data or fixed_settings.get("dataset.root"))
@@ -215,9 +232,7 @@ class TrainingRequest:
 
     def compose_resumed(self, run: Path) -> ResolvedConfig:
         """Return the stored settings of a stopped run, with the few overrides that are allowed when resuming."""
-        float32_overrides = ("train.precision=no", "train.feature_precision=no")
-        allowed = ("cache=", "train.cache_gb=", "train.workers=", "train.unlabelled_data=", *float32_overrides)
-        forbidden_overrides = [override for override in self.settings if not override.startswith(allowed)]
+        forbidden_overrides = [override for override in self.settings if not override.startswith(_RESUME_OVERRIDES)]
         if self.model or self.config or forbidden_overrides or self.out or self.weights or self.source:
             raise ConfigError(
                 f"A resumed run uses its own settings. Give {spell_option('resume')} alone, or with "
@@ -236,6 +251,11 @@ class TrainingRequest:
         root_override = [format_override("dataset.root", self.data)] if self.data else []
         overrides = [*self.settings, *root_override]
         return resolve_config(plugins.registry(), overrides=overrides, config_file=config_file, is_resumed=True)
+
+
+def _is_same_model_name(name: str, other_name: str) -> bool:
+    """Return whether two names agree apart from their package, as ``my-plugin/unet`` and ``unet`` do."""
+    return name.rpartition("/")[2] == other_name.rpartition("/")[2]
 
 
 def _configures_recipe_loss(model: ModelSpec, fixed_settings: Settings) -> bool:
@@ -263,29 +283,36 @@ def list_data_settings(run: Path, data: str | None, user_settings: Settings) -> 
 
 def _choose_inherited_keys(earlier_run: StoredRun, stored_settings: Settings, user_settings: Settings) -> list[str]:
     """Return the keys of an earlier run's settings that a new run on the same data takes over."""
-    inherited_keys = [
-        key
-        for key in stored_settings
-        if key.startswith(("dataset.", "split.", "study.", "outputs")) and key not in user_settings
-    ]
-    inherited_keys += [
-        key
-        for key in ("train.unlabelled_data", "train.partial_classes")
-        if stored_settings.get(key) and key not in user_settings
-    ]
-    if stored_settings.get("train.method") and not user_settings.keys() & {"preset", "train.method"}:
-        inherited_keys.append("train.method")
+    data_keys = _list_data_keys(stored_settings, user_settings)
     origins = read_origins(earlier_run.record)
-    overridden_sections = {key.partition(".")[0] for key in user_settings}
     # A setting that turns off a safety check is inherited only if the user gave it on the earlier command line.
-    inherited_keys = [key for key in inherited_keys if key not in SAFETY_OPT_OUTS or origins.get(key) == COMMAND_LINE]
+    data_keys = [key for key in data_keys if key not in SAFETY_OPT_OUTS or origins.get(key) == COMMAND_LINE]
     explicit_keys = {
         key for key, origin in origins.items() if origin.kind in (OriginKind.COMMAND_LINE, OriginKind.DERIVED_MODEL)
     }
+    training_keys = _list_training_keys(stored_settings, user_settings, explicit_keys)
+    return [*data_keys, *training_keys]
+
+
+def _list_data_keys(stored_settings: Settings, user_settings: Settings) -> list[str]:
+    """Return the stored keys that describe the data and the method, apart from those that the user now sets."""
+    keys = [key for key in stored_settings if key.startswith(_INHERITED_PREFIXES)]
+    keys += [key for key in ("train.unlabelled_data", "train.partial_classes") if stored_settings.get(key)]
+    if stored_settings.get("train.method") and "preset" not in user_settings:
+        keys.append("train.method")
+    return [key for key in keys if key not in user_settings]
+
+
+def _list_training_keys(stored_settings: Settings, user_settings: Settings, explicit_keys: set[str]) -> list[str]:
+    """Return the keys of lesion classes, loss, metrics and augmentation that were set explicitly for the earlier run.
+
+    One setting of the user replaces its whole section: with ``loss.name=dice``, no ``loss.…`` setting is inherited.
+    """
+    keys = []
     if "train.lesions" in explicit_keys and "train.lesions" not in user_settings:
-        inherited_keys.append("train.lesions")
-    # Of these sections, only explicit settings are inherited, and only if the user now sets nothing in the section.
+        keys.append("train.lesions")
+    overridden_sections = {key.partition(".")[0] for key in user_settings}
     for section in {"loss", "metrics", "augment"} - overridden_sections:
-        inherited_keys += [key for key in stored_settings if key.partition(".")[0] == section and key in explicit_keys]
+        keys += [key for key in stored_settings if key.partition(".")[0] == section and key in explicit_keys]
     # A transform is a Python object, which the caller passes again.
-    return [key for key in inherited_keys if key != "augment.transform"]
+    return [key for key in keys if key != "augment.transform"]

@@ -1,8 +1,14 @@
 """Resume a run on the same cases in the same order, even if the data have changed since it stopped.
 
-`ResumeState.read` reads what the run recorded. The set-up then calls its methods in the order of `restore_index`,
-`check_unchanged`, `restore_model_info`, `restore_unlabelled`, `restore_data` and `check_items`. Each restores what it
+`ResumeState.read` reads what the run recorded. The set-up then calls its methods in this order. Each restores what it
 can, and raises an error for changes that it cannot undo.
+
+    restore_index         the cases get the ids and patients that they had then
+    check_unchanged       rejects changes of the data or the code that would invalidate the result
+    restore_model_info    the model gets the outputs and statistics that it had then
+    restore_unlabelled    the unlabelled videos get their order
+    restore_data          the training cases get their order, with a placeholder for each missing one
+    check_items           rejects cases whose number of clips has changed
 """
 
 import dataclasses
@@ -43,7 +49,7 @@ class ResumeState:
         split_ids: the case ids of the training, validation and test splits.
         excluded_ids: the ids of cases that were unusable when it began, or whose patients were in another split.
         damaged: the ids of cases that have turned out to be unreadable during the run.
-        memory: the salted hashes and clip counts by which it recognises its cases; None for runs of early releases.
+        memory: a salted hash, the patient and the clip count of each case; None for runs of early releases.
         fingerprint: a hash of all cases and their annotation; empty if it was not recorded.
         omitted: the ids of cases that the run does not use, to save time; see `SplitData`.
         has_finished: whether the run had ended, so that it is only scored again.
@@ -102,10 +108,12 @@ class ResumeState:
         outputs = restore_outputs(dataset_entry["outputs"])
         if record.get("inherits") and (header := checkpoint.read_header(self.directory / StoredRun.BEST)):
             return ModelInfo.from_header(header)  # it holds the fits that were inherited from the initial weights
-        weights = record.get("weights") or {}
-        weights = {} if weights.get("name") == RANDOM else weights
-        info = dataclasses.replace(info, **{name: record.get(name, False) for name in INFERENCE_FLAG_FIELDS})
+        recorded_weights = record.get("weights") or {}
+        is_random = recorded_weights.get("name") == RANDOM
+        inference_flags = {name: record.get(name, False) for name in INFERENCE_FLAG_FIELDS}
+        info = dataclasses.replace(info, **inference_flags)
         appearance_statistics = restore_statistics(TrainingStatistics, record.get("form", {}))
+        weights = {} if is_random else recorded_weights
         return dataclasses.replace(info, outputs=outputs, weights=weights, form=appearance_statistics)
 
     @property
@@ -129,31 +137,35 @@ class ResumeState:
     def _restore_groups(self, index: Index) -> Index:
         """Group the cases into patients as the run did when it began, since the order of its clips may depend on it.
 
-        A *join* puts two cases under one patient, for example because their videos are near copies. Another release of
-        medvid may find other joins in the same data.
+        medvid merges two patients if, for example, their videos are near copies. Another release may merge others.
         """
         stored_cases = self.memory.cases if self.memory else {}
-        pairs = {
+        patient_pairs = {  # (the patient now, the patient then)
             (case.group_id, stored_cases[case.case_id].patient) for case in index.cases if case.case_id in stored_cases
         }
-        # Each pair is (the patient now, the patient then). The groupings agree if the pairs are one to one.
-        has_new_joins = len(dict(pairs)) < len(pairs)
-        has_lost_joins = len({patient for _, patient in pairs}) < len(pairs)
-        # The data are unchanged, but grouped differently: take the stored grouping.
-        if self.memory and (has_new_joins or has_lost_joins) and fingerprint(index) == self.fingerprint:
+        patients_now = {now for now, _ in patient_pairs}
+        patients_then = {then for _, then in patient_pairs}
+        has_merged_patients = len(patients_now) < len(patient_pairs)  # A and B then are both A now
+        has_split_patients = len(patients_then) < len(patient_pairs)  # A then is A and B now
+        is_regrouped = has_merged_patients or has_split_patients
+
+        if self.memory and is_regrouped and fingerprint(index) == self.fingerprint:  # the data themselves are unchanged
             return dataclasses.replace(index, cases=self.memory.restore_groups(index.cases))
-        if stored_cases and not has_new_joins:
+        if stored_cases and not has_merged_patients:
             return index
-        # No grouping is stored, or changed data have new joins: use the patients as the data set lists them.
+        # The stored grouping is missing, or does not fit the changed data. Use the patients that the data set lists.
         return dataclasses.replace(index, cases=restore_listed_groups(index.cases))
 
     def restore_index(self, index: Index) -> Index:
         """Return the index with the run's case ids and patients. Masks count as manual if they did when it began."""
         index = self._restore_groups(self.restore_ids(index))
+        return self._restore_manual_masks(index)
+
+    def _restore_manual_masks(self, index: Index) -> Index:
+        """Treat masks that a model made as manual, if the run began before they were known to be a model's."""
         if not any(case.model_labelled for case in index.cases):
             return index
-        # Some masks are now known to be model-labelled. If the fingerprint matches without these marks, the run began
-        # by treating them as manual, and continues to do so.
+        # The fingerprint covers `model_labelled`. So it matches the index without these marks only if the run had none.
         cases = tuple(dataclasses.replace(case, model_labelled=()) for case in index.cases)
         manual_index = dataclasses.replace(index, cases=cases)
         return manual_index if fingerprint(manual_index) == self.fingerprint else index
@@ -210,12 +222,7 @@ class ResumeState:
             notes.append(
                 "annotations, patients or frame times have changed since the run began; it continues with these"
             )
-            training_patients = {case.group_id for case in data.splits["train"]}
-            if leaked := [case.case_id for case in data.splits.get("test", ()) if case.group_id in training_patients]:
-                notes.append(
-                    f"the patients of {len(leaked)} test case(s) are also in training: {join_truncated(leaked)}. "
-                    "The result will be too optimistic; a new run keeps them apart"
-                )
+            notes += _describe_leakage(data)
         return notes
 
     def _add_placeholders(self, data: SplitData, available: Mapping[str, Case], memory: CaseMemory) -> SplitData:
@@ -270,6 +277,18 @@ class ResumeState:
             )
 
 
+def _describe_leakage(data: SplitData) -> list[str]:
+    """Return a note if patients of the test split are now in the training split too."""
+    training_patients = {case.group_id for case in data.splits["train"]}
+    leaked = [case.case_id for case in data.splits.get("test", ()) if case.group_id in training_patients]
+    if not leaked:
+        return []
+    return [
+        f"the patients of {len(leaked)} test case(s) are also in training: {join_truncated(leaked)}. "
+        "The result will be too optimistic; a new run keeps them apart"
+    ]
+
+
 def advise_new_run(directory: Path) -> str:
     """Return advice for a run that cannot be resumed."""
     weights_option = suggest_weights_option(directory)
@@ -277,10 +296,10 @@ def advise_new_run(directory: Path) -> str:
     return f"Undo the change, or start a new run{hint}."
 
 
-def _make_placeholder(name: str, group: str) -> Case:
+def _make_placeholder(case_id: str, patient: str) -> Case:
     """Return the placeholder for a missing case."""
-    source = Source(reader=f"{__name__}:read_absent", options=name)
-    return Case(case_id=name, group_id=group, frames=1, streams={"video": source})
+    source = Source(reader=f"{__name__}:read_absent", options=case_id)
+    return Case(case_id=case_id, group_id=patient, frames=1, streams={"video": source})
 
 
 def read_absent(source: Source, frames: Sequence[int]) -> Array:

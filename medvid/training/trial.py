@@ -4,7 +4,7 @@
 - At its checkpoints, `RebuildCheck` tests that the network can be rebuilt from its state dict.
 - After training, `verify_model_file` tests that the model file gives the same outputs as the trained network.
 
-User-defined code includes a *derived model*: an installed model that a function of the user, its *change*, modifies.
+User-defined code includes a *derived model*: an installed model that a function of the user modifies.
 Steps are tried on copies, and the random state is restored, so the tests do not affect the training.
 """
 
@@ -107,7 +107,9 @@ def _try_step(session: Session, max_clips: int) -> list[str]:
     network = copy_module(session.network.to(session.accelerator.device))
     batch = _load_labelled_batch(session, max_clips)
     outputs = _try_forward(session, network, batch)
-    if not session.batches.last_step or not _has_labels(session, batch):  # no step will be taken, or no loss computed
+    if not session.batches.last_step:  # the run takes no step
+        return []
+    if not _has_labels(session, batch):
         return []
     with _explain_failure("The loss fails on a training batch"):
         notes = _try_loss(session, network, outputs, batch)
@@ -183,19 +185,15 @@ class RebuildCheck:
     def __init__(self, session: Session) -> None:
         self._session = session
         # medvid's own networks are covered by their tests, and a sharded network may not fit on one device.
-        self._is_needed = not (session.info.name.partition("/")[0] in PACKAGES or session.config.train.shard)
+        self._is_needed = not (_is_built_in(session) or session.config.train.shard)
         self._checked_state = summarise_unsaved_state(session.network) if self._is_needed else None
         self._checked_step = 0
 
     def __call__(self) -> None:
         """Call this after a checkpoint is written. Raises a ConfigError if the network cannot be rebuilt from it."""
         session = self._session
-        step = self._session.state.step
-        has_doubled_steps = step >= 2 * self._checked_step
-        is_finished = step >= session.batches.last_step  # then the model file is checked instead
-        if not self._is_needed or session.stop.is_requested or is_finished or not has_doubled_steps:
-            return
-        if summarise_unsaved_state(session.network) == self._checked_state:
+        step = session.state.step
+        if not self._is_due(step):
             return
         problem = self._find_problem()
         self._checked_state = summarise_unsaved_state(session.network)
@@ -208,7 +206,18 @@ class RebuildCheck:
                 f"same weights, it computes something else. {problem}{advice}"
             )
 
+    def _is_due(self, step: int) -> bool:
+        session = self._session
+        if not self._is_needed or session.stop.is_requested:
+            return False
+        if step >= session.batches.last_step:  # the model file is checked instead
+            return False
+        if step < 2 * self._checked_step:
+            return False
+        return summarise_unsaved_state(session.network) != self._checked_state
+
     def _find_problem(self) -> str:
+        """Return why a rebuilt network computes something else; an empty string if it does not, or that is unknown."""
         session = self._session
         device = self._session.accelerator.device
         # An error here, such as a lack of memory, must not stop the run: the model file is checked in any case.
@@ -227,7 +236,7 @@ def verify_model_file(session: Session) -> str:
 
     The networks of medvid's own packages are skipped, since their tests cover this.
     """
-    if session.info.name.partition("/")[0] in PACKAGES:
+    if _is_built_in(session):
         return ""
     device = session.accelerator.device
     with preserve_random_state():
@@ -242,21 +251,29 @@ def verify_model_file(session: Session) -> str:
             return ""
     if is_same is None:
         session.note("the network's output differs in each call, so its model file could not be checked")
-    if is_same is not False:
+        return ""
+    if is_same:
         return ""
     advice = describe_unsaved_state(session.network, loaded)
     return f"Loaded from its file, the network computes something else than the one that was trained. {advice}"
 
 
+def _is_built_in(session: Session) -> bool:
+    """Return whether the model comes from one of medvid's own packages."""
+    package, _, _ = session.info.name.partition("/")
+    return package in PACKAGES
+
+
 def _load_labelled_batch(session: Session, max_clips: int) -> Batch:
     """Return an early labelled micro-batch of the main process, so that all processes reach the same result."""
     dataset = session.build_dataset()
-    for keys in itertools.islice(replace(session.batches, rank=0, last_step=_BATCHES_TO_TRY), _BATCHES_TO_TRY):
+    first_batches = replace(session.batches, rank=0, last_step=_BATCHES_TO_TRY)
+    for keys in itertools.islice(first_batches, _BATCHES_TO_TRY):
         batch = to_device(collate([dataset[key] for key in keys[:max_clips]]), session.accelerator.device)
         if _has_labels(session, batch):
             break
     batch_size = session.batches.batch_size
-    is_cut_to_one_clip = session.batches.micro_batch_size == 1 < batch_size
+    is_cut_to_one_clip = session.batches.micro_batch_size == 1 and batch_size > 1
     if is_cut_to_one_clip and not is_divisible(session.loss, batch, batch_size):
         # Such a loss gets the whole batch in training, and may be undefined for a single clip, as a correlation is.
         # `overlap=1` adds the next clip to each micro-batch, so the trial gets a pair.
@@ -284,12 +301,16 @@ def _try_loss(session: Session, network: nn.Module, outputs: Mapping[str, Tensor
     if leaves:
         total.backward()  # type: ignore[no-untyped-call]
     notes += _check_network_gradients(network, loss, outputs, batch)
-    modules = [network, *(term for term in map(inspect.unwrap, split_loss(loss)) if isinstance(term, nn.Module))]
-    trained_weights = {weight for module in modules for weight in module.parameters()}
-    # The loss depends on a parameter that belongs neither to the network nor to a loss module, so nothing updates it.
-    if functions and any(isinstance(leaf, nn.Parameter) for leaf in leaves - trained_weights):
+    if _has_untrained_parameters(network, loss, leaves) and functions:
         notes.append(UNTRAINED_PARAMETERS)
     return notes
+
+
+def _has_untrained_parameters(network: nn.Module, loss: Any, leaves: set[Tensor]) -> bool:
+    """Return whether the loss uses a parameter that nothing updates: one of neither the network nor a loss module."""
+    loss_modules = [term for term in map(inspect.unwrap, split_loss(loss)) if isinstance(term, nn.Module)]
+    trained_weights = {weight for module in (network, *loss_modules) for weight in module.parameters()}
+    return any(isinstance(leaf, nn.Parameter) for leaf in leaves - trained_weights)
 
 
 def _explain_non_finite_loss(sums: Mapping[str, Tensor], total: Tensor, batch: Batch) -> str:
@@ -351,37 +372,43 @@ def _try_metrics(session: Session) -> list[str]:
     """Reject a user-defined metric that fails, and warn if the one that selects the checkpoint may select badly."""
     scorer = session.scorer
     for metric in scorer.metrics:
-        if not isinstance(metric, FunctionMetric):
-            continue
-        failure = metric.find_failure()
-        if not failure:
-            continue
-        advice = " Give options with functools.partial, such as partial(f1_score, average='macro')."
-        with _explain_failure(f"Your metric {metric.name!r} fails", advice):
-            # It has failed on dummy predictions, but it may rely on something that only real ones have.
-            cases = session.list_cases_to_score("val") or session.list_cases_to_score(session.reported_split)
-            network = copy_module(session.network).to(scorer.device)
-            metric_scorer = replace(scorer, metrics=(metric,))
-            trial_cases = cases[:1] if isinstance(metric, Metric) else cases
-            try:
-                metric_scorer.summarise(score_cases(network, trial_cases, metric_scorer))
-            except Exception as error:
-                raise failure from error
+        if isinstance(metric, FunctionMetric) and (dummy_error := metric.find_failure()):
+            _try_metric_on_real_cases(session, metric, dummy_error)
     return _check_selection_metric(scorer.metrics[0])
 
 
-def _check_selection_metric(first: object) -> list[str]:
+def _try_metric_on_real_cases(session: Session, metric: Any, dummy_error: BaseException) -> None:
+    """Give a second chance to a metric that has failed on dummy predictions: it may need something that real ones have.
+
+    Raises:
+        ConfigError: it fails again. The message quotes ``dummy_error``.
+    """
+    scorer = session.scorer
+    advice = " Give options with functools.partial, such as partial(f1_score, average='macro')."
+    with _explain_failure(f"Your metric {metric.name!r} fails", advice):
+        cases = session.list_cases_to_score("val") or session.list_cases_to_score(session.reported_split)
+        network = copy_module(session.network).to(scorer.device)
+        metric_scorer = replace(scorer, metrics=(metric,))
+        is_mask_metric = isinstance(metric, Metric)
+        trial_cases = cases[:1] if is_mask_metric else cases
+        try:
+            metric_scorer.summarise(score_cases(network, trial_cases, metric_scorer))
+        except Exception as error:
+            raise dummy_error from error
+
+
+def _check_selection_metric(metric: object) -> list[str]:
     """Return a warning if the first metric, which selects the best checkpoint, is the user's and may select badly."""
-    if not isinstance(first, FunctionMetric):
+    if not isinstance(metric, FunctionMetric):
         return []
-    if any(call.scores_empty_as_perfect for call in first.calls.values()):
+    if any(call.scores_empty_as_perfect for call in metric.calls.values()):
         return [
-            f"{first.name} scores an empty mask as perfect, so it prefers checkpoints that miss structures. Return "
+            f"{metric.name} scores an empty mask as perfect, so it prefers checkpoints that miss structures. Return "
             "float('nan') for a miss, or put another metric first"
         ]
-    if first.find_direction() is None:
+    if metric.find_direction() is None:
         return [
-            f"a perfect and a poor prediction do not show whether higher is better for {first.name}, so its highest "
+            f"a perfect and a poor prediction do not show whether higher is better for {metric.name}, so its highest "
             "value chooses the checkpoint. If lower is better, set my_metric.higher_is_better = False"
         ]
     return []

@@ -9,12 +9,14 @@ gradient of the outputs (Gao et al., "Scaling Deep Contrastive Learning Batch Si
    whole batch. Its backward pass trains on the first micro-batch, and leaves a gradient at the outputs of the others.
 3. The others pass forward again, with the same dropout, and pass that gradient backward.
 
-So the activations of only one micro-batch are held at a time. A sum that has such a function among its terms is
-computed in this way as a whole.
+So the activations of only one micro-batch are held at a time. `WholeBatchLoss` does step 1, and `_CachingLoss` steps 2
+and 3. If the loss is a sum of several functions, and one of them needs the whole batch, all are computed in this way.
 
-A micro-batch is *unusable* if nothing may be learnt from it. It still passes forward and backward, with a gradient of
-zero, because the other processes wait for that. A loss returns a sum for each of its terms, and ``counts`` holds the
-numbers by which the step divides these sums to get means.
+Two conventions of the training step matter here:
+
+- A micro-batch is *unusable* if it must not be trained on, as when its clips could not be read. It still passes forward
+  and backward, with a gradient of zero, because the other processes wait for its backward pass.
+- A loss returns a sum for each of its terms. The step divides these sums by ``counts`` to get means.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -128,7 +130,7 @@ class _CachingLoss:
     ) -> None:
         self._trainer = trainer
         self._loss = loss
-        self._usable = [batch for batch, is_usable in micro_batches if is_usable]
+        self._usable_batches = [batch for batch, is_usable in micro_batches if is_usable]
         self._later_outputs = later_outputs
         self._counts = counts
         self._calls = 0
@@ -143,10 +145,7 @@ class _CachingLoss:
         if index == 0 and (sums := self._compute_whole_batch(selected)) is not None:
             return sums
         leaves = tree_leaves(selected)
-        if index < len(self._usable):
-            gradients = [getattr(cached, "grad", None) for cached in tree_leaves(self._later_outputs[index - 1])]
-        else:  # an unusable micro-batch passes backward only because the other processes wait for that
-            gradients = [torch.zeros_like(output) if isinstance(output, Tensor) else None for output in leaves]
+        gradients = self._get_cached_gradients(index, leaves)
         zeros = [
             _inject_gradient(output, gradient)
             for output, gradient in zip(leaves, gradients, strict=True)
@@ -155,20 +154,32 @@ class _CachingLoss:
         # The value is zero, so it does not matter which of the loss's terms reports it.
         return {next(iter(self._counts)): torch.stack(zeros).sum()}
 
+    def _get_cached_gradients(self, index: int, leaves: Sequence[Any]) -> list[Tensor | None]:
+        """Return the gradient that step 2 has left for each output of a micro-batch; zeros if that is unusable."""
+        is_usable = index < len(self._usable_batches)
+        if not is_usable:
+            return [torch.zeros_like(output) if isinstance(output, Tensor) else None for output in leaves]
+        return [getattr(cached, "grad", None) for cached in tree_leaves(self._later_outputs[index - 1])]
+
+    def _pair_with_labels(self, first_outputs: _Outputs) -> list[_Prediction]:
+        """Return the outputs of this process's usable micro-batches, each with the entries that the loss reads."""
+        # A function of `(logits, target)` needs only the labels, so the frames need not be sent to the other processes.
+        reads_all_entries = not isinstance(self._loss, FunctionLoss) or self._loss.takes_batch
+        predictions = []
+        for outputs, batch in zip([first_outputs, *self._later_outputs], self._usable_batches, strict=False):
+            labels = {key: value for key, value in batch.items() if reads_all_entries or key in _LABEL_KEYS}
+            predictions.append(_Prediction(outputs, labels))
+        return predictions
+
     def _compute_whole_batch(self, first_outputs: _Outputs) -> _Terms | None:
         """Return this process's contribution to the whole batch's loss; None if it has no usable clip."""
         trainer = self._trainer
-        local_predictions = []
-        # A function of `(logits, target)` needs only the labels, so the frames need not be sent to the other processes.
-        reads_whole_batch = not isinstance(self._loss, FunctionLoss) or self._loss.takes_batch
-        for outputs, batch in zip([first_outputs, *self._later_outputs], self._usable, strict=False):
-            labels = {key: value for key, value in batch.items() if reads_whole_batch or key in _LABEL_KEYS}
-            local_predictions.append(_Prediction(outputs, labels))
+        local_predictions = self._pair_with_labels(first_outputs)
         by_process = _all_gather(trainer.accelerator, local_predictions)
         if not local_predictions:
             return None
-        # Each process contributes an equal fraction of the same loss, but only this one passes a gradient to its own
-        # outputs. So that gradient is scaled up to the full loss.
+        # Each of N processes computes the same loss, and returns 1/N of it. An output gets a gradient only in the
+        # process that made it, and so would get 1/N of its gradient. Multiplying by N makes up for that.
         num_contributors = sum(map(bool, by_process))
         by_process[trainer.accelerator.process_index] = [
             _Prediction(_map_floats(lambda output: _scale_gradient(output, num_contributors), outputs), labels)
@@ -242,7 +253,9 @@ def _all_gather(accelerator: Accelerator, local_predictions: list[_Prediction]) 
 
 
 def _concatenate(predictions: Sequence[_Prediction], copies: int) -> tuple[_Outputs, Batch]:
-    """Return the outputs and the batch of all clips, each once. Overlapping micro-batches hold ``copies`` of each.
+    """Return the outputs and the batch of all clips, each clip once.
+
+    With ``copies=2``, the micro-batches overlap, as in (a, b), (b, c), (c, a). Every second clip then gives a, b, c.
 
     Raises:
         ConfigError: an output is neither a single number nor has the clips on its first axis.
@@ -254,10 +267,11 @@ def _concatenate(predictions: Sequence[_Prediction], copies: int) -> tuple[_Outp
             return values[0]
         if values[0].ndim == 0:  # a mean over the clips, such as a regulariser
             return sum(value * size for value, size in zip(values, sizes, strict=True)) / sum(sizes)
-        frames = predictions[0].batch["frame_real"].shape[1]
-        for rows in (1, frames):  # the first axis has one row per clip, or one per frame of each clip
-            if [len(value) for value in values] == [rows * size for size in sizes]:
-                return torch.unflatten(torch.cat(values), 0, (-1, rows))[::copies].flatten(0, 1)
+        num_frames = predictions[0].batch["frame_real"].shape[1]
+        for rows_per_clip in (1, num_frames):  # the first axis has one row per clip, or one per frame of each clip
+            if [len(value) for value in values] == [rows_per_clip * size for size in sizes]:
+                by_clip = torch.unflatten(torch.cat(values), 0, (-1, rows_per_clip))
+                return by_clip[::copies].flatten(0, 1)
         raise ConfigError(
             f"Your loss needs the whole batch, but an output {list(values[0].shape)} of the network does not have the "
             "clips on its first axis, so micro-batches cannot be joined. Move that axis to the front, or train in one "
