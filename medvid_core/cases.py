@@ -40,10 +40,13 @@ class Batch(TypedDict, total=False):
     Most models need only ``video``. Most losses need ``mask`` with ``mask_labelled``, or ``targets`` with
     ``targets_present``.
 
-    Other streams that a model names in `ClipSpec.streams` are further entries, as floats whose shape depends on
-    `Source.kind`. Images are [B,T,3,H,W] and masks [B,T,1,H,W], both from 0 to 1. Vectors are [B,T,2,H,W]. Points are
-    [B,T,K,2], with x and y as fractions of the clip's width and height, and NaN where unknown or outside. Numbers have
-    any shape.
+    A model may name further streams in `ClipSpec.streams`. Each is one more entry of floats, shaped by `Source.kind`:
+
+        image      [B,T,3,H,W], from 0 to 1
+        mask       [B,T,1,H,W], from 0 to 1
+        vector     [B,T,2,H,W]
+        points     [B,T,K,2], x and y as fractions of the clip's width and height; NaN where unknown or outside
+        numbers    any shape
 
     Attributes:
         video: the frames, float [B,T,C,H,W], normalised as the model's `ClipSpec` says.
@@ -116,12 +119,16 @@ class Source:
             those settings.
         options: anything else that your reader needs, as plain and hashable data; see
             `medvid.system.hashes.to_plain_data`.
-        kind: what a stream other than ``video`` and ``mask`` holds, which decides how it is cropped, resized and
-            augmented. An ``image`` is treated like the video. A ``mask`` holds the covered fraction of each pixel, and
-            gets no changes of brightness. A ``vector`` is optical flow in pixels, float32 [T,2,H,W]: mirroring negates
-            dx, and resizing rescales both. ``points``, such as joints, are float32 [T,K,2], with x and y in pixels of
-            the video, 0 at the centre of the first pixel, and NaN where unknown. ``numbers``, such as age or an ECG,
-            are left as they are. They have the same shape for every case, and need no reader if ``options`` holds them.
+        kind: what a stream other than ``video`` and ``mask`` holds. It decides how that is cropped, resized and
+            augmented:
+
+            - ``image``: treated like the video.
+            - ``mask``: the covered fraction of each pixel. It gets no changes of brightness.
+            - ``vector``: optical flow in pixels, float32 [T,2,H,W]. Mirroring negates dx, and resizing rescales both.
+            - ``points``: such as joints, float32 [T,K,2]. They are x and y in pixels of the video, with 0 at the centre
+              of the first pixel, and NaN where unknown.
+            - ``numbers``: such as age or an ECG, left as they are. They have the same shape for every case, and need no
+              reader if ``options`` holds them.
         as_recorded: whether to keep the burned-in text that the format would black out. medvid sets it for a model with
             ``clip.black_out=false``. A reader that reads other sources must pass it on.
         url: where a reader without ``paths`` finds its data. Hashes ignore it, so ``options`` must identify the data.
@@ -162,8 +169,8 @@ Reader = Callable[[Source, Sequence[int]], Array]
 class TimeStamps(tuple[float, ...]):
     """The time stamps that a video file stores for its frames; empty if the frames are evenly spaced.
 
-    It is a tuple for `Case.times_s`, whose type marks where the times came from. A data set's fingerprint (its hash)
-    covers times that a table or a header gives. It leaves these out, since they are part of the recording itself.
+    It is a subclass of tuple only to mark where `Case.times_s` came from. The hash of a data set covers times from a
+    table or a header, but not these, which are part of the video file itself.
 
     Attributes:
         header_fps: the frame rate that the file's header states, whatever the time stamps say.
@@ -213,29 +220,19 @@ class Assessment:
 class Case:
     """One video with everything that is known about it. Only the first four fields are required.
 
+    For example, a video of 50 frames, of which the first and the twentieth have a mask::
+
+        Case(case_id="p01_a4c", group_id="p01", frames=50, streams={"video": video, "mask": masks}, labelled=(0, 19))
+
     Attributes:
         case_id: a name that is unique within the data set.
         group_id: the patient. All cases of a patient go to the same split.
         frames: the number of frames.
         streams: the source of each stream, under ``video``, ``mask`` and any further names.
-        labelled: the numbers of the frames that have a mask; None if all have one.
-        model_labelled: those of them whose mask a model made. Training learns from them, but by default they are not
-            scored.
-        split: ``train``, ``val`` or ``test`` if the data set fixes it; None to let medvid split the patients.
-        study_id: the examination that the video belongs to. The videos of a study can be pooled into one prediction.
-        stratum: a category, such as the histological type, that stratified splits balance.
-        fps: frames per second; None if unknown.
-        spacing: mm per pixel (row, column); None if unknown.
-        pixel_aspect: the width of a pixel over its height, if the file declares it, even without ``spacing``.
-        regions: the rectangles of the frame for which a scale is known, if it does not hold everywhere. If their scales
-            differ, ``spacing`` is None. To measure something, use `spacing_at`.
-        has_changing_scale: whether the files state different scales for its frames, so that no spacing holds for all.
-        has_playback_rate: whether ``fps`` is only a rate for playback, which may not be that of the recording.
-        is_still: whether it is a single image from a collection of images, rather than a video.
-        modality: DICOM's code, such as ``US`` or ``MR``; empty if unknown.
-        shows: the view that the file itself names, or an ultrasound mode such as ``M-mode``; empty if unknown.
-        view: the view that the data set names, such as ``A4C``. The setting ``study.views`` selects videos by it.
-        visit_time: when the patient's visit took place, as text. With a ``history``, it is a number of seconds.
+
+    Attributes for the labels:
+        labelled: the indices of the frames that have a mask; None if all have one.
+        model_labelled: those of them whose mask a model made. They are trained on, but by default not scored.
         targets: the labels of the whole video by name, such as ``{"ejection_fraction": 57.2}``. A class or a grade is
             its index, for which a data set may give its name. Several numbers, or the 0 or 1 of each label of a
             multilabel task, are a tuple.
@@ -243,21 +240,47 @@ class Case:
             and an anomaly as 0 or 1.
         points: landmarks, as name → frame number → (x, y) of each point. They are in pixels of the video, with 0 at the
             centre of the first pixel, and NaN where unknown. Frames without any are left out.
-        times_s: when each frame was taken, in seconds. It is needed only if the frames are not evenly spaced.
-        header_timing: for a copy of a video, or several joined, the `stated_timing` of the original.
         history: a target's values at earlier visits, as name → pairs of time and value, the oldest first. The target
             itself is then the value at ``visit_time``. All these times are seconds from the same start as ``times_s``.
+        visit_time: when the patient's visit took place, as text. With a ``history``, it is a number of seconds.
+
+    Attributes for splitting and grouping:
+        split: ``train``, ``val`` or ``test`` if the data set fixes it; None to let medvid split the patients.
+        stratum: a category, such as the histological type, that stratified splits balance.
+        study_id: the examination that the video belongs to. The videos of a study can be pooled into one prediction.
+        clips: if the case stands for a whole study, the cases of its videos. Its own streams are those of the first.
         metadata: further columns that describe the case, such as the hospital. Results can be broken down by them.
-        source_frames: if frames were left out, the number of each remaining one in the original recording.
-        study_uid: the pseudonym of the video's DICOM study, which belongs to one patient; empty if unknown.
-        recording: a fingerprint of the video's content. medvid computes it; only a data set
-            of copies sets it.
+
+    Attributes for time:
+        fps: frames per second; None if unknown.
+        has_playback_rate: whether ``fps`` is only a rate for playback, which may not be that of the recording.
+        times_s: when each frame was taken, in seconds. It is needed only if the frames are not evenly spaced.
+        header_timing: for a copy of a video, or several joined, the `stated_timing` of the original.
+        source_frames: if frames were left out, the index of each remaining one in the original recording.
+
+    Attributes for the size of pixels:
+        spacing: mm per pixel (row, column); None if unknown.
+        pixel_aspect: the width of a pixel over its height, if the file declares it, even without ``spacing``.
+        regions: the rectangles of the frame for which a scale is known, if it does not hold everywhere. If their scales
+            differ, ``spacing`` is None. To measure something, use `spacing_at`.
+        has_changing_scale: whether the files state different scales for its frames, so that no spacing holds for all.
+
+    Attributes for what the video shows:
+        modality: DICOM's code, such as ``US`` or ``MR``; empty if unknown.
+        view: the view that the data set names, such as ``A4C``. The setting ``study.views`` selects videos by it.
+        shows: the view that the file itself names, or an ultrasound mode such as ``M-mode``; empty if unknown.
+        is_still: whether it is a single image from a collection of images, rather than a video.
+
+    Attributes by which duplicate videos and patients are recognised:
+        recording: a hash of the video's content. medvid computes it; only a data set of copies sets it.
         sketch: thumbnails of the video, by which near copies are recognised. medvid computes it.
+        public_name: a name that is the same in all public data sets that hold this recording, in whatever files.
+        study_uid: the pseudonym of the video's DICOM study, which belongs to one patient; empty if unknown.
         aliases: further identifiers of the patient, such as the pseudonym in a DICOM header. Cases that share one
             belong to one patient.
         listed_group: the ``group_id`` before aliases or near copies joined it to another; empty if they did not.
-        public_name: a name that is the same in all public data sets that hold this recording, in whatever files.
-        clips: if the case stands for a whole study, the cases of its videos. Its own streams are those of the first.
+
+    Attributes that are added while the data are read:
         notes: warnings about missing or contradictory data in its files, each a `Remark` or a plain text. Equal notes
             of several cases are merged, so a text must not contain a file name or a number that differs between cases.
         unknown_classes: the values of the classes that its masks do not annotate, although the video may show them.
@@ -314,7 +337,7 @@ class Case:
 
     @property
     def unexpected_mode(self) -> str:
-        """The ultrasound mode that one of its videos shows, unless the data set gives that as its view; else empty."""
+        """The mode, such as ``M-mode``, that a file shows although the data set names another view; else empty."""
         modes = (video.shows for video in self.videos if video.shows.casefold() != video.view.casefold())
         return next((mode for mode in modes if mode in self.MODES), "")
 
@@ -325,8 +348,11 @@ class Case:
 
     @property
     def shown_aspect(self) -> float:
-        """Width over height at which a pixel has its true shape: ``pixel_aspect``, or else what ``spacing`` implies."""
-        return self.spacing[1] / self.spacing[0] if self.spacing and self.pixel_aspect == 1 else self.pixel_aspect
+        """The width over the height at which a pixel must be shown to have its true shape."""
+        if self.spacing and self.pixel_aspect == 1:
+            row_mm, column_mm = self.spacing
+            return column_mm / row_mm
+        return self.pixel_aspect
 
     @property
     def stated_timing(self) -> tuple[float | None, tuple[float, ...]]:
@@ -336,7 +362,9 @@ class Case:
         """
         if self.header_timing is not None:
             return self.header_timing
-        return (self.times_s.header_fps, ()) if isinstance(self.times_s, TimeStamps) else (self.fps, self.times_s)
+        if isinstance(self.times_s, TimeStamps):
+            return self.times_s.header_fps, ()
+        return self.fps, self.times_s
 
     def times_of(self, frames: Integers) -> Floats:
         """Return when these frames were taken, in seconds; NaN where unknown."""
@@ -386,7 +414,9 @@ class Case:
         """The frames with a mask or, if there are no masks, with points; None if all frames count alike."""
         if "mask" in self.streams:
             return self.labelled
-        return tuple(sorted({frame for frames in self.points.values() for frame in frames})) if self.points else None
+        if not self.points:
+            return None
+        return tuple(sorted({frame for frames in self.points.values() for frame in frames}))
 
     def positions(self, name: str) -> Floats:
         """Return the points of every frame [T,K,2], see ``points``; NaN where unknown."""

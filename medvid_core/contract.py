@@ -143,7 +143,7 @@ class OutputHook:
         """
         batch = arguments[0]
         predictions = self.validate_and_scale(returned, batch)
-        info = getattr(network, "medvid", None)
+        info = getattr(network, "medvid", None)  # the network's `ModelInfo`
         shrinkage = {} if info is None or network.training else info.shrinkage
         for output, task in self.outputs:
             if output.name in shrinkage:
@@ -210,8 +210,9 @@ class _MissingEntryError(KeyError):
     """A key is missing from a batch. The arguments are that key, followed by the keys that the batch has."""
 
     def __str__(self) -> str:
+        missing_key, *present_keys = self.args
         return (
-            f"The batch holds no {self.args[0]!r}, only {', '.join(self.args[1:])}. Add it as medvid_core.Batch "
+            f"The batch holds no {missing_key!r}, only {', '.join(present_keys)}. Add it as medvid_core.Batch "
             "describes, or take batches from medvid.clips."
         )
 
@@ -227,11 +228,10 @@ class _UserBatch(dict[str, Any]):
         frames = self.get("video", self.get("mask"))
         if frames is not None and key in ("frame_real", "mask_labelled"):
             return frames.new_ones(frames.shape[:2]).bool()
-        if key in ("targets_present", "frame_targets_present"):
-            targets = self[key.removesuffix("_present")]
-            if key == "targets_present":
-                return {name: target.new_ones(len(target)).bool() for name, target in targets.items()}
-            return {name: target.new_ones(target.shape).bool() for name, target in targets.items()}
+        if key == "targets_present":
+            return {name: target.new_ones(len(target)).bool() for name, target in self["targets"].items()}
+        if key == "frame_targets_present":
+            return {name: target.new_ones(target.shape).bool() for name, target in self["frame_targets"].items()}
         raise _MissingEntryError(key, *self)
 
 

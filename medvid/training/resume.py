@@ -117,13 +117,13 @@ class ResumeState:
         return dataclasses.replace(info, outputs=outputs, weights=weights, form=appearance_statistics)
 
     @property
-    def _has_other_key(self) -> bool:
+    def _has_new_pseudonym_key(self) -> bool:
         """Whether the secret key from which pseudonyms are derived has changed since the run began."""
         return self.memory is not None and self.memory.key != SYNTHETIC and self.memory.key != key_fingerprint()
 
     def restore_ids(self, index: Index) -> Index:
         """Give the run's recordings the ids that they had when it began, if a new pseudonym key has changed these."""
-        if self.memory is None or not self._has_other_key:
+        if self.memory is None or not self._has_new_pseudonym_key:
             return index
         former_ids = self.memory.find_former_ids([*index.cases, *index.unlabelled])
 
@@ -204,7 +204,7 @@ class ResumeState:
         present_ids = [case.case_id for case in data.index.cases]
         new_ids = [case_id for case_id in present_ids if case_id not in known_ids]
         notes = []
-        if self._has_other_key and any(case.study_uid for case in available):
+        if self._has_new_pseudonym_key and any(case.study_uid for case in available):
             notes.append("the pseudonym key has changed since the run began: it keeps its cases and their splits")
         if missing_ids:
             notes.append(

@@ -142,11 +142,12 @@ def build_trainer(
     base_trainer = build_single_process_trainer(session, method)
     report = LiveReport(session) if session.run.main else None
     pace_watcher = watch_pace(session)
-    builtin_observers = {"medvid:pace": pace_watcher, "medvid:report": report}
-    active_observers = {name: observer for name, observer in builtin_observers.items() if observer}
-    observers = {**trackers, **active_observers, "medvid:callbacks": callbacks}
+    optional_observers = {"medvid:pace": pace_watcher, "medvid:report": report}
+    builtin_observers = {name: observer for name, observer in optional_observers.items() if observer}
+    observers = {**trackers, **builtin_observers, "medvid:callbacks": callbacks}
     scorer = _build_validation_scorer(session, base_trainer.higher_is_better, report)
-    run_in_chunks = announce_first_call(BatchDivider(session, is_new=not session.is_resumed), session.progress)
+    divider = BatchDivider(session, is_new=not session.is_resumed)  # uses smaller micro-batches if memory runs out
+    run_in_chunks = announce_first_call(divider, session.progress)
     trainer = _wrap_loss(session, base_trainer)
     if session.config.optimizer.is_custom:
         trainer = replace(trainer, pack_optimizer=pack_state)
@@ -235,8 +236,10 @@ def count_workers(session: Session, clip_plan: ClipPlan) -> int:
     if (configured := session.config.train.workers) is not None:
         return configured
     remaining_batches = replace(session.batches, first_step=session.state.step)
-    pixels = remaining_batches.micro_batch_size * clip_plan.config.frames * math.prod(clip_plan.config.size)
-    return choose_worker_count(session.accelerator.device, pixels, len(remaining_batches))
+    pixels_per_micro_batch = (
+        remaining_batches.micro_batch_size * clip_plan.config.frames * math.prod(clip_plan.config.size)
+    )
+    return choose_worker_count(session.accelerator.device, pixels_per_micro_batch, len(remaining_batches))
 
 
 @contextmanager
@@ -271,13 +274,17 @@ def add_caches_and_replay(session: Session, trainer: Trainer, output_cache: Outp
 def cache_frames(session: Session, dataset: TrainingClips) -> Iterator[tuple[TrainingClips, DiskCache | None]]:
     """Yield a copy of the data set that caches decoded frames between epochs, and the frame cache for validation."""
     batches = session.batches
-    # A plan with `pixels=False` reads only the cached features of a frozen encoder, and so needs no frame cache.
-    validation_cases = session.data.list_used("val") if session.clips.adapt_to(session.network).pixels else ()
+    # A network that reads only the cached features of a frozen encoder needs no frames, and so no frame cache.
+    validation_needs_frames = session.clips.adapt_to(session.network).pixels
+    training_needs_frames = dataset.clip_plan.pixels
+    validation_cases = session.data.list_used("val") if validation_needs_frames else ()
+    training_cases = session.data.list_used("train") if training_needs_frames else ()
+    remaining_steps = batches.last_step - session.state.step
     with open_frame_caches(
         config=session.config,
-        training=session.data.list_used("train") if dataset.clip_plan.pixels else (),
+        training=training_cases,
         validation=subsample_videos(session.info, validation_cases),
-        epochs=(batches.last_step - session.state.step) / count_steps_per_epoch(batches.items, batches.batch_size),
+        epochs=remaining_steps / count_steps_per_epoch(batches.items, batches.batch_size),
         accelerator=session.accelerator,
         display=session.progress,
     ) as caches:

@@ -10,9 +10,9 @@
 Training, evaluation and prediction all come through here, with the settings in a `ClipPlan`. `Batch`, in
 `medvid_core.cases`, lists the entries of the result.
 
-Two arrays of the clip's length T select the frames. ``indices`` holds their indices in the video. ``real`` is
-false where the clip reaches past an end of the video: those frames are padding. They repeat the nearest real frame
-or, with ``clip.padding=zero``, are 0 after normalisation.
+Two arrays of the clip's length T select the frames. ``indices`` holds their indices in the video. ``real`` is false
+for *padding*: frames that lie past an end of the video. Padding repeats the nearest real frame or, with
+``clip.padding=zero``, is 0 after normalisation.
 
 For example, a clip of 4 frames that starts at frame 8 of a video of 10 frames has ``indices`` [8, 9, 9, 9] and
 ``real`` [True, True, False, False].
@@ -75,8 +75,10 @@ def load_sample(
 
     needs_pixels = clip_plan.pixels
     if needs_pixels:
-        clip = _decode(case if masks else replace(case, labelled=()), indices, real, clip_plan)
-        _augment_and_normalise(clip, clip_plan.spec, augment, compact=compact and not clip_plan.has_preprocessors)
+        case_to_read = case if masks else replace(case, labelled=())
+        clip = _decode(case_to_read, indices, real, clip_plan)
+        stays_compact = compact and not clip_plan.has_preprocessors
+        _augment_and_normalise(clip, clip_plan.spec, augment, compact=stays_compact)
         sample, target_points = _collect_entries(clip, clip_plan.config)
     else:  # the network needs only its cached features
         empty_video = torch.empty(len(indices), clip_plan.spec.channels, 0, 0)
@@ -178,7 +180,8 @@ class ClipPlan:
         video = transforms.resize_frames(frames, size)
         source_size = image_size(case.streams["video"])
         mask = _read_resized_masks(case, indices.tolist(), source_size, box, size)
-        return _join_chunks([DecodedClip(video, mask, real, box, source_size)])
+        clip = DecodedClip(video, mask, real, box, source_size)
+        return _join_chunks([clip])  # this copies the tensors, and makes them contiguous
 
     def _decode_in_chunks(self, case: Case, indices: Integers, real: Bools) -> DecodedClip:
         """Crop and resize in the usual way. Huge frames are read a few at a time, to bound the memory."""

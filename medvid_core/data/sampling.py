@@ -76,6 +76,9 @@ class ClipKey:
     chosen: ChosenClip | None = None
 
 
+# -- One window, for training ------------------------------------------------------------------------------------------
+
+
 def get_window_indices(start: int, num_frames: int, clip: ClipConfig) -> tuple[Integers, Bools]:
     """Return source frame indices [T] and which are real [T]; those outside the video repeat its nearest frame."""
     indices = start + clip.stride * np.arange(clip.frames)
@@ -88,19 +91,20 @@ def find_last_start(num_frames: int, clip: ClipConfig) -> int:
     A short video counts as padded to ``frames * stride`` frames, as in EchoNet-Dynamic, so that its clips start at
     every phase of the stride. Otherwise some frames would be scored but never trained on.
     """
-    end = max(num_frames, clip.frames * clip.stride)
-    return max(0, min(num_frames - 1, end - 1 - clip.stride * (clip.frames - 1)))
+    padded_length = max(num_frames, clip.frames * clip.stride)
+    window_length = clip.stride * (clip.frames - 1) + 1
+    return max(0, min(num_frames - 1, padded_length - window_length))
 
 
 def draw_random_start(case: Case, clip: ClipConfig, rng: np.random.Generator) -> int:
     """Sample the first frame of a window that holds at least one annotated frame, if the case has masks or points."""
-    last = find_last_start(case.frames, clip)
+    last_start = find_last_start(case.frames, clip)
     if not case.annotated:  # all frames are annotated, or the labels belong to the whole video
-        return int(rng.integers(last + 1))
+        return int(rng.integers(last_start + 1))
     annotated = np.array(case.annotated)
     offsets = clip.stride * np.arange(clip.frames)
     starts = (annotated[:, None] - offsets[None, :]).ravel()  # each annotated frame at each position of the window
-    starts = np.unique(starts[(starts >= 0) & (starts <= last)])
+    starts = np.unique(starts[(starts >= 0) & (starts <= last_start)])
     if not len(starts):  # a short video, or an annotated frame near its end that only an overhanging window holds
         return int(rng.choice(annotated))
     return int(rng.choice(starts))
@@ -145,13 +149,17 @@ def mirror_window(start: int, num_frames: int, clip: ClipConfig) -> Integers:
     """Return the frame indices [T] of a window with reflection padding at the ends of the video.
 
     If it repeated the end frame instead, a network could learn to copy that frame's prediction from its neighbours.
+    In a video of 4 frames, the window of 5 frames that starts at 2 is 2, 3, 2, 1, 0.
     """
     first, phase = divmod(start, clip.stride)  # `first` and `last` count the frames of this phase
     last = (num_frames - 1 - phase) // clip.stride
+    positions = first + np.arange(clip.frames)
     period = max(1, 2 * last)
-    # A triangle wave of that period, which runs 0, 1, …, last, …, 1, 0, 1, …
-    reflected = last - abs((first + np.arange(clip.frames)) % period - last)
+    reflected = last - abs(positions % period - last)  # a triangle wave: 0, 1, …, last, …, 1, 0, 1, …
     return phase + clip.stride * reflected
+
+
+# -- All windows of a video, for inference -----------------------------------------------------------------------------
 
 
 def list_covering_starts(num_frames: int, clip: ClipConfig, overlap: int = 0) -> list[int]:
@@ -165,8 +173,8 @@ def list_covering_starts(num_frames: int, clip: ClipConfig, overlap: int = 0) ->
     starts = set()
     for phase in range(min(clip.stride, num_frames)):
         phase_length = len(range(phase, num_frames, clip.stride))
-        last = max(0, phase_length - clip.frames)
-        starts_in_phase = (*range(0, last, clip.frames - overlap), last)
+        last_start = max(0, phase_length - clip.frames)
+        starts_in_phase = (*range(0, last_start, clip.frames - overlap), last_start)
         starts |= {phase + clip.stride * start for start in starts_in_phase}
     return sorted(starts)
 
@@ -178,12 +186,12 @@ def list_spread_starts(num_frames: int, clip: ClipConfig, overlap: int = 0) -> l
     lies in the middle.
     """
     phase_length = len(range(0, num_frames, clip.stride))
-    last = max(0, phase_length - clip.frames)
-    num_covering_windows = len(range(0, last, clip.frames - overlap)) + 1
+    last_start = max(0, phase_length - clip.frames)
+    num_covering_windows = len(range(0, last_start, clip.frames - overlap)) + 1
     num_windows = min(clip.windows, num_covering_windows)
     if num_windows == 1:
-        return [clip.stride * (last // 2)]
-    return [clip.stride * (last * index // (num_windows - 1)) for index in range(num_windows)]
+        return [clip.stride * (last_start // 2)]
+    return [clip.stride * (last_start * index // (num_windows - 1)) for index in range(num_windows)]
 
 
 def list_centred_starts(num_frames: int, clip: ClipConfig) -> list[int]:
@@ -194,6 +202,9 @@ def list_centred_starts(num_frames: int, clip: ClipConfig) -> list[int]:
     """
     frames_before_centre = clip.stride * ((clip.frames - 1) // 2)
     return list(range(-frames_before_centre, num_frames - frames_before_centre))
+
+
+# -- The order of the clips in training --------------------------------------------------------------------------------
 
 
 def count_steps_per_epoch(num_items: int, batch_size: int) -> int:

@@ -116,7 +116,7 @@ class TrainingClips(Dataset[Sample]):
         # These random choices come from one generator, so their order determines the sample.
         start = self._sample_start(item, rng)
         skips_encoder = self.skip_encoder > 0 and rng.random() < self.skip_encoder
-        augment = self._draw_augmentation(key.item, rng, is_uncached=skips_encoder)
+        augment = self._draw_augmentation(key.item, rng, skips_encoder)
 
         # A clip that skips the encoder loads the features of its unaugmented frames, only to get their shape.
         clip_plan = replace(self.clip_plan, augmented_features=None) if skips_encoder else self.clip_plan
@@ -168,11 +168,11 @@ class TrainingClips(Dataset[Sample]):
         if augmentation is not None and not chosen.is_augmented:
             augmentation = augmentation.keep_only_patch()
         augment = None if augmentation is None else (augmentation, int(rng.integers(_NUM_SEEDS)))
-        if self.skip_encoder and not self.blank_features:  # load a regular sample once, for the shape of its features
-            self.blank_features = {"features": torch.zeros_like(self[replaced_key]["features"])}
-        clip_plan = (
-            replace(self.clip_plan, features=None, augmented_features=None) if self.skip_encoder else self.clip_plan
-        )
+        clip_plan = self.clip_plan
+        if self.skip_encoder:
+            clip_plan = replace(clip_plan, features=None, augmented_features=None)
+            if not self.blank_features:  # load a regular sample once, for the shape of its features
+                self.blank_features = {"features": torch.zeros_like(self[replaced_key]["features"])}
         indices = requested.clip(0, chosen.case.frames - 1)
         real = indices == requested
         return self._read(chosen.case, indices, real, clip_plan, augment) | self.blank_features
@@ -192,14 +192,15 @@ class TrainingClips(Dataset[Sample]):
             ) from error
 
     def _draw_augmentation(
-        self, item: int, rng: np.random.Generator, is_uncached: bool
+        self, item: int, rng: np.random.Generator, skips_encoder: bool
     ) -> tuple[Augmentation, int] | None:
         """Return the augmentation with its seed; None for a clip without augmentation.
 
-        If features are cached, the item gets one of its ``variants`` fixed seeds, or no augmentation. A clip that skips
-        the encoder (``is_uncached``) gets a fresh seed, as all clips do without a cache.
+        A clip whose features come from the cache gets one of its ``variants`` fixed seeds, or no augmentation. Any
+        other clip gets a fresh seed.
         """
-        uses_cached_features = bool(self.variants or self.skip_encoder) and not is_uncached
+        has_feature_cache = bool(self.variants or self.skip_encoder)
+        uses_cached_features = has_feature_cache and not skips_encoder
         if uses_cached_features:
             variant = int(rng.integers(self.variants + 1))
             if variant == 0:  # the clip without augmentation
@@ -218,9 +219,13 @@ class TrainingClips(Dataset[Sample]):
 
 
 def _unlabel_mirrored_frames(sample: Sample, mirrored: torch.Tensor) -> None:
-    """Make time run forwards in the mirrored frames [T], and drop their targets, which may depend on its direction."""
+    """Drop the targets of the mirrored frames [T], since they may depend on the direction of time.
+
+    The times are changed so that they keep rising: 2, 3, 2, 1 becomes 2, 3, 4, 5.
+    """
     times = sample["time_s"]
-    sample["time_s"] = times[0] + times.diff(prepend=times[:1]).abs().cumsum(0)
+    gaps = times.diff(prepend=times[:1]).abs()
+    sample["time_s"] = times[0] + gaps.cumsum(0)
     present = sample["frame_targets_present"]
     sample["frame_targets_present"] = {
         name: present[name].index_put((mirrored,), torch.tensor(False)) for name in present

@@ -105,22 +105,26 @@ class BaseScorer:
         row = CaseRow.create_empty(case)
         windows = SlidingWindows(self.clip_plan, 1, self.device)  # one window at a time
         if self.masks is not None:
-            num_classes = len(self.masks.mask_classes)
-            frame_scorer = FrameScorer(
-                case,
-                self._mask_metrics,
-                num_classes,
-                resolution="source",
-                prompted_frames=(),
-                max_chunk_pixels=limits.FRAME_PIXELS,
-            )
-            blocks = segment_windows(model, self.masks, case, windows)
-            chunk_scores = [scores for block in blocks for scores in frame_scorer.score(block)]
-            self._add_mask_scores(row, MaskScores.concatenate(num_classes, chunk_scores))
+            self._add_mask_scores(row, self._score_masks(model, case, self.masks, windows))
         if self.non_mask_outputs:
             predicted = predict_windows(model, self.non_mask_outputs, case, windows)
             self._add_predictions(row, case, make_scored_case(case, self.non_mask_outputs, predicted))
         return row
+
+    def _score_masks(self, model: nn.Module, case: Case, masks: OutputSpec, windows: SlidingWindows) -> MaskScores:
+        """Segment a video, and score each block of frames as soon as it is predicted."""
+        num_classes = len(masks.mask_classes)
+        frame_scorer = FrameScorer(
+            case,
+            self._mask_metrics,
+            num_classes,
+            resolution="source",
+            prompted_frames=(),
+            max_chunk_pixels=limits.FRAME_PIXELS,
+        )
+        blocks = segment_windows(model, masks, case, windows)
+        chunk_scores = [scores for block in blocks for scores in frame_scorer.score(block)]
+        return MaskScores.concatenate(num_classes, chunk_scores)
 
     def schedule(
         self, model: nn.Module, cases: Sequence[Case]
@@ -256,10 +260,10 @@ def summarise(rows: Sequence[CaseRow], metrics: Sequence[Metric | CaseMetric]) -
     metric_rows = [
         {name: value for name, value in row.items() if name not in _NON_METRIC_COLUMNS} for row in scored_rows
     ]
-    cases = [row.scored for row in scored_rows if row.scored is not None]
+    scored_cases = [row.scored for row in scored_rows if row.scored is not None]
     summary: dict[str, float] = {}
     for metric in metrics:
-        summary |= metric.summarise(metric_rows) if isinstance(metric, Metric) else metric.summarise(cases)
+        summary |= metric.summarise(metric_rows) if isinstance(metric, Metric) else metric.summarise(scored_cases)
         # With several outputs, a metric has a value for each. Add their mean, by which a checkpoint can be selected.
         if isinstance(metric, CaseMetric) and len(metric.outputs) > 1:
             per_output = [summary.get(f"{metric.name}/{output.name}", math.nan) for output in metric.outputs]

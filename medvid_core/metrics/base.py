@@ -40,6 +40,14 @@ Row = Mapping[str, float]
 class ScoredFrames:
     """The predicted probabilities and the annotated masks of some frames of a case.
 
+    A metric reads whichever form suits it. Each is computed once, and shared by all metrics:
+
+                      long tensor    uint8 array
+        annotation    `mask`         `mask_array`
+        prediction    `predicted`    `predicted_array`
+
+    Overlap metrics need only the counts of pixels in `confusion` or `pairs`.
+
     Args:
         probabilities: the class probabilities, [T,K,H,W]. For K = 1, they are those of the foreground.
         mask: the annotated class of each pixel, long or uint8 [T,H,W]; 255 where it is unlabelled.
@@ -240,19 +248,20 @@ class CaseMetric(_BatchMetric):
         return {name: mean([row.get(name, math.nan) for row in rows]) for name in names}
 
     def _score_clip(self, clip: PredictedClip) -> ScoredCase | None:
-        true, true_frames = clip.collect_ground_truth(self.outputs)
-        if not true and not true_frames:
+        true_targets, true_frame_targets = clip.collect_ground_truth(self.outputs)
+        if not true_targets and not true_frame_targets:
             return None
+        histories = clip.sample.get("history", {})  # row 0 is the latest visit, and column 0 its value
+        latest_values = {name: history[0, :1].double().numpy() for name, history in histories.items()}
         return ScoredCase(
             case_id=clip.case.case_id,
             group_id=clip.case.group_id,
             predicted={output.name: clip.get_prediction(output) for output in self.outputs},
-            true=true,
-            true_frames=true_frames,
+            true=true_targets,
+            true_frames=true_frame_targets,
             fps=float(clip.sample.get("fps", math.nan)),
             spacing=clip.compute_spacing(of_source=True) or (math.nan, math.nan),
-            # Row 0 of a history is the latest visit, and its column 0 the value.
-            last={name: past[0, :1].double().numpy() for name, past in clip.sample.get("history", {}).items()},
+            last=latest_values,
         )
 
     def _summarise_clips(self, scored: list[ScoredCase]) -> dict[str, float]:
@@ -328,7 +337,8 @@ class Metric(_BatchMetric):
 
         mask = clip.sample["mask"].long()
         real = clip.sample["frame_real"]
-        labelled = real & clip.sample["mask_labelled"] & (mask != UNLABELLED).flatten(1).any(1)
+        has_labelled_pixels = (mask != UNLABELLED).flatten(1).any(1)
+        labelled = real & clip.sample["mask_labelled"] & has_labelled_pixels
         if not labelled.any():
             return None
         is_scored = real if self.every_frame else labelled

@@ -80,10 +80,10 @@ def read_images(source: Source, frames: Sequence[int]) -> Array:
 
 
 def iterate_images(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
-    """Yield the frames of `read_images` one by one in any order: their positions in ``frames``, and uint8 [H,W,3].
+    """Yield the frames of `read_images` one by one, in any order, as ``(positions, image)``; an image is uint8 [H,W,3].
 
-    Folders, and formats with ``read_each``, are decoded as they are consumed, so that only one frame of the source's
-    size is in memory.
+    The positions are indices into ``frames``: for the frames [7, 8, 8], the image of frame 8 may come with [1, 2].
+    Folders, and formats with ``read_each``, are decoded as they are consumed, so only one frame is in memory at a time.
 
     Raises:
         DataError: see `read_images`.
@@ -135,9 +135,9 @@ def _find_optional_function(source: Source, name: str) -> Callable[..., Any] | N
 
 @retry_reads
 def _count_frames_per_chunk(source: Source) -> int:
-    """Return how many frames together have the pixels of the largest frame allowed.
+    """Return how many frames may be read at once, so that together they have at most `limits.FRAME_PIXELS` pixels.
 
-    This matters for videos and images, of which a tiny file may hold huge frames.
+    A tiny compressed file may hold huge frames, which would otherwise fill the memory.
     """
     source, _ = unwrap_subsampled(source, ())
     pixels = 1
@@ -188,10 +188,11 @@ def read_masks(source: Source, frames: Sequence[int], size: tuple[int, int] | No
             return np.full(size or (0, 0), UNLABELLED, np.uint8)
         return masks.fit_mask_to_frame(masks.to_classes(raw, source, name), size, source, name, frame)
 
-    converted = (
-        ([position], convert_mask(*stored)) for position, stored in enumerate(_iterate_raw_masks(source, frames))
+    raw_masks = _iterate_raw_masks(source, frames)
+    positioned_masks = (
+        ([position], convert_mask(frame, name, raw)) for position, (frame, name, raw) in enumerate(raw_masks)
     )
-    return stack_images(converted, len(frames))
+    return stack_images(positioned_masks, len(frames))
 
 
 def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -> tuple[Array, Bools]:
@@ -214,8 +215,8 @@ def _iterate_raw_masks(source: Source, frames: Sequence[int]) -> Iterator[tuple[
             yield frame, path, load_format("frames").read_raw(path, [0])[0] if path else None
         return
     if _is_single_file(source):
-        # In a format that locates its pixels in the patient, the source may name a second file: that of the video,
-        # by which the mask is oriented (see `Format`).
+        # A `located` format, such as NIfTI, stores where its pixels lie in the patient. Its source may name the video's
+        # file after the mask's, so that the mask can be oriented like the video.
         paths = source.paths if get_format_spec(source.reader).located else (_get_only_path(source),)
         location, *video_paths = paths
         stored = load_format(source.reader).read_raw(location, frames, *video_paths)

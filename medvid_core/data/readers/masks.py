@@ -5,9 +5,9 @@ A `Source` declares the meaning of the values in one of two ways:
     values=(0, 128, 255)   0 → class 0, 128 → class 1, 255 → class 2; any other value is an error
     nonzero=True           0 → class 0, and any other value → class 1
 
-That mapping is simple. Most of this module deals with binary masks that are no longer binary: they have grey edges if
-they were antialiased, resized or stored in a lossy format. *White* is the value of the objects in such a mask, and a
-*grey* is any value between 0 and white. A grey can be one of three things:
+That mapping is in `value_mapping`. This module mostly repairs binary masks that have grey edges, because they were
+antialiased, resized or stored in a lossy format. *White* is the value of the objects in such a mask, and a *grey* is
+any value between 0 and white. A grey can be one of three things:
 
 - **An edge** of an object. The mask is then binarised again. Each connected object is thresholded at half of its own
   brightest value, so the result does not depend on other masks.
@@ -33,15 +33,12 @@ import numpy as np
 from PIL import Image
 
 from medvid_core.arrays import Array
-from medvid_core.cases import UNLABELLED, Source
+from medvid_core.cases import Source
+from medvid_core.data.readers import value_mapping
 from medvid_core.errors import DataError
 
-_NUM_RAW_VALUES = 65536
-"""The number of values that a mask of 16 bits can hold."""
-_NO_CLASS = 256
-"""In a lookup table, marks a raw value that belongs to no class."""
-_MAX_FEW_CLASSES = 12
-"""Up to this many classes are mapped by comparison. More distinct greys than this are not taken for classes."""
+_MAX_CLOSE_CLASSES = 12
+"""More distinct dark values than this, or more bright ones, are not taken for classes."""
 _MIN_BORDER_GREY = 8
 """The darkest grey that counts as an image border. Darker greys may be class indices wherever they lie."""
 MIN_WHITE = 32
@@ -96,8 +93,7 @@ def to_classes(raw: Array, source: Source, name: str) -> Array:
     elif is_binary and not has_ignore_value:
         raw = _binarise_grey_edges(raw, source, white)
 
-    classes = _map_by_comparison(raw, source)
-    return _map_by_table(raw, source, name) if classes is None else classes
+    return _map_to_classes(raw, source, name)
 
 
 def _choose_white_value(raw: Array, source: Source) -> int:
@@ -111,37 +107,16 @@ def _choose_white_value(raw: Array, source: Source) -> int:
     return 255 if has_only_border else brightest
 
 
-def _map_by_table(raw: Array, source: Source, name: str) -> Array:
-    """Map raw values to classes with a lookup table. Raises DataError if a value belongs to no class."""
-    if raw.dtype not in (np.uint8, np.uint16):
-        # Negative and huge values become -1 and 65536. Both index the table's last entry, which is for other values.
-        raw = raw.astype(np.int64).clip(-1, _NUM_RAW_VALUES)
-    classes: Array = _make_class_table(source.values, source.nonzero, source.ignore)[raw]
-    if not source.nonzero and classes.max(initial=0) == _NO_CLASS:
-        raise _make_unknown_value_error(raw, classes == _NO_CLASS, source, name)
+def _map_to_classes(raw: Array, source: Source, name: str) -> Array:
+    """Replace each value by its class. Raises DataError if a value belongs to no class."""
+    classes = value_mapping.map_by_comparison(raw, source)
+    if classes is not None:
+        return classes
+    raw = value_mapping.clip_to_table(raw)
+    classes = value_mapping.map_by_table(raw, source)
+    if not source.nonzero and classes.max(initial=0) == value_mapping.NO_CLASS:
+        raise _make_unknown_value_error(raw, classes == value_mapping.NO_CLASS, source, name)
     return classes.astype(np.uint8)
-
-
-def _map_by_comparison(raw: Array, source: Source) -> Array | None:
-    """Map raw values to classes by comparing with each, which for few classes is several times faster than a table.
-
-    Returns:
-        The class indices, uint8 [H,W]; None if there are many classes, or if a value belongs to none.
-    """
-    if len(source.values) > _MAX_FEW_CLASSES or raw.dtype not in (np.uint8, np.uint16):
-        return None
-    class_by_value = {0: 0} if source.nonzero else {value: index for index, value in enumerate(source.values)}
-    if source.ignore >= 0:
-        class_by_value[source.ignore] = UNLABELLED
-    default_class = 1 if source.nonzero else 0
-    classes = np.full(raw.shape, default_class, np.uint8)
-    num_matched = 0
-    for value, class_index in class_by_value.items():
-        matches = raw == value
-        num_matched += int(np.count_nonzero(matches))
-        # A faster form of classes[matches] = class_index: XOR replaces the default class by this one.
-        classes ^= matches.view(np.uint8) * np.uint8(class_index ^ default_class)
-    return classes if source.nonzero or num_matched == raw.size else None
 
 
 def get_white_value(values: tuple[int, ...]) -> int:
@@ -149,13 +124,7 @@ def get_white_value(values: tuple[int, ...]) -> int:
     return max(values) if len(values) == 2 and min(values) == 0 else 0
 
 
-def _find_darkest_corner(raw: Array) -> int:
-    return int(raw[[0, 0, -1, -1], [0, -1, 0, -1]].min())
-
-
-def _get_max_dark(white: int) -> int:
-    """Return the brightest grey that counts as dark."""
-    return white // 8
+# -- Telling grey edges from classes and borders -----------------------------------------------------------------------
 
 
 def _binarise_grey_edges(raw: Array, source: Source, white: int) -> Array:
@@ -163,16 +132,15 @@ def _binarise_grey_edges(raw: Array, source: Source, white: int) -> Array:
     greys = (raw > 0) & (raw < white)
     if not greys.any():
         return raw
-    is_multiclass = raw.max() > white or _has_class_indices(raw, greys, _get_max_dark(white))
-    if is_multiclass:
+    if raw.max() > white or _has_class_indices(raw, greys, _get_max_dark(white)):
         return raw
-    keeps_classes_apart = not source.nonzero  # with `nonzero`, all classes are merged into one anyway
-    if keeps_classes_apart and _has_close_classes(raw, greys, white):
+    if source.nonzero:  # all classes are merged into one anyway
+        foreground, _ = _threshold_objects(raw, white)
+        return foreground * np.uint16(white)
+    if _has_close_classes(raw, greys, white):
         return raw
     foreground, has_grey_areas = _threshold_objects(raw, white)
-    if keeps_classes_apart and has_grey_areas:
-        return raw
-    return foreground * np.uint16(white)
+    return raw if has_grey_areas else foreground * np.uint16(white)
 
 
 def _has_close_classes(raw: Array, greys: Array, white: int) -> bool:
@@ -187,7 +155,7 @@ def _has_close_classes(raw: Array, greys: Array, white: int) -> bool:
         num_bright_values += 1
     has_sharp_edges = fills_areas.all()
     num_merged_values = max(num_dark_values, num_bright_values)
-    return bool(has_sharp_edges and 1 < num_merged_values <= _MAX_FEW_CLASSES)
+    return bool(has_sharp_edges and 1 < num_merged_values <= _MAX_CLOSE_CLASSES)
 
 
 def _find_area_values(raw: Array, selection: Array) -> tuple[Array, Array]:
@@ -203,13 +171,13 @@ def _find_area_values(raw: Array, selection: Array) -> tuple[Array, Array]:
 
 
 def _has_class_indices(raw: Array, greys: Array, max_dark: int) -> bool:
-    """Return whether the dark greys, those up to ``max_dark``, are class indices rather than noise or a border."""
+    """Return whether the dark greys are class indices, as in a mask of 0, 1 and 2, rather than noise or a border."""
     is_dark = greys & (raw <= max_dark)
     is_bright = raw > max_dark
     if _is_image_border(raw, is_dark, is_bright):
         return False
     dark_values = raw[is_dark]
-    # Smoothing leaves bright greys too, or a range of dark ones around a bright object.
+    # Smoothing would have left bright greys too, or a range of dark ones around a bright object.
     has_only_dark_greys = np.array_equal(is_dark, greys)
     is_unsmoothed = has_only_dark_greys and (not is_bright.any() or np.ptp(dark_values) <= 1)
     if is_unsmoothed:  # even thin lines are classes then, unless they are mere specks
@@ -220,18 +188,24 @@ def _has_class_indices(raw: Array, greys: Array, max_dark: int) -> bool:
 
 
 def _is_image_border(raw: Array, is_dark: Array, is_bright: Array) -> bool:
-    """Return whether the dark greys are a border: they adjoin a larger bright object, or no corner is black."""
-    num_bright = np.count_nonzero(is_bright)
-    touches_bright = (is_dark[1:] & is_bright[:-1]).any() or (is_dark[:-1] & is_bright[1:]).any()
-    adjoins_larger_object = touches_bright and is_dark.sum() < num_bright
-    if adjoins_larger_object and np.median(raw[is_dark]) >= _MIN_BORDER_GREY:
+    """Return whether the dark greys are the nearly black frame of the image."""
+    if _adjoins_larger_object(is_dark, is_bright) and np.median(raw[is_dark]) >= _MIN_BORDER_GREY:
         return True
-    min_corner_grey = 1 if num_bright else _MIN_BORDER_GREY  # without a bright object, a small index may fill the mask
+    # A frame covers all four corners. So may a small class index, if the mask has no bright object.
+    min_corner_grey = 1 if is_bright.any() else _MIN_BORDER_GREY
     return _find_darkest_corner(raw) >= min_corner_grey
 
 
+def _adjoins_larger_object(is_dark: Array, is_bright: Array) -> bool:
+    """Return whether a dark pixel lies directly above or below a bright one, and there are more bright than dark."""
+    touches_bright = (is_dark[1:] & is_bright[:-1]).any() or (is_dark[:-1] & is_bright[1:]).any()
+    return bool(touches_bright and is_dark.sum() < np.count_nonzero(is_bright))
+
+
 def _threshold_objects(raw: Array, white: int) -> tuple[Array, bool]:
-    """Threshold each connected object at half of its brightest value, or of the darkest grey that fills areas in it.
+    """Binarise each connected object at half of its brightest value.
+
+    If a grey fills an area of the object, half of that grey is the threshold, so that the area stays in the object.
 
     Returns:
         The foreground, bool [H,W]; and whether any grey fills an area.
@@ -278,6 +252,18 @@ def find_flat_blocks(raw: Array, tolerance: int = 0) -> Array:
     return is_flat
 
 
+def _find_darkest_corner(raw: Array) -> int:
+    return int(raw[[0, 0, -1, -1], [0, -1, 0, -1]].min())
+
+
+def _get_max_dark(white: int) -> int:
+    """Return the brightest grey that counts as dark."""
+    return white // 8
+
+
+# -- Errors ------------------------------------------------------------------------------------------------------------
+
+
 def make_colour_error(name: str, configured: bool = True) -> DataError:
     """Return the error for a mask whose colour channels differ; for ``configured``, see `Source`."""
     setting = ", or set dataset.mask_nonzero=true if every pixel that is not black is the one class"
@@ -285,17 +271,6 @@ def make_colour_error(name: str, configured: bool = True) -> DataError:
         f"The mask {name} is in colour, and no class is assigned to its colours. Store class numbers (grey or "
         f"palette PNG){setting if configured else ''}."
     )
-
-
-@functools.lru_cache(maxsize=64)
-def _make_class_table(values: tuple[int, ...], nonzero: bool, ignore: int) -> Array:
-    """Return the class of every raw value, or `_NO_CLASS`, as uint16 [65537]. The last entry is for other values."""
-    table = np.full(_NUM_RAW_VALUES + 1, 1 if nonzero else _NO_CLASS, np.uint16)
-    class_values = [0] if nonzero else list(values)
-    table[class_values] = range(len(class_values))
-    if ignore >= 0:
-        table[ignore] = UNLABELLED
-    return table
 
 
 def _make_unknown_value_error(raw: Array, is_unknown: Array, source: Source, name: str) -> DataError:
@@ -332,6 +307,9 @@ def _advise_on_unknown_values(values: Array, fills_areas: Array, source: Source)
     if look_like_class_indices:
         return "Set dataset.classes=[background,…] with a name for each number from 0, or dataset.mask_values=[…]"
     return "Set dataset.mask_values=[…], one value for each class in order"
+
+
+# -- The size and the channels of a mask -------------------------------------------------------------------------------
 
 
 def fit_mask_to_frame(mask: Array, size: tuple[int, int] | None, source: Source, name: str, frame: int) -> Array:
