@@ -1,12 +1,18 @@
 """Warnings and notes before a run starts. They are printed below its header, and stored in its record.
 
-`medvid.training.begin` calls two functions: `list_data_notes`, only when the run's record is first written, and
-`list_training_notes`, also when a run is resumed. A note is a plain string, or a `Remark` that also has a kind, which
-decides how prominently it is shown. A `Flaw` marks a note on a methodological problem of the evaluation.
+`medvid.training.begin` calls the two entry points, each of which is a list of independent checks:
+
+- `list_training_notes`: on the weights, the loss and test leakage, for a new or a resumed run;
+- `list_data_notes`: on the preset, the splits and the cases, only when the run's record is first written.
+
+A check returns its notes, or an empty list. A note is a plain string, or a `Remark`, which also says how prominently it
+is shown. A `Flaw` marks a note on a methodological problem of the evaluation. A *plan* is the settings that
+``preset=auto`` has chosen to fit a time budget.
 """
 
 import itertools
 import math
+from collections.abc import Iterable
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -33,6 +39,7 @@ from medvid.settings.run import AUTO_PRESET
 from medvid.settings.split import SplitConfig
 from medvid.training.epoch import have_targets
 from medvid.training.pretrained import find_frozen_parameters
+from medvid_core.cases import Case
 from medvid_core.config.settings import FULL_PRESET
 from medvid_core.data.sampling import RankBatchSampler, count_steps_per_epoch
 from medvid_core.errors import join_truncated
@@ -48,32 +55,44 @@ def list_training_notes(session: Session) -> list[Note]:
     Raises:
         MedvidError: the loss cannot learn from these cases.
     """
-    data = session.data
     is_new = not session.is_resumed
     is_from_scratch = is_new and session.composed.weights_file is None
     notes: list[Note] = []
     if is_from_scratch and not is_custom_name(session.info.name):
-        notes += [*_explain_random_start(session), *_warn_if_frozen_at_random(session.network)]
-    if data.unusable_ids and is_new:
-        notes.append(
-            f"{len(data.unusable_ids)} case(s) of the given splits cannot be used and are skipped; "
-            f"the splits are otherwise unchanged: {join_truncated(data.unusable_ids)}"
-        )
+        notes += _explain_random_start(session)
+        notes += _warn_if_frozen_at_random(session.network)
+    if is_new:
+        notes += _describe_unusable_cases(session)
     notes += _describe_unannotated_cases(session)
     notes += _describe_lesion_classes(session)
-    if restrict_mirroring(session.config.augment, session.info.outputs) != session.config.augment:
-        notes.append(Remark("note", "clips are not mirrored, because the names of the points tell left from right"))
+    notes += _describe_disabled_mirroring(session)
     notes += _check_loss_on_cases(session)
     if is_from_scratch:
         notes += _warn_if_too_few_steps(session.batches, session.config.train.max_steps)
     notes += _describe_conversions(session)
-    notes += collect_format_notes(data.index.cases, session.info.black_out)
+    notes += collect_format_notes(session.data.index.cases, session.info.black_out)
     if is_new:
         lineage = Lineage.from_run_inputs(session.composed.weights_file, session.config.data_root)
         notes += _describe_test_leakage(session, lineage)
     if session.reported_split != "test":  # this includes a resumed run whose test cases have gone missing
         notes.append(f"no test cases: the result is that of the {session.reported_split} cases, and too optimistic")
     return notes
+
+
+def _describe_unusable_cases(session: Session) -> list[str]:
+    unusable_ids = session.data.unusable_ids
+    if not unusable_ids:
+        return []
+    return [
+        f"{len(unusable_ids)} case(s) of the given splits cannot be used and are skipped; "
+        f"the splits are otherwise unchanged: {join_truncated(unusable_ids)}"
+    ]
+
+
+def _describe_disabled_mirroring(session: Session) -> list[Note]:
+    if restrict_mirroring(session.config.augment, session.info.outputs) == session.config.augment:
+        return []
+    return [Remark("note", "clips are not mirrored, because the names of the points tell left from right")]
 
 
 def _describe_unannotated_cases(session: Session) -> list[str]:
@@ -160,52 +179,72 @@ def _describe_test_leakage(session: Session, lineage: Lineage) -> list[Note]:
 def _explain_constrained_test_split(session: Session, num_trained_cases: int, source: str) -> list[str]:
     """Print how an earlier run has constrained the random test split. Return a note if few test patients are left.
 
-    Either the earlier run's test split is reused, or the cases that ``source`` was trained on are kept out of it.
+    An earlier run constrains the split in one of two ways: its test split is reused, or the cases that ``source`` was
+    trained on are kept out of the test split.
     """
-    cases = session.data.index.cases
     test_cases = session.data.splits["test"]
-    num_tested = len({case.group_id for case in test_cases})
-    num_patients = len({case.group_id for case in cases})
-    num_requested = session.config.split.test * num_patients
-    shortfall = f"only {num_tested} of {num_patients} patients are tested"
-    earlier_test_ids = find_earlier_test(session.composed, cases)
+    earlier_test_ids = find_earlier_test(session.composed, session.data.index.cases)
     if any(case.case_id in earlier_test_ids for case in test_cases):
-        session.progress.say("split    the test patients are those of --weights; another split.seed draws them anew")
-        if 2 * num_tested < num_requested:
-            return [f"{shortfall}, as in --weights. For more, change split.seed"]
-    elif num_trained_cases and test_cases:
-        session.progress.say(
-            f"split    {num_trained_cases} case(s) stay out of the test: {source} knows their patients"
-        )
-        are_all_unseen_tested = len(test_cases) + num_trained_cases == len(cases)
-        if num_tested < round(num_requested) and are_all_unseen_tested:
-            return [
-                f"{shortfall}, as {source} was trained on the others. Add patients, or hold out more in the run that "
-                "makes the weights (split.test)"
-            ]
+        return _explain_reused_test_split(session)
+    if num_trained_cases and test_cases:
+        return _explain_exclusion_from_test(session, num_trained_cases, source)
     return []
 
 
+def _explain_reused_test_split(session: Session) -> list[str]:
+    """Print that the test split is reused. Return a note if it has under half of the patients of ``split.test``."""
+    session.progress.say("split    the test patients are those of --weights; another split.seed draws them anew")
+    num_tested = _count_patients(session.data.splits["test"])
+    num_patients = _count_patients(session.data.index.cases)
+    num_requested = session.config.split.test * num_patients
+    if 2 * num_tested >= num_requested:
+        return []
+    return [f"only {num_tested} of {num_patients} patients are tested, as in --weights. For more, change split.seed"]
+
+
+def _explain_exclusion_from_test(session: Session, num_trained_cases: int, source: str) -> list[str]:
+    """Print how many cases cannot be tested. Return a note if the others are too few for ``split.test``."""
+    session.progress.say(f"split    {num_trained_cases} case(s) stay out of the test: {source} knows their patients")
+    cases = session.data.index.cases
+    test_cases = session.data.splits["test"]
+    num_tested = _count_patients(test_cases)
+    num_patients = _count_patients(cases)
+    is_too_small = num_tested < round(session.config.split.test * num_patients)
+    are_all_others_tested = len(test_cases) + num_trained_cases == len(cases)
+    if not (is_too_small and are_all_others_tested):
+        return []
+    return [
+        f"only {num_tested} of {num_patients} patients are tested, as {source} was trained on the others. "
+        "Add patients, or hold out more in the run that makes the weights (split.test)"
+    ]
+
+
+def _count_patients(cases: Iterable[Case]) -> int:
+    return len({case.group_id for case in cases})
+
+
 def _explain_random_start(session: Session) -> list[str]:
-    """Return a note on random initialisation if published weights would fit, or if the user's settings exclude them."""
+    """Return a note on random initialisation if published weights would fit, or if the user's settings exclude them.
+
+    Published weights fit a network only if certain ``model.…`` settings, such as its size, have the right values.
+    """
     resolved = session.composed
     if session.info.weights or resolved.config.preset in ("tiny", "small"):  # their sizes fit no published weights
         return []
     model_settings = {f"model.{name}": value for name, value in asdict(resolved.config.model.config).items()}
     published = resolved.model.card.weights
-    # Published weights fit a network only with certain `model.…` settings, such as its size.
-    required_keys = {weights.name: model_settings.keys() & weights.settings.keys() for weights in published}
-    all_required_keys = sorted(set().union(*required_keys.values()))
-    command_line_keys = [key for key in all_required_keys if resolved.origins.get(key) == COMMAND_LINE]
-    if resolved.plan and not command_line_keys:  # the plan gives its own reason
+    constrained_keys = sorted(key for key in model_settings if any(key in weights.settings for weights in published))
+    user_keys = [key for key in constrained_keys if resolved.origins.get(key) == COMMAND_LINE]
+    if resolved.plan and not user_keys:  # the plan gives its own reason
         return []
     for weights in published:
-        keys = required_keys[weights.name]
-        if keys and all(model_settings[key] == weights.settings[key] for key in keys):
+        keys = model_settings.keys() & weights.settings.keys()
+        fits_network = bool(keys) and all(model_settings[key] == weights.settings[key] for key in keys)
+        if fits_network:
             return [f"the network starts from random weights. For published ones, use --weights {weights.name}"]
-    if not command_line_keys:
+    if not user_keys:
         return []
-    overrides = " ".join(f"{key}={model_settings[key]}" for key in command_line_keys)
+    overrides = " ".join(f"{key}={model_settings[key]}" for key in user_keys)
     return [f"the network starts from random weights: no published ones are listed for {overrides}"]
 
 
@@ -245,14 +284,15 @@ def _suggest_cross_validation(session: Session) -> list[str]:
     """Recommend leave-one-patient-out cross-validation if a planned run has only a handful of labelled patients."""
     index = session.data.index
     split = session.config.split
-    if not session.composed.plan or index.synthetic or split.file or has_predefined_splits(index.cases):
+    is_split_random = not split.file and not has_predefined_splits(index.cases)
+    if not session.composed.plan or index.synthetic or not is_split_random:
         return []
     root = session.config.data_root
     if Lineage.from_run_inputs(session.composed.weights_file, root).find_patients(index.cases, session.config):
-        return []  # these patients cannot be tested any more
+        return []  # an earlier model was trained on some patients, so not all can be tested
     cases = [case.drop_model_labels() for case in index.cases] if session.data.scores_manual_only else index.cases
     labelled = itertools.compress(cases, have_targets(cases, session.info.outputs))
-    num_patients = len({case.group_id for case in labelled})
+    num_patients = _count_patients(labelled)
     if not 1 < num_patients < _MIN_PATIENTS_FOR_TEST:
         return []
     split_advice = "" if split.test == SplitConfig.test else "leave out split.test, "
@@ -266,24 +306,28 @@ def _suggest_cross_validation(session: Session) -> list[str]:
 def _explain_missing_plan(session: Session) -> list[str]:
     """Return a note if a setting or ``--weights`` has turned off automatic planning for a run on the user's data."""
     resolved = session.composed
-    origins = resolved.origins
-    if origins["preset"] != DEFAULT or resolved.config.preset != FULL_PRESET or not can_be_planned(resolved.model):
+    has_defaulted_to_full = resolved.origins["preset"] == DEFAULT and resolved.config.preset == FULL_PRESET
+    if not has_defaulted_to_full or not can_be_planned(resolved.model) or not resolved.config.data_root:
         return []
-    command_line_keys = [key for key, origin in origins.items() if origin == COMMAND_LINE and not key.endswith(".name")]
-    model_keys = [key for key in command_line_keys if key.startswith("model.")]
-    loss_keys = [key for key in command_line_keys if key.startswith("loss.")]
-    causes = model_keys or loss_keys
-    if not resolved.config.data_root or not (causes or resolved.weights):
+    causes = _list_command_line_keys(session, "model.") or _list_command_line_keys(session, "loss.")
+    if not causes and not resolved.weights:
         return []
-    has_lost_weights = not resolved.weights_file and any(candidate.weights for candidate in resolved.model.candidates)
-    missing_features = (
-        "time budget, planned sizes or pretrained weights" if has_lost_weights else "time budget or planned sizes"
-    )
     cause = join_truncated(causes) if causes else "--weights"
+    plan_offers_weights = any(candidate.weights for candidate in resolved.model.candidates)
+    if plan_offers_weights and not resolved.weights_file:
+        missing_features = "time budget, planned sizes or pretrained weights"
+    else:
+        missing_features = "time budget or planned sizes"
     remedy = "add preset=auto"
     if resolved.model.methods:
         remedy += f" for medvid's variant, or train.method={resolved.model.methods[0].name} for the published method"
     return [f"because of {cause}, this run uses preset=full, and has no {missing_features}. To get these, {remedy}"]
+
+
+def _list_command_line_keys(session: Session, prefix: str) -> list[str]:
+    """Return the settings under a prefix that the user has given, such as ``model.depth``, but not ``model.name``."""
+    given_keys = [key for key, origin in session.composed.origins.items() if origin == COMMAND_LINE]
+    return [key for key in given_keys if key.startswith(prefix) and not key.endswith(".name")]
 
 
 _MAX_LISTED_FAILURES = 5
@@ -360,7 +404,7 @@ def _describe_cpu_training_time(session: Session, caches_training_features: bool
 
 def _describe_small_validation_split(session: Session) -> list[Note]:
     """Return a note if the validation split has no patient, or only one."""
-    num_patients = len({case.group_id for case in session.data.splits["val"]})
+    num_patients = _count_patients(session.data.splits["val"])
     if num_patients == 0:
         return [Remark("note", "no validation cases: the last weights are kept, not the best")]
     if num_patients > 1:

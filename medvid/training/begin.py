@@ -68,29 +68,59 @@ def begin_run(session: Session, notes: Sequence[Note]) -> None:
 
     All checks run before anything is written, so that a retry with the same ``--out`` finds no run in the way.
     """
-    is_new = not session.is_resumed
+    if session.is_resumed:
+        _resume_run(session, notes)
+    else:
+        _begin_new_run(session, notes)
+
+
+def _begin_new_run(session: Session, setup_notes: Sequence[Note]) -> None:
+    notes = [*setup_notes, *list_training_notes(session)]
+    notes += _check_new_run(session)
+    notes += _check_initial_weights(session)
+    data_notes = _write_first_record(session, is_new=True)
+    _print_loaded_weights(session)
+    record_initial_hashes(session)
+    notes += _record_fitting_options(session)
+    _record_base_weights(session)
+    _record_and_show_notes(session, notes, data_notes)
+
+
+def _resume_run(session: Session, setup_notes: Sequence[Note]) -> None:
+    notes = [*setup_notes, *list_training_notes(session)]
+    notes += _check_initial_weights(session)
+    restore_session(session)
+    accept_repaired_callback(session.run.record)
+    update_metric_fingerprints(session)
+    earlier_notes = _write_first_record(session, is_new=False)
+    _print_loaded_weights(session)
+    _record_base_weights(session)
+    _record_and_show_notes(session, notes, earlier_notes)
+
+
+def _check_initial_weights(session: Session) -> list[Note]:
+    """Return a warning if the initial weights come from a run that has not finished."""
     weights = session.composed.weights_file
-    notes = [*notes, *list_training_notes(session)]
-    if is_new:
-        notes += _check_new_run(session)
-    notes += warn_if_unfinished(weights and StoredRun.of_model(weights).path)
-    if not is_new:
-        restore_session(session)
-        accept_repaired_callback(session.run.record)
-        update_metric_fingerprints(session)
-    first_notes = _write_first_record(session, is_new)
+    return list(warn_if_unfinished(weights and StoredRun.of_model(weights).path))
+
+
+def _print_loaded_weights(session: Session) -> None:
     if session.import_report is not None:
         print_import_report(session.progress, session.import_report, is_published=bool(session.weights_source))
-    if is_new:
-        record_initial_hashes(session)
-        notes += _record_fitting_options(session)
+
+
+def _record_base_weights(session: Session) -> None:
+    """Record the published weights that complete the model, if the run saves only the weights that it trains."""
     if session.base is not None:
         session.run.update(base=asdict(session.base))
-    # Show and record each note only once, even if a resumed run produces it again.
-    recorded_notes = session.run.record["notes"]
-    new_notes = {str(note): note for note in notes if str(note) not in recorded_notes}
-    session.run.update(notes=[*recorded_notes, *new_notes], flaws=collect_flaws(notes, session.run.record))
-    show_notes(session.progress, [*first_notes, *new_notes.values()])
+
+
+def _record_and_show_notes(session: Session, notes: Sequence[Note], recorded_notes: Sequence[Note]) -> None:
+    """Add to the record the ``notes`` that it lacks, and show them after the ``recorded_notes``."""
+    recorded_texts = session.run.record["notes"]
+    new_notes = {str(note): note for note in notes if str(note) not in recorded_texts}
+    session.run.update(notes=[*recorded_texts, *new_notes], flaws=collect_flaws(notes, session.run.record))
+    show_notes(session.progress, [*recorded_notes, *new_notes.values()])
 
 
 def _check_new_run(session: Session) -> list[Note]:
@@ -139,8 +169,8 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
         _write_settings_and_cases(session, case_ids, file_fingerprints, is_new)
         if data.index.paths:
             session.progress.say(write_paths(run.directory, data.index.paths))
-    # A resumed run has shown its notes before. At the level "note", they now go only to its log.
-    notes = make_remarks("note", run.record["notes"]) if "notes" in run.record else list_data_notes(session)
+    has_shown_notes = "notes" in run.record  # a resumed run repeats them only in its log, as remarks of the kind "note"
+    notes = make_remarks("note", run.record["notes"]) if has_shown_notes else list_data_notes(session)
     run.update(
         **_build_training_entries(session),
         **_build_provenance_entries(session),
@@ -227,33 +257,36 @@ def describe_metrics(session: Session) -> dict[str, bool]:
 
 def describe_dataset(session: Session) -> dict[str, object]:
     """Return the entry ``dataset`` of the record: the sizes of the splits, the outputs, and hashes of the data."""
-    record = session.run.record
     config = session.config
     data = session.data
+    stored_entry = session.run.record.get("dataset") or {}  # empty for a new run
     split_ids = _list_case_ids(session)
-    omitted = {split: len(data.omitted.intersection(ids)) for split, ids in split_ids.items()} if data.omitted else {}
     num_model_labelled, num_masks = count_masks(data.splits["train"])
-    # The cases that are in no split, because their patients would be in two. A resumed run keeps its first list.
-    shared = record.get("dataset", {}).get("shared", list(data.overlap_ids))
-    return {
+    entry: dict[str, object] = {
         "name": config.dataset.name,
         "root": config.data_root,
         "synthetic": data.index.synthetic,
         "cases": {split: len(cases) for split, cases in data.splits.items()},
-        **({"omitted": omitted} if omitted else {}),
-        "classes": list(session.info.outputs[0].classes),
-        "outputs": [output.to_dict() for output in session.info.outputs],
-        # A resumed run does not check the masks again, so it keeps the cases that were skipped when it began.
-        "skipped": {**(record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
-        **({"shared": shared} if shared else {}),
-        "fingerprint": data.fingerprint or fingerprint(data.index),
-        **_fingerprint_splits(session, split_ids),
-        "has_random_split": not config.split.file and not has_predefined_splits(data.index.cases),
-        "recordings": fingerprint_recordings(data.index),
-        "test_fingerprint": fingerprint_test(data, session.info.outputs),
-        **({"training_masks": {"all": num_masks, "model_labelled": num_model_labelled}} if num_model_labelled else {}),
-        **({"unlabelled": count_patients(data)} if data.unlabelled else {}),
     }
+    if data.omitted:  # the cases that are not used, to save time
+        entry["omitted"] = {split: len(data.omitted.intersection(ids)) for split, ids in split_ids.items()}
+    entry["classes"] = list(session.info.outputs[0].classes)
+    entry["outputs"] = [output.to_dict() for output in session.info.outputs]
+    # A resumed run does not check the masks again, so it keeps the cases that were skipped when it began.
+    entry["skipped"] = {**stored_entry.get("skipped", {}), **data.index.skipped}
+    # The cases that are in no split, because their patients would be in two. A resumed run keeps its first list.
+    if overlap_ids := stored_entry.get("shared", list(data.overlap_ids)):
+        entry["shared"] = overlap_ids
+    entry["fingerprint"] = data.fingerprint or fingerprint(data.index)
+    entry.update(_fingerprint_splits(session, split_ids))
+    entry["has_random_split"] = not config.split.file and not has_predefined_splits(data.index.cases)
+    entry["recordings"] = fingerprint_recordings(data.index)
+    entry["test_fingerprint"] = fingerprint_test(data, session.info.outputs)
+    if num_model_labelled:
+        entry["training_masks"] = {"all": num_masks, "model_labelled": num_model_labelled}
+    if data.unlabelled:
+        entry["unlabelled"] = count_patients(data)
+    return entry
 
 
 def _list_case_ids(session: Session) -> dict[str, list[str]]:
@@ -316,9 +349,8 @@ def _list_identities(session: Session, file_fingerprints: Mapping[str, Sequence[
     train_and_val_ids = {case.case_id for case in (*splits["train"], *splits["val"])}
 
     def describe_contents(memory: CaseMemory) -> dict[str, object]:
-        annotations = salt_annotation_hashes(
-            hashes, (case for case in index.cases if case.case_id in train_and_val_ids), memory.salt
-        )
+        train_and_val_cases = (case for case in index.cases if case.case_id in train_and_val_ids)
+        annotations = salt_annotation_hashes(hashes, train_and_val_cases, memory.salt)
         return {"annotations": annotations, "files": salt_file_hashes(file_fingerprints, memory.salt)}
 
     if session.data.unlabelled:
@@ -328,21 +360,14 @@ def _list_identities(session: Session, file_fingerprints: Mapping[str, Sequence[
 
 
 def _record_fitting_options(session: Session) -> list[Note]:
-    """Record which post-training fits a new run repeats or inherits, and if it keeps its last weights. Return notes."""
+    """Record how the post-training fits (calibration, thresholds) will be made, and return notes on that."""
     notes: list[Note] = []
     train = session.config.train
     weights = session.composed.weights_file
     session.run.update(**session.fitting.to_record())
-    # A run that takes no step and repeats no fit is the model of `--weights` again, so it takes over that model's
-    # warning ("caveat") and the record of what was fitted on validation cases.
-    if weights and train.max_steps == 0 and not session.fitting.must_refit:
-        earlier_record = StoredRun.of_model(weights).training_record
-        inherited_entries = {
-            key: earlier_record[key] for key in ("caveat", "fitted_on_validation") if key in earlier_record
-        }
-        session.run.update(inherits=True, **inherited_entries)
-        for fit in getattr(session.import_report, "lost_fits", ()):
-            notes.append(f"the {fit} of --weights cannot be kept, since your classes or settings differ")
+    only_copies_model = train.max_steps == 0 and not session.fitting.must_refit
+    if weights and only_copies_model:
+        notes += _inherit_fits(session, StoredRun.of_model(weights))
     if session.fitting.keeps_last:
         text = "the last weights are kept, so that the validation scores of the network are unbiased"
         notes.append(Remark("note", text))
@@ -351,3 +376,12 @@ def _record_fitting_options(session: Session) -> list[Note]:
             "with train.patience, the validation patients also select the weights, which inflates their scores"
         )
     return notes
+
+
+def _inherit_fits(session: Session, earlier_run: StoredRun) -> list[str]:
+    """Copy the earlier run's warning ("caveat") and its list of fits. Return notes on the fits that cannot be kept."""
+    earlier_record = earlier_run.training_record
+    entries = {key: earlier_record[key] for key in ("caveat", "fitted_on_validation") if key in earlier_record}
+    session.run.update(inherits=True, **entries)
+    lost_fits = getattr(session.import_report, "lost_fits", ())
+    return [f"the {fit} of --weights cannot be kept, since your classes or settings differ" for fit in lost_fits]

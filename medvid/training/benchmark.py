@@ -1,14 +1,24 @@
 """Measure how much time and memory a run would need, so that its size can be planned before it starts.
 
 With ``preset=auto``, `medvid.planning` chooses the network, the batch size and the number of steps to fit a time
-budget. It gets its measurements from `benchmark_run`, which builds a throwaway session on a few real videos, and times
-in turn: preprocessing, reading, a frozen encoder, loading a batch, training steps, the forward pass and scoring. The
-result maps names to costs, such as ``training_s`` (seconds per clip) and ``clip_gb`` (memory per clip);
-`medvid.planning.benchmarking.Timer` lists them all. `TrialStep` is also used to choose ``train.batch_size=auto``.
+budget. It gets its measurements from `benchmark_run`, which builds a temporary session on a few real videos, and
+returns these costs, in the order in which they are measured:
+
+    preparing_s            preprocessing a frame
+    reading_s              decoding a window of a video
+    encoding_s             a frozen encoder's pass over a frame
+    loading_s              loading a training clip
+    weights_gb, clip_gb    the fixed memory of training, and the memory per clip
+    training_s             a training step, per clip
+    overhead_s             the part of a micro-batch's time that does not grow with its size (GPU only)
+    compiling_s            the extra time of the first steps
+    forward_s              the forward pass of a window
+    scoring_s, testing_s   validation and testing, per frame (GPU only)
+
+A cost that does not apply is absent. ``encoding_bf16_s`` and ``training_bf16_s`` are the same times in bfloat16.
 
 A benchmark leaves no trace: the network has random weights, all caches are temporary, and every random generator is
-restored afterwards. With several processes, each takes real training steps without exchanging gradients. `_Lockstep`
-still makes all take equally many, since a network may communicate in its forward pass.
+restored afterwards.
 """
 
 import gc
@@ -16,7 +26,7 @@ import inspect
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -92,14 +102,22 @@ _SMALL_BATCH_DIVISOR = 4
 _LONG_STEP_S = 0.3
 """A micro-batch that takes longer keeps a GPU busy, so that it is not worth timing as a CUDA graph."""
 
+_ONCE = 0.0
+"""The time limit with which a workload is timed a single time."""
+
 _BFLOAT16 = partial(torch.autocast, dtype=torch.bfloat16)
 
 _UNLABELLED_ID = "unlabelled/rehearsal"
 """With ``train.unlabelled``, every other clip of a benchmark gets this case id, and so is treated as unlabelled."""
 
+type _LoadBatch = Callable[[], Batch]
+"""Returns a micro-batch on the device."""
+
 
 class TrialStep:
-    """A training step in this process alone, at a learning rate of 0, to measure time or memory. It is not recorded.
+    """A training step in this process alone, at a learning rate of 0, to measure time or memory.
+
+    Besides the benchmark, ``train.batch_size=auto`` uses it to find the largest batch that fits.
 
     Attributes:
         session: the session of the run, or of the plan that is benchmarked.
@@ -109,23 +127,10 @@ class TrialStep:
 
     def __init__(self, session: Session, with_method: bool = False) -> None:
         self.session = session
-        process_batch_size = session.batches.batch_size // session.accelerator.num_processes
-        batches = plan_batches(session.config, session.data.splits["train"], session.items, process_batch_size)
-        uses_cpu = session.accelerator.device.type == "cpu"
-        self.local_session = replace(
-            session,
-            accelerator=_SingleProcessAccelerator(uses_cpu, session.config.train.precision),
-            run=Run(Path(), main=False),
-            progress=Progress(enabled=False),
-            batches=replace(batches, last_step=PLACEHOLDER_STEP_COUNT),
-            stop=StopRequest(),
-            # Pretend to be halfway through a run: past the checks of the first step, and a training method's warm-up.
-            state=TrainingState(step=PLACEHOLDER_STEP_COUNT // 2),
-        )
-        self.local_session.accelerator.scaler = None  # the optimiser is not prepared for scaled gradients
+        self.local_session = _make_local_session(session)
         method = choose_method(self.local_session) if with_method else TrainingMethod()
         self.trainer = build_single_process_trainer(self.local_session, method)
-        self._pending_values: StepValues | None = None
+        self._pending_values: StepValues | None = None  # on a GPU: the previous step's loss, which is not yet read
 
     @property
     def held_bytes(self) -> float:
@@ -149,7 +154,7 @@ class TrialStep:
         for component in (self.session.network, inspect.unwrap(self.session.loss)):
             find_optional_methods(component).call_before_step(PLACEHOLDER_STEP_COUNT - 1, PLACEHOLDER_STEP_COUNT)
 
-    def measure_bytes(self, load: Callable[[], Batch]) -> float:
+    def measure_bytes(self, load: _LoadBatch) -> float:
         """Return the peak memory of a micro-batch and its gradients; infinite if the GPU runs out of memory."""
         try:
             return measure_peak_bytes(lambda: self.compute_gradients(load()), self.session.accelerator.device)
@@ -174,26 +179,30 @@ class TrialStep:
             MedvidError: the loss is not finite.
         """
         values, _ = train_step(self.trainer, [batch] * self.session.config.train.accumulate, lr=0.0, stop=False)
-        values_to_read: StepValues | None = values
-        if self.session.accelerator.device.type != "cpu":
-            values_to_read = self._pending_values
-            self._pending_values = values
-        if values_to_read is not None:
-            values_to_read.read()
+        if self.session.accelerator.device.type == "cpu":
+            values.read()
+            return
+        previous_values = self._pending_values
+        self._pending_values = values
+        if previous_values is not None:
+            previous_values.read()
 
     @contextmanager
-    def replaying(self, load: Callable[[], Batch]) -> Iterator[None]:
+    def replaying(self, load: _LoadBatch) -> Iterator[None]:
         """Replay the block's steps as CUDA graphs, if the run will. The steps before the capture are taken first."""
-        eager = self.trainer
-        with open_step_replay(self.session, eager) as runners:
-            self.trainer = replace(eager, run_micro_batch=runners.run_micro_batch, run_update=runners.run_update)
+        eager_trainer = self.trainer
+        with open_step_replay(self.session, eager_trainer) as runners:
+            self.trainer = replace(
+                eager_trainer, run_micro_batch=runners.run_micro_batch, run_update=runners.run_update
+            )
             try:
-                if runners is not EAGER:
+                uses_cuda_graphs = runners is not EAGER
+                if uses_cuda_graphs:
                     for _ in range(STEPS_UNTIL_REPLAY):
                         self.take(load())
                 yield
             finally:
-                self.trainer = eager
+                self.trainer = eager_trainer
 
     def take_in_bfloat16(self, batch: Batch) -> None:
         """Take a step as ``train.precision=bf16`` does on a CPU."""
@@ -203,6 +212,25 @@ class TrialStep:
             self.take(batch)
         finally:
             del self.trainer.accelerator.autocast
+
+
+def _make_local_session(session: Session) -> Session:
+    """Return a session with the same network, loss and optimiser, but no other processes, record or display."""
+    process_batch_size = session.batches.batch_size // session.accelerator.num_processes
+    batches = plan_batches(session.config, session.data.splits["train"], session.items, process_batch_size)
+    uses_cpu = session.accelerator.device.type == "cpu"
+    local_session = replace(
+        session,
+        accelerator=_SingleProcessAccelerator(uses_cpu, session.config.train.precision),
+        run=Run(Path(), main=False),
+        progress=Progress(enabled=False),
+        batches=replace(batches, last_step=PLACEHOLDER_STEP_COUNT),
+        stop=StopRequest(),
+        # Pretend to be halfway through a run: past the checks of the first step, and a training method's warm-up.
+        state=TrainingState(step=PLACEHOLDER_STEP_COUNT // 2),
+    )
+    local_session.accelerator.scaler = None  # the optimiser is not prepared for scaled gradients
+    return local_session
 
 
 def build_trial_session(resolved: ResolvedConfig, cases: Sequence[Case]) -> Session:
@@ -222,9 +250,8 @@ def build_trial_session(resolved: ResolvedConfig, cases: Sequence[Case]) -> Sess
     setup = RunSetup(
         resolved=resolved, run=Run(Path(), main=False), accelerator=accelerator, progress=Progress(enabled=False)
     )
-    cohort = Cohort(
-        SplitData(index, {"train": list(cases), "val": [], "test": []}), info, clip_plan, prepared=preprocessing_speed
-    )
+    data = SplitData(index, {"train": list(cases), "val": [], "test": []})
+    cohort = Cohort(data, info, clip_plan, prepared=preprocessing_speed)
     learner = build_learner(setup, cohort, is_trial=True)
     learner.network.to(accelerator.device)
     session = assemble_session(setup, cohort, learner)
@@ -271,10 +298,11 @@ def _is_readable(case: Case, clip_plan: ClipPlan) -> bool:
 
 
 class _Lockstep:
-    """Keeps the processes of a benchmark in step. Once one has left, all others stop at their next synchronisation.
+    """Makes all processes of a benchmark take equally many steps, since a network may communicate in its forward pass.
 
-    Every method is the same collective call, a maximum over the two flags ``[is done, has left]``. So a process that
-    fails and calls `leave` answers whichever call the others are waiting in, and none of them hangs.
+    Once one process has left, all others stop at their next synchronisation. For that, every method is the same
+    collective call: a maximum over the two flags ``[is done, has left]``. A process that fails and calls `leave` thus
+    completes whichever call the others are waiting in, and none of them hangs.
     """
 
     def __init__(self, accelerator: Accelerator) -> None:
@@ -310,10 +338,8 @@ def benchmark_run(resolved: ResolvedConfig, cases: Sequence[Case], seconds: floa
     costs: dict[str, float] = {}
     try:
         with preserve_random_state(), open_private_folder(resolved.config.cache) as folder, suppress(InterruptedError):
-            # `train.save=trained` needs published weights, but a benchmark has random ones.
-            train = replace(resolved.config.train, save="all")
-            resolved = replace(resolved, config=replace(resolved.config, cache=str(folder), train=train))
-            costs.update(_measure(build_trial_session(resolved, cases), seconds, lockstep))
+            trial_config = _make_trial_config(resolved, cache_folder=folder)
+            costs.update(_measure(build_trial_session(trial_config, cases), seconds, lockstep))
     except RuntimeError as error:
         if not is_out_of_memory(error):
             raise
@@ -325,6 +351,12 @@ def benchmark_run(resolved: ResolvedConfig, cases: Sequence[Case], seconds: floa
         lockstep.leave()
         _free_memory()  # the next network needs it
     return costs
+
+
+def _make_trial_config(resolved: ResolvedConfig, cache_folder: Path) -> ResolvedConfig:
+    # `train.save=trained` needs published weights, but a benchmark has random ones.
+    train = replace(resolved.config.train, save="all")
+    return replace(resolved, config=replace(resolved.config, cache=str(cache_folder), train=train))
 
 
 def _free_memory() -> None:
@@ -350,8 +382,7 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
     yield "reading_s", _time_reading(frame_plan, cases, seconds / 15)
 
     if session.config.train.unlabelled:
-        unlabelled = [replace(cases[0], case_id=_UNLABELLED_ID)]
-        session = replace(session, data=replace(session.data, unlabelled=unlabelled))
+        session = _add_unlabelled_placeholder(session)
     step = TrialStep(session, with_method=True)
     dataset = step.trainer.dataset
     scoring_plan = frame_plan.adapt_to(session.network.eval())
@@ -366,15 +397,25 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
     if session.config.train.unlabelled:
         _mark_half_as_unlabelled(batch)
 
-    def load() -> Batch:
-        moved = feeder.send(batch)  # a GPU may augment it
-        # A compact batch holds uint8 frames, which are normalised on the device.
-        return expand_batch(moved, dataset.clip_plan.spec, frame_plan.config.padding) if dataset.compact else moved
-
+    load = partial(_send_to_device, batch, feeder, dataset, frame_plan)
     yield from _time_steps(step, load, seconds, lockstep)
     yield "forward_s", _time_forward(session, scoring_plan, seconds / 10)
     if device.type != "cpu" and session.scorer.masks is not None:
         yield from _time_scoring(session, scoring_plan)
+
+
+def _add_unlabelled_placeholder(session: Session) -> Session:
+    """Return the session with one unlabelled case, so that it takes semi-supervised steps."""
+    placeholder = replace(session.training_cases[0], case_id=_UNLABELLED_ID)
+    return replace(session, data=replace(session.data, unlabelled=[placeholder]))
+
+
+def _send_to_device(batch: Batch, feeder: BatchFeeder, dataset: TrainingClips, frame_plan: ClipPlan) -> Batch:
+    """Return a loaded batch as the network receives it."""
+    on_device = feeder.send(batch)  # a GPU may augment it
+    if dataset.compact:  # the batch holds uint8 frames, which are normalised on the device
+        return expand_batch(on_device, dataset.clip_plan.spec, frame_plan.config.padding)
+    return on_device
 
 
 def _time_reading(clip_plan: ClipPlan, cases: Sequence[Case], seconds: float) -> float:
@@ -406,19 +447,21 @@ def _time_scoring(session: Session, clip_plan: ClipPlan) -> Iterator[tuple[str, 
     short_cases = [case for case in short_cases if case.annotated != ()]
     if not short_cases:
         return
-    count = min(_MAX_SCORED_CASES, math.ceil(_SCORED_FRAMES / short_cases[0].frames))
-    repeated = itertools.islice(itertools.cycle(short_cases), count)
-    cases = [replace(case, case_id=f"{case.case_id}/{index}") for index, case in enumerate(repeated)]
+    num_cases = min(_MAX_SCORED_CASES, math.ceil(_SCORED_FRAMES / short_cases[0].frames))
+    repeated_cases = itertools.islice(itertools.cycle(short_cases), num_cases)
+    cases = [replace(case, case_id=f"{case.case_id}/{index}") for index, case in enumerate(repeated_cases)]
     test_scorer = replace(session.scorer, clip_plan=clip_plan)
     validation_scorer = drop_extra_metrics(test_scorer, session.config.metrics)
     with suppress(DataError):  # the run itself reports damaged cases
         score_cases(session.network, cases, test_scorer)  # loads the kernels and the libraries of the metrics
         for name, scorer in (("scoring_s", validation_scorer), ("testing_s", test_scorer)):
-            scoring_s = _time(partial(score_cases, session.network, cases, scorer), 0.0, session.accelerator.device)
+            score = partial(score_cases, session.network, cases, scorer)
+            scoring_s = _time(score, _ONCE, session.accelerator.device)
             yield name, scoring_s / sum(case.frames for case in cases)
 
 
 def _truncate_case(case: Case) -> Case:
+    """Return the first `_SCORED_FRAMES` frames of a case."""
     frames = min(case.frames, _SCORED_FRAMES)
     labelled = case.labelled and tuple(frame for frame in case.labelled if frame < frames)
     targets = {name: values[:frames] for name, values in case.frame_targets.items()}
@@ -430,17 +473,19 @@ def _time_forward(session: Session, clip_plan: ClipPlan, seconds: float) -> floa
     """Return the seconds that the network takes for a window, in a batch such as scoring makes."""
     case = session.training_cases[0]
     device = session.accelerator.device
-    pixels = clip_plan.config.frames * math.prod(clip_plan.config.size)
-    max_windows = math.ceil(_TIMED_PIXELS["cpu" if device.type == "cpu" else "gpu"] / pixels)
+    window_pixels = clip_plan.config.frames * math.prod(clip_plan.config.size)
+    max_windows = math.ceil(_TIMED_PIXELS["cpu" if device.type == "cpu" else "gpu"] / window_pixels)
     windows_per_case = len(session.scorer.windows.group_starts(case.frames)[0])
-    count = min(max_windows, max(windows_per_case, choose_gpu_batch_size(clip_plan.config, device)))
-    windows = to_device(collate([clip_plan.read(case, *session.scorer.clip_plan.window(case))] * count), device)
-    session.network.eval()(windows)
-    return _time(lambda: session.network(windows), seconds, device) / count
+    scoring_batch_size = max(windows_per_case, choose_gpu_batch_size(clip_plan.config, device))
+    batch_size = min(max_windows, scoring_batch_size)
+    window = clip_plan.read(case, *session.scorer.clip_plan.window(case))
+    batch = to_device(collate([window] * batch_size), device)
+    session.network.eval()(batch)  # warm-up
+    return _time(lambda: session.network(batch), seconds, device) / batch_size
 
 
 def _time_steps(
-    step: TrialStep, load: Callable[[], Batch], seconds: float, lockstep: _Lockstep
+    step: TrialStep, load: _LoadBatch, seconds: float, lockstep: _Lockstep
 ) -> Iterator[tuple[str, float]]:
     """Yield the memory of training, the seconds per clip of a step, and the one-off time for compiling."""
     session = step.session
@@ -450,10 +495,10 @@ def _time_steps(
     lockstep.synchronise()
     with announce_compiling(Progress(enabled=session.accelerator.is_main_process)):
         clock = Clock()
-        peak = step.measure_bytes(load)
+        peak_bytes = step.measure_bytes(load)
         yield "weights_gb", (step.held_bytes + gradient_bytes) / 1e9
-        # The memory that grows with the batch: the peak without the gradients, but at least half of the peak.
-        yield "clip_gb", max(peak - gradient_bytes, peak / 2) / num_clips / 1e9
+        activation_bytes = max(peak_bytes - gradient_bytes, peak_bytes / 2)  # the memory that grows with the batch
+        yield "clip_gb", activation_bytes / num_clips / 1e9
         lockstep.synchronise()
         step.take(load())  # the optimiser makes its state, and cuDNN chooses its kernels
         lockstep.synchronise()
@@ -470,46 +515,50 @@ def _time_steps(
 
 
 def _time_cpu_steps(
-    step: TrialStep, load: Callable[[], Batch], seconds: float, lockstep: _Lockstep
+    step: TrialStep, load: _LoadBatch, seconds: float, lockstep: _Lockstep
 ) -> dict[str, float]:
     """Return the seconds of a step, and of one in bfloat16 if that may be faster."""
     device = step.session.accelerator.device
     workloads = {"training_s": lambda: step.take(load())}
-    may_gain = step.session.config.train.precision == "no" and has_bfloat16(device)
-    if lockstep.agree(may_gain) and lockstep.agree(_succeeds(lambda: step.take_in_bfloat16(load()))):
-        workloads["training_bf16_s"] = lambda: step.take_in_bfloat16(load())
-    return _time_interleaved(workloads, seconds, device, lockstep.synchronise)
+    may_be_faster = step.session.config.train.precision == "no" and has_bfloat16(device)
+    if lockstep.agree(may_be_faster):
+        works_in_bfloat16 = _succeeds(lambda: step.take_in_bfloat16(load()))
+        if lockstep.agree(works_in_bfloat16):
+            workloads["training_bf16_s"] = lambda: step.take_in_bfloat16(load())
+    return _time_interleaved(workloads, seconds, device, lockstep)
 
 
 def _time_gpu_steps(
-    step: TrialStep, load: Callable[[], Batch], seconds: float, lockstep: _Lockstep
+    step: TrialStep, load: _LoadBatch, seconds: float, lockstep: _Lockstep
 ) -> dict[str, float]:
     """Return the seconds of a step, and its fixed overhead.
 
     The model is ``step time = overhead + clips × time per clip``, solved from the times of two batch sizes.
     """
-    device = step.session.accelerator.device
     train = step.session.config.train
+    may_replay = not train.compile and _time_step(step, load, _ONCE, lockstep) < _LONG_STEP_S * train.accumulate
+    time_step = _time_replayed_step if may_replay else _time_step
+    step_s = time_step(step, load, seconds, lockstep)
 
-    def time_step(load: Callable[[], Batch], seconds: float) -> float:
-        return _time_interleaved({"step": lambda: step.take(load())}, seconds, device, lockstep.synchronise)["step"]
-
-    may_replay = not train.compile and time_step(load, 0.0) < _LONG_STEP_S * train.accumulate
-
-    def time_as_in_run(load: Callable[[], Batch], seconds: float) -> float:
-        with step.replaying(load) if may_replay else nullcontext():
-            return time_step(load, seconds)
-
-    step_s = time_as_in_run(load, seconds)
     num_clips = len(load()["case_id"])
     small_size = max(2, num_clips // _SMALL_BATCH_DIVISOR)
     if not lockstep.agree(small_size < num_clips):
         return {"training_s": step_s}
     small_batch = select_clips(load(), slice(small_size))
-    step.take(small_batch)
-    small_step_s = time_as_in_run(lambda: small_batch, seconds / 3)
+    step.take(small_batch)  # warm-up for the new shape
+    small_step_s = time_step(step, lambda: small_batch, seconds / 3, lockstep)
     clip_s = max(0.0, step_s - small_step_s) / (num_clips - small_size)
     return {"training_s": step_s, "overhead_s": max(0.0, step_s - num_clips * clip_s)}
+
+
+def _time_step(step: TrialStep, load: _LoadBatch, seconds: float, lockstep: _Lockstep) -> float:
+    device = step.session.accelerator.device
+    return _time_interleaved({"step": lambda: step.take(load())}, seconds, device, lockstep)["step"]
+
+
+def _time_replayed_step(step: TrialStep, load: _LoadBatch, seconds: float, lockstep: _Lockstep) -> float:
+    with step.replaying(load):
+        return _time_step(step, load, seconds, lockstep)
 
 
 def _succeeds(workload: Callable[[], object]) -> bool:
@@ -547,13 +596,8 @@ def _time_encoder(video: Tensor, feature_caches: Sequence[object], seconds: floa
         num_frames = math.ceil(_TIMED_PIXELS["cpu" if video.is_cpu else "gpu"] / math.prod(video.shape[-2:]))
     video = video[:, :num_frames]
     features = encode(video)
-
-    def repeat_features(other_video: Tensor) -> Tensor:
-        output_length = other_video.shape[1] * features.shape[1] // video.shape[1]
-        return features[:, torch.arange(output_length) % features.shape[1]]
-
     for cache in caches:
-        cache.encode = repeat_features
+        cache.encode = _make_encoder_stub(features, num_encoded_frames=video.shape[1])
     workloads = {"encoding_s": lambda: encode(video)}
     if has_bfloat16(video.device):
         encode_in_bfloat16 = _BFLOAT16(video.device.type)(workloads["encoding_s"])
@@ -561,6 +605,16 @@ def _time_encoder(video: Tensor, feature_caches: Sequence[object], seconds: floa
             workloads["encoding_bf16_s"] = encode_in_bfloat16
     for name, clip_s in _time_interleaved(workloads, seconds, video.device).items():
         yield name, clip_s / video.shape[1]
+
+
+def _make_encoder_stub(features: Tensor, num_encoded_frames: int) -> Callable[[Tensor], Tensor]:
+    """Return a stand-in for an encoder, which repeats ``features`` [B,T',...] to suit the length of any video."""
+
+    def repeat_features(video: Tensor) -> Tensor:
+        output_length = video.shape[1] * features.shape[1] // num_encoded_frames
+        return features[:, torch.arange(output_length) % features.shape[1]]
+
+    return repeat_features
 
 
 def _time_loading(feeder: BatchFeeder, seconds: float) -> tuple[Batch, float]:
@@ -584,32 +638,36 @@ def _time_interleaved(
     workloads: Mapping[str, Callable[[], object]],
     seconds: float,
     device: torch.device | None,
-    should_stop: Callable[[bool], bool] = bool,
+    lockstep: _Lockstep | None = None,
 ) -> dict[str, float]:
-    """Repeat workloads for about ``seconds``, and return the mean duration of each.
+    """Repeat workloads for about ``seconds``, at least once, and return the mean duration of each.
 
-    They are interleaved, so that a changing load on the machine slows all alike. ``should_stop`` receives whether this
-    process has measured enough, and returns whether to stop. With a single workload, the GPU is not synchronised
-    between repeats, as in a real run.
+    They are interleaved, so that other activity on the machine slows all alike. With ``lockstep``, all processes stop
+    as soon as one has measured enough.
     """
-
-    def read_clock(waits: bool) -> float:
-        if waits and device is not None and device.type != "cpu":
-            torch.get_device_module(device).synchronize()
-        return read_steady_clock()
-
     total_seconds = dict.fromkeys(workloads, 0.0)
-    read_clock(waits=True)
+    _wait_for_gpu(device)
     clock = Clock()
     repeats = 0
-    # Stop once half of another repeat would exceed the time.
-    while not repeats or not should_stop(clock.seconds() * (1 + 0.5 / repeats) >= seconds):
+    is_done = False
+    while not is_done:
         for name, workload in workloads.items():
-            started_at = read_clock(waits=False)
+            started_at = read_steady_clock()
             workload()
-            total_seconds[name] += read_clock(waits=len(workloads) > 1) - started_at
+            if len(workloads) > 1:  # a single workload runs without waiting, as in a real run
+                _wait_for_gpu(device)
+            total_seconds[name] += read_steady_clock() - started_at
         repeats += 1
+        is_done = clock.seconds() * (1 + 0.5 / repeats) >= seconds  # half of another repeat would exceed the time
+        if lockstep is not None:
+            is_done = lockstep.synchronise(is_done)
     # Work that is still queued on the GPU belongs to the repeats above, so wait for it and add its time.
-    started_at = read_clock(waits=False)
-    pending_s = read_clock(waits=True) - started_at
+    started_at = read_steady_clock()
+    _wait_for_gpu(device)
+    pending_s = read_steady_clock() - started_at
     return {name: (total + pending_s) / repeats for name, total in total_seconds.items()}
+
+
+def _wait_for_gpu(device: torch.device | None) -> None:
+    if device is not None and device.type != "cpu":
+        torch.get_device_module(device).synchronize()

@@ -9,14 +9,16 @@
 4. `evaluate` scores the model and its baselines: the untrained network, and trivial predictors.
 5. `write_report` writes the tables and the report, and prints the result.
 
-A *planned* run is one whose settings were chosen automatically (``preset=auto``) to fit a time budget.
+A *planned* run is one whose settings were chosen automatically (``preset=auto``) to fit a time budget. The run's
+*record* is the JSON file that describes it. `Session.note` prints a message and stores it there.
 """
 
+import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import nn
@@ -123,12 +125,11 @@ def choose_scored_cases(session: Session) -> list[Case]:
     if _scores_training_sample(session):
         cases = _sample_training_cases(session, cases)
     if num_omitted := _count_omitted(session, split):
-        total = len(session.data.splits[split])
+        num_cases = len(session.data.splits[split])
+        num_scored = num_cases - num_omitted
         sampling_detail = ", with some of each rare class" if session.scorer.non_mask_outputs else ""
         command = f"medvid-run evaluate {shell_quote(run.directory)} --split {split}"
-        session.note(
-            f"only {total - num_omitted} of {total} {split} cases are scored{sampling_detail}. For all: {command}"
-        )
+        session.note(f"only {num_scored} of {num_cases} {split} cases are scored{sampling_detail}. For all: {command}")
     return cases
 
 
@@ -156,9 +157,9 @@ def _score_model(session: Session, cases: Sequence[Case]) -> tuple[list[CaseRow]
     for note in (*describe_pooling(session.data.list_used(split), info.pooling), *describe_alarms(info)):
         session.note(note)
     rows, summary = score_and_summarise(session, session.network, cases, f"{split} cases", info.alarms, final=True)
-    if warning := describe_in_sample_thresholds(
-        session.scorer.metrics, session.scorer.non_mask_outputs, info.alarms, split
-    ):
+    scorer = session.scorer
+    warning = describe_in_sample_thresholds(scorer.metrics, scorer.non_mask_outputs, info.alarms, split)
+    if warning:
         session.note(warning)
     for note in describe_absent_metrics(session.config.metrics, summary):
         session.note(note)
@@ -166,17 +167,23 @@ def _score_model(session: Session, cases: Sequence[Case]) -> tuple[list[CaseRow]
 
 
 def _add_baselines(session: Session, cases: Sequence[Case], rows: list[CaseRow], summary: _Summary) -> FinalScores:
-    """Score the baselines, and return their scores together with the model's ``rows`` and ``summary``."""
-    # Some networks also output their predictions before temporal refinement. Those give the baseline "single-frames"
-    # without a second pass over the videos, so it replaces both the untrained baseline and `score_without_context`.
-    unrefined_baseline = score_single_frames(rows, session.scorer)
-    with_untrained = not (unrefined_baseline or session.abilities.revises_predictions)
+    """Score the baselines, and return their scores together with the model's ``rows`` and ``summary``.
+
+    The baselines are:
+
+    - the trivial predictors of `medvid.evaluation.baselines`;
+    - "single-frames", if the network also outputs its predictions before temporal refinement;
+    - "untrained", the network before training, unless the network refines its predictions.
+    """
+    single_frames_baseline = score_single_frames(rows, session.scorer)  # empty if the network has no such outputs
+    refines_predictions = bool(single_frames_baseline or session.abilities.revises_predictions)
     baselines: dict[str, _Summary] = {}
     if not _scores_training_sample(session):
-        baselines = _score_baselines(session, cases, with_untrained) | unrefined_baseline
-    single_frame_rows = [] if unrefined_baseline else score_without_context(session, cases, rows)
+        baselines = _score_baselines(session, cases, with_untrained=not refines_predictions) | single_frames_baseline
+    # "single-frames" already shows what temporal context adds, which saves a second pass over the videos.
+    single_frame_rows = [] if single_frames_baseline else score_without_context(session, cases, rows)
     is_model_untrained = not session.state.step and not session.info.weights
-    if with_untrained and is_model_untrained:
+    if is_model_untrained and not refines_predictions:  # the model is its own baseline
         baselines = {"untrained": summary, **baselines}
     return FinalScores(cases, rows, summary, baselines, single_frame_rows)
 
@@ -216,21 +223,28 @@ def _scores_training_sample(session: Session) -> bool:
 
 
 def _count_omitted(session: Session, split: str) -> int:
+    """Return how many cases of a split the run does not use, to save time."""
     return len(session.data.splits[split]) - len(session.data.list_used(split))
 
 
 def _sample_training_cases(session: Session, cases: list[Case]) -> list[Case]:
     """Return a few evenly spaced cases. Training scores mean little, so a planned run spends little time on them."""
-    flagged_cases = zip(cases, have_targets(cases, session.info.outputs), strict=True)
-    usable = [case for case, has_target in flagged_cases if has_target and case.case_id not in session.state.damaged]
-    cases = usable or cases
+    annotated = itertools.compress(cases, have_targets(cases, session.info.outputs))
+    cases = _drop_damaged(session, annotated) or cases
     mean_frames = sum(case.frames for case in cases) / len(cases)
-    count_for_frames = max(_MIN_TRAINING_CASES, math.ceil(_MAX_TRAINING_FRAMES / mean_frames))
-    count = min(len(cases), _MAX_TRAINING_CASES, count_for_frames)
-    if count < len(cases):
+    num_within_frame_limit = max(_MIN_TRAINING_CASES, math.ceil(_MAX_TRAINING_FRAMES / mean_frames))
+    num_sampled = min(len(cases), _MAX_TRAINING_CASES, num_within_frame_limit)
+    if num_sampled < len(cases):
         command = f"medvid-run evaluate {shell_quote(session.run.directory)} --split train"
-        session.note(f"only {count} of {len(cases)} training cases are scored. For all, and for baselines: {command}")
-    return _select_evenly(cases, count)
+        session.note(
+            f"only {num_sampled} of {len(cases)} training cases are scored. For all, and for baselines: {command}"
+        )
+    return _select_evenly(cases, num_sampled)
+
+
+def _drop_damaged(session: Session, cases: Iterable[Case]) -> list[Case]:
+    """Return the cases without those that training has found unreadable."""
+    return [case for case in cases if case.case_id not in session.state.damaged]
 
 
 def _select_evenly(cases: Sequence[Case], count: int) -> list[Case]:
@@ -245,9 +259,7 @@ def _save_model(session: Session) -> None:
 
 def _check_model_file(session: Session) -> None:
     """Check that the model file reproduces the trained network. If not, delete it and raise a ConfigError."""
-    with session.stop.waiting():
-        problem = verify_model_file(session) if session.run.main else ""
-        problem = session.accelerator.gather_objects(problem)[0]  # all processes take the main one's result
+    problem = _compute_in_main_process(session, lambda: verify_model_file(session))
     if problem:
         if session.run.main:
             session.run.stored.model_file.unlink()
@@ -268,18 +280,21 @@ def _update_best_checkpoint_header(session: Session) -> None:
 
 def _check_position_dependence(session: Session, cases: Sequence[Case]) -> None:
     """Record in the model whether shifting the windows changes its predictions. If so, every use of it warns."""
-    network = session.network
     scorer = session.scorer
-    is_prompted = bool(scorer.prompter)
-    if is_prompted:  # its prompts come from the annotations, so it is not tested
+    if scorer.prompter:  # a prompted model gets its prompts from the annotations, so it is not tested
         return
+    is_dependent = _compute_in_main_process(
+        session, lambda: depends_on_position(session.abilities, cases, scorer.windows)
+    )
+    if is_dependent is not None:
+        update_model_info(session.network, depends_on_position=is_dependent)
+
+
+def _compute_in_main_process[T](session: Session, compute: Callable[[], T]) -> T:
+    """Call ``compute`` in the main process only, and return its result in every process."""
     with session.stop.waiting():
-        is_position_dependent = (
-            depends_on_position(session.abilities, cases, scorer.windows) if session.run.main else None
-        )
-        is_position_dependent = session.accelerator.gather_objects(is_position_dependent)[0]
-    if is_position_dependent is not None:
-        update_model_info(network, depends_on_position=is_position_dependent)
+        result = compute() if session.run.main else None
+        return cast(T, session.accelerator.gather_objects(result)[0])
 
 
 def _build_untrained_network(session: Session) -> nn.Module:
@@ -298,27 +313,26 @@ def _build_untrained_network(session: Session) -> nn.Module:
     return untrained
 
 
-def _score_baselines(session: Session, cases: Sequence[Case], with_untrained: bool) -> dict[str, dict[str, float]]:
+def _score_baselines(session: Session, cases: Sequence[Case], with_untrained: bool) -> dict[str, _Summary]:
     """Score what a model must beat: the untrained network, if this run has trained, and the trivial baselines."""
     torch.manual_seed(session.config.seed)
-    readable_training_cases = [
-        case for case in session.data.splits["train"] if case.case_id not in session.state.damaged
-    ]
+    training_cases = _drop_damaged(session, session.data.splits["train"])
     summaries = {}
     if with_untrained and session.state.step:
         summaries["untrained"] = _score_baseline(session, _build_untrained_network(session), cases, "untrained")
     return summaries | score_baselines(
         session.accelerator,
-        (readable_training_cases, cases, session.scorer.outputs, session.config.clip),
+        (training_cases, cases, session.scorer.outputs, session.config.clip),
         lambda baseline, name: _score_baseline(session, baseline, cases, name),
         session.note,
     )
 
 
-def _score_baseline(session: Session, network: nn.Module, cases: Sequence[Case], name: str) -> dict[str, float]:
+def _score_baseline(session: Session, network: nn.Module, cases: Sequence[Case], name: str) -> _Summary:
     """Return the summary of a baseline's scores, with alarm thresholds that are chosen for this baseline."""
-    opens_no_videos = isinstance(network, Answers)  # it predicts from metadata, and so never finds a video unreadable
-    if opens_no_videos:  # exclude those videos here, so that it is scored on the same cases as the model
+    predicts_from_metadata = isinstance(network, Answers)
+    if predicts_from_metadata:
+        # It opens no video, and would also score the unreadable ones, which the model has skipped.
         cases = [case for case in cases if case.case_id not in session.run.damaged]
     alarms = choose_thresholds(session, network, {}, f"alarm thresholds of the {name} baseline")["alarms"]
     _, summary = score_and_summarise(session, network, cases, f"{name} baseline", alarms)
@@ -328,7 +342,7 @@ def _score_baseline(session: Session, network: nn.Module, cases: Sequence[Case],
 def _summarise_training(session: Session, results: FinalScores) -> TrainingSummary:
     """Return the summary that is stored in the model file: the amount of training data, and the main score."""
     record = session.run.record
-    videos = [case for case in session.data.list_used("train") if case.case_id not in session.state.damaged]
+    videos = _drop_damaged(session, session.data.list_used("train"))
     patient_ids = (row["group_id"] for row in results.rows)
     table = read_results(record, record["metrics"], session.scorer.outputs, patient_ids)
     main_metric = table.headline
@@ -374,8 +388,8 @@ def _collect_report_inputs(session: Session, results: FinalScores) -> Scored:
     all_cases = [
         case for split in session.data.splits for case in session.list_cases_to_score(split, with_omitted=True)
     ]
-    # The report may alter videos and preprocess them again. All processes would have to take part in that, but only the
-    # main one is here.
+    # To test robustness, the report perturbs videos and preprocesses them again. That needs all processes, but only the
+    # main one writes the report.
     can_prepare = session.prepared and session.accelerator.num_processes == 1
     return Scored(
         folder=run.directory,
@@ -406,19 +420,19 @@ def _update_training_summary(session: Session, results: FinalScores) -> None:
 
 def _list_unlabelled(session: Session) -> Sequence[Case]:
     """Return the unlabelled videos that the run has trained on, or that its plan has found and decided not to use."""
-    is_planned = read_origins(session.run.record).get("train.unlabelled", DEFAULT).kind is OriginKind.PLAN
-    if session.data.unlabelled or session.prepared or not is_planned:
-        return session.data.unlabelled
-    # The plan has turned `train.unlabelled` off, so the session lacks these videos. Look them up for the report.
-    return add_unlabelled(session.composed, session.data).unlabelled
+    is_set_by_plan = read_origins(session.run.record).get("train.unlabelled", DEFAULT).kind is OriginKind.PLAN
+    has_plan_dropped_them = is_set_by_plan and not session.data.unlabelled
+    if has_plan_dropped_them and not session.prepared:  # the session lacks these videos, so look them up again
+        return add_unlabelled(session.composed, session.data).unlabelled
+    return session.data.unlabelled
 
 
 def _preprocess_changed_case(session: Session, case: Case, change: Callable[[Case], Case], cache: str) -> Case:
     """Apply ``change`` to the raw videos of a case, and preprocess them; see `Scored.prepare_again`."""
-    names = {video.case_id for video in case.videos}
+    video_ids = {video.case_id for video in case.videos}
     info = session.info
     raw_videos = [
-        drop_unneeded_masks(video, info.outputs) for video in session.data.index.cases if video.case_id in names
+        drop_unneeded_masks(video, info.outputs) for video in session.data.index.cases if video.case_id in video_ids
     ]
     changed_videos = [
         change(video.drop_model_labels() if session.data.scores_manual_only else video) for video in raw_videos
@@ -427,11 +441,12 @@ def _preprocess_changed_case(session: Session, case: Case, change: Callable[[Cas
     assert preparation is not None
     prepared = preparation.prepare(changed_videos, cache, session.accelerator, Progress(enabled=False))
     videos = prepared.select(case.videos)
-    return replace(case, clips=tuple(videos), streams=videos[0].streams) if case.clips else videos[0]
+    is_study = bool(case.clips)  # a case of several videos
+    return replace(case, clips=tuple(videos), streams=videos[0].streams) if is_study else videos[0]
 
 
 def _print_result(session: Session, summary: Mapping[str, float], baselines: Mapping[str, Mapping[str, float]]) -> None:
-    """Print the first metric of the model beside those of the baselines."""
+    """Print the first metric of the model and the baselines, such as ``test dice 0.8312; untrained 0.1045``."""
     name = session.scorer.metrics[0].name
     model_score = summary.get(name, math.nan)
     untrained_score = baselines.get("untrained", {}).get(name, math.nan)
@@ -461,7 +476,8 @@ def score_without_context(session: Session, cases: Sequence[Case], rows_with_con
     clip_frames = scorer.clip_plan.config.frames
     has_temporal_context = clip_frames > 1 or session.abilities.uses_temporal_stage(scorer.windows)
     is_prompted = bool(scorer.prompter)
-    if not max_cases or not has_temporal_context or is_prompted or session.reported_split == "train":
+    is_worth_scoring = has_temporal_context and not is_prompted and session.reported_split != "train"
+    if not max_cases or not is_worth_scoring:
         return []
     were_frames_independent = clip_frames == 1 and session.abilities.has_inactive_temporal_stage
     predicts_only_masks = not scorer.non_mask_outputs
