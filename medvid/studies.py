@@ -3,6 +3,8 @@
 Like those of `medvid.api`, each function runs the same code as the command of that name. Commands select everything by
 name, so a function first registers the caller's Python objects (network, loss, optimiser, ...) under temporary names,
 which last until the call returns. It then passes these names on as ``key=value`` overrides.
+
+A *row* of a comparison is one line of its table: a model with its settings, or the finished runs of one model.
 """
 
 import os
@@ -174,12 +176,7 @@ def compare(
         )
         row_reader = _RowReader(folder, settings, has_data=bool(data), registrations=registrations)
         finished_runs, rows_to_train = row_reader.read(models)
-        if (training_settings or callbacks) and not rows_to_train:
-            raise ConfigError("Finished runs are not trained again. Omit optimizer, transform and callbacks.")
-        if "optimizer.lr" in training_settings:
-            _reject_inherited_learning_rate(rows_to_train)
-        if loss is not None and not rows_to_train:
-            raise ConfigError("Finished runs were trained with their own loss. Omit loss, or give models to train.")
+        _check_components_fit_rows(rows_to_train, training_settings, callbacks, loss)
 
         overrides = [*to_overrides(settings), *component_overrides, *to_overrides(training_settings)]
         request = TrainingRequest(
@@ -214,6 +211,21 @@ def compare(
 def _format_named_argument(row_name: str, value: str | Path) -> str:
     """Return ``NAME=VALUE``, or only the value if the row has no name."""
     return f"{row_name}={value}".removeprefix("=")
+
+
+def _check_components_fit_rows(
+    rows_to_train: Sequence[Row],
+    training_settings: Mapping[str, object],
+    callbacks: Sequence[object],
+    loss: GivenLoss | None,
+) -> None:
+    """Reject a loss, optimiser, transform or callback that the rows cannot use."""
+    if (training_settings or callbacks) and not rows_to_train:
+        raise ConfigError("Finished runs are not trained again. Omit optimizer, transform and callbacks.")
+    if "optimizer.lr" in training_settings:
+        _reject_inherited_learning_rate(rows_to_train)
+    if loss is not None and not rows_to_train:
+        raise ConfigError("Finished runs were trained with their own loss. Omit loss, or give models to train.")
 
 
 def _reject_inherited_learning_rate(rows: Sequence[Row]) -> None:
@@ -254,7 +266,7 @@ class _RowReader:
         rows_to_train = []
         for name, entry in named_entries:
             items = entry if isinstance(entry, list | tuple) else [entry]
-            match items:
+            match items:  # the forms of `ComparisonEntry`
                 case [*paths] if paths and all(map(self._is_run_folder, paths)):
                     finished_runs.setdefault(name, []).extend(Path(path).expanduser() for path in paths)
                 case [model] if model is not None:

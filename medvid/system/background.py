@@ -11,6 +11,8 @@ stays in the caller's thread, to which it may be bound by a database connection,
     read_ahead          reads the next chunk of frames while the caller runs the network on the current one
     prefetch_in_order   lets `read_ahead` go on to the first chunk of the next video
     map_in_background   processes the caller's results, such as writing them, while it computes the next ones
+
+The functions at the end, such as `has_safe_readers`, say whether a video's readers may run in these threads.
 """
 
 import contextvars
@@ -44,7 +46,7 @@ _MIN_BUSY_CPU_FRACTION = 0.05  # fraction of one core above which the process co
 
 _thread_state = threading.local()
 # Inside a job: the event that is set when its worker shuts down. See `iterate_until_cancelled`.
-_WORKER_CLOSED: contextvars.ContextVar[threading.Event] = contextvars.ContextVar("dropped")
+_WORKER_CLOSED: contextvars.ContextVar[threading.Event] = contextvars.ContextVar("worker_closed")
 
 
 def mark_as_helper() -> None:
@@ -86,11 +88,11 @@ class Job[T]:
     def result(self) -> T:
         """Wait for the result, or raise the call's error. If the worker has ended without it, make the call here."""
         while not self.future.done():
-            if self._worker_closed.is_set() and self.future.cancel():
+            if self._worker_closed.is_set() and self.future.cancel():  # it has not started, and never will
                 return self.call()
             wait([self.future], POLL_INTERVAL_S)
-        # A CancelledError comes from `iterate_until_cancelled`: the job gave up halfway, so it is repeated here.
-        return self.call() if isinstance(self.future.exception(), CancelledError) else self.future.result()
+        was_abandoned = isinstance(self.future.exception(), CancelledError)  # raised by `iterate_until_cancelled`
+        return self.call() if was_abandoned else self.future.result()
 
 
 def iterate_until_cancelled[T](items: Iterable[T]) -> Iterator[T]:
@@ -174,7 +176,7 @@ def map_in_background[T, R](function: Callable[[T], R], items: Iterable[T]) -> l
 
 
 type ChunkReads[T] = Callable[[Case], Iterator[Callable[[], T]]]
-"""Yields one call per chunk of a video, which reads it. Each call is made only after the previous one has succeeded."""
+"""Given a video, yields one function per chunk of frames, which reads that chunk. They are called in order."""
 
 
 @dataclass(eq=False)
@@ -191,7 +193,15 @@ class _VideoRead[T]:
 
 
 class _Prefetcher:
-    """Reads one chunk ahead of the network. After a video's last chunk, it starts on the first of the next video."""
+    """Reads one chunk ahead of the network. After a video's last chunk, it starts on the first of the next video::
+
+    network:      A1   A2   B1   B2
+    thread:  A1   A2   B1   B2
+
+    Attributes:
+        videos: the videos in the order in which they will be read, as declared with `prefetch_in_order`.
+        prefetched: the reads that were started before the caller asked for their videos.
+    """
 
     def __init__(self, worker: Worker, videos: Sequence[Case]) -> None:
         self.worker = worker
@@ -202,7 +212,7 @@ class _Prefetcher:
 
     def read[T](self, video: Case, read_key: object, reads: ChunkReads[T]) -> Iterator[T]:
         """Yield the chunks of a video, see `read_ahead`. Prefetched reads of earlier videos are discarded."""
-        index = self.index_by_id.get(id(video))  # None if the video was not announced
+        index = self.index_by_id.get(id(video))  # None if the video is not in `self.videos`
         if index is not None:
             self._discard_before(index)
         reading = self._find_prefetched(video, read_key)
@@ -250,7 +260,8 @@ class _Prefetcher:
         reading.job = None if call is None else self.worker.submit(call)
 
 
-_PREFETCHER: contextvars.ContextVar[_Prefetcher | None] = contextvars.ContextVar("reader", default=None)
+# The prefetcher of the enclosing `prefetch_in_order`, if any.
+_PREFETCHER: contextvars.ContextVar[_Prefetcher | None] = contextvars.ContextVar("prefetcher", default=None)
 
 
 @contextmanager
@@ -266,12 +277,13 @@ def read_ahead[T](video: Case, read_key: object, reads: ChunkReads[T]) -> Iterat
 
     Args:
         video: the video to read. Its readers must be thread-safe, see `has_safe_readers`.
-        read_key: identifies ``reads``. A prefetched chunk is used only if its key is equal.
+        read_key: the settings with which ``reads`` reads. A prefetched chunk is used only if its key is equal.
         reads: yields the calls that read the chunks of this video, and later of the next one.
     """
     with ExitStack() as stack:
         # Use a temporary thread outside `prefetch_in_order`, and in a forked process, which inherits no threads.
-        if (prefetcher := _PREFETCHER.get()) is None or prefetcher.pid != os.getpid():
+        prefetcher = _PREFETCHER.get()
+        if prefetcher is None or prefetcher.pid != os.getpid():
             prefetcher = _Prefetcher(stack.enter_context(Worker("medvid-ahead")), ())
         yield from prefetcher.read(video, read_key, reads)
 
@@ -285,13 +297,17 @@ def thread_safe(code: object) -> bool:
 
 def has_safe_readers(case: Case) -> bool:
     """Whether any thread may read a video, or all videos of a study."""
-    # Two readers need no check: the empty name of a source without files, and the built-in reader of image files.
-    readers = {name for video in case.videos for name in _list_readers(tuple(video.streams.values()))} - {"", "frames"}
+    readers = {name for video in case.videos for name in _list_readers(tuple(video.streams.values()))}
+    readers -= {"", "frames"}  # a source without files, and the built-in reader of image files, need no check
     try:
-        # A reader is either ``package:function`` or the name of a file format.
-        return all(thread_safe(resolve(name) if ":" in name else load_format(name)) for name in readers)
+        return all(thread_safe(_load_reader(name)) for name in readers)
     except PluginError:  # the same error is raised, and reported, when this case is read
         return False
+
+
+def _load_reader(reader: str) -> object:
+    """Import a reader, which is named either as ``package:function`` or by its file format."""
+    return resolve(reader) if ":" in reader else load_format(reader)
 
 
 @cache
@@ -303,7 +319,7 @@ def reads_by_frame(reader: str) -> bool:
     module = reader if ":" in reader else get_format_spec(reader).module
     if module.partition(".")[0] in OUR_PACKAGES:
         return True
-    return bool(getattr(resolve(reader) if ":" in reader else load_format(reader), "by_frame", False))
+    return bool(getattr(_load_reader(reader), "by_frame", False))
 
 
 def has_frame_readers(video: Case) -> bool:

@@ -9,16 +9,17 @@ There are two levels:
 - `Watchdog` only ends a process that hangs after a signal.
 - `StopRequest` is for training. It also records the signal, so that the loop can finish its step and save a checkpoint.
 
-The training loop tells a `StopRequest` what it is doing. That decides how long it may go on after a signal, before
-``rescue`` is called and the process is ended:
+The training loop tells a `StopRequest` what it is doing, with context managers. That decides what a signal does:
 
-    inside         a single process is interrupted   ended after
-    `waiting`      at once                           `GRACE_S`
-    `writing`      no                                `MAX_STOP_DELAY_S`
-    anything else  no                                `STALLED_S` without CPU use, or `MAX_STOP_DELAY_S` in all
+    inside         raises KeyboardInterrupt   the process is ended by force after
+    `waiting`      in a single-process run    `GRACE_S`
+    `writing`      no                         `MAX_STOP_DELAY_S`
+    anything else  no                         `STALLED_S` without CPU use, or `MAX_STOP_DELAY_S` in all
 
-A repeated signal shortens the first and last of these. If the launcher will kill the process within seconds
-(`is_killed_soon`), a step cannot be finished. `computing` is then treated like `waiting`, and the step is undone.
+Before a forced end, ``rescue`` tries to save a checkpoint. A repeated signal shortens `GRACE_S` and `STALLED_S`.
+
+``accelerate launch`` may kill the process within seconds (`is_killed_soon`), which leaves no time to finish a step.
+`computing` then acts like `waiting`, and the interrupted step is undone.
 """
 
 import multiprocessing
@@ -119,7 +120,7 @@ class Watchdog:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if self not in self._active:
+        if self not in self._active:  # outside the main thread, or in a forked process
             return
         self._restore_handlers()
         signal.set_wakeup_fd(self._previous_wakeup_fd)
@@ -128,7 +129,7 @@ class Watchdog:
         self._sender.close()
         self._receiver.close()
         self._active.remove(self)
-        # The outer watchdog takes over: the code that follows may hang too, but trackers need time to flush.
+        # Pass the signal on, since the code that follows may hang too. Experiment trackers get time to flush.
         if self.signals and self._active:
             outer_watchdog = self._active[-1]
             outer_watchdog.take_over(self.signals[0].number, STALLED_S)
@@ -231,7 +232,7 @@ class StopRequest(Watchdog, StopControl):
 
     def __enter__(self) -> Self:
         super().__enter__()
-        if self not in self._active:
+        if self not in self._active:  # outside the main thread
             return self
         for signal_number in _SIGNALS:
             self._previous_handlers[signal_number] = signal.signal(signal_number, self._handle_signal)
@@ -272,9 +273,9 @@ class StopRequest(Watchdog, StopControl):
             self.interrupted = False
             raise
         finally:
-            with self._rescue_lock:  # never released once a rescue has begun
+            with self._rescue_lock:  # if a rescue has begun, block here until it ends the process
                 self._waiting_since = None
-        # A library has swallowed the KeyboardInterrupt, so what it returned may be incomplete.
+        # A signal should have raised KeyboardInterrupt above. If a library swallowed it, its result may be incomplete.
         if self.is_single_process and self.is_requested:
             raise KeyboardInterrupt
         self.interrupted = False
@@ -330,7 +331,7 @@ class StopRequest(Watchdog, StopControl):
             return
         with self._rescue_lock:
             if self._is_overdue(now) or self._is_second_ctrl_c_ignored(now):
-                self._undo_stack.close()
+                self._undo_stack.close()  # undoes a step that is in progress
                 _force_exit(
                     _ERROR_EXIT_CODE,
                     cleanup=lambda: self.rescue(self._waiting_since is not None),
@@ -340,16 +341,25 @@ class StopRequest(Watchdog, StopControl):
 
     def _is_overdue(self, now: float) -> bool:
         """Return whether the process has taken too long to stop; see the table at the top of this module."""
-        first_signal_time = self.signals[0].arrival_time
-        is_repeated = self.signals[-1].arrival_time - first_signal_time > _DUPLICATE_SIGNAL_S
         if self._waiting_since is not None:
-            waited_s = now - max(first_signal_time, self._waiting_since)
-            if self._is_killed_soon:
-                return waited_s > _GRACE_BEFORE_KILL_S
-            return waited_s > (min(_DUPLICATE_SIGNAL_S, GRACE_S) if is_repeated else GRACE_S)
-        max_idle_s = GRACE_S if is_repeated else STALLED_S
+            return self._has_waited_too_long(now, self._waiting_since)
+        max_idle_s = GRACE_S if self._is_signal_repeated() else STALLED_S
         is_stalled = not self._is_writing and now - self._last_busy_time > max_idle_s
-        return is_stalled or now - first_signal_time > MAX_STOP_DELAY_S
+        is_past_deadline = now - self.signals[0].arrival_time > MAX_STOP_DELAY_S
+        return is_stalled or is_past_deadline
+
+    def _has_waited_too_long(self, now: float, waiting_since: float) -> bool:
+        """Return whether the process has stayed inside `waiting` for too long after the first signal."""
+        waited_s = now - max(self.signals[0].arrival_time, waiting_since)
+        if self._is_killed_soon:
+            return waited_s > _GRACE_BEFORE_KILL_S
+        if self._is_signal_repeated():
+            return waited_s > min(_DUPLICATE_SIGNAL_S, GRACE_S)
+        return waited_s > GRACE_S
+
+    def _is_signal_repeated(self) -> bool:
+        """Return whether another signal has come, too late to be a mere duplicate of the first."""
+        return self.signals[-1].arrival_time - self.signals[0].arrival_time > _DUPLICATE_SIGNAL_S
 
     def _poll_for_ctrl_c(self) -> bool:
         """Whether another Ctrl-C arrives within a moment."""

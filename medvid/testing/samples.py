@@ -1,5 +1,12 @@
 """Small synthetic clips with known content, loaded through the real data loader, and helpers for conformance tests.
 
+A *case* is a video with its targets, a *sample* is one clip of it, and a *batch* is several samples. The module has:
+
+- `DiscScene` and the ``read_…`` functions, which render a case's streams in place of reading files;
+- the ``make_…`` functions, which build cases, samples and random predictions;
+- the ``with_…`` functions, which return a modified copy of a batch;
+- `ModelUnderTest`, which builds a model and batches that suit it.
+
 The ONNX export checks its graphs on these clips when a user runs it, so this module must not import pytest.
 """
 
@@ -35,7 +42,13 @@ _NUM_JOINTS = 17
 
 @dataclass(frozen=True)
 class DiscScene:
-    """A bright disc that moves over a dim, noisy background; with three classes, a brighter disc lies inside it."""
+    """A bright disc that moves over a dim, noisy background; with three classes, a brighter disc lies inside it.
+
+    Attributes:
+        number: the index of the case, which shifts the disc and seeds the noise.
+        size: height and width.
+        classes: the number of mask classes, including the background.
+    """
 
     number: int
     size: tuple[int, int]
@@ -157,31 +170,27 @@ def make_points(output: OutputSpec, scene: DiscScene, frames: int) -> dict[int, 
 def make_targets(
     output: OutputSpec, case_index: int, num_frames: int
 ) -> tuple[dict[str, Target], dict[str, tuple[float, ...]]]:
-    """Return the targets of a case, and those of its frames.
-
-    For anomalies, even cases have a label for every frame, abnormal in their second half; odd cases are normal and have
-    one label for the whole video.
-    """
+    """Return the targets of the whole video, and those of its frames, each by the output's name."""
     num_classes = len(output.classes)
+    frames = range(num_frames)
     name = output.name
-    if output.task in ("segmentation", "points"):
-        return {}, {}
-    if output.task == "multilabel":
-        return {name: tuple(float((case_index + k) % 2) for k in range(num_classes))}, {}
-    if output.task == "regression":
-        return {name: tuple(0.5 + case_index for _ in range(num_classes))}, {}
-    if output.task == "frame_classification":
-        return {}, {
-            name: tuple(float((2 * frame // num_frames + case_index) % num_classes) for frame in range(num_frames))
-        }
-    if output.task == "instants":
-        return {}, {
-            name: tuple(float(frame % 4 == 1) * (1 + case_index % (num_classes - 1)) for frame in range(num_frames))
-        }
-    if output.task == "anomaly":
-        labels = tuple(float(2 * frame >= num_frames) for frame in range(num_frames))
-        return ({name: 0}, {}) if case_index % 2 else ({}, {name: labels})
-    return {name: case_index % num_classes}, {}
+    match output.task:
+        case "segmentation" | "points":  # their targets are not stored with these
+            return {}, {}
+        case "multilabel":  # every other label is present
+            return {name: tuple(float((case_index + label) % 2) for label in range(num_classes))}, {}
+        case "regression":
+            return {name: (0.5 + case_index,) * num_classes}, {}
+        case "frame_classification":  # the class changes halfway through the video
+            return {}, {name: tuple(float((2 * frame // num_frames + case_index) % num_classes) for frame in frames)}
+        case "instants":  # an event in every fourth frame; class 0 means none
+            return {}, {name: tuple(float(frame % 4 == 1) * (1 + case_index % (num_classes - 1)) for frame in frames)}
+        case "anomaly" if case_index % 2:  # odd cases are normal, with one label for the whole video
+            return {name: 0}, {}
+        case "anomaly":  # even cases are abnormal in their second half
+            return {}, {name: tuple(float(2 * frame >= num_frames) for frame in frames)}
+        case _:
+            return {name: case_index % num_classes}, {}
 
 
 def list_tabular_streams(registry: Registry, streams: Sequence[str]) -> list[str]:
@@ -264,7 +273,7 @@ def compute_total_loss(loss: Loss, outputs: Mapping[str, Tensor], batch: Batch) 
 
 @dataclass(frozen=True)
 class ModelUnderTest:
-    """A model on its tiny preset, for one output."""
+    """A model on its tiny preset, for one output. ``provided`` is the model's entry in the ``registry``."""
 
     registry: Registry
     provided: RegistryEntry

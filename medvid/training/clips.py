@@ -65,6 +65,7 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 
 _Model = str | PathLike[str] | nn.Module
+"""A model's name, a model file, a run's folder, or a network that medvid has built."""
 
 
 class _Inputs(NamedTuple):
@@ -75,12 +76,14 @@ class _Inputs(NamedTuple):
         index_of_cases: all cases of the data set.
         model_info: the description of an existing model; None if the model was given by name.
         run: the run that has trained this model, if its settings apply.
+        notes: messages on how the classes of the data were mapped to those of that run.
     """
 
     resolved: ResolvedConfig
     index_of_cases: Index
     model_info: ModelInfo | None = None
     run: StoredRun | None = None
+    notes: Sequence[str] = ()
 
 
 class Clips(Dataset[Sample]):
@@ -106,9 +109,9 @@ class Clips(Dataset[Sample]):
         self.cases = samples.cases
         self._samples = samples
         clip = samples.clip_plan.config
-        self._clip_limiter = (
-            PatientClipLimiter(samples.items, self.cases, clip) if clip.max_numerosity and split == "train" else None
-        )
+        # With `clip.max_numerosity`, an epoch takes only some of each patient's clips.
+        limits_clips = clip.max_numerosity and split == "train"
+        self._clip_limiter = PatientClipLimiter(samples.items, self.cases, clip) if limits_clips else None
         self._target_placeholders = _build_target_placeholders(self.cases, clip.frames)
         # The epoch is a tensor in shared memory, so that `set_epoch` also reaches workers that are already running.
         self._epoch: Tensor = torch.zeros((), dtype=torch.long).share_memory_()  # type: ignore[no-untyped-call]
@@ -154,7 +157,9 @@ class Clips(Dataset[Sample]):
         frame_cache = self._samples.clip_plan.frame_cache
         if frame_cache is not None and (warning := frame_cache.remark()):
             warnings.warn(warning, stacklevel=2)
-        return sample | {key: placeholders | sample[key] for key, placeholders in self._target_placeholders.items()}
+        for key, placeholders in self._target_placeholders.items():
+            sample = sample | {key: placeholders | sample[key]}  # the sample's own targets take precedence
+        return sample
 
     def _get_epoch_items(self, epoch: int) -> Integers:
         """Return the item indices of an epoch, in an order that does not depend on the batch size."""
@@ -180,7 +185,10 @@ class Clips(Dataset[Sample]):
 
 
 def _build_target_placeholders(cases: Sequence[Case], frames: int) -> dict[str, dict[str, Tensor]]:
-    """Return placeholders for targets that a case lacks, since collation needs the same keys in all samples."""
+    """Return placeholders for targets that a case lacks, since collation needs the same keys in all samples.
+
+    The result maps a key of a sample, and then a target's name, to zeros that are marked as not present.
+    """
     targets = {name: value for case in cases for name, value in case.targets.items()}
     frame_targets = {name: torch.zeros(frames) for case in cases for name in case.frame_targets}
     case_by_point_output = {name: case for case in cases for name in case.points}
@@ -212,31 +220,34 @@ def open_clips(data: str | None, model: _Model | Network, split: str, overrides:
 
 
 def _open_clips(data: str | None, model: _Model, split: str, overrides: list[str], augment: bool) -> Clips:
-    notes: list[str] = []
-    resolved, index, model_info, run = _resolve_settings_and_index(data, model, overrides, notes)
-    recorded_splits = None if run is None else _find_recorded_splits(run, index, overrides, is_run_data=data is None)
-    split_data = open_data(resolved, index, recorded_splits=recorded_splits)
-    info = _merge_with_model(plan_model(resolved, split_data), model_info)
-    plan, preparation = plan_reading(resolved, info, split_data)
+    inputs = _resolve_settings_and_index(data, model, overrides)
+    resolved = inputs.resolved
+    recorded_splits = None
+    if inputs.run is not None:
+        recorded_splits = _find_recorded_splits(inputs.run, inputs.index_of_cases, overrides, is_run_data=data is None)
+    split_data = open_data(resolved, inputs.index_of_cases, recorded_splits=recorded_splits)
+    info = _merge_with_model(plan_model(resolved, split_data), inputs.model_info)
+
+    clip_plan, preparation = plan_reading(resolved, info, split_data)
     if preparation is not None:  # preprocessing may drop cases, so the splits and the description are made again
-        index, prepared = prepare_index(
-            split_data.index, resolved, preparation, devices.create_accelerator(), Progress()
-        )
+        accelerator = devices.create_accelerator()
+        index, prepared = prepare_index(split_data.index, resolved, preparation, accelerator, Progress())
         split_data = open_data(resolved, index, prepared.cases, recorded_splits)
-        info = _merge_with_model(plan_model(resolved, split_data), model_info)
-    if not split_data.splits[split]:
-        raise ConfigError(f"The data have no {split} cases. Set split.{split}, or ask for another split.")
+        info = _merge_with_model(plan_model(resolved, split_data), inputs.model_info)
+
     cases = split_data.splits[split]
+    if not cases:
+        raise ConfigError(f"The data have no {split} cases. Set split.{split}, or ask for another split.")
     if split == "train":  # as in a run, `train.max_train_cases` may omit some
         omitted_ids = choose_omitted({split: cases}, resolved.config, info.outputs)
         cases = [case for case in cases if case.case_id not in omitted_ids]
-    clips = Clips(info, split, _build_samples(resolved, info, plan, cases, split, augment))
-    clips._notes = notes
+    clips = Clips(info, split, _build_samples(resolved, info, clip_plan, cases, split, augment))
+    clips._notes = list(inputs.notes)
     return clips
 
 
 def _build_samples(
-    resolved: ResolvedConfig, info: ModelInfo, plan: ClipPlan, cases: Sequence[Case], split: str, augment: bool
+    resolved: ResolvedConfig, info: ModelInfo, clip_plan: ClipPlan, cases: Sequence[Case], split: str, augment: bool
 ) -> TrainingClips:
     """Return the data set that loads the clips of a split. Held-out videos are covered from end to end."""
     config = resolved.config
@@ -244,13 +255,15 @@ def _build_samples(
         clip = replace(config.clip, sampling="all")
         train = replace(config.train, max_clips_per_case=0)
         resolved = replace(resolved, config=replace(config, clip=clip, train=train))
-        plan = replace(plan, config=replace(plan.config, patch=()))
+        clip_plan = replace(clip_plan, config=replace(clip_plan.config, patch=()))
     items = list_epoch_items(resolved, cases, info, {})
     cases = harmonise_all(info, cases)
     augment_config = restrict_mirroring(config.augment, info.outputs) if augment else AugmentConfig()
     check_transform(augment_config.transform, info)
     transform = build_transform(augment_config.transform, info)
-    samples = build_training_clips(subsample_videos(info, cases), items, plan, augment_config, config.seed, transform)
+    samples = build_training_clips(
+        subsample_videos(info, cases), items, clip_plan, augment_config, config.seed, transform
+    )
     _cache_frames(samples, resolved.config)
     return samples
 
@@ -262,9 +275,8 @@ def _cache_frames(samples: TrainingClips, config: RunConfig) -> None:
     owner_pid = os.getpid()
     caches = exit_stack.enter_context(context)
     if caches is not None:
-        samples.clip_plan = replace(
-            samples.clip_plan, frame_cache=caches[0]
-        )  # the second cache is for a run's validation
+        training_cache = caches[0]  # the second cache is for a run's validation
+        samples.clip_plan = replace(samples.clip_plan, frame_cache=training_cache)
 
     def close_in_owner() -> None:
         if os.getpid() == owner_pid:  # a forked worker must not delete the cache
@@ -273,8 +285,13 @@ def _cache_frames(samples: TrainingClips, config: RunConfig) -> None:
     weakref.finalize(samples, close_in_owner)
 
 
-def _resolve_settings_and_index(data: str | None, model: _Model, overrides: list[str], notes: list[str]) -> _Inputs:
-    """Resolve the settings, and index the cases. ``model`` is a name, a module, a model file or a run."""
+def _resolve_settings_and_index(data: str | None, model: _Model, overrides: list[str]) -> _Inputs:
+    """Resolve the settings, and index the cases. The source of the settings depends on ``model``::
+
+    a name                             the model's defaults
+    a run, or a model file in a run    the run's settings
+    a network, or any other file       the description that the model stores
+    """
     if not isinstance(model, str | PathLike):
         return _resolve_from_model_info(data, get_model_info(model), overrides)
     if isinstance(model, str) and _is_model_name(model):
@@ -288,19 +305,20 @@ def _resolve_settings_and_index(data: str | None, model: _Model, overrides: list
     run = StoredRun.of_model(file)
     if run.config_file is None:  # the file was copied out of its run's folder
         return _resolve_from_model_info(data, info, overrides)
-    resolved, index = _read_for_run(data, info, run, overrides, notes)
-    return _Inputs(replace(resolved, weights_file=file), index, info, run)
+    inputs = _resolve_from_run(data, info, run, overrides)
+    return inputs._replace(resolved=replace(inputs.resolved, weights_file=file))
 
 
 def _is_model_name(text: str) -> bool:
-    """Return whether a string names a model. So does one that is no existing path: the error is then about the name."""
+    """Return whether a string is a model's name. An unknown name that is no path counts, and is reported later."""
     return plugins.normalise_name(text) in plugins.registry().names("model") or not Path(text).exists()
 
 
 def _resolve_from_model_info(data: str | None, info: ModelInfo, overrides: list[str]) -> _Inputs:
     """Rebuild the settings from a model's own description, for a model without a run."""
     model_settings: dict[str, Any] = {"outputs": [output.name for output in info.outputs]}
-    if not any(override.startswith(("preprocess=", "preprocess.name=")) for override in overrides):
+    overrides_preprocessor = any(override.startswith(("preprocess=", "preprocess.name=")) for override in overrides)
+    if not overrides_preprocessor:
         preprocessing = {"name": NO_PREPROCESSOR, **info.preprocess}
         model_settings |= {f"preprocess.{key}": value for key, value in preprocessing.items()}
     overrides = [*(format_override(key, value) for key, value in model_settings.items()), *overrides]
@@ -309,26 +327,24 @@ def _resolve_from_model_info(data: str | None, info: ModelInfo, overrides: list[
     return _Inputs(resolved, index_data(resolved), info)
 
 
-def _read_for_run(
-    data: str | None, info: ModelInfo, run: StoredRun, overrides: list[str], notes: list[str]
-) -> tuple[ResolvedConfig, Index]:
-    """Return a run's settings and the index of ``data``, which is read as ``medvid-run evaluate`` would read it.
+def _resolve_from_run(data: str | None, info: ModelInfo, run: StoredRun, overrides: list[str]) -> _Inputs:
+    """Take a run's settings, and index ``data`` as ``medvid-run evaluate`` would.
 
-    If the data are neither the run's training data nor a copy of them, their classes are mapped to the model's class
-    indices, and messages about that are appended to ``notes``.
+    If the data are neither the run's training data nor a copy of them, their classes are mapped to the model's.
     """
     registry = plugins.registry()
-    inheritance = InheritedDatasetSettings(info, data, overrides, run.config_file)
-    compose_overrides = functools.partial(resolve_config, registry, None, data, config_file=run.config_file)
-    copy_of_run_data = inheritance.read_copy(compose_overrides, [run])
-    resolved, index = copy_of_run_data or inheritance.read(compose_overrides, index_data, info.outputs)
-    if copy_of_run_data or not inheritance.is_elsewhere:
-        return resolved, index
-    notes += map(str, index.notes)
-    if matching := match(info.outputs, index, resolved):
-        index = replace(index, cases=tuple(matching.cases), outputs=matching.outputs)
-        notes += matching.record()["said"]
-    return resolved, index
+    dataset_settings = InheritedDatasetSettings(info, data, overrides, run.config_file)
+    resolve_overrides = functools.partial(resolve_config, registry, None, data, config_file=run.config_file)
+    copy_of_run_data = dataset_settings.read_copy(resolve_overrides, [run])
+    resolved, index = copy_of_run_data or dataset_settings.read(resolve_overrides, index_data, info.outputs)
+    is_external_data = not copy_of_run_data and dataset_settings.is_elsewhere
+    if not is_external_data:
+        return _Inputs(resolved, index, info, run)
+    notes = [str(note) for note in index.notes]
+    if class_mapping := match(info.outputs, index, resolved):
+        index = replace(index, cases=tuple(class_mapping.cases), outputs=class_mapping.outputs)
+        notes += class_mapping.record()["said"]  # the mapping's messages
+    return _Inputs(resolved, index, info, run, notes)
 
 
 def _find_recorded_splits(

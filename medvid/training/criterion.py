@@ -8,7 +8,11 @@ a penalty, a checkpoint that misses the hard lesions would get the better mean. 
     B            2 mm, missed (NaN)    2 mm            mean of 2 mm and the distance to the farthest pixel
 
 `count_failures` wraps the metric for the validations of a run. The wrapper reports the same scores as the metric, and
-only its ``criterion``, the number that selects the best checkpoint, is penalised.
+only its ``criterion``, the number that selects the best checkpoint, is penalised. There are two wrappers:
+`_MaskCriterion` for metrics of masks, and `_CaseCriterion` for all others.
+
+A *column* is one named value of a metric, such as ``hd95`` or ``hd95/liver``. A *row* holds the columns of one case,
+and the *summary* holds them over all cases.
 """
 
 import math
@@ -41,7 +45,8 @@ PENALTY = 1e6
 
 def rescore_earlier_best(trainer: Trainer) -> None:
     """Recompute a best value that an earlier release stored without penalties, so that new values are comparable."""
-    if not trainer.run.record.get("counts_failures") and not math.isnan(trainer.state.best):
+    is_best_unpenalised = not trainer.run.record.get("counts_failures") and not math.isnan(trainer.state.best)
+    if is_best_unpenalised:
         network = copy_module(trainer.strategy.gather_weights(trainer.scored_network))
         weights, _ = checkpoint.read(trainer.run.directory / StoredRun.BEST)
         network.load_state_dict(weights, strict=trainer.base is None)
@@ -88,14 +93,14 @@ class _MaskCriterion(Metric):
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         values = compute_frame_values(self._metric, frames)
         penalised = {name: column.double().clone() for name, column in values.items() if column.ndim == 1}
-        true_positives, false_positives, false_negatives, _ = frames.confusion.unbind(-1)
-        # For each frame: whether some class is in the true mask, but predicted nowhere.
-        has_miss = ((true_positives + false_positives == 0) & (false_negatives > 0)).any(1).tolist()
+        true_positives, false_positives, false_negatives, _ = frames.confusion.unbind(-1)  # each [frame, class]
+        is_class_missed = (true_positives + false_positives == 0) & (false_negatives > 0)
+        has_miss = is_class_missed.any(1).tolist()
         for position in frames.labelled.nonzero()[:, 0].tolist():
-            undefined = self._find_undefined_columns(penalised, frames, position, has_miss[position])
-            if not undefined:
+            undefined_columns = self._find_undefined_columns(penalised, frames, position, has_miss[position])
+            if not undefined_columns:
                 continue
-            for name, value in self._score_failure(frames, position, undefined).items():
+            for name, value in self._score_failure(frames, position, undefined_columns).items():
                 if name in penalised:
                     penalised[name][position] = value
         return {**values, **{self._prefix + name: column for name, column in penalised.items()}}
@@ -113,40 +118,50 @@ class _MaskCriterion(Metric):
 
     def _is_undefined(self, value: float) -> bool:
         """Return whether a value is NaN, or infinite in the bad direction."""
-        return math.isnan(value) or value * self._penalty == math.inf
+        worst_value = math.copysign(math.inf, self._penalty)
+        return math.isnan(value) or value == worst_value
 
     def _ignores_misses(self, frames: ScoredFrames, position: int, true_mask: Array) -> bool:
         """Return whether the metric is undefined for an empty prediction of this mask."""
         return self.name not in self._score(frames, position, np.zeros_like(true_mask), true_mask)
 
-    def _score_failure(self, frames: ScoredFrames, position: int, undefined: set[str]) -> dict[str, float]:
-        """Return penalised values for a frame if its prediction causes the ``undefined`` ones; else an empty dict.
+    def _score_failure(self, frames: ScoredFrames, position: int, undefined_columns: set[str]) -> dict[str, float]:
+        """Return penalised values for a frame; none if its prediction is not the cause of the undefined columns."""
+        true_mask = frames.mask_array[position]
+        is_annotated = true_mask != UNLABELLED
+        prediction = frames.predicted_array[position] * is_annotated
+        perfect_prediction = true_mask * is_annotated
+        if np.array_equal(prediction, perfect_prediction):
+            return {}
+        # Preferably, let the metric measure the error in its own unit.
+        values = self._score_with_distant_pixels(frames, position, prediction, is_annotated)
+        if undefined_columns & values.keys():
+            return values
+        # Otherwise give the fixed penalty, but only to the columns that a perfect prediction would define.
+        defined_if_perfect = self._score(frames, position, perfect_prediction, true_mask).keys()
+        return dict.fromkeys(undefined_columns & defined_if_perfect, self._penalty)
 
-        First, a class that only one of the two masks has gets one distant pixel in the other, so that the metric can
-        measure the error in its own unit. If the values are still undefined, they get the fixed `PENALTY`.
+    def _score_with_distant_pixels(
+        self, frames: ScoredFrames, position: int, prediction: Array, is_annotated: Array
+    ) -> dict[str, float]:
+        """Score a frame after giving each mask one distant pixel of every class that only the other mask has.
+
+        A missed lesion is thus scored as if it had been predicted at the far end of the image. If no pixel is added,
+        the result is empty.
         """
         true_mask = frames.mask_array[position]
-        valid = true_mask != UNLABELLED
-        predicted = frames.predicted_array[position] * valid
-        perfect = true_mask * valid
-        if np.array_equal(predicted, perfect):
-            return {}
-        padded_prediction = _add_distant_pixels(predicted, perfect, valid)
-        padded_truth = _add_distant_pixels(true_mask, predicted, valid)
-        # `_add_distant_pixels` returns its argument itself if it adds nothing.
-        has_missed_class = padded_prediction is not predicted
-        has_spurious_class = padded_truth is not true_mask
+        perfect_prediction = true_mask * is_annotated
+        has_missed_class = _lacks_any_class(prediction, perfect_prediction)
+        has_spurious_class = _lacks_any_class(true_mask, prediction)
         # Penalise a false positive only if the metric is also undefined for a miss, as a distance is. A metric such as
         # recall is defined for a miss, and ignores false positives on purpose.
-        penalises_spurious_class = has_spurious_class and self._ignores_misses(frames, position, predicted)
-        if has_missed_class or penalises_spurious_class:
-            reference = padded_truth if penalises_spurious_class else true_mask
-            values = self._score(frames, position, padded_prediction, reference)
-            if undefined & values.keys():
-                return values
-        # Penalise only the values that a perfect prediction would have.
-        defined_if_perfect = self._score(frames, position, perfect, true_mask).keys()
-        return dict.fromkeys(undefined & defined_if_perfect, self._penalty)
+        penalises_spurious_class = has_spurious_class and self._ignores_misses(frames, position, prediction)
+        if not has_missed_class and not penalises_spurious_class:
+            return {}
+        if penalises_spurious_class:
+            true_mask = _add_distant_pixels(true_mask, prediction, is_annotated)
+        completed_prediction = _add_distant_pixels(prediction, perfect_prediction, is_annotated)
+        return self._score(frames, position, completed_prediction, true_mask)
 
     def _score(self, frames: ScoredFrames, position: int, predicted: Array, true_mask: Array) -> dict[str, float]:
         """Return the defined values that one of the frames would have with other masks, uint8 [H,W]."""
@@ -179,16 +194,19 @@ class _MaskCriterion(Metric):
         return row
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
-        overrides = [self._detach_penalised_values(row) for row in rows]
+        penalised_values = [self._detach_penalised_values(row) for row in rows]
         self._penalised_summary = {}
-        if any(overrides):
-            penalised_rows = [row | penalised for row, penalised in zip(rows, overrides, strict=True)]
+        if any(penalised_values):
+            penalised_rows = [row | values for row, values in zip(rows, penalised_values, strict=True)]
             self._metric.across(penalised_rows, cases)
             self._penalised_summary = summarise([_drop_arrays(row) for row in penalised_rows], [self._metric])
         self._metric.across(rows, cases)
 
     def _detach_penalised_values(self, row: dict[str, Any]) -> dict[str, Any]:
-        """Remove from a case's row the penalised values that `per_case` has attached, and return them."""
+        """Remove from a case's row the penalised values that `per_case` has attached, and return them.
+
+        If the case misses a class altogether, and its value is undefined even so, it gets the fixed penalty.
+        """
         penalised: dict[str, Any] = row.pop(self._prefix).item() if self._prefix in row else {}
         is_still_undefined = math.isnan((row | penalised).get(self.name, 0.0))
         if is_still_undefined and _misses_a_class(cast(CaseRow, row)):
@@ -207,14 +225,20 @@ def _drop_arrays(row: Mapping[str, Any]) -> CaseRow:
     return CaseRow((name, value) for name, value in row.items() if not isinstance(value, np.ndarray))
 
 
-def _add_distant_pixels(mask: Array, other: Array, valid: Array) -> Array:
-    """For each class that only ``other`` has, add one pixel to a copy of ``mask``, farthest from its centroid.
+def _lacks_class(mask: Array, other: Array, class_index: int) -> bool:
+    return bool((other == class_index).any() and not (mask == class_index).any())
 
-    Only ``valid`` pixels are used. If no class is missing, ``mask`` itself is returned.
-    """
-    is_available = valid.copy()
+
+def _lacks_any_class(mask: Array, other: Array) -> bool:
+    """Return whether ``other`` has a foreground class that ``mask`` has not."""
+    return any(_lacks_class(mask, other, class_index) for class_index in range(1, int(other.max()) + 1))
+
+
+def _add_distant_pixels(mask: Array, other: Array, is_annotated: Array) -> Array:
+    """Return ``mask`` with one pixel of each class that only ``other`` has: the annotated one farthest from it."""
+    is_available = is_annotated.copy()
     for class_index in range(1, int(other.max()) + 1):
-        if (other == class_index).any() and not (mask == class_index).any():
+        if _lacks_class(mask, other, class_index):
             row, column = np.argwhere(other == class_index).mean(0)
             rows, columns = np.ogrid[: mask.shape[0], : mask.shape[1]]
             farthest = np.argmax(((rows - row) ** 2 + (columns - column) ** 2) * is_available)
@@ -236,8 +260,9 @@ def _misses_a_class(row: CaseRow) -> bool:
 class _CaseCriterion(CaseMetric):
     """Wraps a case metric. It penalises NaN predictions, and undefined values that perfect predictions would define.
 
-    `summarise` keeps the scored cases in this object, and `criterion`, which is called after it, reads them. A *column*
-    is the name under which the metric reports its value for one output or class.
+    `summarise` keeps the scored cases in this object, and `criterion`, which is called after it, reads them::
+
+        criterion = the metric's own + penalty × (number of undefined columns + fraction of failed cases)
     """
 
     def __init__(self, metric: CaseMetric, penalty: float) -> None:
@@ -266,18 +291,20 @@ class _CaseCriterion(CaseMetric):
         return value + self._penalty * mean([float(self._has_failed(case)) for case in self._cases])
 
     def _count_lost_columns(self, summary: Row) -> int:
-        """Count the outputs and classes that are missing from the metric's mean because of the predictions."""
-        undefined = (self._columns & summary.keys()) - self._find_defined(summary)
-        if not undefined:
+        """Count the columns of the summary that are undefined, but would be defined with perfect predictions."""
+        undefined_columns = (self._columns & summary.keys()) - self._find_defined(summary)
+        if not undefined_columns:
             return 0
-        perfect = self._metric.summarise([self._with_perfect_predictions(case) for case in self._cases])
-        return len(undefined & self._find_defined(perfect))
+        perfect_summary = self._metric.summarise([self._with_perfect_predictions(case) for case in self._cases])
+        return len(undefined_columns & self._find_defined(perfect_summary))
 
     def _has_failed(self, case: ScoredCase) -> bool:
+        """Return whether a case has a NaN prediction, or lacks a value that a perfect prediction would give it."""
         if any(np.isnan(case.predicted[output.name]).any() for output in self.outputs):
             return True
-        definable = self._find_defined(self.per_case(self._with_perfect_predictions(case)))
-        return not definable <= self._find_defined(self.per_case(case))
+        defined_if_perfect = self._find_defined(self.per_case(self._with_perfect_predictions(case)))
+        defined = self._find_defined(self.per_case(case))
+        return bool(defined_if_perfect - defined)
 
     def _find_defined(self, values: Row) -> set[str]:
         return {name for name in self._columns if not math.isnan(values.get(name, math.nan))}

@@ -62,6 +62,7 @@ def _check_pooling(pooling: dict[str, Any], train: TrainConfig, data: SplitData)
             raise ConfigError(f"No {split} video has one of study.views={list(pooling['views'])}. Name more views.")
     fits_pooling = pooling and get_pooling_spec(pooling["pool"]).fit
     needs_unseen_validation = train.calibrate or fits_pooling or not data.splits["test"]
+    # `train.refit_probe` fits the final linear layer again, on the training and the validation cases.
     if train.refit_probe and data.splits["val"] and needs_unseen_validation:
         raise ConfigError(
             "train.refit_probe=true learns from the validation cases, but this run needs them unseen: for calibration, "
@@ -95,12 +96,12 @@ def build_model_info(
     preprocessor = {}
     if config.prepares_videos:
         preprocessor["name"] = registry().find("preprocessor", preprocess.name).full_name
-    rates = [float(case.fps) for case in training_cases if case.fps]
+    frame_rates = [float(case.fps) for case in training_cases if case.fps]
     outputs = tuple(
         standardise(output, training_cases) for output in select_usable_outputs(spec, data_outputs, config.outputs)
     )
     _check_shrinkage(config.train, outputs)
-    losses = {term.name for term in resolved.loss_terms}
+    loss_names = {term.name for term in resolved.loss_terms}
     return ModelInfo(
         name=registered_model.full_name,
         version=registered_model.version,
@@ -110,13 +111,20 @@ def build_model_info(
         **{name: getattr(config.clip, name) for name in CLIP_FIELDS},
         overlap=config.clip.overlap,
         blends_passes=any(map(has_segments, outputs)),
-        # A point is located around the peak of its heatmap only if the task's own loss trains it. With another loss,
-        # the network may have learnt to use its whole heatmap.
-        locates_peaks=any(task.located and losses & {task.loss, "auto"} for task in map(task_of, outputs)),
+        locates_peaks=any(_is_located_at_peak(output, loss_names) for output in outputs),
         preprocess={**preprocessor, **dataclasses.asdict(preprocess.config)},
-        fps=(min(rates), max(rates)) if rates else (),
+        fps=(min(frame_rates), max(frame_rates)) if frame_rates else (),
         weights=describe_weights(resolved.weights),
     )
+
+
+def _is_located_at_peak(output: OutputSpec, loss_names: set[str]) -> bool:
+    """Return whether an output is a landmark whose position is read from around the peak of its heatmap.
+
+    That needs the task's own loss. With another loss, the network may have learnt to use its whole heatmap.
+    """
+    task = task_of(output)
+    return bool(task.located and loss_names & {task.loss, "auto"})
 
 
 def _check_shrinkage(train: TrainConfig, outputs: Sequence[OutputSpec]) -> None:
@@ -143,8 +151,9 @@ def standardise(output: OutputSpec, cases: Sequence[Case]) -> OutputSpec:
     if not len(known_values):
         raise DataError(f"No training case has a value of {output.name!r}, which the model should predict.")
     values = known_values.reshape(len(known_values), -1)
-    if np.isnan(values).all(0).any():
-        missing_target = output.classes[int(np.isnan(values).all(0).argmax())]
+    is_never_known = np.isnan(values).all(0)  # one flag per target
+    if is_never_known.any():
+        missing_target = output.classes[int(is_never_known.argmax())]
         raise DataError(
             f"No training case has a value of {missing_target!r} ({output.name}), which the model should predict."
         )
@@ -176,7 +185,9 @@ def _check_rate(info: ModelInfo) -> None:
     if not info.rate:
         return
     for output in info.outputs:
-        if task_of(output).belongs_to == "pixel" or task_of(output).located or task_of(output).is_instant:
+        task = task_of(output)
+        needs_every_frame = task.belongs_to == "pixel" or task.located or task.is_instant
+        if needs_every_frame:
             raise ConfigError(
                 f"clip.rate={info.rate:g} skips frames, but the masks, points or instants of {output.name!r} "
                 "need every frame. Set clip.rate=0, or choose other outputs=[…]."

@@ -1,15 +1,23 @@
 """Resolve the settings and the initial weights of a run: check the data, plan, and download. Imports no torch.
 
 A *plan* is the settings that `medvid.planning` chooses automatically for ``preset=auto``, to suit the data, the machine
-and the time budget. The *draft* is the settings without a plan, from which planning starts. A model's *candidates* are
-the networks, with their pretrained weights, among which a plan chooses.
+and the time budget. It may also choose pretrained weights. `resolve_run` is the entry point for a single run::
 
-`resolve_run` is the entry point for a single run. For a new plan, `Planner.resolve` takes these steps:
+    the run is                          its plan is
+    resumed                             not needed: the run's stored settings are used
+    repeated from a run's config file   that run's
+    repeated by the same command        the earlier run's
+    new, with preset=auto               made now
+    new, with any other preset          None
 
-1. Compose the draft, and check that a run could start on the data.
+To make a plan, `Planner.resolve` takes these steps:
+
+1. Compose the *draft*, which is the settings without a plan, and check that a run could start on the data.
 2. Download the weights that the user has named.
 3. Benchmark real training steps, and make the plan.
 4. Download the weights that the plan has chosen. If that fails, plan again without them.
+
+Weights are first *located*, which finds their file or address, and then *fetched*, which downloads them if necessary.
 """
 
 import functools
@@ -53,12 +61,12 @@ class Planner:
     """Decides whether a run needs a plan, makes it, and downloads the weights. The data are checked before either.
 
     Attributes:
-        options: the user's input.
+        options: the user's command line, or the arguments of the Python call.
         earlier: a run that the same command has made before. Its plan is reused; if it had none, none is made.
         folds: the number of cross-validation folds; 0 for a single run.
         relatives: other models that will follow the same plan. It must suit the slowest and the largest of all.
-        is_random: whether the user has requested random initialisation with ``--weights random``.
-        user_weights: the weights that the user has named.
+        wants_random_weights: whether the user has requested random initialisation with ``--weights random``.
+        user_weights: the description of the weights that the user has named; empty if there are none.
         chooses_weights: whether the user has left the choice of weights to the plan.
     """
 
@@ -69,12 +77,12 @@ class Planner:
         self.earlier = earlier if earlier and StoredRun(earlier).is_run else None
         self.folds = folds
         self.relatives = tuple(relatives)
-        self.is_random = options.weights == Path(RANDOM) and not Path(RANDOM).exists()
-        weights_request = replace(options, weights=None) if self.is_random else options
+        self.wants_random_weights = options.weights == Path(RANDOM) and not Path(RANDOM).exists()
+        weights_request = replace(options, weights=None) if self.wants_random_weights else options
         self._located_weights = weights_request.find_weights()
         self.user_weights = options.describe_weights(self._located_weights)
-        self.chooses_weights = self._located_weights is None and not self.is_random
-        self._fetched: dict[str, PlanAndWeights] = {}
+        self.chooses_weights = self._located_weights is None and not self.wants_random_weights
+        self._fetched: dict[str, PlanAndWeights] = {}  # by the name of the weights
 
     @cache_indexing()
     def resolve(self, is_search: bool = False) -> PlanAndWeights:
@@ -85,10 +93,11 @@ class Planner:
         if not self._needs_new_plan():
             return self.resolve_without_planning()
         draft = replace(self._compose_draft(), weights_file=self.user_weights.weights)
-        request = self._check_data(draft)
-        user_weights = self.options.fetch_located_weights(self._located_weights)
-        plan = self._make_plan(replace(request, is_search=is_search))
-        return replace(self._fetch_by_name(plan.weights) if plan.weights else user_weights, plan=plan)
+        plan_request = self._check_data(draft)
+        fetched_user_weights = self.options.fetch_located_weights(self._located_weights)
+        plan = self._make_plan(replace(plan_request, is_search=is_search))
+        initial_weights = self._fetch_by_name(plan.weights) if plan.weights else fetched_user_weights
+        return replace(initial_weights, plan=plan)
 
     def resolve_without_planning(self) -> PlanAndWeights:
         """Return the initial weights, and the plan of an earlier run if that is reused."""
@@ -96,13 +105,14 @@ class Planner:
         located = self._located_weights
         if self.chooses_weights and plan and plan.weights:
             located = self._find_by_name(plan.weights)
-        # Check the data before a download. Without one, the run's own check comes early enough.
-        if located and not located.is_available and not self.options.print_config:
+        needs_download = located and not located.is_available
+        # Check the data before a long download. Without a download, the run's own check comes early enough.
+        if located and needs_download and not self.options.print_config:
             self._check_data(self.options.compose(located.description, plan))
         return replace(self.options.fetch_located_weights(located), plan=plan)
 
     def _check_data(self, resolved: ResolvedConfig) -> PlanRequest:
-        """Index the cases, and check that a run could start on them. Within `cache_indexing`, the run reuses them."""
+        """Check that a run could start on the data, and return what `medvid.planning` needs to know about them."""
         from medvid.cohort.folds import require_groups
         from medvid.cohort.index import check_processes_have_same_data, index_data, open_data, require_readable
         from medvid.cohort.strata import list_group_ids
@@ -151,38 +161,40 @@ class Planner:
             split = replace(split, val=0.0)
         return replace(resolved, config=replace(resolved.config, split=split))
 
-    def _make_plan(self, request: PlanRequest) -> Plan:
+    def _make_plan(self, plan_request: PlanRequest) -> Plan:
         """Plan, and plan again if the chosen weights cannot be downloaded. All processes get the main one's plan."""
         from medvid.planning.planner import assess, make_plan, reassess
         from medvid.system.devices import create_accelerator
 
-        download_errors = {} if request.is_preview else self._fetch_before_timing(request)
-        assessment = assess(replace(request, download_errors=download_errors), self._time_step)
+        download_errors = {} if plan_request.is_preview else self._fetch_before_timing(plan_request)
+        # The assessment holds the benchmark results. The planner avoids the weights that are in `download_errors`.
+        assessment = assess(replace(plan_request, download_errors=download_errors), self._time_step)
         while True:
-            plan = make_plan(replace(request, download_errors=download_errors), *assessment)
-            accelerator = create_accelerator(request.draft.config.train.precision)
-            failures = accelerator.gather_objects(self._try_fetching(plan.weights))
-            if not any(failures):
+            plan = make_plan(replace(plan_request, download_errors=download_errors), *assessment)
+            accelerator = create_accelerator(plan_request.draft.config.train.precision)
+            errors_by_process = accelerator.gather_objects(self._try_fetching(plan.weights))
+            if not any(errors_by_process):
                 main_plan: Plan = accelerator.gather_objects(plan)[0]
                 return main_plan
-            for process_errors in failures:
+            for process_errors in errors_by_process:
                 download_errors |= process_errors
-            assessment = reassess(replace(request, download_errors=download_errors), self._time_step, *assessment)
+            assessment = reassess(replace(plan_request, download_errors=download_errors), self._time_step, *assessment)
 
-    def _fetch_before_timing(self, request: PlanRequest) -> dict[str, CheckpointError]:
+    def _fetch_before_timing(self, plan_request: PlanRequest) -> dict[str, CheckpointError]:
         """Download what any plan would need, and return the errors by name."""
         from medvid.planning.method import list_method_files
         from medvid.planning.options import list_downloads
         from medvid.planning.suitable import list_method_candidates
 
-        draft = request.draft
-        if draft.method:
-            files = list_method_files(request, list_method_candidates(request))
+        draft = plan_request.draft
+        if draft.method:  # `train.method` follows a published method, which prescribes its files
+            files = list_method_files(plan_request, list_method_candidates(plan_request))
             weights = files.pop("weights", None)
-            return self._try_fetching(weights.name if weights else "") | self.options.try_fetching(files.values())
-        if self.is_random:  # `--weights random` also means: no downloads
+            weights_errors = self._try_fetching(weights.name if weights else "")
+            return weights_errors | self.options.try_fetching(files.values())
+        if self.wants_random_weights:  # `--weights random` also means: no downloads
             return {}
-        settings = {**(draft.weights.settings if draft.weights else {}), **request.user_settings}
+        settings = {**(draft.weights.settings if draft.weights else {}), **plan_request.user_settings}
         return self.options.try_fetching(list_downloads(draft.model.candidates, settings))
 
     def _needs_new_plan(self) -> bool:
@@ -191,29 +203,30 @@ class Planner:
             return False
         if not self.earlier:
             return True
-        # An earlier run's plan is reused. If it had none, none is made now, unless the user has asked for one by name.
-        return not read_plan(self.earlier) and "preset" in self.options.fixed_settings
+        if read_plan(self.earlier):  # it is reused
+            return False
+        # The earlier run had no plan, so none is made now, unless the user has explicitly set the preset.
+        return "preset" in self.options.fixed_settings
 
     def _wants_plan(self) -> bool:
-        # A config file or pretrained weights turn the default planning off. A medvid model that is fine-tuned does not.
-        has_weights_or_config = (
-            bool(self.user_weights.weights or self.options.config) and not self.user_weights.continues_training
-        )
-        return self.options.wants_plan(has_weights_or_config)
+        """Return whether the preset calls for a plan, be it a new one or an earlier run's."""
+        has_weights_or_config = bool(self.user_weights.weights or self.options.config)
+        # Either of those turns planning off by default, except when a model that medvid has trained is fine-tuned.
+        is_off_by_default = has_weights_or_config and not self.user_weights.continues_training
+        return self.options.wants_plan(is_off_by_default)
 
     def _read_earlier_plan(self) -> Plan | None:
         """Return the plan of a run that is repeated from its config file, or of `earlier`; else None."""
         options = self.options
         if options.config is not None and options.user_layers.has_stored_run_config:
+            uses_auto_preset = options.fixed_settings.get("preset") == AUTO_PRESET
             # A model may define a fixed preset with the name "auto", which involves no plan.
-            was_planned = (
-                options.fixed_settings.get("preset") == AUTO_PRESET and AUTO_PRESET not in options.model_spec.presets
-            )
-            return _repeat_plan(options.config, self.chooses_weights) if was_planned else None
+            was_planned = uses_auto_preset and AUTO_PRESET not in options.model_spec.presets
+            return _repeat_plan(options.config, needs_weights=self.chooses_weights) if was_planned else None
         return read_plan(self.earlier) if self.earlier and self._wants_plan() else None
 
     def _compose_draft(self) -> ResolvedConfig:
-        """Return the draft. If the user's settings are invalid for the default network, try the candidates'."""
+        """Return the draft, with the model's default network, or else with the first that accepts the settings."""
         compose = functools.partial(self.options.compose, self.user_weights.listed)
         model = self.options.model_spec
         try:
@@ -221,10 +234,10 @@ class Planner:
         except ConfigError:
             if self.options.fixed_settings.get("train.method"):  # a method has its own network
                 raise
-            for candidate in model.candidates:
-                network = {key: value for key, value in candidate.settings.items() if key.startswith("model.")}
-                if accepts_settings(model, {**network, **self.options.fixed_settings}):
-                    return compose(Plan((Choice("network", candidate.summary, network),)))
+            for candidate in model.candidates:  # the networks among which a plan chooses
+                network_settings = {key: value for key, value in candidate.settings.items() if key.startswith("model.")}
+                if accepts_settings(model, {**network_settings, **self.options.fixed_settings}):
+                    return compose(Plan((Choice("network", candidate.summary, network_settings),)))
             raise
 
     def _find_by_name(self, name: str) -> WeightsFile | None:
@@ -250,15 +263,19 @@ class Planner:
 
         options = self.options
         weights_by_name = {weights.name: weights for weights in options.model_spec.card.weights}
-        planned = {key: value for choice in plan.choices for key, value in choice.settings.items()}
-        if size := planned.get("train.batch_size"):  # it replaces the user's "auto"
-            options = replace(options, settings=[*options.settings, f"train.batch_size={size}"])
+        planned_settings = {key: value for choice in plan.choices for key, value in choice.settings.items()}
+        if batch_size := planned_settings.get("train.batch_size"):  # it replaces the user's "auto"
+            options = replace(options, settings=[*options.settings, f"train.batch_size={batch_size}"])
         weights = weights_by_name.get(plan.weights, self.user_weights.listed)
-        requests = [options]
+        options_per_model = [options]
         for relative in self.relatives:
-            requests.append(replace(options, model=relative.model, settings=[*options.settings, *relative.settings]))
-        seconds_each = seconds / len(requests)
-        costs = [benchmark_run(request.compose(weights, plan), cases, seconds_each) for request in requests]
+            settings = [*options.settings, *relative.settings]
+            options_per_model.append(replace(options, model=relative.model, settings=settings))
+        seconds_per_model = seconds / len(options_per_model)
+        costs = [
+            benchmark_run(model_options.compose(weights, plan), cases, seconds_per_model)
+            for model_options in options_per_model
+        ]
         # A network that fails in bfloat16, or runs out of memory, lacks some costs: then no plan may count on them.
         common_names = [name for name in costs[0] if all(name in model_costs for model_costs in costs)]
         return {name: max(model_costs[name] for model_costs in costs) for name in common_names}
@@ -274,7 +291,8 @@ def _repeat_plan(config_file: Path, needs_weights: bool) -> Plan:
             f"or {spell_argument('weights', 'random')}."
         )
     plan = Plan((Choice("settings", f"those of {config_file}"),), earlier_plan.weights)
-    if needs_weights and not earlier_plan.weights and StoredRun(config_file.parent).training_record.get("begun_from"):
+    chose_no_weights = needs_weights and not earlier_plan.weights
+    if chose_no_weights and StoredRun(config_file.parent).training_record.get("begun_from"):
         note = "the earlier run began from weights that you gave, and this one begins from random ones"
         return replace(plan, notes=(f"{note}. To repeat that run, give its --weights again",))
     return plan

@@ -1,7 +1,7 @@
 """Conformance tests of a loss, with random predictions for the clips of `medvid.testing.samples`.
 
 A loss consists of named terms. For each it returns a sum and a count; training divides the two after adding them up
-over micro-batches and processes.
+over micro-batches and processes. Each test runs for every loss of the plugin under test, and each of its tasks.
 """
 
 import copy
@@ -44,7 +44,11 @@ SIZE = (32, 32)
 
 @dataclass(frozen=True)
 class LossUnderTest:
-    """A loss with its default configuration, for one output. ``model`` is one whose recipe names the loss."""
+    """A loss with its default configuration, for one output.
+
+    ``model`` is a model of the same plugin that uses this loss by default, if there is one. It provides any further
+    outputs that the loss reads.
+    """
 
     spec: LossSpec
     output: OutputSpec
@@ -71,7 +75,8 @@ class LossUnderTest:
                 [make_sample(n, self.output, FRAMES, SIZE, num_real_frames=num_real_frames) for n in range(2)]
             )
         frames = self.model.frames if self.model.spec.clip.fixed_frames else FRAMES
-        return self.model.batch(2, frames, num_real_frames=max(1, frames - FRAMES + num_real_frames))
+        num_padding_frames = FRAMES - num_real_frames
+        return self.model.batch(2, frames, num_real_frames=max(1, frames - num_padding_frames))
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -160,7 +165,7 @@ def test_sums_and_counts_add_up(under_test: LossUnderTest) -> None:
     two_micro_batches = accumulate([0], [1])
     doubled_batch = accumulate([0, 1, 0, 1])
     for term, value in one_batch.items():
-        ratio = (doubled_batch[term] / value).item()
+        ratio = (doubled_batch[term] / value).item()  # 1 if both the sum and the count have doubled
         assert ratio != pytest.approx(0.5, 0.01), f"sums: term {term!r} is a mean, which its count would divide again"
         assert ratio != pytest.approx(2, 0.01), f"counts: that of term {term!r} does not grow with the batch"
         if not torch.allclose(two_micro_batches.get(term, value), value, rtol=1e-4, atol=1e-5, equal_nan=True):
@@ -256,9 +261,9 @@ def test_right_costs_less_than_wrong(under_test: LossUnderTest) -> None:
     loss = under_test.loss
     batch = under_test.batch()
     name = under_test.output.name
-    classes = len(under_test.output.classes)
+    num_classes = len(under_test.output.classes)
     mask = batch["mask"].unsqueeze(2)
-    one_hot = mask == (1 if classes == 1 else torch.arange(classes).view(-1, 1, 1))
+    one_hot = mask == (1 if num_classes == 1 else torch.arange(num_classes).view(-1, 1, 1))
     logits = torch.where(one_hot, 8.0, -8.0)
     right_loss = compute_total_loss(loss, {name: logits}, batch)
     wrong_loss = compute_total_loss(loss, {name: -logits}, batch)

@@ -1,4 +1,9 @@
-"""Conformance tests of a metric, on the synthetic masks and cases of `medvid.testing`."""
+"""Conformance tests of a metric, on the synthetic masks and cases of `medvid.testing`.
+
+A metric returns named values, its *columns*, such as ``dice`` and ``dice/liver``: a *row* of them for each case, and a
+*summary* over all cases. The name of a test's argument selects the metrics that it runs for: ``of_masks`` those of
+segmentation, ``of_cases`` all others, and ``under_test`` both.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -233,7 +238,8 @@ def test_names_are_its_own(under_test: MetricUnderTest) -> None:
     if isinstance(under_test, CaseMetricUnderTest):
         two_output_metric = under_test.build_for((under_test.output, replace(under_test.output, name="other")))
         names = list(two_output_metric.summarise([_add_second_output(case) for case in cases]))
-        without_output = [name for name in names if name.split("/")[1:2] not in ([under_test.output.name], ["other"])]
+        output_names = ([under_test.output.name], ["other"])  # a column is named metric/output/…
+        without_output = [name for name in names if name.split("/")[1:2] not in output_names]
         assert names, "with two outputs, the summary is empty"
         assert not without_output, (
             f"with two outputs, the columns {', '.join(without_output)} do not say which output they belong to"
@@ -273,10 +279,10 @@ def _notices_other_errors(under_test: MetricUnderTest, best: float) -> bool:
 
 def test_perfect_prediction_is_best(under_test: MetricUnderTest) -> None:
     """No prediction scores better than the ground truth, and some wrong one scores worse, or is undefined."""
-    if isinstance(under_test, MaskMetricUnderTest) and math.isnan(
-        under_test.compute_main_value(under_test.make_perfect_cases())
-    ):
-        under_test = replace(under_test, has_empty_masks=True)  # it may count only false alarms in empty frames
+    is_mask_metric = isinstance(under_test, MaskMetricUnderTest)
+    if is_mask_metric and math.isnan(under_test.compute_main_value(under_test.make_perfect_cases())):
+        # It may count only false alarms in empty frames.
+        under_test = MaskMetricUnderTest(under_test.spec, under_test.output, has_empty_masks=True)
     best = under_test.compute_main_value(under_test.make_perfect_cases())
     worst = under_test.compute_main_value(under_test.make_wrong_cases())
     assert not math.isnan(best), "a perfect prediction scores NaN"

@@ -1,8 +1,13 @@
-"""Conformance tests of a model, on its tiny preset and on the CPU."""
+"""Conformance tests of a model, on its tiny preset and on the CPU.
+
+Each test runs for every model of the plugin under test, and for every task that the model declares. A model's *recipe*
+is its default training settings. ``before_step`` and ``after_step`` are optional methods with which a network trains
+in phases, for example by unfreezing layers.
+"""
 
 import fnmatch
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -133,10 +138,27 @@ def test_gradients_arrive(model: ModelUnderTest) -> None:
     network = model.build().train()
     batch = model.batch()
     parameters = dict(network.named_parameters())
-    patterns = model.spec.unused_parameters
-    declared_unused = {name for name in parameters if any(fnmatch.fnmatchcase(name, pattern) for pattern in patterns)}
+    without_gradient = _find_parameters_without_gradient(network, batch, model.spec.unused_parameters)
+    if without_gradient:
+        problem = f"no gradient reaches {join_truncated(without_gradient)}: use them or name them unused_parameters"
+        assert find_optional_methods(network).has_step_hooks, problem
+        warnings.warn(problem, stacklevel=1)  # they may belong to a training phase that was not tried
+    non_finite = [
+        name for name, weight in parameters.items() if weight.grad is not None and not weight.grad.isfinite().all()
+    ]
+    assert not non_finite, f"the gradient of {', '.join(non_finite[:5])} is not finite"
+
+
+def _find_parameters_without_gradient(network: nn.Module, batch: Batch, unused_patterns: Sequence[str]) -> list[str]:
+    """Backpropagate, and return the names of the trained parameters that get no gradient, except the declared ones.
+
+    Up to three steps are tried, because training phases and randomly dropped layers differ between steps.
+    """
+    parameters = dict(network.named_parameters())
+    declared_unused = {
+        name for name in parameters if any(fnmatch.fnmatchcase(name, pattern) for pattern in unused_patterns)
+    }
     trained: set[str] = set()
-    # Training phases, dropped paths and layers differ between steps.
     last_step = TOTAL_STEPS - 1
     for step in (last_step, 0, TOTAL_STEPS // 2):
         find_optional_methods(network).call_before_step(step, TOTAL_STEPS)
@@ -149,14 +171,7 @@ def test_gradients_arrive(model: ModelUnderTest) -> None:
         without_gradient = sorted(name for name in trained - declared_unused if parameters[name].grad is None)
         if not without_gradient:
             break
-    else:
-        problem = f"no gradient reaches {join_truncated(without_gradient)}: use them or name them unused_parameters"
-        assert find_optional_methods(network).has_step_hooks, problem
-        warnings.warn(problem, stacklevel=1)  # they may belong to a training phase that was not tried
-    non_finite = [
-        name for name, weight in parameters.items() if weight.grad is not None and not weight.grad.isfinite().all()
-    ]
-    assert not non_finite, f"the gradient of {', '.join(non_finite[:5])} is not finite"
+    return without_gradient
 
 
 def test_frozen_parts_keep_their_mode(model: ModelUnderTest) -> None:
@@ -198,11 +213,11 @@ def test_declared_parts_exist(model: ModelUnderTest) -> None:
     network = model.build()
     for layer in detect_capabilities(network).attribution_layers.values():
         assert layer in dict(network.named_modules()), f"attribution_layer names {layer!r}, which does not exist"
-    counts = []
-    for choice in model.spec.trainable:  # one may be meant for another preset
+    trainable_counts = []
+    for choice in model.spec.trainable:  # a choice may be meant for another preset, so one match is enough
         freeze(network, model.spec, choice)
-        counts.append(sum(parameter.requires_grad for parameter in network.parameters()))
-    assert any(counts) or not counts, "no choice of trainable fits any parameter"
+        trainable_counts.append(sum(parameter.requires_grad for parameter in network.parameters()))
+    assert any(trainable_counts) or not trainable_counts, "no choice of trainable fits any parameter"
 
 
 def test_streams_if_it_says_so(model: ModelUnderTest) -> None:
@@ -287,6 +302,7 @@ def test_padding_does_not_change_the_loss(model: ModelUnderTest) -> None:
 
 
 def _rebuild(spec: ModelSpec, info: ModelInfo, batch: Batch) -> list[str]:
+    """Build the model in another process. ``spec`` and ``batch`` are passed only to test that they can be pickled."""
     return list(build_model(info).state_dict())
 
 
@@ -298,7 +314,8 @@ def test_reaches_a_spawned_worker(model: ModelUnderTest, spawned: RunInSubproces
 
 def _assert_logits(output: OutputSpec, outputs: Mapping[str, Tensor]) -> None:
     value = outputs[output.name].detach()
-    if not torch.equal(task_of(output).activate(value), value):  # logits, which become probabilities
+    has_activation = not torch.equal(task_of(output).activate(value), value)  # a sigmoid or a softmax
+    if has_activation:
         is_in_unit_interval = bool(((value >= 0) & (value <= 1)).all())
         assert not is_in_unit_interval, (
             f"{output.name} lies between 0 and 1 everywhere: return logits, not probabilities"
