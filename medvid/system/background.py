@@ -193,10 +193,12 @@ class _VideoRead[T]:
 
 
 class _Prefetcher:
-    """Reads one chunk ahead of the network. After a video's last chunk, it starts on the first of the next video::
+    """Reads one chunk ahead of the network. After a video's last chunk, it starts on the first of the next video.
 
-    network:      A1   A2   B1   B2
-    thread:  A1   A2   B1   B2
+    For two videos A and B with two chunks each, over time::
+
+        the thread reads    A1   A2   B1   B2
+        the network runs         A1   A2   B1   B2
 
     Attributes:
         videos: the videos in the order in which they will be read, as declared with `prefetch_in_order`.

@@ -49,6 +49,23 @@ from medvid_core.remarks import Note, Remark
 from medvid_core.runs.stored import StoredRun
 
 
+MAX_CPU_PARAMETERS = 20_000_000
+"""Above this many parameters, training on a CPU takes days."""
+
+MIN_TOTAL_STEPS = 100
+"""Shorter runs get a warning: even on their phantoms, the small presets take 140 to 470 steps to learn anything."""
+
+
+_MIN_PATIENTS_FOR_TEST = 10
+"""With fewer labelled patients, a test split of the usual size holds only one or two."""
+
+
+_MAX_LISTED_FAILURES = 5
+
+
+# Notes on the training
+
+
 def list_training_notes(session: Session) -> list[Note]:
     """Return notes on this training, whether new or resumed.
 
@@ -79,6 +96,40 @@ def list_training_notes(session: Session) -> list[Note]:
     return notes
 
 
+def _explain_random_start(session: Session) -> list[str]:
+    """Return a note on random initialisation if published weights would fit, or if the user's settings exclude them.
+
+    Published weights fit a network only if certain ``model.…`` settings, such as its size, have the right values.
+    """
+    resolved = session.composed
+    if session.info.weights or resolved.config.preset in ("tiny", "small"):  # their sizes fit no published weights
+        return []
+    model_settings = {f"model.{name}": value for name, value in asdict(resolved.config.model.config).items()}
+    published = resolved.model.card.weights
+    constrained_keys = sorted(key for key in model_settings if any(key in weights.settings for weights in published))
+    user_keys = [key for key in constrained_keys if resolved.origins.get(key) == COMMAND_LINE]
+    if resolved.plan and not user_keys:  # the plan gives its own reason
+        return []
+    for weights in published:
+        keys = model_settings.keys() & weights.settings.keys()
+        fits_network = bool(keys) and all(model_settings[key] == weights.settings[key] for key in keys)
+        if fits_network:
+            return [f"the network starts from random weights. For published ones, use --weights {weights.name}"]
+    if not user_keys:
+        return []
+    overrides = " ".join(f"{key}={model_settings[key]}" for key in user_keys)
+    return [f"the network starts from random weights: no published ones are listed for {overrides}"]
+
+
+def _warn_if_frozen_at_random(model: nn.Module) -> list[str]:
+    """Warn if frozen parameters have random values. A network that loads weights itself sets ``pretrained``."""
+    num_frozen = sum(parameter.numel() for parameter in find_frozen_parameters(model).values())
+    may_unfreeze = find_optional_methods(model).before_step is not None
+    if not num_frozen or may_unfreeze or detect_capabilities(model).is_pretrained:
+        return []
+    return [f"{num_frozen / 1e6:.2f} M parameters are frozen at random values: give them weights with --weights."]
+
+
 def _describe_unusable_cases(session: Session) -> list[str]:
     unusable_ids = session.data.unusable_ids
     if not unusable_ids:
@@ -87,12 +138,6 @@ def _describe_unusable_cases(session: Session) -> list[str]:
         f"{len(unusable_ids)} case(s) of the given splits cannot be used and are skipped; "
         f"the splits are otherwise unchanged: {join_truncated(unusable_ids)}"
     ]
-
-
-def _describe_disabled_mirroring(session: Session) -> list[Note]:
-    if restrict_mirroring(session.config.augment, session.info.outputs) == session.config.augment:
-        return []
-    return [Remark("note", "clips are not mirrored, because the names of the points tell left from right")]
 
 
 def _describe_unannotated_cases(session: Session) -> list[str]:
@@ -124,6 +169,12 @@ def _describe_lesion_classes(session: Session) -> list[str]:
     return notes
 
 
+def _describe_disabled_mirroring(session: Session) -> list[Note]:
+    if restrict_mirroring(session.config.augment, session.info.outputs) == session.config.augment:
+        return []
+    return [Remark("note", "clips are not mirrored, because the names of the points tell left from right")]
+
+
 def _check_loss_on_cases(session: Session) -> list[Note]:
     """Return the loss's own notes on the training cases. Raises a MedvidError if it cannot learn from them."""
     notes: list[Note] = []
@@ -134,6 +185,18 @@ def _check_loss_on_cases(session: Session) -> list[Note]:
     if learns_from_labels and not session.is_resumed and session.config.train.max_steps != 0:
         require_abnormal_cases(session.data.list_used("train"), session.info.outputs)
     return notes
+
+
+def _warn_if_too_few_steps(batches: RankBatchSampler, max_steps: int | None) -> list[str]:
+    """Warn if all epochs together are too few steps to learn from random weights, unless the user set the steps."""
+    total_steps = batches.last_step
+    if max_steps is not None or total_steps >= MIN_TOTAL_STEPS:
+        return []
+    epoch_steps = count_steps_per_epoch(batches.items, batches.batch_size)
+    return [
+        f"All epochs together are {total_steps} steps, {epoch_steps} each: probably too few to learn much from "
+        f"random weights. Set train.epochs={math.ceil(MIN_TOTAL_STEPS / epoch_steps)} or more."
+    ]
 
 
 def _describe_conversions(session: Session) -> list[Note]:
@@ -223,114 +286,7 @@ def _count_patients(cases: Iterable[Case]) -> int:
     return len({case.group_id for case in cases})
 
 
-def _explain_random_start(session: Session) -> list[str]:
-    """Return a note on random initialisation if published weights would fit, or if the user's settings exclude them.
-
-    Published weights fit a network only if certain ``model.…`` settings, such as its size, have the right values.
-    """
-    resolved = session.composed
-    if session.info.weights or resolved.config.preset in ("tiny", "small"):  # their sizes fit no published weights
-        return []
-    model_settings = {f"model.{name}": value for name, value in asdict(resolved.config.model.config).items()}
-    published = resolved.model.card.weights
-    constrained_keys = sorted(key for key in model_settings if any(key in weights.settings for weights in published))
-    user_keys = [key for key in constrained_keys if resolved.origins.get(key) == COMMAND_LINE]
-    if resolved.plan and not user_keys:  # the plan gives its own reason
-        return []
-    for weights in published:
-        keys = model_settings.keys() & weights.settings.keys()
-        fits_network = bool(keys) and all(model_settings[key] == weights.settings[key] for key in keys)
-        if fits_network:
-            return [f"the network starts from random weights. For published ones, use --weights {weights.name}"]
-    if not user_keys:
-        return []
-    overrides = " ".join(f"{key}={model_settings[key]}" for key in user_keys)
-    return [f"the network starts from random weights: no published ones are listed for {overrides}"]
-
-
-def _warn_if_frozen_at_random(model: nn.Module) -> list[str]:
-    """Warn if frozen parameters have random values. A network that loads weights itself sets ``pretrained``."""
-    num_frozen = sum(parameter.numel() for parameter in find_frozen_parameters(model).values())
-    may_unfreeze = find_optional_methods(model).before_step is not None
-    if not num_frozen or may_unfreeze or detect_capabilities(model).is_pretrained:
-        return []
-    return [f"{num_frozen / 1e6:.2f} M parameters are frozen at random values: give them weights with --weights."]
-
-
-MAX_CPU_PARAMETERS = 20_000_000
-"""Above this many parameters, training on a CPU takes days."""
-
-MIN_TOTAL_STEPS = 100
-"""Shorter runs get a warning: even on their phantoms, the small presets take 140 to 470 steps to learn anything."""
-
-
-def _warn_if_too_few_steps(batches: RankBatchSampler, max_steps: int | None) -> list[str]:
-    """Warn if all epochs together are too few steps to learn from random weights, unless the user set the steps."""
-    total_steps = batches.last_step
-    if max_steps is not None or total_steps >= MIN_TOTAL_STEPS:
-        return []
-    epoch_steps = count_steps_per_epoch(batches.items, batches.batch_size)
-    return [
-        f"All epochs together are {total_steps} steps, {epoch_steps} each: probably too few to learn much from "
-        f"random weights. Set train.epochs={math.ceil(MIN_TOTAL_STEPS / epoch_steps)} or more."
-    ]
-
-
-_MIN_PATIENTS_FOR_TEST = 10
-"""With fewer labelled patients, a test split of the usual size holds only one or two."""
-
-
-def _suggest_cross_validation(session: Session) -> list[str]:
-    """Recommend leave-one-patient-out cross-validation if a planned run has only a handful of labelled patients."""
-    index = session.data.index
-    split = session.config.split
-    is_split_random = not split.file and not has_predefined_splits(index.cases)
-    if not session.composed.plan or index.synthetic or not is_split_random:
-        return []
-    root = session.config.data_root
-    if Lineage.from_run_inputs(session.composed.weights_file, root).find_patients(index.cases, session.config):
-        return []  # an earlier model was trained on some patients, so not all can be tested
-    cases = [case.drop_model_labels() for case in index.cases] if session.data.scores_manual_only else index.cases
-    labelled = itertools.compress(cases, have_targets(cases, session.info.outputs))
-    num_patients = _count_patients(labelled)
-    if not 1 < num_patients < _MIN_PATIENTS_FOR_TEST:
-        return []
-    split_advice = "" if split.test == SplitConfig.test else "leave out split.test, "
-    return [
-        f"only {num_patients} patients are labelled: this run can show that the model learns, but not how well it "
-        "does on others. To test each patient once and then train on all, begin the command with medvid-run cv "
-        f"--folds {num_patients} --final, {split_advice}and give it another --out"
-    ]
-
-
-def _explain_missing_plan(session: Session) -> list[str]:
-    """Return a note if a setting or ``--weights`` has turned off automatic planning for a run on the user's data."""
-    resolved = session.composed
-    has_defaulted_to_full = resolved.origins["preset"] == DEFAULT and resolved.config.preset == FULL_PRESET
-    if not has_defaulted_to_full or not can_be_planned(resolved.model) or not resolved.config.data_root:
-        return []
-    causes = _list_command_line_keys(session, "model.") or _list_command_line_keys(session, "loss.")
-    if not causes and not resolved.weights:
-        return []
-    cause = join_truncated(causes) if causes else "--weights"
-    plan_offers_weights = any(candidate.weights for candidate in resolved.model.candidates)
-    if plan_offers_weights and not resolved.weights_file:
-        missing_features = "time budget, planned sizes or pretrained weights"
-    else:
-        missing_features = "time budget or planned sizes"
-    remedy = "add preset=auto"
-    if resolved.model.methods:
-        remedy += f" for medvid's variant, or train.method={resolved.model.methods[0].name} for the published method"
-    return [f"because of {cause}, this run uses preset=full, and has no {missing_features}. To get these, {remedy}"]
-
-
-def _list_command_line_keys(session: Session, prefix: str) -> list[str]:
-    """Return the settings under a prefix that the user has given, such as ``model.depth``, but not ``model.name``."""
-    given_keys = [key for key, origin in session.composed.origins.items() if origin == COMMAND_LINE]
-    return [key for key in given_keys if key.startswith(prefix) and not key.endswith(".name")]
-
-
-_MAX_LISTED_FAILURES = 5
+# Notes on the data and the preset
 
 
 def list_data_notes(session: Session) -> list[Note]:
@@ -380,6 +336,33 @@ def _describe_preset(session: Session) -> list[Note]:
     return notes
 
 
+def _explain_missing_plan(session: Session) -> list[str]:
+    """Return a note if a setting or ``--weights`` has turned off automatic planning for a run on the user's data."""
+    resolved = session.composed
+    has_defaulted_to_full = resolved.origins["preset"] == DEFAULT and resolved.config.preset == FULL_PRESET
+    if not has_defaulted_to_full or not can_be_planned(resolved.model) or not resolved.config.data_root:
+        return []
+    causes = _list_command_line_keys(session, "model.") or _list_command_line_keys(session, "loss.")
+    if not causes and not resolved.weights:
+        return []
+    cause = join_truncated(causes) if causes else "--weights"
+    plan_offers_weights = any(candidate.weights for candidate in resolved.model.candidates)
+    if plan_offers_weights and not resolved.weights_file:
+        missing_features = "time budget, planned sizes or pretrained weights"
+    else:
+        missing_features = "time budget or planned sizes"
+    remedy = "add preset=auto"
+    if resolved.model.methods:
+        remedy += f" for medvid's variant, or train.method={resolved.model.methods[0].name} for the published method"
+    return [f"because of {cause}, this run uses preset=full, and has no {missing_features}. To get these, {remedy}"]
+
+
+def _list_command_line_keys(session: Session, prefix: str) -> list[str]:
+    """Return the settings under a prefix that the user has given, such as ``model.depth``, but not ``model.name``."""
+    given_keys = [key for key, origin in session.composed.origins.items() if origin == COMMAND_LINE]
+    return [key for key in given_keys if key.startswith(prefix) and not key.endswith(".name")]
+
+
 def _print_feature_caching(session: Session, feature_cache: object, caches_training_features: bool) -> None:
     """Log where a frozen encoder's features are cached. This is no note, which the report would show as a warning."""
     exception = "" if caches_training_features else "; not those of training clips, unless augment.preset=none"
@@ -413,6 +396,29 @@ def _describe_small_validation_split(session: Session) -> list[Note]:
     return [
         "the best weights are chosen on a single patient: validation results are a matter of chance. Validate "
         f"on more (split.val){alternative}"
+    ]
+
+
+def _suggest_cross_validation(session: Session) -> list[str]:
+    """Recommend leave-one-patient-out cross-validation if a planned run has only a handful of labelled patients."""
+    index = session.data.index
+    split = session.config.split
+    is_split_random = not split.file and not has_predefined_splits(index.cases)
+    if not session.composed.plan or index.synthetic or not is_split_random:
+        return []
+    root = session.config.data_root
+    if Lineage.from_run_inputs(session.composed.weights_file, root).find_patients(index.cases, session.config):
+        return []  # an earlier model was trained on some patients, so not all can be tested
+    cases = [case.drop_model_labels() for case in index.cases] if session.data.scores_manual_only else index.cases
+    labelled = itertools.compress(cases, have_targets(cases, session.info.outputs))
+    num_patients = _count_patients(labelled)
+    if not 1 < num_patients < _MIN_PATIENTS_FOR_TEST:
+        return []
+    split_advice = "" if split.test == SplitConfig.test else "leave out split.test, "
+    return [
+        f"only {num_patients} patients are labelled: this run can show that the model learns, but not how well it "
+        "does on others. To test each patient once and then train on all, begin the command with medvid-run cv "
+        f"--folds {num_patients} --final, {split_advice}and give it another --out"
     ]
 
 

@@ -286,11 +286,11 @@ def _cache_frames(samples: TrainingClips, config: RunConfig) -> None:
 
 
 def _resolve_settings_and_index(data: str | None, model: _Model, overrides: list[str]) -> _Inputs:
-    """Resolve the settings, and index the cases. The source of the settings depends on ``model``::
+    """Resolve the settings, and index the cases. The source of the settings depends on ``model``.
 
-    a name                             the model's defaults
-    a run, or a model file in a run    the run's settings
-    a network, or any other file       the description that the model stores
+    - A name: the model's defaults.
+    - A run, or a model file in a run: the run's settings.
+    - A network, or any other file: the description that the model stores.
     """
     if not isinstance(model, str | PathLike):
         return _resolve_from_model_info(data, get_model_info(model), overrides)

@@ -292,21 +292,21 @@ class _CaseCriterion(CaseMetric):
 
     def _count_lost_columns(self, summary: Row) -> int:
         """Count the columns of the summary that are undefined, but would be defined with perfect predictions."""
-        undefined_columns = (self._columns & summary.keys()) - self._find_defined(summary)
+        undefined_columns = (self._columns & summary.keys()) - self._find_defined_columns(summary)
         if not undefined_columns:
             return 0
         perfect_summary = self._metric.summarise([self._with_perfect_predictions(case) for case in self._cases])
-        return len(undefined_columns & self._find_defined(perfect_summary))
+        return len(undefined_columns & self._find_defined_columns(perfect_summary))
 
     def _has_failed(self, case: ScoredCase) -> bool:
         """Return whether a case has a NaN prediction, or lacks a value that a perfect prediction would give it."""
         if any(np.isnan(case.predicted[output.name]).any() for output in self.outputs):
             return True
-        defined_if_perfect = self._find_defined(self.per_case(self._with_perfect_predictions(case)))
-        defined = self._find_defined(self.per_case(case))
+        defined_if_perfect = self._find_defined_columns(self.per_case(self._with_perfect_predictions(case)))
+        defined = self._find_defined_columns(self.per_case(case))
         return bool(defined_if_perfect - defined)
 
-    def _find_defined(self, values: Row) -> set[str]:
+    def _find_defined_columns(self, values: Row) -> set[str]:
         return {name for name in self._columns if not math.isnan(values.get(name, math.nan))}
 
     def _with_perfect_predictions(self, case: ScoredCase) -> ScoredCase:

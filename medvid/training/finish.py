@@ -95,6 +95,9 @@ class FinalScores(NamedTuple):
     single_frame_rows: list[CaseRow]
 
 
+# 1. Load the best weights
+
+
 def load_best_weights(session: Session, strategy: Strategy, cache: OutputCache) -> Session:
     """Return a session whose network is unsharded, has the best weights, and is scored through the cache."""
     session.accelerator.wait_for_everyone()
@@ -107,14 +110,7 @@ def load_best_weights(session: Session, strategy: Strategy, cache: OutputCache) 
     return replace(session, network=cache.network, scorer=replace(session.scorer, run_network=cache.run))
 
 
-def fit_after_training(session: Session, cases: Sequence[Case], cache: OutputCache) -> None:
-    """Run the post-training fits, and write the model file. ``cases`` are those that will be scored."""
-    record_epochs(session)
-    run_fitting_steps(session, cache)
-    _check_position_dependence(session, cases)
-    _save_model(session)
-    _check_model_file(session)
-    _update_best_checkpoint_header(session)
+# 2. Choose the cases to score
 
 
 def choose_scored_cases(session: Session) -> list[Case]:
@@ -131,6 +127,102 @@ def choose_scored_cases(session: Session) -> list[Case]:
         command = f"medvid-run evaluate {shell_quote(run.directory)} --split {split}"
         session.note(f"only {num_scored} of {num_cases} {split} cases are scored{sampling_detail}. For all: {command}")
     return cases
+
+
+def _scores_training_sample(session: Session) -> bool:
+    """Return whether only a sample of the training cases is scored, as in a planned run that has no other cases."""
+    return session.reported_split == "train" and session.config.preset == AUTO_PRESET
+
+
+def _count_omitted(session: Session, split: str) -> int:
+    """Return how many cases of a split the run does not use, to save time."""
+    return len(session.data.splits[split]) - len(session.data.list_used(split))
+
+
+def _sample_training_cases(session: Session, cases: list[Case]) -> list[Case]:
+    """Return a few evenly spaced cases. Training scores mean little, so a planned run spends little time on them."""
+    annotated = itertools.compress(cases, have_targets(cases, session.info.outputs))
+    cases = _drop_damaged(session, annotated) or cases
+    mean_frames = sum(case.frames for case in cases) / len(cases)
+    num_within_frame_limit = max(_MIN_TRAINING_CASES, math.ceil(_MAX_TRAINING_FRAMES / mean_frames))
+    num_sampled = min(len(cases), _MAX_TRAINING_CASES, num_within_frame_limit)
+    if num_sampled < len(cases):
+        command = f"medvid-run evaluate {shell_quote(session.run.directory)} --split train"
+        session.note(
+            f"only {num_sampled} of {len(cases)} training cases are scored. For all, and for baselines: {command}"
+        )
+    return _select_evenly(cases, num_sampled)
+
+
+def _drop_damaged(session: Session, cases: Iterable[Case]) -> list[Case]:
+    """Return the cases without those that training has found unreadable."""
+    return [case for case in cases if case.case_id not in session.state.damaged]
+
+
+def _select_evenly(cases: Sequence[Case], count: int) -> list[Case]:
+    return [cases[index * len(cases) // count] for index in range(count)]
+
+
+# 3. Run the post-training fits, and write the model file
+
+
+def fit_after_training(session: Session, cases: Sequence[Case], cache: OutputCache) -> None:
+    """Run the post-training fits, and write the model file. ``cases`` are those that will be scored."""
+    record_epochs(session)
+    run_fitting_steps(session, cache)
+    _check_position_dependence(session, cases)
+    _save_model(session)
+    _check_model_file(session)
+    _update_best_checkpoint_header(session)
+
+
+def _check_position_dependence(session: Session, cases: Sequence[Case]) -> None:
+    """Record in the model whether shifting the windows changes its predictions. If so, every use of it warns."""
+    scorer = session.scorer
+    if scorer.prompter:  # a prompted model gets its prompts from the annotations, so it is not tested
+        return
+    is_dependent = _compute_in_main_process(
+        session, lambda: depends_on_position(session.abilities, cases, scorer.windows)
+    )
+    if is_dependent is not None:
+        update_model_info(session.network, depends_on_position=is_dependent)
+
+
+def _save_model(session: Session) -> None:
+    if session.run.main:
+        fingerprint = fingerprint_trained_model(session.network)
+        write_model(session.network, session.run.stored.model_file, fingerprint, session.base)
+
+
+def _check_model_file(session: Session) -> None:
+    """Check that the model file reproduces the trained network. If not, delete it and raise a ConfigError."""
+    problem = _compute_in_main_process(session, lambda: verify_model_file(session))
+    if problem:
+        if session.run.main:
+            session.run.stored.model_file.unlink()
+        best = session.run.directory / StoredRun.BEST
+        raise ConfigError(f"{problem} Then train again. This run is not scored; its weights are in {best}.")
+
+
+def _update_best_checkpoint_header(session: Session) -> None:
+    """Copy the training videos' appearance statistics into the best checkpoint, since users may predict with it."""
+    info = get_model_info(session.network)
+    best = session.run.directory / StoredRun.BEST
+    # `pictures` are the statistics for out-of-distribution detection, and `form` those for test-time normalisation.
+    if session.run.main and (info.pictures or info.form):
+        tensors, header = checkpoint.read(best)
+        training = replace(session.info, pictures=info.pictures, form=info.form).to_header()["training"]
+        checkpoint.write(best, tensors, header | {"training": training})
+
+
+def _compute_in_main_process[T](session: Session, compute: Callable[[], T]) -> T:
+    """Call ``compute`` in the main process only, and return its result in every process."""
+    with session.stop.waiting():
+        result = compute() if session.run.main else None
+        return cast(T, session.accelerator.gather_objects(result)[0])
+
+
+# 4. Score the model and the baselines
 
 
 def evaluate(session: Session, cases: Sequence[Case], observers: Observers) -> FinalScores:
@@ -188,6 +280,94 @@ def _add_baselines(session: Session, cases: Sequence[Case], rows: list[CaseRow],
     return FinalScores(cases, rows, summary, baselines, single_frame_rows)
 
 
+def _score_baselines(session: Session, cases: Sequence[Case], with_untrained: bool) -> dict[str, _Summary]:
+    """Score what a model must beat: the untrained network, if this run has trained, and the trivial baselines."""
+    torch.manual_seed(session.config.seed)
+    training_cases = _drop_damaged(session, session.data.splits["train"])
+    summaries = {}
+    if with_untrained and session.state.step:
+        summaries["untrained"] = _score_baseline(session, _build_untrained_network(session), cases, "untrained")
+    return summaries | score_baselines(
+        session.accelerator,
+        (training_cases, cases, session.scorer.outputs, session.config.clip),
+        lambda baseline, name: _score_baseline(session, baseline, cases, name),
+        session.note,
+    )
+
+
+def _build_untrained_network(session: Session) -> nn.Module:
+    """Return a freshly initialised network that shares the trained one's unchanged, frozen modules."""
+    device = session.accelerator.device
+    untrained = build_model(session.info).to(device).eval()
+    for name, module in find_unchanged_modules(session).items():  # a frozen encoder has not been trained either
+        untrained.add_module(name, module)
+    # Also share any nested frozen encoder whose features are cached. Such a module has a `weights_hash`.
+    for name, module in session.network.named_modules():
+        if getattr(module, "weights_hash", ""):
+            untrained.set_submodule(name, module)
+    choose_backends(untrained, device)
+    if detect_capabilities(untrained).is_pretrained:
+        session.note("the baseline 'untrained' is the pretrained network, before its training on these data", "detail")
+    return untrained
+
+
+def _score_baseline(session: Session, network: nn.Module, cases: Sequence[Case], name: str) -> _Summary:
+    """Return the summary of a baseline's scores, with alarm thresholds that are chosen for this baseline."""
+    predicts_from_metadata = isinstance(network, Answers)
+    if predicts_from_metadata:
+        # It opens no video, and would also score the unreadable ones, which the model has skipped.
+        cases = [case for case in cases if case.case_id not in session.run.damaged]
+    alarms = choose_thresholds(session, network, {}, f"alarm thresholds of the {name} baseline")["alarms"]
+    _, summary = score_and_summarise(session, network, cases, f"{name} baseline", alarms)
+    return summary
+
+
+def score_without_context(session: Session, cases: Sequence[Case], rows_with_context: list[CaseRow]) -> list[CaseRow]:
+    """Score up to ``evaluate.frames_alone`` cases with each frame predicted alone, to show what temporal context adds.
+
+    All processes call this together. If the temporal refinement has no effect, ``rows_with_context`` are returned,
+    because they already are the scores of single frames.
+    """
+    scorer = drop_extra_metrics(session.scorer, session.config.metrics)
+    max_cases = session.config.evaluate.frames_alone
+    clip_frames = scorer.clip_plan.config.frames
+    has_temporal_context = clip_frames > 1 or session.abilities.uses_temporal_stage(scorer.windows)
+    is_prompted = bool(scorer.prompter)
+    is_worth_scoring = has_temporal_context and not is_prompted and session.reported_split != "train"
+    if not max_cases or not is_worth_scoring:
+        return []
+    were_frames_independent = clip_frames == 1 and session.abilities.has_inactive_temporal_stage
+    predicts_only_masks = not scorer.non_mask_outputs
+    if were_frames_independent and predicts_only_masks and max_cases >= len(cases):
+        return rows_with_context
+    scorer = _make_single_frame_scorer(scorer)
+    sampled_cases = _select_evenly(cases, min(max_cases, len(cases)))
+    try:
+        with session.stop.waiting():
+            return score_cases(
+                session.network,
+                sampled_cases,
+                scorer,
+                session.accelerator,
+                lambda process_cases: session.progress.track(process_cases, "alone"),
+            )
+    except (MedvidError, RuntimeError) as error:  # not every network takes a single frame
+        if session.accelerator.num_processes > 1:  # the others may still be scoring, and would wait
+            raise
+        session.note(f"the model could not be scored with each frame alone: {error}")
+        return []
+
+
+def _make_single_frame_scorer(scorer: Scorer) -> Scorer:
+    """Return a scorer that predicts from clips of one frame, in correspondingly larger batches."""
+    clip = scorer.clip_plan.config
+    # With `blend=centre`, every frame has its own window, and nothing is carried from one to the next.
+    single_frame_clip = replace(clip, frames=1, overlap=0, blend="centre", windows=FRAMES_PER_VIDEO)
+    clip_plan = replace(scorer.clip_plan, config=single_frame_clip)
+    batch_size = scorer.settings.batch_size * min(clip.frames, FRAMES_PER_VIDEO)
+    return replace(scorer, clip_plan=clip_plan, settings=replace(scorer.settings, batch_size=batch_size))
+
+
 def _build_result_entries(session: Session, results: FinalScores) -> dict[str, Any]:
     """Return the entries of the run's record that hold its results."""
     split = session.reported_split
@@ -209,6 +389,9 @@ def _build_result_entries(session: Session, results: FinalScores) -> dict[str, A
     return entries
 
 
+# 5. Write the tables and the report
+
+
 def write_report(session: Session, results: FinalScores, cache: OutputCache, observers: Observers) -> None:
     """Write the tables and the report, and show the result. The other processes wait for the main one."""
     if session.run.main:
@@ -217,126 +400,19 @@ def write_report(session: Session, results: FinalScores, cache: OutputCache, obs
     session.accelerator.wait_for_everyone()
 
 
-def _scores_training_sample(session: Session) -> bool:
-    """Return whether only a sample of the training cases is scored, as in a planned run that has no other cases."""
-    return session.reported_split == "train" and session.config.preset == AUTO_PRESET
-
-
-def _count_omitted(session: Session, split: str) -> int:
-    """Return how many cases of a split the run does not use, to save time."""
-    return len(session.data.splits[split]) - len(session.data.list_used(split))
-
-
-def _sample_training_cases(session: Session, cases: list[Case]) -> list[Case]:
-    """Return a few evenly spaced cases. Training scores mean little, so a planned run spends little time on them."""
-    annotated = itertools.compress(cases, have_targets(cases, session.info.outputs))
-    cases = _drop_damaged(session, annotated) or cases
-    mean_frames = sum(case.frames for case in cases) / len(cases)
-    num_within_frame_limit = max(_MIN_TRAINING_CASES, math.ceil(_MAX_TRAINING_FRAMES / mean_frames))
-    num_sampled = min(len(cases), _MAX_TRAINING_CASES, num_within_frame_limit)
-    if num_sampled < len(cases):
-        command = f"medvid-run evaluate {shell_quote(session.run.directory)} --split train"
-        session.note(
-            f"only {num_sampled} of {len(cases)} training cases are scored. For all, and for baselines: {command}"
-        )
-    return _select_evenly(cases, num_sampled)
-
-
-def _drop_damaged(session: Session, cases: Iterable[Case]) -> list[Case]:
-    """Return the cases without those that training has found unreadable."""
-    return [case for case in cases if case.case_id not in session.state.damaged]
-
-
-def _select_evenly(cases: Sequence[Case], count: int) -> list[Case]:
-    return [cases[index * len(cases) // count] for index in range(count)]
-
-
-def _save_model(session: Session) -> None:
-    if session.run.main:
-        fingerprint = fingerprint_trained_model(session.network)
-        write_model(session.network, session.run.stored.model_file, fingerprint, session.base)
-
-
-def _check_model_file(session: Session) -> None:
-    """Check that the model file reproduces the trained network. If not, delete it and raise a ConfigError."""
-    problem = _compute_in_main_process(session, lambda: verify_model_file(session))
-    if problem:
-        if session.run.main:
-            session.run.stored.model_file.unlink()
-        best = session.run.directory / StoredRun.BEST
-        raise ConfigError(f"{problem} Then train again. This run is not scored; its weights are in {best}.")
-
-
-def _update_best_checkpoint_header(session: Session) -> None:
-    """Copy the training videos' appearance statistics into the best checkpoint, since users may predict with it."""
-    info = get_model_info(session.network)
-    best = session.run.directory / StoredRun.BEST
-    # `pictures` are the statistics for out-of-distribution detection, and `form` those for test-time normalisation.
-    if session.run.main and (info.pictures or info.form):
-        tensors, header = checkpoint.read(best)
-        training = replace(session.info, pictures=info.pictures, form=info.form).to_header()["training"]
-        checkpoint.write(best, tensors, header | {"training": training})
-
-
-def _check_position_dependence(session: Session, cases: Sequence[Case]) -> None:
-    """Record in the model whether shifting the windows changes its predictions. If so, every use of it warns."""
-    scorer = session.scorer
-    if scorer.prompter:  # a prompted model gets its prompts from the annotations, so it is not tested
-        return
-    is_dependent = _compute_in_main_process(
-        session, lambda: depends_on_position(session.abilities, cases, scorer.windows)
-    )
-    if is_dependent is not None:
-        update_model_info(session.network, depends_on_position=is_dependent)
-
-
-def _compute_in_main_process[T](session: Session, compute: Callable[[], T]) -> T:
-    """Call ``compute`` in the main process only, and return its result in every process."""
-    with session.stop.waiting():
-        result = compute() if session.run.main else None
-        return cast(T, session.accelerator.gather_objects(result)[0])
-
-
-def _build_untrained_network(session: Session) -> nn.Module:
-    """Return a freshly initialised network that shares the trained one's unchanged, frozen modules."""
-    device = session.accelerator.device
-    untrained = build_model(session.info).to(device).eval()
-    for name, module in find_unchanged_modules(session).items():  # a frozen encoder has not been trained either
-        untrained.add_module(name, module)
-    # Also share any nested frozen encoder whose features are cached. Such a module has a `weights_hash`.
-    for name, module in session.network.named_modules():
-        if getattr(module, "weights_hash", ""):
-            untrained.set_submodule(name, module)
-    choose_backends(untrained, device)
-    if detect_capabilities(untrained).is_pretrained:
-        session.note("the baseline 'untrained' is the pretrained network, before its training on these data", "detail")
-    return untrained
-
-
-def _score_baselines(session: Session, cases: Sequence[Case], with_untrained: bool) -> dict[str, _Summary]:
-    """Score what a model must beat: the untrained network, if this run has trained, and the trivial baselines."""
-    torch.manual_seed(session.config.seed)
-    training_cases = _drop_damaged(session, session.data.splits["train"])
-    summaries = {}
-    if with_untrained and session.state.step:
-        summaries["untrained"] = _score_baseline(session, _build_untrained_network(session), cases, "untrained")
-    return summaries | score_baselines(
-        session.accelerator,
-        (training_cases, cases, session.scorer.outputs, session.config.clip),
-        lambda baseline, name: _score_baseline(session, baseline, cases, name),
-        session.note,
-    )
-
-
-def _score_baseline(session: Session, network: nn.Module, cases: Sequence[Case], name: str) -> _Summary:
-    """Return the summary of a baseline's scores, with alarm thresholds that are chosen for this baseline."""
-    predicts_from_metadata = isinstance(network, Answers)
-    if predicts_from_metadata:
-        # It opens no video, and would also score the unreadable ones, which the model has skipped.
-        cases = [case for case in cases if case.case_id not in session.run.damaged]
-    alarms = choose_thresholds(session, network, {}, f"alarm thresholds of the {name} baseline")["alarms"]
-    _, summary = score_and_summarise(session, network, cases, f"{name} baseline", alarms)
-    return summary
+def _write_results(session: Session, results: FinalScores, cache: OutputCache, observers: Observers) -> None:
+    """Write the tables, store the scores and the measurements' agreement in the model file, and write the report."""
+    run = session.run
+    write_tables(run.directory, results.rows, session.scorer.outputs)
+    update_model_info(session.network, training_summary=_summarise_training(session, results).to_dict())
+    if agreement := measure_agreement([StoredRun(run.directory)]):
+        update_model_info(session.network, agreement=agreement)
+    _save_model(session)
+    report_inputs = _collect_report_inputs(session, results)
+    show_scored(report_inputs)
+    _update_training_summary(session, results)
+    cache.close()  # a plugin may change the network, and score it again
+    observers.notify("medvid_scored", scored=report_inputs)
 
 
 def _summarise_training(session: Session, results: FinalScores) -> TrainingSummary:
@@ -367,19 +443,12 @@ def _summarise_training(session: Session, results: FinalScores) -> TrainingSumma
     )
 
 
-def _write_results(session: Session, results: FinalScores, cache: OutputCache, observers: Observers) -> None:
-    """Write the tables, store the scores and the measurements' agreement in the model file, and write the report."""
-    run = session.run
-    write_tables(run.directory, results.rows, session.scorer.outputs)
-    update_model_info(session.network, training_summary=_summarise_training(session, results).to_dict())
-    if agreement := measure_agreement([StoredRun(run.directory)]):
-        update_model_info(session.network, agreement=agreement)
-    _save_model(session)
-    report_inputs = _collect_report_inputs(session, results)
-    show_scored(report_inputs)
-    _update_training_summary(session, results)
-    cache.close()  # a plugin may change the network, and score it again
-    observers.notify("medvid_scored", scored=report_inputs)
+def _update_training_summary(session: Session, results: FinalScores) -> None:
+    """Rewrite the model file if the report's analyses found a stronger baseline, such as the site, or a bias."""
+    summary = _summarise_training(session, results).to_dict()
+    if summary != get_model_info(session.network).training_summary:
+        update_model_info(session.network, training_summary=summary)
+        _save_model(session)
 
 
 def _collect_report_inputs(session: Session, results: FinalScores) -> Scored:
@@ -408,14 +477,6 @@ def _collect_report_inputs(session: Session, results: FinalScores) -> Scored:
         unlabelled=_list_unlabelled(session),
         index=session.data.index,
     )
-
-
-def _update_training_summary(session: Session, results: FinalScores) -> None:
-    """Rewrite the model file if the report's analyses found a stronger baseline, such as the site, or a bias."""
-    summary = _summarise_training(session, results).to_dict()
-    if summary != get_model_info(session.network).training_summary:
-        update_model_info(session.network, training_summary=summary)
-        _save_model(session)
 
 
 def _list_unlabelled(session: Session) -> Sequence[Case]:
@@ -463,49 +524,3 @@ def _print_result(session: Session, summary: Mapping[str, float], baselines: Map
     is_no_better = model_score <= untrained_score if session.higher_is_better(name) else model_score >= untrained_score
     if is_no_better:
         session.progress.say("On these cases, the model is no better than the untrained network.", "detail")
-
-
-def score_without_context(session: Session, cases: Sequence[Case], rows_with_context: list[CaseRow]) -> list[CaseRow]:
-    """Score up to ``evaluate.frames_alone`` cases with each frame predicted alone, to show what temporal context adds.
-
-    All processes call this together. If the temporal refinement has no effect, ``rows_with_context`` are returned,
-    because they already are the scores of single frames.
-    """
-    scorer = drop_extra_metrics(session.scorer, session.config.metrics)
-    max_cases = session.config.evaluate.frames_alone
-    clip_frames = scorer.clip_plan.config.frames
-    has_temporal_context = clip_frames > 1 or session.abilities.uses_temporal_stage(scorer.windows)
-    is_prompted = bool(scorer.prompter)
-    is_worth_scoring = has_temporal_context and not is_prompted and session.reported_split != "train"
-    if not max_cases or not is_worth_scoring:
-        return []
-    were_frames_independent = clip_frames == 1 and session.abilities.has_inactive_temporal_stage
-    predicts_only_masks = not scorer.non_mask_outputs
-    if were_frames_independent and predicts_only_masks and max_cases >= len(cases):
-        return rows_with_context
-    scorer = _make_single_frame_scorer(scorer)
-    sampled_cases = _select_evenly(cases, min(max_cases, len(cases)))
-    try:
-        with session.stop.waiting():
-            return score_cases(
-                session.network,
-                sampled_cases,
-                scorer,
-                session.accelerator,
-                lambda process_cases: session.progress.track(process_cases, "alone"),
-            )
-    except (MedvidError, RuntimeError) as error:  # not every network takes a single frame
-        if session.accelerator.num_processes > 1:  # the others may still be scoring, and would wait
-            raise
-        session.note(f"the model could not be scored with each frame alone: {error}")
-        return []
-
-
-def _make_single_frame_scorer(scorer: Scorer) -> Scorer:
-    """Return a scorer that predicts from clips of one frame, in correspondingly larger batches."""
-    clip = scorer.clip_plan.config
-    # With `blend=centre`, every frame has its own window, and nothing is carried from one to the next.
-    single_frame_clip = replace(clip, frames=1, overlap=0, blend="centre", windows=FRAMES_PER_VIDEO)
-    clip_plan = replace(scorer.clip_plan, config=single_frame_clip)
-    batch_size = scorer.settings.batch_size * min(clip.frames, FRAMES_PER_VIDEO)
-    return replace(scorer, clip_plan=clip_plan, settings=replace(scorer.settings, batch_size=batch_size))

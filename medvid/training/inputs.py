@@ -62,7 +62,7 @@ def _check_pooling(pooling: dict[str, Any], train: TrainConfig, data: SplitData)
             raise ConfigError(f"No {split} video has one of study.views={list(pooling['views'])}. Name more views.")
     fits_pooling = pooling and get_pooling_spec(pooling["pool"]).fit
     needs_unseen_validation = train.calibrate or fits_pooling or not data.splits["test"]
-    # `train.refit_probe` fits the final linear layer again, on the training and the validation cases.
+    # `train.refit_probe` refits the linear probe with the validation cases.
     if train.refit_probe and data.splits["val"] and needs_unseen_validation:
         raise ConfigError(
             "train.refit_probe=true learns from the validation cases, but this run needs them unseen: for calibration, "

@@ -105,9 +105,8 @@ class Planner:
         located = self._located_weights
         if self.chooses_weights and plan and plan.weights:
             located = self._find_by_name(plan.weights)
-        needs_download = located and not located.is_available
         # Check the data before a long download. Without a download, the run's own check comes early enough.
-        if located and needs_download and not self.options.print_config:
+        if located and not located.is_available and not self.options.print_config:
             self._check_data(self.options.compose(located.description, plan))
         return replace(self.options.fetch_located_weights(located), plan=plan)
 
@@ -168,7 +167,7 @@ class Planner:
 
         download_errors = {} if plan_request.is_preview else self._fetch_before_timing(plan_request)
         # The assessment holds the benchmark results. The planner avoids the weights that are in `download_errors`.
-        assessment = assess(replace(plan_request, download_errors=download_errors), self._time_step)
+        assessment = assess(replace(plan_request, download_errors=download_errors), self._benchmark_plan)
         while True:
             plan = make_plan(replace(plan_request, download_errors=download_errors), *assessment)
             accelerator = create_accelerator(plan_request.draft.config.train.precision)
@@ -178,7 +177,9 @@ class Planner:
                 return main_plan
             for process_errors in errors_by_process:
                 download_errors |= process_errors
-            assessment = reassess(replace(plan_request, download_errors=download_errors), self._time_step, *assessment)
+            assessment = reassess(
+                replace(plan_request, download_errors=download_errors), self._benchmark_plan, *assessment
+            )
 
     def _fetch_before_timing(self, plan_request: PlanRequest) -> dict[str, CheckpointError]:
         """Download what any plan would need, and return the errors by name."""
@@ -257,7 +258,7 @@ class Planner:
             return {name: error}
         return {}
 
-    def _time_step(self, plan: Plan, cases: Sequence[Case], seconds: float) -> dict[str, float]:
+    def _benchmark_plan(self, plan: Plan, cases: Sequence[Case], seconds: float) -> dict[str, float]:
         """Benchmark a plan for about ``seconds``. Return each cost as its maximum over the model and its relatives."""
         from medvid.training.benchmark import benchmark_run
 
