@@ -48,17 +48,14 @@ from medvid_core.optional_methods import find_optional_methods
 from medvid_core.remarks import Note, Remark
 from medvid_core.runs.stored import StoredRun
 
-
 MAX_CPU_PARAMETERS = 20_000_000
 """Above this many parameters, training on a CPU takes days."""
 
 MIN_TOTAL_STEPS = 100
 """Shorter runs get a warning: even on their phantoms, the small presets take 140 to 470 steps to learn anything."""
 
-
 _MIN_PATIENTS_FOR_TEST = 10
 """With fewer labelled patients, a test split of the usual size holds only one or two."""
-
 
 _MAX_LISTED_FAILURES = 5
 
