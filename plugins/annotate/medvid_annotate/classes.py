@@ -6,7 +6,10 @@ A class's *label* is its value in the masks: its position in the list of classes
   *unknown* there, and not as background.
 - Deleting a class lowers all higher labels, so every stored drawing and mask is rewritten.
 
-A class that the user's source files define can be neither renamed nor deleted, since they are read again at each start.
+Deleting "cyst" from nodule (1), cyst (2), vessel (3) gives the *label mapping* 1 → 1, 2 → 0, 3 → 2.
+
+A *drawing* is the manual annotation of a frame, and a *proposal* is a trained model's prediction for a video. A class
+that the user's source files define can be neither renamed nor deleted, since they are read again at each start.
 """
 
 import shutil
@@ -71,9 +74,8 @@ def mark_new_classes_unknown(project: Project, num_old_classes: int, num_classes
                 store.write_drawing(frame, drawing.limit_to(range(1, num_old_classes + 1)), source_digest)
         if store.record_file.exists():
             record = store.record()
-            unknown_on = {
-                frame: [*record.unknown_on.get(frame, ()), *new_labels] for frame in {*record.drawn, *record.unknown_on}
-            }
+            manual_frames = {*record.drawn, *record.unknown_on}
+            unknown_on = {frame: [*record.unknown_on.get(frame, ()), *new_labels] for frame in manual_frames}
             store.update_record(key="", unknown=[*record.unknown, *new_labels], unknown_on=unknown_on)
 
 
@@ -88,7 +90,8 @@ def rename_class(project: Project, label: int, name: str) -> None:
     with project.lock:
         old_name = _require_editable_class(project, label, "rename", "give it the new name here too")
         other_label = folder.find_label(name)
-        if other_label not in (0, label):
+        is_name_taken = other_label not in (0, label)
+        if is_name_taken:
             if folder.classes[other_label - 1] not in folder.source_class_names:
                 raise DataError(f"There is already a class {name}. Choose another name.")
             delete_class(project, label, into=other_label)
@@ -106,6 +109,29 @@ def _record_rename(folder: AnnotatedFolder, old_name: str, new_name: str) -> Non
     folder.renamed_classes = {former: name for former, name in renamed.items() if name not in ("", former)}
 
 
+def _check_name(name: str) -> str:
+    name = name.strip()
+    if not name or not name.isprintable() or name.lower() == "background":
+        raise DataError(f"{name!r} cannot name a class. Name what you will draw, such as nodule.")
+    return name
+
+
+def _require_editable_class(project: Project, label: int, verb: str, next_step: str) -> str:
+    """Return the name of a class. Raise a DataError if the user's source files define it, since it would come back."""
+    if not 1 <= label <= len(project.classes):
+        raise DataError(f"There is no class {label}, as there are {len(project.classes)}.")
+    name = project.classes[label - 1]
+    if name in project.folder.source_class_names:
+        raise DataError(
+            f"The class {name} comes from your own files, which annotate never changes. To {verb} it, do so there and "
+            f"start annotate again. Then {next_step}."
+        )
+    return name
+
+
+# -- Deleting a class --------------------------------------------------------------------------------------------------
+
+
 def delete_class(project: Project, label: int, into: int = 0) -> Path:
     """Remove a class from all drawings and masks, and return the folder with a backup of the drawings.
 
@@ -121,7 +147,7 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
         # First, prepare the renumbered drawings in a staging folder, while the project is still unchanged.
         for video in project.videos:
             project.adopt_edits(video)
-        backup = next(path for n in count(1) if not (path := project.out / f"before-deleting-{n}").exists())
+        backup = _choose_backup_folder(project.out)
         staged = _stage_drawings(project, backup / "new", label_mapping)
         shutil.copyfile(project.out / HEADER_FILE, backup / HEADER_FILE)
         annotated_videos = {video for video in project.videos if project.keyframes(video)}
@@ -142,6 +168,48 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
             had_drawings_or_proposal = video in annotated_videos or bool(record.proposal)
             _renumber_masks(project, video, label_mapping, record, had_drawings_or_proposal)
     return backup
+
+
+def build_label_mapping(deleted: int, into: int = 0) -> Array:
+    """Return a lookup table from old to new labels after a class is deleted, or merged ``into`` another."""
+    label_mapping = np.arange(256, dtype=np.uint8)
+    label_mapping[deleted + 1 : UNLABELLED] -= 1
+    label_mapping[deleted] = label_mapping[into]
+    return label_mapping
+
+
+def _stage_drawings(project: Project, staging_folder: Path, label_mapping: Array) -> Path:
+    """Write all drawings with their new labels into a staging folder, and return the future folder ``drawn``."""
+    staged = staging_folder / "drawn"
+    staged.mkdir(parents=True)
+    num_classes = len(project.classes) - 1  # after the deletion
+    if missing := [path.name for path in (project.out / "drawn").glob("[!.]*") if path.name not in project.videos]:
+        shutil.rmtree(staging_folder.parent)
+        raise DataError(f"{missing[0]} has drawings, but its video cannot be read. Bring it back, or delete them.")
+    if not num_classes:
+        return staged
+    for store in map(project.store, project.videos):
+        target = replace(store, folder=replace(project.folder, path=staging_folder))
+        for frame in store.list_drawn_frames():
+            stored = store.read_drawing(frame)
+            if stored is None:
+                continue
+            old_drawing, source_digest = stored
+            drawing = old_drawing.renumber(label_mapping)
+            if drawing is None:
+                continue
+            source = project.read_source_drawing(store.name, frame)
+            # The source annotation is renumbered too. Its stored hash must follow, or it would seem to have changed.
+            if source is not None and hash_drawing(source) == source_digest:
+                source_digest = hash_drawing(source.renumber(label_mapping))
+            target.write_drawing(frame, drawing.complete(num_classes, store.size), source_digest)
+    return staged
+
+
+def _choose_backup_folder(out: Path) -> Path:
+    """Return the first of ``before-deleting-1``, ``before-deleting-2``, … that does not exist yet."""
+    candidates = (out / f"before-deleting-{number}" for number in count(1))
+    return next(path for path in candidates if not path.exists())
 
 
 def _swap_in_drawings(drawings_folder: Path, staged: Path, backup: Path) -> None:
@@ -168,62 +236,6 @@ def _renumber_proposal(store: VideoStore, old_record: MaskRecord, label_mapping:
         store.update_record(proposal=old_record.proposal | {"labels": labels})
     else:
         store.forget_proposal()
-
-
-def build_label_mapping(deleted: int, into: int = 0) -> Array:
-    """Return a lookup table from old to new labels after a class is deleted, or merged ``into`` another."""
-    label_mapping = np.arange(256, dtype=np.uint8)
-    label_mapping[deleted + 1 : UNLABELLED] -= 1
-    label_mapping[deleted] = label_mapping[into]
-    return label_mapping
-
-
-def _check_name(name: str) -> str:
-    name = name.strip()
-    if not name or not name.isprintable() or name.lower() == "background":
-        raise DataError(f"{name!r} cannot name a class. Name what you will draw, such as nodule.")
-    return name
-
-
-def _require_editable_class(project: Project, label: int, verb: str, next_step: str) -> str:
-    """Return the name of a class. Raise a DataError if the user's source files define it, since it would come back."""
-    if not 1 <= label <= len(project.classes):
-        raise DataError(f"There is no class {label}, as there are {len(project.classes)}.")
-    name = project.classes[label - 1]
-    if name in project.folder.source_class_names:
-        raise DataError(
-            f"The class {name} comes from your own files, which annotate never changes. To {verb} it, do so there and "
-            f"start annotate again. Then {next_step}."
-        )
-    return name
-
-
-def _stage_drawings(project: Project, staging_folder: Path, label_mapping: Array) -> Path:
-    """Write all drawings with their new labels into a staging folder, and return the future folder ``drawn``."""
-    staged = staging_folder / "drawn"
-    staged.mkdir(parents=True)
-    num_classes = len(project.classes) - 1
-    if missing := [path.name for path in (project.out / "drawn").glob("[!.]*") if path.name not in project.videos]:
-        shutil.rmtree(staging_folder.parent)
-        raise DataError(f"{missing[0]} has drawings, but its video cannot be read. Bring it back, or delete them.")
-    if not num_classes:
-        return staged
-    for store in map(project.store, project.videos):
-        target = replace(store, folder=replace(project.folder, path=staging_folder))
-        for frame in store.list_drawn_frames():
-            stored = store.read_drawing(frame)
-            if stored is None:
-                continue
-            old_drawing, source_digest = stored
-            drawing = old_drawing.renumber(label_mapping)
-            if drawing is None:
-                continue
-            source = project.read_source_drawing(store.name, frame)
-            # The source annotation is renumbered too. Its stored hash must follow, or it would seem to have changed.
-            if source is not None and hash_drawing(source) == source_digest:
-                source_digest = hash_drawing(source.renumber(label_mapping))
-            target.write_drawing(frame, drawing.complete(num_classes, store.size), source_digest)
-    return staged
 
 
 def _renumber_masks(
@@ -260,5 +272,5 @@ def _renumber_masks(
 
 def _renumber_unknown(unknown: Sequence[int], label_mapping: Array) -> list[int]:
     """Return the new labels of some unknown classes. Two that become one stay unknown only if both were."""
-    known = {0, *np.delete(label_mapping, list(unknown)).tolist()}
-    return sorted({int(label_mapping[label]) for label in unknown} - known)
+    known_labels = {0, *np.delete(label_mapping, list(unknown)).tolist()}  # the new labels of all other classes
+    return sorted({int(label_mapping[label]) for label in unknown} - known_labels)

@@ -6,8 +6,15 @@ A `Drawing` annotates a frame either with a label map of all classes, or with on
     Drawing((Mark(1, mask=outline),))                         # class 1 is outlined, all others are unknown
     Drawing((Mark(1, box=(10, 20, 50, 60)), Mark(2)))         # SAM 2 must outline class 1; class 2 is absent
 
-A class is *absent* if the annotator marked it as not visible, and *unknown* if they did not annotate it at all. A box
-or clicks are a *prompt*. Where outlines of several classes overlap, the hidden ones are kept too (see ``layers.py``).
+A class is *absent* if the annotator marked it as not visible, and *unknown* if they did not annotate it at all. An
+*outline* is the binary mask of an object, and a *prompt* is a box or clicks.
+
+A label map shows only the top class of each pixel. Where outlines overlap, the classes below are kept in *hidden
+layers*. For a row of five pixels in which class 2 is painted over class 1::
+
+    visible label map    0 1 2 2 0
+    hidden layer         0 0 1 0 0
+
 Drawings are immutable, and their coordinates are (x, y) in pixels, with 0 at the centre of the first pixel.
 """
 
@@ -74,8 +81,14 @@ class Mark:
     def is_redundant_with(self, marks: Iterable[Mark]) -> bool:
         """Return whether it is a box or clicks for an object that one of these marks already outlines.
 
-        Positive clicks decide. Without any, the box must contain half of a connected component of an outline, or be
-        half filled by one.
+        =========================  ===================================================================
+        if it has                  it is redundant if
+        =========================  ===================================================================
+        a mask that it corrects    that mask touches an outline
+        else, positive clicks      one of them is on an outline
+        else, a box                the box matches an outline; see `_box_matches_component`
+        only negative clicks       its class has any outline
+        =========================  ===================================================================
         """
         masks = [mark.mask for mark in marks if mark.label == self.label and mark.mask is not None]
         if not self.is_prompt or not masks:
@@ -123,42 +136,70 @@ class Drawing:
     ignored: Array | None = None
     covered: tuple[Array, ...] = ()
 
+    # -- What it annotates ---------------------------------------------------------------------------------------------
+
     @property
     def is_complete(self) -> bool:
         """Whether it leaves nothing to the model."""
         return self.mask is not None and not any(mark.is_prompt for mark in self.marks)
 
+    def find_unknown(self, labels: Iterable[int]) -> list[int]:
+        """Return those of the given classes that it does not annotate, not even as absent."""
+        if self.mask is not None:  # a label map annotates every class
+            return []
+        annotated_labels = {mark.label for mark in self.marks}
+        return [label for label in labels if label not in annotated_labels]
+
+    def find_outlined(self, num_classes: int) -> set[int]:
+        """Return the classes that it outlines or marks absent, without boxes or clicks that need the model."""
+        labels = set(range(1, num_classes + 1))
+        prompted_labels = {mark.label for mark in self.marks if mark.is_prompt}
+        return labels.difference(self.find_unknown(labels), prompted_labels)
+
+    def find_ignored(self) -> Array | None:
+        """Return the pixels that are to stay unlabelled, bool [H,W]; None if there are none."""
+        ignored = self.ignored if self.mask is None else self.mask == UNLABELLED
+        return ignored if ignored is not None and ignored.any() else None
+
+    def check(self, size: Size, num_classes: int, location: str) -> None:
+        """Check that the drawing fits the frame size and the number of classes.
+
+        Raises:
+            DataError: it does not; the message begins with ``location``.
+        """
+        height, width = size
+        if self.mask is None and not self.marks:
+            raise DataError(f"{location}: the drawing is empty. Give a mask, a box or clicks.")
+        mark_masks = [mask for mark in self.marks for mask in (mark.mask, mark.corrects)]
+        for mask in (self.mask, *self.covered, *mark_masks):
+            if mask is not None and mask.shape != size:
+                shape = " x ".join(map(str, mask.shape[::-1]))
+                raise DataError(f"{location}: the mask has {shape} pixels, the frame {width} x {height}.")
+        used_labels = {mark.label for mark in self.marks}
+        if self.mask is not None:
+            used_labels |= set(np.unique(self.mask[self.mask != 0]).tolist()) - {0, UNLABELLED}
+        if invalid_labels := sorted(used_labels - set(range(1, num_classes + 1))):
+            raise DataError(
+                f"{location}: there is no class {invalid_labels[0]}, as there are {num_classes}. Add it first."
+            )
+        for mark in self.marks:
+            mark.check(size, location)
+
+    # -- Conversion between a label map and marks ----------------------------------------------------------------------
+
     def all_marks(self) -> tuple[Mark, ...]:
         """Return the marks, and one for each class of ``mask`` that none of them outlines."""
         if self.mask is None:
             return self.marks
-        outlined = {0, UNLABELLED, *(mark.label for mark in self.marks if mark.mask is not None)}
-        labels = [label for label in list_labels(self.mask) if label not in outlined]
+        labels_with_outline = {mark.label for mark in self.marks if mark.mask is not None}
+        labels = [label for label in list_labels(self.mask) if label not in (0, UNLABELLED, *labels_with_outline)]
         return (*(Mark(label, mask=self.mask == label) for label in labels), *self.marks)
 
-    def list_marks_with_hidden_pixels(self) -> list[Mark]:
-        """Return `all_marks`, with each outline extended by its pixels that another class covers."""
-        marks = list(self.all_marks())
-        if not self.covered:
-            return marks
-        layers = Layers.from_stack((), self.covered)
-        hidden_labels = {label for layer in self.covered for label in list_labels(layer)}
-        for label in sorted(hidden_labels & self.find_outlined(_MAX_LABEL)):
-            masks = [mark.mask for mark in marks if mark.label == label and mark.mask is not None]
-            covered = layers.find_full_mask(label) & ~np.any(masks, axis=0)
-            if not covered.any():
-                continue
-            # The covered pixels join the class's mark without an instance id, which is created if necessary.
-            index = next((index for index, mark in enumerate(marks) if mark.track == (label, 0)), None)
-            if index is None:
-                marks.append(Mark(label, mask=covered))
-            else:
-                visible = marks[index].mask
-                marks[index] = Mark(label, mask=covered if visible is None else visible | covered)
-        return marks
-
     def limit_to(self, labels: Iterable[int]) -> Drawing:
-        """Convert a drawing with a ``mask`` to marks for the given classes, so that any other class is unknown."""
+        """Convert a drawing with a ``mask`` to marks for the given classes, so that any other class is unknown.
+
+        With the labels 1 and 2, a label map that shows only class 1 becomes ``Mark(1, mask=…), Mark(2)``.
+        """
         if self.mask is None:
             return self
         has_class = _find_class_pixels(self.mask)  # a file may have drawn the background over an outline
@@ -167,11 +208,6 @@ class Drawing:
         # An empty mark means that the class is absent. If the class has numbered objects, it means "no others".
         absent = (Mark(label) for label in labels if label not in annotated_labels)
         return Drawing((*marks, *absent), ignored=self.find_ignored(), covered=self.covered)
-
-    def find_unknown(self, labels: Iterable[int]) -> list[int]:
-        """Return those of the given classes that it does not annotate, not even as absent."""
-        annotated_labels = {mark.label for mark in self.marks}
-        return [label for label in labels if self.mask is None and label not in annotated_labels]
 
     def complete(self, num_classes: int, size: Size) -> Drawing:
         """Return it with a full ``mask`` if it outlines every class or marks it absent, and otherwise unchanged."""
@@ -184,8 +220,10 @@ class Drawing:
 
     def list_instance_marks(self) -> tuple[Mark, ...]:
         """Return the marks that a label map cannot represent: those of the classes with instance ids."""
-        numbered = {mark.label for mark in self.marks if mark.object}
-        return tuple(mark for mark in self.marks if mark.label in numbered and (mark.object or mark.is_present))
+        labels_with_ids = {mark.label for mark in self.marks if mark.object}
+        return tuple(mark for mark in self.marks if mark.label in labels_with_ids and (mark.object or mark.is_present))
+
+    # -- Conversion to and from layers, which include the hidden pixels ------------------------------------------------
 
     def list_stack(self, size: Size) -> list[Array]:
         """Return label maps [H,W] from top to bottom: first the visible class of each pixel, then the hidden ones."""
@@ -198,38 +236,38 @@ class Drawing:
         return pack_stack([top, *self.covered, *lower, *ignored])
 
     def to_layers(self, size: Size, settled: Collection[int]) -> Layers:
-        """Return its outlines as `Layers`, which annotate the ``settled`` classes and those that have an outline."""
+        """Return its outlines as `Layers`. The ``settled`` classes count as annotated there even without an outline."""
         with_outline = {mark.label for mark in self.all_marks() if mark.mask is not None}
         return Layers(frozenset(with_outline.union(settled)), tuple(self.list_stack(size)))
 
     def with_layers(self, layers: Layers, labels: Collection[int]) -> Drawing:
         """Return a drawing whose outlines of ``labels`` come from ``layers``. The marks of other classes are kept."""
-        others = [mark for mark in self.marks if mark.label not in labels]
+        other_marks = [mark for mark in self.marks if mark.label not in labels]
         top, *lower = layers.select_in_order(labels).stack
-        outlines = [Mark(label, mask=top == label if label in top else None) for label in sorted(labels)]
-        covered: list[Array] = []
+        new_marks = [Mark(label, mask=(top == label) if label in top else None) for label in sorted(labels)]
+        hidden_layers: list[Array] = []
         if lower:
-            # Where a class outside `labels` covers an outline, it stays as a placeholder that records their order.
-            covers_outline = ~np.isin(top, list(labels)) & (lower[0] > 0)
-            covered = pack_stack([top * covers_outline, *lower])
-        ignored = top == UNLABELLED if UNLABELLED in top else None
-        return Drawing((*others, *outlines), ignored=ignored, covered=tuple(covered))
+            # Where another class lies on top of a new outline, keep its label too, so that their order is not lost.
+            is_other_class_on_top = ~np.isin(top, list(labels)) & (lower[0] > 0)
+            hidden_layers = pack_stack([top * is_other_class_on_top, *lower])
+        ignored = (top == UNLABELLED) if UNLABELLED in top else None
+        return Drawing((*other_marks, *new_marks), ignored=ignored, covered=tuple(hidden_layers))
 
-    def without(self, label: int) -> Drawing | None:
-        """Remove a class from a drawing that has no ``mask``, so that it is unknown. None if nothing is left."""
-        table = np.arange(256, dtype=np.uint8)
-        table[label] = 0
-        return self.renumber(table)
+    def list_marks_with_hidden_pixels(self) -> list[Mark]:
+        """Return `all_marks`, with each outline extended by its pixels that another class covers."""
+        marks = list(self.all_marks())
+        if not self.covered:
+            return marks
+        layers = Layers.from_stack((), self.covered)
+        hidden_labels = {label for layer in self.covered for label in list_labels(layer)}
+        for label in sorted(hidden_labels & self.find_outlined(_MAX_LABEL)):
+            masks = [mark.mask for mark in marks if mark.label == label and mark.mask is not None]
+            hidden_pixels = layers.find_full_mask(label) & ~np.any(masks, axis=0)
+            if hidden_pixels.any():
+                marks = _extend_class_mark(marks, label, hidden_pixels)
+        return marks
 
-    def find_outlined(self, num_classes: int) -> set[int]:
-        """Return the classes that it outlines or marks absent, without boxes or clicks that need the model."""
-        labels = set(range(1, num_classes + 1))
-        return labels.difference(self.find_unknown(labels), (mark.label for mark in self.marks if mark.is_prompt))
-
-    def find_ignored(self) -> Array | None:
-        """Return the pixels that are to stay unlabelled, bool [H,W]; None if there are none."""
-        ignored = self.ignored if self.mask is None else self.mask == UNLABELLED
-        return ignored if ignored is not None and ignored.any() else None
+    # -- Changing labels -----------------------------------------------------------------------------------------------
 
     def renumber(self, label_mapping: Array) -> Drawing | None:
         """Return it with each label n mapped to ``label_mapping[n]``. Those mapped to 0 are dropped; None if empty."""
@@ -245,6 +283,14 @@ class Drawing:
         if self.mask is None:
             return drawing.with_layers(layers, drawing.find_outlined(_MAX_LABEL))
         return replace(drawing, mask=layers.label_map, covered=layers.stack[1:])
+
+    def without(self, label: int) -> Drawing | None:
+        """Remove a class from a drawing that has no ``mask``, so that it is unknown. None if nothing is left."""
+        label_mapping = np.arange(256, dtype=np.uint8)
+        label_mapping[label] = 0
+        return self.renumber(label_mapping)
+
+    # -- Merging two drawings of a frame -------------------------------------------------------------------------------
 
     def merge_over(self, other: Drawing) -> Drawing:
         """Merge this drawing (the upper) over another (the lower), object by object.
@@ -263,15 +309,18 @@ class Drawing:
         if self.mask is not None:
             return self
         lower_marks = other.all_marks()
+        # An upper outline or absence replaces the lower outline of its object.
         upper_outlines_and_absences = [mark for mark in self.marks if not mark.is_prompt]
         kept_lower_outlines = [
             mark
             for mark in lower_marks
             if mark.mask is not None and not _has_matching_track(upper_outlines_and_absences, mark)
         ]
+        # An upper prompt is dropped if a remaining lower outline already shows its object.
         kept_upper_marks = [mark for mark in self.marks if not mark.is_redundant_with(kept_lower_outlines)]
         if not kept_upper_marks:
             return other
+        # Any other lower mark stays unless an upper mark is for the same object.
         kept_lower_marks = [
             mark
             for mark in lower_marks
@@ -297,26 +346,14 @@ class Drawing:
         remaining_marks = [mark for mark in self.all_marks() if not mark.is_redundant_with(outlines)]
         return replace(self, marks=(*outlines, *remaining_marks), mask=mask)
 
-    def check(self, size: Size, num_classes: int, location: str) -> None:
-        """Check that the drawing fits the frame size and the number of classes.
 
-        Raises:
-            DataError: it does not; the message begins with ``location``.
-        """
-        height, width = size
-        if self.mask is None and not self.marks:
-            raise DataError(f"{location}: the drawing is empty. Give a mask, a box or clicks.")
-        for mask in (self.mask, *self.covered, *(array for mark in self.marks for array in (mark.mask, mark.corrects))):
-            if mask is not None and mask.shape != size:
-                shape = " x ".join(map(str, mask.shape[::-1]))
-                raise DataError(f"{location}: the mask has {shape} pixels, the frame {width} x {height}.")
-        values = set() if self.mask is None else set(np.unique(self.mask[self.mask != 0]).tolist()) - {0, UNLABELLED}
-        if invalid_labels := sorted({*values, *(mark.label for mark in self.marks)} - set(range(1, num_classes + 1))):
-            raise DataError(
-                f"{location}: there is no class {invalid_labels[0]}, as there are {num_classes}. Add it first."
-            )
-        for mark in self.marks:
-            mark.check(size, location)
+def _extend_class_mark(marks: list[Mark], label: int, pixels: Array) -> list[Mark]:
+    """Return the marks with pixels added to a class's mark without an instance id, which is created if necessary."""
+    for index, mark in enumerate(marks):
+        if mark.track == (label, 0):
+            extended = Mark(label, mask=pixels if mark.mask is None else mark.mask | pixels)
+            return [*marks[:index], extended, *marks[index + 1 :]]
+    return [*marks, Mark(label, mask=pixels)]
 
 
 def _is_near_mask(point: Point, mask: Array) -> bool:
@@ -341,9 +378,14 @@ def _find_class_pixels(mask: Array) -> Array:
 
 
 def _fit_placeholders(layer: Array, upper_marks: Iterable[Mark], lower_marks: Collection[Mark]) -> Array:
-    """Trim the placeholders (see `Layers`) in a hidden layer to the outlines that the lower marks really have."""
+    """Return a hidden layer in which the classes that only the lower marks annotate are trimmed to their outlines.
+
+    The upper drawing holds such a class only as a placeholder, which records whether it lies above or below the others.
+    """
     layer = layer.copy()
-    for label in {mark.label for mark in lower_marks if not mark.is_prompt} - {mark.label for mark in upper_marks}:
+    lower_labels = {mark.label for mark in lower_marks if not mark.is_prompt}
+    upper_labels = {mark.label for mark in upper_marks}
+    for label in lower_labels - upper_labels:
         masks = [mark.mask for mark in lower_marks if mark.label == label and mark.mask is not None]
         layer[(layer == label) & ~np.any(masks, axis=0)] = 0
     return layer

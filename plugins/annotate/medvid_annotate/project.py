@@ -7,21 +7,23 @@ The command ``annotate`` and the annotation page both work through `Project`. A 
     annotation made in this project --------+              +--> final mask (a PNG file)
     masks predicted by SAM 2 or by a trained model --------+
 
-This module merges and stores; ``propagation.py`` runs SAM 2. The terms:
+This module stores and looks up; ``propagation.py`` runs SAM 2. The terms:
 
 - A *drawing* is the manual annotation of one frame (outlines, boxes or clicks), and that frame is a *keyframe*.
 - The *plan* of a video lists its keyframes, and how far the objects of each are tracked.
 - A *proposal* is a trained model's prediction for a whole video.
-- A class is *settled* on a keyframe if it is outlined or marked absent there, so that it needs no prediction.
-- A class is *unknown* in a video if nobody has annotated it. That differs from absent: its pixels are not known.
-- The *coverage* of a video's masks lists its unknown and its absent classes.
+- The *coverage* of a video's masks says which classes are *absent* and which are *unknown*.
+
+For example, a project has the classes nodule, cyst and vessel. On frame 10 of a video, the user outlines a nodule, and
+marks the cyst as not visible. The plan then tracks the nodule from keyframe 10. The cyst is absent from this video. The
+vessel is unknown, because nobody has looked for it.
 
 Out-of-date masks are detected as in a cache: a video's `MaskRecord` stores, as ``key``, a hash of the inputs from which
 its masks were computed (`Project.hash_plan`). If the present inputs have another hash, the masks must be recomputed.
 """
 
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -36,6 +38,7 @@ from medvid_annotate.classes import mark_new_classes_unknown
 from medvid_annotate.drawings import Drawing
 from medvid_annotate.layers import Layers, Size
 from medvid_annotate.masks import ClassCoverage, FrameMask, MaskOrigin
+from medvid_annotate.merging import merge_with_source
 from medvid_annotate.model import Sam2Loader
 from medvid_annotate.opening import open_folder
 from medvid_annotate.plan import Keyframe, PropagationPlan, hash_drawing
@@ -44,7 +47,7 @@ from medvid_annotate.review import VIDEOS_TABLE, RankedVideo, Review, UncertainF
 from medvid_annotate.sources import DrawingLoaders, read_sources
 from medvid_annotate.store import MaskRecord, VideoStore
 from medvid_core.arrays import Array
-from medvid_core.data.cases import Case, drop_masks
+from medvid_core.data.cases import Case, Index, drop_masks
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError, did_you_mean
 from medvid_core.io.files import NoLocksError, hold_lock
@@ -130,6 +133,8 @@ class Project:
         self._reviews: dict[str, _CachedReview] = {}
         self.read_source()
 
+    # -- Videos and classes --------------------------------------------------------------------------------------------
+
     def read_source(self) -> None:
         """Index the videos, and the annotations in the user's source files.
 
@@ -137,16 +142,7 @@ class Project:
         """
         index = self.folder.list_source()
         num_old_classes = len(self.classes)
-        skipped: dict[str, str] = {}
-        loaders_by_original_id = read_sources(self.folder, index, skipped)
-        # Pseudonymisation may change the case ids but keeps their order, so the old and new ids are paired by position.
-        original_ids = [case.case_id for case in index.cases]
-        index = pseudonymise_index(replace(index, skipped={**index.skipped, **skipped}))
-        loaders_by_id = {
-            case.case_id: loaders_by_original_id[original_id]
-            for original_id, case in zip(original_ids, index.cases, strict=True)
-            if original_id in loaders_by_original_id
-        }
+        index, loaders_by_id = self._read_source_annotations(index)
         unreadable = self._add_videos([case for case in index.cases if case.case_id in loaders_by_id], loaders_by_id)
         self.skipped = {**index.skipped, **unreadable}
         self.out.mkdir(parents=True, exist_ok=True)
@@ -155,6 +151,19 @@ class Project:
             mark_new_classes_unknown(self, num_old_classes, len(self.classes))
         self.folder.save()
         self.notes = [write_paths(self.out, index.paths)] if index.paths else []
+
+    def _read_source_annotations(self, index: Index) -> tuple[Index, dict[str, DrawingLoaders]]:
+        """Return the pseudonymised index, and the loaders of each case's annotations by its new id."""
+        skipped: dict[str, str] = {}
+        loaders_by_original_id = read_sources(self.folder, index, skipped)
+        pseudonymised = pseudonymise_index(replace(index, skipped={**index.skipped, **skipped}))
+        # Pseudonymisation may change the case ids but keeps their order, so the old and new cases pair by position.
+        loaders_by_id = {
+            case.case_id: loaders_by_original_id[original.case_id]
+            for original, case in zip(index.cases, pseudonymised.cases, strict=True)
+            if original.case_id in loaders_by_original_id
+        }
+        return pseudonymised, loaders_by_id
 
     def _add_videos(self, cases: list[Case], loaders_by_id: dict[str, DrawingLoaders]) -> dict[str, str]:
         """Register the cases as videos of the project. Return the error of each that cannot be read, by case id."""
@@ -170,12 +179,10 @@ class Project:
     def list_selected_videos(self) -> list[ProjectVideo]:
         """Return the videos that ``only`` names, or all."""
         by_id = {video.case.case_id: video for video in self.videos.values()}
-        # The user may give a case's original id, although the project knows the case by its pseudonym.
-        pseudonyms = {name: pseudonym("patient", name) for name in self._selected_case_ids if name not in by_id}
-        only = [pseudonyms[name] if pseudonyms.get(name) in by_id else name for name in self._selected_case_ids]
-        if unknown := next((name for name in only if name not in by_id), ""):
-            raise DataError(f"--only {unknown}: there is no such video.{did_you_mean(unknown, by_id)}")
-        return [by_id[name] for name in dict.fromkeys(only)] or list(self.videos.values())
+        selected_ids = [_resolve_case_id(given_id, by_id) for given_id in self._selected_case_ids]
+        if unknown_id := next((case_id for case_id in selected_ids if case_id not in by_id), ""):
+            raise DataError(f"--only {unknown_id}: there is no such video.{did_you_mean(unknown_id, by_id)}")
+        return [by_id[case_id] for case_id in dict.fromkeys(selected_ids)] or list(self.videos.values())
 
     @property
     def classes(self) -> tuple[str, ...]:
@@ -190,6 +197,112 @@ class Project:
         if not 0 <= frame < frames:
             raise DataError(f"{video} has no frame {frame}: its frames are 0 to {frames - 1}.")
         return VideoStore(self.folder, video, self.videos[video].size)
+
+    # -- Reading drawings ----------------------------------------------------------------------------------------------
+
+    def keyframes(self, video: str) -> list[int]:
+        """Return the frames on which a person drew anything."""
+        annotated_frames = {*self.store(video).list_drawn_frames(), *self._source_loaders[video]}
+        return sorted(annotated_frames.intersection(range(self.videos[video].frames)))
+
+    def read_source_drawing(self, video: str, frame: int) -> Drawing | None:
+        """Return a frame's annotation in the user's source files."""
+        load = self._source_loaders[video].get(frame)
+        return load() if load else None
+
+    def drawing(self, video: str, frame: int) -> Drawing | None:
+        """Return a frame's manual annotation: what was drawn in this project, merged over the user's source files.
+
+        Outlines from this project take precedence. The result is None if neither annotates the frame.
+        """
+        stored = self.store(video, frame).read_drawing(frame)
+        if stored is not None and stored.drawing.is_complete:
+            return stored.drawing
+        source = self.read_source_drawing(video, frame)
+        if source is None:
+            return stored.drawing if stored else None
+        return merge_with_source(stored, source, self.folder, self.videos[video].size)
+
+    def list_conflicts(self, video: str) -> list[int]:
+        """Return the frames that were drawn in this project, and have changed in the user's source files since."""
+        store = self.store(video)
+        frames = []
+        for frame in store.list_drawn_frames():
+            stored = store.read_drawing(frame)
+            if stored is None:
+                continue
+            source_digest = hash_drawing(self.read_source_drawing(video, frame))
+            # No conflict if the source has no annotation, is unchanged, or equals the drawing that is used.
+            if source_digest not in ("", stored.source_digest, hash_drawing(self.drawing(video, frame))):
+                frames.append(frame)
+        return frames
+
+    # -- The plan, and the coverage of classes -------------------------------------------------------------------------
+
+    def plan(self, video: str) -> PropagationPlan:
+        """Return a video's propagation plan: which objects are tracked from which keyframes."""
+        keyframes = filter(None, (self._summarise_keyframe(video, frame) for frame in self.keyframes(video)))
+        proposal = self.proposal(video)
+        proposed_labels = filter(None, proposal.labels) if proposal else ()
+        return PropagationPlan(list(keyframes), self.videos[video].frames, proposed_labels)
+
+    def proposal(self, video: str) -> Proposal | None:
+        """Return what a trained model has proposed for a video, if anything."""
+        store = self.store(video)
+        entry = store.record().proposal
+        return Proposal(store.proposal_file, entry["model"], entry["labels"]) if entry else None
+
+    def _summarise_keyframe(self, video: str, frame: int) -> Keyframe | None:
+        """Return a frame's entry in the plan; None if it has no drawing.
+
+        A class is *settled* on a keyframe if it is outlined or marked absent there, so that it needs no prediction.
+        """
+        drawing = self.drawing(video, frame)
+        if drawing is None:
+            return None
+        settled = drawing.find_outlined(len(self.classes))
+        source = None if drawing.is_complete else self.read_source_drawing(video, frame)
+        # The outlines of an incomplete source annotation may lack an object. In that case, only the classes that were
+        # outlined in this project are settled.
+        if source and not source.is_complete:
+            stored = self.store(video).read_drawing(frame)
+            settled &= stored.drawing.find_outlined(len(self.classes)) if stored else set()
+        return Keyframe.from_drawing(frame, drawing, settled)
+
+    def find_coverage(self, video: str, plan: PropagationPlan, record: MaskRecord | None = None) -> ClassCoverage:
+        """Return which classes are unknown, and which absent, in the masks that a video has now.
+
+        Propagated masks hold only the classes that were annotated when they were computed, so their record decides. If
+        only the keyframes have masks, these follow the drawings at once, so the plan decides.
+        """
+        record = record or self.store(video).record()
+        has_propagated_masks = bool(record.model_labelled.difference(plan.keyframes))
+        if has_propagated_masks:
+            return self._build_coverage(plan, record.unknown)
+        return self.find_planned_coverage(video, plan)
+
+    def find_planned_coverage(self, video: str, plan: PropagationPlan) -> ClassCoverage:
+        """Return which classes a video's masks will hold once all of them are recomputed."""
+        return self._build_coverage(plan, self.list_unknown_classes(video, plan))
+
+    def _build_coverage(self, plan: PropagationPlan, unknown: Iterable[int]) -> ClassCoverage:
+        # A class is absent from the video if it is annotated, but no keyframe shows it and no model proposed it.
+        tracked_labels = {label for label, _ in plan.tracks}
+        absent = plan.annotated_labels - plan.proposed - tracked_labels
+        all_labels = frozenset(range(1, len(self.classes) + 1))
+        return ClassCoverage(all_labels, frozenset(unknown), frozenset(absent))
+
+    def list_unknown_classes(self, video: str, plan: PropagationPlan) -> list[int]:
+        """Return the classes that no drawing, source file or proposal annotates in a video."""
+        source_class_names = self.folder.source_class_names if self._source_loaders[video] else ()
+        annotated_labels = plan.annotated_labels
+        return [
+            label
+            for label, name in enumerate(self.classes, 1)
+            if label not in annotated_labels and name not in source_class_names
+        ]
+
+    # -- Reading masks -------------------------------------------------------------------------------------------------
 
     def mask(self, video: str, frame: int) -> tuple[Array | None, MaskOrigin]:
         """Return a frame's label map, uint8 [H,W], and its origin. The label map is None for an unlabelled frame."""
@@ -215,97 +328,6 @@ class Project:
                 origins[frame] = "drawn"
         return origins
 
-    def keyframes(self, video: str) -> list[int]:
-        """Return the frames on which a person drew anything."""
-        annotated_frames = {*self.store(video).list_drawn_frames(), *self._source_loaders[video]}
-        return sorted(annotated_frames.intersection(range(self.videos[video].frames)))
-
-    def read_source_drawing(self, video: str, frame: int) -> Drawing | None:
-        """Return a frame's annotation in the user's source files."""
-        load = self._source_loaders[video].get(frame)
-        return load() if load else None
-
-    def drawing(self, video: str, frame: int) -> Drawing | None:
-        """Return a frame's manual annotation: what was drawn in this project, merged over the user's source files.
-
-        Outlines from this project take precedence. The result is None if neither annotates the frame.
-        """
-        project_drawing, source_digest = self.store(video, frame).read_drawing(frame) or (None, "")
-        if project_drawing is not None and project_drawing.is_complete:
-            return project_drawing
-        source = self.read_source_drawing(video, frame)
-        if source is None:
-            return project_drawing
-        if project_drawing is not None and hash_drawing(source) != source_digest:
-            # The source annotation has changed since the frame was drawn here, so it may have new outlines.
-            project_drawing = project_drawing.merge_outlines(source)
-        return self._merge_over_source(project_drawing, source, self.videos[video].size)
-
-    def _merge_over_source(self, project_drawing: Drawing | None, source: Drawing, size: Size) -> Drawing:
-        """Return the annotation from the user's source files, with this project's drawing on top of it."""
-        # A source label map says nothing about classes that were added here, so it must not mark them as absent.
-        added_classes = set(self.folder.added_classes) - self.folder.source_class_names
-        source_labels = [label for label, name in enumerate(self.classes, 1) if name not in added_classes]
-        source_as_marks = source.limit_to(source_labels)
-        merged = source_as_marks if project_drawing is None else project_drawing.merge_over(source_as_marks)
-        project_adds_nothing = merged is source_as_marks
-        if project_adds_nothing:
-            return source_as_marks if added_classes else source
-        return merged.complete(len(self.classes), size) if source.is_complete else merged
-
-    def _summarise_keyframe(self, video: str, frame: int) -> Keyframe | None:
-        """Return the summary of a frame's drawing; None if it has none."""
-        drawing = self.drawing(video, frame)
-        if drawing is None:
-            return None
-        settled = drawing.find_outlined(len(self.classes))
-        source = None if drawing.is_complete else self.read_source_drawing(video, frame)
-        # The outlines of an incomplete source annotation may lack an object. In that case, only the classes that were
-        # outlined in this project are settled.
-        if source and not source.is_complete:
-            stored = self.store(video).read_drawing(frame)
-            settled &= stored.drawing.find_outlined(len(self.classes)) if stored else set()
-        return Keyframe.from_drawing(frame, drawing, settled)
-
-    def list_unknown_classes(self, video: str, plan: PropagationPlan) -> list[int]:
-        """Return the classes that no drawing, source file or proposal annotates in a video."""
-        source_class_names = self.folder.source_class_names if self._source_loaders[video] else ()
-        annotated_labels = plan.annotated_labels
-        return [
-            label
-            for label, name in enumerate(self.classes, 1)
-            if label not in annotated_labels and name not in source_class_names
-        ]
-
-    def find_coverage(self, video: str, plan: PropagationPlan, record: MaskRecord | None = None) -> ClassCoverage:
-        """Return which classes are unknown, and which absent, in the masks that a video has now.
-
-        Propagated masks hold only the classes that were annotated when they were computed, so their record decides. If
-        only the keyframes have masks, these follow the drawings at once, so the plan decides.
-        """
-        record = record or self.store(video).record()
-        has_propagated_masks = bool(record.model_labelled.difference(plan.keyframes))
-        if has_propagated_masks:
-            return self._build_coverage(plan, record.unknown)
-        return self.find_planned_coverage(video, plan)
-
-    def find_planned_coverage(self, video: str, plan: PropagationPlan) -> ClassCoverage:
-        """Return which classes a video's masks will hold once all of them are recomputed."""
-        return self._build_coverage(plan, self.list_unknown_classes(video, plan))
-
-    def _build_coverage(self, plan: PropagationPlan, unknown: Iterable[int]) -> ClassCoverage:
-        # A class is absent from the video if it is annotated, but no keyframe shows it and no model proposed it.
-        tracked_labels = {label for label, _ in plan.tracks}
-        absent = plan.annotated_labels - plan.proposed - tracked_labels
-        all_labels = frozenset(range(1, len(self.classes) + 1))
-        return ClassCoverage(all_labels, frozenset(unknown), frozenset(absent))
-
-    def read_predicted(self, video: str, frame: int, plan: PropagationPlan, record: MaskRecord | None = None) -> Layers:
-        """Return a frame's predicted masks from the last propagation, including their hidden pixels."""
-        store = self.store(video, frame)
-        settled = plan.keyframes[frame].settled if frame in plan.keyframes else ()
-        return store.read_predicted(frame, record or store.record(), settled)
-
     def derive_mask(
         self, video: str, frame: int, plan: PropagationPlan, coverage: ClassCoverage, predicted: Layers | None = None
     ) -> FrameMask:
@@ -313,6 +335,14 @@ class Project:
         keyframe = plan.keyframes.get(frame)
         drawing = self.drawing(video, frame) if keyframe else None
         return coverage.derive_mask(keyframe, drawing, predicted or self.read_predicted(video, frame, plan))
+
+    def read_predicted(self, video: str, frame: int, plan: PropagationPlan, record: MaskRecord | None = None) -> Layers:
+        """Return a frame's predicted masks from the last propagation, including their hidden pixels."""
+        store = self.store(video, frame)
+        settled = plan.keyframes[frame].settled if frame in plan.keyframes else ()
+        return store.read_predicted(frame, record or store.record(), settled)
+
+    # -- Changing drawings, and the masks of their frames --------------------------------------------------------------
 
     def draw(self, video: str, frame: int, drawing: Drawing | None) -> None:
         """Set a frame's drawing. None removes it, which leaves the annotation in the user's source files."""
@@ -325,8 +355,33 @@ class Project:
                 # A mask file that was edited in an image editor would be overwritten, so its edit is merged in first.
                 edited_mask = store.read_edited_mask(frame, store.record().checksums)
                 if edited_mask is not None:
-                    drawing = drawing.merge_over(self._read_edit(video, frame, plan, edited_mask))
+                    drawing = drawing.merge_over(self._convert_edited_mask(video, frame, plan, edited_mask))
             self._store_drawing(video, frame, drawing, plan)
+
+    def adopt_edits(self, video: str) -> list[int]:
+        """Convert masks that were edited by hand in the output folder to drawings, and return their frames."""
+        store = self.store(video)
+        adopted = []
+        with self.lock:
+            checksums = store.record().checksums
+            plan = None
+            for frame in store.list_masked_frames():
+                if frame >= self.videos[video].frames:
+                    continue
+                edited_mask = store.read_edited_mask(frame, checksums)
+                if edited_mask is not None:
+                    plan = plan or self.plan(video)
+                    drawing = self._convert_edited_mask(video, frame, plan, edited_mask)
+                    plan = self._store_drawing(video, frame, drawing, plan)
+                    adopted.append(frame)
+        return adopted
+
+    def _convert_edited_mask(self, video: str, frame: int, plan: PropagationPlan, edit: Array) -> Drawing:
+        """Convert the edited mask file of a frame to a drawing."""
+        coverage = self.find_coverage(video, plan)
+        stored = self.store(video).read_drawing(frame)
+        layers_before_edit = self.derive_mask(video, frame, plan, coverage).layers
+        return coverage.convert_edited_mask(edit, layers_before_edit, stored.drawing if stored else None)
 
     def _store_drawing(
         self, video: str, frame: int, drawing: Drawing | None, old_plan: PropagationPlan
@@ -336,21 +391,25 @@ class Project:
         record = store.record()
         predicted = self.read_predicted(video, frame, old_plan, record)
         store.write_drawing(frame, drawing, hash_drawing(self.read_source_drawing(video, frame)))
+
+        # Derive the frame's new mask.
         plan = self._update_plan(video, frame, old_plan)
         coverage = self.find_coverage(video, plan, record)
         mask = self.derive_mask(video, frame, plan, coverage, predicted)
         masks = [(frame, mask)]
 
+        # If a class has become known, unknown or absent, the masks of the other keyframes change too.
         old_coverage = self.find_coverage(video, old_plan, record)
-        have_annotated_classes_changed = coverage != old_coverage or coverage.unknown != set(record.unknown)
-        if have_annotated_classes_changed:  # this also changes the masks of the other keyframes
-            masks += self._derive_keyframes(video, plan, coverage, plan.keyframes.keys() - {frame})
+        has_coverage_changed = coverage != old_coverage or coverage.unknown != set(record.unknown)
+        if has_coverage_changed:
+            masks += self._derive_keyframe_masks(video, plan, coverage, plan.keyframes.keys() - {frame})
 
-        if mask.origin != "unlabelled" and not self._needs_propagation(video, frame, record, old_plan, plan):
-            key_entries = {"key": self.hash_plan(video, plan)}
-        else:
-            # An empty key marks the masks as out of date. Its last value is kept, so that an undo can be recognised.
+        # Write the masks, and record whether the video is still up to date.
+        is_out_of_date = mask.origin == "unlabelled" or self._needs_propagation(video, frame, record, old_plan, plan)
+        if is_out_of_date:  # an empty key says so; the last valid one is kept, so that an undo can be recognised
             key_entries = {"key": "", "key_before_edits": record.key or record.key_before_edits}
+        else:
+            key_entries = {"key": self.hash_plan(video, plan)}
         store.write_masks(masks, coverage.unknown, recording=self._get_video_fingerprint(video, record), **key_entries)
         return plan
 
@@ -370,11 +429,14 @@ class Project:
         last_valid_key = record.key or record.key_before_edits
         return self.hash_plan(video, new_plan) != last_valid_key
 
-    def _get_video_fingerprint(self, video: str, record: MaskRecord) -> str:
-        """Return the fingerprint of the video that the masks were made from; without masks, the video's present one."""
-        return record.recording or self.videos[video].case.recording
+    def update_keyframes(self, video: str, plan: PropagationPlan) -> None:
+        """Derive the masks of the keyframes of a video again. Its other masks then count as out of date."""
+        store = self.store(video)
+        coverage = self.find_coverage(video, plan)
+        masks = self._derive_keyframe_masks(video, plan, coverage, plan.keyframes)
+        store.write_masks(masks, coverage.unknown, key="", recording=self._get_video_fingerprint(video, store.record()))
 
-    def _derive_keyframes(
+    def _derive_keyframe_masks(
         self, video: str, plan: PropagationPlan, coverage: ClassCoverage, frames: Iterable[int]
     ) -> Iterator[tuple[int, FrameMask]]:
         """Yield the masks of some keyframes, but not of one whose file someone has edited."""
@@ -385,74 +447,7 @@ class Project:
                 predicted = self.read_predicted(video, frame, plan, record)
                 yield frame, self.derive_mask(video, frame, plan, coverage, predicted)
 
-    def update_keyframes(self, video: str, plan: PropagationPlan) -> None:
-        """Derive the masks of the keyframes of a video again. Its other masks then count as out of date."""
-        store = self.store(video)
-        coverage = self.find_coverage(video, plan)
-        masks = self._derive_keyframes(video, plan, coverage, plan.keyframes)
-        store.write_masks(masks, coverage.unknown, key="", recording=self._get_video_fingerprint(video, store.record()))
-
-    def adopt_edits(self, video: str) -> list[int]:
-        """Convert masks that were edited by hand in the output folder to drawings, and return their frames."""
-        store = self.store(video)
-        adopted = []
-        with self.lock:
-            checksums = store.record().checksums
-            plan = None
-            for frame in store.list_masked_frames():
-                if frame >= self.videos[video].frames:
-                    continue
-                edited_mask = store.read_edited_mask(frame, checksums)
-                if edited_mask is not None:
-                    plan = plan or self.plan(video)
-                    drawing = self._read_edit(video, frame, plan, edited_mask)
-                    plan = self._store_drawing(video, frame, drawing, plan)
-                    adopted.append(frame)
-        return adopted
-
-    def _read_edit(self, video: str, frame: int, plan: PropagationPlan, edit: Array) -> Drawing:
-        """Convert the edited mask file of a frame to a drawing."""
-        coverage = self.find_coverage(video, plan)
-        old_drawing, _ = self.store(video).read_drawing(frame) or (None, "")
-        return coverage.convert_edited_mask(edit, self.derive_mask(video, frame, plan, coverage).layers, old_drawing)
-
-    def list_conflicts(self, video: str) -> list[int]:
-        """Return the frames that were drawn in this project, and have changed in the user's source files since."""
-        store = self.store(video)
-        frames = []
-        for frame in store.list_drawn_frames():
-            stored = store.read_drawing(frame)
-            if stored is None:
-                continue
-            source_digest = hash_drawing(self.read_source_drawing(video, frame))
-            # No conflict if the source has no annotation, is unchanged, or equals the drawing that is used.
-            if source_digest not in ("", stored.source_digest, hash_drawing(self.drawing(video, frame))):
-                frames.append(frame)
-        return frames
-
-    def plan(self, video: str) -> PropagationPlan:
-        """Return a video's propagation plan: which objects are tracked from which keyframes."""
-        keyframes = filter(None, (self._summarise_keyframe(video, frame) for frame in self.keyframes(video)))
-        proposal = self.proposal(video)
-        proposed_labels = filter(None, proposal.labels) if proposal else ()
-        return PropagationPlan(list(keyframes), self.videos[video].frames, proposed_labels)
-
-    def proposal(self, video: str) -> Proposal | None:
-        """Return what a trained model has proposed for a video, if anything."""
-        store = self.store(video)
-        entry = store.record().proposal
-        return Proposal(store.proposal_file, entry["model"], entry["labels"]) if entry else None
-
-    def hash_inputs(self, video: str, *inputs: object) -> str:
-        """Return a cache key from the video's recording, the tracker and further inputs."""
-        return hash_value([self.videos[video].case.recording, self.tracker.identity, *inputs])[:32]
-
-    def hash_plan(self, video: str, plan: PropagationPlan) -> str:
-        """Return a hash of what the masks of a video depend on."""
-        digests = {frame: keyframe.digest for frame, keyframe in plan.keyframes.items()}
-        if plan.proposed:
-            return self.hash_inputs(video, digests, self.store(video).record().proposal)
-        return self.hash_inputs(video, digests)
+    # -- Detecting out-of-date masks -----------------------------------------------------------------------------------
 
     def is_current(self, video: str, plan: PropagationPlan | None = None) -> bool:
         """Return whether a video's masks are up to date with its drawings."""
@@ -467,6 +462,17 @@ class Project:
         has_same_classes = record.unknown == self.list_unknown_classes(video, plan)
         is_fully_written = not record.unfinished and (record.drawn | record.model_labelled) <= frames_with_file
         return has_same_classes and is_fully_written and record.key == self.hash_plan(video, plan)
+
+    def hash_plan(self, video: str, plan: PropagationPlan) -> str:
+        """Return a hash of what the masks of a video depend on."""
+        digests = {frame: keyframe.digest for frame, keyframe in plan.keyframes.items()}
+        if plan.proposed:
+            return self.hash_inputs(video, digests, self.store(video).record().proposal)
+        return self.hash_inputs(video, digests)
+
+    def hash_inputs(self, video: str, *inputs: object) -> str:
+        """Return a cache key from the video's recording, the tracker and further inputs."""
+        return hash_value([self.videos[video].case.recording, self.tracker.identity, *inputs])[:32]
 
     def find_files(self, video: str) -> CaseFiles:
         """Return the files that hold the frames of a video."""
@@ -485,6 +491,10 @@ class Project:
             store.forget_proposal()
             store.update_record(key="", **self.find_files(video).describe())
 
+    def _get_video_fingerprint(self, video: str, record: MaskRecord) -> str:
+        """Return the fingerprint of the video that the masks were made from; without masks, the video's present one."""
+        return record.recording or self.videos[video].case.recording
+
     @contextmanager
     def reserve(self, video: str) -> Iterator[None]:
         """Lock a video against propagation by other processes. Raise a DataError if one of them holds the lock."""
@@ -496,6 +506,8 @@ class Project:
                 if not stack.enter_context(hold_lock(work / ".lock")):
                     raise DataError(f"Another process is propagating the masks of {video}. Wait for it, or stop it.")
             yield
+
+    # -- Frames and videos to review -----------------------------------------------------------------------------------
 
     def read_uncertainties(self, video: str) -> dict[int, tuple[float, str]]:
         """Return the uncertainty of each model-labelled frame, from 0 to 1, and its main reason."""
@@ -539,3 +551,11 @@ class Project:
         if ranked or (self.out / VIDEOS_TABLE).exists():
             write_table(self.out / VIDEOS_TABLE, RankedVideo, ranked)
         return write_table(self.out / "review.csv", UncertainFrame, self.review())
+
+
+def _resolve_case_id(given_id: str, known_ids: Collection[str]) -> str:
+    """Return the project's id for a case that the user has named. They may give the original id of a pseudonym."""
+    if given_id in known_ids:
+        return given_id
+    pseudonymised_id = pseudonym("patient", given_id)
+    return pseudonymised_id if pseudonymised_id in known_ids else given_id

@@ -39,23 +39,33 @@ def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str])
     Raises:
         DataError: a file is damaged or does not fit its video.
     """
-    keyframes: dict[str, DrawingLoaders] = {case.case_id: {} for case in index.cases}
-    videos = folder.read_annotations(skipped)
-    if videos is not None:
-        # With annotation files, only these cases are kept: the project's earlier videos, the skipped ones, and (below)
-        # those that the files cover.
-        keyframes = {name: {} for name in (*(entry["case_id"] for entry in folder.videos.values()), *skipped)}
-    for video in videos or ():
-        labels = _register_classes(folder, video.drawing.classes)
-        keyframes[video.case.case_id] = _list_annotated_keyframes(video, labels)
-    keyframes |= _list_mask_keyframes(folder, index)
-    for name, prompts in folder.read_prompts([case for case in index.cases if case.case_id in keyframes]).items():
+    loaders_by_case = _read_annotation_files(folder, index, skipped)
+    loaders_by_case |= _list_mask_keyframes(folder, index)
+    cases = [case for case in index.cases if case.case_id in loaders_by_case]
+    for case_id, prompts in folder.read_prompts(cases).items():
         folder.source_class_names |= {folder.classes[prompt.label - 1] for prompt in prompts}
         for frame in {prompt.frame for prompt in prompts}:
             frame_prompts = [prompt for prompt in prompts if prompt.frame == frame]
-            load_existing = keyframes[name].get(frame)
-            keyframes[name][frame] = partial(_load_prompt_drawing, frame_prompts, len(folder.classes), load_existing)
-    return keyframes
+            loaders = loaders_by_case[case_id]
+            loaders[frame] = partial(_load_prompt_drawing, frame_prompts, len(folder.classes), loaders.get(frame))
+    return loaders_by_case
+
+
+def _read_annotation_files(folder: AnnotatedFolder, index: Index, skipped: dict[str, str]) -> dict[str, DrawingLoaders]:
+    """Return loaders for the files of an annotation tool, by case id, and register their classes.
+
+    Without such files, every case of the index gets an empty entry. With them, a case that they do not cover gets one
+    only if it is a video of the project already, or is ``skipped``.
+    """
+    videos = folder.read_annotations(skipped)
+    if videos is None:
+        return {case.case_id: {} for case in index.cases}
+    project_case_ids = [entry["case_id"] for entry in folder.videos.values()]
+    loaders_by_case: dict[str, DrawingLoaders] = {case_id: {} for case_id in (*project_case_ids, *skipped)}
+    for video in videos:
+        labels = _register_classes(folder, video.drawing.classes)
+        loaders_by_case[video.case.case_id] = _list_annotated_keyframes(video, labels)
+    return loaders_by_case
 
 
 def _list_mask_keyframes(folder: AnnotatedFolder, index: Index) -> dict[str, DrawingLoaders]:
@@ -76,11 +86,9 @@ def _list_mask_keyframes(folder: AnnotatedFolder, index: Index) -> dict[str, Dra
 
 def _register_classes(folder: AnnotatedFolder, names: Sequence[str]) -> dict[str, int]:
     """Add missing classes to the end of the folder's list, and return the label of each name."""
-    # A name that matches an existing class in another spelling is an alias of it, unless both spellings are in `names`.
-    spellings = {name: folder.classes[label - 1] for name, label in folder.match_labels(names).items() if label}
-    aliases = {
-        name: spellings[name] for name in spellings if name not in folder.classes and spellings[name] not in names
-    }
+    # If the project has "nodule", then "Nodule" is an alias of it, unless `names` has both spellings.
+    matches = {name: folder.classes[label - 1] for name, label in folder.match_labels(names).items() if label}
+    aliases = {name: match for name, match in matches.items() if name not in folder.classes and match not in names}
     folder.classes += [name for name in names if name not in (*aliases, *folder.classes)]
     folder.source_class_names |= {aliases.get(name, name) for name in names}
     if len(folder.classes) >= UNLABELLED:
@@ -96,36 +104,43 @@ def _load_mask_drawing(case: Case, frame: int, label_mapping: np.ndarray[Any, An
 def _load_prompt_drawing(
     prompts: Sequence[Any], num_classes: int, load_existing: Callable[[], Drawing | None] | None
 ) -> Drawing:
-    """Return a frame's existing drawing, extended by the prompts for the objects that it lacks.
-
-    The frame counts as fully annotated if the prompts have a mask for every class.
-    """
-    marks = tuple(
-        Mark(prompt.label, box=prompt.box, points=prompt.points, positive=prompt.positive)
-        if prompt.mask is None
-        else Mark(prompt.label, mask=prompt.mask)
-        for prompt in prompts
-    )
-    masks = [(mark.label, mark.mask) for mark in marks if mark.mask is not None]
-    label_map = None
-    if len(masks) == num_classes:
-        label_map = np.zeros(masks[0][1].shape, np.uint8)
-        for label, mask in masks:
-            label_map[mask] = label
+    """Return a frame's existing drawing, extended by the prompts for the objects that it lacks."""
+    prompt_drawing = _convert_prompts(prompts, num_classes)
     existing = load_existing() if load_existing else None
     if existing is None:
-        return Drawing(marks, label_map)
-    merged = existing.merge_over(Drawing(marks, label_map))
+        return prompt_drawing
+    merged = existing.merge_over(prompt_drawing)
     # The merge drops the prompts of classes that the frame already annotates. One that lies beside the existing
     # outlines marks another object of the class, and is added back.
     merged_marks = merged.all_marks()
     prompted_labels = {mark.label for mark in merged.marks if mark.is_prompt}
     new_objects = (
         mark
-        for mark in marks
+        for mark in prompt_drawing.marks
         if mark.is_prompt and mark.label not in prompted_labels and not mark.is_redundant_with(merged_marks)
     )
     return Drawing((*merged.marks, *new_objects), merged.mask)
+
+
+def _convert_prompts(prompts: Sequence[Any], num_classes: int) -> Drawing:
+    """Convert a frame's prompts to a drawing. It is fully annotated if the prompts have a mask for every class."""
+    marks = tuple(
+        Mark(prompt.label, box=prompt.box, points=prompt.points, positive=prompt.positive)
+        if prompt.mask is None
+        else Mark(prompt.label, mask=prompt.mask)
+        for prompt in prompts
+    )
+    outlines = [(mark.label, mark.mask) for mark in marks if mark.mask is not None]
+    if len(outlines) != num_classes:
+        return Drawing(marks)
+    _, first_outline = outlines[0]
+    label_map = np.zeros(first_outline.shape, np.uint8)
+    for label, outline in outlines:
+        label_map[outline] = label
+    return Drawing(marks, label_map)
+
+
+# -- The shapes that an annotation tool exported -----------------------------------------------------------------------
 
 
 def _list_annotated_keyframes(video: AnnotatedVideo, labels: Mapping[str, int]) -> DrawingLoaders:
@@ -190,9 +205,8 @@ class _ShapeConverter:
         annotation = self.video.drawing
         shapes = [shape for shape in annotation.frames.get(frame, ()) if shape.label in self.labels]
         try:
-            manual_marks = _attach_clicks_to_boxes(
-                [self._convert(shape) for shape in shapes if shape.origin == "drawn"]
-            )
+            manual_shapes = [shape for shape in shapes if shape.origin == "drawn"]
+            manual_marks = _attach_clicks_to_boxes([self._convert(shape) for shape in manual_shapes])
             marks = [mark for mark in manual_marks if not mark.is_redundant_with(manual_marks)]
             marks += self._list_interpolated_prompts(shapes, manual_marks)
             # The frame is fully annotated, with all else as background, if no object is left to the model.

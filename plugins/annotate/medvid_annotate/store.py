@@ -44,7 +44,9 @@ _FRAME_KEY = "medvid-frame"
 _PREDICTED_KEY = "medvid-predicted"
 """PNG text key for the predicted layers. It is omitted if the pixels already equal the prediction."""
 _COLOURS = np.concatenate([palette(UNLABELLED), np.array([[128, 128, 128]], np.uint8)])
+"""The RGB colour of each label. The last, grey, is for unlabelled pixels."""
 _WHITE = 0xFFFFFF
+_DAMAGED_FILE_ERRORS = (OSError, ValueError, KeyError, TypeError, IndexError, Image.DecompressionBombError)
 
 
 class MaskRecord(msgspec.Struct):
@@ -115,6 +117,8 @@ class VideoStore:
         """The file of its `MaskRecord`, which also records the source files and the model of the masks."""
         return self.folder.record_path(self.name)
 
+    # -- The record ----------------------------------------------------------------------------------------------------
+
     def record(self) -> MaskRecord:
         """Return the record, which is blank if there are no masks yet. DataError: it is damaged."""
         try:
@@ -134,6 +138,8 @@ class VideoStore:
         if self.record().proposal:
             self.update_record(key="", proposal=None)
         self.proposal_file.unlink(missing_ok=True)
+
+    # -- Masks ---------------------------------------------------------------------------------------------------------
 
     def list_masked_frames(self) -> list[int]:
         """Return the frames that have a file with a mask."""
@@ -205,20 +211,13 @@ class VideoStore:
         stored = None if record.has_old_labels else self.read_mask(frame, num_classes)
         if stored is None:
             return empty_layers
-        path = self.folder.mask_path(self.name, frame)
         labels = set(range(1, (num_classes or len(self.folder.classes)) + 1))
         try:
-            with Image.open(path) as image:
-                text = image.info.get(_PREDICTED_KEY) if image.info.get(_FRAME_KEY) == str(frame) else None
-            if text is not None:
-                content = parse_json(text.encode())
-                stack = [np.asarray(_decode_mask(layer), np.uint8).reshape(self.size) for layer in content["stack"]]
-                return Layers(frozenset(content["labels"]), (stack[0], *stack[1:])).select(labels)
+            embedded = self._read_embedded_prediction(frame, labels)
         except FileNotFoundError:
             return empty_layers
-        except (OSError, ValueError, KeyError, TypeError, IndexError, Image.DecompressionBombError) as error:
-            raise_if_unavailable(error, str(path))
-            raise DataError(f"{path}, the mask of frame {frame}, is damaged. Delete it.") from error
+        if embedded is not None:
+            return embedded
         # The file has no separate prediction, so its pixels are the prediction if a model made them and nobody has
         # edited them.
         label_map, stored_checksum = stored
@@ -228,6 +227,23 @@ class VideoStore:
         if is_edited_by_hand:
             return empty_layers
         return Layers.from_stack(labels, [label_map]).select(labels.difference(record.unknown, outlined))
+
+    def _read_embedded_prediction(self, frame: int, labels: set[int]) -> Layers | None:
+        """Return these classes of the prediction in the text chunk of a frame's PNG file; None if it has none."""
+        path = self.folder.mask_path(self.name, frame)
+        try:
+            with Image.open(path) as image:
+                text = image.info.get(_PREDICTED_KEY) if image.info.get(_FRAME_KEY) == str(frame) else None
+            if text is None:
+                return None
+            content = parse_json(text.encode())
+            stack = [np.asarray(_decode_mask(layer), np.uint8).reshape(self.size) for layer in content["stack"]]
+            return Layers(frozenset(content["labels"]), (stack[0], *stack[1:])).select(labels)
+        except FileNotFoundError:
+            raise
+        except _DAMAGED_FILE_ERRORS as error:
+            raise_if_unavailable(error, str(path))
+            raise DataError(f"{path}, the mask of frame {frame}, is damaged. Delete it.") from error
 
     def write_mask(self, frame: int, mask: FrameMask) -> str:
         """Write a frame's label map as a PNG file, with the predicted layers in its text. Return the map's checksum."""
@@ -284,6 +300,8 @@ class VideoStore:
         is_unchanged = compute_checksum(label_map) in (stored_checksum, checksums.get(frame))
         return None if is_unchanged else label_map
 
+    # -- Drawings ------------------------------------------------------------------------------------------------------
+
     def list_drawn_frames(self) -> list[int]:
         """Return the frames that have a stored drawing."""
         return _list_frames(self._drawing_file(0).parent, "json")
@@ -308,7 +326,7 @@ class VideoStore:
             return StoredDrawing(drawing, source_digest=str(content["over"]))
         except FileNotFoundError:
             return None
-        except (OSError, ValueError, KeyError, TypeError, IndexError, Image.DecompressionBombError) as error:
+        except _DAMAGED_FILE_ERRORS as error:
             raise_if_unavailable(error, str(path))
             raise DataError(f"{path}, the drawing of frame {frame}, is damaged. Restore it, or delete it.") from error
 
@@ -316,16 +334,21 @@ class VideoStore:
         """Store the drawing of a frame; None removes it."""
         path = self._drawing_file(frame)
         if drawing is None:
-            return path.unlink(missing_ok=True)
+            path.unlink(missing_ok=True)
+            return
         marks = [
             asdict(mark) | {"mask": _encode_mask(mark.mask), "corrects": _encode_mask(mark.corrects)}
             for mark in drawing.marks
         ]
         path.parent.mkdir(parents=True, exist_ok=True)
-        masks = {"mask": _encode_mask(drawing.mask), "ignored": _encode_mask(drawing.ignored)}
-        return write_json(
-            path, {"marks": marks, **masks, "covered": list(map(_encode_mask, drawing.covered)), "over": source_digest}
-        )
+        content = {
+            "marks": marks,
+            "mask": _encode_mask(drawing.mask),
+            "ignored": _encode_mask(drawing.ignored),
+            "covered": list(map(_encode_mask, drawing.covered)),
+            "over": source_digest,
+        }
+        write_json(path, content)
 
 
 def compute_checksum(mask: Array) -> str:

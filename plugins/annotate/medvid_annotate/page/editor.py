@@ -7,80 +7,39 @@
     segment   SAM 2 computes a preview mask for the click, which is kept only in memory
     follow    a background thread propagates the drawings to all frames, while the page polls `Editor.state`
 
-"Follow" is the page's word for propagation. Masks are sent as run lengths (*runs*, see ``pixels.py``), and the page
-refers to videos by their index. Every change increases a *revision* counter. An edit carries the revision that its tab
-last saw, by which conflicting edits from several tabs are detected.
+A *drawing* is the manual annotation of one frame, and a *prompt* is a box or clicks in it. Masks are sent as run
+lengths (*runs*, see ``pixels.py``), and the page refers to videos by their index.
+
+Every change increases a *revision* counter. An edit carries the revision that its tab last saw, by which conflicting
+edits from several tabs are detected.
 """
 
 import threading
-from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any
 
-from medvid.formatting import counted
 from medvid.media.text import hide_text
 from medvid.prediction.colours import palette, to_hex
 from medvid_annotate import propagation, proposing
 from medvid_annotate.classes import add_class, build_label_mapping, delete_class, rename_class
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.layers import Size
-from medvid_annotate.masks import ClassCoverage
 from medvid_annotate.page.edits import Canvas, Edit, withdraw_click
 from medvid_annotate.page.frame_cache import PageFrameCache
+from medvid_annotate.page.history import FrameLocation, History, UndoStep
 from medvid_annotate.page.pixels import from_runs, to_runs
 from medvid_annotate.page.saving import save_data_set
+from medvid_annotate.page.timeline import Timeline, compute_timeline, describe_status
+from medvid_annotate.page.video_list import VideoList
 from medvid_annotate.page.worker import PropagationWorker, describe_error
-from medvid_annotate.plan import PropagationPlan, hash_drawing, hash_prompt
+from medvid_annotate.plan import hash_drawing, hash_prompt
 from medvid_annotate.project import Project, ProjectVideo
-from medvid_annotate.review import MIN_UNCERTAINTY, UncertainFrame
 from medvid_annotate.tracking import VagueClickError
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 
-MAX_UNDO_STEPS = 50
-"""The number of edits that one tab can undo."""
-MAX_REVIEW_FRAMES = 200
-"""The length limit of the review list."""
-
 Json = dict[str, Any]
-
-
-class FrameLocation(NamedTuple):
-    """The indices of a video and of a frame."""
-
-    video: int
-    frame: int
-
-
-@dataclass(frozen=True)
-class _UndoStep:
-    """An entry of the undo or redo stack: restore ``drawing``, provided that the frame still has ``expected``."""
-
-    location: FrameLocation
-    drawing: Drawing | None
-    expected: Drawing | None
-
-
-@dataclass(frozen=True)
-class _Timeline:
-    """The cached state of one video.
-
-    Attributes:
-        frame_letters: a letter for each frame, as in timeline.js: ``d`` drawn, ``p`` partly drawn or prompted,
-            ``m`` model-labelled, ``?`` uncertain, ``u`` unlabelled.
-        uncertainties: by frame, the uncertainty and its main reason.
-        is_current: whether the masks are up to date with the drawings.
-        plan: the video's keyframes, and how far each is tracked.
-        coverage: which classes the video's masks hold.
-    """
-
-    frame_letters: str
-    uncertainties: dict[int, tuple[float, str]]
-    is_current: bool
-    plan: PropagationPlan
-    coverage: ClassCoverage
 
 
 class Editor:
@@ -103,77 +62,13 @@ class Editor:
         self._renumbered_at = 0  # the revision at which a class was last deleted
         # By frame: the tab that changed it last, and the revision after that change.
         self._last_edits: dict[FrameLocation, tuple[str, int]] = {}
-        # By (tab, is_undo): the tab's undo stack under True, and its redo stack under False.
-        self._steps: dict[tuple[str, bool], deque[_UndoStep]] = defaultdict(lambda: deque(maxlen=MAX_UNDO_STEPS))
+        self._history = History()
         # By frame, and then by `hash_prompt`: the run lengths of SAM 2's preview mask for a box or clicks.
         self._previews: dict[FrameLocation, dict[str, list[int]]] = {}
-        # Two caches by video index, which `_invalidate` clears.
-        self._list_entries: dict[int, tuple[str, list[UncertainFrame]]] = {}
-        self._timelines: dict[int, _Timeline] = {}
+        self._video_list = VideoList(project, self._videos)
+        self._timelines: dict[int, Timeline] = {}  # a cache, by video index
 
-    def _get_video(self, video: int, frame: int = 0) -> ProjectVideo:
-        if not (0 <= video < len(self._videos) and 0 <= frame < self._videos[video].frames):
-            raise DataError(f"There is no frame {frame} of video {video}. Reload the page.")
-        return self._videos[video]
-
-    def _invalidate(self, video: int) -> None:
-        """Register a change of a video: increase the revision, and drop what is cached about the video."""
-        with self._lock:
-            self._revision += 1
-            self._list_entries.pop(video, None)
-            self._timelines.pop(video, None)
-
-    def _get_list_entry(self, video: int) -> tuple[str, list[UncertainFrame]]:
-        """Return the line under the name of a video, and its frames to review."""
-        if video not in self._list_entries:
-            project = self.project
-            name = self._videos[video].name
-            try:
-                num_keyframes = len(project.keyframes(name))
-                labels = [counted(self._videos[video].frames, "frame")]
-                if num_keyframes:
-                    labels.append(f"{num_keyframes} marked")
-                if project.read_uncertainties(name):
-                    labels.append("proposed" if project.proposal(name) else "followed")
-                self._list_entries[video] = " · ".join(labels), project.review(name)
-            except DataError as error:
-                return str(error), []
-        return self._list_entries[video]
-
-    def _get_timeline(self, video: int) -> _Timeline:
-        """Return the state of a video, which is computed on first use and cached until the video changes."""
-        with self._lock:
-            if video not in self._timelines:
-                project = self.project
-                name = self._get_video(video).name
-                plan = project.plan(name)
-                uncertainties = project.read_uncertainties(name)
-                self._timelines[video] = _Timeline(
-                    self._compute_frame_letters(name, plan, uncertainties),
-                    uncertainties,
-                    is_current=project.is_current(name, plan),
-                    plan=plan,
-                    coverage=project.find_coverage(name, plan),
-                )
-            return self._timelines[video]
-
-    def _compute_frame_letters(
-        self, name: str, plan: PropagationPlan, uncertainties: dict[int, tuple[float, str]]
-    ) -> str:
-        """Return the letter of each frame of a video, as `_Timeline` lists them."""
-        keyframes = set(self.project.keyframes(name))
-        uncertain_frames = {frame for frame, (value, _) in uncertainties.items() if value >= MIN_UNCERTAINTY}
-        letters = []
-        for frame, origin in enumerate(self.project.origins(name, plan)):
-            if origin == "drawn":
-                letters.append("d")
-            elif frame in keyframes:
-                letters.append("p")
-            elif frame in uncertain_frames:
-                letters.append("?")
-            else:
-                letters.append("m" if origin == "model-labelled" else "u")
-        return "".join(letters)
+    # -- What the page reads -------------------------------------------------------------------------------------------
 
     def state(self, tab: str, video: int) -> Json:
         """Return what the page polls: classes, videos, frames to review, progress, and the timeline of one video."""
@@ -186,9 +81,9 @@ class Editor:
                 "revision": self._revision,
                 "classes": [{"name": name, "colour": to_hex(colours[label])} for label, name in enumerate(classes, 1)],
                 **self._describe_timeline(video),
-                **self._describe_videos(),
-                "undo": bool(self._steps.get((tab, True))),
-                "redo": bool(self._steps.get((tab, False))),
+                **self._video_list.describe(),
+                "undo": bool(self._history.undo_stacks.get(tab)),
+                "redo": bool(self._history.redo_stacks.get(tab)),
                 "job": job,
             }
 
@@ -196,9 +91,9 @@ class Editor:
         """Return the entries of `state` for the open video: a letter for each frame, and a line of advice."""
         open_video = self._get_video(video)
         try:
-            timeline = self._get_timeline(video)
+            timeline = self._load_timeline(video)
             letters = timeline.frame_letters
-            advice = _describe_status(timeline)
+            advice = describe_status(timeline)
             is_proposed = bool(timeline.plan.proposed)
         except DataError as error:  # the other videos can still be worked on
             letters = "u" * open_video.frames
@@ -208,27 +103,6 @@ class Editor:
         reached = {frame for frame, _ in self.propagation_worker.get_live_masks(open_video.name)}
         letters = "".join("m" if letter == "u" and frame in reached else letter for frame, letter in enumerate(letters))
         return {"proposed": is_proposed, "origins": letters, "advice": advice}
-
-    def _describe_videos(self) -> Json:
-        """Return the entries of `state` that list all videos, and the frames and videos to review, worst first."""
-        videos = []
-        uncertain_frames: list[tuple[int, UncertainFrame]] = []
-        for index, video in enumerate(self._videos):
-            note, review_frames = self._get_list_entry(index)
-            videos.append({"name": video.name, "frames": video.frames, "note": note})
-            uncertain_frames += [(index, item) for item in review_frames]
-        uncertain_frames.sort(key=lambda pair: -pair[1].doubt)
-        index_by_name = {video.name: index for index, video in enumerate(self._videos)}
-        ranked = [rank for rank in self.project.rank_videos() if rank.video in index_by_name]
-        return {
-            "videos": videos,
-            "review": [
-                {"video": index, "frame": item.frame, "reason": item.reason}
-                for index, item in uncertain_frames[:MAX_REVIEW_FRAMES]
-            ],
-            "doubtful": len(uncertain_frames),
-            "ranked": [{"video": index_by_name[rank.video], "frame": rank.frame} for rank in ranked],
-        }
 
     def video(self, video: int) -> Json:
         """Return the shape and the rate of a video."""
@@ -244,136 +118,36 @@ class Editor:
     def frame(self, video: int, frame: int) -> Json:
         """Return the masks, clicks and boxes of a frame for the page.
 
-        The keys are ``layers`` (see `_describe_class`), ``drawn`` (whether the mask is entirely manual), ``open`` (the
-        labels that still depend on the model here), ``doubt`` (why the frame is uncertain, if it is) and ``revision``.
+        Returns:
+            ``layers``: an entry for each class; see `_describe_class`.
+            ``drawn``: whether the mask is entirely manual.
+            ``open``: the labels whose masks on this frame still depend on the model.
+            ``doubt``: why the frame is uncertain; empty if it is not.
+            ``revision``: the present revision.
         """
         with self._lock:
             canvas = self._load_canvas(video, frame)
-            timeline = self._get_timeline(video)
+            timeline = self._load_timeline(video)
             revision = self._revision
         is_drawn = timeline.frame_letters[frame] == "d"
-        absent = timeline.coverage.absent if is_drawn else frozenset()
+        absent_labels = timeline.coverage.absent if is_drawn else frozenset()
         location = FrameLocation(video, frame)
-        unsegmented = [] if timeline.is_current else self._list_unsegmented(location, canvas.merged_drawing)
-        pending = {mark.label for mark in unsegmented}
-        labels = range(1, canvas.num_classes + 1)
+        pending_prompts = [] if timeline.is_current else self._list_pending_prompts(location, canvas.merged_drawing)
+        pending_labels = {mark.label for mark in pending_prompts}
+        labels_in_video = timeline.coverage.known - timeline.coverage.absent
+        layers = [
+            _describe_class(canvas, label, is_absent=label in absent_labels, is_pending=label in pending_labels)
+            for label in range(1, canvas.num_classes + 1)
+        ]
         return {
-            "layers": [_describe_class(canvas, label, label in absent, label in pending) for label in labels],
+            "layers": layers,
             "drawn": is_drawn,
-            "open": sorted(timeline.coverage.known - timeline.coverage.absent - canvas.settled),
+            "open": sorted(labels_in_video - canvas.settled),
             "doubt": timeline.uncertainties[frame][1] if timeline.frame_letters[frame] == "?" else "",
             "revision": revision,
         }
 
-    def segment(self, video: int, frame: int) -> None:
-        """Compute the masks of the clicks and boxes on a frame. An ambiguous click is removed, and raises an error."""
-        if notice := self._segment(FrameLocation(video, frame)):
-            raise DataError(notice)
-
-    def _list_unsegmented(self, location: FrameLocation, drawing: Drawing | None) -> list[Mark]:
-        """Return the boxes and clicks of a drawing that have no preview mask yet."""
-        previews = self._previews.get(location, {})
-        return [mark for mark in _list_prompts(drawing) if hash_prompt(mark) not in previews]
-
-    def _segment(self, location: FrameLocation) -> str:
-        """Compute the preview masks of a frame. Remove its ambiguous clicks, and return a message about them."""
-        name = self._get_video(*location).name
-        frame = location.frame
-        notice = ""
-        # The drawing is read again in each round, since withdrawing a click changes it.
-        while marks := self._list_unsegmented(location, self.project.drawing(name, frame)):
-            try:
-                runs = to_runs(propagation.preview_mask(self.project, name, frame, marks[0]))
-                self._previews.setdefault(location, {})[hash_prompt(marks[0])] = runs
-            except VagueClickError:
-                notice = (
-                    f"The click on frame {frame} selects most of the image, so it was not kept. "
-                    "Drag a box around the object."
-                )
-                if not self._withdraw_click(location, marks[0]):
-                    raise
-        return notice
-
-    def _withdraw_click(self, location: FrameLocation, refused: Mark) -> bool:
-        """Remove a mark's last click, also from the undo history. Return False if it is in the user's source files."""
-        with self._lock:
-            canvas = self._load_canvas(*location)
-            digest = hash_prompt(refused)
-            mark = next((mark for mark in _list_prompts(canvas.project_drawing) if hash_prompt(mark) == digest), None)
-            if canvas.project_drawing is None or mark is None:
-                # The mark was not drawn here: it is either in the source files, or has been removed in the meantime.
-                return digest not in map(hash_prompt, _list_prompts(canvas.merged_drawing))
-            drawing = withdraw_click(canvas.project_drawing, mark)
-            self._store(location, drawing)
-            old_digest = hash_drawing(canvas.project_drawing)
-
-            def forget_click(step: _UndoStep) -> _UndoStep:
-                """Make the step that added the click expect the drawing without it, so that it can still be undone."""
-                added_click = step.location == location and hash_drawing(step.expected) == old_digest
-                return replace(step, expected=drawing) if added_click else step
-
-            self._map_history(forget_click)
-            return True
-
-    def _load_canvas(self, video: int, frame: int) -> Canvas:
-        """Return a frame as the page shows it. If its mask file was edited elsewhere, that becomes its drawing."""
-        project = self.project
-        name = self._get_video(video, frame).name
-        location = FrameLocation(video, frame)
-        store = project.store(name)
-        if store.read_edited_mask(frame, store.record().checksums) is not None:
-            project.adopt_edits(name)
-            self._invalidate(video)
-        timeline = self._get_timeline(video)
-        merged_drawing = project.drawing(name, frame)
-        keyframe = timeline.plan.keyframes.get(frame)
-        # If the cached plan has another drawing for this frame, another program has changed it.
-        if hash_drawing(merged_drawing) != (keyframe.digest if keyframe else ""):
-            self._invalidate(video)
-            timeline = self._get_timeline(video)
-            keyframe = timeline.plan.keyframes.get(frame)
-        predicted = project.read_predicted(name, frame, timeline.plan)
-        if not timeline.is_current:
-            for label, mask in sorted(self._find_unsaved(location, merged_drawing).items()):
-                predicted = predicted.reshape_class(label, mask)
-        return Canvas(
-            project_drawing=self._read_project_drawing(location),
-            merged_drawing=merged_drawing,
-            settled=keyframe.settled if keyframe else frozenset(),
-            layers=timeline.coverage.derive_mask(keyframe, merged_drawing, predicted).layers,
-            aspect=self._videos[video].case.shown_aspect,
-            num_classes=len(project.classes),
-        )
-
-    def _find_unsaved(self, location: FrameLocation, drawing: Drawing | None) -> dict[int, Array]:
-        """Return a frame's predicted masks that are newer than the stored ones: previews, and live tracking results."""
-        video = self._videos[location.video]
-        previews = self._previews.get(location, {})
-        masks: dict[int, Array] = {}
-        for mark in _list_prompts(drawing):
-            if runs := previews.get(hash_prompt(mark)):
-                masks[mark.label] = from_runs(runs, video.size) | masks.get(mark.label, False)
-        for (frame, label), runs in self.propagation_worker.get_live_masks(video.name).items():
-            if frame == location.frame and label not in masks:
-                masks[label] = from_runs(runs, video.size)
-        return masks
-
-    def _read_project_drawing(self, location: FrameLocation) -> Drawing | None:
-        """Return what was drawn on a frame in this project, without the annotation in the user's source files."""
-        stored = self.project.store(self._videos[location.video].name).read_drawing(location.frame)
-        return stored.drawing if stored else None
-
-    def _store(self, location: FrameLocation, drawing: Drawing | None) -> None:
-        try:
-            self.project.draw(self._videos[location.video].name, location.frame, drawing)
-        finally:
-            self._invalidate(location.video)
-
-    def _draw(self, tab: str, location: FrameLocation, before: Drawing | None, drawing: Drawing | None) -> _UndoStep:
-        """Store a drawing, and return the step that undoes it."""
-        self._store(location, drawing)
-        self._last_edits[location] = tab, self._revision
-        return _UndoStep(location, before, self._read_project_drawing(location))
+    # -- Edits, undo and redo ------------------------------------------------------------------------------------------
 
     def edit(self, edit: Edit, video: int, frame: int) -> None:
         """Apply a tool to a frame, and store the result."""
@@ -386,13 +160,15 @@ class Editor:
             if has_unseen_change and not canvas.is_additive(edit):
                 raise DataError("This frame has just been changed in another tab. Look at it, and try again.")
             undo_step = self._draw(edit.tab, location, canvas.project_drawing, canvas.apply_edit(edit))
-            self._steps[edit.tab, True].append(undo_step)
-            self._steps[edit.tab, False].clear()
+            self._history.record_edit(edit.tab, undo_step)
 
     def undo_or_redo(self, tab: str, is_undo: bool) -> Json:
         """Undo or redo the last edit of a tab, and return where it was."""
         with self._lock:
-            steps = self._steps[tab, is_undo]
+            undo_stack = self._history.undo_stacks[tab]
+            redo_stack = self._history.redo_stacks[tab]
+            steps = undo_stack if is_undo else redo_stack
+            reverse_steps = redo_stack if is_undo else undo_stack
             if not steps:
                 raise DataError(f"There is nothing to {'undo' if is_undo else 'redo'}.")
             step = steps.pop()
@@ -401,13 +177,67 @@ class Editor:
             if hash_drawing(drawing) != hash_drawing(step.expected):
                 frame_label = f"Frame {frame} of {self._videos[video].name}"
                 raise DataError(f"{frame_label} has since been changed in another tab or program, and stays as it is.")
-            self._steps[tab, not is_undo].append(self._draw(tab, step.location, drawing, step.drawing))
+            reverse_steps.append(self._draw(tab, step.location, drawing, step.drawing))
             return {"video": video, "frame": frame}
 
-    def _require_current_labels(self, revision: int | None) -> None:
-        """Reject a request that was made before the classes were last renumbered."""
-        if revision is not None and revision < self._renumbered_at:
-            raise DataError("A class has just been deleted. Look at the page, and try again.")
+    def _draw(self, tab: str, location: FrameLocation, before: Drawing | None, drawing: Drawing | None) -> UndoStep:
+        """Store a drawing, and return the step that undoes it."""
+        self._store(location, drawing)
+        self._last_edits[location] = tab, self._revision
+        return UndoStep(location, before, self._read_project_drawing(location))
+
+    def _store(self, location: FrameLocation, drawing: Drawing | None) -> None:
+        try:
+            self.project.draw(self._videos[location.video].name, location.frame, drawing)
+        finally:
+            self._invalidate(location.video)
+
+    # -- Preview masks for boxes and clicks ----------------------------------------------------------------------------
+
+    def segment(self, video: int, frame: int) -> None:
+        """Compute the masks of the clicks and boxes on a frame. An ambiguous click is removed, and raises an error."""
+        if notice := self._segment(FrameLocation(video, frame)):
+            raise DataError(notice)
+
+    def _segment(self, location: FrameLocation) -> str:
+        """Compute the preview masks of a frame. Remove its ambiguous clicks, and return a message about them."""
+        name = self._get_video(*location).name
+        frame = location.frame
+        notice = ""
+        # The drawing is read again in each round, since withdrawing a click changes it.
+        while marks := self._list_pending_prompts(location, self.project.drawing(name, frame)):
+            try:
+                runs = to_runs(propagation.preview_mask(self.project, name, frame, marks[0]))
+                self._previews.setdefault(location, {})[hash_prompt(marks[0])] = runs
+            except VagueClickError:
+                notice = (
+                    f"The click on frame {frame} selects most of the image, so it was not kept. "
+                    "Drag a box around the object."
+                )
+                if not self._withdraw_click(location, marks[0]):
+                    raise
+        return notice
+
+    def _list_pending_prompts(self, location: FrameLocation, drawing: Drawing | None) -> list[Mark]:
+        """Return the boxes and clicks of a drawing that have no preview mask yet."""
+        previews = self._previews.get(location, {})
+        return [mark for mark in _list_prompts(drawing) if hash_prompt(mark) not in previews]
+
+    def _withdraw_click(self, location: FrameLocation, refused: Mark) -> bool:
+        """Remove a mark's last click, also from the undo history. Return False if it is in the user's source files."""
+        with self._lock:
+            canvas = self._load_canvas(*location)
+            digest = hash_prompt(refused)
+            mark = next((mark for mark in _list_prompts(canvas.project_drawing) if hash_prompt(mark) == digest), None)
+            if canvas.project_drawing is None or mark is None:
+                # The mark was not drawn here: it is either in the source files, or has been removed in the meantime.
+                return digest not in map(hash_prompt, _list_prompts(canvas.merged_drawing))
+            drawing = withdraw_click(canvas.project_drawing, mark)
+            self._store(location, drawing)
+            self._history.amend_edit(location, canvas.project_drawing, drawing)
+            return True
+
+    # -- Changes to the list of classes --------------------------------------------------------------------------------
 
     def add_class(self, name: str) -> Json:
         """Add a class unless it exists, and return its label."""
@@ -436,6 +266,11 @@ class Editor:
             self._require_current_labels(revision)
             return {"backup": str(delete_class(self.project, label))}
 
+    def _require_current_labels(self, revision: int | None) -> None:
+        """Reject a request that was made before the classes were last renumbered."""
+        if revision is not None and revision < self._renumbered_at:
+            raise DataError("A class has just been deleted. Look at the page, and try again.")
+
     @contextmanager
     def _removing_class(self, label: int, into: int = 0) -> Iterator[None]:
         """Wrap the deletion of a class, or its merge ``into`` another, and renumber the undo history afterwards."""
@@ -454,34 +289,23 @@ class Editor:
     def _convert_history(self, convert: Callable[[Drawing, Size], Drawing | None]) -> None:
         """Apply a change of the classes to the undo and redo stacks, as it was applied to the stored drawings."""
         self._revision += 1
-        self._list_entries.clear()
+        self._video_list.invalidate_all()
         self._timelines.clear()
 
-        def convert_step(step: _UndoStep) -> _UndoStep:
+        def convert_step(step: UndoStep) -> UndoStep:
             size = self._videos[step.location.video].size
-            drawing, expected = (old and convert(old, size) for old in (step.drawing, step.expected))
-            return _UndoStep(step.location, drawing, expected)
+            drawing = step.drawing and convert(step.drawing, size)
+            expected = step.expected and convert(step.expected, size)
+            return UndoStep(step.location, drawing, expected)
 
-        self._map_history(convert_step)
+        self._history.map_steps(convert_step)
 
-    def _map_history(self, change: Callable[[_UndoStep], _UndoStep]) -> None:
-        """Replace each step of Undo and Redo, and drop those that would then do nothing."""
-        for steps in self._steps.values():
-            changed = list(map(change, steps))
-            steps.clear()
-            steps.extend(step for step in changed if hash_drawing(step.drawing) != hash_drawing(step.expected))
-
-    def discard_proposal(self, video: int) -> None:
-        """Remove the masks that a trained model has proposed for a video."""
-        if self.propagation_worker.is_running:
-            raise DataError("A video is being followed. Wait for it, or stop it, before you discard masks.")
-        proposing.discard_proposal(self.project, self._get_video(video).name)
-        self._invalidate(video)
+    # -- Whole videos --------------------------------------------------------------------------------------------------
 
     def follow(self, video: int) -> None:
         """Start propagating a video in the background."""
         name = self._get_video(video).name
-        if not self.project.keyframes(name) and self._get_timeline(video).is_current:
+        if not self.project.keyframes(name) and self._load_timeline(video).is_current:
             raise DataError("Nothing is drawn yet. Click or box the object on one frame of this video first.")
         self.propagation_worker.start(
             self.project,
@@ -490,18 +314,99 @@ class Editor:
             lambda: self._invalidate(video),
         )
 
+    def discard_proposal(self, video: int) -> None:
+        """Remove the masks that a trained model has proposed for a video."""
+        if self.propagation_worker.is_running:
+            raise DataError("A video is being followed. Wait for it, or stop it, before you discard masks.")
+        proposing.discard_proposal(self.project, self._get_video(video).name)
+        self._invalidate(video)
+
     def save(self) -> Json:
         """Update the data set as far as possible without running SAM 2, and return a summary of it."""
         with self._lock:
             for index, video in enumerate(self._videos):
-                if not self._get_timeline(index).is_current and not self.propagation_worker.is_propagating(video.name):
+                if not self._load_timeline(index).is_current and not self.propagation_worker.is_propagating(video.name):
                     propagation.update_masks(self.project, video.name)
                     self._invalidate(index)
-            plans = {video.name: self._get_timeline(number).plan for number, video in enumerate(self._videos)}
+            plans = {video.name: self._load_timeline(number).plan for number, video in enumerate(self._videos)}
             stale = [
-                video.name for number, video in enumerate(self._videos) if not self._get_timeline(number).is_current
+                video.name for number, video in enumerate(self._videos) if not self._load_timeline(number).is_current
             ]
         return save_data_set(self.project, plans, stale)
+
+    # -- Loading and caching -------------------------------------------------------------------------------------------
+
+    def _get_video(self, video: int, frame: int = 0) -> ProjectVideo:
+        if not (0 <= video < len(self._videos) and 0 <= frame < self._videos[video].frames):
+            raise DataError(f"There is no frame {frame} of video {video}. Reload the page.")
+        return self._videos[video]
+
+    def _load_canvas(self, video: int, frame: int) -> Canvas:
+        """Return a frame as the page shows it. Changes that other programs have made to it are taken over first."""
+        project = self.project
+        name = self._get_video(video, frame).name
+        location = FrameLocation(video, frame)
+        self._adopt_edited_mask(location)
+        timeline = self._load_timeline(video)
+        merged_drawing = project.drawing(name, frame)
+        keyframe = timeline.plan.keyframes.get(frame)
+        # If the cached plan has another drawing for this frame, another program has changed it.
+        if hash_drawing(merged_drawing) != (keyframe.digest if keyframe else ""):
+            self._invalidate(video)
+            timeline = self._load_timeline(video)
+            keyframe = timeline.plan.keyframes.get(frame)
+        predicted = project.read_predicted(name, frame, timeline.plan)
+        if not timeline.is_current:
+            for label, mask in sorted(self._collect_unsaved_masks(location, merged_drawing).items()):
+                predicted = predicted.reshape_class(label, mask)
+        return Canvas(
+            project_drawing=self._read_project_drawing(location),
+            merged_drawing=merged_drawing,
+            settled=keyframe.settled if keyframe else frozenset(),
+            layers=timeline.coverage.derive_mask(keyframe, merged_drawing, predicted).layers,
+            aspect=self._videos[video].case.shown_aspect,
+            num_classes=len(project.classes),
+        )
+
+    def _adopt_edited_mask(self, location: FrameLocation) -> None:
+        """If a frame's mask file was edited in an image editor, convert the video's edited masks to drawings."""
+        name = self._videos[location.video].name
+        store = self.project.store(name)
+        if store.read_edited_mask(location.frame, store.record().checksums) is not None:
+            self.project.adopt_edits(name)
+            self._invalidate(location.video)
+
+    def _collect_unsaved_masks(self, location: FrameLocation, drawing: Drawing | None) -> dict[int, Array]:
+        """Return a frame's predicted masks that are newer than the stored ones: previews, and live tracking results."""
+        video = self._videos[location.video]
+        previews = self._previews.get(location, {})
+        masks: dict[int, Array] = {}
+        for mark in _list_prompts(drawing):
+            if runs := previews.get(hash_prompt(mark)):
+                masks[mark.label] = from_runs(runs, video.size) | masks.get(mark.label, False)
+        for (frame, label), runs in self.propagation_worker.get_live_masks(video.name).items():
+            if frame == location.frame and label not in masks:
+                masks[label] = from_runs(runs, video.size)
+        return masks
+
+    def _read_project_drawing(self, location: FrameLocation) -> Drawing | None:
+        """Return what was drawn on a frame in this project, without the annotation in the user's source files."""
+        stored = self.project.store(self._videos[location.video].name).read_drawing(location.frame)
+        return stored.drawing if stored else None
+
+    def _load_timeline(self, video: int) -> Timeline:
+        """Return the state of a video, which is computed on first use and cached until the video changes."""
+        with self._lock:
+            if video not in self._timelines:
+                self._timelines[video] = compute_timeline(self.project, self._get_video(video).name)
+            return self._timelines[video]
+
+    def _invalidate(self, video: int) -> None:
+        """Register a change of a video: increase the revision, and drop what is cached about the video."""
+        with self._lock:
+            self._revision += 1
+            self._video_list.invalidate(video)
+            self._timelines.pop(video, None)
 
 
 def _list_prompts(drawing: Drawing | None) -> list[Mark]:
@@ -512,10 +417,13 @@ def _describe_class(canvas: Canvas, label: int, is_absent: bool, is_pending: boo
     """Describe one class of a frame for the page.
 
     Returns:
-        ``origin``: where its mask comes from. ``runs``: its visible pixels. ``whole``: also the pixels that other
-        classes cover. ``settled``: whether it needs no prediction. ``pending``: whether it waits for `Editor.segment`.
-        ``points`` and ``boxes``: its prompts, shifted by half a pixel into the page's coordinates. ``own``: whether it
-        was annotated in this project, rather than only in the user's source files.
+        ``origin``: where its mask comes from.
+        ``runs``: its visible pixels.
+        ``whole``: these, and its pixels that other classes cover.
+        ``settled``: whether it is outlined or marked absent, and so needs no prediction.
+        ``pending``: whether it waits for `Editor.segment`.
+        ``points``, ``boxes``: its prompts, shifted by half a pixel into the page's coordinates.
+        ``own``: whether it was annotated in this project, rather than only in the user's source files.
     """
     prompts = [mark for mark in _list_prompts(canvas.merged_drawing) if mark.label == label]
     is_shown = label in canvas.layers.labels
@@ -538,14 +446,3 @@ def _describe_class(canvas: Canvas, label: int, is_absent: bool, is_pending: boo
         "boxes": [[edge + 0.5 for edge in mark.box] for mark in prompts if mark.box],
         "own": canvas.project_drawing is not None and not canvas.project_drawing.find_unknown([label]),
     }
-
-
-def _describe_status(timeline: _Timeline) -> str:
-    if timeline.plan.proposed:
-        advice = "A trained model proposed these masks. A correction changes only its own frame."
-        if timeline.plan.proposed != timeline.coverage.labels:
-            advice += " A class that the model lacks is followed from your marks."
-        return advice if timeline.is_current else f"{advice} Your latest marks have not been applied yet."
-    if not timeline.is_current:
-        return "Your latest marks have not been followed yet."
-    return "The masks are up to date." if timeline.frame_letters.strip("u") else "Mark the object on one frame first."
