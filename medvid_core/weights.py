@@ -35,20 +35,11 @@ _MIN_MAPPED_BYTES = 2**30
 """A larger file is memory-mapped. Most of it is usually an optimiser's state, which is then never read."""
 
 
-class _NumpyPlaceholder:
-    """A placeholder for a pickled NumPy scalar, array or dtype. These are ignored, since only tensors are needed."""
+MAX_EXAMPLE_KEYS = 3
+"""An error names this many keys for each kind of misfit."""
 
-    def __init__(self, *_: object) -> None: ...
-
-    def __setstate__(self, _: object) -> None: ...
-
-
-class _ObjectPlaceholder:
-    """A placeholder for a pickled object of any other class. It becomes a mapping, as pickle may fill it like one."""
-
-    def __new__(cls, *_: object) -> Any:
-        return OrderedDict()
-
+MAX_LISTED_KEYS = 12
+"""Up to this many keys are listed one by one; more are listed as modules with their number of keys."""
 
 _CLASS_NAME = re.compile(
     r".*\.[A-Z]\w*|(collections|datetime)\.\w+|builtins\.(dict|list|tuple|int|float|bool|str|object)"
@@ -67,6 +58,9 @@ _NUMPY_CONSTRUCTORS = [
 def get_download_folder() -> Path:
     """Return the folder of downloaded weights: PyTorch's own, which the environment variable TORCH_HOME moves."""
     return Path(torch.hub.get_dir()) / "checkpoints"
+
+
+# -- Reading a file ----------------------------------------------------------------------------------------------------
 
 
 def read_state(path: Path | str, part: str = "") -> dict[str, Tensor]:
@@ -116,28 +110,6 @@ def _select_submodule(state: Mapping[str, Tensor], submodule: str, path: Path) -
     return selected
 
 
-@contextmanager
-def _translate_read_errors(path: Path, fault: str) -> Iterator[None]:
-    """Turn a library's error into a `CheckpointError`. ``fault`` follows the path in its text, as in "is damaged"."""
-    try:
-        yield
-    except pickle.UnpicklingError as error:
-        forbidden_import = re.search(r"GLOBAL (\S+)", str(error))
-        problem = (
-            f"asks to import {forbidden_import[1]}"
-            if forbidden_import
-            else "holds more than tensors and plain containers, or is damaged"
-        )
-        raise CheckpointError(
-            f"{path} {problem}, and was not loaded; nothing was executed. "
-            "Save the bare state dict as .safetensors where you trust the file, and import that."
-        ) from error
-    except Exception as error:  # damaged files fail in many ways: zip, end of file, key and runtime errors
-        raise_if_unavailable(error, f"The weights file {path}", CheckpointError)
-        reason = (str(error).strip() or type(error).__name__).splitlines()[0]
-        raise CheckpointError(f"{path} {fault}: {reason.rstrip('.')}. Fetch or save it again.") from error
-
-
 def _read_pickled(path: Path) -> Any:
     """Unpickle a file of PyTorch, with placeholders for all objects other than tensors and plain containers."""
     _check_archive(path)
@@ -168,11 +140,56 @@ def _check_archive(path: Path) -> None:
                 raise zipfile.BadZipFile(f"the checksum of {damaged} is wrong")
 
 
+@contextmanager
+def _translate_read_errors(path: Path, fault: str) -> Iterator[None]:
+    """Turn a library's error into a `CheckpointError`. ``fault`` follows the path in its text, as in "is damaged"."""
+    try:
+        yield
+    except pickle.UnpicklingError as error:
+        forbidden_import = re.search(r"GLOBAL (\S+)", str(error))
+        problem = (
+            f"asks to import {forbidden_import[1]}"
+            if forbidden_import
+            else "holds more than tensors and plain containers, or is damaged"
+        )
+        raise CheckpointError(
+            f"{path} {problem}, and was not loaded; nothing was executed. "
+            "Save the bare state dict as .safetensors where you trust the file, and import that."
+        ) from error
+    except Exception as error:  # damaged files fail in many ways: zip, end of file, key and runtime errors
+        raise_if_unavailable(error, f"The weights file {path}", CheckpointError)
+        reason = (str(error).strip() or type(error).__name__).splitlines()[0]
+        raise CheckpointError(f"{path} {fault}: {reason.rstrip('.')}. Fetch or save it again.") from error
+
+
+class _NumpyPlaceholder:
+    """A placeholder for a pickled NumPy scalar, array or dtype. These are ignored, since only tensors are needed."""
+
+    def __init__(self, *_: object) -> None: ...
+
+    def __setstate__(self, _: object) -> None: ...
+
+
+class _ObjectPlaceholder:
+    """A placeholder for a pickled object of any other class. It becomes a mapping, as pickle may fill it like one."""
+
+    def __new__(cls, *_: object) -> Any:
+        return OrderedDict()
+
+
+# -- Finding the state dict in what was read ---------------------------------------------------------------------------
+
+
 def _extract_state_dict(loaded: Any, path: Path, containers: Sequence[str]) -> dict[str, Tensor]:
     """Find the names and tensors in what a training script saved.
 
-    First descend into any of the ``containers`` keys, as in ``{"epoch": 9, "state_dict": {…}}``. Then look for pure
-    state dicts, which hold nothing but tensors. If there are none, take all tensors, whatever lies beside them.
+    ========================================  ===============  ===============================================
+    saved                                     resulting key    rule
+    ========================================  ===============  ===============================================
+    ``{"epoch": 9, "model": {"w": …}}``       ``w``            descend into any of the ``containers`` keys
+    ``{"epoch": 9, "encoder": {"w": …}}``     ``encoder.w``    merge the mappings that hold only tensors
+    ``{"epoch": 9, "w": …}``                  ``w``            if there is no such mapping, take all tensors
+    ========================================  ===============  ===============================================
     """
     for key in containers:
         child = loaded.get(key) if isinstance(loaded, Mapping) else None
@@ -222,110 +239,11 @@ def _list_children(loaded: Any, depth: int) -> Iterable[tuple[object, Any]]:
 
 def unwrap_state(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return a state dict without what ``DataParallel`` and ``torch.compile`` add to its keys, unless two clash."""
-    bare = {re.sub(r"^(module\.)+", "", key.replace("_orig_mod.", "")): value for key, value in state.items()}
-    return bare if len(bare) == len(state) else dict(state)
+    unwrapped = {re.sub(r"^(module\.)+", "", key.replace("_orig_mod.", "")): value for key, value in state.items()}
+    return unwrapped if len(unwrapped) == len(state) else dict(state)
 
 
-@dataclass(frozen=True, kw_only=True)
-class ImportReport:
-    """The outcome of loading weights, for every key of the file and every entry of the model's state dict.
-
-    Attributes:
-        source: a description of the weights, for the user.
-        loaded: entries of the model that now hold the file's values.
-        dropped: keys of the file that are ignored on purpose, with the reason.
-        initialised: entries of the model that such files never hold, and that keep their initial values.
-        missing: entries of the model that the file should hold and does not.
-        unexpected: keys of the file that the model does not have.
-        mismatched: names whose shapes differ, with the file's and the model's.
-    """
-
-    source: str
-    loaded: tuple[str, ...] = ()
-    dropped: tuple[tuple[str, str], ...] = ()
-    initialised: tuple[str, ...] = ()
-    missing: tuple[str, ...] = ()
-    unexpected: tuple[str, ...] = ()
-    mismatched: tuple[tuple[str, tuple[int, ...], tuple[int, ...]], ...] = ()
-
-    def text(self) -> str:
-        """Return the whole report as text."""
-        lines = [f"{self.source}: {len(self.loaded)} entries loaded, {len(self.dropped)} keys of the file dropped."]
-        for reason in dict.fromkeys(reason for _, reason in self.dropped):
-            keys = [key for key, key_reason in self.dropped if key_reason == reason]
-            lines.append(f"  dropped, {reason}: {_summarise_keys(keys)}")
-        if self.initialised:
-            lines.append(f"  not in such files, left as initialised: {_summarise_keys(self.initialised)}")
-        return "\n".join([*lines, *self.problems()])
-
-    def problems(self, most: int | None = None) -> list[str]:
-        """Return a line for each mismatch between file and model; with ``most``, only that many keys of each kind."""
-
-        def abbreviate(keys: Sequence[str]) -> str:
-            num_omitted = len(keys[most:]) if most else 0
-            return ", ".join(keys[:most]) + (f" and {num_omitted} more" if num_omitted else "")
-
-        lines = []
-        if self.missing:
-            lines.append(f"  missing from the file: {abbreviate(self.missing)}")
-        if self.unexpected:
-            lines.append(f"  unexpected in the file: {abbreviate(self.unexpected)}")
-        lines += [
-            f"  {name}: shape {file_shape} in the file, {model_shape} in the model"
-            for name, file_shape, model_shape in self.mismatched[:most]
-        ]
-        if most and self.mismatched[most:]:
-            lines[-1] += f"; {len(self.mismatched) - most} more differ in shape"
-        return lines
-
-    def check(self, hint: str = "") -> None:
-        """Refuse a file that does not fit.
-
-        Args:
-            hint: what to do about it.
-
-        Raises:
-            MisfitError: keys are missing, unexpected, or of another shape.
-        """
-        if problems := self.problems(MAX_EXAMPLE_KEYS):
-            remedy = hint or "Give weights of the same network, or the model.… settings that they were trained with."
-            error = MisfitError("\n".join([f"The weights ({self.source}) do not fit the model. {remedy}", *problems]))
-            error.report = self
-            raise error
-
-
-class MisfitError(CheckpointError):
-    """Weights that do not fit a model. The text gives the remedy and a few examples.
-
-    Attributes:
-        report: accounts for every key.
-    """
-
-    report: ImportReport
-
-
-MAX_EXAMPLE_KEYS = 3
-"""An error names this many keys for each kind of misfit."""
-
-MAX_LISTED_KEYS = 12
-"""Up to this many keys are listed one by one; more are listed as modules with their number of keys."""
-
-
-def _summarise_keys(keys: Sequence[str]) -> str:
-    """List keys for people: by name, or by module if there are many."""
-    if len(keys) <= MAX_LISTED_KEYS:
-        return ", ".join(keys)
-    depth = 3
-    while depth > 1 and len({_get_module_pattern(key, depth) for key in keys}) > MAX_LISTED_KEYS:
-        depth -= 1
-    counts = Counter(_get_module_pattern(key, depth) for key in keys)
-    return ", ".join(f"{module} ({count})" for module, count in counts.items())
-
-
-def _get_module_pattern(key: str, depth: int) -> str:
-    """Return a key's first components, with ``*`` for layer numbers: ``blocks.3.attn.qkv`` gives ``blocks.*.attn``."""
-    module_path = key.split(".")[:-1]
-    return ".".join("*" if component.isdigit() else component for component in module_path[:depth]) or key
+# -- Loading a state dict into a model ---------------------------------------------------------------------------------
 
 
 def load_strictly(
@@ -387,3 +305,103 @@ def compare(
 
 def _find_drop_reason(key: str, dead: Mapping[str, str]) -> str:
     return next((reason for pattern, reason in dead.items() if fnmatch.fnmatchcase(key, pattern)), "")
+
+
+# -- The report --------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, kw_only=True)
+class ImportReport:
+    """The outcome of loading weights, for every key of the file and every entry of the model's state dict.
+
+    Attributes:
+        source: a description of the weights, for the user.
+        loaded: entries of the model that now hold the file's values.
+        dropped: keys of the file that are ignored on purpose, with the reason.
+        initialised: entries of the model that such files never hold, and that keep their initial values.
+        missing: entries of the model that the file should hold and does not.
+        unexpected: keys of the file that the model does not have.
+        mismatched: names whose shapes differ, with the file's and the model's.
+    """
+
+    source: str
+    loaded: tuple[str, ...] = ()
+    dropped: tuple[tuple[str, str], ...] = ()
+    initialised: tuple[str, ...] = ()
+    missing: tuple[str, ...] = ()
+    unexpected: tuple[str, ...] = ()
+    mismatched: tuple[tuple[str, tuple[int, ...], tuple[int, ...]], ...] = ()
+
+    def text(self) -> str:
+        """Return the whole report as text."""
+        lines = [f"{self.source}: {len(self.loaded)} entries loaded, {len(self.dropped)} keys of the file dropped."]
+        for reason in dict.fromkeys(reason for _, reason in self.dropped):
+            keys = [key for key, key_reason in self.dropped if key_reason == reason]
+            lines.append(f"  dropped, {reason}: {_summarise_keys(keys)}")
+        if self.initialised:
+            lines.append(f"  not in such files, left as initialised: {_summarise_keys(self.initialised)}")
+        return "\n".join([*lines, *self.problems()])
+
+    def problems(self, most: int | None = None) -> list[str]:
+        """Return a line for each mismatch between file and model; with ``most``, only that many keys of each kind."""
+
+        lines = []
+        if self.missing:
+            lines.append(f"  missing from the file: {_abbreviate_keys(self.missing, most)}")
+        if self.unexpected:
+            lines.append(f"  unexpected in the file: {_abbreviate_keys(self.unexpected, most)}")
+        lines += [
+            f"  {name}: shape {file_shape} in the file, {model_shape} in the model"
+            for name, file_shape, model_shape in self.mismatched[:most]
+        ]
+        if most and self.mismatched[most:]:
+            lines[-1] += f"; {len(self.mismatched) - most} more differ in shape"
+        return lines
+
+    def check(self, hint: str = "") -> None:
+        """Refuse a file that does not fit.
+
+        Args:
+            hint: what to do about it.
+
+        Raises:
+            MisfitError: keys are missing, unexpected, or of another shape.
+        """
+        if problems := self.problems(MAX_EXAMPLE_KEYS):
+            remedy = hint or "Give weights of the same network, or the model.… settings that they were trained with."
+            error = MisfitError("\n".join([f"The weights ({self.source}) do not fit the model. {remedy}", *problems]))
+            error.report = self
+            raise error
+
+
+class MisfitError(CheckpointError):
+    """Weights that do not fit a model. The text gives the remedy and a few examples.
+
+    Attributes:
+        report: accounts for every key.
+    """
+
+    report: ImportReport
+
+
+def _abbreviate_keys(keys: Sequence[str], max_keys: int | None) -> str:
+    """List the first keys, as in ``a, b and 3 more``; all of them if ``max_keys`` is None."""
+    num_omitted = len(keys[max_keys:]) if max_keys else 0
+    return ", ".join(keys[:max_keys]) + (f" and {num_omitted} more" if num_omitted else "")
+
+
+def _summarise_keys(keys: Sequence[str]) -> str:
+    """List keys for people: by name, or by module if there are many."""
+    if len(keys) <= MAX_LISTED_KEYS:
+        return ", ".join(keys)
+    depth = 3
+    while depth > 1 and len({_get_module_pattern(key, depth) for key in keys}) > MAX_LISTED_KEYS:
+        depth -= 1
+    counts = Counter(_get_module_pattern(key, depth) for key in keys)
+    return ", ".join(f"{module} ({count})" for module, count in counts.items())
+
+
+def _get_module_pattern(key: str, depth: int) -> str:
+    """Return a key's first components, with ``*`` for layer numbers: ``blocks.3.attn.qkv`` gives ``blocks.*.attn``."""
+    module_path = key.split(".")[:-1]
+    return ".".join("*" if component.isdigit() else component for component in module_path[:depth]) or key

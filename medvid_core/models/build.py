@@ -19,16 +19,14 @@ Two special cases recur below:
 import copy
 import dataclasses
 import os
-import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from medvid_core import plugins
 from medvid_core.config.model import get_implied_settings, get_preset_settings, resolve_clip_spec
@@ -46,8 +44,10 @@ from medvid_core.errors import (
 from medvid_core.io import checkpoint
 from medvid_core.io.files import sha256
 from medvid_core.io.json import read_json, restore_dataclass
+from medvid_core.models.edited_layers import list_edited_layers, snapshot_layers
 from medvid_core.models.info import ModelInfo, describe_weights
 from medvid_core.models.inputs import InputHook
+from medvid_core.models.size_limit import limit_model_size
 from medvid_core.runs.stored import StoredRun, advise_on_run_path
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Settings, Weights, check_tasks, read_signature, resolve
 from medvid_core.weights import PICKLE_SUFFIXES, ImportReport, get_download_folder, read_state, unwrap_state
@@ -60,6 +60,9 @@ _COMPILED_PREFIX = "_orig_mod."
 """What ``torch.compile`` inserts into the keys of a state dict."""
 _SAFETENSORS_LENGTH_BYTES = 8
 """A safetensors file begins with the length of its JSON header in this many bytes, followed by that header."""
+
+
+# -- Creating a model --------------------------------------------------------------------------------------------------
 
 
 def list_models() -> list[str]:
@@ -75,76 +78,6 @@ def get_model_spec(name: str) -> ModelSpec:
         PluginError: no plugin offers it, or several do.
     """
     return plugins.registry().get(ModelSpec, name)
-
-
-def build_network(spec: ModelSpec, config: Any, outputs: tuple[OutputSpec, ...], clip: ClipSpec) -> nn.Module:
-    """Call the function that ``ModelSpec.build`` names, and pass it ``clip`` if it has such a parameter.
-
-    Raises:
-        PluginError: it returns no network.
-    """
-    optional_arguments = {"clip": clip} if "clip" in read_signature(resolve(spec.build)).parameters else {}
-    module = call_reference(spec.build, "config, outputs", config, outputs, **optional_arguments)
-    network: nn.Module = require_type(module, nn.Module, spec.build, "the network, a torch.nn.Module")
-    return network
-
-
-def build_model(info: ModelInfo) -> nn.Module:
-    """Build the network that ``info`` describes, freshly initialised, with ``info`` as its ``medvid`` attribute."""
-    spec = info.spec
-    check_tasks(spec, info.outputs)
-    if spec.change:  # a derived model: build its base model, and then change that
-        return derive_model(build_model(info.base_info), info)
-    config = build_section(spec.config, "model", info.config)
-    try:
-        module = build_network(spec, config, info.outputs, info.trained_clip)
-    except (ValueError, ArithmeticError, RuntimeError, MemoryError) as error:  # for a negative or infinite width
-        raise ConfigError(f"Model {spec.name!r} cannot be built with these settings: {error}") from error
-    return _attach_info_and_hooks(module, info)
-
-
-def derive_model(base_model: nn.Module, info: ModelInfo) -> nn.Module:
-    """Apply a derived model's ``change`` function to its base model, which may already have pretrained weights."""
-    clip = get_model_info(base_model).clip  # an importer of weights may have set another normalisation
-    # Strip the base model's metadata and checking hooks. The change may wrap the network in another module, and they
-    # belong on the outermost one.
-    del base_model.medvid
-    for hooks in (base_model._forward_pre_hooks, base_model._forward_hooks):
-        for key in [key for key, hook in hooks.items() if isinstance(hook, InputHook | OutputHook)]:
-            del hooks[key]
-    assert info.spec.change is not None
-    config = build_section(info.spec.config, "model", info.config)
-    changed = info.spec.change(base_model, **{name: getattr(config, name) for name in info.spec.added_settings})
-    return _attach_info_and_hooks(changed, dataclasses.replace(info, clip=clip))
-
-
-def _attach_info_and_hooks(module: nn.Module, info: ModelInfo) -> nn.Module:
-    """Attach the `ModelInfo` to a network, and the hooks that check its inputs and outputs."""
-    # `save_model` compares the layers with this snapshot, to detect edits that `load_model` could not reproduce.
-    vars(module)["medvid_layers"] = _describe_layers(module)
-    set_model_info(module, info)
-    # The input is checked first, because the network's own pre-hooks may convert the video to another layout.
-    module.register_forward_pre_hook(InputHook(info), prepend=True)
-    module.register_forward_hook(OutputHook(info.name, info.outputs))
-    return module
-
-
-def _describe_layers(network: nn.Module) -> dict[str, object]:
-    """Return the signature of each layer by name. PyTorch's wrappers are removed from the names, as in model files."""
-    wrappers = re.compile(r"(^|\.)(_orig_mod|_checkpoint_wrapped_module)\b")
-    return {wrappers.sub("", name): _describe_layer(layer) for name, layer in network.named_modules()}
-
-
-def _describe_layer(layer: nn.Module) -> object:
-    """Return a layer's signature: what must stay the same for its weights to load.
-
-    That is its class, the shapes of its parameters, and the names of its stored buffers. The shapes of buffers are left
-    out, because they may change when a layer is fitted.
-    """
-    if "BatchNorm" in type(layer).__name__:  # freezing or synchronising it changes its class, so only shapes count
-        return tuple(getattr(getattr(layer, name, None), "shape", None) for name in ("weight", "running_mean"))
-    shapes = frozenset((name, weight.shape) for name, weight in layer.named_parameters(recurse=False))
-    return type(layer).__name__, shapes, frozenset(layer._buffers.keys()) - layer._non_persistent_buffers_set
 
 
 def create_model(name: str, *, outputs: Sequence[OutputSpec], preset: str = "full", **config: Any) -> nn.Module:
@@ -208,6 +141,65 @@ def _resolve_settings(spec: ModelSpec, preset: str, config: Settings, weights: W
     return {**defaults, **context, **implied_settings, **overrides}
 
 
+def build_model(info: ModelInfo) -> nn.Module:
+    """Build the network that ``info`` describes, freshly initialised, with ``info`` as its ``medvid`` attribute."""
+    spec = info.spec
+    check_tasks(spec, info.outputs)
+    if spec.change:  # a derived model: build its base model, and then change that
+        return derive_model(build_model(info.base_info), info)
+    config = build_section(spec.config, "model", info.config)
+    try:
+        module = build_network(spec, config, info.outputs, info.trained_clip)
+    except (ValueError, ArithmeticError, RuntimeError, MemoryError) as error:  # for a negative or infinite width
+        raise ConfigError(f"Model {spec.name!r} cannot be built with these settings: {error}") from error
+    return _attach_info_and_hooks(module, info)
+
+
+def build_network(spec: ModelSpec, config: Any, outputs: tuple[OutputSpec, ...], clip: ClipSpec) -> nn.Module:
+    """Call the function that ``ModelSpec.build`` names, and pass it ``clip`` if it has such a parameter.
+
+    Raises:
+        PluginError: it returns no network.
+    """
+    optional_arguments = {"clip": clip} if "clip" in read_signature(resolve(spec.build)).parameters else {}
+    module = call_reference(spec.build, "config, outputs", config, outputs, **optional_arguments)
+    network: nn.Module = require_type(module, nn.Module, spec.build, "the network, a torch.nn.Module")
+    return network
+
+
+def derive_model(base_model: nn.Module, info: ModelInfo) -> nn.Module:
+    """Apply a derived model's ``change`` function to its base model, which may already have pretrained weights."""
+    clip = get_model_info(base_model).clip  # an importer of weights may have set another normalisation
+    _detach_info_and_hooks(base_model)  # the change may wrap it, and they belong on the outermost module
+    assert info.spec.change is not None
+    config = build_section(info.spec.config, "model", info.config)
+    change_settings = {name: getattr(config, name) for name in info.spec.added_settings}
+    changed = info.spec.change(base_model, **change_settings)
+    return _attach_info_and_hooks(changed, dataclasses.replace(info, clip=clip))
+
+
+def _attach_info_and_hooks(module: nn.Module, info: ModelInfo) -> nn.Module:
+    """Attach the `ModelInfo` to a network, and the hooks that check its inputs and outputs."""
+    snapshot_layers(module)
+    set_model_info(module, info)
+    # The input is checked first, because the network's own pre-hooks may convert the video to another layout.
+    module.register_forward_pre_hook(InputHook(info), prepend=True)
+    module.register_forward_hook(OutputHook(info.name, info.outputs))
+    return module
+
+
+def _detach_info_and_hooks(module: nn.Module) -> None:
+    """Remove the `ModelInfo` from a network, and the hooks that check its inputs and outputs."""
+    del module.medvid
+    for hooks in (module._forward_pre_hooks, module._forward_hooks):
+        checking_hook_keys = [key for key, hook in hooks.items() if isinstance(hook, InputHook | OutputHook)]
+        for key in checking_hook_keys:
+            del hooks[key]
+
+
+# -- The metadata of a model -------------------------------------------------------------------------------------------
+
+
 def get_model_info(model: nn.Module) -> ModelInfo:
     """Return the `ModelInfo` of a model that medvid has built.
 
@@ -233,6 +225,44 @@ def set_model_info(model: nn.Module, info: ModelInfo) -> None:
 def update_model_info(model: nn.Module, **fields: Any) -> None:
     """Replace fields of a model's `ModelInfo`. Copies of the model keep theirs, even those that share its weights."""
     set_model_info(model, dataclasses.replace(get_model_info(model), **fields))
+
+
+# -- Saving ------------------------------------------------------------------------------------------------------------
+
+
+def save_model(
+    model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None = None, base: FrozenWeightsFile | None = None
+) -> None:
+    """Write a model's weights and metadata to one safetensors file that `load_model` reads.
+
+    ``extra`` holds further entries of the header. The frozen tensors that ``base`` lists are omitted.
+
+    Raises:
+        CheckpointError: layers were added, removed or replaced after the model was built.
+    """
+    model = getattr(model, "_orig_mod", model)  # unwrap torch.compile
+    if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel):
+        model = model.module
+    edited = list_edited_layers(model)
+    if edited:
+        raise CheckpointError(
+            f"This network was edited after it was built, at {join_truncated(edited)}, "
+            "so its file could not be loaded. Make the edit in a function, "
+            "and give create_model the result of medvid.derive(MODEL, name=NAME, change=FUNCTION)."
+        )
+    write_model(model, path, extra, base)
+
+
+def write_model(
+    model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None, base: FrozenWeightsFile | None
+) -> None:
+    """Like `save_model`, but without checking that the layers are still those that were built."""
+    header = {"kind": "model", **get_model_info(model).to_header(), **(extra or {})}
+    tensors = model.state_dict()
+    if base is not None:
+        header[_FROZEN_WEIGHTS_KEY] = {key: value for key, value in dataclasses.asdict(base).items() if key != "folder"}
+        tensors = {name: tensor for name, tensor in tensors.items() if name not in base.entries}
+    checkpoint.write(Path(path), tensors, header)
 
 
 @dataclass(frozen=True)
@@ -288,47 +318,38 @@ class FrozenWeightsFile:
         )
 
 
-def save_model(
-    model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None = None, base: FrozenWeightsFile | None = None
-) -> None:
-    """Write a model's weights and metadata to one safetensors file that `load_model` reads.
+# -- Loading -----------------------------------------------------------------------------------------------------------
 
-    ``extra`` holds further entries of the header. The frozen tensors that ``base`` lists are omitted.
+
+def load_model(run_or_file: os.PathLike[str] | str) -> nn.Module:
+    """Load a trained model from a run directory or a model file, in evaluation mode.
 
     Raises:
-        CheckpointError: layers were added, removed or replaced after the model was built.
+        CheckpointError: the file is absent, damaged, or not a model; or its weights do not fit.
+        PluginError: the plugin that offers the architecture is not installed.
     """
-    model = getattr(model, "_orig_mod", model)  # unwrap torch.compile
-    if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel):
-        model = model.module
-    edited = _list_edited_layers(model)
-    if edited:
-        raise CheckpointError(
-            f"This network was edited after it was built, at {join_truncated(edited)}, "
-            "so its file could not be loaded. Make the edit in a function, "
-            "and give create_model the result of medvid.derive(MODEL, name=NAME, change=FUNCTION)."
-        )
-    write_model(model, path, extra, base)
-
-
-def _list_edited_layers(model: nn.Module) -> list[str]:
-    """Return the layers that were added, removed or replaced since `_attach_info_and_hooks` took its snapshot."""
-    layers = _describe_layers(model)
-    layers_as_built = vars(model).get("medvid_layers", layers)
-    differences = layers.items() ^ layers_as_built.items()
-    return sorted({name or "its top level" for name, _ in differences})
-
-
-def write_model(
-    model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None, base: FrozenWeightsFile | None
-) -> None:
-    """Like `save_model`, but without checking that the layers are still those that were built."""
-    header = {"kind": "model", **get_model_info(model).to_header(), **(extra or {})}
-    tensors = model.state_dict()
-    if base is not None:
-        header[_FROZEN_WEIGHTS_KEY] = {key: value for key, value in dataclasses.asdict(base).items() if key != "folder"}
-        tensors = {name: tensor for name, tensor in tensors.items() if name not in base.entries}
-    checkpoint.write(Path(path), tensors, header)
+    path = find_model_file(run_or_file)
+    tensors, header = checkpoint.read(path)
+    if header.get("kind") != "model" or not isinstance(header.get("model"), dict):
+        raise CheckpointError(f"{path} is not a model file (its header says {header.get('kind')!r}).")
+    frozen_weights: FrozenWeightsFile | None = None
+    frozen_path: Path | None = None
+    try:
+        num_tensors = len(tensors)
+        file_bytes = path.stat().st_size
+        if _FROZEN_WEIGHTS_KEY in header:
+            frozen_weights = FrozenWeightsFile.from_dict(header[_FROZEN_WEIGHTS_KEY])
+            frozen_path = frozen_weights.find(path)
+            num_tensors += len(frozen_weights.entries)
+            file_bytes += frozen_path.stat().st_size
+        with limit_model_size(num_tensors, file_bytes):
+            model = build_model(read_model_info(path, header))
+    except MedvidError as error:
+        raise type(error)(f"{path} cannot be loaded: {error}") from error
+    if frozen_weights is not None and frozen_path is not None:
+        tensors |= _import_frozen_tensors(model, frozen_weights, frozen_path)
+    _load_tensors(model, tensors, path)
+    return model.eval()
 
 
 def find_model_file(run_or_file: os.PathLike[str] | str) -> Path:
@@ -340,14 +361,15 @@ def find_model_file(run_or_file: os.PathLike[str] | str) -> Path:
     run = StoredRun(run_or_file)
     path = run.path
     if path.is_dir():
-        if not run.model_file.is_file():
-            if run.config_file is None:
-                raise CheckpointError(f"{path} holds no {MODEL_FILE}. {advise_on_run_path(path)}")
-            raise CheckpointError(f"{path} holds no {MODEL_FILE}: the run has not finished. {run.how_to_resume}")
-        return run.model_file
+        if run.model_file.is_file():
+            return run.model_file
+        if run.config_file is None:
+            raise CheckpointError(f"{path} holds no {MODEL_FILE}. {advise_on_run_path(path)}")
+        raise CheckpointError(f"{path} holds no {MODEL_FILE}: the run has not finished. {run.how_to_resume}")
     if not path.exists():
         raise CheckpointError(f"There is no run or model file {path}. {advise_on_run_path(path)}")
-    if path.suffix != ".safetensors" and path.is_file() and not _begins_like_safetensors(path):
+    is_other_format = path.suffix != ".safetensors" and path.is_file() and not _begins_like_safetensors(path)
+    if is_other_format:
         if path.suffix in PICKLE_SUFFIXES:
             remedy = f"Convert it first: medvid-run import {shell_quote(path)}."
         else:
@@ -362,40 +384,6 @@ def _begins_like_safetensors(path: Path) -> bool:
         return file.read(1) == b"{"
 
 
-@contextmanager
-def _limit_model_size(num_tensors: int, file_bytes: int) -> Iterator[None]:
-    """Stop the construction of a network far larger than its model file, before its weights are initialised.
-
-    The file declares the widths and the numbers of layers, and may come from an untrusted source. The limits are
-    generous, because some networks are built by pruning a larger one.
-
-    Args:
-        num_tensors: the number of tensors that the network should have.
-        file_bytes: the size of its files.
-
-    Raises:
-        CheckpointError: the network exceeds the limits.
-    """
-    max_parameters = 2 * num_tensors + 2000
-    max_bytes = 4 * file_bytes + 2**31
-    num_parameters = 0
-    num_bytes = 0
-
-    def count_parameter(module: nn.Module, name: str, parameter: nn.Parameter | None) -> None:
-        nonlocal num_parameters, num_bytes
-        if parameter is not None:
-            num_parameters += 1
-            num_bytes += parameter.nbytes
-        if num_parameters > max_parameters or num_bytes > max_bytes:
-            raise CheckpointError("the network that it describes is far larger than the weights that it holds.")
-
-    hook = register_module_parameter_registration_hook(count_parameter)
-    try:
-        yield
-    finally:
-        hook.remove()
-
-
 def read_model_info(file: Path, header: Mapping[str, Any]) -> ModelInfo:
     """Return the `ModelInfo` in a model file's header.
 
@@ -406,42 +394,21 @@ def read_model_info(file: Path, header: Mapping[str, Any]) -> ModelInfo:
         CheckpointError: it is damaged.
     """
     info = ModelInfo.from_header(header)
-    if "training" not in header and "imported" not in header:  # only such a file may be one of the older ones
-        with suppress(DataError, KeyError, TypeError, AttributeError):  # a damaged record must not prevent loading
-            if file.name == MODEL_FILE and read_json(file.with_name("medvid.json")).get("synthetic") is True:
-                return dataclasses.replace(info, synthetic=True)
-            run = StoredRun.of_model(file)
-            if run.synthetic and run.record["model"]["name"] == info.name:
-                return dataclasses.replace(info, synthetic=True)
+    may_be_older_file = "training" not in header and "imported" not in header
+    if may_be_older_file and _is_recorded_as_synthetic(file, info.name):
+        return dataclasses.replace(info, synthetic=True)
     return info
 
 
-def load_model(run_or_file: os.PathLike[str] | str) -> nn.Module:
-    """Load a trained model from a run directory or a model file, in evaluation mode.
-
-    Raises:
-        CheckpointError: the file is absent, damaged, or not a model; or its weights do not fit.
-        PluginError: the plugin that offers the architecture is not installed.
-    """
-    path = find_model_file(run_or_file)
-    tensors, header = checkpoint.read(path)
-    if header.get("kind") != "model" or not isinstance(header.get("model"), dict):
-        raise CheckpointError(f"{path} is not a model file (its header says {header.get('kind')!r}).")
+def _is_recorded_as_synthetic(file: Path, model_name: str) -> bool:
+    """Return whether the manifest beside a model file, or its run, says that it was trained on generated clips."""
     try:
-        frozen_weights = (
-            FrozenWeightsFile.from_dict(header[_FROZEN_WEIGHTS_KEY]) if _FROZEN_WEIGHTS_KEY in header else None
-        )
-        frozen_path = None if frozen_weights is None else frozen_weights.find(path)
-        num_tensors = len(tensors) + (0 if frozen_weights is None else len(frozen_weights.entries))
-        file_bytes = sum(file.stat().st_size for file in (path, frozen_path) if file is not None)
-        with _limit_model_size(num_tensors, file_bytes):
-            model = build_model(read_model_info(path, header))
-    except MedvidError as error:
-        raise type(error)(f"{path} cannot be loaded: {error}") from error
-    if frozen_weights is not None and frozen_path is not None:
-        tensors |= _import_frozen_tensors(model, frozen_weights, frozen_path)
-    _load_tensors(model, tensors, path)
-    return model.eval()
+        if file.name == MODEL_FILE and read_json(file.with_name("medvid.json")).get("synthetic") is True:
+            return True
+        run = StoredRun.of_model(file)
+        return bool(run.synthetic and run.record["model"]["name"] == model_name)
+    except DataError, KeyError, TypeError, AttributeError:  # a damaged record must not prevent loading
+        return False
 
 
 def _import_frozen_tensors(model: nn.Module, frozen_weights: FrozenWeightsFile, path: Path) -> dict[str, Tensor]:
@@ -462,6 +429,9 @@ def _load_tensors(model: nn.Module, tensors: Mapping[str, Tensor], path: Path) -
     except RuntimeError as error:
         advice = "If you have edited the network, restore its code or train it again."
         raise CheckpointError(f"The weights in {path} do not fit the model they name: {error}\n{advice}") from error
+
+
+# -- Importing pretrained weights --------------------------------------------------------------------------------------
 
 
 def import_weights(model: nn.Module, path: Path | str, source: str = "upstream") -> ImportReport:
@@ -492,14 +462,18 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
         return _import_before_change(model, path, source)
     omits_frozen_tensors = _FROZEN_WEIGHTS_KEY in header  # then it is a model file, which `load_model` completes
     state: dict[str, Tensor] = load_model(path).state_dict() if omits_frozen_tensors else read_state(path, submodule)
-    load: Callable[..., ImportReport] = resolve(spec.importers[kind])
+    return _call_importer(resolve(spec.importers[kind]), state, model)
+
+
+def _call_importer(importer: Callable[..., ImportReport], state: dict[str, Tensor], model: nn.Module) -> ImportReport:
+    """Load a state dict into a model through an importer, with or without a wrapper's prefix in its keys."""
     unwrapped_state = unwrap_state(state)
     # If the keys have a wrapper's prefix, such as `module.`, first try them as they are: the importer may have been
     # written for a published file with that prefix. If that fails, try them without it.
     if unwrapped_state.keys() != state.keys():
         with suppress(CheckpointError, KeyError):
-            return load(state, model)
-    return load(unwrapped_state, model)
+            return importer(state, model)
+    return importer(unwrapped_state, model)
 
 
 def holds_base_model_weights(header: Mapping[str, Any], info: ModelInfo) -> bool:
@@ -525,21 +499,24 @@ def _import_before_change(model: nn.Module, path: Path | str, source: str) -> Im
     info = get_model_info(model)
     with torch.random.fork_rng(devices=()):
         base_model = build_model(info.base_info)
-    # Find the tensors that the change leaves alone, by applying it to a copy.
-    base_state = base_model.state_dict()
-    derived_state = derive_model(copy.deepcopy(base_model), info).state_dict()
-    unchanged_names = {
-        name for name in base_state.keys() & derived_state.keys() if base_state[name].equal(derived_state[name])
-    }
-    unchanged_state = {name: tensor for name, tensor in model.state_dict().items() if name in unchanged_names}
-    # Where the file lacks a tensor, `model` should keep its present value, so copy these into the base model first.
-    # Tensors that the change modifies are not copied, since it would then be applied to them twice.
-    base_model.load_state_dict(unchanged_state, strict=False)
+    _copy_unchanged_tensors(model, base_model)  # so that a tensor which the file lacks keeps its present value
     report = import_weights(base_model, path, source)
     derived_model = derive_model(base_model, info)
     model.load_state_dict(derived_model.state_dict())
     set_model_info(model, get_model_info(derived_model))
     return report
+
+
+def _copy_unchanged_tensors(derived_model: nn.Module, base_model: nn.Module) -> None:
+    """Copy into the base model those tensors of a derived model that its ``change`` leaves alone.
+
+    They are found by applying the change to a copy. The others are not copied, since they would then be changed twice.
+    """
+    before = base_model.state_dict()
+    after = derive_model(copy.deepcopy(base_model), get_model_info(derived_model)).state_dict()
+    unchanged_names = {name for name in before.keys() & after.keys() if before[name].equal(after[name])}
+    unchanged_state = {name: tensor for name, tensor in derived_model.state_dict().items() if name in unchanged_names}
+    base_model.load_state_dict(unchanged_state, strict=False)
 
 
 def config_from_upstream(name: str, mapping: Mapping[str, Any]) -> Any:

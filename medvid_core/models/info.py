@@ -199,6 +199,8 @@ class ModelInfo:
     class_weights: Mapping[str, tuple[float, ...]] = field(default_factory=dict, kw_only=True)
     training_summary: Mapping[str, Any] = field(default_factory=dict, kw_only=True, repr=False)
 
+    # -- Derived values ------------------------------------------------------------------------------------------------
+
     @property
     def spec(self) -> ModelSpec:
         """The architecture, as its plugin offers it. Raises PluginError if that is not installed."""
@@ -210,7 +212,8 @@ class ModelInfo:
         line = str(resolve(self.spec.variant)(self.config)) if self.spec.variant else ""
         if not self.spec.base:
             return line
-        derived = f"a changed {self.spec.base.rpartition('/')[2]}, not the published network"
+        _, _, base_name = self.spec.base.rpartition("/")
+        derived = f"a changed {base_name}, not the published network"
         return f"{derived}; before the change, {line}" if line else derived
 
     @property
@@ -253,6 +256,8 @@ class ModelInfo:
         """Return the model's clip settings as a `ClipConfig`. Settings that it does not store keep their defaults."""
         return dataclasses.replace(defaults or ClipConfig(), **{**self.clip_settings, "patch": (), **changes})
 
+    # -- Conversion to and from a model file's header ------------------------------------------------------------------
+
     def to_dict(self) -> dict[str, Any]:
         """Return all that determines the network and its clips, as plain data."""
         data = {name: value for name, value in dataclasses.asdict(self).items() if name not in TRAINING_FIELDS}
@@ -267,8 +272,8 @@ class ModelInfo:
 
     def to_header(self) -> dict[str, Any]:
         """Return the entries of a model file's header that describe the model."""
-        plain = vars(self) | {"pictures": self.pictures.to_dict(), "form": self.form.to_dict()}
-        training = {name: plain[name] for name in TRAINING_FIELDS if plain[name]}
+        values = vars(self) | {"pictures": self.pictures.to_dict(), "form": self.form.to_dict()}
+        training = {name: values[name] for name in TRAINING_FIELDS if values[name]}
         if self.depends_on_position is False:  # empty values were left out above, but False is the result of a check
             training["depends_on_position"] = False
         header = {
@@ -286,7 +291,8 @@ class ModelInfo:
         training = header.get("training", {})
         if not isinstance(training, Mapping):
             raise CheckpointError("The model file's description of its training is damaged.")
-        info = ModelInfo.from_dict(header["model"] | {key: training[key] for key in TRAINING_FIELDS if key in training})
+        training_fields = {key: training[key] for key in TRAINING_FIELDS if key in training}
+        info = ModelInfo.from_dict(header["model"] | training_fields)
         if "settings_format" not in header:
             return _add_legacy_settings(info)
         # This is called only to reject settings that a later version has written.
@@ -305,7 +311,8 @@ class ModelInfo:
             values = dict(data)
             values["outputs"] = restore_outputs(values["outputs"])
             # Files of plugin API 1 have the obsolete field any_frames.
-            values["clip"] = restore_dataclass(ClipSpec, {k: v for k, v in values["clip"].items() if k != "any_frames"})
+            clip_fields = {name: value for name, value in values["clip"].items() if name != "any_frames"}
+            values["clip"] = restore_dataclass(ClipSpec, clip_fields)
             values["calibration"] = [restore_dataclass(Calibration, fit) for fit in values.get("calibration", ())]
             values["pictures"] = restore_statistics(OodStatistics, values.get("pictures", {}))
             values["form"] = restore_statistics(TrainingStatistics, values.get("form", {}))

@@ -24,7 +24,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from medvid_core.caller import spell_resume
 from medvid_core.errors import CheckpointError, DataError, shell_quote
@@ -37,6 +37,14 @@ FORMAT = 2
 """The version of a run's record. Records of earlier versions are migrated by `medvid_core.io.versions`."""
 OLDEST_RESUMABLE_FORMAT = 2
 """The format of the first release. Records before it hold fingerprints that cannot be compared with today's."""
+
+
+class _FolderKind(NamedTuple):
+    """A kind of folder, and the file names of its record and its report."""
+
+    name: str
+    record: str
+    report: str
 
 
 class StoredRun:
@@ -71,8 +79,11 @@ class StoredRun:
     LAST = "checkpoints/last.safetensors"
     # A folder that holds one of these files is a result of medvid.
     MARKS = ("made.json", RECORD, CV, "evaluation.html", "measurements.html")
-    # Each kind of folder, with its record and its report
-    _KINDS = (("run", RECORD, "report.html"), ("evaluation", SUMMARY, "evaluation.html"), ("cv", CV, "cv.html"))
+    _KINDS = (
+        _FolderKind("run", RECORD, "report.html"),
+        _FolderKind("evaluation", SUMMARY, "evaluation.html"),
+        _FolderKind("cv", CV, "cv.html"),
+    )
 
     # How the present command was started, for the commands in advice. The command line replaces it while it runs.
     program = "medvid-run"
@@ -115,7 +126,7 @@ class StoredRun:
     @property
     def kind(self) -> str:
         """``run``, ``evaluation`` or ``cv``; empty if the folder holds the record of none of them."""
-        return next((kind for kind, record, _ in self._KINDS if (self / record).is_file()), "")
+        return next((kind.name for kind in self._KINDS if (self / kind.record).is_file()), "")
 
     @property
     def is_run(self) -> bool:
@@ -188,14 +199,19 @@ class StoredRun:
     @cached_property
     def record(self) -> dict[str, Any]:
         """The settings, data and results of the run, evaluation or cross-validation. Other folders are refused."""
-        name = {"evaluation": self.SUMMARY, "cv": self.CV}.get(self.kind)
-        return _read_record(self / name) if name else self.require_run().training_record
+        kind = self.kind
+        if kind == "evaluation":
+            return self.evaluation_record
+        if kind == "cv":
+            return _read_record(self / self.CV)
+        return self.require_run().training_record
 
     @property
     def model_name(self) -> str:
         """The name of the model, without that of its distribution."""
         model = self.record.get("model") or {}
-        return str(model.get("name", "model") if isinstance(model, dict) else model).split("/")[-1]
+        full_name = model.get("name", "model") if isinstance(model, dict) else model
+        return str(full_name).split("/")[-1]
 
     @property
     def synthetic(self) -> bool:
@@ -250,7 +266,7 @@ class StoredRun:
     @property
     def report(self) -> Path:
         """The page that shows the result."""
-        return self / next((page for kind, _, page in self._KINDS if kind == self.kind), "report.html")
+        return self / next((kind.report for kind in self._KINDS if kind.name == self.kind), "report.html")
 
     @property
     def folds_file(self) -> Path:
@@ -312,7 +328,10 @@ class StoredRun:
     @property
     def frames(self) -> list[dict[str, Any]]:
         """A row for each frame of each case; empty unless the model predicts classes or numbers for frames."""
-        return self._read_typed_table(self.FRAMES) if (self / self.FRAMES).is_file() or not self.cases else []
+        # Without a table of frames, read that of the cases, which raises an error if it is missing too.
+        if not (self / self.FRAMES).is_file() and self.cases:
+            return []
+        return self._read_typed_table(self.FRAMES)
 
     def _read_typed_table(self, table: str) -> list[dict[str, Any]]:
         """Read a table with its numbers parsed. Ids and names of classes stay text, even if they look like numbers."""
@@ -340,9 +359,11 @@ class StoredRun:
         """Return a short description of the folder, and its summary. It must not raise, since ``repr`` uses it."""
         try:
             description = f"{self.kind} of {self.model_name}, {self.status}"
-            return description, self.summary if self.status == "done" else []
+            summary = self.summary if self.status == "done" else []
+            return description, summary
         except DataError, AttributeError:
-            return "damaged" if self.kind else "no run", []
+            description = "damaged" if self.kind else "no run"
+            return description, []
 
     def __repr__(self) -> str:
         description, summary = self._describe()

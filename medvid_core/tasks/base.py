@@ -1,4 +1,16 @@
-"""The base class of tasks. A task holds all behaviour that is specific to one kind of prediction."""
+"""The base class of tasks. A task holds all behaviour that is specific to one kind of prediction.
+
+A model has one or more *outputs* (`OutputSpec`), and each names its task, such as classification. A *case* is one video
+with its ground truth; a `ScoredCase` also holds the predictions. For a classification, the methods are used like this::
+
+    shape       the network must return logits [B,K]
+    activate    logits → probabilities
+    decide      probabilities → the index of the predicted class
+    columns     a case's prediction and ground truth → its cells in cases.csv, which `read` parses again
+    words       the same → the text beside its video in the HTML report
+
+In shapes, B is the batch, T the frames, K the classes or labels, and H and W the height and width.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +72,7 @@ class Task:
         name: the value of `OutputSpec.task` that refers to it.
         belongs_to: the level at which it predicts: for each ``clip``, ``frame`` or ``pixel``.
         of_cases: whether a case as a whole can have a target.
-        several: whether such a target has a value for each class, rather than naming one of them.
+        several: whether such a target has a value for each class (multi-label), rather than naming one of them.
         exclusive: whether each clip or frame has exactly one true and one predicted class, so that a confusion matrix
             makes sense.
         has_probabilities: whether the prediction is a probability for each class or label.
@@ -91,9 +103,7 @@ class Task:
     loss = "by-task"
     metrics: tuple[str, ...] = ()
 
-    def shrink(self, output: OutputSpec, values: Tensor, fit: Any, batch: Mapping[str, Any]) -> dict[str, Tensor]:
-        """Apply the ``fit`` from `ModelInfo.shrinkage` to a network's values, and return the new outputs by name."""
-        raise NotImplementedError
+    # -- Choices for training and scoring ------------------------------------------------------------------------------
 
     def choose_metrics(self, output: OutputSpec) -> tuple[str, ...]:
         """Return those of ``metrics`` that are meaningful for an output."""
@@ -203,6 +213,10 @@ class Task:
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
         """Return the constant raw output that best fits the ``known`` targets: the baseline for a trained model."""
+        raise NotImplementedError
+
+    def shrink(self, output: OutputSpec, values: Tensor, fit: Any, batch: Mapping[str, Any]) -> dict[str, Tensor]:
+        """Apply the ``fit`` from `ModelInfo.shrinkage` to a network's values, and return the new outputs by name."""
         raise NotImplementedError
 
     def choose_alarms(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> dict[str, float]:

@@ -17,9 +17,13 @@ and the recovery from a lack of memory, among other things.
 A loss has one or more named terms, such as Dice and cross-entropy. Before the forward pass, ``loss.counts(batch)``
 gives a *count* for each term, such as the number of labelled pixels. After it, ``loss(outputs, batch)`` gives a *sum*,
 such as the cross-entropy summed over these pixels. The step minimises the total of sum / count over the terms, where
-each count covers the whole batch. Averaging the micro-batches' own means instead would make the result depend on how
-the batch is divided, because clips have different numbers of labels. (Batch normalisation, if a network has it, still
-sees one micro-batch at a time.)
+each count covers the whole batch::
+
+    micro-batch 1    sum 6, count 2    contributes 6 / 10
+    micro-batch 2    sum 8, count 8    contributes 8 / 10    loss 1.4
+
+Averaging the micro-batches' own means (3 and 1) would give 2, a result that depends on how the batch is divided. (Batch
+normalisation, if a network has it, still sees one micro-batch at a time.)
 """
 
 import contextlib
@@ -138,8 +142,10 @@ def _synchronize_batches(
         record_readability_changes(trainer, changes)
         cleaned = _drop_damaged_clips(trainer, micro_batches)
         local_counts = _count_labels(trainer, cleaned)
-    if consensus.has_readability_changed or not consensus.have_same_terms:
-        terms = sorted({term for names in accelerator.gather_objects(list(local_counts)) for term in names})
+    may_terms_differ = consensus.has_readability_changed or not consensus.have_same_terms
+    if may_terms_differ:
+        terms_by_process = accelerator.gather_objects(list(local_counts))
+        terms = sorted({term for process_terms in terms_by_process for term in process_terms})
     else:
         terms = sorted(local_counts)
     return cleaned, _sum_counts(trainer, local_counts, terms), consensus.is_stop_requested
@@ -299,7 +305,8 @@ def freeze_batch_norms(network: nn.Module) -> Iterator[list[nn.Module]]:
 
 def compute_step_seed(seed: int, step: int, micro_batch_index: int, rank: int) -> int:
     """Return the seed for dropout and other random operations in one micro-batch of the process ``rank``."""
-    return int(np.random.SeedSequence([seed, step, micro_batch_index, rank]).generate_state(1, np.uint64)[0] >> 1)
+    (random_bits,) = np.random.SeedSequence([seed, step, micro_batch_index, rank]).generate_state(1, np.uint64)
+    return int(random_bits >> 1)  # 63 bits
 
 
 def _set_seed(seed: int, device: torch.device) -> None:
@@ -372,5 +379,6 @@ def compute_ema_decay(decay: float, step: int) -> float:
 def update_ema(average: nn.Module, network: nn.Module, decay: float) -> None:
     """Update the EMA of the network's parameters in place, and copy its buffers."""
     with torch.no_grad():
-        get_ema_multi_avg_fn(decay)([*average.parameters()], [*network.parameters()], None)  # type: ignore[no-untyped-call]
+        update_average = get_ema_multi_avg_fn(decay)  # type: ignore[no-untyped-call]
+        update_average([*average.parameters()], [*network.parameters()], None)
         copy_tensors([*average.buffers()], [*network.buffers()])
