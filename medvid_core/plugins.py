@@ -474,7 +474,7 @@ class Observers:
     - Otherwise, in one of the `REPORT_HOOKS`, it is raised as a `ReportError`.
     - In any other hook, it gives a warning, and this hook of the observer is not called again.
 
-    pluggy calls them, so ``tryfirst``, ``wrapper`` and the like work as its documentation says.
+    pluggy calls the hooks, so ``tryfirst``, ``wrapper`` and the like work as its documentation says.
 
     Args:
         installed_plugins: the registry; None to call only ``run_observers``.

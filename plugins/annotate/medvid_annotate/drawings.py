@@ -330,7 +330,7 @@ class Drawing:
         covered = [_fit_placeholders(layer, kept_upper_marks, kept_lower_marks) for layer in self.covered]
         return Drawing((*kept_lower_marks, *kept_upper_marks), ignored=ignored, covered=tuple(covered))
 
-    def merge_outlines(self, other: Drawing) -> Drawing:
+    def replace_prompts_with_outlines(self, other: Drawing) -> Drawing:
         """Return this drawing with the outlines of another for the classes that have only a box or clicks here.
 
         The outlines fill only background and unlabelled pixels. A drawing without a ``mask`` is returned unchanged.

@@ -27,7 +27,7 @@ def merge_with_source(stored: StoredDrawing | None, source: Drawing, folder: Ann
     project_drawing = stored.drawing
     has_source_changed = hash_drawing(source) != stored.source_digest
     if has_source_changed:  # it may have gained outlines since the frame was drawn in the project
-        project_drawing = project_drawing.merge_outlines(source)
+        project_drawing = project_drawing.replace_prompts_with_outlines(source)
     merged = project_drawing.merge_over(source_as_marks)
     project_adds_nothing = merged is source_as_marks
     if project_adds_nothing:

@@ -350,8 +350,8 @@ class Editor:
         timeline = self._load_timeline(video)
         merged_drawing = project.drawing(name, frame)
         keyframe = timeline.plan.keyframes.get(frame)
-        # If the cached plan has another drawing for this frame, another program has changed it.
-        if hash_drawing(merged_drawing) != (keyframe.digest if keyframe else ""):
+        cached_digest = keyframe.digest if keyframe else ""
+        if hash_drawing(merged_drawing) != cached_digest:  # another program has changed the drawing
             self._invalidate(video)
             timeline = self._load_timeline(video)
             keyframe = timeline.plan.keyframes.get(frame)
