@@ -21,6 +21,16 @@ model with a fixed frame rate analyses only some frames, and interpolates betwee
 metadata of model.onnx. A model with a threshold for lesions also needs SciPy, and following.py in this folder.
 """
 
+# The script is one file, so that it can be copied. It has five sections, in this order:
+#
+#   1. `Model`               cuts a video into windows, runs the ONNX graph on them, and blends the predictions
+#   2. Probabilities         post-processing of the network's outputs
+#   3. Images                resizing, and statistics for out-of-distribution detection
+#   4. Reading files         video files, .npy and .npz
+#   5. Command line          `main`
+#
+# Shapes: N frames of the video, T frames of a window, K classes or points, H and W of the video, h and w of the model.
+
 import argparse
 import functools
 import importlib
@@ -77,6 +87,17 @@ _MAX_MISMATCHED_PIXEL_FRACTION = 0.01
 _LUMA_WEIGHTS = (0.299, 0.587, 0.114)  # of red, green and blue, by ITU-R BT.601
 _MAX_BLACK_VALUE = 4
 """A frame counts as black if no pixel is brighter than this."""
+_MIN_PEAK_PROBABILITY = 0.05
+"""A lower peak in the probability of an event is ignored."""
+
+_MAX_FPS_RATIO = 3
+"""A frame rate gets a warning if it differs from those of the training videos by more than this factor."""
+
+_CONVERTIBLE_MATRICES = (0, 1, 2, 4, 5, 6, 7, 9)  # colour matrices, as numbered in ITU-T H.273
+_UNCONVERTIBLE_MATRICES = (8, *range(11, 18))
+_BT601 = 5
+_BT2020 = 9
+_BT2020_CONSTANT_LUMINANCE = 10
 
 
 class Answers(NamedTuple):
@@ -97,27 +118,590 @@ class Answers(NamedTuple):
     withheld: tuple[str, ...] = ()
 
 
-@functools.lru_cache(maxsize=16)
-def compute_resize_weights(old_size: int, new_size: int, antialias: bool) -> Array:
-    """Return the weights [new,old] of bilinear resizing along one axis."""
-    scale = old_size / new_size
-    distance = np.abs(np.arange(old_size) + 0.5 - scale * (np.arange(new_size)[:, None] + 0.5))
-    weights = np.maximum(0, 1 - distance / (max(scale, 1) if antialias else 1))
-    return np.asarray(weights / weights.sum(1, keepdims=True))
+# 1. The model
 
 
-def resize(images: Array, size: tuple[int, ...], antialias: bool = True) -> Array:
-    """Resize [...,H,W] to float32; uint8 is rounded as by PyTorch, which uses 16-bit weights, the width first."""
-    is_uint8 = images.dtype == np.uint8
-    for new_size in size[::-1]:
-        weights = compute_resize_weights(images.shape[-1], new_size, antialias).T
-        if is_uint8:
-            unit = 2.0 ** max(bits for bits in range(23) if weights.max() * 2**bits + 0.5 < 2**15)
-            images = np.floor(images @ np.floor(weights * unit + 0.5) / unit + 0.5).clip(0, 255)
+class Model:
+    """An exported model. `answer` is the entry point, and takes these steps::
+
+        require_valid_input    refuse data that do not fit the model
+        subsample              keep only the analysed frames, if the model has a fixed frame rate
+        run_network            cut the video into `windows`, run the graph and blend the results (`joined`), calibrate
+        erase_lesions          remove the lesions below the detection threshold
+        withhold               replace predictions that are known to be wrong by NaN
+
+    A video is passed as ``data``: its streams by name, as in an .npz input. ``is_prepared`` stands for --prepared.
+
+    Attributes:
+        about: the metadata of model.onnx. These entries matter most::
+
+            streams    the kind of each input, such as {"video": "image"}
+            outputs    for each output, its ``name``, its post-processing, and what a value is ``of``:
+                       "clip" (the whole video), "frame" or "pixel"
+
+        clip: the part of the metadata that says how a video is cut into windows and resized::
+
+            frames, stride    a window has this many frames, this far apart
+            overlap           the number of frames that neighbouring windows share
+            blend             "centre": each frame gets its own window; otherwise windows are averaged
+            margin            frames of context on both sides of a window, for temporal refinement
+            windows           the largest number of windows for a video-level output
+            rate              the fixed frame rate to which videos are subsampled
+            fan_crop          how the ultrasound sector is found, to which the frames are cropped
+
+        preparation: the preprocessing that the user has yet to do, as a sentence; empty if there is none.
+        answering: the module in `ARCHIVE` that predicts with test-time normalisation; None if the model has none.
+        lesions: the detection threshold of each output that has one.
+        following: the module that tracks lesions; None if no output has a threshold.
+        encoder: the session of the encoder, if that is a separate graph.
+    """
+
+    def __init__(self, file: Path, options: Any = None, is_prepared: bool = False) -> None:
+        self.session = onnxruntime.InferenceSession(str(file), options, providers=["CPUExecutionProvider"])
+        self.about = json.loads(self.session.get_modelmeta().custom_metadata_map["medvid"])  # noqa: TID251
+        if self.about["format"] > FORMAT:
+            raise ValueError(f"{file} was exported by a later version of medvid. Use the predict.py that came with it.")
+        self.clip = self.about["clip"]
+        if is_prepared or self.clip.get("fan_crop") == "mask":
+            self.clip["fan_crop"] = "none"
+        self.preparation = "" if is_prepared else self.about.get("preparation", "")
+        self.answering: Any = None
+        if self.about.get("adapting"):  # the settings of test-time normalisation
+            self.answering = load_normalising_inference(Path(file).with_name(ARCHIVE), self.clip["fan_crop"] != "none")
+        self.lesions = {output["name"]: output["lesions"] for output in self.about["outputs"] if output.get("lesions")}
+        self.following: Any = load_lesion_tracking(Path(file).with_name(LESION_TRACKING_FILE)) if self.lesions else None
+        self.encoder: Any = None
+        has_separate_encoder = self.about.get("split")
+        if has_separate_encoder:
+            encoder = Path(file).with_name(ENCODER)
+            if not encoder.is_file():
+                raise ValueError(f"{encoder} is missing. Copy the whole folder of the export.")
+            self.encoder = onnxruntime.InferenceSession(str(encoder), options, providers=["CPUExecutionProvider"])
+
+    # From a video to its predictions
+
+    def answer(self, data: Mapping[str, Array], overlap: int | None = None, file: Path | None = None) -> Answers:
+        """Return the predictions of medvid-run predict. If the data are from `read_subsampled`, give their ``file``.
+
+        Raises:
+            ValueError: the data or the overlap do not fit the model, or predict would give a different result.
+        """
+        if self.preparation:
+            raise ValueError(f"{self.preparation} Use medvid-run predict, or do so yourself and add --prepared.")
+        self.require_valid_input(data, overlap or 0)
+        loses_state_between_windows = self.about.get("lacks_state") and not overlap
+        if loses_state_between_windows and len(self.subsample(data)["video"]) > self.clip["frames"]:
+            raise ValueError(
+                "medvid carries this model's state through the whole video, and the graph cannot. Use medvid-run "
+                "predict, or add --overlap 1 to get the predictions that it gives with that option."
+            )
+        return self.compute(data, self.clip["overlap"] if overlap is None else overlap, file)
+
+    def require_valid_input(self, data: Mapping[str, Array], overlap: int) -> None:
+        """Raise a ValueError if the data or the overlap do not fit the model."""
+        if missing := [name for name in self.about["streams"] if name not in data]:
+            raise ValueError(f"The data lack {', '.join(missing)}. Give an .npz with {list(self.about['streams'])}.")
+        video = data["video"]
+        require_frames(video)
+        for name, kind in self.about["streams"].items():
+            if kind != "numbers" and len(data[name]) != len(video):
+                raise ValueError(f"{name} has {len(data[name])} frames. Give one for each of the video's {len(video)}.")
+            if kind in ("image", "mask") and data[name].dtype != np.uint8:
+                raise ValueError(f"{name} is {data[name].dtype}. Give it as uint8, from 0 to 255.")
+        if "time_s" in data and data["time_s"].shape != (len(video),):
+            raise ValueError(f"time_s is {list(data['time_s'].shape)}. Give one time for each of {len(video)} frames.")
+        if self.clip["own_framing"] and list(video.shape[1:3]) != self.clip["size"]:
+            raise ValueError(f"Crop and resize the frames to {self.clip['size']} first, as the model's encoder does.")
+        reads_times = any(node.name == "time_s" for node in (self.encoder or self.session).get_inputs())
+        if reads_times and "time_s" not in data and not self.clip.get("rate"):  # with a rate, there is a caution
+            raise ValueError("The model reads the times of frames. Give the frame rate with --fps.")
+        max_overlap = 0 if self.clip["blend"] == "centre" else self.clip["frames"] - 1
+        if not 0 <= overlap <= max_overlap:
+            raise ValueError(f"--overlap must be from 0 to {max_overlap} for this model.")
+
+    def compute(self, data: Mapping[str, Array], overlap: int, file: Path | None = None) -> Answers:
+        """Like `answer`, but without validating the data."""
+        subsampled = self.subsample(data)
+        read = functools.partial(_read_original_frames, data, file)
+        if self.answering:  # it normalises the video, and then calls `run_network` and `erase_lesions`
+            return self.withhold(self.answering.answer(self, subsampled, read, overlap))
+        arrays = self.predict(subsampled, overlap)
+        for name in (output["name"] for output in self.about["outputs"] if output["of"] == "pixel"):
+            arrays[name] = classes(arrays[name], data["video"].shape[1:3])
+        num_original_frames = len(subsampled.get(FRAME_POSITIONS, subsampled["video"]))
+        sampled_indices = sample_frames(np.arange(num_original_frames))
+        return self.withhold(Answers(arrays, seen=read(sampled_indices.tolist())))
+
+    def predict(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
+        """Return every output without test-time normalisation; masks as probabilities [N,K,h,w] at the model's size.
+
+        Raises:
+            ValueError: the data or the overlap do not fit the model.
+        """
+        self.require_valid_input(data, overlap or 0)
+        return {
+            name: self.erase_lesions(name, values, data) for name, values in self.run_network(data, overlap).items()
+        }
+
+    def run_network(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
+        """Like `predict` for data that fit the model, but lesions below the threshold stay in the masks."""
+        overlap = self.clip["overlap"] if overlap is None else overlap
+        data = self.subsample(data)
+        predictions = self._run_windows(data, overlap)
+        for output in self.about["outputs"]:
+            name = output["name"]
+            predictions[name] = self._postprocess(output, predictions[name], data)
+            if weights := output.get("class_weights"):  # undo the bias that training with class weights causes
+                predictions[name + WEIGHTED] = predictions[name]
+                predictions[name] = rescale_odds(predictions[name], output["activation"], 1, -np.log(weights))
+        return predictions
+
+    def _run_windows(self, data: Mapping[str, Array], overlap: int) -> dict[str, Array]:
+        """Return the blended predictions of all outputs. Each output is computed in one of three ways:
+
+        1. in one pass through the whole video, for the per-frame outputs of a causal model;
+        2. in a few evenly spaced windows, for video-level outputs if the number of windows is limited;
+        3. otherwise in sliding windows.
+        """
+        num_frames = len(data["video"])
+        stride = self.clip["stride"]
+        outputs = self.about["outputs"]
+        has_decoder = self.clip.get("decoder")  # a sequence decoder reads the whole video, without padding
+
+        one_pass_outputs = [output for output in outputs if output["one_pass"] and (has_decoder or not overlap)]
+        padded_length = num_frames if has_decoder else max(num_frames, stride * self.clip["frames"])
+        passes = [np.arange(phase, padded_length, stride) for phase in range(min(stride, num_frames))]
+        predictions = self.joined(data, one_pass_outputs, passes)
+
+        spread_outputs = [output for output in outputs if output["of"] == "clip" and self.clip.get("windows")]
+        if spread_outputs:
+            predictions |= self.joined(data, spread_outputs, self.choose_spread_windows(num_frames, overlap))
+
+        sliding_outputs = [output for output in outputs if output not in one_pass_outputs + spread_outputs]
+        return predictions | self.joined(data, sliding_outputs, self.windows(num_frames, overlap))
+
+    def _postprocess(self, output: Mapping[str, Any], values: Array, data: Mapping[str, Array]) -> Array:
+        """Apply to one output's blended predictions the steps that its metadata list."""
+        stride = self.clip["stride"]
+        speed = max(1, stride / self.about["clip"]["stride"])  # the factor by which normalisation raised the stride
+        if output["positions"]:  # from fractions of the frame to pixels
+            height, width = data["video"].shape[1:3]
+            values = values * (width, height) - 0.5
+        if fit := output["calibration"]:
+            values = rescale_odds(values, output["activation"], fit["slope"], fit["intercept"])
+        if output.get("blends_passes"):
+            values = blend_passes(values, stride, follows_stream=speed > 1 and self.about["streaming"])
+        if FRAME_POSITIONS in data and output["of"] == "frame":  # from the analysed frames to all
+            values = interpolate(values, data[FRAME_POSITIONS])
+        if output.get("instants"):  # events that last one frame
+            values = gather_peaks(values / speed)
+        return values
+
+    def erase_lesions(self, name: str, maps: Array, data: Mapping[str, Array]) -> Array:
+        """Erase, in place, the lesions below an output's threshold, if it has one. Return the probabilities."""
+        if rule := self.lesions.get(name):
+            times_s = data.get("time_s", np.arange(len(maps)) / DEFAULT_FPS)
+            follower = self.following.LesionFollower(**rule, gap_s=self.following.measure_gap(times_s))
+            frames = ((index, time_s, maps[index], None) for index, time_s in enumerate(times_s))
+            for index, (erased, _) in enumerate(follower.follow(frames)):
+                maps[index] = erased
+        return maps
+
+    # Subsampling to a fixed frame rate
+
+    def subsample(self, data: Mapping[str, Array]) -> Mapping[str, Array]:
+        """Return the data with only the frames that the model analyses."""
+        if not self.clip.get("rate") or FRAME_POSITIONS in data:
+            return data
+        analysed, positions = self.choose_frames(len(data["video"]), data.get("time_s"))
+        per_frame_names = ["time_s", *(name for name, kind in self.about["streams"].items() if kind != "numbers")]
+        return {
+            **data,
+            **{name: data[name][analysed] for name in per_frame_names if name in data},
+            FRAME_POSITIONS: positions,
+        }
+
+    def choose_frames(self, num_frames: int, times_s: Array | None) -> tuple[Array, Array]:
+        """Subsample to the model's rate: return the index of the first frame in each tick, and `FRAME_POSITIONS`."""
+        elapsed_s = np.arange(num_frames) / self.clip["assumed_fps"] if times_s is None else times_s - times_s[0]
+        if not (np.diff(elapsed_s, prepend=0) >= 0).all():
+            raise ValueError("The times in time_s must rise. Correct them, or give --fps.")
+        ticks = count_ticks(elapsed_s, self.clip["rate"])
+        analysed = np.flatnonzero(np.diff(ticks, prepend=-1))
+        positions = np.interp(elapsed_s, elapsed_s[analysed], np.arange(len(analysed)))
+        return analysed, positions
+
+    def read_subsampled(self, file: Path, fps: float | None) -> dict[str, Array]:
+        """Read only the analysed frames of a video file, to save memory.
+
+        The frame times are known only after reading. The frames are therefore chosen as if the frame rate were
+        constant. If that turns out to be wrong, the file is read again.
+        """
+        is_selected = []
+
+        def begins_tick(index: int, stated_fps: float) -> bool:
+            times_s = np.array([index - 1, index]) / (fps or stated_fps or self.clip["assumed_fps"])
+            previous_tick, tick = count_ticks(times_s, self.clip["rate"])
+            is_selected.append(index == 0 or bool(tick != previous_tick))
+            return is_selected[-1]
+
+        data = read_video(file, begins_tick)
+        num_frames = len(is_selected)
+        times_s = np.arange(num_frames) / fps if fps else data.get("time_s")
+        analysed, positions = self.choose_frames(num_frames, times_s)
+        needed_frames = set(analysed)
+        if needed_frames != set(np.flatnonzero(is_selected)):
+            data.clear()  # frees the memory first
+            data = read_video(file, lambda index, _: index in needed_frames)
+        data.pop("time_s", None)
+        data[FRAME_POSITIONS] = positions
+        if times_s is not None:
+            data["time_s"] = times_s[analysed]
+        return data
+
+    # Windows
+
+    def windows(self, num_frames: int, overlap: int) -> list[Array]:
+        """Return the frame indices of each sliding window. Indices outside of the video stand for padding.
+
+        For a video of 6 frames, and windows of 3::
+
+            overlap 0            [0 1 2] [3 4 5]
+            overlap 1            [0 1 2] [2 3 4] [3 4 5]
+            stride 2             [0 2 4] [1 3 5]
+            margin 1             [0 1 2 3] [2 3 4 5]
+            blend "centre"       [-1 0 1] [0 1 2] … [4 5 6]
+        """
+        length = self.clip["frames"]
+        stride = self.clip["stride"]
+        if margin := self.clip.get("margin"):
+            return [
+                np.arange(max(0, start - margin), min(num_frames, start + length + margin))
+                for start in range(0, num_frames, length)
+            ]
+        steps = stride * np.arange(length)
+        if self.clip["blend"] == "centre":
+            return [frame + steps - steps[(length - 1) // 2] for frame in range(num_frames)]
+        windows = []
+        for phase in range(min(stride, num_frames)):  # one interleaved pass for each offset within the stride
+            num_pass_frames = len(range(phase, num_frames, stride))
+            last_start = max(0, num_pass_frames - length)
+            starts = (*range(0, last_start, length - overlap), last_start)
+            windows += [phase + stride * start + steps for start in starts]
+        return windows
+
+    def choose_spread_windows(self, num_frames: int, overlap: int) -> list[Array]:
+        """Return evenly spaced windows for video-level outputs, for a model that limits the number of windows."""
+        length = self.clip["frames"]
+        stride = self.clip["stride"]
+        num_strided_frames = len(range(0, num_frames, stride))
+        last_start = max(0, num_strided_frames - length)
+        num_sliding_windows = len(range(0, last_start, length - overlap)) + 1
+        num_windows = min(self.clip["windows"], num_sliding_windows)
+        if num_windows > 1:
+            starts = [last_start * index // (num_windows - 1) for index in range(num_windows)]
         else:
-            images = images @ weights.astype(np.float32)
-        images = images.swapaxes(-1, -2)
-    return images.astype(np.float32)
+            starts = [last_start // 2]
+        return [stride * (start + np.arange(length)) for start in starts]
+
+    def joined(self, data: Mapping[str, Array], outputs: list[Any], windows: list[Array]) -> dict[str, Array]:
+        """Run the graph on windows, and blend their predictions.
+
+        Video-level outputs are averaged. Per-frame outputs are weighted towards the middle of each window.
+        """
+        if not outputs:
+            return {}
+        num_frames = len(data["video"])
+        sums: dict[str, Array] = {}
+        weight_sums = np.zeros(num_frames, np.float32)
+        for window_index, window in enumerate(windows):
+            weights = self._compute_blend_weights(window, window_index, num_frames)
+            is_used = weights > 0
+            weight_sums[window[is_used]] += weights[is_used]
+            for output, value in zip(outputs, self._run_graph(data, outputs, window), strict=True):
+                name = output["name"]
+                if output["of"] == "clip":
+                    sums[name] = sums.get(name, 0) + value
+                else:
+                    total = sums.setdefault(name, np.zeros((num_frames, *value.shape[1:]), np.float32))
+                    total[window[is_used]] += (value[is_used].T * weights[is_used]).T
+        means = {}
+        for output in outputs:
+            divisor = len(windows) if output["of"] == "clip" else weight_sums
+            means[output["name"]] = (sums[output["name"]].T / divisor).T
+        return means
+
+    def _compute_blend_weights(self, window: Array, window_index: int, num_frames: int) -> Array:
+        """Return the weight of each frame of a window in the blend; 0 for padding."""
+        positions = np.arange(len(window))
+        if self.clip.get("margin"):  # temporal refinement sees the margins, but only the frames between them count
+            weights = window // self.clip["frames"] == window_index
+        elif self.clip["blend"] == "centre":
+            weights = positions == (len(window) - 1) // 2
+        else:
+            weights = np.minimum(positions, positions[::-1]) + 1
+        return np.asarray(weights * (window >= 0) * (window < num_frames), np.float32)
+
+    def _run_graph(self, data: Mapping[str, Array], outputs: list[Any], window: Array) -> list[Array]:
+        """Return the value of each of these outputs for one window, without the batch axis."""
+        inputs = self.encode_window(data, window) if self.encoder else self.build_inputs(data, window)
+        feed = {node.name: inputs[node.name][None] for node in self.session.get_inputs()}
+        names = [output["name"] for output in outputs]
+        return [value for (value,) in self.session.run(names, feed)]
+
+    # The graph's inputs
+
+    def build_inputs(self, data: Mapping[str, Array], window: Array) -> dict[str, Array]:
+        """Return the graph's inputs for one window, without the batch axis."""
+        frames = window.clip(0, len(data["video"]) - 1)
+        is_real = frames == window
+        times_s = data["time_s"][frames] if "time_s" in data else np.full(len(frames), np.nan)
+        graph_inputs = {"frame_real": is_real, "time_s": times_s.astype(float)}
+        for name, kind in self.about["streams"].items():
+            if kind == "numbers":
+                values = data[name]
+            else:
+                values = self.preprocess_stream(kind, data[name][frames], data["video"].shape[1:3])
+            if name == "video":
+                values = self._standardise(values)
+            if kind == "vector":  # optical flow is valid only if the window's next frame is the video's next frame
+                values[np.append(np.diff(frames) != 1, True)] = 0
+            if self.clip["padding"] == "zero" and kind not in ("points", "numbers"):
+                values[~is_real] = 0
+            graph_inputs[name] = np.asarray(values, np.float32)
+        return graph_inputs
+
+    def preprocess_stream(self, kind: str, values: Array, source_size: tuple[int, ...]) -> Array:
+        """Resize and scale frames of a stream for the network. ``source_size`` is the video's height and width."""
+        size = self.clip["size"]
+        if kind == "points":
+            fractions = (values + 0.5) / source_size[::-1]
+            is_inside = ((fractions >= 0) & (fractions <= 1)).all(-1, keepdims=True)
+            return np.where(is_inside, fractions, np.nan)
+        if kind == "vector":
+            scale_xy = np.divide(size, values.shape[2:])[::-1, None, None]
+            return np.asarray(resize(values, size) * scale_xy)
+        if kind == "mask":
+            return resize(values[:, None] / np.float32(255), size)
+        colours = values if values.ndim == 4 else np.stack([values] * 3, -1)
+        return np.asarray(np.stack([resize(frame.transpose(2, 0, 1), size) for frame in colours]) / 255)
+
+    def _standardise(self, frames: Array) -> Array:
+        """Convert frames [T,3,h,w] to grey if the model has one channel, and apply its mean and standard deviation."""
+        if self.clip["channels"] == 1:
+            frames = (frames * np.reshape(_LUMA_WEIGHTS, (3, 1, 1))).sum(1, keepdims=True)
+        mean = np.reshape(self.clip["mean"], (-1, 1, 1))
+        std = np.reshape(self.clip["std"], (-1, 1, 1))
+        return np.asarray((frames - mean) / std)
+
+    def encode_window(self, data: Mapping[str, Array], window: Array) -> dict[str, Array]:
+        """Like `build_inputs`, for a graph after a separate encoder. Each chunk begins a frame early, for motion."""
+        chunks = []
+        for start in range(0, len(window), ENCODER_CHUNK_FRAMES):
+            num_context_frames = min(start, 1)
+            inputs = self.build_inputs(data, window[start - num_context_frames : start + ENCODER_CHUNK_FRAMES])
+            chunks.append(self.encode({name: value[None] for name, value in inputs.items()})[0, num_context_frames:])
+        return {ENCODED: np.concatenate(chunks), "frame_real": (window >= 0) & (window < len(data["video"]))}
+
+    def encode(self, batch: Mapping[str, Array]) -> Array:
+        """Run the encoder's own graph on a batch; return [B,T,D]."""
+        feed = {node.name: batch[node.name] for node in self.encoder.get_inputs()}
+        return np.asarray(self.encoder.run(None, feed)[0])
+
+    # Decisions, warnings and the self-test
+
+    def decisions(self, predictions: Mapping[str, Array]) -> dict[str, Array]:
+        """Return ``decision/<output>/<label>/<rule>`` and ``threshold/…`` for the result of `predict`."""
+        entries = {}
+        for output in self.about["outputs"]:
+            for label, rules in output.get("decisions", {}).items():
+                probability = predictions[output["name"]][output["labels"].index(label)]
+                if np.isnan(probability):  # withheld
+                    continue
+                for rule, threshold in rules.items():
+                    entries[f"decision/{output['name']}/{label}/{rule}"] = np.array(probability >= threshold)
+                    entries[f"threshold/{output['name']}/{label}/{rule}"] = np.array(threshold)
+        return entries
+
+    def withhold(self, answers: Answers) -> Answers:
+        """Replace unreliable predictions by NaN: constant outputs, impossible values, and numbers of an unfit video."""
+        video_problem = ""
+        if self.list_differences(answers.seen):
+            video_problem = "the video is unlike the model's training images"
+        if answers.doubt:
+            video_problem = "the masks cannot be trusted"
+        withheld = []
+        for output in self.about["outputs"]:
+            rules = output.get("withholding", ())  # one for each predicted value
+            for column, rule in enumerate(rules):
+                reason = rule["constant"]  # set if the model predicts the same value for every video
+                is_video_level_number = output["numeric"] and output["of"] == "clip"
+                if not reason and is_video_level_number:
+                    value = answers.arrays[output["name"]][column]
+                    reason = video_problem or _check_range(value, rule["possible"])
+                if not reason:
+                    continue
+                withheld.append(f"{rule['name']} is withheld, because {reason}.")
+                columns = column if len(rules) > 1 else slice(None)  # a single rule covers all classes
+                for name in answers.arrays.keys() & {output["name"], output["name"] + WEIGHTED}:
+                    answers.arrays[name][..., columns] = np.nan
+        return answers._replace(withheld=tuple(withheld))
+
+    def list_differences(self, video: Array) -> list[str]:
+        """Return the aspects, such as colour, in which a video is out of the training distribution."""
+        video_statistics = statistics(video)
+        aspects = []
+        for aspect, reference in self.about.get("pictures", {}).items():  # the statistics of the training images
+            whitened = np.dot(reference["whitening"], video_statistics[aspect] - reference["mean"])
+            if np.sqrt(np.square(whitened).mean()) > reference["limit"]:
+                aspects.append(aspect)
+        return aspects
+
+    def cautions(self, data: Mapping[str, Array], answers: Answers | None = None) -> list[str]:
+        """Return warnings about why the predictions for a video may be wrong, as sentences."""
+        data = self.subsample(data)
+        messages = list(self.about.get("cautions", ()))
+        if answers:
+            messages += [text for text in (answers.doubt, *answers.withheld) if text and text not in messages]
+        if ood_aspects := self.list_differences(answers.seen if answers else data["video"]):
+            listed = " and ".join(filter(None, (", ".join(ood_aspects[:-1]), ood_aspects[-1])))
+            messages.append(
+                f"The video is unlike the model's training images in {listed}: the prediction may be wrong."
+            )
+        num_frames = len(data["video"])
+        if num_black := sum(frame.max() <= _MAX_BLACK_VALUE for frame in data["video"]):
+            messages.append(
+                f"{num_black} of the {num_frames} frames are black, and the model predicts for them as for any other."
+            )
+        num_seen = self.clip.get("windows", 0) * self.clip["frames"] * self.clip["stride"]  # 0: there is no limit
+        sees_less_than_half = 0 < 2 * num_seen < num_frames
+        has_video_level_output = any(output["of"] == "clip" for output in self.about["outputs"])
+        if sees_less_than_half and has_video_level_output:
+            messages.append(
+                f"The model did not see most of the video: its windows span {num_seen} of the {num_frames} frames."
+            )
+        if frame_rate_problem := self._check_frame_rate(data):
+            messages.append(frame_rate_problem)
+        return messages
+
+    def _check_frame_rate(self, data: Mapping[str, Array]) -> str:
+        """Return a warning if the frame rate of subsampled data is unknown or does not suit the model; else ""."""
+        training_fps = self.clip.get("fps")
+        times_s = data.get("time_s", np.zeros(1))
+        num_intervals = len(times_s) - 1
+        duration_s = times_s[-1] - times_s[0]
+        if self.clip.get("rate"):  # the model subsamples videos to a fixed frame rate
+            needed_fps = min([self.clip["rate"], *training_fps])
+            if "time_s" not in data:
+                return f"The frame rate is taken to be {self.clip['assumed_fps']:g} fps. If not, give --fps."
+            analyses_every_frame = len(data[FRAME_POSITIONS]) == len(data["video"])
+            is_far_too_slow = 1.5 * num_intervals < needed_fps * duration_s
+            if analyses_every_frame and is_far_too_slow:
+                return f"The model analyses {needed_fps:.3g} frames a second, far more than the video has."
+        elif training_fps and not self.about["preprocess"] and duration_s > 0:
+            fps = num_intervals / duration_s
+            if not min(training_fps) / _MAX_FPS_RATIO <= fps <= _MAX_FPS_RATIO * max(training_fps):
+                return f"The model was trained at {training_fps[0]:g} to {training_fps[-1]:g} fps, far from {fps:.3g}."
+        return ""
+
+    def check(self, golden: Path) -> float:
+        """Return the largest `difference` from PyTorch's predictions for the stored test video.
+
+        The file holds the video as ``in/…``, the results of `run_network` as ``out/…``, and those of `compute` as
+        ``answer/…``.
+        """
+        with np.load(golden) as file:
+            stored = dict(file)
+        data = {key.removeprefix("in/"): values for key, values in stored.items() if key.startswith("in/")}
+        differences = [difference(values, stored[f"out/{name}"]) for name, values in self.run_network(data).items()]
+        if any(key.startswith("answer/") for key in stored):
+            for name, values in self.compute(data, self.clip["overlap"]).arrays.items():
+                differences.append(_compare_predictions(values, stored[f"answer/{name}"]))
+        return max(differences)
+
+
+def load_normalising_inference(archive: Path, needs_sector_crop: bool) -> Any:
+    """Return the module ``answering`` of an export's `ARCHIVE`; raise a ValueError if it, or a library, is missing."""
+    if not archive.is_file():
+        raise ValueError(f"{archive} is missing. Copy the whole folder of the export.")
+    package = ModuleType(f"_exported_{uuid.uuid4().hex}")  # a program may load exports of several releases
+    package.__path__ = [str(archive.resolve())]
+    sys.modules[package.__name__] = package
+    try:
+        if needs_sector_crop:
+            importlib.import_module("scipy")
+        return importlib.import_module(f"{package.__name__}.answering")
+    except ImportError as error:
+        needed = "opencv-python-headless scipy" if needs_sector_crop else "opencv-python-headless"
+        raise ValueError(f"A library for test-time normalisation is missing ({error}): pip install {needed}") from None
+
+
+def load_lesion_tracking(file: Path) -> Any:
+    """Return the export's copy of `LESION_TRACKING_FILE` as a module; raise a ValueError if it or SciPy is missing."""
+    if not file.is_file():
+        raise ValueError(f"{file} is missing. Copy the whole folder of the export.")
+    module = sys.modules["exported_following"] = ModuleType("exported_following")  # dataclasses look it up there
+    try:
+        exec(compile(file.read_bytes(), file, "exec"), vars(module))  # an import would leave a cache in the folder
+    except ImportError:
+        raise ValueError("This model tracks lesions, which needs SciPy: pip install scipy") from None
+    return module
+
+
+def require_frames(video: Array) -> None:
+    """Raise a ValueError for frames whose type is wrong, or whose axes may be in another order."""
+    shape = list(video.shape)
+    has_frame_axes = video.ndim == 3 or shape[3:] == [3]
+    if video.dtype != np.uint8 or not has_frame_axes or not video.size:
+        raise ValueError(f"The frames are {video.dtype} {shape}. Give frames as uint8 [N,H,W,3] or [N,H,W].")
+    num_frames, height, width = shape[:3]
+    if video.ndim == 4 and height in (1, 3):
+        raise ValueError(f"In {shape}, it is unclear which axis holds the colours. Give [N,H,W,3].")
+    if video.ndim == 4:
+        return
+    if width <= 4 or num_frames == 3:
+        raise ValueError(f"{shape} looks like a single image. Give [N,H,W,3], such as image[None].")
+    may_have_time_last = width < min(num_frames, height) and (num_frames == height or 2 * width < height)
+    if may_have_time_last:
+        raise ValueError(f"If {shape} is [H,W,N], move the last axis to the front; else give [N,H,W,3].")
+
+
+def count_ticks(elapsed_s: Array | float, rate: float) -> Array:
+    """Return the index of each frame's interval ("tick") of 1 / rate seconds.
+
+    A frame just before a tick is counted in it, since time stamps jitter. At a rate of 10, frames at 0, 0.04, 0.099
+    and 0.12 s are in the ticks 0, 0, 1 and 1.
+    """
+    jitter_ticks = min(0.0149 * rate, 0.449)  # just below 15 ms, and less than half a tick
+    return np.asarray(np.floor(elapsed_s * rate + jitter_ticks))
+
+
+def _read_original_frames(data: Mapping[str, Array], file: Path | None, frames: list[int]) -> Array:
+    """Return frames by their index in the original video. Those that subsampling dropped are decoded from ``file``."""
+    if FRAME_POSITIONS not in data:
+        return np.asarray(data["video"][np.array(frames, int)])
+    positions = data[FRAME_POSITIONS][frames]
+    are_all_in_memory = (np.searchsorted(data[FRAME_POSITIONS], positions.round()) == frames).all()
+    if file is None or are_all_in_memory:
+        return np.asarray(data["video"][positions.astype(int)])
+    unique_frames, order = np.unique(frames, return_inverse=True)
+    decoded = read_video(file, lambda index, _: index in unique_frames, max_frames=unique_frames[-1] + 1)
+    return np.asarray(decoded["video"][order])
+
+
+def _check_range(value: float, possible_range: list[float] | None) -> str:
+    """Return the reason to withhold a value that is outside its possible range; else ""."""
+    low, high = possible_range or (-np.inf, np.inf)
+    return "" if low < value < high else "the value is impossible"
+
+
+def _compare_predictions(actual: Array, expected: Array) -> float:
+    """Return the `difference` of final predictions; for masks, the fraction of unequal pixels, unless it is small."""
+    is_mask = actual.dtype == np.uint8
+    if not is_mask:
+        return difference(*np.nan_to_num([actual, expected]))  # NaN: withheld
+    mismatched_fraction = float(np.mean(actual != expected))
+    return mismatched_fraction if mismatched_fraction > _MAX_MISMATCHED_PIXEL_FRACTION else 0.0
 
 
 def difference(actual: Array, expected: Array) -> float:
@@ -127,8 +711,124 @@ def difference(actual: Array, expected: Array) -> float:
     return float(np.abs(actual - expected).max() / max(1, np.abs(expected).max()))
 
 
+# 2. Probabilities
+
+
+def classes(probabilities: Array, size: tuple[int, ...]) -> Array:
+    """Return the class of every pixel, uint8 [N,H,W], for probabilities [N,K,h,w] and a height and width."""
+    height, width = size
+    row_weights = compute_resize_weights(probabilities.shape[2], height, antialias=False).astype(np.float32)
+    column_weights = compute_resize_weights(probabilities.shape[3], width, antialias=False).astype(np.float32)
+    masks = np.zeros((len(probabilities), *size), np.uint8)
+    for mask, maps in zip(masks, probabilities, strict=True):  # class by class: argmax is slow on large frames
+        best = row_weights @ (maps[0] @ column_weights.T)
+        if len(maps) == 1:
+            mask[:] = best > 0.5
+        for class_index in range(1, len(maps)):
+            values = row_weights @ (maps[class_index] @ column_weights.T)
+            mask[values > best] = class_index
+            np.maximum(best, values, out=best)
+    return masks
+
+
+def rescale_odds(probabilities: Array, activation: str, slope: Any, intercept: Any) -> Array:
+    """Return probabilities [...,K] whose logits are multiplied by a slope, and moved by an intercept."""
+    if activation == "softmax":
+        p = probabilities.astype(float).clip(2.0**-150, None)
+        logits = np.log(p) * slope + intercept
+        return np.asarray(np.exp(logits - np.logaddexp.reduce(logits, -1, keepdims=True)))
+    p = probabilities.astype(float).clip(2.0**-150, 1 - 2**-25)
+    logits = np.log(p / (1 - p)) * slope + intercept
+    return np.asarray(np.exp(-np.logaddexp(0, -logits)))  # a sigmoid that cannot overflow
+
+
+def interpolate(values: Array, positions: Array) -> Array:
+    """Interpolate values [n,...] linearly at positions [N]: 2.5 is halfway from the third to the fourth."""
+    before = values[positions.astype(int)]
+    after = values[np.ceil(positions).astype(int)]
+    return np.asarray(before + ((after - before).T * (positions % 1)).T, values.dtype)
+
+
+def blend_passes(probabilities: Array, stride: int, follows_stream: bool = False) -> Array:
+    """Remove flicker from probabilities [N,K]: average over one stride where the class changes more than once nearby.
+
+    With a stride of 2, one pass through the video predicts the frames 0, 2, 4, … and another the frames 1, 3, 5, ….
+    Where the passes disagree, the class flickers. With ``follows_stream``, the first pass is used there instead of the
+    mean, since live streaming makes only that pass.
+    """
+    class_changes = np.pad(np.diff(probabilities.argmax(1)) != 0, stride)
+    num_nearby_changes = np.lib.stride_tricks.sliding_window_view(class_changes, 2 * stride).sum(1, keepdims=True)
+    if follows_stream:
+        first_pass = probabilities[::stride]
+        positions = np.minimum(np.arange(len(probabilities)) / stride, len(first_pass) - 1)
+        smoothed = interpolate(first_pass, positions)
+    else:
+        smoothed = _compute_moving_average(probabilities, stride)
+    return np.where(num_nearby_changes > 1, smoothed, probabilities)
+
+
+def _compute_moving_average(values: Array, width: int) -> Array:
+    """Return the centred moving average of values [N,K] over ``width`` frames."""
+    padded = np.pad(values, ((width // 2, width // 2), (0, 0)), "edge")
+    means: Array = np.lib.stride_tricks.sliding_window_view(padded, width, 0).mean(-1)
+    return means if width % 2 else (means[:-1] + means[1:]) / 2
+
+
+def gather_peaks(probabilities: Array) -> Array:
+    """Concentrate the probability mass of each peak in [N,K] on its median frame. Class 0 is the background.
+
+    For example, a class's probabilities 0, 0.2, 0.5, 0.2, 0 become 0, 0, 0.9, 0, 0.
+    """
+    gathered = np.zeros_like(probabilities)
+    for curve, gathered_curve in zip(probabilities.T[1:], gathered.T[1:], strict=True):
+        for start, end in _find_peaks(curve):
+            cumulative = curve[start:end].cumsum()
+            mass = cumulative[-1]
+            median_frame = start + cumulative.searchsorted(mass / 2)
+            gathered_curve[median_frame] = mass
+    gathered /= gathered.sum(1, keepdims=True).clip(1)
+    gathered[:, 0] = (1 - gathered.sum(1)).clip(0)
+    return gathered
+
+
+def _find_peaks(curve: Array) -> list[tuple[int, int]]:
+    """Return the start and end of each run of frames that reach a fifth of the maximum within four frames."""
+    highest_nearby = np.lib.stride_tricks.sliding_window_view(np.pad(curve, 4), 9).max(1)
+    is_high = curve > np.maximum(0.02, 0.2 * highest_nearby)
+    runs = np.flatnonzero(np.diff(np.pad(is_high, 1))).reshape(-1, 2)
+    return [(start, end) for start, end in runs if curve[start:end].max() >= _MIN_PEAK_PROBABILITY]
+
+
+# 3. Images
+
+
+def resize(images: Array, size: tuple[int, ...], antialias: bool = True) -> Array:
+    """Resize [...,H,W] to float32; uint8 is rounded as by PyTorch, which uses 16-bit weights, the width first."""
+    is_uint8 = images.dtype == np.uint8
+    for new_size in size[::-1]:
+        weights = compute_resize_weights(images.shape[-1], new_size, antialias).T
+        if is_uint8:  # fixed-point arithmetic, with as many fractional bits as fit into int16
+            fractional_bits = max(bits for bits in range(23) if weights.max() * 2**bits + 0.5 < 2**15)
+            unit = 2.0**fractional_bits
+            integer_weights = np.floor(weights * unit + 0.5)
+            images = np.floor(images @ integer_weights / unit + 0.5).clip(0, 255)
+        else:
+            images = images @ weights.astype(np.float32)
+        images = images.swapaxes(-1, -2)
+    return images.astype(np.float32)
+
+
+@functools.lru_cache(maxsize=16)
+def compute_resize_weights(old_size: int, new_size: int, antialias: bool) -> Array:
+    """Return the weights [new,old] of bilinear resizing along one axis."""
+    scale = old_size / new_size
+    distance = np.abs(np.arange(old_size) + 0.5 - scale * (np.arange(new_size)[:, None] + 0.5))
+    weights = np.maximum(0, 1 - distance / (max(scale, 1) if antialias else 1))
+    return np.asarray(weights / weights.sum(1, keepdims=True))
+
+
 def sample_frames(video: Array) -> Array:
-    """Return the three frames that are used to compare a video with the training images."""
+    """Return the frames at 1/6, 1/2 and 5/6 of a video, by which it is compared with the training images."""
     return video[sorted({len(video) * sixths // 6 for sixths in (1, 3, 5)})]
 
 
@@ -156,656 +856,7 @@ def statistics(video: Array) -> dict[str, Array]:
     }
 
 
-def require_frames(video: Array) -> None:
-    """Raise a ValueError for frames whose type is wrong, or whose axes may be in another order."""
-    shape = list(video.shape)
-    if video.dtype != np.uint8 or video.ndim < 3 or shape[3:] not in ([], [3]) or not video.size:
-        raise ValueError(f"The frames are {video.dtype} {shape}. Give frames as uint8 [N,H,W,3] or [N,H,W].")
-    num_frames, height, width = shape[:3]
-    if video.ndim == 4 and height in (1, 3):
-        raise ValueError(f"In {shape}, it is unclear which axis holds the colours. Give [N,H,W,3].")
-    if video.ndim == 4:
-        return
-    if width <= 4 or num_frames == 3:
-        raise ValueError(f"{shape} looks like a single image. Give [N,H,W,3], such as image[None].")
-    may_have_time_last = width < min(num_frames, height) and (num_frames == height or 2 * width < height)
-    if may_have_time_last:
-        raise ValueError(f"If {shape} is [H,W,N], move the last axis to the front; else give [N,H,W,3].")
-
-
-def count_ticks(elapsed_s: Array | float, rate: float) -> Array:
-    """Return the index of each frame's interval ("tick") of 1 / rate seconds.
-
-    A frame just before a tick is counted in it, since time stamps jitter.
-    """
-    return np.asarray(np.floor(elapsed_s * rate + min(0.0149 * rate, 0.449)))
-
-
-def blend_passes(probabilities: Array, stride: int, follows_stream: bool = False) -> Array:
-    """Remove flicker from probabilities [N,K]: average over one stride where the class changes more than once nearby.
-
-    With a stride above 1, neighbouring frames come from different passes through the video, which may disagree. With
-    ``follows_stream``, the first pass is used instead of the mean, since live streaming makes only that pass.
-    """
-    padded = np.pad(probabilities, ((stride // 2, stride // 2), (0, 0)), "edge")
-    means: Array = np.lib.stride_tricks.sliding_window_view(padded, stride, 0).mean(-1)
-    class_changes = np.pad(np.diff(probabilities.argmax(1)) != 0, stride)
-    is_flickering = np.lib.stride_tricks.sliding_window_view(class_changes, 2 * stride).sum(1, keepdims=True) > 1
-    if follows_stream:
-        first_pass = probabilities[::stride]
-        smoothed = interpolate(first_pass, np.minimum(np.arange(len(probabilities)) / stride, len(first_pass) - 1))
-    else:
-        smoothed = means if stride % 2 else (means[:-1] + means[1:]) / 2
-    return np.where(is_flickering, smoothed, probabilities)
-
-
-def gather_peaks(probabilities: Array) -> Array:
-    """Concentrate the probability mass of each peak in [N,K] on its median frame. Class 0 is the background."""
-    gathered = np.zeros_like(probabilities)
-    for curve, gathered_curve in zip(probabilities.T[1:], gathered.T[1:], strict=True):
-        highest_nearby = np.lib.stride_tricks.sliding_window_view(np.pad(curve, 4), 9).max(1)
-        is_high = curve > np.maximum(0.02, 0.2 * highest_nearby)
-        for start, end in np.flatnonzero(np.diff(np.pad(is_high, 1))).reshape(-1, 2):
-            totals = curve[start:end].cumsum()
-            if curve[start:end].max() >= 0.05:
-                gathered_curve[start + totals.searchsorted(totals[-1] / 2)] = totals[-1]
-    gathered /= gathered.sum(1, keepdims=True).clip(1)
-    gathered[:, 0] = (1 - gathered.sum(1)).clip(0)
-    return gathered
-
-
-def rescale_odds(probabilities: Array, activation: str, slope: Any, intercept: Any) -> Array:
-    """Return probabilities [...,K] whose logits are multiplied by a slope, and moved by an intercept."""
-    p = probabilities.astype(float).clip(2.0**-150, None if activation == "softmax" else 1 - 2**-25)
-    if activation == "softmax":
-        logits = np.log(p) * slope + intercept
-        return np.asarray(np.exp(logits - np.logaddexp.reduce(logits, -1, keepdims=True)))
-    return np.asarray(np.exp(-np.logaddexp(0, -np.log(p / (1 - p)) * slope - intercept)))
-
-
-def interpolate(values: Array, positions: Array) -> Array:
-    """Interpolate values [n,...] linearly at positions [N]: 2.5 is halfway from the third to the fourth."""
-    before = values[positions.astype(int)]
-    after = values[np.ceil(positions).astype(int)]
-    return np.asarray(before + ((after - before).T * (positions % 1)).T, values.dtype)
-
-
-def load_lesion_tracking(file: Path) -> Any:
-    """Return the export's copy of `LESION_TRACKING_FILE` as a module; raise a ValueError if it or SciPy is missing."""
-    if not file.is_file():
-        raise ValueError(f"{file} is missing. Copy the whole folder of the export.")
-    module = sys.modules["exported_following"] = ModuleType("exported_following")  # dataclasses look it up there
-    try:
-        exec(compile(file.read_bytes(), file, "exec"), vars(module))  # an import would leave a cache in the folder
-    except ImportError:
-        raise ValueError("This model tracks lesions, which needs SciPy: pip install scipy") from None
-    return module
-
-
-def load_normalising_inference(archive: Path, needs_sector_crop: bool) -> Any:
-    """Return the module ``answering`` of an export's `ARCHIVE`; raise a ValueError if it, or a library, is missing."""
-    if not archive.is_file():
-        raise ValueError(f"{archive} is missing. Copy the whole folder of the export.")
-    package = ModuleType(f"_exported_{uuid.uuid4().hex}")  # a program may load exports of several releases
-    package.__path__ = [str(archive.resolve())]
-    sys.modules[package.__name__] = package
-    try:
-        if needs_sector_crop:
-            importlib.import_module("scipy")
-        return importlib.import_module(f"{package.__name__}.answering")
-    except ImportError as error:
-        needed = "opencv-python-headless scipy" if needs_sector_crop else "opencv-python-headless"
-        raise ValueError(f"A library for test-time normalisation is missing ({error}): pip install {needed}") from None
-
-
-class Model:
-    """An exported model. `answer` is the entry point: it validates a video, runs the graph, and post-processes.
-
-    A video is passed as ``data``: its streams by name, as in an .npz input. ``is_prepared`` stands for --prepared.
-
-    Attributes:
-        about: the metadata of model.onnx. Each of its ``outputs`` has, as ``of``, what a value belongs to: ``clip``
-            (the whole video), ``frame`` or ``pixel``.
-        clip: the part of the metadata that says how a video is cut into windows and resized.
-        preparation: the preprocessing that the user has yet to do, as a sentence; empty if there is none.
-        answering: the module in `ARCHIVE` that predicts with test-time normalisation; None if the model has none.
-        lesions: the detection threshold of each output that has one.
-        following: the module that tracks lesions; None if no output has a threshold.
-        encoder: the session of the encoder, if that is a separate graph.
-    """
-
-    def __init__(self, file: Path, options: Any = None, is_prepared: bool = False) -> None:
-        self.session = onnxruntime.InferenceSession(str(file), options, providers=["CPUExecutionProvider"])
-        self.about = json.loads(self.session.get_modelmeta().custom_metadata_map["medvid"])  # noqa: TID251
-        if self.about["format"] > FORMAT:
-            raise ValueError(f"{file} was exported by a later version of medvid. Use the predict.py that came with it.")
-        self.clip = self.about["clip"]
-        if is_prepared or self.clip.get("fan_crop") == "mask":
-            self.clip["fan_crop"] = "none"
-        self.preparation = "" if is_prepared else self.about.get("preparation", "")
-        self.answering: Any = None
-        if self.about.get("adapting"):
-            self.answering = load_normalising_inference(Path(file).with_name(ARCHIVE), self.clip["fan_crop"] != "none")
-        self.lesions = {output["name"]: output["lesions"] for output in self.about["outputs"] if output.get("lesions")}
-        self.following: Any = load_lesion_tracking(Path(file).with_name(LESION_TRACKING_FILE)) if self.lesions else None
-        self.encoder: Any = None
-        if self.about.get("split"):
-            encoder = Path(file).with_name(ENCODER)
-            if not encoder.is_file():
-                raise ValueError(f"{encoder} is missing. Copy the whole folder of the export.")
-            self.encoder = onnxruntime.InferenceSession(str(encoder), options, providers=["CPUExecutionProvider"])
-
-    def choose_frames(self, num_frames: int, times_s: Array | None) -> tuple[Array, Array]:
-        """Subsample to the model's rate: return the index of the first frame in each tick, and `FRAME_POSITIONS`."""
-        elapsed_s = np.arange(num_frames) / self.clip["assumed_fps"] if times_s is None else times_s - times_s[0]
-        if not (np.diff(elapsed_s, prepend=0) >= 0).all():
-            raise ValueError("The times in time_s must rise. Correct them, or give --fps.")
-        analysed = np.flatnonzero(np.diff(count_ticks(elapsed_s, self.clip["rate"]), prepend=-1))
-        return analysed, np.interp(elapsed_s, elapsed_s[analysed], np.arange(len(analysed)))
-
-    def subsample(self, data: Mapping[str, Array]) -> Mapping[str, Array]:
-        """Return the data with only the frames that the model analyses."""
-        if not self.clip.get("rate") or FRAME_POSITIONS in data:
-            return data
-        analysed, positions = self.choose_frames(len(data["video"]), data.get("time_s"))
-        per_frame_names = ["time_s", *(name for name, kind in self.about["streams"].items() if kind != "numbers")]
-        return {
-            **data,
-            **{name: data[name][analysed] for name in per_frame_names if name in data},
-            FRAME_POSITIONS: positions,
-        }
-
-    def read_subsampled(self, file: Path, fps: float | None) -> dict[str, Array]:
-        """Read only the analysed frames of a video file. If its frame rate turns out to vary, it is read twice."""
-        is_selected = []
-
-        def begins_tick(index: int, stated_fps: float) -> bool:
-            times_s = np.array([index - 1, index]) / (fps or stated_fps or self.clip["assumed_fps"])
-            is_selected.append(index == 0 or bool(np.ptp(count_ticks(times_s, self.clip["rate"]))))
-            return is_selected[-1]
-
-        data = read_video(file, begins_tick)
-        times_s = np.arange(len(is_selected)) / fps if fps else data.get("time_s")
-        analysed, positions = self.choose_frames(len(is_selected), times_s)
-        if (analysed_set := set(analysed)) != set(np.flatnonzero(is_selected)):
-            data.clear()
-            data = read_video(file, lambda number, _: number in analysed_set)
-        data.pop("time_s", None)
-        data[FRAME_POSITIONS] = positions
-        if times_s is not None:
-            data["time_s"] = times_s[analysed]
-        return data
-
-    def windows(self, num_frames: int, overlap: int) -> list[Array]:
-        """Return the frame indices of each sliding window. Indices outside of the video stand for padding."""
-        length = self.clip["frames"]
-        stride = self.clip["stride"]
-        if margin := self.clip.get("margin"):
-            return [
-                np.arange(max(0, start - margin), min(num_frames, start + length + margin))
-                for start in range(0, num_frames, length)
-            ]
-        steps = stride * np.arange(length)
-        if self.clip["blend"] == "centre":
-            return [frame + steps - steps[(length - 1) // 2] for frame in range(num_frames)]
-        windows = []
-        for phase in range(min(stride, num_frames)):  # one interleaved pass for each offset within the stride
-            last_start = max(0, len(range(phase, num_frames, stride)) - length)
-            starts = (*range(0, last_start, length - overlap), last_start)
-            windows += [phase + stride * start + steps for start in starts]
-        return windows
-
-    def choose_spread_windows(self, num_frames: int, overlap: int) -> list[Array]:
-        """Return evenly spaced windows for video-level outputs, for a model that limits the number of windows."""
-        length = self.clip["frames"]
-        stride = self.clip["stride"]
-        last = max(0, len(range(0, num_frames, stride)) - length)
-        num_windows = min(self.clip["windows"], len(range(0, last, length - overlap)) + 1)
-        starts = [last * i // (num_windows - 1) for i in range(num_windows)] if num_windows > 1 else [last // 2]
-        return [stride * (start + np.arange(length)) for start in starts]
-
-    def preprocess_stream(self, kind: str, values: Array, source_size: tuple[int, ...]) -> Array:
-        """Resize and scale frames of a stream for the network. ``source_size`` is the video's height and width."""
-        size = self.clip["size"]
-        if kind == "points":
-            fractions = (values + 0.5) / source_size[::-1]
-            return np.where(((fractions >= 0) & (fractions <= 1)).all(-1, keepdims=True), fractions, np.nan)
-        if kind == "vector":
-            return np.asarray(resize(values, size) * np.divide(size, values.shape[2:])[::-1, None, None])
-        if kind == "mask":
-            return resize(values[:, None] / np.float32(255), size)
-        colours = values if values.ndim == 4 else np.stack([values] * 3, -1)
-        return np.asarray(np.stack([resize(frame.transpose(2, 0, 1), size) for frame in colours]) / 255)
-
-    def build_inputs(self, data: Mapping[str, Array], window: Array) -> dict[str, Array]:
-        """Return the graph's inputs for one window, without the batch axis."""
-        frames = window.clip(0, len(data["video"]) - 1)
-        is_real = frames == window
-        times_s = data["time_s"][frames] if "time_s" in data else np.full(len(frames), np.nan)
-        graph_inputs = {"frame_real": is_real, "time_s": times_s.astype(float)}
-        for name, kind in self.about["streams"].items():
-            if kind == "numbers":
-                values = data[name]
-            else:
-                values = self.preprocess_stream(kind, data[name][frames], data["video"].shape[1:3])
-            if name == "video":
-                values = self._standardise(values)
-            if kind == "vector":  # optical flow is valid only if the window's next frame is the video's next frame
-                values[np.append(np.diff(frames) != 1, True)] = 0
-            if self.clip["padding"] == "zero" and kind not in ("points", "numbers"):
-                values[~is_real] = 0
-            graph_inputs[name] = np.asarray(values, np.float32)
-        return graph_inputs
-
-    def _standardise(self, frames: Array) -> Array:
-        """Convert frames [T,3,h,w] to grey if the model has one channel, and apply its mean and standard deviation."""
-        if self.clip["channels"] == 1:
-            frames = (frames * np.reshape(_LUMA_WEIGHTS, (3, 1, 1))).sum(1, keepdims=True)
-        mean = np.reshape(self.clip["mean"], (-1, 1, 1))
-        std = np.reshape(self.clip["std"], (-1, 1, 1))
-        return np.asarray((frames - mean) / std)
-
-    def encode(self, batch: Mapping[str, Array]) -> Array:
-        """Run the encoder's own graph on a batch; return [B,T,D]."""
-        feed = {node.name: batch[node.name] for node in self.encoder.get_inputs()}
-        return np.asarray(self.encoder.run(None, feed)[0])
-
-    def encode_window(self, data: Mapping[str, Array], window: Array) -> dict[str, Array]:
-        """Like `build_inputs`, for a graph after a separate encoder. Each chunk begins a frame early, for motion."""
-        chunks = []
-        for start in range(0, len(window), ENCODER_CHUNK_FRAMES):
-            num_context_frames = min(start, 1)
-            inputs = self.build_inputs(data, window[start - num_context_frames : start + ENCODER_CHUNK_FRAMES])
-            chunks.append(self.encode({name: value[None] for name, value in inputs.items()})[0, num_context_frames:])
-        return {ENCODED: np.concatenate(chunks), "frame_real": (window >= 0) & (window < len(data["video"]))}
-
-    def _compute_blend_weights(self, window: Array, window_index: int, num_frames: int) -> Array:
-        """Return the weight of each frame of a window in the blend; 0 for padding."""
-        positions = np.arange(len(window))
-        if self.clip.get("margin"):  # temporal refinement sees the margins, but only the frames between them count
-            weights = window // self.clip["frames"] == window_index
-        elif self.clip["blend"] == "centre":
-            weights = positions == (len(window) - 1) // 2
-        else:
-            weights = np.minimum(positions, positions[::-1]) + 1
-        return np.asarray(weights * (window >= 0) * (window < num_frames), np.float32)
-
-    def joined(self, data: Mapping[str, Array], outputs: list[Any], windows: list[Array]) -> dict[str, Array]:
-        """Run the graph on windows, and blend their predictions.
-
-        Video-level outputs are averaged. Per-frame outputs are weighted towards the middle of each window.
-        """
-        if not outputs:
-            return {}
-        num_frames = len(data["video"])
-        names = [output["name"] for output in outputs]
-        sums: dict[str, Array] = {}
-        weight_sums = np.zeros(num_frames, np.float32)
-        for window_index, window in enumerate(windows):
-            weights = self._compute_blend_weights(window, window_index, num_frames)
-            is_used = weights > 0
-            inputs = self.encode_window(data, window) if self.encoder else self.build_inputs(data, window)
-            feed = {node.name: inputs[node.name][None] for node in self.session.get_inputs()}
-            weight_sums[window[is_used]] += weights[is_used]
-            for output, (value,) in zip(outputs, self.session.run(names, feed), strict=True):
-                name = output["name"]
-                if output["of"] == "clip":
-                    sums[name] = sums.get(name, 0) + value
-                else:
-                    total = sums.setdefault(name, np.zeros((num_frames, *value.shape[1:]), np.float32))
-                    total[window[is_used]] += (value[is_used].T * weights[is_used]).T
-        means = {}
-        for output in outputs:
-            divisor = len(windows) if output["of"] == "clip" else weight_sums
-            means[output["name"]] = (sums[output["name"]].T / divisor).T
-        return means
-
-    def answer(self, data: Mapping[str, Array], overlap: int | None = None, file: Path | None = None) -> Answers:
-        """Return the predictions of medvid-run predict. If the data are from `read_subsampled`, give their ``file``.
-
-        Raises:
-            ValueError: the data or the overlap do not fit the model, or predict would give a different result.
-        """
-        if self.preparation:
-            raise ValueError(f"{self.preparation} Use medvid-run predict, or do so yourself and add --prepared.")
-        self.require_valid_input(data, overlap or 0)
-        if self.about.get("lacks_state") and not overlap and len(self.subsample(data)["video"]) > self.clip["frames"]:
-            raise ValueError(
-                "medvid carries this model's state through the whole video, and the graph cannot. Use medvid-run "
-                "predict, or add --overlap 1 to get the predictions that it gives with that option."
-            )
-        return self.compute(data, self.clip["overlap"] if overlap is None else overlap, file)
-
-    def compute(self, data: Mapping[str, Array], overlap: int, file: Path | None = None) -> Answers:
-        """Like `answer`, but without validating the data."""
-        subsampled = self.subsample(data)
-        read = functools.partial(_read_original_frames, data, file)
-        if self.answering:
-            return self.withhold(self.answering.answer(self, subsampled, read, overlap))
-        arrays = self.predict(subsampled, overlap)
-        for name in (output["name"] for output in self.about["outputs"] if output["of"] == "pixel"):
-            arrays[name] = classes(arrays[name], data["video"].shape[1:3])
-        frame_indices = np.arange(len(subsampled.get(FRAME_POSITIONS, subsampled["video"])))
-        return self.withhold(Answers(arrays, read(sample_frames(frame_indices).tolist())))
-
-    def withhold(self, answers: Answers) -> Answers:
-        """Replace unreliable predictions by NaN: constant outputs, impossible values, and numbers of an unfit video."""
-        video_problem = ""
-        if self.list_differences(answers.seen):
-            video_problem = "the video is unlike the model's training images"
-        if answers.doubt:
-            video_problem = "the masks cannot be trusted"
-        withheld = []
-        for output in self.about["outputs"]:
-            rules = output.get("withholding", ())
-            for column, rule in enumerate(rules):
-                reason = rule["constant"]  # set if the model predicts the same value for every video
-                if not reason and output["numeric"] and output["of"] == "clip":
-                    low, high = rule["possible"] or (-np.inf, np.inf)
-                    is_possible = low < answers.arrays[output["name"]][column] < high
-                    reason = video_problem or ("" if is_possible else "the value is impossible")
-                if not reason:
-                    continue
-                withheld.append(f"{rule['name']} is withheld, because {reason}.")
-                columns = column if len(rules) > 1 else slice(None)  # a single rule covers all classes
-                for name in answers.arrays.keys() & {output["name"], output["name"] + WEIGHTED}:
-                    answers.arrays[name][..., columns] = np.nan
-        return answers._replace(withheld=tuple(withheld))
-
-    def list_differences(self, video: Array) -> list[str]:
-        """Return the aspects, such as colour, in which a video is out of the training distribution."""
-        video_statistics = statistics(video)
-        aspects = []
-        for aspect, reference in self.about.get("pictures", {}).items():  # the statistics of the training images
-            whitened = np.dot(reference["whitening"], video_statistics[aspect] - reference["mean"])
-            if np.sqrt(np.square(whitened).mean()) > reference["limit"]:
-                aspects.append(aspect)
-        return aspects
-
-    def predict(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
-        """Return every output without test-time normalisation; masks as probabilities [N,K,h,w] at the model's size.
-
-        Raises:
-            ValueError: the data or the overlap do not fit the model.
-        """
-        self.require_valid_input(data, overlap or 0)
-        return {
-            name: self.erase_lesions(name, values, data) for name, values in self.run_network(data, overlap).items()
-        }
-
-    def erase_lesions(self, name: str, maps: Array, data: Mapping[str, Array]) -> Array:
-        """Erase, in place, the lesions below an output's threshold, if it has one. Return the probabilities."""
-        if rule := self.lesions.get(name):
-            times_s = data.get("time_s", np.arange(len(maps)) / DEFAULT_FPS)
-            follower = self.following.LesionFollower(**rule, gap_s=self.following.measure_gap(times_s))
-            frames = ((index, time_s, maps[index], None) for index, time_s in enumerate(times_s))
-            for index, (erased, _) in enumerate(follower.follow(frames)):
-                maps[index] = erased
-        return maps
-
-    def run_network(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
-        """Like `predict` for data that fit the model, but lesions below the threshold stay in the masks."""
-        overlap = self.clip["overlap"] if overlap is None else overlap
-        data = self.subsample(data)
-        predictions = self._run_windows(data, overlap)
-        for output in self.about["outputs"]:
-            name = output["name"]
-            predictions[name] = self._postprocess(output, predictions[name], data)
-            if weights := output.get("class_weights"):  # undo the bias that training with class weights causes
-                predictions[name + WEIGHTED] = predictions[name]
-                predictions[name] = rescale_odds(predictions[name], output["activation"], 1, -np.log(weights))
-        return predictions
-
-    def _run_windows(self, data: Mapping[str, Array], overlap: int) -> dict[str, Array]:
-        """Compute each output in the way that it needs: in one pass, in a few spread windows, or in sliding windows."""
-        num_frames = len(data["video"])
-        stride = self.clip["stride"]
-        outputs = self.about["outputs"]
-        has_decoder = self.clip.get("decoder")  # it takes neither windows nor padding
-
-        one_pass_outputs = [output for output in outputs if output["one_pass"] and (has_decoder or not overlap)]
-        padded_length = num_frames if has_decoder else max(num_frames, stride * self.clip["frames"])
-        passes = [np.arange(phase, padded_length, stride) for phase in range(min(stride, num_frames))]
-        predictions = self.joined(data, one_pass_outputs, passes)
-
-        spread_outputs = [output for output in outputs if output["of"] == "clip" and self.clip.get("windows")]
-        if spread_outputs:
-            predictions |= self.joined(data, spread_outputs, self.choose_spread_windows(num_frames, overlap))
-
-        sliding_outputs = [output for output in outputs if output not in one_pass_outputs + spread_outputs]
-        return predictions | self.joined(data, sliding_outputs, self.windows(num_frames, overlap))
-
-    def _postprocess(self, output: Mapping[str, Any], values: Array, data: Mapping[str, Array]) -> Array:
-        """Apply to one output's blended predictions the steps that its metadata list."""
-        stride = self.clip["stride"]
-        speed = max(1, stride / self.about["clip"]["stride"])  # above 1 if test-time normalisation raised the stride
-        if output["positions"]:  # from fractions of the frame to pixels
-            height, width = data["video"].shape[1:3]
-            values = values * (width, height) - 0.5
-        if fit := output["calibration"]:
-            values = rescale_odds(values, output["activation"], fit["slope"], fit["intercept"])
-        if output.get("blends_passes"):
-            values = blend_passes(values, stride, follows_stream=speed > 1 and self.about["streaming"])
-        if FRAME_POSITIONS in data and output["of"] == "frame":  # from the analysed frames to all
-            values = interpolate(values, data[FRAME_POSITIONS])
-        if output.get("instants"):  # events that last one frame
-            values = gather_peaks(values / speed)
-        return values
-
-    def decisions(self, predictions: Mapping[str, Array]) -> dict[str, Array]:
-        """Return ``decision/<output>/<label>/<rule>`` and ``threshold/…`` for the result of `predict`."""
-        entries = {}
-        for output in self.about["outputs"]:
-            for label, rules in output.get("decisions", {}).items():
-                probability = predictions[output["name"]][output["labels"].index(label)]
-                if np.isnan(probability):  # withheld
-                    continue
-                for rule, threshold in rules.items():
-                    entries[f"decision/{output['name']}/{label}/{rule}"] = np.array(probability >= threshold)
-                    entries[f"threshold/{output['name']}/{label}/{rule}"] = np.array(threshold)
-        return entries
-
-    def cautions(self, data: Mapping[str, Array], answers: Answers | None = None) -> list[str]:
-        """Return warnings about why the predictions for a video may be wrong, as sentences."""
-        data = self.subsample(data)
-        messages = list(self.about.get("cautions", ()))
-        if answers:
-            messages += [text for text in (answers.doubt, *answers.withheld) if text and text not in messages]
-        if ood_aspects := self.list_differences(answers.seen if answers else data["video"]):
-            listed = " and ".join(filter(None, (", ".join(ood_aspects[:-1]), ood_aspects[-1])))
-            messages.append(
-                f"The video is unlike the model's training images in {listed}: the prediction may be wrong."
-            )
-        num_frames = len(data["video"])
-        if num_black := sum(frame.max() <= _MAX_BLACK_VALUE for frame in data["video"]):
-            messages.append(
-                f"{num_black} of the {num_frames} frames are black, and the model predicts for them as for any other."
-            )
-        num_seen = self.clip.get("windows", 0) * self.clip["frames"] * self.clip["stride"]
-        has_video_level_output = any(output["of"] == "clip" for output in self.about["outputs"])
-        if 0 < 2 * num_seen < num_frames and has_video_level_output:
-            messages.append(
-                f"The model did not see most of the video: its windows span {num_seen} of the {num_frames} frames."
-            )
-        if frame_rate_problem := self._check_frame_rate(data):
-            messages.append(frame_rate_problem)
-        return messages
-
-    def _check_frame_rate(self, data: Mapping[str, Array]) -> str:
-        """Return a warning if the frame rate of subsampled data is unknown or does not suit the model; else ""."""
-        training_fps = self.clip.get("fps")
-        times_s = data.get("time_s", np.zeros(1))
-        num_intervals = len(times_s) - 1
-        duration_s = times_s[-1] - times_s[0]
-        if self.clip.get("rate"):  # the model subsamples videos to a fixed frame rate
-            needed_fps = min([self.clip["rate"], *training_fps])
-            if "time_s" not in data:
-                return f"The frame rate is taken to be {self.clip['assumed_fps']:g} fps. If not, give --fps."
-            analyses_every_frame = len(data[FRAME_POSITIONS]) == len(data["video"])
-            if analyses_every_frame and 1.5 * num_intervals < needed_fps * duration_s:
-                return f"The model analyses {needed_fps:.3g} frames a second, far more than the video has."
-        elif training_fps and not self.about["preprocess"] and duration_s > 0:
-            fps = num_intervals / duration_s
-            if not min(training_fps) / 3 <= fps <= 3 * max(training_fps):
-                return f"The model was trained at {training_fps[0]:g} to {training_fps[-1]:g} fps, far from {fps:.3g}."
-        return ""
-
-    def require_valid_input(self, data: Mapping[str, Array], overlap: int) -> None:
-        """Raise a ValueError if the data or the overlap do not fit the model."""
-        if missing := [name for name in self.about["streams"] if name not in data]:
-            raise ValueError(f"The data lack {', '.join(missing)}. Give an .npz with {list(self.about['streams'])}.")
-        video = data["video"]
-        require_frames(video)
-        for name, kind in self.about["streams"].items():
-            if kind != "numbers" and len(data[name]) != len(video):
-                raise ValueError(f"{name} has {len(data[name])} frames. Give one for each of the video's {len(video)}.")
-            if kind in ("image", "mask") and data[name].dtype != np.uint8:
-                raise ValueError(f"{name} is {data[name].dtype}. Give it as uint8, from 0 to 255.")
-        if "time_s" in data and data["time_s"].shape != (len(video),):
-            raise ValueError(f"time_s is {list(data['time_s'].shape)}. Give one time for each of {len(video)} frames.")
-        if self.clip["own_framing"] and list(video.shape[1:3]) != self.clip["size"]:
-            raise ValueError(f"Crop and resize the frames to {self.clip['size']} first, as the model's encoder does.")
-        reads_times = any(node.name == "time_s" for node in (self.encoder or self.session).get_inputs())
-        if reads_times and "time_s" not in data and not self.clip.get("rate"):  # with a rate, there is a caution
-            raise ValueError("The model reads the times of frames. Give the frame rate with --fps.")
-        max_overlap = 0 if self.clip["blend"] == "centre" else self.clip["frames"] - 1
-        if not 0 <= overlap <= max_overlap:
-            raise ValueError(f"--overlap must be from 0 to {max_overlap} for this model.")
-
-    def check(self, golden: Path) -> float:
-        """Return the largest `difference` from PyTorch's predictions for the stored test video."""
-        with np.load(golden) as file:
-            stored = dict(file)
-        data = {key.removeprefix("in/"): values for key, values in stored.items() if key.startswith("in/")}
-        differences = [difference(values, stored[f"out/{name}"]) for name, values in self.run_network(data).items()]
-        if any(key.startswith("answer/") for key in stored):
-            for name, values in self.compute(data, self.clip["overlap"]).arrays.items():
-                expected = stored[f"answer/{name}"]
-                is_mask = values.dtype == np.uint8
-                if is_mask:
-                    mismatched_fraction = float(np.mean(values != expected))
-                    if mismatched_fraction > _MAX_MISMATCHED_PIXEL_FRACTION:
-                        differences.append(mismatched_fraction)
-                else:
-                    differences.append(difference(*np.nan_to_num([values, expected])))  # NaN: withheld
-        return max(differences)
-
-
-def _read_original_frames(data: Mapping[str, Array], file: Path | None, frames: list[int]) -> Array:
-    """Return frames by their index in the original video. Those that subsampling dropped are decoded from ``file``."""
-    if FRAME_POSITIONS not in data:
-        return np.asarray(data["video"][np.array(frames, int)])
-    positions = data[FRAME_POSITIONS][frames]
-    are_all_in_memory = (np.searchsorted(data[FRAME_POSITIONS], positions.round()) == frames).all()
-    if file is None or are_all_in_memory:
-        return np.asarray(data["video"][positions.astype(int)])
-    unique_frames, order = np.unique(frames, return_inverse=True)
-    decoded = read_video(file, lambda index, _: index in unique_frames, max_frames=unique_frames[-1] + 1)
-    return np.asarray(decoded["video"][order])
-
-
-def classes(probabilities: Array, size: tuple[int, ...]) -> Array:
-    """Return the class of every pixel, uint8 [N,H,W], for probabilities [N,K,h,w] and a height and width."""
-    down, across = (
-        compute_resize_weights(old, new, False).astype(np.float32)
-        for old, new in zip(probabilities.shape[2:], size, strict=True)
-    )
-    masks = np.zeros((len(probabilities), *size), np.uint8)
-    for mask, maps in zip(masks, probabilities, strict=True):  # class by class: argmax is slow on large frames
-        best = down @ (maps[0] @ across.T)
-        if len(maps) == 1:
-            mask[:] = best > 0.5
-        for class_index in range(1, len(maps)):
-            values = down @ (maps[class_index] @ across.T)
-            mask[values > best] = class_index
-            np.maximum(best, values, out=best)
-    return masks
-
-
-def convert_to_rgb(frame: Any, reformatter: Any) -> Array:
-    """Convert a frame of PyAV by its colour matrix, as numbered in ITU-T H.273, in the way of medvid-run predict."""
-    bt601 = 5
-    bt2020 = 9
-    bt2020_constant_luminance = 10
-    matrix = None
-    if frame.colorspace not in (0, 1, 2, 4, 5, 6, 7, 9):  # a reserved number states none, and a grey frame needs none
-        matrix = bt2020 if frame.colorspace == bt2020_constant_luminance else bt601
-    image: Array = reformatter.reformat(frame, format="rgb24", src_colorspace=matrix).to_ndarray()
-    is_yuv = not (frame.format.is_rgb or frame.format.has_palette)
-    if frame.colorspace in (8, *range(11, 18)) and is_yuv and np.ptp(image, axis=-1).max() > 16:
-        raise ValueError(
-            f"It stores its colours with the matrix number {frame.colorspace} of ITU-T H.273, which FFmpeg cannot "
-            "convert. Export it again with the colours of BT.709 or BT.601."
-        )
-    return image
-
-
-def convert_upright(frame: Any, reformatter: Any) -> Array:
-    """Return a frame of PyAV as uint8 [H,W,3], rotated and mirrored according to its display matrix."""
-    image = convert_to_rgb(frame, reformatter)
-    try:
-        right_x, right_y, _, down_x, down_y = np.frombuffer(bytes(frame.side_data["DISPLAYMATRIX"]), np.int32)[:5]
-    except KeyError:
-        return image
-    except ValueError:  # PyAV cannot parse other side data of this frame, and then provides only the rotation
-        return np.rot90(image, round(frame.rotation / 90))
-    if abs(right_y) > abs(right_x):
-        image = image.swapaxes(0, 1)
-        right_x = down_x
-        down_y = right_y
-    return image[:: -1 if down_y < 0 else 1, :: -1 if right_x < 0 else 1]
-
-
-def compute_frame_times(stamps: list[float | None], rate: float) -> dict[str, Array]:
-    """Return ``time_s`` from the time stamps. A constant rate is used if they only round it, or are unusable."""
-    times = np.sort(np.array(stamps, float))  # AVI has them in the order of decoding
-    times -= times[0]
-    constant_rate_times = np.arange(len(times)) / rate if rate else np.full(len(times), np.nan)
-    are_increasing = (np.diff(times) > 0).all()
-    match_constant_rate = np.abs(times - constant_rate_times).max() < max(0.00999, 0.05 / (rate or 1))
-    frame_times = times if are_increasing and not match_constant_rate else constant_rate_times
-    return {"time_s": frame_times} if np.isfinite(frame_times).all() else {}
-
-
-def correct_capture_speed(timing: dict[str, Array], tags: Mapping[str, str]) -> dict[str, Array]:
-    """Return the true ``time_s`` of Android's slow motion or time lapse, by the rule of medvid-run predict."""
-    try:
-        capture_fps = float(tags["com.android.capture.fps"])
-        steps_s = np.diff(timing["time_s"])
-    except KeyError, ValueError:
-        return timing
-    if not len(steps_s) or not 0 < capture_fps < np.inf:
-        return timing
-    slowdown = capture_fps * steps_s.mean()
-    is_slowed = capture_fps * np.quantile(steps_s, 0.1) >= 1.5  # in dim light, only the quickest frames keep the rate
-    return {"time_s": timing["time_s"] / slowdown} if is_slowed or slowdown <= 1 / 3 else timing
-
-
-def is_truncated(container: Any, stream: Any, stamps: list[float | None]) -> bool:
-    """Return whether the decoded frames end clearly before the duration in the header."""
-    times = sorted(stamp for stamp in stamps if stamp is not None)
-    if len(times) < 2:
-        return False
-    if container.format.name == "avi":
-        end = stream.frames * stream.time_base
-    elif container.format.name.startswith("matroska") and len(container.streams) == 1:
-        end = (container.duration or 0) / 1e6
-    else:  # an MP4 file lists where its frames are
-        return any(entry.pos + entry.size > container.size for entry in getattr(stream, "index_entries", ()))
-    return bool(times[-1] + 3 * np.diff(times).max() < end)
-
-
-def _choose_video_stream(container: Any, cover_flag: Any) -> Any:
-    """Return a container's first video stream, preferring one that is not a still image, such as a cover."""
-    streams = [stream for stream in container.streams.video if stream.codec_context]
-    if not streams:
-        raise ValueError("It holds no video.")
-    moving = (stream for stream in streams if not stream.disposition & cover_flag and stream.frames != 1)
-    stream = next(moving, streams[0])
-    pixel_format = stream.codec_context.format
-    if pixel_format and max(component.bits for component in pixel_format.components) >= 16:
-        raise ValueError("It has 16 bits, and does not say which value is white. Convert it to 8 bits.")
-    return stream
+# 4. Reading files
 
 
 def read_video(
@@ -848,7 +899,8 @@ def read_video(
         raise ValueError("It holds no frames, or frames of several sizes.")
     video = np.frombuffer(pixels, np.uint8).reshape(-1, *shapes.pop())
     data: dict[str, Array] = {"video": video}
-    if aspect != 1 and 1 / 8 <= aspect <= 8:
+    is_aspect_plausible = 1 / 8 <= aspect <= 8
+    if aspect != 1 and is_aspect_plausible:
         data[ASPECT] = np.array(1 / aspect if is_turned else aspect)
     return data | correct_capture_speed(compute_frame_times(stamps, rate), tags)
 
@@ -857,18 +909,142 @@ def load(file: Path, read: Callable[[Path], dict[str, Array]] = read_video) -> d
     """Return the streams in a video, .npy or .npz file, whatever its name; raise a ValueError for any other file."""
     with file.open("rb") as opened:
         start = opened.read(132)
-    if start[128:] == b"DICM" and not start.startswith(b"\x93NUMPY"):  # FFmpeg would find JPEG frames in it
+    is_npy = start.startswith(b"\x93NUMPY")
+    is_npz = start.startswith(b"PK")
+    if start[128:] == b"DICM" and not is_npy:  # FFmpeg would find JPEG frames in it
         raise ValueError("DICOM is not read. Use medvid-run predict, or store its RGB frames with numpy.save.")
-    if not start.startswith((b"\x93NUMPY", b"PK")):
+    if not (is_npy or is_npz):
         return read(file)
     loaded = np.load(file, mmap_mode="r")
     return {"video": loaded} if isinstance(loaded, np.ndarray) else dict(loaded)
 
 
-def rename_with_number(file: Path) -> Path:
-    """Rename a file by adding the first free number, as in answers-1.npz; return its new path."""
-    names = (file.with_stem(f"{file.stem}-{number}") for number in itertools.count(1))
-    return file.rename(next(name for name in names if not name.exists()))
+def _choose_video_stream(container: Any, cover_flag: Any) -> Any:
+    """Return a container's first video stream, preferring one that is not a still image, such as a cover."""
+    streams = [stream for stream in container.streams.video if stream.codec_context]
+    if not streams:
+        raise ValueError("It holds no video.")
+    moving = (stream for stream in streams if not stream.disposition & cover_flag and stream.frames != 1)
+    stream = next(moving, streams[0])
+    pixel_format = stream.codec_context.format
+    if pixel_format and max(component.bits for component in pixel_format.components) >= 16:
+        raise ValueError("It has 16 bits, and does not say which value is white. Convert it to 8 bits.")
+    return stream
+
+
+def convert_upright(frame: Any, reformatter: Any) -> Array:
+    """Return a frame of PyAV as uint8 [H,W,3], rotated and mirrored according to its display matrix."""
+    image = convert_to_rgb(frame, reformatter)
+    try:
+        right_x, right_y, _, down_x, down_y = np.frombuffer(bytes(frame.side_data["DISPLAYMATRIX"]), np.int32)[:5]
+    except KeyError:
+        return image
+    except ValueError:  # PyAV cannot parse other side data of this frame, and then provides only the rotation
+        return np.rot90(image, round(frame.rotation / 90))
+    # The matrix says in which direction (x, y) the stored image's "right" and "down" point on the screen.
+    is_turned_sideways = abs(right_y) > abs(right_x)
+    if is_turned_sideways:
+        image = image.swapaxes(0, 1)
+        right_x = down_x
+        down_y = right_y
+    row_step = -1 if down_y < 0 else 1
+    column_step = -1 if right_x < 0 else 1
+    return image[::row_step, ::column_step]
+
+
+def convert_to_rgb(frame: Any, reformatter: Any) -> Array:
+    """Convert a frame of PyAV by its colour matrix, as numbered in ITU-T H.273, in the way of medvid-run predict."""
+    matrix = None  # the frame's own
+    if frame.colorspace not in _CONVERTIBLE_MATRICES:  # a substitute is harmless if the frame turns out to be grey
+        matrix = _BT2020 if frame.colorspace == _BT2020_CONSTANT_LUMINANCE else _BT601
+    image: Array = reformatter.reformat(frame, format="rgb24", src_colorspace=matrix).to_ndarray()
+    is_yuv = not (frame.format.is_rgb or frame.format.has_palette)
+    if frame.colorspace in _UNCONVERTIBLE_MATRICES and is_yuv and _has_colour(image):
+        raise ValueError(
+            f"It stores its colours with the matrix number {frame.colorspace} of ITU-T H.273, which FFmpeg cannot "
+            "convert. Export it again with the colours of BT.709 or BT.601."
+        )
+    return image
+
+
+def _has_colour(image: Array) -> bool:
+    """Return whether the channels of any pixel of an RGB image differ clearly."""
+    return bool(np.ptp(image, axis=-1).max() > 16)
+
+
+def is_truncated(container: Any, stream: Any, stamps: list[float | None]) -> bool:
+    """Return whether the decoded frames end clearly before the duration in the header."""
+    times = sorted(stamp for stamp in stamps if stamp is not None)
+    if len(times) < 2:
+        return False
+    if container.format.name == "avi":
+        end_s = stream.frames * stream.time_base
+    elif container.format.name.startswith("matroska") and len(container.streams) == 1:
+        end_s = (container.duration or 0) / 1e6
+    else:  # an MP4 file lists where its frames are
+        return any(entry.pos + entry.size > container.size for entry in getattr(stream, "index_entries", ()))
+    longest_gap_s = np.diff(times).max()
+    return bool(times[-1] + 3 * longest_gap_s < end_s)
+
+
+def compute_frame_times(stamps: list[float | None], rate: float) -> dict[str, Array]:
+    """Return ``time_s`` from the time stamps. A constant rate is used if they only round it, or are unusable."""
+    times = np.sort(np.array(stamps, float))  # AVI has them in the order of decoding
+    times -= times[0]
+    constant_rate_times = np.arange(len(times)) / rate if rate else np.full(len(times), np.nan)
+    are_increasing = (np.diff(times) > 0).all()
+    max_rounding_s = max(0.00999, 0.05 / (rate or 1))  # just below 10 ms, or a twentieth of a frame
+    match_constant_rate = np.abs(times - constant_rate_times).max() < max_rounding_s
+    frame_times = times if are_increasing and not match_constant_rate else constant_rate_times
+    return {"time_s": frame_times} if np.isfinite(frame_times).all() else {}
+
+
+def correct_capture_speed(timing: dict[str, Array], tags: Mapping[str, str]) -> dict[str, Array]:
+    """Return the true ``time_s`` of Android's slow motion or time lapse, by the rule of medvid-run predict."""
+    try:
+        capture_fps = float(tags["com.android.capture.fps"])
+        steps_s = np.diff(timing["time_s"])
+    except KeyError, ValueError:
+        return timing
+    if not len(steps_s) or not 0 < capture_fps < np.inf:
+        return timing
+    slowdown = capture_fps * steps_s.mean()
+    is_slowed = capture_fps * np.quantile(steps_s, 0.1) >= 1.5  # in dim light, only the quickest frames keep the rate
+    is_time_lapse = slowdown <= 1 / 3
+    return {"time_s": timing["time_s"] / slowdown} if is_slowed or is_time_lapse else timing
+
+
+# 5. The command line
+
+
+def main() -> None:
+    """Run the command line interface."""
+    parser = _build_parser()
+    arguments = parser.parse_args()
+    folder = Path(__file__).parent
+    golden = folder / "golden.npz"
+    if arguments.fps is not None and not 0 < arguments.fps < np.inf:
+        parser.exit(2, "error: --fps must be a number above 0: frames per second.\n")
+    try:
+        model = Model(folder / "model.onnx", is_prepared=arguments.prepared)
+    except ValueError as error:
+        parser.exit(2, f"error: {error}\n")
+    if arguments.check:
+        sys.exit(_run_check(model, golden))
+    try:
+        out = _choose_output_file(arguments.out, inputs=[arguments.frames, golden])
+    except ValueError as error:
+        parser.exit(2, f"error: {error}\n")
+
+    for note in model.about["notes"]:
+        print(f"note: {note}", file=sys.stderr)
+    try:
+        data = _load_input(model, arguments.frames, arguments.fps)
+        answers = model.answer(data, arguments.overlap, arguments.frames)
+    except (OSError, ValueError, zipfile.BadZipFile) as error:
+        parser.exit(2, f"error: {arguments.frames}: {error}\n")
+
+    _report_and_save(model, data, answers, out, keeps_earlier_file=not arguments.out)
 
 
 def _build_parser() -> argparse.ArgumentParser:
@@ -899,7 +1075,8 @@ def _choose_output_file(requested: Path | None, inputs: list[Path]) -> Path:
     out = requested or Path("answers.npz")
     if out.suffix != ".npz":
         out = Path(f"{out}.npz")
-    if out.is_dir() or not out.parent.is_dir() or not os.access(out if out.exists() else out.parent, os.W_OK):
+    is_writable = os.access(out if out.exists() else out.parent, os.W_OK)
+    if out.is_dir() or not out.parent.is_dir() or not is_writable:
         raise ValueError(f"{out} cannot be written. Give --out a file in a folder that exists and is writable.")
     if out.resolve() in [file.resolve() for file in inputs]:
         raise ValueError(f"{out} is an input, and would be overwritten. Choose another --out.")
@@ -918,6 +1095,24 @@ def _load_input(model: Model, file: Path, fps: float | None) -> dict[str, Array]
     return data
 
 
+def _report_and_save(
+    model: Model, data: Mapping[str, Array], answers: Answers, out: Path, keeps_earlier_file: bool
+) -> None:
+    """Print the predictions, decisions and warnings, and write them to ``out``."""
+    if answers.adaptation:
+        print(f"note: The video was {answers.adaptation} for the model.", file=sys.stderr)
+    decisions = model.decisions(answers.arrays)
+    _print_predictions(model, answers.arrays, decisions)
+    results = answers.arrays | decisions
+    if cautions := model.cautions(data, answers):
+        print(*(f"caution: {text}" for text in cautions), sep="\n", file=sys.stderr)
+        results["cautions"] = np.array(cautions)
+    if keeps_earlier_file and out.exists():  # it may be another video's
+        print(f"kept the earlier {out} as {rename_with_number(out)}")
+    np.savez_compressed(out, **results)  # type: ignore[arg-type]
+    print(f"wrote {out}")
+
+
 def _print_predictions(model: Model, predictions: Mapping[str, Array], decisions: Mapping[str, Array]) -> None:
     for output in model.about["outputs"]:
         values = predictions[output["name"]]
@@ -928,45 +1123,10 @@ def _print_predictions(model: Model, predictions: Mapping[str, Array], decisions
         print(f"{name}: {verdict} at the threshold {decisions[f'threshold/{name}']:.3g}")
 
 
-def main() -> None:
-    """Run the command line interface."""
-    parser = _build_parser()
-    arguments = parser.parse_args()
-    folder = Path(__file__).parent
-    golden = folder / "golden.npz"
-    if arguments.fps is not None and not 0 < arguments.fps < np.inf:
-        parser.exit(2, "error: --fps must be a number above 0: frames per second.\n")
-    try:
-        model = Model(folder / "model.onnx", is_prepared=arguments.prepared)
-    except ValueError as error:
-        parser.exit(2, f"error: {error}\n")
-    if arguments.check:
-        sys.exit(_run_check(model, golden))
-    try:
-        out = _choose_output_file(arguments.out, inputs=[arguments.frames, golden])
-    except ValueError as error:
-        parser.exit(2, f"error: {error}\n")
-
-    for note in model.about["notes"]:
-        print(f"note: {note}", file=sys.stderr)
-    try:
-        data = _load_input(model, arguments.frames, arguments.fps)
-        answers = model.answer(data, arguments.overlap, arguments.frames)
-    except (OSError, ValueError, zipfile.BadZipFile) as error:
-        parser.exit(2, f"error: {arguments.frames}: {error}\n")
-
-    if answers.adaptation:
-        print(f"note: The video was {answers.adaptation} for the model.", file=sys.stderr)
-    decisions = model.decisions(answers.arrays)
-    _print_predictions(model, answers.arrays, decisions)
-    results = answers.arrays | decisions
-    if cautions := model.cautions(data, answers):
-        print(*(f"caution: {text}" for text in cautions), sep="\n", file=sys.stderr)
-        results["cautions"] = np.array(cautions)
-    if out.exists() and not arguments.out:  # it may be another video's
-        print(f"kept the earlier {out} as {rename_with_number(out)}")
-    np.savez_compressed(out, **results)  # type: ignore[arg-type]
-    print(f"wrote {out}")
+def rename_with_number(file: Path) -> Path:
+    """Rename a file by adding the first free number, as in answers-1.npz; return its new path."""
+    names = (file.with_stem(f"{file.stem}-{number}") for number in itertools.count(1))
+    return file.rename(next(name for name in names if not name.exists()))
 
 
 if __name__ == "__main__":
