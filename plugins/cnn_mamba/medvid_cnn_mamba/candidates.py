@@ -1,11 +1,28 @@
 """Pretrained weights, and the candidate networks that ``preset=auto`` chooses from. Imports no torch.
 
-A candidate is a network configuration with its training settings and its estimated cost in time and memory. Candidates
-are listed in order of preference. A network has up to two paths: an image encoder for the appearance of each frame,
-and a small motion network. "Memory" means a memory bank of normal features, for nearest-neighbour anomaly detection.
+A candidate is a network configuration with its training settings and its estimated cost. A network has up to two paths:
+an image encoder for the appearance of each frame, and a small motion network. `list_encoder_candidates` returns these
+groups, each in order of preference:
 
-Besides its ``settings``, a candidate states the frame sizes (``sides``) and the number of ``frames`` that it may use,
-its time ``cost`` per million pixels, and the training steps and patients that it needs (``least_…``); see `Candidate`.
+===============================  ======================================================  ==============================
+labels                           network                                                 listed by
+===============================  ======================================================  ==============================
+long phases, as in surgery       a classifier of single frames, then a sequence decoder  `_list_single_frame_candidates`
+the same, without a decoder      a frozen encoder, then temporal layers                  `_list_phase_candidates`
+short actions, and instants      an encoder and the motion network                       `_list_action_candidates`
+anomalies, without frame labels  nearest neighbours in a memory bank of normal features  `_list_memory_candidates`
+any other                        a fine-tuned ResNet and the motion network              `_add_motion_path`
+the same, on a smaller budget    a frozen encoder and the motion network                 `_list_two_path_candidates`
+the same, without weights        the motion network alone                                `_make_motion_candidate`
+===============================  ======================================================  ==============================
+
+A ``_make_…`` function builds a basic candidate. The ``_add_…`` and ``_configure_…`` functions return a changed copy.
+These fields are inherited from `Candidate`:
+
+- ``sides``, ``frames``, ``span_s``: the frame sizes that it may use, and the length of a clip in frames and seconds.
+- ``cost``, ``encoder_cost``: CPU seconds per million pixels, for a training step and for a frozen encoder.
+- ``memory``: the gigabytes of activations per million pixels.
+- ``least_steps``, ``least_patients``: the minimum number of training steps and of patients.
 """
 
 import math
@@ -148,7 +165,8 @@ def list_encoder_candidates(temporal_settings: Settings, has_decoder: bool = Fal
         untrained,
     )
     segment_candidates = _list_phase_candidates(temporal_settings)
-    if not temporal_settings["model.motion"]:  # the baseline without a temporal network
+    is_framewise_baseline = not temporal_settings["model.motion"]  # it has no temporal network
+    if is_framewise_baseline:
         return (
             *segment_candidates,
             *single_path_candidates,
@@ -174,6 +192,23 @@ def list_encoder_candidates(temporal_settings: Settings, has_decoder: bool = Fal
     )
 
 
+def _list_cnn_mamba_candidates(
+    phase_candidates: Sequence[CnnCandidate], two_path: CnnCandidate, motion_only: CnnCandidate
+) -> list[CnnCandidate]:
+    """Return CNN-Mamba's candidates for phases, actions, instants and anomalies."""
+    action_candidates = list(_list_action_candidates(two_path, motion_only))
+    return [
+        *map(_add_decoder, _list_single_frame_candidates(phase_candidates)),
+        *map(_add_decoder, action_candidates),
+        *map(_configure_for_instants, action_candidates),
+        *(replace(candidate, is_fallback=True) for candidate in phase_candidates),
+        *_list_memory_candidates(),
+    ]
+
+
+# Basic candidates
+
+
 def _make_fine_tuned_candidate(temporal_settings: Settings) -> CnnCandidate:
     """Return a pretrained ResNet-18 that is trained together with the temporal network."""
     return CnnCandidate(
@@ -191,16 +226,6 @@ def _make_fine_tuned_candidate(temporal_settings: Settings) -> CnnCandidate:
         least_steps=800,
         least_patients=FEW_PATIENTS,
         memory=0.65,
-    )
-
-
-def _add_motion_path(fine_tuned: CnnCandidate) -> CnnCandidate:
-    """Return the fine-tuned network with a motion network beside its encoder."""
-    return replace(
-        fine_tuned,
-        summary="ResNet-18, fine-tuned, and a network for motion",
-        settings={**fine_tuned.settings, "model.motion_size": 96},
-        span_s=1.0,
     )
 
 
@@ -225,58 +250,19 @@ def _make_motion_candidate(temporal_settings: Settings) -> CnnCandidate:
     )
 
 
-def _list_cnn_mamba_candidates(
-    phase_candidates: Sequence[CnnCandidate], two_path: CnnCandidate, motion_only: CnnCandidate
-) -> list[CnnCandidate]:
-    """Return CNN-Mamba's candidates for phases, actions, instants and anomalies."""
-    action_candidates = list(_list_action_candidates(two_path, motion_only))
-    return [
-        *map(_add_decoder, _list_single_frame_candidates(phase_candidates)),
-        *map(_add_decoder, action_candidates),
-        *map(_make_bidirectional, action_candidates),
-        *(replace(candidate, is_fallback=True) for candidate in phase_candidates),
-        *_list_memory_candidates(),
-    ]
-
-
-def _switch_to_resnet50(fine_tuned: CnnCandidate) -> CnnCandidate:
-    """Return the same network on ResNet-50, for a GPU and many patients."""
-    return replace(
-        fine_tuned,
-        summary=fine_tuned.summary.replace("ResNet-18", "ResNet-50"),
-        weights=RESNET50.name,
-        sides=(160, 224),
-        cost=11.0,
-        memory=1.9,
-        least_steps=2 * fine_tuned.least_steps,
-        least_patients=4 * FEW_PATIENTS,
-        needs_gpu=True,
+def make_scratch_candidate(settings: Settings, cost: float) -> CnnCandidate:
+    """Return a small network that is trained from random weights. ``cost`` is its cost per million pixels."""
+    return CnnCandidate(
+        summary="a small network, from random weights",
+        settings={**settings, **_SHORT_RUN_SETTINGS, "train.calibrate": True},
+        sides=(64, 96, 112),
+        frames=16,
+        cost=cost,
+        least_steps=300,
     )
 
 
-def _list_phase_candidates(temporal_settings: Settings) -> list[CnnCandidate]:
-    """Return candidates for long phases: temporal layers on the frozen features of widely spaced frames."""
-    return [
-        CnnCandidate(
-            summary=f"{encoder.name}, frozen",
-            settings={
-                **temporal_settings,
-                **_FROZEN_SETTINGS,
-                **encoder.size_settings,
-                "model.motion": False,
-                "model.linear_probe": False,
-            },
-            weights=encoder.weights.name,
-            sides=encoder.sides,
-            frames=128,
-            cost=0.003,
-            encoder_cost=encoder.cost,
-            least_steps=300,
-            max_encoder_fraction=0.65,
-            segments="long",
-        )
-        for encoder in _FRAME_TASK_ENCODERS
-    ]
+# Groups of candidates
 
 
 def _list_single_frame_candidates(frozen_candidates: Sequence[CnnCandidate]) -> Iterator[CnnCandidate]:
@@ -308,15 +294,40 @@ def _list_single_frame_candidates(frozen_candidates: Sequence[CnnCandidate]) -> 
     yield replace(untrained, frames=1, segments="long")
 
 
+def _list_phase_candidates(temporal_settings: Settings) -> list[CnnCandidate]:
+    """Return candidates for long phases: temporal layers on the frozen features of widely spaced frames."""
+    return [
+        CnnCandidate(
+            summary=f"{encoder.name}, frozen",
+            settings={
+                **temporal_settings,
+                **_FROZEN_SETTINGS,
+                **encoder.size_settings,
+                "model.motion": False,
+                "model.linear_probe": False,
+            },
+            weights=encoder.weights.name,
+            sides=encoder.sides,
+            frames=128,
+            cost=0.003,
+            encoder_cost=encoder.cost,
+            least_steps=300,
+            max_encoder_fraction=0.65,
+            segments="long",
+        )
+        for encoder in _FRAME_TASK_ENCODERS
+    ]
+
+
 def _list_action_candidates(fine_tuned: CnnCandidate, motion_only: CnnCandidate) -> Iterator[CnnCandidate]:
     """Yield candidates for short actions, which use both the appearance and the motion in a clip."""
     yield replace(_switch_to_resnet50(fine_tuned), segments="short")
     yield replace(fine_tuned, segments="short")
-    motion_only = replace(_configure_for_frames(motion_only), segments="short")
-    motion_settings = {key: value for key, value in motion_only.settings.items() if key != "model.encoder"}
+    motion = replace(_configure_for_frames(motion_only), segments="short")
+    motion_settings = {key: value for key, value in motion.settings.items() if key != "model.encoder"}
     for encoder in _FRAME_TASK_ENCODERS:
         yield replace(
-            motion_only,
+            motion,
             summary=f"{encoder.name}, frozen, and a network for motion",
             settings={**motion_settings, **encoder.size_settings, **_SLOW_APPEARANCE_SETTINGS, "model.frozen": True},
             weights=encoder.weights.name,
@@ -326,7 +337,7 @@ def _list_action_candidates(fine_tuned: CnnCandidate, motion_only: CnnCandidate)
             max_encoder_fraction=0.5,
             min_passes=10,
         )
-    yield motion_only
+    yield motion
 
 
 def _list_memory_candidates() -> Iterator[CnnCandidate]:
@@ -359,29 +370,11 @@ def _list_memory_candidates() -> Iterator[CnnCandidate]:
     yield motion
 
 
-def _add_decoder(base: CnnCandidate) -> CnnCandidate:
-    """Return the candidate followed by a sequence decoder, which smooths its frame classes over a whole recording."""
-    return replace(
-        base,
-        summary=f"{base.summary}, then a decoder of whole recordings",
-        settings={**base.settings, "model.decoder": True, "train.calibrate": False},
-        tasks=("frame_classification",),
-        inspect="medvid_cnn_mamba.choices:prepare_decoder",
-    )
-
-
-def _make_bidirectional(base: CnnCandidate) -> CnnCandidate:
-    """Return a bidirectional candidate for instants. A turning point, such as end systole, shows only afterwards."""
-    return replace(
-        base,
-        summary=f"{base.summary}, reading clips in both directions",
-        settings={**base.settings, "model.bidirectional": True, "train.calibrate": False},
-        segments="instants",
-    )
-
-
 def _list_two_path_candidates(motion_only: CnnCandidate) -> Iterator[CnnCandidate]:
-    """Yield the motion network paired with each frozen encoder, the best pair first."""
+    """Yield the motion network paired with each frozen encoder, the best pair first.
+
+    Each pair comes in variants for three kinds of label: of a short video, of each frame, and of a long video.
+    """
     for encoder in _CLIP_TASK_ENCODERS:
         for side in _MIN_STEPS_BY_MOTION_SIDE:
             two_path = _add_frozen_encoder(motion_only, encoder, side)
@@ -394,68 +387,6 @@ def _list_two_path_candidates(motion_only: CnnCandidate) -> Iterator[CnnCandidat
                 )
             yield _configure_for_frames(_override(two_path, _SLOW_APPEARANCE_SETTINGS))
             yield _configure_for_whole_videos(_override(with_probe, _SLOW_APPEARANCE_SETTINGS))
-
-
-def _add_frozen_encoder(motion_only: CnnCandidate, encoder: _FrozenEncoder, side: int) -> CnnCandidate:
-    """Return the motion network, at an input size of ``side`` pixels, with a frozen encoder beside it."""
-    motion_settings = {
-        key: value for key, value in motion_only.settings.items() if key not in ("model.encoder", "train.calibrate")
-    }
-    return replace(
-        motion_only,
-        summary=f"{encoder.name}, frozen, and {_describe_motion(side)}",
-        settings={**motion_settings, "model.frozen": True, "model.motion_size": side},
-        weights=encoder.weights.name,
-        sides=encoder.sides,
-        encoder_cost=encoder.cost,
-        trained_side=side,
-        inspect="medvid_cnn_mamba.choices:choose_validation",
-        least_steps=_MIN_STEPS_BY_MOTION_SIDE[side],
-        max_encoder_fraction=0.35,  # the motion network needs the rest of the budget
-        min_passes=10,
-        min_windows=4,  # with fewer windows, the motion network alone is more accurate
-    )
-
-
-def _describe_motion(side: int) -> str:
-    return f"a network for motion at {side} pixels"
-
-
-def _override(base: CnnCandidate, settings: Settings) -> CnnCandidate:
-    """Return a copy of a candidate with some settings added or replaced."""
-    return replace(base, settings={**base.settings, **settings})
-
-
-def _configure_for_frames(base: CnnCandidate) -> CnnCandidate:
-    """Return a candidate for frame labels. Its clips are long enough to show what came before an event."""
-    return replace(base, tasks=(), frames=32)
-
-
-def _configure_for_visits(base: CnnCandidate) -> CnnCandidate:
-    """Return a candidate that forecasts a value at the next visit.
-
-    It needs no minimum number of patients, because its forecast is used only as far as it proves useful.
-    """
-    return replace(
-        base,
-        summary=f"{base.summary}, reading each visit beside the earlier values",
-        settings={**base.settings, "model.history": True, "train.calibrate": False},
-        tasks=("regression",),
-        frames=128,
-        least_patients=0,
-    )
-
-
-def _configure_for_whole_videos(base: CnnCandidate) -> CnnCandidate:
-    """Return a candidate for long videos. Their frames are sampled far apart, so appearance matters more than flow."""
-    return replace(
-        base,
-        summary=f"{base.summary}, over whole videos, with attention to the frames that matter",
-        settings={**base.settings, "model.pooling": "attention", "model.frame_gain": 2.0},
-        frames=256,
-        span_s=math.inf,
-        least_steps=base.least_steps // 3,
-    )
 
 
 def _list_frozen_candidates(temporal_settings: Settings) -> list[CnnCandidate]:
@@ -487,13 +418,112 @@ def _list_frozen_candidates(temporal_settings: Settings) -> list[CnnCandidate]:
     return [*probe_candidates, *frozen_candidates]
 
 
-def make_scratch_candidate(settings: Settings, cost: float) -> CnnCandidate:
-    """Return a small network that is trained from random weights. ``cost`` is its cost per million pixels."""
-    return CnnCandidate(
-        summary="a small network, from random weights",
-        settings={**settings, **_SHORT_RUN_SETTINGS, "train.calibrate": True},
-        sides=(64, 96, 112),
-        frames=16,
-        cost=cost,
-        least_steps=300,
+# Changed copies of a candidate
+
+
+def _switch_to_resnet50(fine_tuned: CnnCandidate) -> CnnCandidate:
+    """Return the same network on ResNet-50, for a GPU and many patients."""
+    return replace(
+        fine_tuned,
+        summary=fine_tuned.summary.replace("ResNet-18", "ResNet-50"),
+        weights=RESNET50.name,
+        sides=(160, 224),
+        cost=11.0,
+        memory=1.9,
+        least_steps=2 * fine_tuned.least_steps,
+        least_patients=4 * FEW_PATIENTS,
+        needs_gpu=True,
     )
+
+
+def _add_motion_path(fine_tuned: CnnCandidate) -> CnnCandidate:
+    """Return the fine-tuned network with a motion network beside its encoder."""
+    return replace(
+        fine_tuned,
+        summary="ResNet-18, fine-tuned, and a network for motion",
+        settings={**fine_tuned.settings, "model.motion_size": 96},
+        span_s=1.0,
+    )
+
+
+def _add_frozen_encoder(motion_only: CnnCandidate, encoder: _FrozenEncoder, side: int) -> CnnCandidate:
+    """Return the motion network, at an input size of ``side`` pixels, with a frozen encoder beside it."""
+    motion_settings = {
+        key: value for key, value in motion_only.settings.items() if key not in ("model.encoder", "train.calibrate")
+    }
+    return replace(
+        motion_only,
+        summary=f"{encoder.name}, frozen, and {_describe_motion(side)}",
+        settings={**motion_settings, "model.frozen": True, "model.motion_size": side},
+        weights=encoder.weights.name,
+        sides=encoder.sides,
+        encoder_cost=encoder.cost,
+        trained_side=side,
+        inspect="medvid_cnn_mamba.choices:choose_validation",
+        least_steps=_MIN_STEPS_BY_MOTION_SIDE[side],
+        max_encoder_fraction=0.35,  # the motion network needs the rest of the budget
+        min_passes=10,
+        min_windows=4,  # with fewer windows, the motion network alone is more accurate
+    )
+
+
+def _add_decoder(base: CnnCandidate) -> CnnCandidate:
+    """Return the candidate followed by a sequence decoder, which smooths its frame classes over a whole recording."""
+    return replace(
+        base,
+        summary=f"{base.summary}, then a decoder of whole recordings",
+        settings={**base.settings, "model.decoder": True, "train.calibrate": False},
+        tasks=("frame_classification",),
+        inspect="medvid_cnn_mamba.choices:prepare_decoder",
+    )
+
+
+def _configure_for_instants(base: CnnCandidate) -> CnnCandidate:
+    """Return a bidirectional candidate for instants. A turning point, such as end systole, shows only afterwards."""
+    return replace(
+        base,
+        summary=f"{base.summary}, reading clips in both directions",
+        settings={**base.settings, "model.bidirectional": True, "train.calibrate": False},
+        segments="instants",
+    )
+
+
+def _configure_for_frames(base: CnnCandidate) -> CnnCandidate:
+    """Return a candidate for frame labels. Its clips are long enough to show what came before an event."""
+    return replace(base, tasks=(), frames=32)  # an empty `tasks` lifts the restriction to video labels
+
+
+def _configure_for_visits(base: CnnCandidate) -> CnnCandidate:
+    """Return a candidate that forecasts a value at the next visit.
+
+    It needs no minimum number of patients, because its forecast is used only as far as it proves useful.
+    """
+    return replace(
+        base,
+        summary=f"{base.summary}, reading each visit beside the earlier values",
+        settings={**base.settings, "model.history": True, "train.calibrate": False},
+        tasks=("regression",),
+        frames=128,
+        least_patients=0,
+    )
+
+
+def _configure_for_whole_videos(base: CnnCandidate) -> CnnCandidate:
+    """Return a candidate for long videos. Their frames are sampled far apart, so appearance matters more than flow."""
+    return replace(
+        base,
+        summary=f"{base.summary}, over whole videos, with attention to the frames that matter",
+        settings={**base.settings, "model.pooling": "attention", "model.frame_gain": 2.0},
+        frames=256,
+        span_s=math.inf,
+        least_steps=base.least_steps // 3,
+    )
+
+
+def _override(base: CnnCandidate, settings: Settings) -> CnnCandidate:
+    """Return a copy of a candidate with some settings added or replaced."""
+    return replace(base, settings={**base.settings, **settings})
+
+
+def _describe_motion(side: int) -> str:
+    return f"a network for motion at {side} pixels"

@@ -1,25 +1,21 @@
-"""Read the user's table of labels, and join it to the files of an export. Errors name rows and columns, never an id.
+"""Join the user's table of labels to the files of an export. Errors name rows and columns, never an id.
 
-An *export* is a folder of DICOM files from a hospital's archive. For ``data collect --labels``, `read_labels` reads the
-table, and `join_labels` finds the row or rows of each file. They are matched by a *join key*: the values of one or more
-columns, such as the accession number, or the patient and the date. Ids and dates are compared as keyed hashes.
+An *export* is a folder of DICOM files from a hospital's archive. `read_labels` reads the table, and
+`join_labels` finds the row or rows of each file. They are matched by a *join key*: the values of one or more columns,
+such as the accession number, or the patient and the date. Ids and dates are compared as keyed hashes.
 
 Spreadsheets strip leading zeros, so every key also has a *loose* form, which ignores case and leading zeros:
 
-=========  ===============  ========================================================================
-table      export           result
-=========  ===============  ========================================================================
-0123       0123             joined
-123        0123             joined with a note, unless other rows show that the table keeps zeros
-123        0123 and 00123   an error, since the row fits two patients (with the same exception)
-=========  ===============  ========================================================================
-
-If the table has the column ``split``, cines without a value in it are excluded.
+=========  ===============  =====================================  ===================================
+table      export           result                                 if other rows have kept their zeros
+=========  ===============  =====================================  ===================================
+0123       0123             joined                                 joined
+123        0123             joined, with a note                    not joined, with a note
+123        0123 and 00123   an error: the row fits two patients    not joined, with a note
+=========  ===============  =====================================  ===================================
 """
 
-import contextlib
 import re
-import unicodedata
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -27,50 +23,29 @@ from pathlib import Path
 from typing import NamedTuple
 
 from medvid.formatting import counted
+from medvid_clinic.collect.label_columns import (
+    JOIN_COLUMN_NAMES,
+    find_join_columns,
+    normalise_path,
+    read_header,
+    read_ids,
+    read_values,
+    select_label_columns,
+)
 from medvid_clinic.collect.records import LOOSE_PREFIX, hash_join_key
 from medvid_clinic.collect.studies import ExportFile
-from medvid_clinic.measurements import find_quantity
-from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated, shell_quote
+from medvid_core.errors import DataError, join_truncated, shell_quote
 from medvid_core.remarks import Note
 from medvid_standard.tables import (
-    HeaderIndex,
     Table,
-    TableColumn,
     column_key,
     format_rows,
     id_key,
     open_table,
     parse_date_candidates,
-    read_measurements,
-    strip_decimal_zeros,
 )
 
-_EXAM_SYNONYMS = ("study", "exam", "examination", "echo", "tte", "scan", "acquisition", "visit", "procedure")
-_JOIN_COLUMN_NAMES = {
-    "file": ("file", "filename", "path", "filepath"),
-    "uid": ("studyinstanceuid", "studyuid"),
-    "accession": ("accessionnumber", "accession", "accessionno", "accessionnr", "accno", "accnumber"),
-    "patient": (
-        "patientid",
-        "mrn",
-        "medicalrecordnumber",
-        "patid",
-        "patientenid",
-        "patientnumber",
-        "patientno",
-        "patientmrn",
-    ),
-    "date": (
-        *(name for exam in _EXAM_SYNONYMS for name in (f"{exam}date", f"dateof{exam}", f"{exam}datetime")),
-        *("untersuchungsdatum", "date", "datum"),
-    ),
-    "study": ("studyid",),
-}
-"""Kind of join key → the usual names of its column. The most specific kind comes first."""
-
 _ID_KINDS = ("accession", "patient")
-_DEFAULT_LABEL_COLUMNS = ("label", "anomaly", "split", "view", "stratum")
-_RESERVED_COLUMNS = ("file", "cine", "case_id", "group_id", "study_id", "visit_time")
 _NUM_ROWS_PROBED_FOR_DATES = 20
 
 JoinKey = tuple[str, ...]
@@ -133,17 +108,17 @@ def read_labels(table: Path, on: Sequence[str] = (), columns: Sequence[str] = ()
         ConfigError: an argument is invalid.
     """
     # The table is opened twice: first for its header, from which the columns are chosen, and then for their cells.
-    header = _read_header(table, on)
-    if not (join_columns := _find_join_columns(header, on)):
+    header = read_header(table, on)
+    if not (join_columns := find_join_columns(header, on)):
         raise DataError(
             f"{table} has no column for {' and '.join(on) or 'StudyInstanceUID, AccessionNumber, PatientID or file'}. "
-            f"Say which column names the study, as in --on accession=COLUMN; kinds: {', '.join(_JOIN_COLUMN_NAMES)}."
+            f"Say which column names the study, as in --on accession=COLUMN; kinds: {', '.join(JOIN_COLUMN_NAMES)}."
         )
-    label_columns = _select_label_columns(table, header, columns)
+    label_columns = select_label_columns(table, header, columns)
     used_columns = (*join_columns.values(), *label_columns.values())
     contents = open_table(table, used_columns)
-    ids_by_kind = {kind: _read_ids(kind, contents.column(column)) for kind, column in join_columns.items()}
-    values_by_name = {name: _read_values(name, contents.column(column)) for name, column in label_columns.items()}
+    ids_by_kind = {kind: read_ids(kind, contents.column(column)) for kind, column in join_columns.items()}
+    values_by_name = {name: read_values(name, contents.column(column)) for name, column in label_columns.items()}
 
     rows = defaultdict(list)
     loose_keys = {}
@@ -165,20 +140,16 @@ def read_labels(table: Path, on: Sequence[str] = (), columns: Sequence[str] = ()
     )
 
 
-def _read_header(table: Path, on: Sequence[str]) -> list[str]:
-    """Return the header of the table. It is recognised by the usual names of join columns, and those in ``--on``."""
-    usual_names = {kind: names for kind, names in _JOIN_COLUMN_NAMES.items() if kind != "date"}
-    explicit_columns = [argument.partition("=")[2] for argument in on if "=" in argument]
-    explicit_names = {name: (name,) for name in explicit_columns}
-    return open_table(table, (), usual_names | explicit_names, literal=True).header
-
-
 def _build_row_keys(id_by_kind: Mapping[str, str]) -> tuple[JoinKey, JoinKey]:
     """Return the exact join key of a row, and its loose key, which ignores case and leading zeros."""
     loose_id_by_kind = {kind: id_key(text) if kind in _ID_KINDS else text for kind, text in id_by_kind.items()}
     exact_key = tuple(_hash_if_identifying(kind, text) for kind, text in id_by_kind.items())
     loose_key = tuple(_hash_if_identifying(kind, text) for kind, text in loose_id_by_kind.items())
     return exact_key, loose_key
+
+
+def _hash_if_identifying(kind: str, text: str) -> str:
+    return hash_join_key(text) if text and kind not in ("file", "study") else text
 
 
 def _warn_of_ignored_dates(table: Table, unused_columns: Sequence[str]) -> list[str]:
@@ -192,93 +163,6 @@ def _warn_of_ignored_dates(table: Table, unused_columns: Sequence[str]) -> list[
                 f"{name} is the day of the study, add --on patient {shell_quote(f'date={name}')}"
             ]
     return []
-
-
-def _find_column(header: Sequence[str], names: Sequence[str]) -> str:
-    """Return the column that matches one of the names, ignoring its spelling; empty if there is none."""
-    return names[0] if names[0] in header else next(iter(HeaderIndex(header).matches(names)), "")
-
-
-def _find_join_columns(header: Sequence[str], on: Sequence[str]) -> dict[str, str]:
-    """Return the columns to join on, by kind of key; empty if the header lacks one of them."""
-    if not on:
-        # By default, use the most specific kind. A date identifies no study by itself, but narrows down a patient.
-        available = [kind for kind, names in _JOIN_COLUMN_NAMES.items() if _find_column(header, names)]
-        on = [kind for kind in available if kind != "date"][:1]
-        if on == ["patient"] and "date" in available:
-            on = ["patient", "date"]
-    keys = {}
-    for argument in on:
-        kind, _, column = argument.partition("=")
-        if kind not in _JOIN_COLUMN_NAMES:
-            raise ConfigError(
-                f"--on {kind}: write KIND or KIND=COLUMN, where KIND is one of {', '.join(_JOIN_COLUMN_NAMES)}."
-            )
-        keys[kind] = _find_column(header, [column] if column else _JOIN_COLUMN_NAMES[kind])
-    return keys if all(keys.values()) else {}
-
-
-def _get_manifest_name(column: str) -> str:
-    """Return the manifest's name for a column; empty if it is no known label or measurement."""
-    quantity = find_quantity(column)
-    return quantity.name if quantity else _find_column(_DEFAULT_LABEL_COLUMNS, [column])
-
-
-def _select_label_columns(table: Path, header: Sequence[str], arguments: Sequence[str]) -> dict[str, str]:
-    """Return the columns to copy, as name in the manifest → name in the table."""
-    columns: dict[str, str] = {}
-    listing = f"Columns found: {join_truncated(header, 40)}."
-    for argument in arguments or filter(_get_manifest_name, header):
-        name, _, wanted = argument.rpartition("=")
-        if not (column := _find_column(header, [wanted])):
-            raise DataError(f"{table} has no column {wanted!r}.{did_you_mean(wanted, header)} {listing}")
-        name = name or _get_manifest_name(column) or re.sub(r"\W+", "_", column).strip("_")
-        if name.lower() in _RESERVED_COLUMNS or name in columns:
-            raise ConfigError(
-                f"{table}: {column!r} would be a second column {name} in the manifest. Choose or rename columns with "
-                "--columns NAME=COLUMN."
-            )
-        columns[name] = column
-    if not columns:
-        raise DataError(
-            f"{table} has no column label and no known measurement. Name what to copy: --columns label=COLUMN for "
-            f"classes, --columns COLUMN for numbers. {listing}"
-        )
-    return columns
-
-
-def _normalise_path(text: str) -> str:
-    return unicodedata.normalize("NFC", text).replace("\\", "/").removeprefix("./")
-
-
-def _read_ids(kind: str, column: TableColumn) -> dict[int, str]:
-    """Return the cells of a join column by row number, normalised to the spelling of the export."""
-    if kind == "date":
-        return {number: str(moment.date()) for number, moment in column.dates().items()}
-    column.check_ids()
-    if kind == "study":
-        return dict(column.texts)
-    normalise = _normalise_path if kind == "file" else strip_decimal_zeros
-    return {number: normalise(text) for number, text in column.texts.items()}
-
-
-def _hash_if_identifying(kind: str, text: str) -> str:
-    return hash_join_key(text) if text and kind not in ("file", "study") else text
-
-
-def _read_values(name: str, column: TableColumn) -> dict[int, str]:
-    """Return the cells of a label column by row number, with decimal points and without units."""
-    if quantity := find_quantity(name):
-        values = read_measurements(column, quantity.name, quantity.unit)
-        return {number: f"{value:.10g}" for number, value in values.items()}
-    if name not in _DEFAULT_LABEL_COLUMNS and any("," in text for text in column.texts.values()):
-        with contextlib.suppress(DataError):  # not numeric: if it should be, reading the manifest reports the cell
-            return {number: f"{value:.10g}" for number, value in column.numbers().items()}
-    texts = {number: unicodedata.normalize("NFKC", text) for number, text in column.texts.items()}
-    if name != "label":
-        return texts
-    class_names = column.classes(texts=list(texts.values()))
-    return {number: class_names[text] for number, text in texts.items()}
 
 
 def join_labels(labels: LabelTable, files: Sequence[ExportFile]) -> tuple[dict[str, Cells], list[Note]]:
@@ -315,30 +199,9 @@ def join_labels(labels: LabelTable, files: Sequence[ExportFile]) -> tuple[dict[s
     return cells_by_path, [*join_notes, *loose_match_notes, *map(str, labels.notes)]
 
 
-def _get_unit(file: ExportFile, labels: LabelTable) -> str:
-    """Return what a file shares its labels with: its study or, if the table is joined on files, its kept copy."""
-    return (file.copy_of or file.name) if "file" in labels.join_columns else file.study
-
-
-def _collect_unit_cells(labels: LabelTable, units_by_row_key: Mapping[JoinKey, Mapping[str, str]]) -> dict[str, Cells]:
-    """Return the merged cells of each study or file. DataError: a row fits several patients, or rows disagree."""
-    rows_by_unit: dict[str, list[_Row]] = defaultdict(list)
-    for row_key, patient_by_unit in units_by_row_key.items():
-        rows = labels.rows[row_key]
-        num_patients = len(set(patient_by_unit.values()))
-        if num_patients > 1:
-            raise DataError(
-                f"{labels.path}, row {rows[0].number} fits {num_patients} patients. Remove the row, or join on "
-                "more columns, as in --on accession patient."
-            )
-        for unit in patient_by_unit:
-            rows_by_unit[unit] += rows
-    return {unit: _merge_rows(labels, rows) for unit, rows in rows_by_unit.items()}
-
-
 def _build_file_keys(file: ExportFile, labels: LabelTable) -> _FileKeys:
     """Return the keys by which a file is matched with the rows of this table."""
-    ids = {**file.record.ids, "study": file.study, "file": _normalise_path(file.name)}
+    ids = {**file.record.ids, "study": file.study, "file": normalise_path(file.name)}
     loose_kinds = [LOOSE_PREFIX + kind if kind in _ID_KINDS else kind for kind in labels.join_columns]
     return _FileKeys(
         exact=tuple(ids.get(kind, "") for kind in labels.join_columns),
@@ -362,7 +225,7 @@ def _match_keys(
     for keys in file_keys.values():
         exact_keys_by_loose_key[keys.loose].append(keys.exact)
     # If the table has kept leading zeros and some of its keys match exactly, a near match is probably another patient.
-    has_exact_ids = labels.has_leading_zeros and any(row_key in file_keys for row_key in labels.rows)
+    trusts_spelling = labels.has_leading_zeros and any(row_key in file_keys for row_key in labels.rows)
 
     row_keys_by_file_key: dict[JoinKey, list[JoinKey]] = defaultdict(list)
     joined_row_numbers = []
@@ -371,34 +234,42 @@ def _match_keys(
         candidates = exact_keys_by_loose_key.get(labels.loose_keys.get(row_key, row_key), [])
         num_patients = len({file_keys[candidate].patient for candidate in candidates})
         has_row_per_candidate = all(candidate in labels.rows for candidate in candidates)
-        is_ambiguous = num_patients > 1 and not has_exact_ids and not has_row_per_candidate
+        is_ambiguous = num_patients > 1 and not trusts_spelling and not has_row_per_candidate
         if is_ambiguous:
             raise DataError(
                 f"{labels.path}, row {rows[0].number} fits {num_patients} patients whose ids differ only in case or "
                 "leading zeros. Export the table again with the ids as text, or join on another column with --on."
             )
-        if row_key in file_keys:
+        if row_key in file_keys:  # an exact match
             row_keys_by_file_key[row_key].append(row_key)
-        elif num_patients == 1 and not has_exact_ids:
+        elif num_patients == 1 and not trusts_spelling:  # a loose match, which is accepted
             for candidate in candidates:
                 row_keys_by_file_key[candidate].append(row_key)
             joined_row_numbers += [row.number for row in rows]
-        elif candidates:
+        elif candidates:  # a loose match, which is rejected
             unjoined_row_numbers += [row.number for row in rows]
     return row_keys_by_file_key, _describe_loose_matches(joined_row_numbers, unjoined_row_numbers)
 
 
-def _describe_loose_matches(joined_row_numbers: list[int], unjoined_row_numbers: list[int]) -> list[str]:
-    """Return notes on the rows whose ids match only if case and leading zeros are ignored."""
-    outcomes = (
-        (joined_row_numbers, "they were joined"),
-        (unjoined_row_numbers, "they were not joined, since other rows keep their zeros"),
-    )
-    return [
-        f"ids in {format_rows(rows)} of the table differ from the export's only in case or leading zeros: {outcome}"
-        for rows, outcome in outcomes
-        if rows
-    ]
+def _get_unit(file: ExportFile, labels: LabelTable) -> str:
+    """Return what a file shares its labels with: its study or, if the table is joined on files, its kept copy."""
+    return (file.copy_of or file.name) if "file" in labels.join_columns else file.study
+
+
+def _collect_unit_cells(labels: LabelTable, units_by_row_key: Mapping[JoinKey, Mapping[str, str]]) -> dict[str, Cells]:
+    """Return the merged cells of each study or file. DataError: a row fits several patients, or rows disagree."""
+    rows_by_unit: dict[str, list[_Row]] = defaultdict(list)
+    for row_key, patient_by_unit in units_by_row_key.items():
+        rows = labels.rows[row_key]
+        num_patients = len(set(patient_by_unit.values()))
+        if num_patients > 1:
+            raise DataError(
+                f"{labels.path}, row {rows[0].number} fits {num_patients} patients. Remove the row, or join on "
+                "more columns, as in --on accession patient."
+            )
+        for unit in patient_by_unit:
+            rows_by_unit[unit] += rows
+    return {unit: _merge_rows(labels, rows) for unit, rows in rows_by_unit.items()}
 
 
 def _merge_rows(labels: LabelTable, rows: Sequence[_Row]) -> Cells:
@@ -437,3 +308,16 @@ def _describe_join(
     if labels.unused_columns:
         notes.append(f"these columns were not copied (see --columns): {join_truncated(labels.unused_columns, 40)}")
     return notes
+
+
+def _describe_loose_matches(joined_row_numbers: list[int], unjoined_row_numbers: list[int]) -> list[str]:
+    """Return notes on the rows whose ids match only if case and leading zeros are ignored."""
+    outcomes = (
+        (joined_row_numbers, "they were joined"),
+        (unjoined_row_numbers, "they were not joined, since other rows keep their zeros"),
+    )
+    return [
+        f"ids in {format_rows(rows)} of the table differ from the export's only in case or leading zeros: {outcome}"
+        for rows, outcome in outcomes
+        if rows
+    ]

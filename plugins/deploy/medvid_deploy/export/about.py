@@ -18,25 +18,21 @@ from the whole recording, and so needs a graph that takes any length.
 """
 
 import re
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Any
 
-import torch
 from torch import nn
 
-from medvid.measuring import gate
-from medvid.measuring.quantities import find_quantity
-from medvid.measuring.reasons import Reason
 from medvid.prediction.alarm_rule import AlarmRule
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.withholding import Withheld
 from medvid.runs.model_warnings import describe_prediction_unit, list_model_warnings
 from medvid_core.models.build import get_model_info
 from medvid_core.models.info import ModelInfo
-from medvid_core.specs import OutputSpec
-from medvid_core.tasks import Task, task_of
+from medvid_core.tasks import task_of
 from medvid_deploy.export.golden import has_decoder, has_temporal_stage, load_cpu_predictor, make_golden_case
 from medvid_deploy.export.graph import ExportError
+from medvid_deploy.export.output_metadata import describe_output
 from medvid_deploy.export.predict import ENCODER, FORMAT, LESION_TRACKING_FILE
 from medvid_deploy.publish.header import describe_initial_weights, sanitise_model_info
 
@@ -52,32 +48,12 @@ Both numbers are even, since the stages of release 0.5.0 treat even and odd fram
 """
 
 
-def describe_publicly(model: nn.Module) -> ModelInfo:
-    """Return a model's description as ``push`` would publish it, without the network's settings and without paths.
-
-    Raises:
-        ConfigError: the name of an output, class or view looks like an identifier.
-    """
-    info = get_model_info(model)
-    public_info = sanitise_model_info(replace(info, config={}, preprocess={}), {}, describe_initial_weights(info, ()))
-    preprocess = {key: value if key == "name" else _mask_paths(value) for key, value in info.preprocess.items()}
-    return replace(public_info, preprocess=preprocess)
-
-
 def build_metadata(source: nn.Module | Predictor, max_frames: int | None) -> dict[str, Any]:
     """Return the metadata of a model whose graph takes clips of up to ``max_frames`` (None: of any length).
 
     It holds only what `describe_publicly` returns, and neither the cases of a calibration nor a fitted pooling.
 
-    These keys do not explain themselves:
-
-    - ``adapting``: the settings of test-time normalisation, or None.
-    - ``preparation``: the preprocessing that the user must do, since the script cannot.
-    - ``lacks_state``: whether the script must refuse a video of several windows unless they overlap.
-    - ``split``: whether the encoder is a separate graph, see ``split.py``.
-    - ``most_frames``: ``max_frames``.
-    - ``pictures``: statistics of the training images, for out-of-distribution detection.
-    - ``clip.own_framing``: whether the model crops and resizes frames in its own way, which the user must then do.
+    The script reads these keys by name, so they cannot be renamed; the comments say what they hold.
     """
     predictor = load_cpu_predictor(source)
     model = predictor.model
@@ -85,12 +61,12 @@ def build_metadata(source: nn.Module | Predictor, max_frames: int | None) -> dic
     outputs = _describe_outputs(predictor, info, max_frames)
     return {
         "format": FORMAT,
-        "adapting": _describe_normalisation(info),
-        "preparation": _describe_preparation(info),
-        "lacks_state": _needs_windows_for_state(predictor, max_frames) and not info.overlap,
+        "adapting": _describe_normalisation(info),  # the settings of test-time normalisation
+        "preparation": _describe_preparation(info),  # preprocessing that is left to the user
+        "lacks_state": _needs_windows_for_state(predictor, max_frames) and not info.overlap,  # so it needs --overlap
         "batch_size": Predictor.BATCH_SIZE,
         "streaming": info.spec.streaming,
-        "split": has_separate_encoder(predictor),
+        "split": has_separate_encoder(predictor),  # see split.py
         "model": info.name,
         "version": info.version,
         "ensemble_of": len(predictor.members),
@@ -104,13 +80,33 @@ def build_metadata(source: nn.Module | Predictor, max_frames: int | None) -> dic
         "notes": [*_list_notes(info), *_list_graph_notes(predictor, outputs, max_frames)],
         "synthetic": info.synthetic,
         "cautions": _collect_limitations(model, info, outputs),
-        "pictures": _select_image_statistics(info),
+        "pictures": _select_image_statistics(info),  # for out-of-distribution detection
     }
 
 
-def _needs_windows_for_state(predictor: Predictor, max_frames: int | None) -> bool:
-    """Return whether a causal model must run in overlapping windows, because its graph cannot take a whole video."""
-    return _is_causal(predictor) and max_frames is not None
+def describe_publicly(model: nn.Module) -> ModelInfo:
+    """Return a model's description as ``push`` would publish it, without the network's settings and without paths.
+
+    Raises:
+        ConfigError: the name of an output, class or view looks like an identifier.
+    """
+    info = get_model_info(model)
+    public_info = sanitise_model_info(replace(info, config={}, preprocess={}), {}, describe_initial_weights(info, ()))
+    preprocess = {key: value if key == "name" else _mask_paths(value) for key, value in info.preprocess.items()}
+    return replace(public_info, preprocess=preprocess)
+
+
+def _mask_paths(value: Any) -> Any:
+    """Return a setting with a placeholder for every path: even a file's name may be a patient's."""
+    if isinstance(value, dict):
+        return {key: _mask_paths(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_mask_paths(item) for item in value]
+    is_path = isinstance(value, str) and re.search(r"[/\\~]|\.[A-Za-z]\w*$", value)
+    return "(a file)" if is_path else value
+
+
+# How the script goes through a video
 
 
 def _describe_clips(predictor: Predictor, info: ModelInfo, max_frames: int | None) -> dict[str, Any]:
@@ -129,7 +125,7 @@ def _describe_clips(predictor: Predictor, info: ModelInfo, max_frames: int | Non
         "std": info.clip.std,
         "fps": info.fps,
         "overlap": info.overlap or min_overlap,
-        "own_framing": bool(info.spec.framing),
+        "own_framing": _has_own_cropping(info),
         "assumed_fps": info.assumed_fps,
         "decoder": has_decoder(predictor),
     }
@@ -144,65 +140,7 @@ def _describe_clips(predictor: Predictor, info: ModelInfo, max_frames: int | Non
 def _describe_outputs(predictor: Predictor, info: ModelInfo, max_frames: int | None) -> list[dict[str, Any]]:
     is_one_pass = _is_causal(predictor) and max_frames is None
     constant_outputs = Withheld.for_model(predictor.model)
-    return [_describe_output(output, info, is_one_pass, constant_outputs) for output in info.outputs]
-
-
-def _select_image_statistics(info: ModelInfo) -> dict[str, Any]:
-    """Return those statistics of the training images that the script can compare a video with."""
-    statistics: dict[str, Any] = info.pictures.to_dict().get("statistics", {})
-    if not info.spec.framing:
-        return statistics
-    # The script gets frames that the user has already cropped, but the training statistics are of uncropped frames.
-    # Only the statistics of colour remain comparable.
-    return {aspect: values for aspect, values in statistics.items() if aspect == "colour"}
-
-
-def _collect_limitations(model: nn.Module, info: ModelInfo, outputs: list[dict[str, Any]]) -> tuple[str, ...]:
-    """Return the warnings that the script prints with every prediction."""
-    messages = [*list_model_warnings(info, describe_prediction_unit({})), *Withheld.for_model(model).describe()]
-    loses_ood_check = bool(info.spec.framing and info.pictures.to_dict().get("statistics"))
-    has_video_level_numbers = any(output["numeric"] and output["of"] == "clip" for output in outputs)
-    if loses_ood_check and has_video_level_numbers:
-        messages.append(_NO_OOD_CHECK_WARNING)
-    return tuple(messages)
-
-
-def _list_graph_notes(predictor: Predictor, outputs: list[dict[str, Any]], max_frames: int | None) -> list[str]:
-    """List the options and the further files that the script needs to run this graph."""
-    notes = []
-    if _needs_windows_for_state(predictor, max_frames):
-        notes.append("The graph keeps no state: for more than one window, the script needs --overlap 1.")
-    elif has_separate_encoder(predictor):
-        notes.append(f"The script needs {ENCODER} too. It reads the whole video before it predicts, and cannot stream.")
-    elif _is_causal(predictor):
-        notes.append("The graph keeps no state: the script passes the whole video at once, and cannot stream.")
-    if any(output["lesions"] for output in outputs):
-        notes.append(
-            f"The script needs SciPy and {LESION_TRACKING_FILE} to erase lesions below the threshold. It lists none."
-        )
-    return notes
-
-
-def _describe_normalisation(info: ModelInfo) -> dict[str, Any] | None:
-    """Return the settings of test-time normalisation for ``answering.py``; None if videos are used unchanged."""
-    if info.spec.framing or not (info.form or info.fan_crop in ("auto", "estimate")):
-        return None
-    return {"form": info.form.to_dict(), "frames": info.frames, "stride": info.stride, "rate": info.rate}
-
-
-def _describe_preparation(info: ModelInfo) -> str:
-    """Describe the preprocessing that ``predict`` applies and the script cannot; empty if there is none."""
-    if info.preprocess:
-        return f"medvid prepares videos with the preprocessor {info.preprocess['name']}, as the metadata describe."
-    if info.spec.framing:
-        return f"medvid adapts the frames, and crops and resizes them to {list(info.size)} as the model's encoder does."
-    return "medvid crops each video to its fan mask." if info.fan_crop == "mask" else ""
-
-
-def has_separate_encoder(predictor: Predictor) -> bool:
-    """Return whether the encoder becomes a separate graph, because the other layers take a long recording at once."""
-    can_split = all(member.has_frame_encoder for member in predictor.capabilities.members)
-    return bool(predictor.info.rate or has_decoder(predictor)) and _is_causal(predictor) and can_split
+    return [describe_output(output, info, is_one_pass, constant_outputs) for output in info.outputs]
 
 
 def _is_causal(predictor: Predictor) -> bool:
@@ -217,79 +155,55 @@ def _is_causal(predictor: Predictor) -> bool:
     )
 
 
-def _describe_output(
-    output: OutputSpec, info: ModelInfo, is_one_pass: bool, constant_outputs: Withheld
-) -> dict[str, Any]:
-    """Return the metadata of one output: its task, and the post-processing that the script applies to it.
-
-    Among the keys, ``of`` is what a value belongs to (``clip``, ``frame`` or ``pixel``), ``positions`` is whether the
-    values must be scaled to the video's pixels, and ``one_pass`` is whether they are computed without windows.
-    """
-    task = task_of(output)
-    fit = next((fit for fit in info.calibration if fit.output == output.name), None)
-    # With a stride above 1, the frames are predicted in several interleaved passes. Test-time normalisation may raise
-    # the stride, so a model with training statistics (`form`) can have such passes too.
-    has_passes = (info.stride > 1 or bool(info.form)) and info.frames > 1
-    lesion_labels = [label for label, name in enumerate(output.mask_classes) if name in output.lesions]
-    lesion_rule = {key: info.lesions[key] for key in ("threshold", "level") if info.lesions.get(key)}
-    alarm = AlarmRule.find(info.alarms, output.name)
-    return {
-        "name": output.name,
-        "task": output.task,
-        "classes": output.classes,
-        "labels": task.labels(output),
-        "mask_classes": output.mask_classes if task.belongs_to == "pixel" else (),
-        "of": task.belongs_to,
-        "located": task.located,
-        "numeric": task.numeric,
-        "activation": _detect_activation(output),
-        "positions": type(task).to_recording is not Task.to_recording,
-        "instants": task.is_instant,
-        "one_pass": is_one_pass and task.belongs_to != "clip",
-        "blends_passes": info.blends_passes and has_passes and task.belongs_to == "frame" and task.exclusive,
-        "calibration": fit and {key: getattr(fit, key) for key in ("slope", "intercept", "prior", "thresholds")},
-        "class_weights": info.class_weights.get(output.name),
-        "decisions": info.thresholds(output),
-        "lesions": {"classes": lesion_labels, **lesion_rule} if lesion_labels and "threshold" in lesion_rule else None,
-        "alarm": asdict(alarm) if alarm and alarm.is_armed else None,
-        "withholding": _list_withholding_rules(output, constant_outputs),
-    }
+def _needs_windows_for_state(predictor: Predictor, max_frames: int | None) -> bool:
+    """Return whether a causal model must run in overlapping windows, because its graph cannot take a whole video."""
+    return _is_causal(predictor) and max_frames is not None
 
 
-def _list_withholding_rules(output: OutputSpec, constant_outputs: Withheld) -> list[dict[str, Any]]:
-    """Return, for each prediction that may be withheld: its name, the reason if it always is, and its valid range."""
-    task = task_of(output)
-    is_video_level_number = task.numeric and task.belongs_to == "clip"
-    if not is_video_level_number and not constant_outputs.select(output):
-        return []
-    return [
-        {"name": name, "constant": constant_outputs.get(name, ""), "possible": _find_possible_range(output, column)}
-        for column, name in enumerate(Withheld.list_value_names(output))
-    ]
+def has_separate_encoder(predictor: Predictor) -> bool:
+    """Return whether the encoder becomes a separate graph, because the other layers take a long recording at once."""
+    can_split = all(member.has_frame_encoder for member in predictor.capabilities.members)
+    takes_long_recordings = bool(predictor.info.rate or has_decoder(predictor))
+    return takes_long_recordings and _is_causal(predictor) and can_split
 
 
-def _find_possible_range(output: OutputSpec, column: int) -> tuple[float, float] | None:
-    """Return the range outside which a known quantity is physically impossible. It depends on the model's unit."""
-    definition = task_of(output).numeric and (find_quantity(output.classes[column]) or find_quantity(output.name))
-    if not definition:
+# What happens to a video before the network sees it
+
+
+def _describe_normalisation(info: ModelInfo) -> dict[str, Any] | None:
+    """Return the settings of test-time normalisation for ``answering.py``; None if videos are used unchanged."""
+    has_training_statistics = bool(info.form)
+    finds_sector_itself = info.fan_crop in ("auto", "estimate")
+    if _has_own_cropping(info) or not (has_training_statistics or finds_sector_itself):
         return None
-    # There is a candidate range for each unit of the quantity. To learn which one medvid applies to this output, a
-    # value just above each is validated: the smallest range that is exceeded as "impossible" is the one.
-    ranges = sorted(
-        (definition.possible[0] / size, definition.possible[1] / size) for size in definition.sizes.values()
-    )
-    reasons = {limits: gate.validate_predicted_number(output, column, 1.001 * limits[1]).reason for limits in ranges}
-    return next((limits for limits in ranges if reasons[limits] == Reason.IMPOSSIBLE), None)
+    return {"form": info.form.to_dict(), "frames": info.frames, "stride": info.stride, "rate": info.rate}
 
 
-def _detect_activation(output: OutputSpec) -> str:
-    """Detect an output's activation by applying it to random logits: ``softmax``, ``sigmoid``, ``none``, ``other``."""
-    task = task_of(output)
-    raw = torch.randn(task.shape(output, (2, 2, 3, 4, 4)), generator=torch.Generator().manual_seed(0))
-    activated = task.activate(raw)
-    class_axis = 2 if task.belongs_to == "pixel" else -1
-    candidates = {"none": raw, "sigmoid": raw.sigmoid(), "softmax": raw.softmax(class_axis)}
-    return next((name for name, value in candidates.items() if torch.equal(value, activated)), "other")
+def _describe_preparation(info: ModelInfo) -> str:
+    """Describe the preprocessing that ``predict`` applies and the script cannot; empty if there is none."""
+    if info.preprocess:
+        return f"medvid prepares videos with the preprocessor {info.preprocess['name']}, as the metadata describe."
+    if _has_own_cropping(info):
+        return f"medvid adapts the frames, and crops and resizes them to {list(info.size)} as the model's encoder does."
+    return "medvid crops each video to its fan mask." if info.fan_crop == "mask" else ""
+
+
+def _has_own_cropping(info: ModelInfo) -> bool:
+    """Return whether the model crops and resizes frames in its own way. The user must then do so for the script."""
+    return bool(info.spec.framing)
+
+
+def _select_image_statistics(info: ModelInfo) -> dict[str, Any]:
+    """Return those statistics of the training images that the script can compare a video with."""
+    statistics: dict[str, Any] = info.pictures.to_dict().get("statistics", {})
+    if not _has_own_cropping(info):
+        return statistics
+    # The script gets frames that the user has already cropped, but the training statistics are of uncropped frames.
+    # Only the statistics of colour remain comparable.
+    return {aspect: values for aspect, values in statistics.items() if aspect == "colour"}
+
+
+# Notes and warnings for the user
 
 
 def _list_notes(info: ModelInfo) -> list[str]:
@@ -310,11 +224,27 @@ def _list_notes(info: ModelInfo) -> list[str]:
     return notes
 
 
-def _mask_paths(value: Any) -> Any:
-    """Return a setting with a placeholder for every path: even a file's name may be a patient's."""
-    if isinstance(value, dict):
-        return {key: _mask_paths(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_mask_paths(item) for item in value]
-    is_path = isinstance(value, str) and re.search(r"[/\\~]|\.[A-Za-z]\w*$", value)
-    return "(a file)" if is_path else value
+def _list_graph_notes(predictor: Predictor, outputs: list[dict[str, Any]], max_frames: int | None) -> list[str]:
+    """List the options and the further files that the script needs to run this graph."""
+    notes = []
+    if _needs_windows_for_state(predictor, max_frames):
+        notes.append("The graph keeps no state: for more than one window, the script needs --overlap 1.")
+    elif has_separate_encoder(predictor):
+        notes.append(f"The script needs {ENCODER} too. It reads the whole video before it predicts, and cannot stream.")
+    elif _is_causal(predictor):
+        notes.append("The graph keeps no state: the script passes the whole video at once, and cannot stream.")
+    if any(output["lesions"] for output in outputs):
+        notes.append(
+            f"The script needs SciPy and {LESION_TRACKING_FILE} to erase lesions below the threshold. It lists none."
+        )
+    return notes
+
+
+def _collect_limitations(model: nn.Module, info: ModelInfo, outputs: list[dict[str, Any]]) -> tuple[str, ...]:
+    """Return the warnings that the script prints with every prediction."""
+    messages = [*list_model_warnings(info, describe_prediction_unit({})), *Withheld.for_model(model).describe()]
+    loses_ood_check = _has_own_cropping(info) and bool(info.pictures.to_dict().get("statistics"))
+    has_video_level_numbers = any(output["numeric"] and output["of"] == "clip" for output in outputs)
+    if loses_ood_check and has_video_level_numbers:
+        messages.append(_NO_OOD_CHECK_WARNING)
+    return tuple(messages)

@@ -3,12 +3,19 @@
 This module runs only inside an export's archive (see ``shipping.py``), where the script calls `answer`. Stored archives
 must work with later scripts, so the methods of `Model` that are called here must keep their names.
 
-It lets medvid's own normalisation code run without PyTorch, by giving it substitutes for the objects that it expects:
-`_build_model_info` for the model's description, `_OnnxWindows` for sliding-window inference, and ``stand_ins.py`` for
-the video. They match only in the attributes that are used, which is why many values are typed as ``Any``.
+medvid's own normalisation code runs here without PyTorch. It gets substitutes for the objects that it expects. These
+have only the attributes that are used, which is why many values are typed as ``Any``:
 
-An `Adaptation` is the normalisation that was chosen for a video. If the image changes during the video, it has one
-adaptation for each temporal segment, in ``stretches``. ``info.form`` holds the statistics of the training videos.
+===========================================  ==================================
+medvid expects                               it gets
+===========================================  ==================================
+`ModelInfo`, the model's description         the result of `_build_model_info`
+`Windows`, for sliding-window inference      `_OnnxWindows`
+`Case` and `Source`, a video and its stream  their namesakes in ``stand_ins.py``
+===========================================  ==================================
+
+An `Adaptation` is the normalisation that was chosen for a video, such as a rotation or a change of contrast. If the
+image changes during the video, each temporal segment has its own. A `Preview` tries adaptations on a few windows.
 """
 
 import copy
@@ -55,7 +62,8 @@ def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Ar
     mask_output = find_mask_output(info.outputs)
     # Choose the normalisation. With a segmentation model, candidates are tried on a few windows through the preview.
     preview = Preview(type(windows).segment, video, windows) if mask_output else None
-    adaptation = adapt_video(info, video, preview) if info.form else Adaptation()
+    has_training_statistics = bool(info.form)
+    adaptation = adapt_video(info, video, preview) if has_training_statistics else Adaptation()
     sampled_frames = _sample_adapted(video, adaptation, info.clip_config())
 
     predictions: dict[str, Array] = {}
@@ -63,7 +71,8 @@ def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Ar
     if preview:
         blocks = _segment_video(windows, preview, adaptation)
         maps = model.erase_lesions(mask_output.name, np.concatenate([block.probabilities for block in blocks]), data)
-        if info.form.scanner:  # the appearance statistics of the training videos, which the quality estimate needs
+        has_appearance_statistics = bool(info.form.scanner)  # the quality estimate needs them
+        if has_appearance_statistics:
             maps, mask_warning = _check_mask_quality(info, video, maps, blocks[0])
         predictions[mask_output.name] = np.concatenate([_restore_masks(maps[block.frames], block) for block in blocks])
     predictions |= _predict_non_mask_outputs(info, windows, adaptation)
@@ -72,11 +81,10 @@ def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Ar
 
 def _segment_video(windows: Any, preview: Preview, adaptation: Adaptation) -> list[FrameBlock]:
     """Return the mask probabilities of every temporal segment, reusing any run that the preview has begun."""
-    return [
-        block
-        for segment in adaptation.segment_adaptations or [adaptation]
-        for block in preview.take_started(segment) or windows.with_adaptation(segment).segment()
-    ]
+    blocks: list[FrameBlock] = []
+    for segment in adaptation.segment_adaptations or [adaptation]:
+        blocks.extend(preview.take_started(segment) or windows.with_adaptation(segment).segment())
+    return blocks
 
 
 def _check_mask_quality(info: Any, video: Any, maps: Any, first_block: FrameBlock) -> tuple[Any, str]:
@@ -198,27 +206,37 @@ class _OnnxWindows:
 
     def prepare(self) -> tuple[dict[str, Any], Array]:
         """Return the data that the graph gets, and the affine map [3,3] from the video's pixels to the graph's."""
+        data = self._apply_adaptation()
+        box = Box(0, 0, *data["video"].shape[1:3])
+        if self.adaptation.matrix:  # the normalisation has changed the geometry
+            warp = np.array([*self.adaptation.matrix, (0, 0, 1)])
+        else:  # otherwise the frames are cropped to the ultrasound sector, if the model does that
+            warp = np.eye(3)
+            analysed = Case({"video": Source("image", data["video"].__getitem__)}, len(data["video"]))
+            box = find_crop(analysed, SimpleNamespace(**self.model.clip)) or box
+            data["video"] = replace(data["video"], crop=box)
+        return data, _compute_crop_affine(box, self.model.clip["size"]) @ warp
+
+    def _apply_adaptation(self) -> dict[str, Any]:
+        """Return the data with normalised streams, limited to the adaptation's temporal segment if it has one."""
         data: dict[str, Any] = dict(self.data)
-        frame_indices = np.arange(len(self.adaptation.frames or data["video"]))
-        if self.adaptation.frames and "time_s" in data:
-            data["time_s"] = data["time_s"][self.adaptation.frames]
+        segment_frames = self.adaptation.frames  # empty for the whole video
+        frame_indices = np.arange(len(segment_frames or data["video"]))
+        if segment_frames and "time_s" in data:
+            data["time_s"] = data["time_s"][segment_frames]
         if FRAME_POSITIONS in data:  # convert positions among the analysed frames to indices of the original frames
             frame_indices = np.searchsorted(data[FRAME_POSITIONS], frame_indices)
         sources: dict[str, Any] = {**self.video.streams, **self.adaptation.streams}
-        data |= {
-            name: _LazyFrames(source, frame_indices) for name, source in sources.items() if source.kind != "numbers"
-        }
-        box = Box(0, 0, *data["video"].shape[1:3])
-        # The crop to the ultrasound sector applies only if the normalisation leaves the geometry unchanged.
-        if not self.adaptation.matrix:
-            analysed = Case({"video": Source("image", data["video"].__getitem__)}, len(frame_indices))
-            box = find_crop(analysed, SimpleNamespace(**self.model.clip)) or box
-            data["video"] = replace(data["video"], crop=box)
-        warp = np.array([*self.adaptation.matrix, (0, 0, 1)]) if self.adaptation.matrix else np.eye(3)
-        return data, _compute_crop_affine(box, self.model.clip["size"]) @ warp
+        for name, source in sources.items():
+            if source.kind != "numbers":
+                data[name] = _LazyFrames(source, frame_indices)
+        return data
 
     def segment(self) -> Iterator[FrameBlock]:
-        """Yield mask probabilities in blocks. The first block covers the same frames as in ``medvid-run predict``."""
+        """Yield the probabilities of the segmentation, in blocks of frames.
+
+        The normalisation is judged by the first block, so that covers the same frames as in ``medvid-run predict``.
+        """
         data, affine = self.prepare()
         model = self._copy_model(for_masks=True, with_refinement=not self.only)
         if self.only:
@@ -246,9 +264,8 @@ class _OnnxWindows:
         num_frames = len(data["video"])
         maps = model.run_network(data, self.overlap)[output["name"]]
         windows_per_batch = 1 if output["one_pass"] and not self.overlap else self.batch_size
-        later_batch_starts = [
-            start for start in self.starts(num_frames)[windows_per_batch::windows_per_batch] if start > 0
-        ]
+        batch_starts = self.starts(num_frames)[::windows_per_batch]
+        later_batch_starts = [start for start in batch_starts[1:] if start > 0]
         return maps, np.split(np.arange(num_frames), later_batch_starts[:1])
 
     def predict(self) -> dict[str, Array]:
@@ -271,8 +288,8 @@ class _OnnxWindows:
         model = copy.copy(self.model)
         outputs = [output for output in model.about["outputs"] if (output["of"] == "pixel") == for_masks]
         model.about = model.about | {"outputs": outputs}
-        # Only a model with temporal refinement has margins. The others take stride and size from the normalisation.
-        if not model.clip.get("margin"):
+        has_refinement = bool(model.clip.get("margin"))
+        if not has_refinement:  # it takes stride and size from the normalisation
             model.clip = {**model.clip, **self.adaptation.clip}
         elif not with_refinement:
             model.clip = model.clip | {"frames": 1, "margin": 0}
@@ -293,7 +310,9 @@ def _find_seen_box(block: Any, height: int, width: int) -> Box:
     network_corners = [(x - 0.5, y - 0.5, 1) for x in (0, width) for y in (0, height)]
     corners_xy = network_corners @ np.linalg.inv(block.affine).T
     corners_yx = np.rint(corners_xy[:, 1::-1] + 0.5).astype(int).clip(0, block.source_size)
-    return Box(*corners_yx.min(0), *np.ptp(corners_yx, axis=0).clip(1))
+    top, left = corners_yx.min(0)
+    box_height, box_width = np.ptp(corners_yx, axis=0).clip(1)
+    return Box(top, left, box_height, box_width)
 
 
 def _restore_masks(maps: Array, block: Any) -> Array:
@@ -303,7 +322,14 @@ def _restore_masks(maps: Array, block: Any) -> Array:
     these. Pixels that the network did not see are background.
     """
     box = _find_seen_box(block, *maps.shape[2:])
-    # Resample the maps to an upright grid over that box, at about the network's resolution.
+    upright_maps = _resample_upright(maps, block, box)
+    masks = np.zeros((len(maps), *block.source_size), np.uint8)
+    box.cut(masks)[:] = classes(upright_maps, (box.height, box.width))
+    return masks
+
+
+def _resample_upright(maps: Array, block: Any, box: Box) -> Array:
+    """Resample probabilities [n,K,h,w] to an upright grid over a box of the video, at about their own resolution."""
     scale_yx = np.linalg.norm(block.affine[:2, 1::-1], axis=0)
     size = np.rint((box.height, box.width) * scale_yx).clip(1).astype(int).tolist()
     to_upright = _compute_crop_affine(box, size)
@@ -318,9 +344,7 @@ def _restore_masks(maps: Array, block: Any) -> Array:
         is_visible &= cv2.fillPoly(np.zeros_like(is_visible), [np.rint(corners).astype(np.int32)], (1,))
     maps = np.array([[resample(plane, cv2.INTER_LINEAR, cv2.BORDER_REPLICATE) for plane in frame] for frame in maps])
     maps *= is_visible
-    if maps.shape[1] > 1:
+    has_background_class = maps.shape[1] > 1
+    if has_background_class:
         maps[:, 0, is_visible == 0] = 1
-    # Enlarge the maps to the box, choose each pixel's class, and paste the result into the full frames.
-    masks = np.zeros((len(maps), *block.source_size), np.uint8)
-    box.cut(masks)[:] = classes(maps, (box.height, box.width))
-    return masks
+    return maps

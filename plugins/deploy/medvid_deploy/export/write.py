@@ -127,7 +127,8 @@ def _require_inputs(predictor: Predictor) -> None:
     """Raise an ExportError if the model needs inputs that an ONNX graph cannot take."""
     info = predictor.info
     registry = plugins.registry()
-    if any("forecast" in fit for fit in info.shrinkage.values()):
+    forecasts_from_history = any("forecast" in fit for fit in info.shrinkage.values())
+    if forecasts_from_history:
         raise ExportError("its forecast needs earlier values, which a graph does not take. Use medvid-run predict")
     for spec in registry.specs(PreprocessorSpec):
         if spec.run and (computed_streams := sorted({*spec.provides} & {*info.clip.streams})):
@@ -141,6 +142,12 @@ def _require_inputs(predictor: Predictor) -> None:
         plan = plan_clips(info, clip, [case])[0]
         assert plan.framing is not None
         plan.framing(case, *plan.window(case), clip)
+    _require_forward_pass(predictor)
+
+
+def _require_forward_pass(predictor: Predictor) -> None:
+    """Run the network on a synthetic clip with only the inputs of a graph; raise an ExportError if that fails."""
+    info = predictor.info
     batch = make_graph_inputs(info, 1, info.frames)
     try:
         with silence_exporter(), torch.no_grad():
@@ -272,7 +279,8 @@ def _split_off_encoder(
     """Write the encoder's graph. Return the rest of the model, and its input batch."""
     encoder = EncoderGraph(predictor)
     example = make_graph_inputs(predictor.info, 2, 3)
-    _save(convert_to_onnx(encoder, example, dict.fromkeys(example, (0, 1))), folder / predict.ENCODER)
+    dynamic_axes = dict.fromkeys(example, (_BATCH_AXIS, _TIME_AXIS))
+    _save(convert_to_onnx(encoder, example, dynamic_axes), folder / predict.ENCODER)
     with torch.no_grad():
         encoded = {predict.ENCODED: encoder(batch)[0], "frame_real": batch["frame_real"]}
         return TemporalGraph(predictor, example), encoded
@@ -313,15 +321,8 @@ def _compare_with_pytorch(
         exported = predict.Model(folder / MODEL, options)
         for batch in batches:
             with torch.no_grad():
-                expected_outputs = graph(batch)
-            inputs = {name: value.numpy() for name, value in batch.items()}
-            if exported.encoder:
-                inputs[predict.ENCODED] = exported.encode(inputs)
-            feed = {node.name: inputs[node.name] for node in exported.session.get_inputs()}
-            actual_outputs = exported.session.run(graph.names, feed)
-            for name, actual, expected in zip(graph.names, actual_outputs, expected_outputs, strict=True):
-                label = f"{name} of video {list(batch['video'].shape)}"
-                differences[label] = predict.difference(actual, expected.numpy())
+                expected_outputs = dict(zip(graph.names, graph(batch), strict=True))
+            differences |= _compare_batch(exported, batch, expected_outputs)
         graph_difference = max(differences.values())
         script_difference = exported.check(folder / GOLDEN)
         differences["the script's prediction for the golden video"] = script_difference
@@ -336,3 +337,18 @@ def _compare_with_pytorch(
             f"more than --tolerance {tolerance:g}"
         )
     return _Comparison(graph_difference, script_difference)
+
+
+def _compare_batch(
+    exported: predict.Model, batch: dict[str, Tensor], expected_outputs: dict[str, Tensor]
+) -> dict[str, float]:
+    """Return the difference between onnxruntime and PyTorch in each output for one batch, by a label for messages."""
+    inputs = {name: value.numpy() for name, value in batch.items()}
+    if exported.encoder:
+        inputs[predict.ENCODED] = exported.encode(inputs)
+    feed = {node.name: inputs[node.name] for node in exported.session.get_inputs()}
+    actual_outputs = exported.session.run(list(expected_outputs), feed)
+    return {
+        f"{name} of video {list(batch['video'].shape)}": predict.difference(actual, expected.numpy())
+        for (name, expected), actual in zip(expected_outputs.items(), actual_outputs, strict=True)
+    }
