@@ -6,7 +6,8 @@ A *pass* starts at a keyframe (a frame with a manual annotation) and runs forwar
 2. `write_pass` stores them in a ZIP file, with one member per frame, named by its distance from the keyframe.
 3. `PassReader` reads them back when the passes are blended into masks.
 
-A *track* is one annotated object, as (class label, instance id). ``propagation.py`` decides which passes to run.
+A *track* is one annotated object, as (class label, instance id). A `Drawing` is the annotation of a keyframe, with a
+`Mark` for each track: a mask, a box or clicks. ``propagation.py`` decides which passes to run.
 """
 
 import io
@@ -127,28 +128,46 @@ def track_objects(
 
     A track may need several prompts, one for each connected component. Their logits are merged by their maximum.
     """
+    marks = [mark for mark in drawing.list_marks_with_hidden_pixels() if mark.is_present]
     prompts: list[dict[str, Any]] = []
     prompt_indices: dict[Track, list[int]] = {}
-    refined: dict[Track, Array] = {}
-    for mark in (mark for mark in drawing.list_marks_with_hidden_pixels() if mark.is_present):
+    corrected_masks: dict[Track, Array] = {}
+    for mark in marks:
         # Clicks that correct a predicted mask are applied to it first, and the result is then used as a mask prompt.
         if mark.corrects is not None:
-            refined[mark.track] = refine(mark, partial(_segment, model, read_frame, frames[0], mark.corrects.shape))
-        for prompt in _build_prompts(mark if mark.corrects is None else replace(mark, mask=refined[mark.track])):
+            segment_keyframe = partial(_segment, model, read_frame, frames[0], mark.corrects.shape)
+            corrected_masks[mark.track] = refine(mark, segment_keyframe)
+            mark = replace(mark, mask=corrected_masks[mark.track])
+        for prompt in _build_prompts(mark):
             prompt_indices.setdefault(mark.track, []).append(len(prompts))
             prompts.append(prompt)
+
     for step, outputs in enumerate(_run_tracker(model, read_frame, frames, prompts)):
         logits = outputs.logits
-        # On the keyframe, SAM 2 would return a corrected mask at its own low resolution. To keep its detail, the
-        # logits are upsampled, and those of the mask are replaced by saturated values.
-        if refined and step == 0:
-            logits = _upsample(logits, next(iter(refined.values())).shape)
-            for track, mask in refined.items():
-                mask_prompts = [index for index in prompt_indices[track] if "mask" in prompts[index]]
-                logits[mask_prompts] = torch.where(torch.from_numpy(mask), _SATURATED_LOGIT, -_SATURATED_LOGIT)
+        is_keyframe = step == 0
+        if is_keyframe and corrected_masks:
+            logits = _paste_masks(logits, corrected_masks, prompts, prompt_indices)
         track_logits = torch.stack([logits[indices].amax(0) for indices in prompt_indices.values()])
         scores = [_score_track(outputs, indices) for indices in prompt_indices.values()]
         yield TrackingResult(_quantise(track_logits), np.array(scores, np.float32))
+
+
+def _paste_masks(
+    logits: torch.Tensor,
+    masks: Mapping[Track, Array],
+    prompts: Sequence[dict[str, Any]],
+    prompt_indices: Mapping[Track, list[int]],
+) -> torch.Tensor:
+    """Upsample the logits [P,h,w] of all prompts to the size of the masks, and put each mask in place of its own.
+
+    SAM 2 returns a mask prompt at its own low resolution, which would lose the detail of the user's corrections.
+    """
+    full_size = next(iter(masks.values())).shape
+    logits = _upsample(logits, full_size)
+    for track, mask in masks.items():
+        mask_prompts = [index for index in prompt_indices[track] if "mask" in prompts[index]]
+        logits[mask_prompts] = torch.where(torch.from_numpy(mask), _SATURATED_LOGIT, -_SATURATED_LOGIT)
+    return logits
 
 
 def _quantise(logits: torch.Tensor) -> Array:
@@ -202,9 +221,12 @@ def _run_tracker(
 def _covers_most_of_image(logits: torch.Tensor, image: torch.Tensor) -> bool:
     """Return whether a mask covers a third of the frame, or a tenth of it and most of the content inside the margin."""
     brightness = image.numpy().max(-1).astype(int)
-    content = np.abs(brightness - np.bincount(brightness.ravel()).argmax()) > _MIN_CONTRAST
+    margin_brightness = np.bincount(brightness.ravel()).argmax()
+    content = np.abs(brightness - margin_brightness) > _MIN_CONTRAST
     mask = (_upsample(logits[None], content.shape)[0] > 0).numpy()
-    return bool(mask.mean() > 1 / 3 or (mask.mean() > 1 / 10 and 2 * (mask & content).sum() > content.sum()))
+    frame_fraction = mask.mean()
+    covers_most_content = 2 * (mask & content).sum() > content.sum()
+    return bool(frame_fraction > 1 / 3 or (frame_fraction > 1 / 10 and covers_most_content))
 
 
 def _segment(
@@ -228,18 +250,24 @@ def _build_prompts(mark: Mark) -> list[dict[str, Any]]:
         if mark.box:
             prompt["box"] = torch.tensor(mark.box).float()
         return [prompt]
-    if mark.object or not mark.mask.any():
+    has_instance_id = bool(mark.object)  # the user has then said that this is one object
+    if has_instance_id or not mark.mask.any():
         return [{"mask": torch.tensor(mark.mask)}]
-    components, _ = ndimage.label(mark.mask, np.ones((3, 3)))
+    return [{"mask": torch.tensor(component)} for component in _split_into_components(mark.mask)]
+
+
+def _split_into_components(mask: Array) -> list[Array]:
+    """Return a mask for each large connected component. Each small component joins the nearest large one."""
+    components, _ = ndimage.label(mask, np.ones((3, 3)))
     areas = np.bincount(components.ravel())[1:]
     largest_first = np.argsort(-areas, kind="stable")[:_MAX_COMPONENTS]
     large_components = [index + 1 for index in largest_first if areas[index] >= _MIN_COMPONENT_FRACTION * areas.max()]
-    if len(large_components) < len(areas):  # each small component joins the nearest large one
+    if len(large_components) < len(areas):
         nearest = ndimage.distance_transform_edt(
             ~np.isin(components, large_components), return_distances=False, return_indices=True
         )
-        components = np.where(mark.mask, components[tuple(nearest)], 0)
-    return [{"mask": torch.tensor(components == number)} for number in large_components]
+        components = np.where(mask, components[tuple(nearest)], 0)
+    return [components == number for number in large_components]
 
 
 def write_pass(path: Path, results: Iterable[TrackingResult]) -> None:

@@ -1,4 +1,12 @@
-"""Settings of CNN-Mamba and of the networks it is compared with. Nothing here imports torch."""
+"""Settings of CNN-Mamba and of the networks it is compared with. Nothing here imports torch.
+
+Each field is a setting such as ``model.width=128``. The models that extend `VideoNetConfig` read a video in up to two
+paths, and differ in the temporal network that follows::
+
+    appearance path: an image encoder (``encoder``)      ┐
+                                                         ├→ temporal network → pooling → one head per output
+    motion path: a small network (``motion_size``)       ┘
+"""
 
 from dataclasses import dataclass, field
 

@@ -253,7 +253,8 @@ def _fill_view_slots(videos: Sequence[Case], view: str, config: StudiesConfig) -
 def spread_clip_indices(length: int, frames: int, stride: int, clips: int) -> Array:
     """Return the frame indices [clips,frames] of clips spread over a video, as in V-JEPA 2's deterministic sampling.
 
-    Clips overlap if the video is short, and repeat its last frame but one if it is shorter than a clip.
+    Clips overlap if the video is short. If it is shorter than a clip, its last frame but one is repeated. Two clips of
+    4 frames at stride 2 are [0 2 5 7] and [50 52 55 57] in a video of 100 frames.
 
     Args:
         length: number of frames in the video.
@@ -266,7 +267,7 @@ def spread_clip_indices(length: int, frames: int, stride: int, clips: int) -> Ar
     if segment_length > clip_span:  # each clip starts its own segment of the video
         offsets = np.linspace(0, clip_span, frames).clip(max=clip_span - 1)
         clip_spacing = segment_length
-    else:
+    else:  # the clips are spread from the first frame to the last, and may overlap
         last_frame = min(clip_span, length) - 1
         num_sampled = last_frame // stride
         padding = np.full(frames - num_sampled, last_frame)

@@ -71,7 +71,7 @@ class ResultTable:
                 available = join_truncated([*self.list_columns("p"), *self.list_columns("predicted")], 20)
                 raise ConfigError(f"--column {column}: {self.folder} has no such prediction. It has: {available}.")
         sums = {row["case_id"]: math.fsum(as_float(row[column]) for column in set(columns)) for row in self.rows}
-        return {name: value for name, value in sums.items() if math.isfinite(value)}
+        return {case_id: value for case_id, value in sums.items() if math.isfinite(value)}
 
 
 def read_results(folder: Path, is_per_study: bool) -> ResultTable:
@@ -122,7 +122,8 @@ def get_numeric_predictions(results: ResultTable, task: str, columns: Sequence[s
     if has_line_endpoints and not columns:
         values = _measure_lengths(results, task)
     else:
-        values = _convert_units(results, task, results.sum_columns(columns or [_find_task_column(results, task)]))
+        model_values = results.sum_columns(columns or [_find_task_column(results, task)])
+        values = _convert_units(results, task, model_values)
     known_quantity = find_quantity(task)
     num_implausible = 0
     if known_quantity:
@@ -131,7 +132,7 @@ def get_numeric_predictions(results: ResultTable, task: str, columns: Sequence[s
         results.notes.append(
             f"{num_implausible} of {len(values)} predictions are implausible; they stay, so that they are scored"
         )
-    return {name: {f"{task}_pred": value} for name, value in values.items()}
+    return {case_id: {f"{task}_pred": value} for case_id, value in values.items()}
 
 
 def _convert_units(results: ResultTable, task: str, values: Mapping[str, float]) -> dict[str, float]:
@@ -142,7 +143,7 @@ def _convert_units(results: ResultTable, task: str, values: Mapping[str, float])
         results.notes.append(
             f"judged by their median, {median:.3g}, the predictions' unit is {unit}: multiplied by {factor:g}"
         )
-    return {name: value * factor for name, value in values.items()}
+    return {case_id: value * factor for case_id, value in values.items()}
 
 
 def _measure_lengths(results: ResultTable, line: str) -> dict[str, float]:
@@ -177,8 +178,8 @@ def get_binary_predictions(
     results.notes.append(f"positive if {' + '.join(columns)} is at least {cutoff:.4g} ({origin})")
     column_name = task.lower()
     return {
-        name: {f"{column_name}_pred": int(p >= cutoff), f"prob_{column_name}": min(p, 1.0)}
-        for name, p in values.items()
+        case_id: {f"{column_name}_pred": int(p >= cutoff), f"prob_{column_name}": min(p, 1.0)}
+        for case_id, p in values.items()
     }
 
 
@@ -190,7 +191,8 @@ def _find_calibrated_threshold(results: ResultTable, columns: Sequence[str]) -> 
         for label, threshold in _get_thresholds(results.record, fit).items():
             # A threshold applies only to its own column, and only if the videos are pooled as they were for the fit.
             is_for_column = [f"p/{fit['output']}/{label}"] == list(columns)
-            if is_for_column and fit["answers"] == describe_prediction_unit(model["pooling"]):
+            fitted_unit = fit["answers"]  # what one prediction was for, such as a video or a pooled study
+            if is_for_column and fitted_unit == describe_prediction_unit(model["pooling"]):
                 return threshold
     if model.get("calibration"):
         raise ConfigError(
@@ -204,18 +206,21 @@ def _find_calibrated_threshold(results: ResultTable, columns: Sequence[str]) -> 
 
 
 def _get_thresholds(record: Mapping[str, Any], fit: Mapping[str, Any]) -> dict[str, float]:
-    """Return the thresholds of a calibration under the names that its classes have after a mapping."""
+    """Return the threshold of each class in a calibration.
+
+    An evaluation may map the model's classes to those of another data set. The thresholds then take the new names:
+    ``{"mild": ["grade1"], "severe": ["grade2", "grade3"]}`` gives "mild" the threshold of "grade1", and "severe" none.
+    """
     thresholds = {label: float(rules[YOUDEN]) for label, rules in fit["thresholds"].items()}
     output_mapping = record.get("mapping", {}).get("outputs", {}).get(fit["output"])
     if output_mapping is None:
         return thresholds
-    # A mapped class keeps a threshold only if it corresponds to exactly one class of the model.
-    return {
-        name: thresholds[label]
-        for name, sides in output_mapping["classes"].items()
-        for label in thresholds
-        if sides["model"] == [label]
-    }
+    mapped_thresholds = {}
+    for mapped_name, class_mapping in output_mapping["classes"].items():
+        for label, threshold in thresholds.items():
+            if class_mapping["model"] == [label]:
+                mapped_thresholds[mapped_name] = threshold
+    return mapped_thresholds
 
 
 def get_view_predictions(results: ResultTable, columns: Sequence[str]) -> Predictions:
@@ -224,29 +229,44 @@ def get_view_predictions(results: ResultTable, columns: Sequence[str]) -> Predic
     Raises:
         ConfigError: no output, or more than one, has such classes.
     """
-    column_views = {column: parse_view(column.rpartition("/")[2]) for column in columns or results.list_columns("p")}
-    # A class that is merely numbered 4 is not the four-chamber view.
-    column_views = {column: "" if column.endswith("/4") else view for column, view in column_views.items()}
-    outputs = {column.split("/")[1] for column, view in column_views.items() if view}
+    view_by_column = {column: _parse_column_view(column) for column in columns or results.list_columns("p")}
+    outputs = {_get_output_name(column) for column, view in view_by_column.items() if view}
     if len(outputs) != 1:
         raise ConfigError(
             f"The task view needs one output with classes such as {', '.join(VIEWS)}, not {len(outputs)}."
         )
     (view_output,) = outputs
     other_columns = [
-        column for column, view in column_views.items() if not view and column.split("/")[1] == view_output
+        column for column, view in view_by_column.items() if not view and _get_output_name(column) == view_output
     ]
     if other_columns:
         results.notes.append(f"counted as Other: {', '.join(other_columns)}")
-    sums = {
-        view: results.sum_columns([column for column in column_views if column_views[column] == view]) for view in VIEWS
+
+    probabilities_by_view = {}  # view → case id → probability
+    for view in VIEWS:
+        view_columns = [column for column in view_by_column if view_by_column[column] == view]
+        probabilities_by_view[view] = results.sum_columns(view_columns)
+    complete_case_ids = results.sum_columns(list(view_by_column)).keys()  # those with a number in every column
+    return {
+        case_id: _build_view_row({view: probabilities_by_view[view][case_id] for view in VIEWS})
+        for case_id in complete_case_ids
     }
-    predictions: Predictions = {}
-    for name in results.sum_columns(list(column_views)):
-        view_probabilities = {view: sums[view][name] for view in VIEWS}
-        with_other = {**view_probabilities, "Other": 1 - sum(view_probabilities.values())}
-        predictions[name] = {
-            "view_pred": max(with_other, key=with_other.__getitem__),
-            **{f"prob_{view}": p for view, p in view_probabilities.items()},
-        }
-    return predictions
+
+
+def _get_output_name(column: str) -> str:
+    """Return OUTPUT of a column ``p/OUTPUT/CLASS``."""
+    return column.split("/")[1]
+
+
+def _parse_column_view(column: str) -> str:
+    """Return the view that a column's class stands for; empty if none. A class numbered 4 is no four-chamber view."""
+    return "" if column.endswith("/4") else parse_view(column.rpartition("/")[2])
+
+
+def _build_view_row(probability_by_view: Mapping[str, float]) -> dict[str, Any]:
+    """Return CardioBench's columns for one case: the most probable view, and the probability of each."""
+    with_other = {**probability_by_view, "Other": 1 - sum(probability_by_view.values())}
+    return {
+        "view_pred": max(with_other, key=with_other.__getitem__),
+        **{f"prob_{view}": p for view, p in probability_by_view.items()},
+    }

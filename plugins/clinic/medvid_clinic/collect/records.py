@@ -134,7 +134,8 @@ def read_record(path: Path) -> Record:
             record = _read_header_record(dataset, path)
             if ALWAYS_EXCLUDED not in record.against:
                 record.pixels = _hash_pixels(path, dataset)
-        if record.pixels:
+        is_candidate_cine = bool(record.pixels)
+        if is_candidate_cine:
             inspect_frames(Media("dicom", (path,)), record)
     except DataError as error:
         return mark_damaged(record, error)
@@ -153,17 +154,13 @@ def _read_header_record(dataset: Dataset, path: Path) -> Record:
         frames = 1
     kind, reason = kinds.classify_dicom(dataset, frames)
     has_positions = kind in ("other modality", "still", "cine") and _has_frame_positions(dataset, path, frames)
-    # The value of --include that can admit the file. None admits a single frame.
-    option = _INCLUDE_OPTION_BY_KIND.get(kind, ALWAYS_EXCLUDED) if frames > 1 else ALWAYS_EXCLUDED
-    exclusions = {option: reason} if reason else {}
     stage, is_rest = read_stage(dataset)
+    exclusions = {_get_include_option(kind, frames): reason} if reason else {}
     if not is_rest:
         exclusions["stress"] = "a stage other than rest"
     date = parse_date(header.read_text(dataset, "StudyDate"))
     birth_date = parse_date(header.read_text(dataset, "PatientBirthDate"))
-    ids = {name: header.read_text(dataset, keyword) for name, keyword in ID_ELEMENTS.items()}
-    ids["date"] = str(date or "")
-    ids |= {LOOSE_PREFIX + name: id_key(ids[name]) for name in ("accession", "patient")}
+    ids = _read_join_ids(dataset, date)
     may_be_used = ALWAYS_EXCLUDED not in exclusions or has_positions
     return Record(
         kind=kind,
@@ -184,6 +181,20 @@ def _read_header_record(dataset: Dataset, path: Path) -> Record:
         placed=has_positions,
         is_mr=read_modality(dataset) == "MR",
     )
+
+
+def _get_include_option(kind: str, frames: int) -> str:
+    """Return the value of ``--include`` that admits an excluded file. No value admits a single image."""
+    if frames <= 1:
+        return ALWAYS_EXCLUDED
+    return _INCLUDE_OPTION_BY_KIND.get(kind, ALWAYS_EXCLUDED)
+
+
+def _read_join_ids(dataset: Dataset, date: datetime.date | None) -> dict[str, str]:
+    """Return the values, not yet hashed, by which a file can be matched with a row of the user's table of labels."""
+    ids = {name: header.read_text(dataset, keyword) for name, keyword in ID_ELEMENTS.items()}
+    ids["date"] = str(date or "")
+    return ids | {LOOSE_PREFIX + name: id_key(ids[name]) for name in ("accession", "patient")}
 
 
 def _conceal_date(date: datetime.date) -> int:
@@ -222,7 +233,8 @@ def inspect_frames(media: Media, record: Record) -> Array:
         record.against["short"] = f"under {_MIN_FRAMES} frames and {_MIN_DURATION_S} s"
     frame_indices = np.linspace(0, info.frames - 1, min(info.frames, _NUM_INSPECTED_FRAMES), dtype=int).tolist()
     images = read_images(replace(media.source(), as_recorded=True), frame_indices)
-    if all(np.array_equal(images[0], image) for image in images[1:]):
+    is_frozen = all(np.array_equal(images[0], image) for image in images[1:])
+    if is_frozen:
         record.kind = "still"
         record.against = {ALWAYS_EXCLUDED: "a frozen or blank image"}
         record.pixels = ""

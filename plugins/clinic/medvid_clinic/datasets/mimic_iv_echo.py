@@ -19,6 +19,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING
 
 from medvid.measuring.vocabulary import find_term
 from medvid_clinic.collect.mimic_tables import (
@@ -37,6 +38,9 @@ from medvid_core.remarks import Note, Remark, make_remarks
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets import make_index, read_table, require_folder
 from medvid_standard.tables import UNKNOWN, open_table, strip_decimal_zeros
+
+if TYPE_CHECKING:
+    from medvid_clinic.collect.studies import ExportFile
 
 LAYOUT = f"{RECORDS}.csv, {STUDIES}.csv, {MEASUREMENTS}.csv.gz and B-mode cines below files/"
 
@@ -99,14 +103,16 @@ def index(root: Path | None, config: MimicConfig) -> Index:
         DataError: a table, a column or a field is missing, or no study has a label and a usable cine.
     """
     root = require_folder(root, LAYOUT)
-    target_names = tuple(dict.fromkeys(config.targets)) or (() if config.label else ("ejection_fraction",))
+    default_targets = () if config.label else ("ejection_fraction",)
+    target_names = tuple(dict.fromkeys(config.targets)) or default_targets
     reports, notes = _read_reports(root, config, (*target_names, config.label))
     targets_by_study: dict[str, dict[str, Target]] = defaultdict(dict)
     outputs = [OutputSpec(name=name, task="regression", classes=(name,)) for name in target_names]
     for name in target_names:
-        values = {study: get_measurement(report, name) for study, report in reports.items()}
-        notes.append(f"{name} of studies: {_format_counts(Counter(source for _, source in values.values()))}")
-        for study, (value, _) in values.items():
+        measurements = {study: get_measurement(report, name) for study, report in reports.items()}
+        origin_counts = Counter(origin for _, origin in measurements.values())
+        notes.append(f"{name} of studies: {_format_counts(origin_counts)}")
+        for study, (value, _) in measurements.items():
             if value is not None:
                 targets_by_study[study][name] = value
     if config.label:
@@ -121,15 +127,15 @@ def index(root: Path | None, config: MimicConfig) -> Index:
             f"No study in {root} has a {empty_outputs[0]}: {'; '.join(notes)}. For text fields, use dataset.label."
         )
     cine_index = _index_cines(root, config, targets_by_study)
-    cases = []
-    for case in cine_index.cases:
-        quality = reports[case.study_id].get("technical_quality", "")
-        cases.append(
-            replace(case, targets=targets_by_study[case.study_id], metadata={**case.metadata, "quality": quality})
-        )
-    return replace(
-        cine_index, cases=tuple(cases), outputs=tuple(outputs), notes=(*make_remarks("note", notes), *cine_index.notes)
-    )
+    cases = tuple(_add_labels(case, targets_by_study, reports) for case in cine_index.cases)
+    all_notes = (*make_remarks("note", notes), *cine_index.notes)
+    return replace(cine_index, cases=cases, outputs=tuple(outputs), notes=all_notes)
+
+
+def _add_labels(case: Case, targets_by_study: Mapping[str, dict[str, Target]], reports: Reports) -> Case:
+    """Return a cine with the targets of its study, and with the image quality that the report states."""
+    quality = reports[case.study_id].get("technical_quality", "")
+    return replace(case, targets=targets_by_study[case.study_id], metadata={**case.metadata, "quality": quality})
 
 
 def unlabelled(root: Path | None, config: MimicConfig) -> Index:
@@ -151,40 +157,64 @@ def _read_reports(root: Path, config: MimicConfig, required_fields: Collection[s
         strip_decimal_zeros(study): strip_decimal_zeros(report_id)
         for study, report_id in iterate_rows(root, STUDIES, "study_id", "measurement_id")
     }
-    results_by_report: dict[str, dict[str, str]] = {
-        report_id: {} for report_id in report_id_by_study.values() if report_id not in UNKNOWN
-    }
+    report_ids = [report_id for report_id in report_id_by_study.values() if report_id not in UNKNOWN]
+    measurements = _read_measurements(root, report_ids)
+    _require_fields(required_fields, measurements.field_names)
+
+    chosen_types = {kind.lower() for kind in config.test_types}
+    reports = {}
+    exclusion_counts = Counter[str]()
+    for study, report_id in report_id_by_study.items():
+        test_type = measurements.test_type_by_report.get(report_id)
+        if test_type is None:
+            exclusion_counts["without a report"] += 1
+        elif test_type not in chosen_types:
+            exclusion_counts[f"of type {test_type} (see dataset.test_types)"] += 1
+        else:
+            reports[study] = measurements.results_by_report[report_id]
+    notes = [f"studies excluded: {_format_counts(exclusion_counts)}"] if exclusion_counts else []
+    return reports, notes
+
+
+@dataclass(frozen=True)
+class _Measurements:
+    """The table of measurements, grouped by report.
+
+    Attributes:
+        results_by_report: report id → field → result, for the fields that were filled in.
+        test_type_by_report: report id → the kind of examination, in lower case.
+        field_names: all fields that occur in these reports.
+    """
+
+    results_by_report: dict[str, dict[str, str]]
+    test_type_by_report: dict[str, str]
+    field_names: set[str]
+
+
+def _read_measurements(root: Path, report_ids: Collection[str]) -> _Measurements:
+    """Read the rows of some reports from the table of measurements."""
+    results_by_report: dict[str, dict[str, str]] = {report_id: {} for report_id in report_ids}
     test_type_by_report = {}
-    # The fields that may be requested. The empty name is included since `dataset.label` is empty when it is not used.
-    fields = {"", *FIELDS}
+    field_names = set()
     columns = ("measurement_id", "test_type", "measurement", "result")
     for report_id, test_type, field, result in iterate_rows(root, MEASUREMENTS, *columns):
         report_id = report_id.removesuffix(".0")
         if report_id in results_by_report:
             test_type_by_report[report_id] = test_type.lower()
-            fields.add(field)
+            field_names.add(field)
             if result.strip() not in UNKNOWN:
                 results_by_report[report_id][field] = result.strip()
-    if unknown := [name for name in required_fields if name not in fields]:
+    return _Measurements(results_by_report, test_type_by_report, field_names)
+
+
+def _require_fields(requested_fields: Collection[str], report_fields: Collection[str]) -> None:
+    """Raise a DataError if a requested name is neither a field of the reports nor one of `FIELDS`."""
+    fields = {"", *FIELDS, *report_fields}  # `dataset.label` is empty when it is not used
+    if unknown := [name for name in requested_fields if name not in fields]:
         available = join_truncated(sorted(fields - {""}), 30)
         raise DataError(
             f"No report has a field {unknown[0]!r}.{did_you_mean(unknown[0], fields)} There are: {available}."
         )
-    test_types = {kind.lower() for kind in config.test_types}
-    reports = {
-        study: results_by_report[report_id]
-        for study, report_id in report_id_by_study.items()
-        if test_type_by_report.get(report_id) in test_types
-    }
-    exclusion_counts = Counter(
-        f"of type {test_type_by_report[report_id]} (see dataset.test_types)"
-        if report_id in test_type_by_report
-        else "without a report"
-        for study, report_id in report_id_by_study.items()
-        if study not in reports
-    )
-    notes = [f"studies excluded: {_format_counts(exclusion_counts)}"] if exclusion_counts else []
-    return reports, notes
 
 
 def _build_class_labels(reports: Reports, config: MimicConfig) -> tuple[OutputSpec, dict[str, int], str]:
@@ -236,11 +266,7 @@ def _index_cines(root: Path, config: MimicConfig, studies: Collection[str] | Non
     from medvid_clinic.collect.studies import select_files
     from medvid_clinic.collect.tables import compute_visit_days
 
-    folder = "files/" if (root / "files").is_dir() else ""
-    all_files = {
-        folder + path.lstrip("/").removeprefix("files/"): (strip_decimal_zeros(subject), strip_decimal_zeros(study))
-        for subject, study, path in iterate_rows(root, RECORDS, "subject_id", "study_id", "dicom_filepath")
-    }
+    all_files = _read_file_list(root)
     selected_files = {
         name: (subject, study) for name, (subject, study) in all_files.items() if studies is None or study in studies
     }
@@ -253,25 +279,7 @@ def _index_cines(root: Path, config: MimicConfig, studies: Collection[str] | Non
     files = select_files(records, config.include)
     used = [file for file in files if not file.exclusion_reason]
     days = compute_visit_days(used)
-    cases = [
-        Case(
-            case_id=_get_stem(file.name),
-            group_id=file.record.patient,
-            study_id=file.study,
-            split=assign_split(file.record.patient) if config.fixed_split else None,
-            streams={"video": Source(reader="dicom", paths=(str(root / file.name),))},
-            frames=file.record.frames,
-            fps=file.record.fps,
-            spacing=file.record.spacing,
-            regions=file.record.regions,
-            modality="US",
-            times_s=file.record.times_s,
-            view=views.get(_get_stem(file.name), file.record.view),
-            visit_time=days.get(file.study, ""),
-            metadata=file.record.metadata,
-        )
-        for file in used
-    ]
+    cases = [_build_case(file, root, config, views, days) for file in used]
     skipped = {_get_stem(file.name): file.exclusion_reason for file in files if file.record.kind == "damaged"}
     exclusion_counts = Counter(
         f"({file.exclusion_reason})" for file in files if file.exclusion_reason and file.record.kind != "damaged"
@@ -279,7 +287,42 @@ def _index_cines(root: Path, config: MimicConfig, studies: Collection[str] | Non
     note = f"files excluded: {_format_counts(exclusion_counts)}"
     if not cases and not skipped:
         raise DataError(f"No usable cine in {root}; {note}. Download more of files/.")
-    # Why each file is not used. The selected files get no reason here, since the note above counts theirs.
-    excluded = dict.fromkeys(all_files, "their studies have no label") | dict.fromkeys(selected_files, "")
-    cine_index = make_index(cases, (), skipped, root, LAYOUT, left_out=excluded)
-    return replace(cine_index, notes=(*notes, Remark("note", note)) if exclusion_counts else tuple(notes))
+    # The selected files get an empty reason, since the note above counts their reasons.
+    reason_by_file = dict.fromkeys(all_files, "their studies have no label") | dict.fromkeys(selected_files, "")
+    cine_index = make_index(cases, (), skipped, root, LAYOUT, left_out=reason_by_file)
+    if exclusion_counts:
+        notes.append(Remark("note", note))
+    return replace(cine_index, notes=tuple(notes))
+
+
+def _read_file_list(root: Path) -> dict[str, tuple[str, str]]:
+    """Return the patient and the study of each file in the list of records, by its path relative to ``root``."""
+    folder = "files/" if (root / "files").is_dir() else ""
+    return {
+        folder + path.lstrip("/").removeprefix("files/"): (strip_decimal_zeros(subject), strip_decimal_zeros(study))
+        for subject, study, path in iterate_rows(root, RECORDS, "subject_id", "study_id", "dicom_filepath")
+    }
+
+
+def _build_case(
+    file: ExportFile, root: Path, config: MimicConfig, view_by_stem: Mapping[str, str], day_by_study: Mapping[str, str]
+) -> Case:
+    """Return the case of one cine, without labels."""
+    record = file.record
+    stem = _get_stem(file.name)
+    return Case(
+        case_id=stem,
+        group_id=record.patient,
+        study_id=file.study,
+        split=assign_split(record.patient) if config.fixed_split else None,
+        streams={"video": Source(reader="dicom", paths=(str(root / file.name),))},
+        frames=record.frames,
+        fps=record.fps,
+        spacing=record.spacing,
+        regions=record.regions,
+        modality="US",
+        times_s=record.times_s,
+        view=view_by_stem.get(stem, record.view),
+        visit_time=day_by_study.get(file.study, ""),
+        metadata=record.metadata,
+    )

@@ -102,18 +102,15 @@ def build_report(
     groups += [_build_volume_group(views, algorithm, agreement) for views in _iterate_view_sets(entries)]
     cines = [cine for _, used in entries for cine in used]
     device = sr.DeviceObserverIdentifyingAttributes(model.make_uid("device"), name=model.name)
-    is_echocardiography = any(group.sites for group in groups) or any(
-        cine.is_ultrasound and cine.view for cine in cines
-    )
+    has_cardiac_measurements = any(group.sites for group in groups)
+    has_echo_view = any(cine.is_ultrasound and cine.view for cine in cines)
+    is_echocardiography = has_cardiac_measurements or has_echo_view
     (content,) = sr.MeasurementReport(
         sr.ObservationContext(observer_device_context=sr.ObserverContext(codes.DCM.Device, device)),
         procedure_reported=codes.SCT.Echocardiography if is_echocardiography else codes.SCT.ImagingProcedure,
         imaging_measurements=[_build_group_content(group, number, model) for number, group in enumerate(groups, 1)],
     )
-    # The cines of one study may have several patient ids. Patient and study are copied from one with the commonest.
-    ids = Counter(str(cine.header.get("PatientID")) for cine in cines)
-    patient_source = max(cines, key=lambda cine: ids[str(cine.header.get("PatientID"))])
-    dataset = create_result_object("report", uid.EnhancedSRStorage, patient_source.header, model)
+    dataset = create_result_object("report", uid.EnhancedSRStorage, _choose_patient_header(cines), model)
     dataset.update(content)
     dataset.CompletionFlag = "COMPLETE"
     dataset.VerificationFlag = "UNVERIFIED"
@@ -123,6 +120,12 @@ def build_report(
     files = [file for cine in cines for file in cine.files]
     dataset.CurrentRequestedProcedureEvidenceSequence, _ = collect_evidence(files, content, dataset.StudyInstanceUID)
     return dataset
+
+
+def _choose_patient_header(cines: Sequence[SourceCine]) -> Dataset:
+    """Return the header to copy patient and study from: that of a cine with the study's commonest patient id."""
+    id_counts = Counter(str(cine.header.get("PatientID")) for cine in cines)
+    return max(cines, key=lambda cine: id_counts[str(cine.header.get("PatientID"))]).header
 
 
 def supersede(dataset: Dataset, earlier: Dataset) -> None:
@@ -170,9 +173,10 @@ def _build_prediction_group(
     if findings.unmeasured:
         group.comments.append(f"Left ventricle not measured: {findings.unmeasured}.")
     for output in outputs:
-        if output.name in findings.decided:
+        has_predicted_classes = output.name in findings.decided
+        if has_predicted_classes:
             _add_classes(group, output, findings)
-        elif output.name in findings.answers:
+        elif output.name in findings.answers:  # the predicted values
             _add_numbers(group, output, findings.answers[output.name])
     return group
 
@@ -194,9 +198,11 @@ def _add_numbers(group: _MeasurementGroup, output: OutputSpec, values: Sequence[
 def identify_quantity(output: OutputSpec, index: int) -> EchoQuantity | None:
     """Return the quantity that a regression target represents; None if its meaning or unit is uncertain.
 
-    A model does not record units, so the mean over its training cases must be typical in the quantity's unit.
+    A model does not record units, so the mean over its training cases must be typical in the quantity's unit. For
+    example, an ejection fraction with a mean of 55 is in %, and one with a mean of 0.55 gets no standard code.
     """
     quantity = find_quantity(output.classes[index])
+    # `codes` are by method of measurement. A prediction has no method, so it needs the code under the empty key.
     if quantity is None or "" not in quantity.codes or not output.center:
         return None
     low, high = quantity.typical_range
@@ -224,25 +230,29 @@ def _add_classes(group: _MeasurementGroup, output: OutputSpec, findings: StoredF
 
 
 def _get_class_code(name: str) -> Code:
-    """Return the code of a class. An alias is not enough for a diagnosis: ASD also means adult spinal deformity."""
+    """Return the standard code of a class with an unambiguous name, and else a private code.
+
+    An abbreviation is not enough: ASD may be an atrial septal defect or an adult spinal deformity.
+    """
     known_term = find_term(name)
     if known_term is None:
         return make_code(name)
     # The codes of these two views imply "long axis", which their names do not.
     is_name_ambiguous = known_term.kind == "structure" or known_term.name in ("subcostal", "suprasternal")
     exact_names = (known_term.meaning,) if is_name_ambiguous else (known_term.meaning, known_term.name)
-    return make_code(name, known_term if fold_name(name) in map(fold_name, exact_names) else None)
+    is_exact_name = fold_name(name) in map(fold_name, exact_names)
+    return make_code(name, known_term if is_exact_name else None)
 
 
 def _iterate_view_sets(entries: Sequence[CaseFindings]) -> Iterator[list[CaseFindings]]:
-    """Yield each measured cine by itself, and for each stage the pair for biplane volumes.
+    """Yield the cines of each volume measurement: each measured cine alone, then a biplane pair per stress stage.
 
     The values of one cine are those of the tables. Those of a pair are computed as for ``biplane.csv``.
     """
     yield from ([(findings, cines)] for findings, cines in entries if findings.values)
     stages: dict[str, list[CaseFindings]] = {}
     for findings, cines in entries:
-        if findings.discs:
+        if findings.discs:  # the ventricle's diameters for Simpson's method of discs
             stages.setdefault(cines[0].stage, []).append((findings, cines))
     for stage_entries in stages.values():
         views = [cines[0].view for _, cines in stage_entries]
@@ -275,7 +285,16 @@ def _build_volume_group(
     prefix = "biplane/" if len(views) > 1 else ""
     reported_columns = [f"{prefix}{value.column}" for value in values if not value.withheld]
     group.comments += warn_of_measurements(agreement, reported_columns)
-    ef, edv, esv = (_find_value(values, name) for name in ("ejection_fraction", "edv", "esv"))
+    _add_volumes(group, values, method)
+    group.comments += [_describe_measured_frames(findings, cine) for findings, (cine,) in views]
+    return group
+
+
+def _add_volumes(group: _MeasurementGroup, values: Sequence[Value], method: str) -> None:
+    """Add the ejection fraction and the end-diastolic and end-systolic volumes, or the reason for withholding them."""
+    ef = _find_value(values, "ejection_fraction")
+    edv = _find_value(values, "edv")
+    esv = _find_value(values, "esv")
     for quantity, value in ((EF, ef), (EDV, edv), (ESV, esv)):
         if not value.withheld:
             group.add_coded(quantity, value.value, method)
@@ -283,11 +302,12 @@ def _build_volume_group(
         group.comments.append(f"No {'ejection fraction or ' if ef.withheld else ''}volumes: {edv.withheld}.")
     elif esv.withheld:
         group.comments.append(f"No end-systolic volume: {esv.withheld}.")
-    for findings, (cine,) in views:
-        # DICOM counts frames from 1.
-        largest, smallest = (frame + 1 for frame in _find_value(findings.values, "ejection_fraction").frames)
-        group.comments.append(f"{cine.view.upper()}: largest in frame {largest}, smallest in frame {smallest}.")
-    return group
+
+
+def _describe_measured_frames(findings: StoredFindings, cine: SourceCine) -> str:
+    """Say in which frames the ventricle is largest and smallest. DICOM counts frames from 1."""
+    largest, smallest = _find_value(findings.values, "ejection_fraction").frames
+    return f"{cine.view.upper()}: largest in frame {largest + 1}, smallest in frame {smallest + 1}."
 
 
 def _find_value(values: Sequence[Value], name: str) -> Value:

@@ -64,6 +64,22 @@ class _Study:
     names_and_birth_dates: set[tuple[str, str]] = field(default_factory=set, repr=False)
     instance_uids: set[str] = field(default_factory=set, repr=False)
 
+    def add(self, case: Case, folder: Path, cines: Sequence[SourceCine]) -> None:
+        """Add a case, and the identifiers in the headers of its cines."""
+        self.cases.append((case, folder))
+        for file in (file for cine in cines for file in cine.files):
+            self.patient_ids.add(str(file.get("PatientID") or "").strip())
+            name = str(file.get("PatientName") or "").rstrip("^ ").casefold()
+            self.names_and_birth_dates.add((name, str(file.get("PatientBirthDate") or "")))
+            self.instance_uids.add(str(file.SOPInstanceUID))
+
+    def has_one_person(self) -> bool:
+        """Return whether all files have the same name and birth date, and not both are empty."""
+        if len(self.names_and_birth_dates) != 1:
+            return False
+        ((name, birth_date),) = self.names_and_birth_dates
+        return bool(name or birth_date)
+
 
 class DicomWriter:
     """A `medvid.prediction.results.Writer` of binary Segmentations, overlays and reports.
@@ -79,15 +95,8 @@ class DicomWriter:
     def __init__(self, request: PredictRequest) -> None:
         _check_request(request)
         self.request = request
-        model = request.model
-        # `request.made` describes the model and the settings. Its hashes tell apart the results of different weights.
-        version = f"{model.version} {request.made['model']['weights'][:8]}"
-        if model.calibration:
-            version += f" calibration {request.made['model']['calibration'][:8]}"
         self.comments = [f"{note}." for note in request.notes]
-        self.model_identity = ModelIdentity(
-            to_long_string(model.name), to_long_string(version), hash_value(request.made)
-        )
+        self.model_identity = _identify_model(request)
         # `predict` may hand back prepared copies of the videos, but the headers must be read from the originals.
         self.original_cases = {self._get_video_key(video): case for case, _ in request.cases for video in case.videos}
         self.studies: dict[str, _Study] = {}
@@ -97,7 +106,8 @@ class DicomWriter:
             for case, folder in request.progress.track(request.cases, "headers"):
                 self._add_case(case, folder)
         for name in self.studies:
-            self._check_study(name)
+            self._check_patient(name)
+            self._check_earlier_report(name)
         for mode, count in self.skipped_modes.items():
             request.progress.note(
                 f"no DICOM results for {counted(count, 'case')} of {mode}. If the model is made for that, "
@@ -106,6 +116,7 @@ class DicomWriter:
 
     def write(self, predicted: Predicted) -> None:
         """Write the Segmentation and the overlay of a case, and keep its findings for the report."""
+        # A study that is predicted as a whole gets its Segmentation and overlay on one of its videos.
         lead_video = choose_leading_video(predicted.case, predicted.scored) if predicted.scored else predicted.case
         cines = _read_cines(self.original_cases[self._get_video_key(lead_video)])
         cine = next(cine for cine in cines if cine.case.case_id == lead_video.case_id)
@@ -124,9 +135,8 @@ class DicomWriter:
             if predicted.video:
                 datasets["overlay"] = build_overlay(cine, lead_video, predicted, self.model_identity)
             for kind, dataset in datasets.items():
-                save_dicom(
-                    dataset, self._get_study_folder(cine.study) / f"{self._make_cine_pseudonym(cine)}-{kind}.dcm"
-                )
+                file_name = f"{self._make_cine_pseudonym(cine)}-{kind}.dcm"
+                save_dicom(dataset, self._get_study_folder(cine.study) / file_name)
         write_json(predicted.folder / FINDINGS, asdict(findings))
 
     def finish(self) -> None:
@@ -173,7 +183,7 @@ class DicomWriter:
                     f"The prediction for {case.case_id} would mix {len(values)} {noun}, say the DICOM headers. Give "
                     "each its own study_id, or set study.pool=none."
                 )
-        modes = [cine.unexpected_mode for cine in cines]
+        modes = [cine.unexpected_mode for cine in cines]  # such as "M-mode"; empty for a cine that suits the model
         if all(modes):
             self.skipped_modes[modes[0]] += 1
             return
@@ -183,13 +193,7 @@ class DicomWriter:
                 "collect, or set study.pool=none."
             )
         self._check_stored_findings(folder, cines)
-        study = self.studies.setdefault(cines[0].study, _Study())
-        study.cases.append((case, folder))
-        for file in (file for cine in cines for file in cine.files):
-            study.patient_ids.add(str(file.get("PatientID") or "").strip())
-            name = str(file.get("PatientName") or "").rstrip("^ ").casefold()
-            study.names_and_birth_dates.add((name, str(file.get("PatientBirthDate") or "")))
-            study.instance_uids.add(str(file.SOPInstanceUID))
+        self.studies.setdefault(cines[0].study, _Study()).add(case, folder, cines)
 
     def _check_stored_findings(self, folder: Path, cines: Sequence[SourceCine]) -> None:
         """When a command is resumed, check that the findings of a finished case still belong to the same cines."""
@@ -204,31 +208,36 @@ class DicomWriter:
                 f"{folder} was predicted with another header, view, spacing or pseudonym key. Choose another --out."
             )
 
-    def _check_study(self, name: str) -> None:
-        """Reject a study with several patients, or one whose report would replace a report on other cines."""
+    def _check_patient(self, name: str) -> None:
+        """Reject a study with several patient ids, unless they evidently belong to one person."""
         study = self.studies[name]
-        if len(study.patient_ids) > 1:
-            # Several ids are accepted only if all files have the same name and birth date, and not both are empty.
-            is_one_person = len(study.names_and_birth_dates) == 1 and any(next(iter(study.names_and_birth_dates)))
-            if not is_one_person:
-                raise DataError(
-                    f"The videos {join_truncated([case.case_id for case, _ in study.cases])} name one study but "
-                    "several patients. Predict on each patient's videos separately, each with its own --out."
-                )
-            self.request.progress.note(
-                f"study {name} has {len(study.patient_ids)} patient ids; its report takes the most frequent one"
+        if len(study.patient_ids) <= 1:
+            return
+        if not study.has_one_person():
+            raise DataError(
+                f"The videos {join_truncated([case.case_id for case, _ in study.cases])} name one study but "
+                "several patients. Predict on each patient's videos separately, each with its own --out."
             )
-        if earlier := self._read_earlier_report(name):
-            series = earlier[_EVIDENCE][0].ReferencedSeriesSequence
-            reported_uids = {
-                file.ReferencedSOPInstanceUID for one_series in series for file in one_series.ReferencedSOPSequence
-            }
-            is_by_this_model = earlier.SeriesInstanceUID == self.model_identity.make_uid("reports", name)
-            if not is_by_this_model or not reported_uids <= study.instance_uids:
-                raise DataError(
-                    f"{self._get_study_folder(name) / REPORT} covers other cines of its study, or is by another "
-                    "model or with other settings. Predict on the whole study at once, or choose another --out."
-                )
+        self.request.progress.note(
+            f"study {name} has {len(study.patient_ids)} patient ids; its report takes the most frequent one"
+        )
+
+    def _check_earlier_report(self, name: str) -> None:
+        """Reject a study whose report would replace one by another model, or one that covers other cines."""
+        earlier = self._read_earlier_report(name)
+        if not earlier:
+            return
+        all_series = earlier[_EVIDENCE][0].ReferencedSeriesSequence
+        reported_uids = {
+            file.ReferencedSOPInstanceUID for series in all_series for file in series.ReferencedSOPSequence
+        }
+        covers_other_cines = not reported_uids <= self.studies[name].instance_uids
+        is_by_this_model = earlier.SeriesInstanceUID == self.model_identity.make_uid("reports", name)
+        if covers_other_cines or not is_by_this_model:
+            raise DataError(
+                f"{self._get_study_folder(name) / REPORT} covers other cines of its study, or is by another "
+                "model or with other settings. Predict on the whole study at once, or choose another --out."
+            )
 
     def _read_earlier_report(self, study: str) -> Dataset | None:
         path = self._get_study_folder(study) / REPORT
@@ -297,3 +306,13 @@ def _check_request(request: PredictRequest) -> None:
         request.progress.note(
             f"reported without a standard code, as meaning or unit is unknown: {join_truncated(uncoded)}"
         )
+
+
+def _identify_model(request: PredictRequest) -> ModelIdentity:
+    """Return the model's name and version for DICOM. The version includes hashes of the weights and the calibration."""
+    model = request.model
+    provenance = request.made  # describes the model and the settings
+    version = f"{model.version} {provenance['model']['weights'][:8]}"
+    if model.calibration:
+        version += f" calibration {provenance['model']['calibration'][:8]}"
+    return ModelIdentity(to_long_string(model.name), to_long_string(version), hash_value(provenance))

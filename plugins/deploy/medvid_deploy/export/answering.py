@@ -6,13 +6,13 @@ must work with later scripts, so the methods of `Model` that are called here mus
 medvid's own normalisation code runs here without PyTorch. It gets substitutes for the objects that it expects. These
 have only the attributes that are used, which is why many values are typed as ``Any``:
 
-===========================================  ==================================
+===========================================  ===================================
 medvid expects                               it gets
-===========================================  ==================================
+===========================================  ===================================
 `ModelInfo`, the model's description         the result of `_build_model_info`
 `Windows`, for sliding-window inference      `_OnnxWindows`
 `Case` and `Source`, a video and its stream  their namesakes in ``stand_ins.py``
-===========================================  ==================================
+===========================================  ===================================
 
 An `Adaptation` is the normalisation that was chosen for a video, such as a rotation or a change of contrast. If the
 image changes during the video, each temporal segment has its own. A `Preview` tries adaptations on a few windows.
