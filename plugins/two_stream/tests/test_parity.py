@@ -64,7 +64,7 @@ def test_large_enough_for_the_original(size):
 @pytest.mark.parametrize("frames", [16, 17])
 def test_the_originals_head_weighs_frames_as_a_trapezoid(frames):
     """Of a feature that is there in one frame alone, the logit is that frame's share: 1, 2, …, 8, 8, …, 2, 1."""
-    head = golden.Head(1, 2, window=(8, 7, 7), one_logit=True)
+    head = golden.PooledClassifier(1, 2, window=(8, 7, 7), one_logit=True)
     torch.nn.init.ones_(head.proj.weight)
     torch.nn.init.zeros_(head.proj.bias)
     maps = torch.eye(frames)[:, None, :, None, None].expand(-1, -1, -1, 7, 7)
@@ -73,7 +73,7 @@ def test_the_originals_head_weighs_frames_as_a_trapezoid(frames):
     weights = torch.minimum(rising, rising.flip(0))
     torch.testing.assert_close(shares, weights / weights.sum())
     assert weights.sum() == {16: 72, 17: 80}[frames]
-    even = golden.Head(1, 2)
+    even = golden.PooledClassifier(1, 2)
     torch.nn.init.ones_(even.proj.weight)
     torch.testing.assert_close(even(maps)[:, 1], torch.full((frames,), 1 / frames))
 
@@ -81,7 +81,7 @@ def test_the_originals_head_weighs_frames_as_a_trapezoid(frames):
 def test_with_eight_frames_both_heads_agree():
     """The mean over all places is the original's head where it has one window."""
     torch.manual_seed(0)
-    windows, mean = golden.Head(6, 2, window=(8, 7, 7)), golden.Head(6, 2)
+    windows, mean = golden.PooledClassifier(6, 2, window=(8, 7, 7)), golden.PooledClassifier(6, 2)
     mean.load_state_dict(windows.state_dict())
     maps = torch.rand(2, 6, 8, 7, 7)
     torch.testing.assert_close(windows(maps), mean(maps))

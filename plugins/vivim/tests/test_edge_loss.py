@@ -236,11 +236,9 @@ def test_the_term_is_off_without_regressor_and_says_so():
 
 
 def test_the_wrong_edge_head_is_refused():
-    """loss.edge=paper teaches an edge head of 2 channel(s), and the network has 1. Set model.edge=true and model.edge_head=paper."""  # noqa: E501
     loss = build_structure(StructureLossConfig(edge="paper"), masks())
-    with pytest.raises(ConfigError) as error:
+    with pytest.raises(ConfigError, match=r"loss\.edge=paper .* 2 channel.* has 1\..*model\.edge_head=paper"):
         loss.check_training(build(VivimConfig(edge=True, **TINY), masks()), ())
-    assert str(error.value) == test_the_wrong_edge_head_is_refused.__doc__
     with pytest.raises(ConfigError, match="the network has none"):
         loss.check_training(build(VivimConfig(**TINY), masks()), ())
 

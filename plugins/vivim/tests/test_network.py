@@ -210,8 +210,7 @@ def test_start_is_the_original_s():
 
 
 def test_fixed_chunks_refuse_other_lengths():
-    """The spatial-first scan cuts 192 tokens in 5 equal chunks, which is impossible."""
-    with pytest.raises(ConfigError, match=test_fixed_chunks_refuse_other_lengths.__doc__):
+    with pytest.raises(ConfigError, match=r"192 tokens .* 5 equal chunks.*model\.frames=null"):
         vivim(frames=5)({"video": torch.randn(1, 3, 3, 32, 32)})
 
 

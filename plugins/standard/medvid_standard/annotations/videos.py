@@ -207,7 +207,7 @@ def _choose_spellings(drawings: Sequence[Drawing], requested: Sequence[str], not
 
 def _describe_spellings(variants: Sequence[str], name: str) -> str:
     return (
-        f"{list_spellings(sorted(variants))} are taken for one, {name!r}; if they are classes of their own, list all "
+        f"{list_spellings(sorted(variants))} are treated as one name, {name!r}; if they are separate classes, list all "
         "in dataset.classes, or tags in dataset.labels"
     )
 

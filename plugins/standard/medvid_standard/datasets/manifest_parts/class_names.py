@@ -62,7 +62,7 @@ def match_frame_class(label: str, spellings: Mapping[str, str], notes: list[Note
         notes.append(f"frames labelled {label!r} are treated as unlabelled")
     elif strip_decimal_zeros(name) != strip_decimal_zeros(label):
         notes.append(
-            f"the frame labels {quote_spellings([name, label])} are taken for one class; if they are two, list all in "
+            f"the frame labels {quote_spellings([name, label])} are treated as one class; if they are two, list all in "
             "dataset.frame_classes"
         )
     return name

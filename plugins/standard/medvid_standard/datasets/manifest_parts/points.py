@@ -275,7 +275,7 @@ def _group_by_frame(file: PointFile, canonical_names: Mapping[str, str], names: 
             )
         if canonical_names[name] != name:
             file.notes.append(
-                f"the spellings {quote_spellings([canonical_names[name], name])} are taken for one point; "
+                f"the spellings {quote_spellings([canonical_names[name], name])} are treated as one point; "
                 "if they are two, list both in dataset.points"
             )
     coordinates = {(frame, canonical_names[name]): point for (frame, name), point in file.coordinates.items()}

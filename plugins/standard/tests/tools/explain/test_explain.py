@@ -224,7 +224,7 @@ def test_what_should_be_known_before_maps_are_believed(numbered):
     assert list_map_warnings(replace(found, map_sizes={"video": (4, 4, 5)}, completeness_error=None)) == []
     coarse = replace(found, map_sizes={"video": (4, 2, 3), "flow": (3, 4, 4)})
     assert [line.split(" ", 6)[:4] for line in list_map_warnings(coarse)] == [
-        ["maps", "of", "2x3", "places"],
+        ["maps", "of", "2x3", "cells"],
         ["the", "maps", "of", "a"],
     ]
     empty = replace(found, maps={"video": torch.zeros(7, 8, 8)}, completeness_error=None)

@@ -207,7 +207,8 @@ def test_numbered_frames_are_taken_without_listing_the_folder(tmp_path, listings
         assert next(frames).number == number
     assert len(listings) == before
     local = frames.gi_yieldfrom.gi_frame.f_locals
-    assert max(len(value) for value in local.values() if isinstance(value, list | set | dict)) <= 1
+    remembered = [*local.values(), *local["new_images"], *vars(local["watcher"]).values()]
+    assert max(len(value) for value in remembered if isinstance(value, list | set | dict)) <= 1
 
 
 def test_a_number_left_out_is_no_end(tmp_path, listings):
