@@ -108,7 +108,7 @@ def test_validation_cases_are_taken_from_training_where_the_data_set_fixes_none(
         ),
         (
             [case("a", "p", "train"), case("v", split="val"), case("b", "p", "test")],
-            "all 1 training cases.* split.keep_shared=true",
+            "all 1 training cases.*split.keep_shared=true",
         ),
         (
             [replace(case(name, "p", split), recording="r") for name, split in (("a", "train"), ("b", "test"))],

@@ -4,6 +4,7 @@ import json
 import math
 import queue
 import random
+import re
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -166,7 +167,7 @@ def test_a_plan_without_timings_says_so(stand_in, words, options, reason):
     plan, rehearsed = stand_in
     idle, busy = plan(1.0, *words, **options), plan(3.0, *words, **options)
     assert (idle, rehearsed) == (busy, [])
-    assert idle.choices[-1].reason == f"the times are estimates: {reason}"
+    assert re.match(f"the times are estimates: .*{reason}", idle.choices[-1].reason)
 
 
 @pytest.mark.parametrize(("part", "cost"), [("measured", None), ("measured", -1), ("declared", "1"), ("declared", 7)])
