@@ -6,17 +6,22 @@
 
 x is [B,R,L] (batch, channels, length), weight is [G,R,W] (groups, channels, kernel width), and y is [B,G,R,L].
 
-One task handles 16 channels (one SIMD vector, see `lanes`) of one batch entry, for all groups and their scan orders.
-Kernel arguments of type ``int`` that are named after a tensor are its address; 0 means absent. Addresses are in bytes,
-hence the factor 4 for float32, whereas the offsets given to `load` and `store` are in elements.
+A *task* handles 16 channels (one SIMD vector, see `lanes`) of one batch entry. It copies their whole sequence into a
+*tile*, a block of scratch memory with one vector for each position. Each group then convolves that tile in its own scan
+order: with W = 2 and the order 2, 0, 1, the output at position 0 is computed from x at the positions 2 and 0.
+
+Kernel arguments of type ``int`` that are named after a tensor or a tile are its address; 0 means absent. Addresses are
+in bytes, whereas the offsets given to `load` and `store` are in elements.
 """
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from torch import Tensor
 
+from medvid_scan.activations_cpu import sigmoid
 from medvid_scan.lanes import (
+    VECTOR_BYTES,
     allocate_scratch,
     fma,
     kernel,
@@ -24,7 +29,6 @@ from medvid_scan.lanes import (
     load_float,
     load_int,
     run_in_parallel,
-    sigmoid,
     splat,
     store,
     store_float,
@@ -45,18 +49,33 @@ ZERO = np.float32(0)
 ONE = np.float32(1)
 
 
+class _KernelInputs(NamedTuple):
+    """The inputs as kernel arguments.
+
+    Attributes:
+        sizes: B, G, R, L and W.
+        addresses: those of x (with its strides), weight, bias and order.
+        tensors: the tensors at these addresses, which must stay alive during the call.
+        num_tasks: the number of tasks.
+    """
+
+    sizes: tuple[int, int, int, int, int]
+    addresses: tuple[StridedTensor, int, int, int]
+    tensors: tuple[Tensor | None, ...]
+    num_tasks: int
+
+
 def forward(x: Tensor, weight: Tensor, bias: Tensor, order: Tensor | None, y: Tensor) -> None:
     """Fill y; see `conv.grouped_causal_conv`."""
     require_order(order, weight.shape[0], x.shape[2])
-    sizes, tensors, keep_alive = _prepare_arguments(x, weight, bias, order)
-    batch, groups, channels, length, width = sizes
+    inputs = _prepare_inputs(x, weight, bias, order)
+    batch, groups, channels, length, width = inputs.sizes
 
     def run(first: int, end: int) -> None:
         memory = allocate_scratch(_count_scratch_elements(length, width))
-        _forward(first, end, sizes, *tensors, describe_strides(y), get_address(memory))
+        _forward(first, end, inputs.sizes, *inputs.addresses, describe_strides(y), get_address(memory))
 
-    run_in_parallel(run, batch * -(-channels // LANES), batch * groups * channels * length // LANES)
-    del keep_alive
+    run_in_parallel(run, inputs.num_tasks, work=batch * groups * channels * length // LANES)
 
 
 def backward(
@@ -70,17 +89,16 @@ def backward(
     dbias: Tensor,
 ) -> None:
     """Fill dx, dweight and dbias."""
-    sizes, tensors, keep_alive = _prepare_arguments(x, weight, bias, order)
-    batch, groups, channels, length, width = sizes
+    inputs = _prepare_inputs(x, weight, bias, order)
+    batch, groups, channels, length, width = inputs.sizes
     parameter_grads = allocate_scratch(batch, groups, channels, width + 1)  # dweight and dbias of each batch entry
 
     def run(first: int, end: int) -> None:
         memory = allocate_scratch(_count_scratch_elements(length, width))
         outputs = (describe_strides(dx[:, None]), get_address(parameter_grads))
-        _backward(first, end, sizes, *tensors, describe_strides(grad_y), *outputs, get_address(memory))
+        _backward(first, end, inputs.sizes, *inputs.addresses, describe_strides(grad_y), *outputs, get_address(memory))
 
-    run_in_parallel(run, batch * -(-channels // LANES), 3 * batch * groups * channels * length // LANES)
-    del keep_alive
+    run_in_parallel(run, inputs.num_tasks, work=3 * batch * groups * channels * length // LANES)
     summed = parameter_grads.sum(0)
     dweight.copy_(summed[..., :width])
     dbias.copy_(summed[..., width])
@@ -91,28 +109,31 @@ def _count_scratch_elements(length: int, width: int) -> int:
     return (2 * (length + width) + CHUNK + 3 * width + 2) * LANES + CHUNK
 
 
-def _prepare_arguments(
-    x: Tensor, weight: Tensor, bias: Tensor, order: Tensor | None
-) -> tuple[tuple[int, int, int, int, int], tuple[StridedTensor, int, int, int], tuple[Tensor | None, ...]]:
-    """Return the sizes B, G, R, L, W, the kernels' input arguments, and the tensors to keep alive during the call."""
+def _prepare_inputs(x: Tensor, weight: Tensor, bias: Tensor, order: Tensor | None) -> _KernelInputs:
     batch, channels, length = x.shape
     groups, _, width = weight.shape
     weight = weight.contiguous()
     bias = bias.contiguous()
     order = None if order is None else order.contiguous()
-    tensors = (describe_strides(x[:, None]), get_address(weight), get_address(bias), get_address(order))
-    return (batch, groups, channels, length, width), tensors, (weight, bias, order)
+    addresses = (describe_strides(x[:, None]), get_address(weight), get_address(bias), get_address(order))
+    num_vectors = -(-channels // LANES)
+    return _KernelInputs(
+        sizes=(batch, groups, channels, length, width),
+        addresses=addresses,
+        tensors=(weight, bias, order),
+        num_tasks=batch * num_vectors,
+    )
 
 
 @kernel
 def _load_sequence(
-    x: StridedTensor, batch: int, channel: int, num_valid: int, length: int, positions: int, out: int
+    x: StridedTensor, batch: int, channel: int, num_valid: int, length: int, positions: int, out_tile: int
 ) -> None:
-    """Copy all positions of 16 channels, in memory order, into the tile `out` [L,16]."""
+    """Copy all positions of 16 channels, in memory order, into the tile `out_tile` [L,16]."""
     for first in range(0, length, CHUNK):
         steps = min(CHUNK, length - first)
         fill_positions(0, 0, length, first, steps, positions)
-        gather(x, batch, 0, channel, num_valid, 0, positions, steps, out + 4 * first * LANES)
+        gather(x, batch, 0, channel, num_valid, 0, positions, steps, out_tile + first * VECTOR_BYTES)
 
 
 @kernel
@@ -149,30 +170,30 @@ def _forward(
 ) -> None:
     """Compute y for a range of tasks, with the memory at `scratch` divided into tiles."""
     _, groups, channels, length, width = sizes
-    tiles = -(-channels // LANES)
+    num_vectors = -(-channels // LANES)
     x_tile = scratch  # [L+1,16], the last row zeros
-    weight_tile = x_tile + 4 * (length + 1) * LANES
-    bias_tile = weight_tile + 4 * width * LANES
-    out = bias_tile + 4 * LANES
-    positions = out + 4 * CHUNK * LANES
+    weight_tile = x_tile + (length + 1) * VECTOR_BYTES  # [W,16]
+    bias_tile = weight_tile + width * VECTOR_BYTES  # [16]
+    out_tile = bias_tile + VECTOR_BYTES  # [CHUNK,16]
+    positions = out_tile + CHUNK * VECTOR_BYTES  # [CHUNK], the position of each step
     for task in range(first_task, end_task):
-        batch, channel = task // tiles, task % tiles * LANES
-        num_valid = min(LANES, channels - channel)
+        batch, channel = task // num_vectors, task % num_vectors * LANES
+        num_valid = min(LANES, channels - channel)  # the last vector may not be full
         # Load the sequence once; every group then convolves it in its own order, a chunk at a time.
         _load_sequence(x, batch, channel, num_valid, length, positions, x_tile)
         store(x_tile, length * LANES, splat(ZERO))
         for group in range(groups):
             load_transposed(weight, group * channels + channel, num_valid, width, weight_tile)
             load_transposed(bias, group * channels + channel, num_valid, 1, bias_tile)
-            for begin in range(0, length, CHUNK):
-                steps = min(CHUNK, length - begin)
-                fill_positions(order, group, length, begin, steps, positions)
+            for first_step in range(0, length, CHUNK):
+                steps = min(CHUNK, length - first_step)
+                fill_positions(order, group, length, first_step, steps, positions)
                 for s in range(steps):
                     pre_activation = _compute_pre_activation(
-                        order, group, length, begin + s, width, weight_tile, bias_tile, x_tile
+                        order, group, length, first_step + s, width, weight_tile, bias_tile, x_tile
                     )
-                    store(out, s * LANES, pre_activation * sigmoid(pre_activation))
-                scatter(y, batch, group, channel, num_valid, order, positions, steps, out)
+                    store(out_tile, s * LANES, pre_activation * sigmoid(pre_activation))
+                scatter(y, batch, group, channel, num_valid, order, positions, steps, out_tile)
 
 
 @kernel
@@ -191,18 +212,18 @@ def _backward(
 ) -> None:
     """Compute dx, and per batch entry dweight and dbias in `parameter_grads` [B,G,R,W+1], for a range of tasks."""
     _, groups, channels, length, width = sizes
-    tiles = -(-channels // LANES)
-    tile_bytes = 4 * (length + 1) * LANES
+    num_vectors = -(-channels // LANES)
+    tile_bytes = (length + 1) * VECTOR_BYTES
     # Both are [L+1,16]. The last row stands for the zero padding before the start, and absorbs its gradient.
     x_tile, dx_tile = scratch, scratch + tile_bytes
-    weight_tile = dx_tile + tile_bytes
-    dw = weight_tile + 4 * width * LANES
-    dw_chunk = dw + 4 * width * LANES
-    bias_tile = dw_chunk + 4 * width * LANES
-    dy = bias_tile + 4 * LANES
-    positions = dy + 4 * CHUNK * LANES
+    weight_tile = dx_tile + tile_bytes  # [W,16], like the next two
+    dweight = weight_tile + width * VECTOR_BYTES
+    dweight_chunk = dweight + width * VECTOR_BYTES
+    bias_tile = dweight_chunk + width * VECTOR_BYTES  # [16]
+    dy_tile = bias_tile + VECTOR_BYTES  # [CHUNK,16]
+    positions = dy_tile + CHUNK * VECTOR_BYTES
     for task in range(first_task, end_task):
-        batch, channel = task // tiles, task % tiles * LANES
+        batch, channel = task // num_vectors, task % num_vectors * LANES
         num_valid = min(LANES, channels - channel)
         # Load the sequence, and set dx to zero: all groups add to it.
         _load_sequence(x, batch, channel, num_valid, length, positions, x_tile)
@@ -212,40 +233,44 @@ def _backward(
         for group in range(groups):
             load_transposed(weight, group * channels + channel, num_valid, width, weight_tile)
             load_transposed(bias, group * channels + channel, num_valid, 1, bias_tile)
-            load_transposed(0, 0, 0, width, dw)
+            load_transposed(0, 0, 0, width, dweight)  # address 0 fills the tile with zeros
             dbias = splat(ZERO)
-            for begin in range(0, length, CHUNK):
+            for first_step in range(0, length, CHUNK):
                 # Sum chunk by chunk, which loses less precision than one running sum.
-                load_transposed(0, 0, 0, width, dw_chunk)
+                load_transposed(0, 0, 0, width, dweight_chunk)
                 dbias_chunk = splat(ZERO)
-                steps = min(CHUNK, length - begin)
-                fill_positions(order, group, length, begin, steps, positions)
-                gather(grad_y, batch, group, channel, num_valid, order, positions, steps, dy)
+                steps = min(CHUNK, length - first_step)
+                fill_positions(order, group, length, first_step, steps, positions)
+                gather(grad_y, batch, group, channel, num_valid, order, positions, steps, dy_tile)
                 for s in range(steps):
                     # Recompute p_t to get dp_t, and add its terms to dbias, dweight and dx.
                     pre_activation = _compute_pre_activation(
-                        order, group, length, begin + s, width, weight_tile, bias_tile, x_tile
+                        order, group, length, first_step + s, width, weight_tile, bias_tile, x_tile
                     )
-                    gate = sigmoid(pre_activation)
+                    sigmoid_p = sigmoid(pre_activation)
                     # silu' = sigmoid + silu (1 - sigmoid)
-                    grad = load(dy, s * LANES) * fma(pre_activation * gate, splat(ONE) - gate, gate)
+                    grad = load(dy_tile, s * LANES) * fma(pre_activation * sigmoid_p, splat(ONE) - sigmoid_p, sigmoid_p)
                     dbias_chunk = dbias_chunk + grad
                     for j in range(width):
-                        row = _get_position(order, group, length, begin + s - width + 1 + j)
-                        store(dw_chunk, j * LANES, fma(grad, load(x_tile, row * LANES), load(dw_chunk, j * LANES)))
+                        row = _get_position(order, group, length, first_step + s - width + 1 + j)
+                        store(
+                            dweight_chunk,
+                            j * LANES,
+                            fma(grad, load(x_tile, row * LANES), load(dweight_chunk, j * LANES)),
+                        )
                         store(dx_tile, row * LANES, fma(grad, load(weight_tile, j * LANES), load(dx_tile, row * LANES)))
                 for j in range(width):
-                    store(dw, j * LANES, load(dw, j * LANES) + load(dw_chunk, j * LANES))
+                    store(dweight, j * LANES, load(dweight, j * LANES) + load(dweight_chunk, j * LANES))
                 dbias = dbias + dbias_chunk
             # Store this group's dweight and dbias. `bias_tile` now serves as scratch.
             store(bias_tile, 0, dbias)
             for j in range(num_valid):
                 row_start = ((batch * groups + group) * channels + channel + j) * (width + 1)
                 for k in range(width):
-                    store_float(parameter_grads, row_start + k, load_float(dw, k * LANES + j))
+                    store_float(parameter_grads, row_start + k, load_float(dweight, k * LANES + j))
                 store_float(parameter_grads, row_start + width, load_float(bias_tile, j))
         # Write dx back, in memory order.
-        for begin in range(0, length, CHUNK):
-            steps = min(CHUNK, length - begin)
-            fill_positions(0, 0, length, begin, steps, positions)
-            scatter(dx, batch, 0, channel, num_valid, 0, positions, steps, dx_tile + 4 * begin * LANES)
+        for first_step in range(0, length, CHUNK):
+            steps = min(CHUNK, length - first_step)
+            fill_positions(0, 0, length, first_step, steps, positions)
+            scatter(dx, batch, 0, channel, num_valid, 0, positions, steps, dx_tile + first_step * VECTOR_BYTES)
