@@ -1,18 +1,24 @@
 """Checkpoint conversion for SAM (in the layouts of Meta, timm and transformers) and both versions of MediViSTA-SAM.
 
-The model's parameters use Meta's and timm's names. The keys of other layouts are renamed with regular expressions:
+    function       file                                               model.wiring
+    import_meta    SAM, as Meta publishes it                          any
+    import_timm    SAM's image encoder, from timm                     any
+    import_hf      SAM, from transformers                             any
+    import_v1      first version (MediViSTA-SAM, arXiv 2309.13539)    released, paper
+    import_v2      second version (MediViSTA, IEEE JBHI 2025)         fusion
 
-    vision_encoder.layers.0.layer_norm1.weight   (transformers)    ->  image_encoder.blocks.0.norm1.weight
-    image_encoder.blocks.0.mlp.lin1.weight       (Meta)            ->  image_encoder.blocks.0.mlp.fc1.weight
-    mask_decoder.up0.conv.0.weight               (first version)   ->  mask_decoder.up_path.levels.0.merge.0.weight
+``model.wiring`` selects the architecture; a fourth value, ``sam``, is an unmodified SAM with added layers.
 
-Each ``import_*`` function describes its kind of file with a `CheckpointFormat`, and `_load_state` does the loading.
-Loading is strict: every key of a file is either loaded or dropped with a stated reason, and otherwise the file is
-rejected. Position embeddings of another grid size are interpolated, as SAM itself does for other frame sizes.
+Each function describes its kind of file with a `CheckpointFormat`. `_load_state` then takes four steps:
 
-The first version is MediViSTA-SAM (arXiv 2309.13539), and the second is MediViSTA (IEEE JBHI 2025). The setting
-``model.wiring`` selects the architecture: ``released`` and ``paper`` are the first version, ``fusion`` is the second,
-and ``sam`` is an unmodified SAM with added layers.
+1. Drop the keys that the model does not use. `unmatched_keys` lists them, with the reasons.
+2. Rename the others to the model's names, which are Meta's and timm's::
+
+       vision_encoder.layers.0.layer_norm1.weight  (transformers)  ->  image_encoder.blocks.0.norm1.weight
+       image_encoder.blocks.0.mlp.lin1.weight      (Meta)          ->  image_encoder.blocks.0.mlp.fc1.weight
+
+3. Interpolate position embeddings of another grid size, and convert an RGB patch embedding for a grey model.
+4. Load strictly: a key that is neither loaded nor dropped with a reason makes the file invalid.
 """
 
 import fnmatch
@@ -31,17 +37,33 @@ from medvid_medivista_sam.config import VARIANTS
 from medvid_medivista_sam.network.encoder import SAM_MEAN, SAM_STD
 from medvid_medivista_sam.network.layers import resize_positions
 from medvid_medivista_sam.network.model import MediViSTA
+from medvid_medivista_sam.unmatched_keys import (
+    FIRST_VERSION_UNUSED,
+    INTACT_WIRING_ADDED_KEYS,
+    IOU_HEAD_KEYS,
+    MULTIMASK_KEYS,
+    PUBLISHED_WIRING_ADDED_KEYS,
+    SAM_MASK_HEAD_KEYS,
+    SECOND_VERSION_UNUSED,
+    WIRING_DEPENDENT_KEYS,
+    WIRING_WARNINGS,
+    DropReasons,
+)
 
 ENCODER_PREFIX = "image_encoder."
 
 _PATCH_WEIGHT_KEY = "image_encoder.patch_embed.proj.weight"
 _PATCH_BIAS_KEY = "image_encoder.patch_embed.proj.bias"
 
+UNUSED_BLOCK_REASON = "model.wiring=released uses only the last encoder block, as the published code does"
+
+_MEDIVISTA_HINT = (
+    "The output must have as many classes as the file has mask_tokens, and model.variant must match the file's size."
+)
+
 Shape = tuple[int, ...]
 RenameRule = tuple[str, str | Callable[[re.Match[str]], str]]
 """The pattern and the replacement of `re.sub`."""
-DropReasons = Mapping[str, str]
-"""Glob patterns of checkpoint keys, each with the reason for dropping them, which the import report prints."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,107 +126,9 @@ class SamReport(ImportReport):
         return "\n".join(lines)
 
 
-# Rules that several formats share.
+# -- Rename rules: from the keys of a file to those of the model
 
 _MLP_RULE: RenameRule = (r"^(image_encoder\.blocks\.\d+\.mlp)\.lin", r"\1.fc")
-
-IOU_HEAD_KEYS: DropReasons = {
-    "mask_decoder.iou_prediction_head.*": "the model does not use SAM's predicted mask quality",
-}
-
-UNUSED_BLOCK_REASON = "model.wiring=released uses only the last encoder block, as the published code does"
-
-# Checkpoints of SAM itself, loaded into wiring=sam.
-
-MULTIMASK_KEYS: DropReasons = {
-    "mask_decoder.output_hypernetworks_mlps.[123].*": "the model does not use SAM's three alternative masks",
-}
-
-INTACT_WIRING_ADDED_KEYS = (
-    "image_encoder.factors.*",
-    "image_encoder.blocks.*.temporal.*",
-    "image_encoder.blocks.*.cores.*",
-    "pixel_branch.*",
-    "detail.*",
-    "temporal_stage.*",
-    "mask_decoder.class_*",
-    "mask_decoder.refine.*",
-)
-
-# Checkpoints of SAM itself, loaded into a published wiring (released, paper or fusion), which replaces parts of SAM.
-
-_MASK_HEAD_REASON = "the model predicts one mask per class instead of SAM's masks"
-SAM_MASK_HEAD_KEYS: DropReasons = {
-    "mask_decoder.mask_tokens.*": _MASK_HEAD_REASON,
-    "mask_decoder.output_hypernetworks_mlps.*": _MASK_HEAD_REASON,
-}
-"""These are never loaded, although the model has keys of the same names."""
-
-WIRING_DEPENDENT_KEYS: DropReasons = {
-    "image_encoder.blocks.*.attn.rel_pos_?": "the blocks have no relative positions",
-    "image_encoder.head.*": "timm's classifier",
-    "image_encoder.pos_embed": "the encoder has sinusoidal positions instead",
-    "image_encoder.patch_embed.*": "the encoder has a convolutional stem instead",
-    "image_encoder.neck.*": "the encoder ends in a convolution of its own",
-    "mask_decoder.output_upscaling.*": "the decoder has different upsampling layers",
-}
-"""Layers of SAM that the model may lack, depending on its wiring."""
-
-PUBLISHED_WIRING_ADDED_KEYS = (
-    "image_encoder.stem.*",
-    "image_encoder.out_conv.*",
-    "image_encoder.branch.*",
-    "image_encoder.factors.*",
-    "image_encoder.blocks.*.temporal*",
-    "image_encoder.blocks.*.cross*",
-    "image_encoder.blocks.*.adapter*",
-    "image_encoder.blocks.*.cores*",
-    "mask_decoder.up_path.*",
-    "mask_decoder.mask_tokens.*",
-    "mask_decoder.output_hypernetworks_mlps.*",
-    "mask_decoder.output_upscaling.[4679].*",  # SAM upsamples in two steps, the model in four
-)
-
-WIRING_WARNINGS: Mapping[str, str] = {
-    "paper": (
-        "drops SAM's neck and mask head and, unless model.mlp_residual is set, a skip connection of every block: "
-        "without model.start=quick, almost no image signal reaches the decoder, and prompts must be learned anew"
-    ),
-    "released": (
-        "keeps only the last block of SAM's encoder, which it feeds from a new stem, and drops SAM's mask head: "
-        "SAM's features are lost, and prompts must be learned anew"
-    ),
-    "fusion": "keeps SAM's encoder but drops its mask head: prompts must be learned anew",
-}
-"""For each published wiring, what is lost of SAM's pretraining."""
-
-
-def import_meta(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
-    """Load SAM from Meta's files (``sam_vit_b_01ec64.pth``, and those of vit_l and vit_h).
-
-    The modules that MediViSTA adds keep their initial weights. Only ``wiring=sam`` loads SAM's mask head.
-
-    Raises:
-        CheckpointError: the file is of another variant, or keys are missing, unexpected or of another shape; the model
-            is unchanged.
-    """
-    hint = "Is it a file of SAM as Meta publishes it? model.variant must name its size."
-    return _load_sam(state, model, name="Meta SAM", hint=hint, rename_rules=[_MLP_RULE])
-
-
-def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
-    """Load SAM's image encoder from timm's weights (``samvit_base_patch16.sa1b`` and its larger versions).
-
-    Such files have neither prompt encoder nor mask decoder: both stay as initialised.
-
-    Raises:
-        CheckpointError: as `import_meta`.
-    """
-    hint = "Is it timm's samvit_base_patch16, samvit_large_patch16 or samvit_huge_patch16? model.variant must fit."
-    prefixed_state = {ENCODER_PREFIX + key: value for key, value in state.items()}
-    missing_modules = ("prompt_encoder.*", "mask_decoder.*")
-    return _load_sam(prefixed_state, model, name="timm SAM", hint=hint, missing_modules=missing_modules)
-
 
 TRANSFORMERS_RULES: Sequence[RenameRule] = (
     (r"^vision_encoder\.layers\.(\d+)\.layer_norm", r"image_encoder.blocks.\1.norm"),
@@ -233,24 +157,6 @@ TRANSFORMERS_RULES: Sequence[RenameRule] = (
     (r"(hypernetworks_mlps\.\d)\.layers\.0\.", r"\1.layers.1."),
     (r"(hypernetworks_mlps\.\d)\.proj_in\.", r"\1.layers.0."),
     (r"(hypernetworks_mlps\.\d)\.proj_out\.", r"\1.layers.2."),
-)
-
-
-def import_hf(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
-    """Load SAM from the weights of transformers' ``SamModel`` (``facebook/sam-vit-base`` and its larger versions).
-
-    Raises:
-        CheckpointError: as `import_meta`.
-    """
-    hint = "Is it the model.safetensors of transformers' SamModel? model.variant must name its size."
-    renamed_state = {rename_key(key, TRANSFORMERS_RULES): value for key, value in state.items()}
-    return _load_sam(renamed_state, model, name="transformers SAM", hint=hint)
-
-
-# Checkpoints of MediViSTA's own two versions.
-
-_MEDIVISTA_HINT = (
-    "The output must have as many classes as the file has mask_tokens, and model.variant must match the file's size."
 )
 
 _FILE_UP_LEVEL = r"^mask_decoder\.up(\d)\."
@@ -287,18 +193,66 @@ FIRST_VERSION_RULES: Sequence[RenameRule] = (
     (r"^mask_decoder\.ch_adjust1\.", "mask_decoder.up_path.final."),
 )
 
-FIRST_VERSION_UNUSED: DropReasons = {
-    "image_encoder.pos_embed": "never used by the published code",
-    "image_encoder.patch_embed.*": "never used by the published code",
-    "image_encoder.neck.*": "never used by the published code",
-    "image_encoder.blocks.*.cross_frame_attention.*": "never used by the published code",
-    "mask_decoder.up3.*": "never used by the published code",
-    "*.penc.inv_freq": "the model computes its position embeddings",
-    "image_encoder.blocks.*.temporal_*": "model.temporal is off",
-    "image_encoder.blocks.*.MLP_Adapter.*": "model.adapter is off",
-    "mask_decoder.up?.*": "model.up_path selects different upsampling layers",
-    "mask_decoder.ch_adjust*": "model.up_path selects different upsampling layers",
-}
+SECOND_VERSION_RULES: Sequence[RenameRule] = (
+    _MLP_RULE,
+    (r"^image_encoder\.Conv\.conv\.", "image_encoder.branch.conv."),
+    (r"^image_encoder\.msag\.pointwiseConv\.", "image_encoder.branch.gate.point."),
+    (r"^image_encoder\.msag\.ordinaryConv\.", "image_encoder.branch.gate.plain."),
+    (r"^image_encoder\.msag\.dilationConv\.", "image_encoder.branch.gate.dilated."),
+    (r"^image_encoder\.msag\.voteConv\.", "image_encoder.branch.gate.vote."),
+    (r"^image_encoder\.cnn_embed\.downs\.(\d)\.maxpool_conv\.", r"image_encoder.branch.embed.\1."),
+    (r"^(image_encoder\.blocks\.\d+)\.Space_Adapter\.", r"\1.cross.attention."),
+    (r"^(image_encoder\.blocks\.\d+)\.refine_Adapter\.conv\.", r"\1.cross.refine."),
+    (r"^(image_encoder\.blocks\.\d+)\.Temporal_Adapter\.", r"\1.temporal."),
+)
+
+
+def rename_key(key: str, rules: Sequence[RenameRule]) -> str:
+    """Apply the rules to a key, one after the other."""
+    for pattern, replacement in rules:
+        key = re.sub(pattern, replacement, key)
+    return key
+
+
+# -- One importer for each kind of file
+
+
+def import_meta(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
+    """Load SAM from Meta's files (``sam_vit_b_01ec64.pth``, and those of vit_l and vit_h).
+
+    The modules that MediViSTA adds keep their initial weights. Only ``wiring=sam`` loads SAM's mask head.
+
+    Raises:
+        CheckpointError: the file is of another variant, or keys are missing, unexpected or of another shape; the model
+            is unchanged.
+    """
+    hint = "Is it a file of SAM as Meta publishes it? model.variant must name its size."
+    return _load_sam(state, model, name="Meta SAM", hint=hint, rename_rules=[_MLP_RULE])
+
+
+def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
+    """Load SAM's image encoder from timm's weights (``samvit_base_patch16.sa1b`` and its larger versions).
+
+    Such files have neither prompt encoder nor mask decoder: both stay as initialised.
+
+    Raises:
+        CheckpointError: as `import_meta`.
+    """
+    hint = "Is it timm's samvit_base_patch16, samvit_large_patch16 or samvit_huge_patch16? model.variant must fit."
+    prefixed_state = {ENCODER_PREFIX + key: value for key, value in state.items()}
+    missing_modules = ("prompt_encoder.*", "mask_decoder.*")
+    return _load_sam(prefixed_state, model, name="timm SAM", hint=hint, missing_modules=missing_modules)
+
+
+def import_hf(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
+    """Load SAM from the weights of transformers' ``SamModel`` (``facebook/sam-vit-base`` and its larger versions).
+
+    Raises:
+        CheckpointError: as `import_meta`.
+    """
+    hint = "Is it the model.safetensors of transformers' SamModel? model.variant must name its size."
+    renamed_state = {rename_key(key, TRANSFORMERS_RULES): value for key, value in state.items()}
+    return _load_sam(renamed_state, model, name="transformers SAM", hint=hint)
 
 
 def import_v1(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
@@ -328,29 +282,6 @@ def import_v1(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
     return _load_state(state, model, file_format)
 
 
-SECOND_VERSION_RULES: Sequence[RenameRule] = (
-    _MLP_RULE,
-    (r"^image_encoder\.Conv\.conv\.", "image_encoder.branch.conv."),
-    (r"^image_encoder\.msag\.pointwiseConv\.", "image_encoder.branch.gate.point."),
-    (r"^image_encoder\.msag\.ordinaryConv\.", "image_encoder.branch.gate.plain."),
-    (r"^image_encoder\.msag\.dilationConv\.", "image_encoder.branch.gate.dilated."),
-    (r"^image_encoder\.msag\.voteConv\.", "image_encoder.branch.gate.vote."),
-    (r"^image_encoder\.cnn_embed\.downs\.(\d)\.maxpool_conv\.", r"image_encoder.branch.embed.\1."),
-    (r"^(image_encoder\.blocks\.\d+)\.Space_Adapter\.", r"\1.cross.attention."),
-    (r"^(image_encoder\.blocks\.\d+)\.refine_Adapter\.conv\.", r"\1.cross.refine."),
-    (r"^(image_encoder\.blocks\.\d+)\.Temporal_Adapter\.", r"\1.temporal."),
-)
-
-SECOND_VERSION_UNUSED: DropReasons = {
-    "image_encoder.blocks.*.Space_Adapter.*": "used only in global blocks, with model.cross_branch",
-    "image_encoder.blocks.*.refine_Adapter.*": "used only between global blocks, with model.cross_branch",
-    "image_encoder.blocks.*.Temporal_Adapter.*": "model.temporal is off",
-    "image_encoder.Conv.*": "model.cross_branch is off",
-    "image_encoder.msag.*": "model.cross_branch is off",
-    "image_encoder.cnn_embed.*": "model.cross_branch is off",
-}
-
-
 def import_v2(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
     """Load the second version's state dict, for ``wiring=fusion``; unpublished parts stay as initialised.
 
@@ -372,6 +303,9 @@ def import_v2(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
     return _load_state(state, model, file_format)
 
 
+# -- Loading
+
+
 def _load_sam(
     state: Mapping[str, Tensor],
     model: nn.Module,
@@ -381,7 +315,11 @@ def _load_sam(
     rename_rules: Sequence[RenameRule] = (),
     missing_modules: Sequence[str] = (),
 ) -> SamReport:
-    """Load a checkpoint of SAM itself, which may lack ``missing_modules``. `CheckpointFormat` explains the rest."""
+    """Load a checkpoint of SAM itself, and warn if the model's wiring loses some of its pretraining.
+
+    ``missing_modules`` are glob patterns of SAM's own keys that the file lacks. The other arguments are fields of
+    `CheckpointFormat`.
+    """
     wiring = _require_medivista(model).config.wiring
     keeps_sam_intact = wiring == "sam"
     dropped_head_keys = MULTIMASK_KEYS if keeps_sam_intact else SAM_MASK_HEAD_KEYS
@@ -413,18 +351,47 @@ def _load_state(state: Mapping[str, Tensor], model: nn.Module, file_format: Chec
     kept_state = {key: tensor for key, tensor in state.items() if key not in reason_by_dropped_key}
     renamed_state = _rename_to_model_keys(kept_state, file_format.rename_rules, model_state)
     resized_state, resized = _resize_to_model(renamed_state, model_state)
+    converted_state = _match_input_channels(resized_state, model_state)
     report = load_strictly(
         model,
-        _match_input_channels(resized_state, model_state),
+        converted_state,
         source=file_format.name,
         dead=file_format.dropped_if_unmatched,
         fresh=file_format.not_in_file,
         hint=file_format.hint,
     )
 
+    # Extend the report with what was dropped and resized before loading.
     report_fields = {field.name: getattr(report, field.name) for field in fields(report)}
     report_fields["dropped"] = (*reason_by_dropped_key.items(), *report.dropped)
     return SamReport(**report_fields, resized=resized)
+
+
+def _require_medivista(model: nn.Module) -> MediViSTA:
+    if not isinstance(model, MediViSTA):
+        raise CheckpointError(f"These weights are for MediViSTA-SAM; the model is {type(model).__name__}.")
+    return model
+
+
+def _check_variant(state: Mapping[str, Tensor], model: MediViSTA, source: str) -> None:
+    """Reject a checkpoint of another encoder size with one clear message, rather than one error per key."""
+    block_indices = {int(match[1]) for key in state if (match := re.match(r"image_encoder\.blocks\.(\d+)\.", key))}
+    norm_weight = state.get("image_encoder.blocks.0.norm1.weight")
+    if not block_indices or norm_weight is None:
+        raise CheckpointError(f"The file holds no image encoder of the kind {source}: it has no block 0.")
+    file_size = EncoderSize(depth=len(block_indices), width=len(norm_weight))
+    model_size = EncoderSize(depth=model.image_encoder.shape.depth, width=model.image_encoder.shape.dim)
+    if file_size == model_size:
+        return
+    variant_by_size = {EncoderSize(variant.depth, variant.dim): name for name, variant in VARIANTS.items()}
+    if file_size in variant_by_size:
+        advice = f"Set model.variant={variant_by_size[file_size]}."
+    else:
+        advice = "No model.variant is of that size."
+    raise CheckpointError(
+        f"The file ({source}) has {file_size.depth} blocks of width {file_size.width}, "
+        f"the model {model_size.depth} of width {model_size.width}. {advice}"
+    )
 
 
 def _keep_only_last_block(file_format: CheckpointFormat, depth: int) -> CheckpointFormat:
@@ -475,6 +442,15 @@ def _resize_to_model(
     return resized_state, tuple(resized)
 
 
+def _resize_position_embedding(name: str, value: Tensor, shape: torch.Size) -> Tensor:
+    """Interpolate an absolute or relative position embedding. Other tensors are unchanged, and rejected later."""
+    if name == "image_encoder.pos_embed" and value.dim() == 4 and value.shape[3] == shape[3]:
+        return resize_positions(value, (shape[1], shape[2]))
+    if ".rel_pos_" in name and value.dim() == 2 and value.shape[1] == shape[1]:
+        return F.interpolate(value.T[None], size=shape[0], mode="linear", align_corners=False)[0].T
+    return value
+
+
 def _match_input_channels(state: dict[str, Tensor], model_state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the state with its RGB patch embedding converted to grey, if the model's patch embedding is grey."""
     model_is_grey = _PATCH_WEIGHT_KEY in model_state and model_state[_PATCH_WEIGHT_KEY].shape[1] == 1
@@ -491,49 +467,9 @@ def convert_patch_embedding_to_grey(weight: Tensor, bias: Tensor) -> tuple[Tenso
 
     SAM sees (255 g - mean) / std in each channel; scale and shift become part of weight [D,1,p,p] and bias [D].
     """
-    mean, std = (weight.new_tensor(values)[:, None, None] for values in (SAM_MEAN, SAM_STD))
-    scaled = weight / std
-    return 255 * scaled.sum(1, keepdim=True), bias - (scaled * mean).sum((1, 2, 3))
-
-
-def _resize_position_embedding(name: str, value: Tensor, shape: torch.Size) -> Tensor:
-    """Interpolate an absolute or relative position embedding. Other tensors are unchanged, and rejected later."""
-    if name == "image_encoder.pos_embed" and value.dim() == 4 and value.shape[3] == shape[3]:
-        return resize_positions(value, (shape[1], shape[2]))
-    if ".rel_pos_" in name and value.dim() == 2 and value.shape[1] == shape[1]:
-        return F.interpolate(value.T[None], size=shape[0], mode="linear", align_corners=False)[0].T
-    return value
-
-
-def rename_key(key: str, rules: Sequence[RenameRule]) -> str:
-    """Apply the rules to a key, one after the other."""
-    for pattern, replacement in rules:
-        key = re.sub(pattern, replacement, key)
-    return key
-
-
-def _require_medivista(model: nn.Module) -> MediViSTA:
-    if not isinstance(model, MediViSTA):
-        raise CheckpointError(f"These weights are for MediViSTA-SAM; the model is {type(model).__name__}.")
-    return model
-
-
-def _check_variant(state: Mapping[str, Tensor], model: MediViSTA, source: str) -> None:
-    """Reject a checkpoint of another encoder size with one clear message, rather than one error per key."""
-    block_indices = {int(match[1]) for key in state if (match := re.match(r"image_encoder\.blocks\.(\d+)\.", key))}
-    norm_weight = state.get("image_encoder.blocks.0.norm1.weight")
-    if not block_indices or norm_weight is None:
-        raise CheckpointError(f"The file holds no image encoder of the kind {source}: it has no block 0.")
-    file_size = EncoderSize(depth=len(block_indices), width=len(norm_weight))
-    model_size = EncoderSize(depth=model.image_encoder.shape.depth, width=model.image_encoder.shape.dim)
-    if file_size == model_size:
-        return
-    variant_by_size = {EncoderSize(variant.depth, variant.dim): name for name, variant in VARIANTS.items()}
-    if file_size in variant_by_size:
-        advice = f"Set model.variant={variant_by_size[file_size]}."
-    else:
-        advice = "No model.variant is of that size."
-    raise CheckpointError(
-        f"The file ({source}) has {file_size.depth} blocks of width {file_size.width}, "
-        f"the model {model_size.depth} of width {model_size.width}. {advice}"
-    )
+    mean = weight.new_tensor(SAM_MEAN)[:, None, None]
+    std = weight.new_tensor(SAM_STD)[:, None, None]
+    scaled_weight = weight / std
+    grey_weight = 255 * scaled_weight.sum(1, keepdim=True)
+    grey_bias = bias - (scaled_weight * mean).sum((1, 2, 3))
+    return grey_weight, grey_bias

@@ -1,9 +1,12 @@
 """Plugin entry point: registers MediViSTA-SAM, SAM 2 and SAM 3 with their recipes, presets and pretrained weights.
 
-Classes and functions are referenced by ``module:name`` strings, so that this module does not import torch.
+The file has three parts: the training settings (recipe and presets), the catalogue of pretrained weights, and the three
+`ModelSpec` that combine them. Classes and functions are referenced by ``module:name`` strings, so that this module does
+not import torch.
 """
 
 from dataclasses import replace
+from typing import NamedTuple
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings, Weights
@@ -12,9 +15,12 @@ MEDVID_PLUGIN_API = (2, 11)
 
 _SAM_CITATION = "Kirillov et al., Segment Anything, ICCV 2023"
 
+# -- Training settings
+
 _METRICS = ("dice", "jaccard", "hausdorff", "hd95", "asd", "assd")
 
-_RECIPE: Settings = {
+# MediViSTA-SAM's defaults. Its presets (tiny, small, full) override them.
+_MEDIVISTA_RECIPE: Settings = {
     # cross-entropy plus 0.5 x soft Dice; both ignore unannotated pixels and frames
     "loss": "dice-ce",
     "loss.dice_weight": 0.5,
@@ -37,7 +43,7 @@ _RECIPE: Settings = {
     "train.batch_size": 4,
 }
 
-_TINY: Settings = {
+_TINY_PRESET: Settings = {
     "model.variant": "tiny",
     "clip.frames": 3,
     "clip.size": (32, 32),
@@ -46,7 +52,7 @@ _TINY: Settings = {
     "train.batch_size": 2,
 }
 
-_SMALL: Settings = {
+_SMALL_PRESET: Settings = {
     "model.variant": "small",
     "clip.frames": 4,
     "clip.size": (96, 96),
@@ -60,8 +66,9 @@ _SMALL: Settings = {
     "train.evaluate_every": 3,
 }
 
-_FULL: Settings = {"model.checkpointing": True}
+_FULL_PRESET: Settings = {"model.checkpointing": True}
 
+# The presets of SAM 2 and SAM 3.
 _TRACKER_PRESETS: dict[str, Settings] = {
     "tiny": {
         "model.weights": "random",
@@ -102,11 +109,12 @@ TRAINABLE = {
         "mask_decoder.output_upscaling",
     ),
 }
-"""Named choices of trained parameters, as patterns of names.
+"""The named sets of parameters that a run may train, as glob patterns. All other parameters are frozen.
 
-``adapters``: everything added to SAM, its prompt encoder and its mask decoder. ``figure``: the parts
-that the first version's figure leaves unfrozen, that is all but norm1, attn, norm2 and mlp of the encoder's blocks.
-``branches``: the convolutional branches, the outputs for classes, and SAM's upscaling (meant for ``wiring=sam``).
+- ``adapters``: everything added to SAM, and SAM's prompt encoder and mask decoder.
+- ``figure``: what the figure in the MediViSTA-SAM paper shows as trained. That is everything except norm1, attn, norm2
+  and mlp of the encoder's blocks.
+- ``branches``: the convolutional branches, the outputs for classes, and SAM's upscaling (meant for ``wiring=sam``).
 """
 
 PROMPT_ONLY_PARAMETERS = (
@@ -116,16 +124,26 @@ PROMPT_ONLY_PARAMETERS = (
 )
 """Parameters that receive no gradient from a clip without prompts."""
 
+# -- Pretrained weights
+#
+# ``Weights.keys`` recognises a local file as one of these checkpoints. It maps regular expressions of keys to a test:
+#     (768,)    such a key exists, and its tensor's shape begins with 768
+#     ()        such a key exists
+#     None      no such key exists
+
 _META_URL = "https://dl.fbaipublicfiles.com"
 _MEDSAM2_URL = "https://huggingface.co/wanglab/MedSAM2"
 
 
-def _describe_meta_sam(variant: str, file: str, *, width: int, megabytes: int) -> Weights:
-    """Describe one of Meta's SAM checkpoints.
+class _PinnedFile(NamedTuple):
+    """One version of a file on the Hugging Face Hub: the repository's commit, and the file's checksum."""
 
-    ``keys`` identifies a local file as this checkpoint. It maps a pattern of keys to the start of the tensor's shape,
-    or to None if no such key may exist.
-    """
+    revision: str
+    sha256: str
+
+
+def _describe_meta_sam(variant: str, file: str, *, width: int, megabytes: int) -> Weights:
+    """Describe one of Meta's SAM checkpoints; ``width`` is the number of channels of its encoder."""
     return Weights(
         name=f"sam-{variant}".replace("_", "-"),
         source="meta",
@@ -137,23 +155,22 @@ def _describe_meta_sam(variant: str, file: str, *, width: int, megabytes: int) -
         trained_on="photographs (SA-1B)",
         keys={
             r"image_encoder\.blocks\.0\.mlp\.lin2\.weight": (width,),
-            # MediViSTA's own files have more in each block
+            # A block has no layers but SAM's own, unlike in the files of MediViSTA.
             r"image_encoder\.blocks\.0\.(?!(norm[12]|attn|mlp)\.).*": None,
         },
         settings={"model.variant": variant},
     )
 
 
-def _describe_hub_sam(variant: str, size: str, *, width: int, megabytes: int, pinned: tuple[str, str]) -> Weights:
-    """Describe a SAM checkpoint in transformers' layout; ``pinned`` holds the commit and the file's checksum."""
-    revision, sha256 = pinned
+def _describe_hub_sam(variant: str, size: str, *, width: int, megabytes: int, pinned: _PinnedFile) -> Weights:
+    """Describe a SAM checkpoint in transformers' layout."""
     return Weights(
         name=f"sam-vit-{size}",
         source="hf",
         file=f"sam-vit-{size}.safetensors",
         repository=f"facebook/sam-vit-{size}",
-        revision=revision,
-        sha256=sha256,
+        revision=pinned.revision,
+        sha256=pinned.sha256,
         page=f"https://huggingface.co/facebook/sam-vit-{size}",
         megabytes=megabytes,
         terms="Apache-2.0",
@@ -180,6 +197,7 @@ def _describe_timm_encoder(variant: str, size: str, *, width: int) -> Weights:
 
 
 def _describe_sam2(variant: str, *, depth: int, megabytes: int) -> Weights:
+    """Describe one of Meta's SAM 2.1 checkpoints, which is recognised by ``depth``, its number of encoder blocks."""
     file = f"sam2.1_hiera_{variant}.pt"
     return Weights(
         name=f"sam2.1-{variant}".replace("_", "-"),
@@ -200,6 +218,7 @@ def _describe_sam2(variant: str, *, depth: int, megabytes: int) -> Weights:
 
 
 def _describe_medsam2(name: str, file: str, trained_on: str) -> Weights:
+    """Describe a checkpoint of MedSAM2: the tiny SAM 2.1, fine-tuned on frames of 512 pixels."""
     base = _describe_sam2("tiny", depth=12, megabytes=156)
     return replace(
         base,
@@ -214,20 +233,20 @@ def _describe_medsam2(name: str, file: str, trained_on: str) -> Weights:
     )
 
 
-_SAM_BASE = (
-    "70c1a07f894ebb5b307fd9eaaee97b9dfc16068f",
-    "892c410e496344e527255ccdcb2cb7244a609acb5389c7c4fdba1288f861c579",
+_SAM_BASE = _PinnedFile(
+    revision="70c1a07f894ebb5b307fd9eaaee97b9dfc16068f",
+    sha256="892c410e496344e527255ccdcb2cb7244a609acb5389c7c4fdba1288f861c579",
 )
-_SAM_LARGE = (
-    "6851e0441005b0fb96f2cc4dfac472f3d1b14af1",
-    "a57e1b13cd1545938dfcbc9fb26df7f60de6650237a9383382a874a623564b81",
+_SAM_LARGE = _PinnedFile(
+    revision="6851e0441005b0fb96f2cc4dfac472f3d1b14af1",
+    sha256="a57e1b13cd1545938dfcbc9fb26df7f60de6650237a9383382a874a623564b81",
 )
-_SAM_HUGE = (
-    "87aecf0df4ce6b30cd7de76e87673c49644bdf67",
-    "edfb0462392541fca9af44ff039bfb32dbd0c939997f3abb77a26e23af7afd7c",
+_SAM_HUGE = _PinnedFile(
+    revision="87aecf0df4ce6b30cd7de76e87673c49644bdf67",
+    sha256="edfb0462392541fca9af44ff039bfb32dbd0c939997f3abb77a26e23af7afd7c",
 )
 
-# files without a checksum are those that we could not download to verify them
+# Only the files in transformers' layout have a verified checksum.
 _SAM_WEIGHTS = (
     _describe_hub_sam("vit_b", "base", width=768, megabytes=375, pinned=_SAM_BASE),
     _describe_hub_sam("vit_l", "large", width=1024, megabytes=1249, pinned=_SAM_LARGE),
@@ -268,6 +287,9 @@ SAM2_WEIGHTS = (
 )
 
 
+# -- The models
+
+
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """Register MediViSTA-SAM, and the video models of SAM 2 and SAM 3."""
@@ -288,11 +310,11 @@ def _describe_medivista() -> ModelSpec:
         # frames in 0..1: the network normalises them itself
         clip=ClipSpec(frames=10, size=(256, 256), multiple=16, channels=1, mean=(0.0,), std=(1.0,)),
         channels="medvid_medivista_sam.config:count_channels",
-        presets={"tiny": _TINY, "small": _SMALL, "full": _FULL},
+        presets={"tiny": _TINY_PRESET, "small": _SMALL_PRESET, "full": _FULL_PRESET},
         candidates=CANDIDATES,
         methods=METHODS,
         implies="medvid_medivista_sam.config:implies",
-        recipe=_RECIPE,
+        recipe=_MEDIVISTA_RECIPE,
         tables=TABLES,
         importers={
             "meta": f"{importer}:import_meta",
@@ -303,7 +325,8 @@ def _describe_medivista() -> ModelSpec:
         },
         trainable=TRAINABLE,
         variant="medvid_medivista_sam.config:describe_variant",
-        unused_parameters=(*PROMPT_ONLY_PARAMETERS, "temporal_stage.*"),  # the stage is trained last
+        # The temporal stage gets no gradient until it is trained, after the rest of the network.
+        unused_parameters=(*PROMPT_ONLY_PARAMETERS, "temporal_stage.*"),
         shard_units=("SpatioTemporalBlock", "FusionBlock"),
         capturable=True,
         prompts="medvid_standard.prompts.follow",

@@ -3,6 +3,13 @@
 Networks, weights and memory come from the transformers library (Apache-2.0); its step for one frame is called
 unchanged. We add what medvid needs around it: batches in and logits out, prompts, classes, both directions of time, and
 memory use that does not grow with the length of the clip. Meta's repository: facebookresearch/sam2.
+
+`SAM2Video` has three entry points. Each checks the prompts and runs a `SAM2Tracker`:
+
+    method         input                           output                              direction
+    forward        a batch of clips                logits [B,T,K,H,W]                  both
+    track_video    a long video, frame by frame    logits [K,H,W] of each frame        both
+    follow         chosen frames of a video        a `TrackedFrame` for each of them   one
 """
 
 import itertools
@@ -56,15 +63,14 @@ class SAM2Video(nn.Module):
     same frame back to the beginning. Objects do not see each other, in SAM 2 as here. Padding frames (see
     ``frame_real``) are skipped.
 
-    **Logits.** K = 1: the logits of the object. K > 1: channel k holds the logits of object k, channel 0 is zero. So
-    the class is the object with the highest logit if that is positive, otherwise the background, and the softmax over
-    the background and one object is the sigmoid of its logit. A class without a prompt, and a frame that is not real,
-    has `ABSENT_LOGIT`.
+    **Logits.** K = 1: the logits of the object. K > 1: channel k holds the logits of object k, and channel 0, the
+    background, is zero. So a pixel is background unless some object's logit is positive. Classes without a prompt, and
+    padding frames, have `ABSENT_LOGIT`.
 
-    **Training.** Meta's recipe is not included. Gradients flow through masks, memory and image encoder, as far as the
-    library's inference step provides them, but not through its decisions, so the heads for IoU and object score do not
-    learn. A frame prompted with its mask teaches nothing by itself: its logits are the mask. In training mode the
-    network stays in evaluation mode (no dropout), the only one in which the library's step works.
+    **Training.** Meta's recipe is not included. Gradients flow through the masks, the memory and the image encoder. The
+    heads for IoU and object score do not learn, since they only feed discrete decisions. A frame with a mask prompt
+    gives no gradient by itself, because its logits are that mask. The network always stays in evaluation mode (no
+    dropout), the only one in which the library's step works.
 
     **Memory.** Frames are resized one at a time, on the clip's own device: it may be on the CPU while the network is on
     a GPU. Only past frames that SAM 2 can still use are kept.
@@ -116,10 +122,10 @@ class SAM2Video(nn.Module):
     ) -> Iterator[TrackedFrame]:
         """Track prompted objects through a video in one direction, with one memory bank and without gradients.
 
-        A frame is computed when its result is requested, and is encoded once for all objects. A prompted frame is
-        encoded when the first frame attends to it, and again at its visit if an object has no prompt there. Of past
-        frames a fixed number is remembered, and of each prompt less than 1 MB. A frame attends to at most
-        `MAX_CONDITIONING_FRAMES` prompted frames of an object.
+        A frame is computed when its result is requested, and is encoded once for all objects. Only a prompted frame may
+        be encoded twice: when another frame first attends to it, and when it is visited. A fixed number of past frames
+        is remembered, and less than 1 MB for each prompt. A frame attends to at most `MAX_CONDITIONING_FRAMES` prompted
+        frames of an object.
 
         Args:
             image: returns the frame at an index, uint8 [H,W,3] in RGB.
@@ -134,32 +140,23 @@ class SAM2Video(nn.Module):
         if not prompts:
             raise DataError("SAM 2 follows only prompted objects. Give it a mask, a box or a point.")
         reverse = _is_descending(frames)
-        prompted = {prompt["frame"] for prompt in prompts}
-        earliest = min([*prompted, *frames])
+        prompted_frames = {prompt["frame"] for prompt in prompts}
+        earliest = min([*prompted_frames, *frames])
         if earliest < 0:
             raise DataError(f"The video has no frame {earliest}.")
         if not len(frames):
             return iter(())
         read_frame = lru_cache(1)(lambda frame: _to_channels_first(image(frame), frame))
-        nearest_prompted = min(prompted, key=lambda frame: abs(frame - frames[0]))
+        nearest_prompted = min(prompted_frames, key=lambda frame: abs(frame - frames[0]))
         size = read_frame(nearest_prompted).shape[-2:]
-        prompted_pairs: set[tuple[int, int]] = set()
-        for prompt in prompts:
-            check_prompt(prompt, size, prompted_pairs)
-        _reject_mixed_prompts(prompts)
+        _check_object_prompts(prompts, size)
 
-        side = self.net.image_size
-        mean = [255 * value for value in _MEAN]
-        std = [255 * value for value in _STD]
         # The tracker needs consecutive indices, so it works with positions in this timeline instead of frame numbers.
-        timeline = _build_timeline(frames, prompted, self.net.config.max_object_pointers_in_encoder)
-
-        def read_normalised(frame: int) -> Tensor:
-            resized = resize(read_frame(frame), [side, side]).contiguous().float()
-            normalised: Tensor = normalize(resized, mean, std)
-            return normalised
-
-        images = LazyResizedFrames(read_normalised, timeline, side, self.net.dtype)
+        timeline = _build_timeline(frames, prompted_frames, self.net.config.max_object_pointers_in_encoder)
+        side = self.net.image_size
+        images = LazyResizedFrames(
+            lambda frame: _resize_and_normalise(read_frame(frame), side), timeline, side, self.net.dtype
+        )
         timeline_prompts = [{**prompt, "frame": bisect_left(timeline, prompt["frame"])} for prompt in prompts]
         tracker = SAM2Tracker(self.net, images, timeline_prompts, size, MAX_CONDITIONING_FRAMES)
         step = torch.inference_mode()(tracker.step)
@@ -227,7 +224,10 @@ class SAM2Video(nn.Module):
                 maps.append(F.interpolate(coarse, tuple(size), mode="bilinear", align_corners=False)[0, 0])
             else:
                 maps.append(torch.full(tuple(size), ABSENT_LOGIT, device=self.net.device))
-        return torch.stack(maps if self.classes == 1 else [torch.zeros_like(maps[0]), *maps])
+        if self.classes == 1:
+            return torch.stack(maps)
+        background = torch.zeros_like(maps[0])
+        return torch.stack([background, *maps])
 
 
 def _is_descending(frames: Sequence[int]) -> bool:
@@ -257,10 +257,20 @@ def _to_channels_first(image: Tensor, frame: int) -> Tensor:
     return image.permute(2, 0, 1)
 
 
+def _resize_and_normalise(image: Tensor, side: int) -> Tensor:
+    """Turn a uint8 frame [3,H,W] into the network's input [3,side,side]."""
+    resized = resize(image, [side, side]).contiguous().float()
+    mean = [255 * value for value in _MEAN]
+    std = [255 * value for value in _STD]
+    normalised: Tensor = normalize(resized, mean, std)
+    return normalised
+
+
 def _build_timeline(frames: Sequence[int], prompted: Collection[int], extra_frames: int) -> Sequence[int]:
     """Return the video's frame indices without those that ``frames`` skips over, in ascending order.
 
-    The length of the video is unknown, so ``extra_frames`` more indices are appended.
+    The length of the video is unknown, so ``extra_frames`` more indices are appended. Frames 2, 4, 6 with a prompt on
+    frame 3 and two extra frames → 0, 1, 2, 3, 4, 6, 7, 8.
     """
     low, high = sorted((frames[0], frames[-1]))
     end = max(high, *prompted) + 1 + extra_frames
@@ -269,9 +279,18 @@ def _build_timeline(frames: Sequence[int], prompted: Collection[int], extra_fram
     return sorted({*range(low), *frames, *prompted, *range(high, end)})
 
 
+def _check_object_prompts(prompts: Sequence[Prompt], size: Sequence[int]) -> None:
+    """Raise a `DataError` for an invalid prompt. Unlike in a clip, any ``class`` and any frame is allowed."""
+    prompted_pairs: set[tuple[int, int]] = set()  # `check_prompt` fills it, to detect duplicates
+    for prompt in prompts:
+        check_prompt(prompt, size, prompted_pairs)
+    _reject_mixed_prompts(prompts)
+
+
 def _reject_mixed_prompts(prompts: Sequence[Prompt]) -> None:
     for prompt in prompts:
-        if prompt.get("mask") is not None and any(prompt.get(key) is not None for key in ("points", "labels", "box")):
+        has_points_or_box = any(prompt.get(key) is not None for key in ("points", "labels", "box"))
+        if prompt.get("mask") is not None and has_points_or_box:
             raise DataError(
                 f"The prompt of class {prompt['class']} on frame {prompt['frame']}: SAM 2 takes a mask by itself, "
                 "without points and box. Leave out either."
@@ -290,19 +309,22 @@ def make_prompts_from_masks(masks: Mapping[int, Tensor], classes: Sequence[int],
     prompts: list[Prompt] = []
     for class_value in classes:
         frame = next((frame for frame, mask in masks.items() if (mask == class_value).any()), None)
-        if frame is None:
-            continue
-        mask = masks[frame] == class_value
-        prompt: dict[str, Any] = {"class": class_value, "frame": frame}
-        if kind == "mask":
-            prompt["mask"] = mask
-        elif kind == "box":
-            rows = mask.any(1).nonzero()
-            columns = mask.any(0).nonzero()
-            prompt["box"] = [float(edge) for edge in (columns[0], rows[0], columns[-1], rows[-1])]
-        else:
-            distance = distance_transform_edt(np.pad(mask.cpu().numpy(), 1))[1:-1, 1:-1]
-            row, column = np.unravel_index(distance.argmax(), distance.shape)
-            prompt |= {"points": [[float(column), float(row)]], "labels": [1]}
-        prompts.append(prompt)
+        if frame is not None:
+            prompts.append(
+                {"class": class_value, "frame": frame, **_describe_object(masks[frame] == class_value, kind)}
+            )
     return prompts
+
+
+def _describe_object(mask: Tensor, kind: str) -> dict[str, Any]:
+    """Return the entries of a prompt of this kind for an object, given its bool mask [H,W]."""
+    if kind == "mask":
+        return {"mask": mask}
+    if kind == "box":
+        rows = mask.any(1).nonzero()
+        columns = mask.any(0).nonzero()
+        return {"box": [float(edge) for edge in (columns[0], rows[0], columns[-1], rows[-1])]}
+    # The padding makes the border of the frame count as an edge.
+    distance_to_edge = distance_transform_edt(np.pad(mask.cpu().numpy(), 1))[1:-1, 1:-1]
+    row, column = np.unravel_index(distance_to_edge.argmax(), distance_to_edge.shape)
+    return {"points": [[float(column), float(row)]], "labels": [1]}

@@ -1,7 +1,12 @@
 """Object tracking with SAM 2: manages each object's memory bank around transformers' single-frame step.
 
-Conditioning frames, in SAM 2's terms, are the frames on which an object has a prompt. A memory is what SAM 2 stores
-about one object in one frame; later frames attend to the memories of conditioning frames and of recent frames.
+A *memory* is what SAM 2 stores about one object in one frame. There are two kinds:
+
+- *conditioning* memories, of the frames on which the object has a prompt. They are kept to the end;
+- *tracked* memories, of the other frames. They are dropped once they are more than ``memory_span`` frames away.
+
+A frame without a prompt is segmented by attending to both kinds. With a prompt on frame 20 of 100 and a span of 16, the
+frames are visited in the order 20 … 36, then backwards 19 … 0, then 37 … 99. `reorder_by_frame` sorts the results.
 """
 
 import inspect
@@ -12,7 +17,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
+from typing import IO, Any
 
 import torch
 import torch.nn.functional as F
@@ -67,6 +72,10 @@ class SAM2Tracker:
         max_conditioning_frames: the maximum number of an object's prompted frames that a frame attends to.
 
     Attributes:
+        prompts: object → frame → prompt, in ascending order of both.
+        prompted_frames: object → the frames on which it has a prompt.
+        conditioning_memories: object → prompted frame → memory.
+        tracked_memories: object → other frame → memory.
         first_prompted_frame: the first prompted frame of each object, in ascending order of the objects.
         memory_span: the number of past frames that memory attention can use.
     """
@@ -99,15 +108,15 @@ class SAM2Tracker:
 
     def step(self, frame: int, objects: Sequence[int], reverse: bool) -> TrackedFrame:
         """Segment ``objects`` in the next frame. With ``reverse``, time runs backwards."""
-        attended = {object_id: self._select_conditioning_frames(object_id, frame) for object_id in objects}
-        conditioning_frames = {other for frames in attended.values() for other in frames}
+        attended_frames = {object_id: self._select_conditioning_frames(object_id, frame) for object_id in objects}
+        conditioning_frames = {attended for frames in attended_frames.values() for attended in frames}
         # The current frame comes last, because the session caches the image features of only one frame.
-        for conditioning_frame in sorted(conditioning_frames, key=lambda other: other == frame):
+        for conditioning_frame in sorted(conditioning_frames, key=lambda attended: attended == frame):
             self._segment_prompted_frame(conditioning_frame)
         memories = []
         for object_id in objects:
             prompted_memory = self.conditioning_memories[object_id].get(frame)
-            memories.append(prompted_memory or self._track(object_id, frame, attended[object_id], reverse))
+            memories.append(prompted_memory or self._track(object_id, frame, attended_frames[object_id], reverse))
         logits = torch.stack([memory["pred_masks"][0, 0] for memory in memories]).float()
         object_scores = torch.stack([memory["object_score_logits"].reshape(()) for memory in memories]).float()
         predicted_ious = torch.stack([memory["quality"] for memory in memories]).float()
@@ -137,7 +146,11 @@ class SAM2Tracker:
         self.tracked_memories = forward_memories
 
     def _select_conditioning_frames(self, object_id: int, frame: int) -> list[int]:
-        """Return the prompted frames that a frame attends to, sorted: one on each side first, then the nearest."""
+        """Return the prompted frames that a frame attends to, sorted.
+
+        The nearest one on each side has priority, and then distance decides. For frame 10, with prompts on 0, 11, 12
+        and a maximum of two, these are 0 and 11.
+        """
         frames = self.prompted_frames[object_id]
         if frame in self.prompts[object_id]:
             return [frame]
@@ -172,24 +185,31 @@ class SAM2Tracker:
         return memory
 
     def _track(self, object_id: int, frame: int, attended: Sequence[int], reverse: bool) -> _Memory:
-        """Segment an object from its memory bank, and drop the memories that neither direction will use again."""
+        """Segment an object from its memory bank, and add the new memory to the bank."""
         conditioning = {other: self.conditioning_memories[object_id][other] for other in attended}
         memory = self._run_step(frame, conditioning, self.tracked_memories[object_id], reverse)
+        self._remember(object_id, frame, memory, reverse)
+        return memory
+
+    def _remember(self, object_id: int, frame: int, memory: _Memory, reverse: bool) -> None:
+        """Store a tracked memory, and drop those that neither direction will use again."""
         # Forward tracking also keeps the memories near the first prompt, because backward tracking starts from them.
         anchor_frames = (frame,) if reverse else (frame, self.first_prompted_frame[object_id])
+
+        def is_still_needed(past_frame: int) -> bool:
+            return any(abs(past_frame - anchor) <= self.memory_span for anchor in anchor_frames)
+
+        memories = self.tracked_memories[object_id] | {frame: memory}
         self.tracked_memories[object_id] = {
-            other: other_memory
-            for other, other_memory in (self.tracked_memories[object_id] | {frame: memory}).items()
-            if min(abs(other - anchor) for anchor in anchor_frames) <= self.memory_span
+            past_frame: memories[past_frame] for past_frame in memories if is_still_needed(past_frame)
         }
-        return memory
 
     def _run_step(
         self, frame: int, conditioning: Mapping[int, _Memory], tracked: Mapping[int, _Memory], reverse: bool
     ) -> _Memory:
         """Run the library's step for one object with these memories."""
-        outputs = {"cond_frame_outputs": dict(conditioning), "non_cond_frame_outputs": dict(tracked)}
-        self.session.output_dict_per_obj[_SESSION_OBJECT_INDEX] = outputs
+        memory_bank = {"cond_frame_outputs": dict(conditioning), "non_cond_frame_outputs": dict(tracked)}
+        self.session.output_dict_per_obj[_SESSION_OBJECT_INDEX] = memory_bank
         self.session.frames_tracked_per_obj[_SESSION_OBJECT_INDEX] = {}
         step = inspect.unwrap(type(self.net).forward)  # without its inference_mode: gradients may be wanted
         best_ious: list[Tensor] = []
@@ -200,35 +220,56 @@ class SAM2Tracker:
 
         with _capture_outputs(self.net.mask_decoder, record_best_iou):
             step(self.net, self.session, frame_idx=frame, reverse=reverse)
-        # The step has added this frame's memory to `outputs`.
-        memory = outputs["non_cond_frame_outputs" if conditioning else "cond_frame_outputs"][frame]
+        # The step has added this frame's memory to the bank. Only a prompted frame is run without conditioning.
+        is_prompted_frame = not conditioning
+        memory = memory_bank["cond_frame_outputs" if is_prompted_frame else "non_cond_frame_outputs"][frame]
         memory.pop("high_res_masks", None)  # large, and used only within the step
         return memory | {"quality": best_ious[-1]}
 
 
 def reorder_by_frame(steps: Iterable[TrackedFrame], num_objects: int) -> Iterator[dict[int, Tensor]]:
     """Yield the logits of all objects in frame order, from frame 0. Early results are buffered in a temporary file."""
-    offsets: dict[int, dict[int, int]] = {}  # frame → object → byte offset in the file
     next_frame = 0
     with tempfile.TemporaryFile() as file:
+        buffer = _LogitsBuffer(file)
         for step in steps:
             is_next_and_complete = step.frame == next_frame and len(step.objects) == num_objects
-            if is_next_and_complete and not offsets:
+            if is_next_and_complete and buffer.is_empty():
                 yield dict(zip(step.objects, step.logits, strict=True))
                 next_frame += 1
                 continue
-            for object_id, logits in zip(step.objects, step.logits.cpu(), strict=True):
-                offsets.setdefault(step.frame, {})[object_id] = file.seek(0, os.SEEK_END)
-                file.write(logits.numpy().tobytes())
-            while len(offsets.get(next_frame, ())) == num_objects:
-                logits_by_object = {}
-                template = step.logits[0]
-                for object_id, offset in offsets.pop(next_frame).items():
-                    file.seek(offset)
-                    stored = torch.frombuffer(bytearray(file.read(template.nbytes)), dtype=template.dtype)
-                    logits_by_object[object_id] = stored.view(template.shape).to(template.device)
-                yield logits_by_object
+            buffer.add(step)
+            while buffer.count_objects(next_frame) == num_objects:
+                yield buffer.pop(next_frame, like=step.logits[0])
                 next_frame += 1
+
+
+class _LogitsBuffer:
+    """Keeps logits in a file until it is their frame's turn."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self._offsets: dict[int, dict[int, int]] = {}  # frame → object → byte offset in the file
+
+    def is_empty(self) -> bool:
+        return not self._offsets
+
+    def count_objects(self, frame: int) -> int:
+        return len(self._offsets.get(frame, ()))
+
+    def add(self, step: TrackedFrame) -> None:
+        for object_id, logits in zip(step.objects, step.logits.cpu(), strict=True):
+            self._offsets.setdefault(step.frame, {})[object_id] = self._file.seek(0, os.SEEK_END)
+            self._file.write(logits.numpy().tobytes())
+
+    def pop(self, frame: int, like: Tensor) -> dict[int, Tensor]:
+        """Remove a frame, and return the logits of its objects, with the shape, type and device of ``like``."""
+        logits_by_object = {}
+        for object_id, offset in self._offsets.pop(frame).items():
+            self._file.seek(offset)
+            stored = torch.frombuffer(bytearray(self._file.read(like.nbytes)), dtype=like.dtype)
+            logits_by_object[object_id] = stored.view(like.shape).to(like.device)
+        return logits_by_object
 
 
 @contextmanager
@@ -262,5 +303,6 @@ def _prepare_point_inputs(prompt: Prompt, size: Sequence[int], side: int) -> dic
     if prompt.get("points") is not None:
         points = torch.cat([points, torch.as_tensor(prompt["points"]).cpu().float()])
         labels = torch.cat([labels, torch.as_tensor(prompt["labels"]).cpu().int()])
-    scale = torch.tensor([side / size[1], side / size[0]])
+    height, width = size
+    scale = torch.tensor([side / width, side / height])
     return {"point_coords": (points * scale)[None, None], "point_labels": labels[None, None]}

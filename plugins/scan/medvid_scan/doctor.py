@@ -1,11 +1,22 @@
-"""The checks of ``medvid-run doctor``: compare every scan backend on this machine with the float64 reference."""
+"""The checks of ``medvid-run doctor``: compare every scan backend on this machine with the float64 reference.
+
+`check_backend` is the entry point. Every comparison takes the same steps:
+
+1. A `ScanCase` gives the sizes and options.
+2. A `ScanProblem` holds seeded random inputs of those sizes.
+3. `differentiate` runs an operator forward and backward on them, once with the backend and once with the reference.
+4. `find_worst_error` returns the largest relative error of all outputs and gradients.
+
+Besides the scan, a backend's other kernels are compared: the causal convolution, the depth-wise convolution (``cpu``),
+and the fused mixer (``triton``).
+"""
 
 import functools
 import importlib.metadata
 import math
 import platform
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -104,7 +115,13 @@ TIMING_BUDGET_S = 0.5
 
 @dataclass(frozen=True)
 class ScanProblem:
-    """Inputs by name, the order of each group, and the incoming gradients of y and the last state."""
+    """The tensors for one forward and backward pass.
+
+    Attributes:
+        inputs: the operator's differentiable arguments, by name.
+        order: the scan order of each group, if there is one.
+        grads: the incoming gradient of y and, optionally, that of the last state.
+    """
 
     inputs: Mapping[str, Tensor]
     order: Tensor | None
@@ -117,6 +134,9 @@ class ScanProblem:
             None if self.order is None else self.order.to(device),
             tuple(grad.to(device, dtype) for grad in self.grads),
         )
+
+
+# -- What is installed
 
 
 def get_versions() -> dict[str, str]:
@@ -152,6 +172,9 @@ def list_backend_device_pairs() -> list[tuple[str, str]]:
     ]
 
 
+# -- Comparing a backend with the reference
+
+
 def check_backend(backend: str, device: str) -> dict[str, Any]:
     """Compare a backend with the reference on `CASES`, in every dtype that it accepts, and time it.
 
@@ -164,18 +187,17 @@ def check_backend(backend: str, device: str) -> dict[str, Any]:
     errors = {}
     problems = []
     speed = None
-    dtypes = [torch.float32] if _is_interpreted(backend) else list(ERROR_LIMITS)
     try:
-        for dtype in dtypes:
-            if explain_incompatibility(backend, torch.device(device), dtype) is None:
-                name = str(dtype).removeprefix("torch.")
-                limit = ERROR_LIMITS[dtype]
-                error, location = _compare_with_reference(backend, device, dtype)
-                worst = error if math.isfinite(error) else None  # JSON has no infinity
-                errors[name] = {"worst": worst, "where": location, "limit": limit}
-                if error > limit:
-                    problems.append(f"{name}: relative error {error:.1e} in {location}, the limit is {limit:.0e}")
-        speed = None if problems or _is_interpreted(backend) else _measure_speed(backend, device)
+        for dtype in _iterate_dtypes(backend, device):
+            name = str(dtype).removeprefix("torch.")
+            limit = ERROR_LIMITS[dtype]
+            error, location = _compare_with_reference(backend, device, dtype)
+            worst = error if math.isfinite(error) else None  # JSON has no infinity
+            errors[name] = {"worst": worst, "where": location, "limit": limit}
+            if error > limit:
+                problems.append(f"{name}: relative error {error:.1e} in {location}, the limit is {limit:.0e}")
+        if not problems and not _is_interpreted(backend):
+            speed = _measure_speed(backend, device)
     except Exception as failure:  # any error: reporting it is the purpose of this check
         problems = [f"{type(failure).__name__}: {' '.join(str(failure).split())}"]
     problem = "; ".join(problems) or None
@@ -188,13 +210,91 @@ def check_backend(backend: str, device: str) -> dict[str, Any]:
     }
 
 
+def _iterate_dtypes(backend: str, device: str) -> Iterator[torch.dtype]:
+    """Yield the dtypes in which a backend is compared."""
+    dtypes = [torch.float32] if _is_interpreted(backend) else list(ERROR_LIMITS)
+    for dtype in dtypes:
+        if explain_incompatibility(backend, torch.device(device), dtype) is None:
+            yield dtype
+
+
+def _compare_with_reference(backend: str, device: str, dtype: torch.dtype) -> tuple[float, str]:
+    """Compare a backend with the reference on all cases, and return the largest error with its location."""
+    errors = []
+    for case in _select_cases(backend):
+        errors.append(_compare_scan(case, backend, device, dtype))
+        if backend in conv.MODULES:
+            errors.append(_compare_conv(case, backend, device, dtype))
+    if backend == "cpu" and dtype == torch.float32:  # the only type that this kernel computes in
+        errors.append(_compare_depthwise())
+    if backend == "triton" and is_fusing_enabled():  # mixers then use the fused kernels
+        errors.append(_compare_mixer(backend, device, dtype))
+    return max(errors)
+
+
+def _select_cases(backend: str) -> list[ScanCase]:
+    """Return the cases a backend is compared on."""
+    if backend == "mamba_ssm":  # it takes no initial state and gives no gradient through the last one
+        return [replace(case, has_initial_state=False, differentiates_last_state=False) for case in CASES]
+    if _is_interpreted(backend):  # a thousand times slower
+        return [replace(case, batch=1, states=min(case.states, 2)) for case in CASES[:-1]]
+    return [*CASES]
+
+
+def _is_interpreted(backend: str) -> bool:
+    return backend == "triton" and is_triton_interpreted()
+
+
+def differentiate(problem: ScanProblem, compute: Callable[..., Sequence[Tensor]]) -> dict[str, Tensor]:
+    """Run a function forward and backward. Return y, the last state if there is one, and each input's gradient."""
+    inputs = {name: x.detach().requires_grad_() for name, x in problem.inputs.items()}
+    outputs = compute(**inputs)
+    grads = torch.autograd.grad(outputs[: len(problem.grads)], [*inputs.values()], problem.grads)
+    results = {name: x.detach() for name, x in zip(("y", "last state"), outputs, strict=False)}
+    return results | {f"the gradient of {name}": grad for name, grad in zip(inputs, grads, strict=True)}
+
+
+def find_worst_error(actual: Mapping[str, Tensor], expected: Mapping[str, Tensor], context: str) -> tuple[float, str]:
+    """Return the largest error, relative to the largest expected value, and where it occurred."""
+    errors = []
+    for name, reference in expected.items():
+        result = actual[name]
+        if result.shape != reference.shape:
+            raise ValueError(f"{name} {context} has shape {tuple(result.shape)}, not {tuple(reference.shape)}.")
+        scale = reference.abs().max().clamp(min=torch.finfo(reference.dtype).tiny)
+        error = float((result.cpu().double() - reference).abs().max() / scale)
+        errors.append((math.inf if math.isnan(error) else error, f"{name} {context}"))
+    return max(errors)
+
+
+# -- The scan
+
+
+def _compare_scan(case: ScanCase, backend: str, device: str, dtype: torch.dtype) -> tuple[float, str]:
+    problem = make_random_problem(case, dtype).to(device)
+    actual = differentiate_scan(problem, case.softplus, backend)
+    return find_worst_error(actual, _compute_scan_reference(case, dtype), f"at length {case.length}")
+
+
+@functools.cache
+def _compute_scan_reference(case: ScanCase, dtype: torch.dtype) -> dict[str, Tensor]:
+    problem = make_random_problem(case, dtype).to("cpu", torch.float64)
+    return differentiate_scan(problem, case.softplus, "reference")
+
+
+def differentiate_scan(problem: ScanProblem, softplus: bool, backend: str) -> dict[str, Tensor]:
+    """Return the outputs and gradients of the scan."""
+    scan = functools.partial(grouped_scan, delta_softplus=softplus, order=problem.order, backend=backend)
+    return differentiate(problem, scan)
+
+
 def make_random_problem(case: ScanCase, dtype: torch.dtype) -> ScanProblem:
     """Return seeded random inputs for a case. Tensors that a layer keeps in float32 are float32 here too."""
     generator = torch.Generator().manual_seed(0)
     sequence_shape = (case.batch, case.groups, case.channels, case.length)
     bc_shape = (case.batch, case.groups, case.states, case.length)
     state_shape = (case.batch, case.groups, case.channels, case.states)
-    parameter_shape = sequence_shape[1:3]
+    parameter_shape = (case.groups, case.channels)
 
     def sample_normal(*shape: int, dtype: torch.dtype = torch.float32) -> Tensor:
         x = torch.randn(shape, generator=generator).to(dtype)
@@ -216,26 +316,26 @@ def make_random_problem(case: ScanCase, dtype: torch.dtype) -> ScanProblem:
         inputs["delta_bias"] = sample_normal(*parameter_shape)
     if case.has_initial_state:
         inputs["initial_state"] = sample_normal(*state_shape)
+    # All of these are sampled in every case, so that the options do not change the random numbers.
     order = torch.stack([torch.randperm(case.length, generator=generator) for _ in range(case.groups)]).int()
-    grads = (sample_normal(*sequence_shape, dtype=dtype), sample_normal(*state_shape))
-    if not case.differentiates_last_state:
-        return ScanProblem(inputs, order if case.has_random_order else None, grads[:1])
+    grad_y = sample_normal(*sequence_shape, dtype=dtype)
+    grad_last_state = sample_normal(*state_shape)
+    grads = (grad_y, grad_last_state) if case.differentiates_last_state else (grad_y,)
     return ScanProblem(inputs, order if case.has_random_order else None, grads)
 
 
-def differentiate(problem: ScanProblem, compute: Callable[..., Sequence[Tensor]]) -> dict[str, Tensor]:
-    """Run a function forward and backward. Return y, the last state if there is one, and each input's gradient."""
-    inputs = {name: x.detach().requires_grad_() for name, x in problem.inputs.items()}
-    outputs = compute(**inputs)
-    grads = torch.autograd.grad(outputs[: len(problem.grads)], [*inputs.values()], problem.grads)
-    results = {name: x.detach() for name, x in zip(("y", "last state"), outputs, strict=False)}
-    return results | {f"the gradient of {name}": grad for name, grad in zip(inputs, grads, strict=True)}
+# -- The convolutions and the mixer
 
 
-def differentiate_scan(problem: ScanProblem, softplus: bool, backend: str) -> dict[str, Tensor]:
-    """Return the outputs and gradients of the scan."""
-    scan = functools.partial(grouped_scan, delta_softplus=softplus, order=problem.order, backend=backend)
-    return differentiate(problem, scan)
+def _compare_conv(case: ScanCase, backend: str, device: str, dtype: torch.dtype) -> tuple[float, str]:
+    actual = _differentiate_conv(_make_conv_problem(case, dtype).to(device), backend)
+    expected = _compute_conv_reference(case, dtype)
+    return find_worst_error(actual, expected, f"of the convolution at length {case.length}")
+
+
+@functools.cache
+def _compute_conv_reference(case: ScanCase, dtype: torch.dtype) -> dict[str, Tensor]:
+    return _differentiate_conv(_make_conv_problem(case, dtype).to("cpu", torch.float64), "reference")
 
 
 def _differentiate_conv(problem: ScanProblem, backend: str) -> dict[str, Tensor]:
@@ -244,23 +344,19 @@ def _differentiate_conv(problem: ScanProblem, backend: str) -> dict[str, Tensor]
 
 
 @functools.cache
-def _compute_scan_reference(case: ScanCase, dtype: torch.dtype) -> dict[str, Tensor]:
-    return differentiate_scan(make_random_problem(case, dtype).to("cpu", torch.float64), case.softplus, "reference")
-
-
-@functools.cache
 def _make_conv_problem(case: ScanCase, dtype: torch.dtype) -> ScanProblem:
     """The convolution of u, with the orders and incoming gradients of the scan's problem."""
-    scan = make_random_problem(case, dtype)
+    scan_problem = make_random_problem(case, dtype)
     generator = torch.Generator().manual_seed(1)
     weight = torch.randn(case.groups, case.channels, 4, generator=generator)
-    inputs = {"x": scan.inputs["u"][:, 0], "weight": weight, "bias": weight.mean(-1)}
-    return ScanProblem(inputs, scan.order, scan.grads[:1])
+    inputs = {"x": scan_problem.inputs["u"][:, 0], "weight": weight, "bias": weight.mean(-1)}
+    return ScanProblem(inputs, scan_problem.order, scan_problem.grads[:1])
 
 
-@functools.cache
-def _compute_conv_reference(case: ScanCase, dtype: torch.dtype) -> dict[str, Tensor]:
-    return _differentiate_conv(_make_conv_problem(case, dtype).to("cpu", torch.float64), "reference")
+def _compare_depthwise() -> tuple[float, str]:
+    expected = _differentiate_depthwise(torch.float64)
+    actual = _differentiate_depthwise(torch.float32)
+    return find_worst_error(actual, expected, "of the depth-wise convolution")
 
 
 def _differentiate_depthwise(dtype: torch.dtype) -> dict[str, Tensor]:
@@ -268,19 +364,28 @@ def _differentiate_depthwise(dtype: torch.dtype) -> dict[str, Tensor]:
     generator = torch.Generator().manual_seed(2)
     shapes = {"x": (2, 3, 7, 5, 17), "weight": (17, 3, 3, 3), "bias": (17,)}
     inputs = {name: torch.randn(shape, generator=generator) for name, shape in shapes.items()}
-    problem = ScanProblem(inputs, None, (torch.randn(shapes["x"], generator=generator),))
+    grad_y = torch.randn(shapes["x"], generator=generator)
+    problem = ScanProblem(inputs, order=None, grads=(grad_y,))
     return differentiate(problem.to("cpu", dtype), lambda **x: [depthwise_conv(**x)])
 
 
+def _compare_mixer(backend: str, device: str, dtype: torch.dtype) -> tuple[float, str]:
+    expected = _differentiate_mixer("reference", "cpu", torch.float64, input_dtype=dtype)
+    actual = _differentiate_mixer(backend, device, dtype, input_dtype=dtype)
+    error, location = find_worst_error(actual, expected, "of a mixer")
+    return error / MIXER_ROUNDINGS, location
+
+
 def _differentiate_mixer(backend: str, device: str, dtype: torch.dtype, input_dtype: torch.dtype) -> dict[str, Tensor]:
-    """Return the output and the gradients of a whole mixer with three orders, whose inputs are rounded to a type."""
+    """Return a mixer's output and gradients, computed in `dtype` from inputs that were rounded to `input_dtype`."""
     generator = torch.Generator().manual_seed(3)
     width, states, frames, length = (4, 2, 3, 9) if _is_interpreted("triton") else (40, 16, 5, 135)
     with torch.device("meta"):  # its own initialisation would draw from the global generator
         mixer = SpatioTemporalMixer(width, states, scan_backend=backend)
     shapes = {"tokens": (2, length, width)} | {name: x.shape for name, x in mixer.named_parameters()}
     inputs = {name: torch.randn(shape, generator=generator) / math.sqrt(shape[-1]) for name, shape in shapes.items()}
-    problem = ScanProblem(inputs, None, (torch.randn(shapes["tokens"], generator=generator),)).to("cpu", input_dtype)
+    grad_y = torch.randn(shapes["tokens"], generator=generator)
+    problem = ScanProblem(inputs, order=None, grads=(grad_y,)).to("cpu", input_dtype)
 
     def compute(tokens: Tensor, **parameters: Tensor) -> list[Tensor]:
         return [torch.func.functional_call(mixer, parameters, (tokens, frames))]
@@ -288,70 +393,22 @@ def _differentiate_mixer(backend: str, device: str, dtype: torch.dtype, input_dt
     return differentiate(problem.to(device, dtype), compute)
 
 
-def _compare_with_reference(backend: str, device: str, dtype: torch.dtype) -> tuple[float, str]:
-    """Compare a backend with the reference on all cases, and return the largest error with its location."""
-    errors = []
-    for case in _select_cases(backend):
-        actual = differentiate_scan(make_random_problem(case, dtype).to(device), case.softplus, backend)
-        errors.append(find_worst_error(actual, _compute_scan_reference(case, dtype), f"at length {case.length}"))
-        if backend in conv.MODULES:
-            actual = _differentiate_conv(_make_conv_problem(case, dtype).to(device), backend)
-            errors.append(
-                find_worst_error(
-                    actual, _compute_conv_reference(case, dtype), f"of the convolution at length {case.length}"
-                )
-            )
-    if backend == "cpu" and dtype == torch.float32:  # the only type that our kernel computes in
-        expected = _differentiate_depthwise(torch.float64)
-        errors.append(
-            find_worst_error(_differentiate_depthwise(torch.float32), expected, "of the depth-wise convolution")
-        )
-    if backend == "triton" and is_fusing_enabled():  # mixers then use the fused kernels
-        expected = _differentiate_mixer("reference", "cpu", torch.float64, dtype)
-        error, location = find_worst_error(_differentiate_mixer(backend, device, dtype, dtype), expected, "of a mixer")
-        errors.append((error / MIXER_ROUNDINGS, location))
-    return max(errors)
-
-
-def _select_cases(backend: str) -> list[ScanCase]:
-    """Return the cases a backend is compared on."""
-    if backend == "mamba_ssm":  # it takes no initial state and gives no gradient through the last one
-        return [replace(case, has_initial_state=False, differentiates_last_state=False) for case in CASES]
-    if _is_interpreted(backend):  # a thousand times slower
-        return [replace(case, batch=1, states=min(case.states, 2)) for case in CASES[:-1]]
-    return [*CASES]
-
-
-def _is_interpreted(backend: str) -> bool:
-    return backend == "triton" and is_triton_interpreted()
-
-
-def find_worst_error(actual: Mapping[str, Tensor], expected: Mapping[str, Tensor], context: str) -> tuple[float, str]:
-    """Return the largest error, relative to the largest expected value, and where it occurred."""
-    errors = []
-    for name, reference in expected.items():
-        result = actual[name]
-        if result.shape != reference.shape:
-            raise ValueError(f"{name} {context} has shape {tuple(result.shape)}, not {tuple(reference.shape)}.")
-        scale = reference.abs().max().clamp(min=torch.finfo(reference.dtype).tiny)
-        error = float((result.cpu().double() - reference).abs().max() / scale)
-        errors.append((math.inf if math.isnan(error) else error, f"{name} {context}"))
-    return max(errors)
+# -- Speed
 
 
 def _measure_speed(backend: str, device: str) -> float:
     """Return the speed as a multiple of backend ``torch``'s; both are timed in turn, the best time of each counts."""
     problem = make_random_problem(SPEED_CASE, torch.float32).to(device)
-    best = {"torch": math.inf, backend: math.inf}
+    best_seconds = {"torch": math.inf, backend: math.inf}
     started = time.perf_counter()
     for _ in range(MAX_TIMING_ROUNDS):
-        for name in best:
+        for name in best_seconds:
             before = get_synchronised_time(device)
             differentiate_scan(problem, SPEED_CASE.softplus, name)
-            best[name] = min(best[name], get_synchronised_time(device) - before)
+            best_seconds[name] = min(best_seconds[name], get_synchronised_time(device) - before)
         if time.perf_counter() - started > TIMING_BUDGET_S:
             break
-    return best["torch"] / best[backend]
+    return best_seconds["torch"] / best_seconds[backend]
 
 
 def get_synchronised_time(device: str) -> float:

@@ -1,7 +1,15 @@
 """Mamba mixers over token sequences, with the parameter names of mamba-ssm (and, for three scan orders, of Vivim).
 
-Shapes use the letters of the Mamba paper: batch B, length L, and state size N. C is d_model, E the expanded width
-d_inner, W the width of the convolution, and K the number of branches, one for each scan order.
+    mixer                  scan orders                         suffixes of their parameters
+    MambaMixer             forward                             none
+    BidirectionalMixer     forward, reversed                   none, _b
+    SpatioTemporalMixer    forward, reversed, interleaved      none, _b, _s
+
+Each scan order is a *branch* with its own parameters. Backend ``triton`` computes everything between in_proj and
+out_proj in one *fused* operator. The other backends run the convolution and the scan separately.
+
+Letters in brackets are sizes: batch B, length L, state size N, d_model C, the expanded width d_inner E, the width of
+the convolution W, and the number of branches K. Outside brackets, A, B, C and D are the matrices of the Mamba paper.
 """
 
 import functools
@@ -37,9 +45,12 @@ class MixerState(NamedTuple):
 class ScanMixer(nn.Module):
     """Common base of the mixers: [B,L,C] -> [B,L,C].
 
-    in_proj gives x and a gate z; u = silu(causal conv of x); x_proj(u) splits into the low-rank step size delta and
-    the input-dependent B and C; the scan's output, gated by silu(z), goes through out_proj. A = -exp(A_log). Each scan
-    order is a branch, with a separate convolution, projections and selective scan.
+        x, z = in_proj(tokens)
+        for each branch, along its scan order:
+            u = silu(causal conv1d(x))
+            low-rank delta, B, C = x_proj(u)
+            y = selective scan of u, with delta = dt_proj(low-rank delta), A = -exp(A_log), B, C and D
+        output = out_proj(mean of the branches' y * silu(z))
 
     Attributes:
         branches: suffixes of the parameters that each scan order owns (``conv1d``, ``x_proj``, ``dt_proj``, ``A_log``,
@@ -71,7 +82,7 @@ class ScanMixer(nn.Module):
         self.out_proj = nn.Linear(self.d_inner, d_model, bias=False)
 
     def place(self, device: torch.device, dtype: torch.dtype, trained: bool = False) -> tuple[str, str, bool]:
-        """Choose the scan backend for a device. Return its name, the reason, and whether the choice is routine.
+        """Choose the scan backend. Return its name, the reason, and whether the choice is routine (not worth a note).
 
         Args:
             device: where the mixer will run.
@@ -87,14 +98,18 @@ class ScanMixer(nn.Module):
         except ScanError:
             if not trained or self.scan_backend not in BACKENDS:
                 raise
-            fallback_choice = choose_backend("auto", device, dtype)
-            reason = f"{fallback_choice.reason}; trained with {self.scan_backend}, which cannot be used here"
-            choice = BackendChoice(fallback_choice.name, reason)
-            self.scan_backend = "auto"
+            choice = self._switch_to_auto_backend(device, dtype)
         if choice.name == "cpu" and not has_cached_kernels():
             compile_note = "its kernels are compiled and cached on first use, which takes up to half a minute"
             return choice.name, f"{choice.reason}; {compile_note}", False
         return choice.name, choice.reason, choice.is_routine
+
+    def _switch_to_auto_backend(self, device: torch.device, dtype: torch.dtype) -> BackendChoice:
+        """Replace the backend that the model was trained with by ``auto``, and return what that chooses."""
+        choice = choose_backend("auto", device, dtype)
+        reason = f"{choice.reason}; trained with {self.scan_backend}, which cannot be used here"
+        self.scan_backend = "auto"
+        return BackendChoice(choice.name, reason)
 
     def onnx_translations(self) -> dict[Callable[..., Any], Callable[..., Any]]:
         """Return how the mixer's operators are written in ONNX, see `medvid_scan.onnx`. Needs onnxscript."""
@@ -122,7 +137,7 @@ class ScanMixer(nn.Module):
         self.register_parameter(f"D{suffix}", _exempt_from_weight_decay(nn.Parameter(torch.ones(d_inner))))
 
     def _stack_parameter(self, template: str) -> Tensor:
-        """Stack one parameter of every branch, [K, ...]; ``{}`` in the name is replaced by the branch's suffix."""
+        """Stack one parameter of every branch, [K, ...]: ``"A{}_log"`` stacks A_log, A_b_log and A_s_log."""
         paths = (template.format(suffix).split(".") for suffix in self.branches)
         return torch.stack([cast(Tensor, functools.reduce(getattr, path, self)) for path in paths])
 
@@ -156,12 +171,11 @@ class ScanMixer(nn.Module):
         tokens = u.permute(1, 0, 3, 2).flatten(1, 2)  # [K,B*L,E]
         projected = tokens @ self._stack_parameter("x_proj{}.weight").transpose(1, 2)
         dt_low_rank, B, C = torch.split(projected, [self.dt_rank, self.d_state, self.d_state], dim=2)
-        delta = (dt_low_rank @ self._stack_parameter("dt_proj{}.weight").transpose(1, 2)).view(
-            num_branches, batch, length, d_inner
-        )
+        dt_weight = self._stack_parameter("dt_proj{}.weight")
+        delta = (dt_low_rank @ dt_weight.transpose(1, 2)).view(num_branches, batch, length, d_inner)
         if valid_mask is not None:
             delta = delta.masked_fill(~valid_mask[None, ..., None], -math.inf)  # softplus makes it 0
-        B, C = (torch.unflatten(x, 1, (batch, length)).permute(1, 0, 3, 2) for x in (B, C))
+        B, C = (torch.unflatten(x, 1, (batch, length)).permute(1, 0, 3, 2) for x in (B, C))  # [B,K,N,L]
         needs_torch_backend = hidden is not None and self.scan_backend == "mamba_ssm"  # see `MambaMixer.place`
         return grouped_scan(
             u,
@@ -183,21 +197,37 @@ class ScanMixer(nn.Module):
         return torch.stack([order.list_positions(x.shape[2], chunks, x.device) for order in self.orders])
 
     def _mix(self, tokens: Tensor, chunks: int = 1, valid_mask: Tensor | None = None) -> Tensor:
-        """Tokens [B,L,C] -> [B,L,C], by the mean of the branches' scans. Arguments as in `run_fused_mixer`."""
+        """Tokens [B,L,C] -> [B,L,C], by the mean of the branches' scans.
+
+        Args:
+            tokens: the input.
+            chunks: the number of equal chunks that the interleaved order alternates between.
+            valid_mask: bool [B,L]; False for padding.
+        """
         xz = self.in_proj(tokens)
         if self._is_fused(xz):
             gated, _ = run_fused_mixer(xz, self._list_branch_parameters(), self.orders, chunks, valid_mask)
-            return cast(Tensor, self.out_proj(gated))
+        elif self.orders == (ScanOrder.FORWARD,):
+            gated = self._run_forward_branch(xz, valid_mask)
+        else:
+            gated = self._average_branches(xz, chunks, valid_mask)
+        return cast(Tensor, self.out_proj(gated))
+
+    def _run_forward_branch(self, xz: Tensor, valid_mask: Tensor | None) -> Tensor:
+        """in_proj's output [B,L,2E] -> [B,L,E], by a single forward scan, which also applies the gate."""
         x, z = _split_input_and_gate(xz, valid_mask)
-        if self.orders == (ScanOrder.FORWARD,):
-            y, _ = self._scan(self._convolve(x), valid_mask=valid_mask, gate=z[:, None])
-            return cast(Tensor, self.out_proj(y[:, 0].transpose(1, 2)))
+        y, _ = self._scan(self._convolve(x), valid_mask=valid_mask, gate=z[:, None])
+        return y[:, 0].transpose(1, 2)
+
+    def _average_branches(self, xz: Tensor, chunks: int, valid_mask: Tensor | None) -> Tensor:
+        """in_proj's output [B,L,2E] -> [B,L,E], the gated mean of all branches."""
+        x, z = _split_input_and_gate(xz, valid_mask)
         order = self._list_positions(x, chunks)
         y, _ = self._scan(self._convolve(x, order), order, valid_mask)
         # Unbind in memory order, so that the stacked gradients have contiguous features too.
         first_branch, *other_branches = y.permute(1, 0, 3, 2).unbind()
         mean = sum(other_branches, first_branch) / len(self.branches)
-        return cast(Tensor, self.out_proj(mean * F.silu(z.transpose(1, 2))))
+        return mean * F.silu(z.transpose(1, 2))
 
     def _is_fused(self, xz: Tensor) -> bool:
         """Whether `run_fused_mixer` is used. Exports, ``torch.func`` and tensor subclasses need separate operators."""
@@ -206,9 +236,11 @@ class ScanMixer(nn.Module):
         if choose_backend(self.scan_backend, xz.device, xz.dtype).name != "triton":
             return False
         fits_shared_memory = self.d_state <= MAX_STATES and self.dt_rank <= MAX_RANK
-        return fits_shared_memory and type(xz) is Tensor and not torch._C._are_functorch_transforms_active()
+        is_plain_tensor = type(xz) is Tensor
+        return fits_shared_memory and is_plain_tensor and not torch._C._are_functorch_transforms_active()
 
     def _list_branch_parameters(self) -> list[Tensor]:
+        """Return the parameters of all branches, in the order in which `run_fused_mixer` takes them."""
         parameters = []
         for suffix in self.branches:
             conv, x_proj, dt_proj = (getattr(self, name + suffix) for name in ("conv1d", "x_proj", "dt_proj"))
@@ -256,19 +288,29 @@ class MambaMixer(ScanMixer):
             if actual.shape != expected.shape:
                 raise ValueError(f"state.{name} must have shape {tuple(expected.shape)}; got {tuple(actual.shape)}.")
         xz = self.in_proj(tokens)
-        # Prepend the last W-1 inputs of the previous step for the convolution, and drop their outputs afterwards.
-        if self._is_fused(xz):
-            context = F.pad(state.recent.to(xz.dtype).mT, (0, self.d_inner))
-            xz = torch.cat([context, xz], dim=1)
-            gated, hidden = run_fused_mixer(xz, self._list_branch_parameters(), self.orders, hidden=state.hidden)
-            recent = xz[:, tokens.shape[1] :, : self.d_inner].mT
-            return cast(Tensor, self.out_proj(gated[:, self.d_conv - 1 :])), MixerState(recent, hidden)
+        gated, next_state = self._step_fused(xz, state) if self._is_fused(xz) else self._step_unfused(xz, state)
+        return cast(Tensor, self.out_proj(gated)), next_state
+
+    def _step_unfused(self, xz: Tensor, state: MixerState) -> tuple[Tensor, MixerState]:
+        """in_proj's output [B,L,2E] -> the gated scan [B,L,E], and the next state."""
+        # The convolution needs the last W-1 inputs of the previous step as context. Their outputs are dropped.
+        context_length = self.d_conv - 1
         x, z = _split_input_and_gate(xz)
         x = torch.cat([state.recent.to(x.dtype), x], dim=2)
-        u = self._convolve(x)[..., self.d_conv - 1 :]
+        u = self._convolve(x)[..., context_length:]
         y, hidden = self._scan(u, gate=z[:, None], hidden=state.hidden[:, None])
-        recent = x[..., x.shape[2] - (self.d_conv - 1) :]
-        return cast(Tensor, self.out_proj(y[:, 0].transpose(1, 2))), MixerState(recent, hidden[:, 0])
+        recent = x[..., x.shape[2] - context_length :]
+        return y[:, 0].transpose(1, 2), MixerState(recent, hidden[:, 0])
+
+    def _step_fused(self, xz: Tensor, state: MixerState) -> tuple[Tensor, MixerState]:
+        """As `_step_unfused`, with the fused operator."""
+        num_new_tokens = xz.shape[1]
+        context_length = self.d_conv - 1
+        context = F.pad(state.recent.to(xz.dtype).mT, (0, self.d_inner))  # [B,W-1,2E], with zeros as its gate z
+        xz = torch.cat([context, xz], dim=1)
+        gated, hidden = run_fused_mixer(xz, self._list_branch_parameters(), self.orders, hidden=state.hidden)
+        recent = xz[:, num_new_tokens:, : self.d_inner].mT
+        return gated[:, context_length:], MixerState(recent, hidden)
 
 
 class BidirectionalMixer(ScanMixer):
@@ -290,7 +332,7 @@ def spatio_temporal_orders(length: int, chunks: int, device: torch.device | str 
     """The three orders of Vivim's scans over `length` tokens in (t, row, column) order, column fastest: int32 [3,L].
 
     They are forward; reversed; and interleaved from `chunks` equal chunks. With one chunk per frame, the third scan
-    follows one pixel through time, then the next pixel.
+    follows one pixel through time, then the next pixel: for 6 tokens in 2 chunks, it visits 0, 3, 1, 4, 2, 5.
     """
     return torch.stack([order.list_positions(length, chunks, device) for order in SpatioTemporalMixer.orders])
 

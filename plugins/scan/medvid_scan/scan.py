@@ -5,11 +5,17 @@ channel d and state n, with h_0 the initial state (zero unless given):
 
     h_t = exp(delta_t A) h_{t-1} + delta_t B_t u_t          y_t = sum_n C_t h_t  (+ D u_t)  (* silu(z_t))
 
-exp(delta_t A) and delta_t B_t are the paper's discretised A and B. In shapes, B is the batch size, D the number of
-channels, L the length and N the state size.
+exp(delta_t A) and delta_t B_t are the paper's discretised A and B. Letters in brackets are sizes, not these tensors:
+[B,D,L] is batch x channels x length, and N is the state size.
 
-`selective_scan` is for users, `grouped_scan` for layers that run several scans at once. Half-precision inputs are
-computed in float32, also under autocast.
+`selective_scan` is for users. It calls `grouped_scan`, which layers use to run several scans at once, and which passes
+the work to a backend:
+
+    cpu, triton         compiled kernels, through `scan_op.scan`
+    torch, reference    a `Recurrence` in plain PyTorch
+    mamba_ssm           the kernel of that package
+
+Half-precision inputs are computed in float32, also under autocast.
 """
 
 import functools
@@ -45,6 +51,9 @@ def reference_scan(
         state = torch.exp(delta_t[..., None] * A) * state + (delta_t * u_t)[..., None] * B_t
         outputs.append((state * C_t).sum(-1))
     return torch.stack(outputs, dim=-1), state
+
+
+RECURRENCES: dict[str, Recurrence] = {"reference": reference_scan, "torch": chunked_scan}
 
 
 def selective_scan(
@@ -98,11 +107,11 @@ def selective_scan(
         split_groups(A, 0),
         B,
         C,
-        split_groups(D, 0),
-        split_groups(z, 1),
-        split_groups(delta_bias, 0),
-        delta_softplus,
-        split_groups(initial_state, 1),
+        D=split_groups(D, 0),
+        z=split_groups(z, 1),
+        delta_bias=split_groups(delta_bias, 0),
+        delta_softplus=delta_softplus,
+        initial_state=split_groups(initial_state, 1),
         backend=backend,
     )
     y = y.flatten(1, 2)
@@ -145,36 +154,44 @@ def grouped_scan(
 
     Raises:
         ValueError: a shape or device does not fit (the message names the argument), or an order is not a permutation
-            (checked by backend ``cpu`` only). ScanError: as `selective_scan`.
+            (checked by backend ``cpu`` only).
+        ScanError: as `selective_scan`.
     """
-    _check_grouped_inputs(ScanInputs(u, delta, A, B, C, D, z, delta_bias, initial_state, order, delta_softplus))
-    dtype = u.dtype
-    name = choose_backend(backend, u.device, dtype).name
-    if name == "mamba_ssm" and backend == "auto" and initial_state is not None:
-        name = "torch"  # the next of `PREFERRED_BACKENDS`: mamba-ssm's kernel cannot start from a state
-    if name != "reference":
+    inputs = ScanInputs(u, delta, A, B, C, D, z, delta_bias, initial_state, order, delta_softplus)
+    _check_grouped_inputs(inputs)
+    backend_name = choose_backend(backend, u.device, u.dtype).name
+    if backend_name == "mamba_ssm" and backend == "auto" and initial_state is not None:
+        backend_name = "torch"  # the next of `PREFERRED_BACKENDS`: mamba-ssm's kernel cannot start from a state
+    if backend_name != "reference":
         reject_forward_mode(u, delta, A, B, C, D, z, delta_bias, initial_state)
-    compute_dtype = torch.float64 if dtype == torch.float64 else torch.float32
+    y, last_state = _run_backend(backend_name, _cast_inputs(inputs, backend_name))
+    return y.to(u.dtype), last_state
+
+
+def _cast_inputs(inputs: ScanInputs, backend_name: str) -> ScanInputs:
+    """Convert the tensors to the type of the computation: float64 if u is, and float32 otherwise."""
+    u, delta, A, B, C, D, z, delta_bias, initial_state, order, softplus = inputs
+    compute_dtype = torch.float64 if u.dtype == torch.float64 else torch.float32
 
     def cast(x: Any) -> Any:
         return None if x is None else x.to(compute_dtype)
 
-    if name != "triton":  # its kernels read half precision directly
+    if backend_name != "triton":  # its kernels read half precision directly
         u, delta, B, C, z = (cast(x) for x in (u, delta, B, C, z))
     A, D, delta_bias, initial_state = (cast(x) for x in (A, D, delta_bias, initial_state))
-    inputs = ScanInputs(u, delta, A, B, C, D, z, delta_bias, initial_state, order, delta_softplus)
+    return ScanInputs(u, delta, A, B, C, D, z, delta_bias, initial_state, order, softplus)
+
+
+def _run_backend(name: str, inputs: ScanInputs) -> tuple[Tensor, Tensor]:
+    """Return y and the last state, as this backend computes them."""
     if name in scan_op.MODULES:
         tensors = (x for x in inputs if isinstance(x, Tensor))
         saves_states = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
         y, last_state, _ = scan_op.scan(*inputs, name, saves_states)
-    elif name == "mamba_ssm":
-        y, last_state = _scan_in_order(_scan_with_mamba_ssm, inputs)
-    else:
-        y, last_state = _scan_in_order(functools.partial(_scan_with_recurrence, RECURRENCES[name]), inputs)
-    return y.to(dtype), last_state
-
-
-RECURRENCES: dict[str, Recurrence] = {"reference": reference_scan, "torch": chunked_scan}
+        return y, last_state
+    if name == "mamba_ssm":
+        return _scan_in_order(_scan_with_mamba_ssm, inputs)
+    return _scan_in_order(functools.partial(_scan_with_recurrence, RECURRENCES[name]), inputs)
 
 
 def _scan_with_recurrence(recurrence: Recurrence, inputs: ScanInputs) -> tuple[Tensor, Tensor]:
@@ -191,10 +208,13 @@ def _scan_with_recurrence(recurrence: Recurrence, inputs: ScanInputs) -> tuple[T
     last_state = last_state.view(initial_state.shape)
     if D is not None:
         y = torch.addcmul(y, u, D[..., None])
-    return (y if z is None else y * F.silu(z)), last_state
+    if z is not None:
+        y = y * F.silu(z)
+    return y, last_state
 
 
 def _scan_with_mamba_ssm(inputs: ScanInputs) -> tuple[Tensor, Tensor]:
+    """Run mamba-ssm's kernel, which takes contiguous tensors whose groups and channels are one axis."""
     from mamba_ssm.ops.selective_scan_interface import selective_scan_fn
 
     if inputs.initial_state is not None:
@@ -230,7 +250,8 @@ def _scan_in_order(run: Callable[[ScanInputs], tuple[Tensor, Tensor]], inputs: S
 
     u, delta, B, C, z = (reorder(x) for x in (inputs.u, inputs.delta, inputs.B, inputs.C, inputs.z))
     y, last_state = run(inputs._replace(u=u, delta=delta, B=B, C=C, z=z, order=None))
-    return torch.take_along_dim(y, positions.argsort(-1), -1), last_state
+    inverse_positions = positions.argsort(-1)
+    return torch.take_along_dim(y, inverse_positions, -1), last_state
 
 
 def _check_grouped_inputs(inputs: ScanInputs) -> None:
@@ -251,6 +272,7 @@ def _check_grouped_inputs(inputs: ScanInputs) -> None:
     }
     if inputs.order is not None and tuple(inputs.order.shape) != (groups, length):
         raise ValueError(f"order must hold a permutation of 0 … {length - 1} for each of {groups} groups, as int32.")
+    # The last field, softplus, is no tensor.
     for name, x in zip(ScanInputs._fields[:-1], inputs[:-1], strict=True):
         _check_tensor(name, x, shapes[name], inputs.u.device)
 
@@ -287,12 +309,13 @@ def _check_inputs(
         raise ValueError(f"A must have shape [D,N] with N at least 1; got {tuple(A.shape)}.")
     if B.dim() != 4 or B.shape[1] < 1 or channels % B.shape[1] != 0:
         raise ValueError(f"B must be [B,N,L], or [B,G,N,L] with G dividing D = {channels}; got {tuple(B.shape)}.")
+    groups = B.shape[1]
     expected_shapes: list[tuple[str, Tensor | None, tuple[int, ...]]] = [
         ("u", u, (batch, channels, length)),
         ("delta", delta, (batch, channels, length)),
         ("A", A, (channels, states)),
-        ("B", B, (batch, B.shape[1], states, length)),
-        ("C", C, (batch, B.shape[1], states, length)),
+        ("B", B, (batch, groups, states, length)),
+        ("C", C, (batch, groups, states, length)),
         ("D", D, (channels,)),
         ("z", z, (batch, channels, length)),
         ("delta_bias", delta_bias, (channels,)),

@@ -1,15 +1,21 @@
 """Backend ``torch``: the selective scan as a chunked scan in plain PyTorch; exact, fast on a CPU, and lean in memory.
 
-The sequence of length L is cut into K chunks of S steps. A Python loop walks through the S positions of a chunk, for
-all chunks at once: first from a zero state, to find what each chunk adds; then, once the state entering each chunk is
-known, to compute the results. Tensors have the position first and the chunks last, ``[S, N, Q, R, K]``, so that every
-elementary operation runs over contiguous memory: N states, Q batch-times-group, R channels of the group.
+The recurrence is h_t = decay_t h_{t-1} + increment_t, with decay = exp(dt A), increment = dt B u, and the step size dt
+(delta). A Python loop over all L steps would be slow. So the sequence is cut into K chunks of S steps (L = 4096 gives
+K = S = 64), and each loop runs over the S steps of all chunks at once:
 
-In names, ``dt`` is the step size delta, ``decay`` the discretised A, exp(delta A), and the ``adjoint`` is the gradient
-of the loss with respect to the state.
+1. Scan every chunk from a zero state, to find what it adds to the state.
+2. Combine these into the state *entering* each chunk, by a prefix scan over the chunks.
+3. Scan every chunk again, from that state, and compute y.
 
-Work is done in tiles over (Q, R) small enough to stay in the processor's cache. Nothing of size B*D*L*N is kept for the
-backward pass, only the state entering each chunk (1/S of it); the rest of a tile is recomputed.
+The backward pass takes the same steps in reverse for the *adjoint*, the gradient with respect to the state. Only the
+entering states are saved for it, and the others are recomputed.
+
+*Packed* tensors are [S,N,Q,R,K], or have some of these axes, so that every operation runs over contiguous memory:
+
+    S  steps of a chunk     N  states     Q  batch x groups     R  channels of a group     K  chunks
+
+A *tile* is a slice of Q and R that is small enough to stay in the processor's cache. Tiles are computed one by one.
 
 There is no division and no cumulative product over a chunk, so nothing is lost when exp(delta A) underflows. The order
 of every sum depends on the shapes alone, so results are the same from run to run and for any number of threads.
@@ -33,7 +39,7 @@ MIN_CHUNKS = 32
 """The least number of chunks K, if L is long enough: the innermost loops run over them."""
 
 CPU_TILE = 1 << 17
-"""State elements a tile holds per position: with two threads, each gets two of PyTorch's 32768-element pieces."""
+"""State elements in one step of a tile: with two threads, each gets two of PyTorch's pieces of 32768."""
 
 DEVICE_TILE = 1 << 23
 """The same on an accelerator, where launches cost more than memory traffic."""
@@ -43,13 +49,13 @@ def chunked_scan(
     u: Tensor, delta: Tensor, A: Tensor, B: Tensor, C: Tensor, initial_state: Tensor
 ) -> tuple[Tensor, Tensor]:
     """Backend ``torch``: u, delta [B,D,L], A [D,N], B, C [B,G,N,L], initial_state [B,D,N] -> y, last_state."""
-    y, last, _ = _scan(u, delta, A, B, C, initial_state)
-    return y, last
+    y, last_state, _ = _scan(u, delta, A, B, C, initial_state)
+    return y, last_state
 
 
 @dataclass(frozen=True)
 class _ChunkPlan:
-    """The sizes of a scan, and its division into K `chunks` of S `steps`, and into tiles of state elements."""
+    """A scan's sizes, and its division into K `chunks` of S `steps`. `tile_size` is `CPU_TILE` or `DEVICE_TILE`."""
 
     batch: int
     groups: int
@@ -65,22 +71,30 @@ class _ChunkPlan:
         batch, groups, states, length = B.shape
         steps = length if length <= MAX_STEPS else min(MAX_STEPS, -(-length // MIN_CHUNKS))
         chunks = -(-length // steps)
-        tile = CPU_TILE if u.device.type == "cpu" else DEVICE_TILE
-        return cls(batch, groups, u.shape[1] // groups, states, length, steps, chunks, tile)
+        return cls(
+            batch=batch,
+            groups=groups,
+            channels_per_group=u.shape[1] // groups,
+            states=states,
+            length=length,
+            steps=steps,
+            chunks=chunks,
+            tile_size=CPU_TILE if u.device.type == "cpu" else DEVICE_TILE,
+        )
 
     def iterate_tiles(self) -> Iterator[tuple[slice, slice]]:
-        """Slices over Q = batch*groups and R = per_group that cover both."""
-        rows = max(1, self.tile_size // (self.states * self.chunks))
-        q_step = max(1, rows // self.channels_per_group)
-        r_step = min(rows, self.channels_per_group)
+        """Yield each tile as a slice of Q and a slice of R: either several whole groups, or a part of one."""
+        channels_per_tile = max(1, self.tile_size // (self.states * self.chunks))
+        q_step = max(1, channels_per_tile // self.channels_per_group)
+        r_step = min(channels_per_tile, self.channels_per_group)
         for q in range(0, self.batch * self.groups, q_step):
             for r in range(0, self.channels_per_group, r_step):
                 yield slice(q, q + q_step), slice(r, r + r_step)
 
     def pack(self, x: Tensor, rows: int) -> Tensor:
-        """[B, ..., L] with `rows` entries between batch*groups and L -> position first [S, Q, rows, K].
+        """Pack a sequence [B, groups*rows, L] as [S,Q,rows,K]; `rows` is R or N.
 
-        The tail is filled with zeros: delta = 0 leaves a state as it is.
+        The last chunk is filled up with zeros: dt = 0 leaves a state as it is.
         """
         x = x.reshape(self.batch * self.groups, rows, self.length)
         x = F.pad(x, (0, self.steps * self.chunks - self.length))
@@ -95,25 +109,14 @@ class _ChunkPlan:
         x = x.permute(1, 2, 3, 0).reshape(self.batch, self.groups * rows, self.steps * self.chunks)
         return x[..., : self.length]
 
-    def pack_states(self, A: Tensor) -> Tensor:
-        """[B,D,N] -> [N, Q, R, 1]."""
-        return (
-            A.reshape(self.batch * self.groups, self.channels_per_group, self.states)
-            .permute(2, 0, 1)
-            .unsqueeze(-1)
-            .contiguous()
-        )
+    def pack_states(self, states: Tensor) -> Tensor:
+        """[B,D,N] -> [N,Q,R,1]."""
+        grouped = states.reshape(self.batch * self.groups, self.channels_per_group, self.states)
+        return grouped.permute(2, 0, 1).unsqueeze(-1).contiguous()
 
-
-class _TileInputs(NamedTuple):
-    """One tile of the packed inputs of the backward pass."""
-
-    dt: Tensor  # [S,Q,R,K]
-    dt_u: Tensor  # [S,Q,R,K]
-    A: Tensor  # [N,Q,R,1]
-    B: Tensor  # [S,N,Q,1,K]
-    C: Tensor  # [S,N,Q,1,K]
-    grad_out: Tensor  # [S,Q,R,K]
+    def unpack_states(self, packed: Tensor) -> Tensor:
+        """[N,Q,R] -> [B,D,N]."""
+        return packed.permute(1, 2, 0).reshape(self.batch, -1, self.states)
 
 
 class _ScratchBuffer:
@@ -129,42 +132,7 @@ class _ScratchBuffer:
         return self._flat[:size].view(shape)
 
 
-def _compute_chunk_initial_states(decay: Tensor, end: Tensor, start: Tensor) -> Tensor:
-    """Return the state entering each chunk, by a parallel prefix scan (Hillis and Steele) over the chunks.
-
-    Args:
-        decay: the factor each chunk applies to its entering state [..., K].
-        end: the last state of each chunk when it starts from zero [..., K].
-        start: the state entering the first chunk [..., 1].
-
-    Returns:
-        h [..., K] with h_0 = start, h_k = decay_{k-1} h_{k-1} + end_{k-1}, by doubling: after the round with stride s,
-        every entry accounts for the 2s chunks up to it.
-    """
-    decay = torch.cat([torch.ones_like(start), decay[..., :-1]], dim=-1)
-    state = torch.cat([start, end[..., :-1]], dim=-1)
-    stride = 1
-    while stride < state.shape[-1]:
-        # compute the right-hand sides completely before writing: source and target overlap
-        state[..., stride:] += decay[..., stride:] * state[..., :-stride]
-        decay[..., stride:] = decay[..., stride:] * decay[..., :-stride]
-        stride *= 2
-    return state
-
-
-def _advance(decay: Tensor, x: Tensor, entering: Tensor) -> None:
-    """In place, x_s becomes h_s = decay_s h_{s-1} + x_s, with h_{-1} = entering; x, decay [S, ...]."""
-    state = entering
-    for decay_s, x_s in zip(decay.unbind(0), x.unbind(0), strict=True):
-        state = torch.addcmul(x_s, decay_s, state, out=x_s)
-
-
-def _compute_chunk_final_states(decay: Tensor, x: Tensor) -> Tensor:
-    """The last state that `_advance` would reach from a zero state; x is left unchanged."""
-    state = x[0].clone()
-    for decay_s, x_s in zip(decay.unbind(0)[1:], x.unbind(0)[1:], strict=True):
-        torch.addcmul(x_s, decay_s, state, out=state)
-    return state
+# -- The forward pass
 
 
 @torch.library.custom_op(
@@ -182,40 +150,98 @@ def _scan(
     B_packed = plan.pack_b_or_c(B)
     C_packed = plan.pack_b_or_c(C)
     A_packed = plan.pack_states(A.expand(plan.batch, -1, -1))
-    start = plan.pack_states(initial_state)
+    initial_packed = plan.pack_states(initial_state)
 
     y = torch.empty_like(dt)
-    last = torch.empty_like(start)
-    entering = start.new_empty(*start.shape[:-1], plan.chunks)
+    last = torch.empty_like(initial_packed)
+    entering = initial_packed.new_empty(*initial_packed.shape[:-1], plan.chunks)
     decay_buffer = _ScratchBuffer(u)
     state_buffer = _ScratchBuffer(u)
     for q, r in plan.iterate_tiles():
-        decay, x = _discretise(
-            dt[:, q, r], dt_u[:, q, r], A_packed[:, q, r], B_packed[:, :, q], decay_buffer, state_buffer
-        )
-        # Find the state h that enters each chunk.
+        tile_dt = dt[:, q, r]
+        tile_A = A_packed[:, q, r]
+        decay, increments = _discretise(tile_dt, dt_u[:, q, r], tile_A, B_packed[:, :, q], decay_buffer, state_buffer)
+        # Steps 1 and 2: find the state that enters each chunk.
         if plan.chunks == 1:
-            h = start[:, q, r]
+            tile_entering = initial_packed[:, q, r]
         else:
-            chunk_decay = torch.exp(A_packed[:, q, r] * dt[:, q, r].sum(0))
-            h = _compute_chunk_initial_states(chunk_decay, _compute_chunk_final_states(decay, x), start[:, q, r])
-        entering[:, q, r] = h
-        # Scan all chunks from those states, which turns x into the states, and compute y_t = sum_n C_t h_t.
-        _advance(decay, x, h)
-        last[:, q, r] = x[-1, ..., -1:]
-        y[:, q, r] = x.mul_(C_packed[:, :, q]).sum(1)
+            chunk_decay = torch.exp(tile_A * tile_dt.sum(0))
+            chunk_increments = _compute_chunk_increments(decay, increments)
+            tile_entering = _compute_entering_states(chunk_decay, chunk_increments, initial_packed[:, q, r])
+        entering[:, q, r] = tile_entering
+        # Step 3: scan all chunks from those states, and compute y_t = sum_n C_t h_t.
+        states = _scan_chunks_in_place(decay, increments, tile_entering)
+        last[:, q, r] = states[-1, ..., -1:]
+        y[:, q, r] = states.mul_(C_packed[:, :, q]).sum(1)
 
     last = last.squeeze(-1).permute(1, 2, 0).reshape(initial_state.shape)
     return plan.unpack(y, plan.channels_per_group).contiguous(), last.contiguous(), entering
 
 
-@torch.library.register_fake(_scan)
-def _(
-    u: Tensor, delta: Tensor, A: Tensor, B: Tensor, C: Tensor, initial_state: Tensor
-) -> tuple[Tensor, Tensor, Tensor]:
-    plan = _ChunkPlan.from_inputs(u, B)
-    entering = u.new_empty(plan.states, plan.batch * plan.groups, plan.channels_per_group, plan.chunks)
-    return u.new_empty(u.shape), initial_state.new_empty(initial_state.shape), entering
+def _discretise(
+    dt: Tensor, dt_u: Tensor, A: Tensor, B: Tensor, decay_buffer: _ScratchBuffer, state_buffer: _ScratchBuffer
+) -> tuple[Tensor, Tensor]:
+    """Return the decay exp(dt A) and the increments dt B u of one tile, both [S,N,Q,R,K].
+
+    dt and dt_u (dt times u) are [S,Q,R,K], A is [N,Q,R,1], and B is [S,N,Q,1,K].
+    """
+    shape = (dt.shape[0], A.shape[0], *dt.shape[1:])
+    decay = torch.mul(dt.unsqueeze(1), A, out=decay_buffer.get_view(*shape)).exp_()
+    increments = torch.mul(dt_u.unsqueeze(1), B, out=state_buffer.get_view(*shape))
+    return decay, increments
+
+
+def _compute_chunk_increments(decay: Tensor, increments: Tensor) -> Tensor:
+    """Return the last state [N,Q,R,K] of each chunk when it starts from a zero state."""
+    state = increments[0].clone()
+    for step_decay, increment in zip(decay.unbind(0)[1:], increments.unbind(0)[1:], strict=True):
+        torch.addcmul(increment, step_decay, state, out=state)
+    return state
+
+
+def _compute_entering_states(decay: Tensor, increments: Tensor, initial: Tensor) -> Tensor:
+    """Return the state entering each chunk, by a parallel prefix scan (Hillis and Steele) over the chunks.
+
+    Args:
+        decay: the factor each chunk applies to its entering state [..., K].
+        increments: the last state of each chunk when it starts from zero [..., K].
+        initial: the state entering the first chunk [..., 1].
+
+    Returns:
+        h [..., K] with h_0 = initial and h_k = decay_{k-1} h_{k-1} + increments_{k-1}. In each round the stride
+        doubles, and every entry accounts for twice as many chunks before it.
+    """
+    decay = torch.cat([torch.ones_like(initial), decay[..., :-1]], dim=-1)
+    state = torch.cat([initial, increments[..., :-1]], dim=-1)
+    stride = 1
+    while stride < state.shape[-1]:
+        # compute the right-hand sides completely before writing: source and target overlap
+        state[..., stride:] += decay[..., stride:] * state[..., :-stride]
+        decay[..., stride:] = decay[..., stride:] * decay[..., :-stride]
+        stride *= 2
+    return state
+
+
+def _scan_chunks_in_place(decay: Tensor, increments: Tensor, entering: Tensor) -> Tensor:
+    """Return all states [S,N,Q,R,K], given those that enter the chunks. They overwrite `increments`."""
+    state = entering
+    for step_decay, increment in zip(decay.unbind(0), increments.unbind(0), strict=True):
+        state = torch.addcmul(increment, step_decay, state, out=increment)
+    return increments
+
+
+# -- The backward pass
+
+
+class _TileInputs(NamedTuple):
+    """One tile of the packed inputs of the backward pass."""
+
+    dt: Tensor  # [S,Q,R,K]
+    dt_u: Tensor  # [S,Q,R,K]
+    A: Tensor  # [N,Q,R,1]
+    B: Tensor  # [S,N,Q,1,K]
+    C: Tensor  # [S,N,Q,1,K]
+    grad_out: Tensor  # [S,Q,R,K]
 
 
 @torch.library.custom_op(
@@ -235,7 +261,7 @@ def _scan_backward(
     B_packed = plan.pack_b_or_c(B)
     C_packed = plan.pack_b_or_c(C)
     A_packed = plan.pack_states(A.expand(plan.batch, -1, -1))
-    grad_end = plan.pack_states(grad_last)
+    grad_last_packed = plan.pack_states(grad_last)
 
     grads = _PackedGradients(dt, A_packed, B_packed)
     decay_buffer = _ScratchBuffer(u)
@@ -250,59 +276,30 @@ def _scan_backward(
             C=C_packed[:, :, q],
             grad_out=grad_out[:, q, r],
         )
-        # Recompute the states, in place, from those that enter the chunks.
-        decay, states = _discretise(tile.dt, tile.dt_u, tile.A, tile.B, decay_buffer, state_buffer)
-        _advance(decay, states, entering[:, q, r])
-        # Find the adjoint at the end of each chunk, by the same prefix scan over the chunks in reverse.
-        if plan.chunks == 1:
-            adjoint = grad_end[:, q, r].clone()
-        else:
-            chunk_decay = torch.exp(tile.A * tile.dt.sum(0)).flip(-1)
-            local_adjoints = _compute_chunk_adjoints(decay, tile.C, tile.grad_out).flip(-1)
-            adjoint = _compute_chunk_initial_states(chunk_decay, local_adjoints, grad_end[:, q, r]).flip(-1)
+        # Recompute the states from those that enter the chunks.
+        decay, increments = _discretise(tile.dt, tile.dt_u, tile.A, tile.B, decay_buffer, state_buffer)
+        states = _scan_chunks_in_place(decay, increments, entering[:, q, r])
+        adjoint = _compute_entering_adjoints(tile, decay, grad_last_packed[:, q, r])
         grads.accumulate(q, r, tile, decay, states, entering[:, q, r], adjoint, gradient_buffer)
 
     grad_dt_u = plan.unpack(grads.dt_u, plan.channels_per_group)
     grad_delta = plan.unpack(grads.dt, plan.channels_per_group) + grad_dt_u * u
-    grad_A, grad_start = (g.permute(1, 2, 0).reshape(plan.batch, -1, plan.states) for g in (grads.A, grads.start))
-    grad_B, grad_C = (plan.unpack(g.transpose(1, 2), plan.states).reshape(B.shape) for g in (grads.B, grads.C))
-    results = (grad_dt_u * delta, grad_delta, grad_A.sum(0), grad_B, grad_C, grad_start)
+    grad_A_by_batch = plan.unpack_states(grads.A)
+    grad_initial = plan.unpack_states(grads.initial_state)
+    grad_B = plan.unpack(grads.B.transpose(1, 2), plan.states).reshape(B.shape)
+    grad_C = plan.unpack(grads.C.transpose(1, 2), plan.states).reshape(B.shape)
+    results = (grad_dt_u * delta, grad_delta, grad_A_by_batch.sum(0), grad_B, grad_C, grad_initial)
     return [x.contiguous() for x in results]
 
 
-@torch.library.register_fake(_scan_backward)
-def _(
-    grad_y: Tensor, grad_last: Tensor, entering: Tensor, u: Tensor, delta: Tensor, A: Tensor, B: Tensor, C: Tensor
-) -> list[Tensor]:
-    return [x.new_empty(x.shape) for x in (u, delta, A, B, C, grad_last)]
-
-
-def _setup_context(ctx: Any, inputs: tuple[Tensor, ...], output: tuple[Tensor, Tensor, Tensor]) -> None:
-    u, delta, A, B, C, _ = inputs
-    _, _, entering = output
-    ctx.save_for_backward(entering, u, delta, A, B, C)
-
-
-def _backward(ctx: Any, grad_y: Tensor, grad_last: Tensor, _: Tensor) -> tuple[Tensor, ...]:
-    return tuple(_scan_backward(grad_y, grad_last, *ctx.saved_tensors))
-
-
-torch.library.register_autograd(_scan, _backward, setup_context=_setup_context)
-register_flops(
-    torch.ops.medvid.chunked_scan, torch.ops.medvid.chunked_scan_backward, count_flops, num_extra_arguments=3
-)
-
-
-def _discretise(
-    dt: Tensor, dt_u: Tensor, A: Tensor, B: Tensor, decay_buffer: _ScratchBuffer, state_buffer: _ScratchBuffer
-) -> tuple[Tensor, Tensor]:
-    """Return the discretised terms exp(delta A) and delta B u of one tile, both [S,N,Q,R,K].
-
-    dt (delta) and dt_u (delta u) are [S,Q,R,K], A is [N,Q,R,1], and B is [S,N,Q,1,K].
-    """
-    shape = (dt.shape[0], A.shape[0], *dt.shape[1:])
-    decay = torch.mul(dt.unsqueeze(1), A, out=decay_buffer.get_view(*shape)).exp_()
-    return decay, torch.mul(dt_u.unsqueeze(1), B, out=state_buffer.get_view(*shape))
+def _compute_entering_adjoints(tile: _TileInputs, decay: Tensor, grad_last: Tensor) -> Tensor:
+    """Return the adjoint [N,Q,R,K] that enters each chunk from behind: the forward pass's prefix scan, in reverse."""
+    num_chunks = decay.shape[-1]
+    if num_chunks == 1:
+        return grad_last.clone()
+    chunk_decay = torch.exp(tile.A * tile.dt.sum(0)).flip(-1)
+    chunk_adjoints = _compute_chunk_adjoints(decay, tile.C, tile.grad_out).flip(-1)
+    return _compute_entering_states(chunk_decay, chunk_adjoints, grad_last).flip(-1)
 
 
 def _compute_chunk_adjoints(decay: Tensor, C: Tensor, grad_out: Tensor) -> Tensor:
@@ -328,7 +325,7 @@ class _PackedGradients:
         self.B = torch.zeros_like(B).squeeze(3)  # [S,N,Q,K], summed over the tiles of a group
         self.C = torch.zeros_like(B).squeeze(3)
         self.A = torch.empty_like(A).squeeze(-1)
-        self.start = torch.empty_like(A).squeeze(-1)
+        self.initial_state = torch.empty_like(A).squeeze(-1)
 
     def accumulate(
         self,
@@ -359,4 +356,39 @@ class _PackedGradients:
             grad_A.addcmul_(scratch, dt[s])  # dA
             self.dt[s, q, r] = scratch.mul_(A).sum(0)  # ddelta_t
         self.A[:, q, r] = grad_A.sum(-1)
-        self.start[:, q, r] = adjoint[..., 0]
+        self.initial_state[:, q, r] = adjoint[..., 0]
+
+
+# -- Registration with PyTorch: shapes for tracing, autograd, and the FLOP counter
+
+
+@torch.library.register_fake(_scan)
+def _(
+    u: Tensor, delta: Tensor, A: Tensor, B: Tensor, C: Tensor, initial_state: Tensor
+) -> tuple[Tensor, Tensor, Tensor]:
+    plan = _ChunkPlan.from_inputs(u, B)
+    entering = u.new_empty(plan.states, plan.batch * plan.groups, plan.channels_per_group, plan.chunks)
+    return u.new_empty(u.shape), initial_state.new_empty(initial_state.shape), entering
+
+
+@torch.library.register_fake(_scan_backward)
+def _(
+    grad_y: Tensor, grad_last: Tensor, entering: Tensor, u: Tensor, delta: Tensor, A: Tensor, B: Tensor, C: Tensor
+) -> list[Tensor]:
+    return [x.new_empty(x.shape) for x in (u, delta, A, B, C, grad_last)]
+
+
+def _setup_context(ctx: Any, inputs: tuple[Tensor, ...], output: tuple[Tensor, Tensor, Tensor]) -> None:
+    u, delta, A, B, C, _ = inputs
+    _, _, entering = output
+    ctx.save_for_backward(entering, u, delta, A, B, C)
+
+
+def _backward(ctx: Any, grad_y: Tensor, grad_last: Tensor, _: Tensor) -> tuple[Tensor, ...]:
+    return tuple(_scan_backward(grad_y, grad_last, *ctx.saved_tensors))
+
+
+torch.library.register_autograd(_scan, _backward, setup_context=_setup_context)
+register_flops(
+    torch.ops.medvid.chunked_scan, torch.ops.medvid.chunked_scan_backward, count_flops, num_extra_arguments=3
+)

@@ -1,11 +1,20 @@
 """The data set ``annotated``: the folder that ``medvid-run annotate`` writes.
 
-It holds masks only. The videos, their patients and their splits are read from the folder that was annotated, which is
-found by its relative path::
+It holds masks only. The videos, their patients and their splits are read from the *source*, the folder that was
+annotated::
 
-    annotated.json              that path, how it is read, the classes, and a folder name for each video
+    annotated.json              the source's relative path, how it is read, the classes, a folder name for each video
     masks/VIDEO/000012.png      the class of each pixel of frame 12, counted from 0
     masks/VIDEO/record.json     which frames a person annotated, and which a model labelled
+
+`index` reads the data set in three steps, each a method of `AnnotatedFolder`:
+
+1. `list_source` lists the videos of the source.
+2. `assign_folders` finds each video's folder below ``masks``.
+3. `with_masks` attaches the masks in that folder to the video.
+
+A *label* is the value of a class in masks: 1 for the first class. A class is *unknown* on a frame if nobody has
+annotated it there, so that it may be present although the mask does not show it.
 """
 
 from __future__ import annotations
@@ -15,7 +24,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypedDict
 
 import numpy as np
 
@@ -78,6 +87,14 @@ class VideoIdentity(TypedDict):
     recording: str
 
 
+class _SourceDataset(NamedTuple):
+    """The data set that reads the source, with its folder and its settings."""
+
+    spec: DatasetSpec
+    root: Path
+    config: Any
+
+
 @dataclass
 class AnnotatedFolder:
     """An output folder of ``annotate``: the masks of some videos, and the location of those videos.
@@ -93,12 +110,12 @@ class AnnotatedFolder:
         added_classes: the classes that were added here. They are unknown on the frames that the source itself
             annotates.
         renamed_classes: each former class name → its current name. A model may still use the former one.
-        source_class_names: the classes that the source or the prompts name, once these have been read; it is not saved.
+        source_class_names: the classes that the source or the prompts name, once these have been read; not saved.
         default_stills: the default of ``dataset.stills``, which decides whether a folder of images is one video or
-            separate stills. It keeps the videos of an older folder as they were: false up to release 0.6.0, and
-            ``by-name`` in 0.7.0.
-        keeps_folders_whole: whether each folder of frames is read as one video even if it holds several recordings,
-            because it was annotated that way. `list_source` sets it; it is not saved.
+            separate stills. A folder keeps the default of the release that created it, so that its videos stay the
+            same: False up to 0.6.0, ``by-name`` in 0.7.0, and None since then.
+        keeps_folders_whole: whether a folder of frames is one video even if it holds several recordings.
+            `list_source` sets it if the videos were annotated that way; not saved.
     """
 
     path: Path
@@ -113,6 +130,8 @@ class AnnotatedFolder:
     source_class_names: set[str] = field(default_factory=set)
     default_stills: Literal[False, "by-name"] | None = None
     keeps_folders_whole: bool = False
+
+    # -- Loading and saving annotated.json
 
     @classmethod
     def open(cls, path: Path) -> AnnotatedFolder | None:
@@ -148,10 +167,7 @@ class AnnotatedFolder:
         for name, video in header["videos"].items():
             (safe_name,) = make_safe_names([name])
             folder.videos[safe_name] = VideoIdentity(case_id=str(video["case_id"]), recording=str(video["recording"]))
-        if not header.get("knows_stills"):
-            folder.default_stills = False
-        elif not header.get("compares_pictures"):
-            folder.default_stills = "by-name"
+        folder.default_stills = _read_default_stills(header)
         return folder
 
     def save(self) -> None:
@@ -184,27 +200,7 @@ class AnnotatedFolder:
         except ValueError:  # on another drive
             return path.as_posix()
 
-    @NewData.read_as(None)
-    def _resolve_source(self) -> tuple[DatasetSpec, Path, Any]:
-        """Return the source's data set, folder and settings. Videos in no known layout are read as ``annotations``."""
-        overrides = self.settings if self._has_layout() else ["dataset=annotations", *self.settings]
-        spec, root, config = resolve_dataset_config(registry(), str(self.source), overrides)
-        if spec.name == "annotated":
-            raise ConfigError(f"{self.source} was itself written by annotate. To continue annotating it, omit --out.")
-        if getattr(config, "stills", False) is None:
-            config = replace(config, stills=self.default_stills)
-        return spec, Path(str(root)), config
-
-    def _has_layout(self) -> bool:
-        """Whether the settings name the source's data set, or its files show which it is."""
-        is_dataset_named = any(override.partition("=")[0] in ("dataset", "dataset.name") for override in self.settings)
-        if is_dataset_named:
-            return True
-        layouts = {spec.name for spec in find_matching_datasets(registry(), self.source) if not spec.generic}
-        if not (self.source / "masks").is_dir():  # the data set buv reads only masks, not the boxes of its download
-            layouts.discard("buv")
-        # Masks with suffixes such as _seg are used only on request: the annotations may have been made without them.
-        return bool(layouts - {"videos", "paired"}) or has_mask_files(self.source)
+    # -- Reading the source
 
     @NewData.read_as(None)  # the folder records how its source is read
     def list_source(self) -> Index:
@@ -214,50 +210,44 @@ class AnnotatedFolder:
             DataError: there are none, or their layout is damaged.
             ConfigError: several data sets can read the source, or a setting does not fit.
         """
-        spec, root, config = self._resolve_source()
+        dataset = self._resolve_source()
         self.keeps_folders_whole = False
         try:
-            index = self._list_videos(spec, root, config)
+            index = self._list_videos(dataset)
         except DataError:
-            empty_index = Index(cases=(), outputs=())
-            whole_folder_index = self._list_whole_folders(spec, root, config, empty_index)
+            whole_folder_index = self._retry_with_whole_folders(dataset, Index(cases=(), outputs=()))
             if whole_folder_index is None:
                 raise
             return whole_folder_index
-        return self._list_whole_folders(spec, root, config, index) or index
+        return self._retry_with_whole_folders(dataset, index) or index
 
-    def _list_whole_folders(self, spec: DatasetSpec, root: Path, config: Any, divided_index: Index) -> Index | None:
-        """List each folder of frames as one video, if it was annotated that way, so that frame numbers stay valid.
+    @NewData.read_as(None)
+    def _resolve_source(self) -> _SourceDataset:
+        """Choose the data set that reads the source. Videos in no known layout are read as ``annotations``."""
+        overrides = self.settings if self._has_layout() else ["dataset=annotations", *self.settings]
+        spec, root, config = resolve_dataset_config(registry(), str(self.source), overrides)
+        if spec.name == "annotated":
+            raise ConfigError(f"{self.source} was itself written by annotate. To continue annotating it, omit --out.")
+        if getattr(config, "stills", False) is None:
+            config = replace(config, stills=self.default_stills)
+        return _SourceDataset(spec, Path(str(root)), config)
 
-        Args:
-            spec: the source's data set.
-            root: its folder.
-            config: its settings.
-            divided_index: the usual listing, in which a folder of several recordings is divided into several videos.
+    def _has_layout(self) -> bool:
+        """Whether the settings name the source's data set, or its files show which it is."""
+        is_dataset_named = any(override.partition("=")[0] in ("dataset", "dataset.name") for override in self.settings)
+        if is_dataset_named:
+            return True
+        layouts = {spec.name for spec in find_matching_datasets(registry(), self.source) if not spec.generic}
+        if not (self.source / "masks").is_dir():
+            layouts.discard("buv")  # it reads only masks, not the boxes of its download
+        # These two also match masks with suffixes such as _seg. Such masks are used only on request, because the
+        # annotations may have been made without them.
+        specific_layouts = layouts - {"videos", "paired"}
+        return bool(specific_layouts) or has_mask_files(self.source)
 
-        Returns:
-            The new listing, or None unless it finds more of the annotated videos than ``divided_index`` does.
-        """
-        missing_count = self._count_missing_videos(divided_index)
-        if not missing_count:
-            return None
-        with keep_folders(), suppress(DataError):
-            index = self._list_videos(spec, root, config)
-            if self._count_missing_videos(index) < missing_count:
-                self.keeps_folders_whole = True
-                return index
-        return None
-
-    def _count_missing_videos(self, index: Index) -> int:
-        """Return how many of ``videos`` a listing lacks, under their given ids and under their pseudonyms."""
-        listed_ids = {case.case_id for case in index.cases}
-        missing_ids = {video["case_id"] for video in self.videos.values()} - listed_ids
-        if any(map(is_pseudonym, missing_ids)):
-            missing_ids.difference_update(pseudonyms("patient", listed_ids))
-        return len(missing_ids)
-
-    def _list_videos(self, spec: DatasetSpec, root: Path, config: Any) -> Index:
+    def _list_videos(self, dataset: _SourceDataset) -> Index:
         """Return the source's annotated cases, together with its videos that have no annotation."""
+        spec, root, config = dataset
         all_videos: Index | None = resolve(spec.unlabelled)(root, config) if spec.unlabelled else None
         if all_videos is not None and spec.name == "annotations":  # its files are read as prompts
             return all_videos
@@ -271,6 +261,30 @@ class AnnotatedFolder:
         if all_videos is None and annotated.unannotated:
             all_videos = NewData.list_videos(spec, root, config)
         return annotated if all_videos is None else _add_other_videos(annotated, all_videos)
+
+    def _retry_with_whole_folders(self, dataset: _SourceDataset, usual_index: Index) -> Index | None:
+        """List each folder of frames as one video; return None unless that finds more of ``videos``.
+
+        The usual listing divides a folder of several recordings into several videos. If the folder was annotated as
+        one video, that video is then missing, and the frame numbers of its masks fit none of the parts.
+        """
+        num_missing = self._count_missing_videos(usual_index)
+        if not num_missing:
+            return None
+        with keep_folders(), suppress(DataError):
+            index = self._list_videos(dataset)
+            if self._count_missing_videos(index) < num_missing:
+                self.keeps_folders_whole = True
+                return index
+        return None
+
+    def _count_missing_videos(self, index: Index) -> int:
+        """Return how many of ``videos`` a listing lacks, under their given ids and under their pseudonyms."""
+        listed_ids = {case.case_id for case in index.cases}
+        missing_ids = {video["case_id"] for video in self.videos.values()} - listed_ids
+        if any(map(is_pseudonym, missing_ids)):
+            missing_ids.difference_update(pseudonyms("patient", listed_ids))
+        return len(missing_ids)
 
     def read_annotations(self, skipped: dict[str, str]) -> list[AnnotatedVideo] | None:
         """Read the source's annotation files; return None if it has another layout. Errors: as in its data set."""
@@ -289,6 +303,8 @@ class AnnotatedFolder:
         if not self.videos:
             reject_guesses(notes, config)
 
+    # -- Prompts and classes
+
     def read_prompts(self, cases: Sequence[Case]) -> dict[str, tuple[Prompt, ...]]:
         """Return the prompts of each case that has any; classes that only they name are added.
 
@@ -297,19 +313,24 @@ class AnnotatedFolder:
         """
         if self.prompts is None:
             return {}
-        from medvid.measuring.names import name_key
         from medvid_standard.prompts.file import read_prompt_entries
         from medvid_standard.prompts.read import read_prompts
 
         entries = read_prompt_entries(self.prompts)
         class_values = (entry.get("class") for entry in entries if isinstance(entry, dict))
-        class_names = [name for name in class_values if isinstance(name, str)]
-        for name, label in self.match_labels(class_names).items():
+        self._add_new_classes([name for name in class_values if isinstance(name, str)])
+        self.classes = self.classes or ["foreground"]
+        return read_prompts(self.prompts, cases, self.output())
+
+    def _add_new_classes(self, names: Sequence[str]) -> None:
+        """Append the names that match no class yet, except for the background."""
+        from medvid.measuring.names import name_key
+
+        for name, label in self.match_labels(names).items():
+            # `find_label` also sees the classes that this loop has just added.
             is_new_class = not label and not self.find_label(name)
             if is_new_class and name_key(name) not in ("", "background"):
                 self.classes.append(name)
-        self.classes = self.classes or ["foreground"]
-        return read_prompts(self.prompts, cases, self.output())
 
     def find_label(self, name: str) -> int:
         """Return the value in masks of the class with this name, however it is spelt; 0 if there is none."""
@@ -324,16 +345,16 @@ class AnnotatedFolder:
         """Return the value in masks for each class name of a model or a file, also by synonyms; 0 without a match."""
         from medvid.measuring.names import match_names
 
-        labels = {
-            name: self.classes.index(local_name) + 1
-            for name, local_name in match_names(set(names), self.classes).items()
-        }
+        class_by_name = match_names(set(names), self.classes)
+        labels = {name: self.classes.index(class_name) + 1 for name, class_name in class_by_name.items()}
         return {name: labels.get(name) or self.find_label(name) for name in names}
 
     def output(self) -> OutputSpec:
         """Return the masks as an output of a model."""
         classes = ("background", *self.classes) if len(self.classes) > 1 else tuple(self.classes)
         return OutputSpec(name="mask", task="segmentation", classes=classes)
+
+    # -- The folders of masks
 
     def assign_folders(self, cases: Sequence[Case]) -> dict[str, Case]:
         """Assign a mask folder to each case, and add new cases to ``videos``.
@@ -345,28 +366,31 @@ class AnnotatedFolder:
         """
         from medvid.cohort.recordings import video_fingerprint
 
-        case_ids = {case.case_id for case in cases}
         folder_by_id = {video["case_id"]: name for name, video in self.videos.items()}
-        folders_by_fingerprint: dict[str, list[str]] = {}
-        for name, video in self.videos.items():
-            if video["recording"] and video["case_id"] not in case_ids:
-                folders_by_fingerprint.setdefault(video["recording"], []).append(name)
+        orphans_by_fingerprint = self._find_orphaned_folders(cases)
         used_names = {name.casefold() for name in self.videos}  # some file systems ignore case
         cases_by_folder = {}
         for case, new_name in zip(cases, make_safe_names([case.case_id for case in cases]), strict=True):
             fingerprint = video_fingerprint(case)
             if case.case_id in folder_by_id:
                 name = folder_by_id[case.case_id]
-            elif folders_by_fingerprint.get(fingerprint):
-                name = folders_by_fingerprint[fingerprint].pop(0)
+            elif orphans_by_fingerprint.get(fingerprint):
+                name = orphans_by_fingerprint[fingerprint].pop(0)
             else:
-                name = new_name
-                while name.casefold() in used_names:
-                    name += "+"
+                name = _make_unused_name(new_name, used_names)
             used_names.add(name.casefold())
             self.videos[name] = VideoIdentity(case_id=case.case_id, recording=fingerprint)
             cases_by_folder[name] = replace(case, recording=fingerprint)
         return cases_by_folder
+
+    def _find_orphaned_folders(self, cases: Sequence[Case]) -> dict[str, list[str]]:
+        """Return the names of the folders whose video's id no case has any more, by the fingerprint of that video."""
+        case_ids = {case.case_id for case in cases}
+        folders_by_fingerprint: dict[str, list[str]] = {}
+        for name, video in self.videos.items():
+            if video["recording"] and video["case_id"] not in case_ids:
+                folders_by_fingerprint.setdefault(video["recording"], []).append(name)
+        return folders_by_fingerprint
 
     def mask_path(self, video: str, frame: int) -> Path:
         """Return the path of a frame's mask."""
@@ -391,7 +415,32 @@ class AnnotatedFolder:
             DataError: it has none that can be used.
         """
         record = read_json(self.record_path(video))
-        advice = f"repeat medvid-run annotate {shell_quote(self.path)}"
+        self._check_record(record, video, case)
+        model_frames = record.get("model_labelled", [])
+        frames_with_masks = {*record.get("drawn", []), *model_frames}
+        masks = self._describe_masks(video, frames_with_masks, case.frames)
+        unknown_labels, usable_frames = _choose_frames(record, masks)
+        if not usable_frames or len(unknown_labels) == len(self.classes):
+            raise DataError(f"each of its masks lacks a class: accept a frame, and {self._advise_repeating()}")
+
+        are_masks_current = bool(record.get("key"))
+        notes: list[Note] = [] if are_masks_current else [_STALE_MASKS_NOTE]
+        for name in (self.classes[label - 1] for label in unknown_labels):
+            notes.append(f"{name} has not been annotated, so it is neither trained on as background nor scored")
+        if usable_frames != frames_with_masks:
+            notes.append(INCOMPLETE_MASKS_WARNING)
+        return replace(
+            case,
+            streams={**case.streams, "mask": masks},
+            labelled=None if len(usable_frames) == case.frames else tuple(sorted(usable_frames)),
+            model_labelled=tuple(sorted(usable_frames.intersection(model_frames))),
+            unknown_classes=tuple(unknown_labels),
+            notes=(*case.notes, *notes),
+        )
+
+    def _check_record(self, record: dict[str, Any], video: str, case: Case) -> None:
+        """Raise a `DataError` if a video's masks are unfinished, absent or outdated, or its record is damaged."""
+        advice = self._advise_repeating()
         if record.get("unfinished"):
             raise DataError(f"its masks are not finished: {advice}")
         manual_frames = record.get("drawn", [])
@@ -402,26 +451,31 @@ class AnnotatedFolder:
             raise DataError(f"the video has changed since its masks were made: {advice}")
         if not _is_frame_list(manual_frames) or not _is_frame_list(model_frames):
             raise DataError(f"{self.record_path(video)} is damaged: remove it, and {advice}")
-        labelled = {*manual_frames, *model_frames}
-        paths = [str(self.mask_path(video, frame)) if frame in labelled else "" for frame in range(case.frames)]
+
+    def _advise_repeating(self) -> str:
+        return f"repeat medvid-run annotate {shell_quote(self.path)}"
+
+    def _describe_masks(self, video: str, frames_with_masks: set[int], num_frames: int) -> Source:
+        """Return a video's mask files as a stream, in which a frame without a mask has an empty path."""
+        paths = [str(self.mask_path(video, frame)) if frame in frames_with_masks else "" for frame in range(num_frames)]
         class_values = tuple(range(len(self.classes) + 1))
-        masks = Source(reader="frames", paths=tuple(paths), values=class_values, ignore=UNLABELLED)
-        unknown_labels, usable_frames = _choose_frames(record, masks)
-        if not usable_frames or len(unknown_labels) == len(self.classes):
-            raise DataError(f"each of its masks lacks a class: accept a frame, and {advice}")
-        notes: list[Note] = [] if record.get("key") else [_STALE_MASKS_NOTE]
-        for name in (self.classes[label - 1] for label in unknown_labels):
-            notes.append(f"{name} has not been annotated, so it is neither trained on as background nor scored")
-        if usable_frames != labelled:
-            notes.append(INCOMPLETE_MASKS_WARNING)
-        return replace(
-            case,
-            streams={**case.streams, "mask": masks},
-            labelled=None if len(usable_frames) == case.frames else tuple(sorted(usable_frames)),
-            model_labelled=tuple(sorted(usable_frames.intersection(model_frames))),
-            unknown_classes=tuple(unknown_labels),
-            notes=(*case.notes, *notes),
-        )
+        return Source(reader="frames", paths=tuple(paths), values=class_values, ignore=UNLABELLED)
+
+
+def _read_default_stills(header: dict[str, Any]) -> Literal[False, "by-name"] | None:
+    """Return `AnnotatedFolder.default_stills`, which the header stores as two flags."""
+    if not header.get("knows_stills"):
+        return False
+    if not header.get("compares_pictures"):
+        return "by-name"
+    return None
+
+
+def _make_unused_name(name: str, used_names: set[str]) -> str:
+    """Append ``+`` until a name is free: "Echo" → "Echo+" if "echo" is used. ``used_names`` are case-folded."""
+    while name.casefold() in used_names:
+        name += "+"
+    return name
 
 
 def _add_other_videos(annotated: Index, all_videos: Index) -> Index:
@@ -449,24 +503,30 @@ def _is_frame_list(value: object) -> bool:
 
 
 def _choose_frames(record: dict[str, Any], masks: Source) -> tuple[list[int], set[int]]:
-    """Return the classes that are unknown in a video, and the frames whose masks can be used.
+    """Return the labels that are unknown in a whole video, and the frames whose masks can be used.
 
-    A class that is annotated on some frames is known. The masks that were made without it are then excluded.
+    Suppose that frames 0 to 9 were propagated before class 2 was annotated. The result is then [2] and all ten frames.
+    Once a person annotates class 2 on frame 4, the class is known, and the other nine masks are incomplete. The result
+    is then [] and frame 4 alone.
     """
     unknown_by_frame = {frame: set(record.get("unknown", ())) for frame in record.get("model_labelled", ())}
-    unknown_by_frame |= {frame: set() for frame in record.get("drawn", ())}
+    for frame in record.get("drawn", ()):
+        unknown_by_frame[frame] = set()
     # A frame with a manual annotation may have its own list of unknown classes, which overrides these defaults.
     overrides = {int(frame): set(labels) for frame, labels in record.get("unknown_on", {}).items()}
     overridden_frames = unknown_by_frame.keys() & overrides.keys()
-    unknown_by_frame |= {frame: overrides[frame] for frame in overridden_frames}
-
-    unknown_labels = set[int]().union(*unknown_by_frame.values())
     for frame in overridden_frames:
-        if unknown_labels:
+        unknown_by_frame[frame] = overrides[frame]
+
+    unknown_in_video = {label for labels in unknown_by_frame.values() for label in labels}
+    for frame in overridden_frames:
+        if unknown_in_video:  # otherwise the mask need not be read
             labels_in_mask = np.unique(read_masks(masks, [frame])).tolist()
-            unknown_labels -= set(labels_in_mask)
-    usable_frames = {frame for frame, labels in unknown_by_frame.items() if labels <= unknown_labels}
-    return sorted(unknown_labels), usable_frames
+            unknown_in_video -= set(labels_in_mask)
+
+    known_labels_missing = {frame: labels - unknown_in_video for frame, labels in unknown_by_frame.items()}
+    usable_frames = {frame for frame, labels in known_labels_missing.items() if not labels}
+    return sorted(unknown_in_video), usable_frames
 
 
 def can_read(root: Path) -> bool:
@@ -475,6 +535,7 @@ def can_read(root: Path) -> bool:
 
 
 def _open_with_videos(root: Path | None, config: AnnotatedConfig) -> AnnotatedFolder:
+    """Open the folder, and make sure that its source exists."""
     folder = AnnotatedFolder.open(require_folder(root, LAYOUT))
     if folder is None:
         raise DataError(f"{root} has no {HEADER_FILE}. Expected: {LAYOUT}.")
@@ -509,14 +570,19 @@ def index(root: Path | None, config: AnnotatedConfig) -> Index:
         with listing.skip_on_error(case.case_id):
             cases.append(folder.with_masks(name, case))
     for name, video in recorded_videos.items():
-        if name not in cases_by_folder and folder.record_path(name).is_file():
-            listing.skipped[video["case_id"]] = source_index.skipped.get(
-                video["case_id"], "its video is no longer there"
-            )
-    mask_output = folder.output()
-    source_mask_output = find_mask_output(source_index.outputs)
-    if source_mask_output is not None and source_mask_output.mask_classes[1:] == mask_output.mask_classes[1:]:
-        mask_output = source_mask_output
-    outputs = (mask_output, *(output for output in source_index.outputs if output is not source_mask_output))
+        has_lost_its_video = name not in cases_by_folder and folder.record_path(name).is_file()
+        if has_lost_its_video:
+            case_id = video["case_id"]
+            listing.skipped[case_id] = source_index.skipped.get(case_id, "its video is no longer there")
+    outputs = _combine_outputs(folder.output(), source_index.outputs)
     cases_with_healthy = add_healthy(cases, outputs, listing)
     return replace(listing.make_index(cases_with_healthy, outputs), synthetic=source_index.synthetic)
+
+
+def _combine_outputs(mask_output: OutputSpec, source_outputs: tuple[OutputSpec, ...]) -> tuple[OutputSpec, ...]:
+    """Return the mask output, then the source's other outputs. With equal classes, the source's own spec is used."""
+    source_mask_output = find_mask_output(source_outputs)
+    other_outputs = [output for output in source_outputs if output is not source_mask_output]
+    if source_mask_output is not None and source_mask_output.mask_classes[1:] == mask_output.mask_classes[1:]:
+        return (source_mask_output, *other_outputs)
+    return (mask_output, *other_outputs)

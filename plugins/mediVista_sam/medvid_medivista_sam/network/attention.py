@@ -1,7 +1,15 @@
 """Temporal attention across the frames of a clip, and SAM's spatial attention within a frame.
 
+    class                      a token attends to                          origin
+    TemporalAttention          the same grid cell in all frames            first version
+    CrossFrameAttention        all tokens of the previous frame            first version
+    TemporalFusionAttention    all tokens of a weighted mix of frames      second version
+    NearbyAttention            nearby frames, each of which is one token   medvid
+    TokenCrossAttention        another set of tokens                       general
+    FrameAttention             its own frame, or its window of it          SAM
+
+The first version is MediViSTA-SAM (arXiv 2309.13539), and the second version is MediViSTA (IEEE JBHI 2025).
 Shapes: B clips of T frames, M = B*T frames, an h x w grid of N tokens with D channels, and c channels per head.
-The "first version" is MediViSTA-SAM (arXiv 2309.13539), and the "second version" is MediViSTA (IEEE JBHI 2025).
 """
 
 from collections.abc import Callable
@@ -45,10 +53,16 @@ class ClipLayout(NamedTuple):
 
     def compute_attention_mask(self) -> Tensor | None:
         """Return [B,T], True for frames that may be attended to. A clip that is all padding is not masked at all."""
-        return None if self.is_real is None else self.is_real | ~self.is_real.any(1, keepdim=True)
+        if self.is_real is None:
+            return None
+        is_all_padding = ~self.is_real.any(1, keepdim=True)
+        return self.is_real | is_all_padding
 
     def find_previous_frames(self, device: torch.device) -> Tensor:
-        """Return for each frame the index of the nearest earlier real frame [B,T], or its own if there is none."""
+        """Return for each frame the index of the nearest earlier real frame [B,T], or its own if there is none.
+
+        A clip of (real, real, padding, real) gives (0, 0, 1, 1).
+        """
         frame_index = torch.arange(self.num_frames, device=device).expand(self.num_clips, -1)
         real_index = frame_index if self.is_real is None else torch.where(self.is_real, frame_index, -1)
         is_earlier = frame_index[:, None] < frame_index[..., None]  # [B,T,T]; not cummax, which ONNX lacks
@@ -80,8 +94,8 @@ class TemporalAttention(nn.Module):
         sequences = torch.unflatten(x, 0, (clip.num_clips, clip.num_frames)).transpose(1, 2).flatten(0, 1)  # [B*N,T,D]
         q, k, v = (split_heads(projection, self.heads) for projection in self.qkv(sequences).chunk(3, -1))
         is_visible = clip.compute_attention_mask()
-        mask = None if is_visible is None else is_visible.repeat_interleave(x.shape[1], 0)[:, None, None]
-        y = self.proj(merge_heads(F.scaled_dot_product_attention(q, k, v, attn_mask=mask)))
+        key_mask = None if is_visible is None else is_visible.repeat_interleave(x.shape[1], 0)[:, None, None]
+        y = self.proj(merge_heads(F.scaled_dot_product_attention(q, k, v, attn_mask=key_mask)))  # [B*N,T,D]
         return torch.unflatten(y, 0, (clip.num_clips, -1)).transpose(1, 2).flatten(0, 1)
 
 
@@ -130,15 +144,19 @@ class AttentionStage(TemporalStage, AliasedModule):
     def mix(self, tokens: Tensor, real: Tensor) -> Tensor:
         """Tokens [B,T,D] -> [B,T,D]."""
         clip = ClipLayout(tokens.shape[0], tokens.shape[1], real)
-        return torch.unflatten(self.mixer(tokens.flatten(0, 1)[:, None], clip)[:, 0], 0, tokens.shape[:2])
+        frame_tokens = tokens.flatten(0, 1)[:, None]  # [B*T,1,D]
+        mixed = self.mixer(frame_tokens, clip)
+        return torch.unflatten(mixed[:, 0], 0, tokens.shape[:2])
 
 
 class CrossFrameAttention(nn.Module):
     """Each frame attends to the one before it: per head softmax(q_t k_{t-1}^T / sqrt(c)) v_{t-1}.
 
-    This follows the abstract and figure of the first version (its formula prints K for V); the class in its code is
-    never called and computes something else. The first frame refers to itself: the code's shift would wrap around to
-    the last frame, which precedes the first only in a clip of exactly one heart beat.
+    This follows the abstract and the figure of the first version's paper. The formula there prints K for V, and the
+    published code never calls its class of this name.
+
+    The first frame attends to itself. The published code would wrap around to the last frame, which is right only for a
+    clip of exactly one heart beat.
     """
 
     def __init__(self, dim: int, heads: int) -> None:
@@ -160,8 +178,8 @@ class CrossFrameAttention(nn.Module):
 def compute_temporal_kernel(clip: ClipLayout, like: Tensor, normalised: bool = True) -> Tensor:
     """Return the weight exp(-|t-s|/3) of frame s in frame t, [B,T,T] or [1,T,T]. Padding frames have weight 0.
 
-    Without `normalised` they do not add up to 1 and keys and values grow with the clip, as in the second version's
-    code.
+    With `normalised`, the weights of a frame add up to 1. The second version's code does not normalise them, so its
+    keys and values grow with the length of the clip.
     """
     frame_index = torch.arange(clip.num_frames, device=like.device, dtype=torch.float32)
     weights = torch.exp(-(frame_index[:, None] - frame_index).abs() / _KERNEL_DECAY_FRAMES)[None]
@@ -199,9 +217,8 @@ class TokenCrossAttention(nn.Module):
 class TemporalFusionAttention(TokenCrossAttention):
     """Attention of a frame to keys and values mixed over time: k_t = sum_s w_ts k_s, and v_t likewise; one head.
 
-    (Second version, IEEE JBHI 2025.) Its code multiplies the logits by the square root of 64, the width of SAM's heads,
-    instead of dividing, and does not normalise the mix. `scale` and the kernel can reproduce this; by default they do
-    not.
+    The second version's code differs in two ways. It multiplies the logits by sqrt(64), where attention usually
+    divides, and it does not normalise the weights w. To reproduce it, call `fuse` with that scale and such weights.
     """
 
     def __init__(self, dim: int) -> None:
@@ -219,22 +236,31 @@ class TemporalFusionAttention(TokenCrossAttention):
             clips = torch.unflatten(tokens, 0, (-1, frames)).flatten(2)  # [B,T,N*D]
             return torch.matmul(kernel.to(tokens.dtype), clips).view_as(tokens)
 
-        # Weights can only be folded for plain linear layers, not for replacements such as peft's adapters.
+        if self._can_fold_weights(x):
+            return self._attend_with_folded_weights(x, mix_over_time(x), kernel.sum(-1), scale)
+        return self.attend(self.q(x), mix_over_time(self.k(x)), mix_over_time(self.v(x)), scale)
+
+    def _can_fold_weights(self, x: Tensor) -> bool:
+        """Whether it is possible, and faster, to multiply pairs of weight matrices before applying them to tokens."""
+        # Replacements such as peft's adapters are more than their weight matrix.
         has_plain_layers = all(type(layer) is nn.Linear for layer in (self.q, self.k, self.v, self.proj))
-        # Folding costs as much as projecting D tokens, so it only pays for more tokens than that. It is not used while
-        # compiling, because a traced graph must not depend on the number of tokens.
-        can_fold = has_plain_layers and not torch.compiler.is_compiling() and x.shape[0] * x.shape[1] > x.shape[2]
-        if not can_fold:
-            return self.attend(self.q(x), mix_over_time(self.k(x)), mix_over_time(self.v(x)), scale)
-        return self._attend_with_folded_weights(x, mix_over_time(x), kernel.sum(-1), scale)
+        # A traced graph must not depend on the number of tokens.
+        if not has_plain_layers or torch.compiler.is_compiling():
+            return False
+        num_frames, tokens_per_frame, dim = x.shape
+        return num_frames * tokens_per_frame > dim  # folding costs as much as projecting D tokens
 
     def _attend_with_folded_weights(
         self, x: Tensor, context: Tensor, kernel_sums: Tensor, scale: float | None
     ) -> Tensor:
         """Compute the same attention with two projections of the tokens instead of four; valid for a single head.
 
-        With the mixed tokens c as ``context``, q . (Wk c) = (Wk^T q) . c, and Wv joins the projection that follows it.
-        The mix multiplies the biases of keys and values by ``kernel_sums`` [B or 1,T], the sums of its weights.
+        With the mixed tokens c as ``context``, the matrices combine in pairs:
+
+            logits:  (Wq x) . (Wk c) = (Wk^T Wq x) . c
+            output:  Wproj sum(attention Wv c) = (Wproj Wv) sum(attention c)
+
+        Mixing multiplies the biases of keys and values by ``kernel_sums`` [B or 1,T], the sums of the mix's weights.
         """
         query_key_weight = self.k.weight.T @ self.q.weight
         # The keys' bias cancels in the softmax. It is added times 0 because distributed training awaits its gradient.
@@ -250,10 +276,12 @@ class TemporalFusionAttention(TokenCrossAttention):
 class FrameAttention(Attention):  # type: ignore[misc]  # timm is not annotated for mypy
     """SAM's attention within a frame or window, timm's parameters; memory grows with the tokens, not their square.
 
-    SAM adds decomposed relative positions to the logits (Li et al., MViTv2, CVPR 2022): one term that depends on the
-    key's row, and one that depends on its column. Each query computes these terms for all h rows and w columns. The
-    bias for a key is then the dot product of those h+w terms with a one-hot code of the key's row and column. So the
-    terms can be appended to the queries and the codes to the keys, and fused attention needs no N x N bias matrix.
+    SAM adds a relative position bias to the logits (Li et al., MViTv2, CVPR 2022). It has two terms:
+
+        bias(query, key) = row_terms[query, row of key] + column_terms[query, column of key]
+
+    That is a dot product: of the query's h+w terms, and a one-hot code of the key's row and column. So the terms can be
+    appended to the queries and the codes to the keys, and fused attention needs no N x N bias matrix.
     """
 
     def forward(self, x: Tensor, qv_delta: QueryValueDelta | None = None, window: int = 0) -> Tensor:
@@ -271,41 +299,56 @@ class FrameAttention(Attention):  # type: ignore[misc]  # timm is not annotated 
             delta_q, delta_v = qv_delta(x.flatten(1, 2))
             q = q + delta_q.view_as(q)
             v = v + delta_v.view_as(v)
-        if not window or height == width == window:
-            return cast(Tensor, self.proj(self._attend(q, k, v)))
+        is_one_window = not window or height == width == window
+        y = self._attend(q, k, v) if is_one_window else self._attend_in_windows(x, q, k, v, window)
+        return cast(Tensor, self.proj(y))
+
+    def _attend_in_windows(self, x: Tensor, q: Tensor, k: Tensor, v: Tensor, window: int) -> Tensor:
+        """Attend within each window of the tokens x, whose projections q, k and v are [M,h,w,D] -> [M,h,w,D]."""
+        height, width = x.shape[1:3]
         if height % window or width % window:
             padding_q, padding_k, padding_v = self.qkv(x.new_zeros(1, x.shape[3])).chunk(3, -1)
             k = _pad_to_windows(k, padding_k, window)
             v = _pad_to_windows(v, padding_v, window)
             if max(height, width) <= window:  # in a single window, the padding needs no queries
-                return cast(Tensor, self.proj(self._attend(q, k, v)))
+                return self._attend(q, k, v)
             q = _pad_to_windows(q, padding_q, window)
         y = self._attend(*(window_partition(projection, window)[0] for projection in (q, k, v)))
-        return cast(Tensor, self.proj(window_unpartition(y, window, (height, width), q.shape[1:3])))
+        return cast(Tensor, window_unpartition(y, window, (height, width), q.shape[1:3]))
 
     def _attend(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         """Attend with queries [M,h,w,D] -> [M,h,w,D]. The grid of keys and values may be padded below and right."""
         query_grid = q.shape[1:3]
         height, width = k.shape[1:3]
         q, k, v = (split_heads(projection.flatten(1, 2), self.num_heads) for projection in (q, k, v))
-        if not self.use_rel_pos:
-            return torch.unflatten(merge_heads(F.scaled_dot_product_attention(q, k, v)), 1, query_grid)
-        grid_queries = torch.unflatten(q, 2, query_grid)
-        row_embeddings = self._gather_relative_positions(height, self.rel_pos_h)[: query_grid[0]]
+        if self.use_rel_pos:
+            position_terms = self._compute_position_terms(torch.unflatten(q, 2, query_grid), height, width)
+            y = self._attend_with_positions(q, k, v, position_terms, self._encode_rows_and_columns(height, width, k))
+        else:
+            y = F.scaled_dot_product_attention(q, k, v)
+        return torch.unflatten(merge_heads(y), 1, query_grid)
+
+    def _compute_position_terms(self, grid_queries: Tensor, height: int, width: int) -> Tensor:
+        """Each query's bias for every row and column of the keys: [M,heads,rows,columns,c] -> [M,heads,N,h+w]."""
+        query_rows, query_columns = grid_queries.shape[2:4]
+        row_embeddings = self._gather_relative_positions(height, self.rel_pos_h)[:query_rows]
         row_terms = torch.einsum("mnhwc,hrc->mnhwr", grid_queries, row_embeddings)
-        column_embeddings = self._gather_relative_positions(width, self.rel_pos_w)[: query_grid[1]]
+        column_embeddings = self._gather_relative_positions(width, self.rel_pos_w)[:query_columns]
         column_terms = torch.einsum("mnhwc,wsc->mnhws", grid_queries, column_embeddings)
-        position_terms = torch.cat([row_terms, column_terms], -1).flatten(2, 3)  # [M,heads,N,h+w]
-        one_hot_positions = self._encode_rows_and_columns(height, width, k)
-        if height * width <= MAX_TOKENS_FOR_BIAS_MATRIX and not position_terms.requires_grad:
+        return torch.cat([row_terms, column_terms], -1).flatten(2, 3)
+
+    def _attend_with_positions(
+        self, q: Tensor, k: Tensor, v: Tensor, position_terms: Tensor, one_hot_positions: Tensor
+    ) -> Tensor:
+        """Attend with the position bias, either as an explicit matrix or appended to queries and keys."""
+        num_keys, code_width = one_hot_positions.shape
+        if num_keys <= MAX_TOKENS_FOR_BIAS_MATRIX and not position_terms.requires_grad:
             bias = position_terms @ one_hot_positions.T  # faster than broadcasting short rows
-            y = F.scaled_dot_product_attention(q, k, v, attn_mask=bias)
-            return torch.unflatten(merge_heads(y), 1, query_grid)
+            return F.scaled_dot_product_attention(q, k, v, attn_mask=bias)
         q = torch.cat([q * self.scale, position_terms], -1)
         k = torch.cat([k, one_hot_positions.expand(*k.shape[:2], -1, -1)], -1)
-        # the fused kernels need values as wide as keys
-        y = F.scaled_dot_product_attention(q, k, F.pad(v, (0, height + width)), scale=1.0)[..., : v.shape[-1]]
-        return torch.unflatten(merge_heads(y), 1, query_grid)
+        padded_v = F.pad(v, (0, code_width))  # the fused kernels need values as wide as keys
+        return F.scaled_dot_product_attention(q, k, padded_v, scale=1.0)[..., : v.shape[-1]]
 
     @staticmethod
     def _gather_relative_positions(size: int, table: Tensor) -> Tensor:
@@ -319,7 +362,8 @@ class FrameAttention(Attention):  # type: ignore[misc]  # timm is not annotated 
     def _encode_rows_and_columns(height: int, width: int, like: Tensor) -> Tensor:
         """Return one-hot encodings of each token's row and column, [h*w,h+w]."""
         rows = torch.eye(height, dtype=like.dtype, device=like.device).repeat_interleave(width, 0)
-        return torch.cat([rows, torch.eye(width, dtype=like.dtype, device=like.device).repeat(height, 1)], 1)
+        columns = torch.eye(width, dtype=like.dtype, device=like.device).repeat(height, 1)
+        return torch.cat([rows, columns], 1)
 
 
 def _pad_to_windows(x: Tensor, padding_token: Tensor, window: int) -> Tensor:

@@ -1,5 +1,11 @@
 """The MediViSTA-SAM model, which segments every frame of a clip, with or without prompts.
 
+    video -> `encode` -> features -> `decode` -> logits of all classes, without prompts
+
+If a class has prompts, its logits are then replaced by decoding each frame again, with a prompt. With one box on
+frame 1 of 4, frame 1 is decoded with the box. Frames 0 and 2 are prompted with the predicted mask of frame 1, and
+frame 3 with that of frame 2. This is called propagation.
+
 Shapes: B clips of T frames, M = B*T frames of H x W pixels, and K classes.
 """
 
@@ -52,6 +58,32 @@ class DecoderInputs(NamedTuple):
         return DecoderInputs(self.image[frame_slice], skips)
 
 
+class _PromptedPass(NamedTuple):
+    """One run of the decoder, for one class in one frame of a clip.
+
+    Attributes:
+        channel: the channel of the class in the logits.
+        frame: the frame's index in the clip.
+        prompt: the prompt, if the frame has one.
+        source_frame: otherwise, the neighbouring frame whose predicted mask is the prompt.
+    """
+
+    channel: int
+    frame: int
+    prompt: Prompt | None = None
+    source_frame: int | None = None
+
+    def make_prompt(self, clip_logits: Tensor) -> Prompt:
+        """Return the decoder's prompt, given the clip's logits [T,K,H,W] after all earlier passes."""
+        if self.prompt is None:
+            neighbour_logits = clip_logits[self.source_frame].detach()
+        elif "neighbour" in self.prompt:  # the logits of a frame in the adjacent window of a long video
+            neighbour_logits = self.prompt["neighbour"].to(clip_logits.device)
+        else:
+            return self.prompt
+        return make_propagated_prompt(compute_log_odds(neighbour_logits, self.channel))
+
+
 def normalise_clips(video: Tensor, real: Tensor | None = None) -> Tensor:
     """Min-max normalise each clip [B,T,1,H,W], based only on its real frames [B,T]; a constant clip becomes 0.
 
@@ -60,7 +92,8 @@ def normalise_clips(video: Tensor, real: Tensor | None = None) -> Tensor:
     """
     low = high = video
     if real is not None:
-        is_padding = ~(real | ~real.any(1, keepdim=True))[:, :, None, None, None]
+        is_all_padding = ~real.any(1, keepdim=True)  # such a clip is normalised by all its frames
+        is_padding = ~(real | is_all_padding)[:, :, None, None, None]
         low = video.masked_fill(is_padding, torch.inf)
         high = video.masked_fill(is_padding, -torch.inf)
     low = low.amin((1, 2, 3, 4), keepdim=True)
@@ -195,51 +228,35 @@ class MediViSTA(nn.Module):
     def _apply_prompts(
         self, logits: Tensor, features: DecoderInputs, prompts: Sequence[Sequence[Prompt]], clip: ClipLayout
     ) -> Tensor:
-        """Replace the logits [B,T,K,H,W] of prompted classes, in the prompted frames and then in all others.
-
-        Prompts are propagated frame by frame: each further frame is prompted with its neighbour's predicted mask and
-        that mask's bounding box.
-        """
+        """Return the logits [B,T,K,H,W] with those of the prompted classes decoded again, frame by frame."""
         prompted_logits = logits.clone()
         is_real = None if clip.is_real is None else on_host(clip.is_real)
         with use_running_statistics(self.mask_decoder):  # a single frame gives no useful statistics
             for clip_index, clip_prompts in enumerate(prompts):
-                frames = (
-                    list(range(clip.num_frames)) if is_real is None else is_real[clip_index].nonzero()[:, 0].tolist()
-                )
-                for channel, frame, prompt in self._iterate_prompts(clip_prompts, frames, prompted_logits, clip_index):
-                    frame_features = features.select_frame(clip_index * clip.num_frames + frame)
-                    unprompted = logits[clip_index, frame, channel]
-                    prompted_logits[clip_index, frame, channel] = self._decode_with_prompt(
-                        frame_features, prompt, channel, unprompted
+                frames = range(clip.num_frames) if is_real is None else is_real[clip_index].nonzero()[:, 0].tolist()
+                for prompted_pass in self._plan_passes(clip_prompts, frames):
+                    prompt = prompted_pass.make_prompt(prompted_logits[clip_index])
+                    frame_features = features.select_frame(clip_index * clip.num_frames + prompted_pass.frame)
+                    map_index = (clip_index, prompted_pass.frame, prompted_pass.channel)
+                    prompted_logits[map_index] = self._decode_with_prompt(
+                        frame_features, prompt, prompted_pass.channel, logits[map_index]
                     )
         return prompted_logits
 
-    def _iterate_prompts(
-        self, clip_prompts: Sequence[Prompt], frames: Sequence[int], logits: Tensor, clip_index: int
-    ) -> Iterator[tuple[int, int, Prompt]]:
-        """Yield (channel, frame, prompt) for each prompted class of a clip: given prompts first, then propagated ones.
-
-        Propagated prompts are read from ``logits`` [B,T,K,H,W], so the caller must write each frame's result into
-        ``logits`` before it takes the next prompt.
-        """
+    def _plan_passes(self, clip_prompts: Sequence[Prompt], frames: Sequence[int]) -> Iterator[_PromptedPass]:
+        """Yield the passes of a clip, class by class: first the prompted frames, then the others, outwards."""
         for class_value in sorted({prompt["class"] for prompt in clip_prompts}):
             channel = class_value if self.classes > 1 else 0
             prompt_by_frame = {prompt["frame"]: prompt for prompt in clip_prompts if prompt["class"] == class_value}
             for frame, prompt in prompt_by_frame.items():
-                if "neighbour" in prompt:  # the logits of a frame in the adjacent window of a long video
-                    neighbour_odds = compute_log_odds(prompt["neighbour"].to(logits.device), channel)
-                    yield channel, frame, make_propagated_prompt(neighbour_odds)
-                else:
-                    yield channel, frame, prompt
+                yield _PromptedPass(channel, frame, prompt=prompt)
             for frame, source_frame in plan_propagation(list(prompt_by_frame), frames):
-                source_odds = compute_log_odds(logits[clip_index, source_frame].detach(), channel)
-                yield channel, frame, make_propagated_prompt(source_odds)
+                yield _PromptedPass(channel, frame, source_frame=source_frame)
 
     def _decode_with_prompt(
         self, frame_features: DecoderInputs, prompt: Prompt, channel: int, unprompted: Tensor
     ) -> Tensor:
-        """Logits [H,W] of one class in one frame, given a prompt; they replace the `unprompted` ones."""
+        """Return the logits [H,W] of one class in one frame, given a prompt. Only subclasses need `unprompted`."""
         sparse, dense = self._encode_prompt(frame_features, prompt)
         logits = self.decode(frame_features, sparse, dense, use_sparse=prompt.get("boxed"))
         return logits[0, channel]
@@ -259,5 +276,6 @@ class MediViSTA(nn.Module):
             get_as_batch("labels", torch.long),
             get_as_batch("box", torch.float32),
         )
+        # SAM takes a mask prompt at four times the resolution of the embedding.
         mask_logits = compute_mask_logits(prompt, (4 * height, 4 * width), image.device)
         return sparse, self.prompt_encoder.embed_dense((height, width), mask_logits)
