@@ -149,12 +149,8 @@ def run_backward_tasks(
                 dbias_chunk, dD_chunk = splat(ZERO), splat(ZERO)
                 steps = min(CHUNK, length - chunk * CHUNK)
                 # Recompute the chunk's states from its checkpoint.
-                checkpoint = (
-                    saved_states
-                    + FLOAT_BYTES
-                    * (((batch * groups + group) * num_chunks + chunk) * d_state * num_vectors + vector)
-                    * LANES
-                )
+                chunk_index = (batch * groups + group) * num_chunks + chunk
+                checkpoint = saved_states + (chunk_index * d_state * num_vectors + vector) * VECTOR_BYTES
                 for n in range(d_state):
                     store(h_history, n * LANES, load(checkpoint, n * num_vectors * LANES))
                 fill_positions(order, group, length, chunk * CHUNK, steps, positions)

@@ -211,12 +211,8 @@ def _forward(
             steps = min(CHUNK, length - chunk * CHUNK)
             # Save the state that enters the chunk, for the backward pass.
             if saved_states:
-                checkpoint = (
-                    saved_states
-                    + FLOAT_BYTES
-                    * (((batch * groups + group) * num_chunks + chunk) * d_state * num_vectors + vector)
-                    * LANES
-                )
+                chunk_index = (batch * groups + group) * num_chunks + chunk
+                checkpoint = saved_states + (chunk_index * d_state * num_vectors + vector) * VECTOR_BYTES
                 for n in range(d_state):
                     store(checkpoint, n * num_vectors * LANES, load(h_tile, n * LANES))
             # Gather the chunk's inputs in scan order.
