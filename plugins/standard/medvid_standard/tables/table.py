@@ -19,7 +19,6 @@ append what they skip or guess to `Table.notes`.
 
 import functools
 import itertools
-import os
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -32,7 +31,9 @@ from medvid_standard.tables.columns import HeaderIndex, TableColumn, column_key,
 from medvid_standard.tables.lines import WIDE_TABLE_COLUMNS, Synonyms, find_header, read_lines
 from medvid_standard.tables.numbers import parse_number_cell
 from medvid_standard.tables.spellings import is_spreadsheet_error, quote_spellings
+from medvid_standard.tables.split_numbers import find_split_numbers
 from medvid_standard.tables.text import Line
+from medvid_standard.tables.totals import find_non_data_lines
 
 SUFFIXES = (".csv", ".tsv", ".xlsx", ".xlsm", ".txt", ".tab")
 """Endings of the tables that are read."""
@@ -53,12 +54,6 @@ _MAX_LISTED_COLUMNS = 40
 _MAX_CELLS_FOR_DECIMAL_MARK = 20_000
 _INDEX_COLUMN_NAME = re.compile(r"Unnamed: \d+|\.\.\.\d+")
 _HORIZONTAL_RULE_CELL = re.compile(r"[-=:+ ]{2,}")
-_INTEGER = re.compile(r"-?[0-9]+")
-_DECIMALS = re.compile(r"[0-9]{1,4}")
-_COMMENT_COLUMN_KEY = re.compile(r"(comment|note|remark)s?|kommentar|bemerkung(en)?|commentaires?")
-_TOTAL = re.compile(r"(grand |sub-?)?totals?|summe|gesamt\w*|insgesamt|totale?|totaal|合计|合計", re.IGNORECASE)
-_SUMMARY = re.compile(r"sum|mean|average|avg|median|sd|std|min|max|count|mittelwert|anzahl|n ?= ?\d+", re.IGNORECASE)
-_FOOTNOTE = re.compile(r"[#*†‡]|(notes?|source|legend|quelle|hinweis)\b|\(?\d+ (rows?|records?)|\S+\s+\S+\s+\S", re.I)
 _FORMULA = re.compile(r"=(\(formula\)|[A-Z.]+\(|\$?[A-Z]+\$?\d)")  # `workbooks.UNCALCULATED`, =SUM(… or =A1
 
 
@@ -133,15 +128,15 @@ def open_table(
     """
     required_columns = _add_synonyms(columns, literal)
     optional_columns = _add_synonyms(optional, literal)
-    expected_columns = required_columns | {
-        name: synonyms for name, synonyms in optional_columns.items() if name not in required_columns
-    }
+    only_optional = {name: synonyms for name, synonyms in optional_columns.items() if name not in required_columns}
+    expected_columns = required_columns | only_optional
     notes: list[Note] = []
     lines = read_lines(path, expected_columns, notes)
 
     header_index = find_header(lines, expected_columns).line_index
     header, body = _split_off_header(lines[header_index:])
-    table = Table(path, [name for name in header if name], _find_columns(path, header, expected_columns), [], notes)
+    found = _find_columns(path, header, expected_columns)
+    table = Table(path, header=[name for name in header if name], found=found, rows=[], notes=notes)
     _require_columns(table, required_columns)
     _note_rows_above_header(table, lines[:header_index])
 
@@ -210,44 +205,11 @@ def _find_columns(path: Path, header: Sequence[str], expected_columns: Synonyms)
 
 def _drop_non_data_rows(table: Table, body: Sequence[Line]) -> list[Line]:
     """Drop totals and comments, and the summaries and footnotes at the end."""
-    dropped_indices = set()
-    is_at_end = True
-    for index in reversed(range(len(body))):
-        number, cells = body[index]
-        follows_blank_line = index > 0 and number > body[index - 1][0] + 1  # empty lines leave a gap in the numbers
-        is_at_end = is_at_end and _is_non_data_row(table, cells, follows_blank_line, is_at_end=True)
-        if is_at_end or _is_non_data_row(table, cells, follows_blank_line, is_at_end=False):
-            dropped_indices.add(index)
+    dropped_indices = find_non_data_lines(body, len(table.header), table.path.parent)
     if dropped_indices:
         rows = format_rows(body[index][0] for index in dropped_indices)
         table.notes.append(Remark("note", f"{table.path.name}: skipped as totals or comments: {rows}"))
     return [line for index, line in enumerate(body) if index not in dropped_indices]
-
-
-def _is_non_data_row(table: Table, cells: Sequence[str], follows_blank_line: bool, is_at_end: bool) -> bool:
-    """Whether a line is a comment or a total or, at the end of the table, a summary or a footnote.
-
-    Examples are ``# checked``, ``Total``, ``Mean`` and ``* measured twice``. A line that names an existing file is
-    data, whatever it looks like.
-    """
-    first_cell = next(filter(None, cells))
-    word = first_cell.rstrip(": ")
-    is_comment = first_cell.startswith("# ")
-    is_total = bool(_TOTAL.fullmatch(word))
-    if not (is_at_end or is_comment or is_total):
-        return False
-    num_filled = sum(map(bool, cells))
-    is_short = num_filled < len(table.header)
-    if is_total or _SUMMARY.fullmatch(word):
-        looks_like_non_data = is_short or follows_blank_line or (is_at_end and is_total)
-    else:
-        is_alone = num_filled == 1 and bool(cells[0]) and (len(table.header) > 1 or follows_blank_line)
-        has_file_suffix = re.search(r"\.[A-Za-z]\w{1,4}$", first_cell)
-        is_prose = bool(_FOOTNOTE.match(first_cell)) and not has_file_suffix
-        is_footnote = is_prose and (is_alone or (follows_blank_line and is_short))
-        looks_like_non_data = is_comment or is_footnote
-    possible_paths = {first_cell, *(cell for cell in cells if any(map(str.isalpha, cell)))}
-    return looks_like_non_data and not any(os.path.exists(table.path.parent / path) for path in possible_paths)
 
 
 def _name_columns(table: Table, header: Sequence[str]) -> list[str]:
@@ -275,35 +237,61 @@ def _iter_rows(
     Headers repeat in tables that were pasted together. Unless the table is known to have a header (``has_header``), its
     first line may be data, so rows that resemble it are not treated as headers.
     """
-    names = first_names = _name_columns(table, header)
-    first_keys = [column_key(column) for column in header]
-    name_by_key = {key: name for key, name in zip(first_keys, names, strict=True) if key}
-    used_columns = list(table.found.values()) or table.header
-    used_keys = set(map(column_key, used_columns))
-    header_spellings = {spell(column) for column in used_columns for spell in (str, str.lower, str.upper, str.title)}
-    empty_row = dict.fromkeys(filter(None, names) if len(names) <= WIDE_TABLE_COLUMNS else table.found, "")
+    names = _name_columns(table, header)
+    first_header = _FirstHeader(table, header, names)
+    is_wide = len(names) > WIDE_TABLE_COLUMNS  # then only the requested columns are filled in where a row lacks them
+    empty_row = dict.fromkeys(table.found if is_wide else filter(None, names), "")
     for number, cells in body:
-        may_be_header = has_header and not header_spellings.isdisjoint(cells)  # a quick test, made for every row
-        if may_be_header:
-            keys = [column_key(cell) for cell in cells]
-            is_repeated_header = used_keys.issubset(keys)
-            if is_repeated_header:
-                names = first_names if keys == first_keys else [name_by_key.get(key, "") for key in keys]
-                continue
-            has_most_header_names = len(name_by_key.keys() & keys) > max(1, len(name_by_key) // 2)
-            if has_most_header_names:
-                raise DataError(
-                    f"{table.path}, row {number}: a second header has other columns than the first. Give both sections "
-                    "the same columns."
-                )
+        repeated_names = first_header.match(number, cells) if has_header else None
+        if repeated_names is not None:
+            names = repeated_names
+            continue
         check_width(table.path, len(names), number, cells)
-        row = empty_row | {
-            name: "" if cell in _UNKNOWN and cell not in keep.get(name, ()) else cell
-            for name, cell in zip(names, cells, strict=False)
-            if name
+        named_cells = {name: cell for name, cell in zip(names, cells, strict=False) if name}
+        if not any(cell for name, cell in zip(names, cells, strict=False) if name):
+            continue
+        unknown_cells = {
+            name: "" for name, cell in named_cells.items() if cell in _UNKNOWN and cell not in keep.get(name, ())
         }
-        if any(cell for name, cell in zip(names, cells, strict=False) if name):
-            yield number, row
+        yield number, empty_row | named_cells | unknown_cells
+
+
+class _FirstHeader:
+    """The header of a table, for recognising its repetitions. Columns are compared by their `column_key`.
+
+    Args:
+        table: the table.
+        header: the cells of its header line.
+        names: the name in `Table.rows` of each of these columns.
+    """
+
+    def __init__(self, table: Table, header: Sequence[str], names: list[str]) -> None:
+        self.path = table.path
+        self.names = names
+        self.keys = [column_key(column) for column in header]
+        self.name_by_key = {key: name for key, name in zip(self.keys, names, strict=True) if key}
+        used_columns = list(table.found.values()) or table.header
+        self.used_keys = set(map(column_key, used_columns))
+        self.spellings = {spell(column) for column in used_columns for spell in (str, str.lower, str.upper, str.title)}
+
+    def match(self, number: int, cells: Sequence[str]) -> list[str] | None:
+        """Return the column names, in their new order, if a line repeats the header; None if it is data.
+
+        Raises:
+            DataError: the line has most names of the header, but lacks a column that is used.
+        """
+        if self.spellings.isdisjoint(cells):  # a quick test, since it is made for every row
+            return None
+        keys = [column_key(cell) for cell in cells]
+        if self.used_keys.issubset(keys):
+            return self.names if keys == self.keys else [self.name_by_key.get(key, "") for key in keys]
+        has_most_header_names = len(self.name_by_key.keys() & keys) > max(1, len(self.name_by_key) // 2)
+        if has_most_header_names:
+            raise DataError(
+                f"{self.path}, row {number}: a second header has other columns than the first. Give both sections "
+                "the same columns."
+            )
+        return None
 
 
 def check_width(path: Path, num_columns: int, row_number: int, cells: Sequence[str]) -> None:
@@ -336,53 +324,13 @@ def _note_unnamed_columns(table: Table, header: Sequence[str], body: Sequence[Li
 
 
 def _note_split_numbers(table: Table, header: Sequence[str], body: Sequence[Line], names: Collection[str]) -> None:
+    """Note the numbers in these columns that a decimal comma seems to split into two cells."""
     for name in names:
         if name not in table.found:
             continue
-        if rows := _find_split_numbers(table.path, header, body, header.index(table.found[name])):
+        if rows := find_split_numbers(table.path, header, body, header.index(table.found[name])):
             text = f"in {format_rows(rows)} a decimal comma seems to split the number into two cells: write a point"
             table.column(name).add_note(Remark("guess", text))
-
-
-def _find_split_numbers(path: Path, header: Sequence[str], body: Sequence[Line], column_index: int) -> list[int]:
-    """Return the rows in which a decimal comma without quotation marks seems to split the number of a column.
-
-    Under the header ``video,ef,comment``, the line ``a.avi,55,5`` reads as 55 with the comment "5". So a whole number
-    is suspect if digits follow it in a column of comments or words, or in a row with a cell too many.
-    """
-    next_index = column_index + 1
-    cells_by_row = {number: cells for number, cells in body if next_index < len(cells) and cells[next_index]}
-    split_rows = [
-        row
-        for row, cells in cells_by_row.items()
-        if _INTEGER.fullmatch(cells[column_index]) and _DECIMALS.fullmatch(cells[next_index])
-    ]
-    if not split_rows or next_index >= len(header):
-        return []
-    other_next_cells = [cells_by_row[row][next_index] for row in cells_by_row.keys() - split_rows]
-    next_column_name = header[next_index]
-    if not _is_text_column(next_column_name, other_next_cells, len(split_rows), num_rows=len(body)):
-        do_most_rows_fit = 2 * sum(len(cells) == len(header) for _, cells in body) > len(body)
-        split_rows = [row for row in split_rows if do_most_rows_fit and len(cells_by_row[row]) > len(header)]
-    if not split_rows:
-        return []
-    first_number = ",".join(cells_by_row[split_rows[0]][column_index : next_index + 1])
-    is_comma_separated = first_number.encode() in path.read_bytes()
-    return split_rows if is_comma_separated else []
-
-
-def _is_text_column(name: str, other_cells: Sequence[str], num_digit_cells: int, num_rows: int) -> bool:
-    """Return whether a column holds words or comments, apart from ``num_digit_cells`` cells that look like decimals."""
-    holds_words = (
-        len(other_cells) > 2 * num_digit_cells
-        and all(text[0].isalpha() for text in other_cells)
-        and max(map(len, other_cells)) > 4
-    )
-    if holds_words:
-        return True
-    if key := column_key(name):
-        return bool(_COMMENT_COLUMN_KEY.fullmatch(key))
-    return 2 * num_digit_cells <= num_rows  # an unnamed column holds comments, unless most of its rows have such digits
 
 
 def _clear_error_cells(table: Table) -> None:

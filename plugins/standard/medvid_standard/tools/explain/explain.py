@@ -7,23 +7,20 @@
    overlapping windows in time (`explain_case`);
 3. writes an overlay video, a sheet of stills, the maps and a JSON record (`write_explanation`).
 
-*Completeness* is a property of integrated gradients: the maps of a window sum to its score minus that of the baseline.
-The deviation from it shows how reliable the maps are. A prediction is *withheld* if medvid knows it to be unreliable
-and does not report it.
+A prediction is *withheld* if medvid knows it to be unreliable and does not report it; its maps are still written.
+The methods are in `medvid_standard.tools.explain.attribution`; captions and file contents are in
+`medvid_standard.tools.explain.explanation`.
 """
 
 import math
-import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 import torch.nn.functional as F
-from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from medvid.own.copying import copy_module
@@ -46,7 +43,6 @@ from medvid_core.specs import OutputSpec
 from medvid_standard.tools.explain.attribution import (
     COMPLETENESS_TOLERANCE,
     METHODS,
-    MIN_MAP_SIDE,
     AttributionMethod,
     AttributionTarget,
     TargetScorer,
@@ -55,56 +51,20 @@ from medvid_standard.tools.explain.attribution import (
     parse_target,
     select_output,
 )
+from medvid_standard.tools.explain.explanation import (
+    Explanation,
+    describe_prediction,
+    format_map_sizes,
+    make_captions,
+    make_record,
+    write_maps,
+)
 
 MAPS_FILE = "explanation.safetensors"
 RECORD_FILE = "explanation.json"
 
 _MAX_MAP_VALUES = 2**25
 """For a model with a fixed frame rate, the maps of a long recording are downscaled to at most this many values."""
-
-
-@dataclass(frozen=True)
-class Explanation:
-    """The attribution maps of one video for one target.
-
-    Attributes:
-        target: the value that is explained.
-        prediction: its probability, or the regressed number; NaN if it is withheld.
-        is_predicted_target: whether the target is the model's prediction, rather than a class that the user named.
-        maps: by stream, float [T,h,w] in model pixels, or fewer for a long recording.
-        affine: [3,3], from the pixels of the source to those of the maps.
-        source_size: height and width of the video in pixels.
-        num_windows: how many windows the video was cut into.
-        attribution_sum: the sum of a window's maps, averaged over the windows; None for Grad-CAM.
-        expected_sum: what that sum should be: the window's score minus the baseline's; None for Grad-CAM.
-        completeness_error: the largest difference between those two sums in any window.
-        largest_expected_sum: the largest absolute expected sum of any window. In the mean, signs may cancel.
-        map_sizes: by stream, frames, height and width of a window's maps before they were enlarged to the size of the
-            clip; empty if they were not.
-        adaptation: the video's test-time normalisation; ``affine`` includes it.
-        withheld: why the prediction is not reported; empty if it is.
-    """
-
-    target: AttributionTarget
-    prediction: float
-    is_predicted_target: bool
-    maps: Mapping[str, Tensor]
-    affine: Tensor
-    source_size: tuple[int, int]
-    num_windows: int
-    attribution_sum: float | None = None
-    expected_sum: float | None = None
-    completeness_error: float | None = None
-    map_sizes: Mapping[str, tuple[int, int, int]] = field(default_factory=dict)
-    largest_expected_sum: float = field(default=0.0, kw_only=True)
-    adaptation: Adaptation = field(default_factory=Adaptation, kw_only=True)
-    withheld: str = field(default="", kw_only=True)
-
-    @property
-    def coarse_sizes(self) -> list[str]:
-        """Height and width of maps that are too coarse to localise, each once."""
-        sizes = dict.fromkeys((height, width) for _, height, width in self.map_sizes.values())
-        return [f"{height}x{width}" for height, width in sizes if min(height, width) < MIN_MAP_SIDE]
 
 
 def explain(
@@ -172,6 +132,16 @@ def explain(
     return videos.write_folders(out, "explanation", explainer.write, **options)
 
 
+def _load_single_model(model_or_run: nn.Module | Path | str) -> Predictor:
+    """Load a private copy of the model, which may be hooked and needs no gradients of its parameters."""
+    predictor = Predictor.load(copy_module(model_or_run), progress=True)
+    if predictor.is_ensemble:
+        remedy = f"Name one run: {shell_quote(predictor.stored.runs[0])}" if predictor.loaded else "Choose one of them"
+        raise ConfigError(f"One model is explained, not the mean of several. {remedy}.")
+    predictor.model.requires_grad_(False)
+    return predictor
+
+
 def _require_reported_output(predictor: Predictor, output: OutputSpec) -> None:
     """Raise `ConfigError` if the model's predictions for this output are withheld for every video."""
     withheld = Withheld.for_model(predictor.model)
@@ -220,12 +190,15 @@ class _VideoExplainer:
         analysed_video, explanation = self._attribute(case, adaptation)
         explanation = _withhold_prediction(explanation, self._find_withheld(case))
 
-        progress.say(f"{case.case_id}: {describe_prediction(explanation)}{_format_map_sizes(explanation)}")
+        progress.say(f"{case.case_id}: {describe_prediction(explanation)}{format_map_sizes(explanation)}")
         for line in _list_notes(case, explanation):
             progress.note(f"{case.case_id}: {line}")
-        if ood_warning := detect_distribution_shift(self.predictor.info, case, [adaptation]).caution:
-            progress.say(f"caution  {case.case_id}: {ood_warning}")
-        cautions = [*self.predictor.cautions(decides=False), *filter(None, [ood_warning])]
+        shift_warning = detect_distribution_shift(self.predictor.info, case, [adaptation]).caution
+        if shift_warning:
+            progress.say(f"caution  {case.case_id}: {shift_warning}")
+        cautions = list(self.predictor.cautions(decides=False))
+        if shift_warning:
+            cautions.append(shift_warning)
         extra_record = {**self.extra_record, "cautions": cautions}
         write_explanation(folder, analysed_video, explanation, self.attributor, self.method_name, extra_record)
 
@@ -263,35 +236,20 @@ def _choose_adaptation(predictor: Predictor, case: Case, windows: Windows) -> Ad
     may_normalise = predictor.info.form or windows.clip.adapt
     first_masks = next(predictor.masks(case, windows), None) if may_normalise else None
     adaptation = first_masks.adaptation if first_masks else predictor.choose_adaptations(case, windows)[0]
-    return replace(
-        adaptation, segment_adaptations=()
-    )  # one normalisation for the whole video, not one for each segment
+    # Use one normalisation for the whole video, not one for each segment.
+    return replace(adaptation, segment_adaptations=())
 
 
 def _withhold_prediction(explanation: Explanation, withheld: Withheld) -> Explanation:
     """Return the explanation without its predicted value, if ``predict`` withholds that. The maps are kept."""
-    names = Withheld.list_value_names(explanation.target.output)
-    reason = withheld.get(names[explanation.target.index if len(names) > 1 else 0])
+    value_names = Withheld.list_value_names(explanation.target.output)
+    value_index = explanation.target.index if len(value_names) > 1 else 0
+    reason = withheld.get(value_names[value_index])
     return replace(explanation, prediction=math.nan, withheld=reason) if reason else explanation
 
 
-def _list_notes(case: Case, explanation: Explanation) -> list[str]:
-    notes = [describe_adaptation(case, explanation.adaptation.summary), *list_map_warnings(explanation)]
-    return [note for note in notes if note]
-
-
-def _load_single_model(model_or_run: nn.Module | Path | str) -> Predictor:
-    """Load a private copy of the model, which may be hooked and needs no gradients of its parameters."""
-    predictor = Predictor.load(copy_module(model_or_run), progress=True)
-    if predictor.is_ensemble:
-        remedy = f"Name one run: {shell_quote(predictor.stored.runs[0])}" if predictor.loaded else "Choose one of them"
-        raise ConfigError(f"One model is explained, not the mean of several. {remedy}.")
-    predictor.model.requires_grad_(False)
-    return predictor
-
-
 class _WindowSum(NamedTuple):
-    """For the completeness check of one window: the sum of its maps, and what that should be."""
+    """The sum of one window's maps, and what it should be: the window's score minus the baseline's (completeness)."""
 
     total: float
     expected: float
@@ -401,79 +359,35 @@ def _collect_frame_maps(blender: WindowBlender, case: Case, stride: int) -> Tens
     return all_maps
 
 
-def describe_prediction(explanation: Explanation) -> str:
-    """Return what is explained, in words."""
-    target = explanation.target
-    if explanation.withheld:
-        return f"{target.output.name}: {target.label} is withheld, because {explanation.withheld}"
-    suffix = " (predicted)" if explanation.is_predicted_target else ""
-    if target.output.task == "regression":
-        needs_label = len(target.output.classes) > 1 or target.negated
-        name = f"{target.output.name}: {target.label}" if needs_label else target.output.name
-        return f"{name} {explanation.prediction:.3g}{suffix}"
-    return f"{target.output.name}: {target.label}, probability {explanation.prediction:.2f}{suffix}"
-
-
-def _format_map_sizes(explanation: Explanation) -> str:
-    """Return the size of a window's maps, as the end of a line; empty if they were not enlarged."""
-    sizes = {stream: "x".join(map(str, size)) for stream, size in explanation.map_sizes.items()}
-    if not sizes:
-        return ""
-    if len(set(sizes.values())) > 1:
-        listed_sizes = ", ".join(f"{stream} {size}" for stream, size in sizes.items())
-    else:
-        listed_sizes = next(iter(sizes.values()))
-    return f", maps {listed_sizes} (frames x height x width)"
+def _list_notes(case: Case, explanation: Explanation) -> list[str]:
+    notes = [describe_adaptation(case, explanation.adaptation.summary), *list_map_warnings(explanation)]
+    return [note for note in notes if note]
 
 
 def list_map_warnings(explanation: Explanation) -> list[str]:
     """Return warnings to read before trusting the maps."""
     lines = []
+    error = explanation.completeness_error
+    is_incomplete = error is not None and error > COMPLETENESS_TOLERANCE * explanation.largest_expected_sum
+    are_maps_empty = not any(bool(maps.any()) for maps in explanation.maps.values())
     if explanation.coarse_sizes:
         lines.append(
             f"maps of {' and '.join(explanation.coarse_sizes)} cells (height x width) are too coarse to say where. "
             "Train with a larger clip.size, or use --method integrated-gradients"
         )
-    if not any(bool(maps.any()) for maps in explanation.maps.values()):
+    if are_maps_empty:
         opposite = replace(explanation.target, negated=not explanation.target.negated)
         opposite_option = shell_quote(f"--class={opposite.label}")  # a class such as -ve must not become an option
         lines.append(
             f"nothing speaks for {explanation.target.label}; ask what speaks against it with {opposite_option}"
         )
-    elif (
-        explanation.completeness_error is not None
-        and explanation.completeness_error > COMPLETENESS_TOLERANCE * explanation.largest_expected_sum
-    ):
+    elif is_incomplete:
         lines.append(
             f"the maps of a window add up to {explanation.completeness_error:.3g} more or less than they should "
             f"(the mean is {explanation.expected_sum:.3g}): "
             "gradients vary too much between baseline and clip to be reliable"
         )
     return lines
-
-
-def _get_unit(target: AttributionTarget) -> str:
-    return target.output.name if target.output.task == "regression" else "log odds"
-
-
-def _make_captions(explanation: Explanation, attributor: AttributionMethod, stream: str) -> tuple[list[str], str]:
-    """Return the caption of a video, and what its curve shows."""
-    stream_suffix = f" ({stream})" if len(explanation.maps) > 1 else ""
-    maps = explanation.maps[stream]
-    target = explanation.target
-    unit = _get_unit(target)
-    if target.output.task == "regression":
-        positive_effect = "lowers it" if target.negated else "raises it"
-        negative_effect = "raises it" if target.negated else "lowers it"
-    else:
-        positive_effect = "speaks for it"
-        negative_effect = "speaks against it"
-    colours = f"orange {positive_effect}, blue {negative_effect}" if attributor.signed else f"orange {positive_effect}"
-    notes = [] if bool(maps.any()) else [f"nothing in this video {positive_effect}"]
-    if explanation.coarse_sizes:
-        notes.append(f"{' and '.join(explanation.coarse_sizes)} cells: too coarse to say where")
-    curve_label = f"what a frame adds, {unit}" if attributor.signed else "maximum of each frame"
-    return [describe_prediction(explanation), f"{attributor.title}{stream_suffix}: {colours}", *notes], curve_label
 
 
 def write_explanation(
@@ -509,7 +423,7 @@ def write_explanation(
         heat = HeatMap(
             maps, attributor.signed, explanation.affine, explanation.source_size, adaptation=explanation.adaptation
         )
-        caption_lines, curve = _make_captions(explanation, attributor, stream)
+        caption_lines, curve = make_captions(explanation, attributor, stream)
         write_heat(folder / name, case, heat, caption_lines, curve)
         streams[stream] = {
             "video": f"{name}.webm",
@@ -520,54 +434,7 @@ def write_explanation(
             "frame_maximum": maps.flatten(1).amax(1).tolist(),
             "frame_sum": maps.double().flatten(1).sum(1).tolist(),
         }
-    record = _make_record(case, explanation, attributor, method, streams, extra_record)
+    notes = _list_notes(case, explanation)
+    record = make_record(case, explanation, attributor, method, streams, extra_record, notes)
     write_json(folder / RECORD_FILE, record)
-    _write_maps(folder / MAPS_FILE, explanation)
-
-
-def _make_record(
-    case: Case,
-    explanation: Explanation,
-    attributor: AttributionMethod,
-    method: str,
-    streams: Mapping[str, Any],
-    extra_record: Mapping[str, Any],
-) -> dict[str, Any]:
-    """Return the contents of ``explanation.json``. ``streams`` describes the files and maps of each stream."""
-    target = explanation.target
-    times = case.times_of(np.arange(case.frames))
-    kind = "number" if target.output.task == "regression" else "probability"
-    value = {kind: None, "withheld": explanation.withheld} if explanation.withheld else {kind: explanation.prediction}
-    record = {
-        "case_id": case.case_id,
-        "frames": case.frames,
-        "frame_index": list(case.source_frames) or list(range(case.frames)),
-        "time_s": [None if math.isnan(time) else round(time, 6) for time in times.tolist()],
-        **extra_record,
-        "output": target.output.name,
-        "task": target.output.task,
-        "class": target.label,
-        "is_predicted": explanation.is_predicted_target,
-        **value,
-        "explains": _get_unit(target),
-        "method": method,
-        "settings": attributor.settings(),
-        "windows": explanation.num_windows,
-        "streams": streams,
-        "affine": explanation.affine.tolist(),
-        "notes": _list_notes(case, explanation),
-    }
-    if explanation.completeness_error is not None:
-        record["completeness"] = {
-            "sum": explanation.attribution_sum,
-            "expected": explanation.expected_sum,
-            "largest_gap": explanation.completeness_error,
-        }
-    return record
-
-
-def _write_maps(path: Path, explanation: Explanation) -> None:
-    """Write maps as float16 [T,h,w]: as fractions of their maximum, since single pixels are too small for float16."""
-    maps = {name: (value / (value.abs().max() or 1.0)).half().contiguous() for name, value in explanation.maps.items()}
-    units = {f"{name}/unit": str(float(value.abs().max())) for name, value in explanation.maps.items()}
-    save_file(maps, os.fspath(path), metadata={**units, "class": explanation.target.label})
+    write_maps(folder / MAPS_FILE, explanation)

@@ -3,26 +3,22 @@
 `pack` implements ``medvid-run data pack``; `medvid_standard.shards.layout` defines the files. The steps are:
 
 1. Every process lists the cases, divides them into shards, and checks that the destination holds nothing else.
-2. Each process writes its shards. After each tar file it writes a *listing* (``rows.gz``): the shard's rows of the
-   index, and hashes of what the shard was made from. A shard whose listing still matches is not written again.
+2. Each process writes its shards, except those that an earlier call has finished. Beside each tar file it writes a
+   *listing*, with the shard's rows of the index; see `medvid_standard.tools.pack.shard`.
 3. The main process joins the listings into the index, and writes the header last, which marks the pack as finished.
 
-A *repair* repeats a finished pack that had skipped cases. *Format 1* is the earlier version of the files, which hashed
-cases differently; its hashes are accepted too, so that such shards are kept.
+A *repair* repeats a finished pack that had skipped cases, in order to try these again.
 """
 
 import dataclasses
-import functools
 import gzip
 import io
 import json
 import tempfile
-import zlib
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import Any
 
 from accelerate import Accelerator
 
@@ -33,21 +29,16 @@ from medvid.cohort.pseudonymisation import pseudonymise_consistently
 from medvid.cohort.recordings import video_fingerprint
 from medvid.faults import describe_failures
 from medvid.formatting import counted
-from medvid.media.fan import find_fan_mask
-from medvid.media.files import FileVersion
 from medvid.media.formats import collect_format_notes
 from medvid.settings.composition import resolve_dataset_config
 from medvid.settings.datasets import parse_location
 from medvid.system.abandoned import remove_abandoned
 from medvid.system.devices import create_accelerator
-from medvid.system.hashes import hash_value
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, DataError, StoppedError, shell_quote
-from medvid_core.io.files import atomic_write
-from medvid_core.io.json import parse_json
 from medvid_core.plugins import registry
-from medvid_core.remarks import as_remark
+from medvid_core.remarks import Note, as_remark
 from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard.datasets.layouts.unlabelled import has_no_layout
@@ -63,76 +54,29 @@ from medvid_standard.shards.layout import (
     list_informational_notes,
     read_header,
     serialise_case,
-    serialise_case_in_format_1,
 )
-from medvid_standard.shards.store import read_file, retry
-from medvid_standard.shards.writer import TAR_END_MARKER, write_case
+from medvid_standard.shards.writer import write_case
+from medvid_standard.tools.pack.destination import (
+    find_existing_folder,
+    list_file_names,
+    remove_file,
+    write_file,
+)
+from medvid_standard.tools.pack.shard import (
+    LISTING_SUFFIX,
+    Shard,
+    hash_source,
+    is_complete,
+    plan_shards,
+    read_listing,
+    read_matching_listing,
+    store_shard,
+)
 
 SKIPPED_CASE_REASON = "it could not be used when the data were packed"
 """The only thing stored about a skipped case. Its id and true reason may name a patient, which cannot be detected."""
 
-
-_RETRY_ADVICE = "Check the address, the connection and your credentials. The same command goes on from there."
-
-_LISTING_SUFFIX = "rows.gz"
-_COPY_BLOCK_BYTES = 2**24
 _MAX_FAILURES_SHOWN = 5  # if no case at all can be read
-
-
-@dataclass(frozen=True)
-class Shard:
-    """The cases of one shard.
-
-    Attributes:
-        index: of the shard.
-        first_case_index: the index of its first case in the data set, which is also that case's key in the tar file.
-        cases: in order.
-        case_hashes: by case id, a hash that changes if the case does: of its metadata, its video's fingerprint, and the
-            size and modification time of its other files.
-    """
-
-    index: int
-    first_case_index: int
-    cases: Sequence[Case]
-    case_hashes: Mapping[str, str]
-
-    @property
-    def source_hash(self) -> str:
-        """A hash of what the shard is made from."""
-        return hash_value([self.first_case_index, *self.case_hashes.values()])
-
-    @functools.cached_property
-    def with_format_1_hashes(self) -> Shard:
-        """The same shard with the hashes that format 1 gives it."""
-        return replace(self, case_hashes=_hash_cases(self.cases, serialise_case_in_format_1))
-
-    def hash_video_files(self) -> str:
-        """Return a hash of the video files' sizes and modification times. A fingerprint samples only some bytes."""
-        return hash_value([FileVersion.of(path).stamp for case in self.cases for path in case.streams["video"].paths])
-
-
-class _Listing(NamedTuple):
-    """The contents of the file ``rows.gz`` beside a shard: its rows of the index, and what it was made from.
-
-    Attributes:
-        source_hash: `Shard.source_hash`; stored as ``original``.
-        videos_hash: the result of `Shard.hash_video_files`; stored as ``videos``.
-        case_hashes: the hash of each packed case; stored as ``versions``.
-        rows: the index row of each packed case.
-    """
-
-    source_hash: str
-    videos_hash: str
-    case_hashes: list[str]
-    rows: list[dict[str, Any]]
-
-    @property
-    def tar_bytes(self) -> int:
-        """The size of the shard's tar file."""
-        if not self.rows:
-            return len(TAR_END_MARKER)
-        _shard_index, size = self.rows[0]["shard"]
-        return int(size)
 
 
 def pack(data: str, settings: Sequence[str], out: str, cases_per_shard: int) -> dict[str, str]:
@@ -154,11 +98,13 @@ def pack(data: str, settings: Sequence[str], out: str, cases_per_shard: int) -> 
     accelerator = create_accelerator()
     root = str(parse_location(out))
     progress = Progress(accelerator.is_main_process)
+
+    # 1. Plan the shards.
     spec, index = _open_dataset(data, settings)
     cases = [_embed_file_metadata(case) for case in (*index.cases, *index.unlabelled)]
     cases = [case for case in cases if case.case_id not in index.skipped]
-    shards = _plan_shards(cases, cases_per_shard)
-    source_hash = _hash_source(index, shards)
+    shards = plan_shards(cases, cases_per_shard)
+    source_hash = hash_source(index, shards)
     is_repair = _check_destination(root, index, shards)
     _require_same_data(accelerator, source_hash)
     layout_text = f"{counted(len(shards), 'shard')}, {counted(accelerator.num_processes, 'process')}"
@@ -166,8 +112,9 @@ def pack(data: str, settings: Sequence[str], out: str, cases_per_shard: int) -> 
     _print_notes(data, index, cases, progress)
     if is_repair and accelerator.is_main_process:
         progress.say(f"replaces the shards at {root}, which lacked cases; all that they hold is packed again or kept")
-        _remove(f"{root}/{HEADER_FILE}")  # the pack counts as unfinished until its index is written again
+        remove_file(f"{root}/{HEADER_FILE}")  # the pack counts as unfinished until its index is written again
 
+    # 2. Write this process's shards.
     process_shards = shards[accelerator.process_index :: accelerator.num_processes]
     failures = _gather_from_processes(accelerator, _write_missing_shards(root, process_shards, index, progress))
     skipped = {**index.skipped, **failures}
@@ -177,6 +124,7 @@ def pack(data: str, settings: Sequence[str], out: str, cases_per_shard: int) -> 
     if all_failed:
         raise DataError("Nothing was packed: no case can be read. Mend files or settings, and repeat the command.")
 
+    # 3. Write the index and the header.
     if accelerator.is_main_process:
         _store_empty_shards(root, shards, failures)
         header = _make_header(spec, replace(index, skipped=skipped), source_hash)
@@ -185,6 +133,82 @@ def pack(data: str, settings: Sequence[str], out: str, cases_per_shard: int) -> 
     # Wait for the main process to finish writing: a process that exits with an error stops all others.
     _gather_from_processes(accelerator, {})
     return skipped
+
+
+def _open_dataset(data: str, settings: Sequence[str]) -> tuple[DatasetSpec, Index]:
+    """Return the data set and its cases, with the data folder's path removed from the notes.
+
+    A video whose annotation cannot be read is among ``skipped``, and may be among ``unlabelled`` too.
+    """
+    if has_no_layout(Path(data), settings):
+        videos = identify_patients(find_loose_videos(Path(data), settings))
+        return DatasetSpec(name="videos", tasks=(), index=""), replace(videos, cases=(), unlabelled=videos.cases)
+    spec, root, config = resolve_dataset_config(registry(), data, settings)
+    index = index_dataset(spec, root, config, unlabelled=True, user_path=Path(data))
+    if index.unlabelled:
+        # The index does not say why a video is unlabelled. List the data set again: a video whose annotation is damaged
+        # is skipped, whereas one without annotation is packed.
+        listed = pseudonymise_consistently(resolve(spec.index)(root, config), index, root)
+        damaged = {name: reason for name, reason in listed.skipped.items() if name not in listed.unannotated}
+        index = replace(index, skipped={**index.skipped, **damaged})
+    dataset_notes = _list_dataset_notes(index, root)
+    if spec.origin:  # the input is itself packed: describe the data set that it was made from
+        spec = resolve(spec.origin)(root)
+    return spec, replace(index, notes=dataset_notes)
+
+
+def _list_dataset_notes(index: Index, root: Path | str | None) -> tuple[Note, ...]:
+    """Return the notes on the whole data set, with ``DATA`` in place of its path. Cases store their own notes."""
+    notes = tuple(note for note in index.notes if not as_remark(note).cases)
+    if not root:
+        return notes
+    folder = str(root.parent if isinstance(root, Path) and root.is_file() else root)
+    return tuple(reword(note, str(note).replace(folder, "DATA")) for note in notes)
+
+
+def _embed_file_metadata(case: Case) -> Case:
+    """Return the case with the fingerprint and header timing of its video file, which the packed copy lacks."""
+    timing = case.stated_timing
+    header_timing = None if timing == (case.fps, case.times_s) else timing
+    return replace(case, recording=case.recording or video_fingerprint(case), header_timing=header_timing)
+
+
+def _check_destination(root: str, index: Index, shards: Sequence[Shard]) -> bool:
+    """Raise `DataError` if the destination holds other files, or finished shards of other data.
+
+    Returns:
+        Whether this call is a repair: the destination's pack has skipped cases, and no packed case has changed.
+    """
+    if "://" not in root:
+        remove_abandoned(Path(root))
+    names = list_file_names(root)
+    if foreign_names := [name for name in names if not name.startswith(PREFIX)]:
+        raise DataError(f"{root} holds something else, such as {foreign_names[0]}. Choose another --out.")
+    header = read_header(root)
+    if header is None or _is_made_from(header, index, shards):
+        return False
+    if header.skipped and _are_packed_cases_unchanged(root, names, shards):
+        return True
+    raise DataError(
+        f"{root} holds other data, or these as they were before a change, or in shards of another size. Choose "
+        f"another --out; or remove {HEADER_FILE} there, and the shards that differ are replaced."
+    )
+
+
+def _is_made_from(header: ShardsHeader, index: Index, shards: Sequence[Shard]) -> bool:
+    """Whether a finished pack was made from exactly these shards, in the present file format or in format 1."""
+    if header.original == hash_source(index, shards):
+        return True
+    return header.original == hash_source(index, [shard.with_format_1_hashes for shard in shards])
+
+
+def _are_packed_cases_unchanged(root: str, file_names: Sequence[str], shards: Sequence[Shard]) -> bool:
+    """Whether every case in the destination's tar files is still among those of ``shards``, with the same hash."""
+    format_1_shards = [shard.with_format_1_hashes for shard in shards]
+    current_hashes = {case_hash for shard in (*shards, *format_1_shards) for case_hash in shard.case_hashes.values()}
+    shard_stems = [name.removesuffix(".tar") for name in file_names if name.endswith(".tar")]
+    listings = (read_listing(f"{root}/{stem}.{LISTING_SUFFIX}") for stem in shard_stems)
+    return all(listing and current_hashes.issuperset(listing.case_hashes) for listing in listings)
 
 
 def _require_same_data(accelerator: Accelerator, source_hash: str) -> None:
@@ -200,6 +224,10 @@ def _require_same_data(accelerator: Accelerator, source_hash: str) -> None:
         )
 
 
+def _gather_from_processes(accelerator: Accelerator, local_results: Mapping[str, Any]) -> dict[str, Any]:
+    return gather_results(local_results, accelerator.num_processes, create_waiting_group(accelerator.num_processes))
+
+
 def _print_notes(data: str, index: Index, cases: Sequence[Case], progress: Progress) -> None:
     """Print the notes on the data set and its cases, each once, and how to trace pseudonymous ids to their files."""
     for note in dict.fromkeys((*index.notes, *collect_case_notes(cases), *collect_format_notes(cases))):
@@ -210,120 +238,9 @@ def _print_notes(data: str, index: Index, cases: Sequence[Case], progress: Progr
         )
 
 
-def _store_empty_shards(root: str, shards: Sequence[Shard], failures: Mapping[str, str]) -> None:
-    """Store an empty tar file for each shard without a readable case, so that the shard numbers have no gap."""
-    for shard in shards:
-        if all(case.case_id in failures for case in shard.cases):
-            _store_shard(root, shard, io.BytesIO(), rows=[], videos_hash="")
-
-
-def _embed_file_metadata(case: Case) -> Case:
-    """Return the case with the fingerprint and header timing of its video file, which the packed copy lacks."""
-    timing = case.stated_timing
-    header_timing = None if timing == (case.fps, case.times_s) else timing
-    return replace(case, recording=case.recording or video_fingerprint(case), header_timing=header_timing)
-
-
-def _gather_from_processes(accelerator: Accelerator, local_results: Mapping[str, Any]) -> dict[str, Any]:
-    return gather_results(local_results, accelerator.num_processes, create_waiting_group(accelerator.num_processes))
-
-
-def _open_dataset(data: str, settings: Sequence[str]) -> tuple[DatasetSpec, Index]:
-    """Return the data set and its cases, with the data folder's path removed from the notes.
-
-    A video whose annotation cannot be read is among ``skipped``, and may be among ``unlabelled`` too.
-    """
-    if has_no_layout(Path(data), settings):
-        videos = identify_patients(find_loose_videos(Path(data), settings))
-        return DatasetSpec(name="videos", tasks=(), index=""), replace(videos, cases=(), unlabelled=videos.cases)
-    spec, root, config = resolve_dataset_config(registry(), data, settings)
-    index = index_dataset(spec, root, config, unlabelled=True, user_path=Path(data))
-    # The index does not say why a video is unlabelled. List the data set again, to tell the videos whose annotation is
-    # damaged, which are skipped, from those that have none, which are packed.
-    if index.unlabelled:
-        listed = pseudonymise_consistently(resolve(spec.index)(root, config), index, root)
-        damaged = {name: reason for name, reason in listed.skipped.items() if name not in listed.unannotated}
-        index = replace(index, skipped={**index.skipped, **damaged})
-    dataset_notes = tuple(note for note in index.notes if not as_remark(note).cases)  # cases store their own notes
-    if root:
-        folder = str(root.parent if isinstance(root, Path) and root.is_file() else root)
-        dataset_notes = tuple(reword(note, str(note).replace(folder, "DATA")) for note in dataset_notes)
-    if spec.origin:  # the input is itself packed: describe the data set that it was made from
-        spec = resolve(spec.origin)(root)
-    return spec, replace(index, notes=dataset_notes)
-
-
-def _plan_shards(cases: Sequence[Case], cases_per_shard: int) -> list[Shard]:
-    """Divide the cases into shards, in the order of the data set."""
-    shards = []
-    for shard_index, first_case_index in enumerate(range(0, len(cases), cases_per_shard)):
-        shard_cases = cases[first_case_index : first_case_index + cases_per_shard]
-        case_hashes = _hash_cases(shard_cases, lambda case: serialise_case(replace(case, notes=(), sketch="")))
-        shards.append(Shard(shard_index, first_case_index, shard_cases, case_hashes))
-    return shards
-
-
-def _hash_cases(cases: Sequence[Case], serialise: Callable[[Case], Mapping[str, Any]]) -> dict[str, str]:
-    """Return the hash of each case, by id. ``serialise`` describes a case in the present format or in format 1."""
-
-    def hash_case(case: Case) -> str:
-        other_paths = [path for name, source in case.streams.items() if name != "video" for path in source.paths]
-        file_stamps = [FileVersion.of(path).stamp for path in (*other_paths, find_fan_mask(case))]
-        return hash_value([serialise(case), case.streams, file_stamps])
-
-    return {case.case_id: hash_case(case) for case in cases}
-
-
-def _hash_source(index: Index, shards: Sequence[Shard]) -> str:
-    """Return a hash of everything that the shards are made from, to be stored as `ShardsHeader.original`."""
-    return hash_value([index.outputs, [shard.source_hash for shard in shards]])
-
-
-def _list_file_names(root: str) -> list[str]:
-    """Return the names of the files in a folder or under a URL, except hidden ones."""
-
-    def list_names(system: Any, path: str) -> list[str]:
-        system.invalidate_cache()
-        try:
-            entries = [name.rstrip("/") for name in system.ls(path, detail=False)]
-        except FileNotFoundError:
-            return []
-        return [name.rpartition("/")[2] for name in entries if name != path or not system.isdir(path)]
-
-    return [name for name in retry(root, list_names, _RETRY_ADVICE) if not name.startswith(".")]
-
-
-def _check_destination(root: str, index: Index, shards: Sequence[Shard]) -> bool:
-    """Raise `DataError` if the destination holds other files, or finished shards of other data.
-
-    Returns:
-        Whether it holds an earlier, incomplete pack of these data: cases were skipped, and no packed case has changed.
-    """
-    if "://" not in root:
-        remove_abandoned(Path(root))
-    names = _list_file_names(root)
-    if foreign_names := [name for name in names if not name.startswith(PREFIX)]:
-        raise DataError(f"{root} holds something else, such as {foreign_names[0]}. Choose another --out.")
-    header = read_header(root)
-    if header is None or header.original == _hash_source(index, shards):
-        return False
-    format_1_shards = [shard.with_format_1_hashes for shard in shards]
-    if header.original == _hash_source(index, format_1_shards):
-        return False
-    current_hashes = {case_hash for shard in (*shards, *format_1_shards) for case_hash in shard.case_hashes.values()}
-    shard_stems = [name.removesuffix(".tar") for name in names if name.endswith(".tar")]
-    listings = (_read_listing(f"{root}/{stem}.{_LISTING_SUFFIX}") for stem in shard_stems)
-    if header.skipped and all(listing and current_hashes.issuperset(listing.case_hashes) for listing in listings):
-        return True
-    raise DataError(
-        f"{root} holds other data, or these as they were before a change, or in shards of another size. Choose "
-        f"another --out; or remove {HEADER_FILE} there, and the shards that differ are replaced."
-    )
-
-
 def _write_missing_shards(root: str, shards: Sequence[Shard], index: Index, progress: Progress) -> dict[str, str]:
     """Write the given shards unless they are complete; return the reason for each case that cannot be read."""
-    pending = [shard for shard in shards if not _is_complete(root, shard)]
+    pending = [shard for shard in shards if not is_complete(root, shard)]
     failures: dict[str, str] = {}
     if len(pending) < len(shards):
         progress.say(f"kept     {len(shards) - len(pending)} of {counted(len(shards), 'shard')}, packed earlier")
@@ -336,42 +253,6 @@ def _write_missing_shards(root: str, shards: Sequence[Shard], index: Index, prog
     return failures
 
 
-def _read_listing(url: str) -> _Listing | None:
-    """Return the listing that `_store_shard` wrote beside a shard; None if it is missing or truncated."""
-    try:
-        stored = parse_json(gzip.decompress(read_file(url) or b""))
-        return _Listing(
-            source_hash=stored["original"],
-            videos_hash=stored["videos"],
-            case_hashes=stored["versions"],
-            rows=stored["rows"],
-        )
-    except OSError, EOFError, zlib.error, ValueError, KeyError, TypeError:
-        return None
-
-
-def _read_matching_listing(root: str, shard: Shard) -> _Listing | None:
-    """Return the listing of a shard; None if it is missing, truncated or made from other data."""
-    listing = _read_listing(f"{root}/{format_shard_name(shard.index, _LISTING_SUFFIX)}")
-    if listing is None:
-        return None
-    is_match = listing.source_hash == shard.source_hash or listing.source_hash == shard.with_format_1_hashes.source_hash
-    return listing if is_match else None
-
-
-def _is_complete(root: str, shard: Shard) -> bool:
-    """Whether a shard is stored with all of its cases, none of which has changed since."""
-    listing = _read_matching_listing(root, shard)
-    if listing is None:
-        return False
-    has_skipped_cases = len(listing.rows) < len(shard.cases)
-    if has_skipped_cases or listing.videos_hash != shard.hash_video_files():
-        return False
-    url = f"{root}/{format_shard_name(shard.index)}"
-    stored_bytes = retry(url, lambda system, path: system.exists(path) and system.size(path), _RETRY_ADVICE)
-    return bool(stored_bytes == listing.tar_bytes)
-
-
 def _write_shard(root: str, shard: Shard, index: Index) -> dict[str, str]:
     """Build a shard in a temporary file, and store it unless it is empty; return why cases were skipped."""
     rows = []
@@ -379,7 +260,7 @@ def _write_shard(root: str, shard: Shard, index: Index) -> dict[str, str]:
     unlabelled_ids = {case.case_id for case in index.unlabelled}
     videos_hash = shard.hash_video_files()  # before reading, so that a file that changes meanwhile is packed again
     # Not in the system's temporary folder: patient images stay on the same disk as their shard.
-    with tempfile.TemporaryFile(dir=_find_existing_folder(root), prefix=".") as tar:  # a kill leaves nothing of it
+    with tempfile.TemporaryFile(dir=find_existing_folder(root), prefix=".") as tar:  # a kill leaves nothing of it
         for key, case in enumerate(shard.cases, shard.first_case_index):
             try:
                 if case.case_id in unlabelled_ids:
@@ -390,52 +271,15 @@ def _write_shard(root: str, shard: Shard, index: Index) -> dict[str, str]:
                 failures[case.case_id] = str(error)
         if rows:
             synthetic_flag = {"synthetic": True} if index.synthetic else {}
-            _store_shard(root, shard, tar, [row | synthetic_flag for row in rows], videos_hash)
+            store_shard(root, shard, tar, [row | synthetic_flag for row in rows], videos_hash)
     return failures
 
 
-def _find_existing_folder(root: str) -> Path | None:
-    """Return the destination folder, or else its nearest parent that exists; None if the destination is a URL."""
-    if "://" in root:
-        return None
-    destination = Path(root).expanduser().absolute()
-    return next(filter(Path.is_dir, (destination, *destination.parents)))
-
-
-def _store_shard(root: str, shard: Shard, tar: IO[bytes], rows: Sequence[Mapping[str, Any]], videos_hash: str) -> None:
-    """Terminate a tar file and copy it to the destination; then write its `_Listing`."""
-    tar.write(TAR_END_MARKER)
-    listing = {
-        "original": shard.source_hash,
-        "videos": videos_hash,
-        "versions": [shard.case_hashes[row["case"]["case_id"]] for row in rows],
-        "rows": [{**row, "shard": [shard.index, tar.tell()]} for row in rows],
-    }
-
-    def copy(system: Any, path: str) -> None:
-        tar.seek(0)
-        with system.open(path, "wb") as file:
-            while block := tar.read(_COPY_BLOCK_BYTES):
-                file.write(block)
-
-    listing_url = f"{root}/{format_shard_name(shard.index, _LISTING_SUFFIX)}"
-    _write_file(listing_url, b"")  # an earlier shard's listing must not survive if the copy is interrupted
-    retry(f"{root}/{format_shard_name(shard.index)}", copy, _RETRY_ADVICE)
-    _write_file(listing_url, gzip.compress(json.dumps(listing).encode(), mtime=0))
-
-
-def _remove(url: str) -> None:
-    retry(url, lambda system, path: system.rm_file(path), _RETRY_ADVICE)
-
-
-def _write_file(url: str, content: bytes) -> None:
-    def put(system: Any, path: str) -> None:
-        if not system.async_impl:  # object stores have no folders, and would make a bucket
-            system.makedirs(path.rpartition("/")[0], exist_ok=True)
-        with nullcontext(path) if "://" in url else atomic_write(Path(path)) as target:
-            system.pipe_file(str(target), content)
-
-    retry(url, put, _RETRY_ADVICE)
+def _store_empty_shards(root: str, shards: Sequence[Shard], failures: Mapping[str, str]) -> None:
+    """Store an empty tar file for each shard without a readable case, so that the shard numbers have no gap."""
+    for shard in shards:
+        if all(case.case_id in failures for case in shard.cases):
+            store_shard(root, shard, io.BytesIO(), rows=[], videos_hash="")
 
 
 def _make_header(spec: DatasetSpec, index: Index, source_hash: str) -> ShardsHeader:
@@ -459,7 +303,7 @@ def _write_index_and_header(root: str, shards: Sequence[Shard], header: ShardsHe
     chunks = []
     total_bytes = 0
     for shard in shards:
-        if (listing := _read_matching_listing(root, shard)) is None:
+        if (listing := read_matching_listing(root, shard)) is None:
             raise DataError(
                 f"{format_shard_name(shard.index)} has not arrived at {root}. "
                 "Give all processes one folder or URL that they share, and repeat the command."
@@ -471,17 +315,17 @@ def _write_index_and_header(root: str, shards: Sequence[Shard], header: ShardsHe
         total_bytes += listing.tar_bytes
     _remove_surplus_shards(root, shards)
     content = b"".join(chunks)
-    _write_file(f"{root}/{INDEX_FILE}", content)
+    write_file(f"{root}/{INDEX_FILE}", content)
     header = replace(header, index=digest(content))
-    _write_file(f"{root}/{HEADER_FILE}", json.dumps(dataclasses.asdict(header), indent=2).encode())
+    write_file(f"{root}/{HEADER_FILE}", json.dumps(dataclasses.asdict(header), indent=2).encode())
     return total_bytes
 
 
 def _remove_surplus_shards(root: str, shards: Sequence[Shard]) -> None:
     """Remove the numbered files that an earlier attempt with more shards has left."""
-    shard_files = {format_shard_name(shard.index, suffix) for shard in shards for suffix in ("tar", _LISTING_SUFFIX)}
+    shard_files = {format_shard_name(shard.index, suffix) for shard in shards for suffix in ("tar", LISTING_SUFFIX)}
     expected_names = {HEADER_FILE, INDEX_FILE, *shard_files}
-    for name in _list_file_names(root):
+    for name in list_file_names(root):
         is_numbered = name.removeprefix(PREFIX)[:6].isdecimal()
         if is_numbered and name not in expected_names:
-            _remove(f"{root}/{name}")
+            remove_file(f"{root}/{name}")
