@@ -168,17 +168,21 @@ class CachedFeatures:
 
     def _read_from_blocks(self, case: Case, indices: Array, real: Array) -> Sample:
         """Read the fixed blocks of strided frames that cover a clip, and pick the clip's frames from them."""
+        # Example: with stride 2, frames 5, 7, 9 are at positions 2, 3, 4 of the strided frames 1, 3, 5, 7, 9, ...
         stride = self.clips.config.stride
         first_frame = indices[real].min()  # a mirrored clip does not begin or end with its extremes
         last_frame = indices[real].max()
-        strided_frames = np.arange(first_frame % stride, case.frames, stride)  # frame f is at position f // stride
-        first_block_start = first_frame // stride // FRAMES_PER_CACHE_BLOCK * FRAMES_PER_CACHE_BLOCK
+        strided_frames = np.arange(first_frame % stride, case.frames, stride)
+        first_position = first_frame // stride
+        last_position = last_frame // stride
+        first_block_start = first_position - first_position % FRAMES_PER_CACHE_BLOCK
         blocks = []
-        for start in range(first_block_start, last_frame // stride + 1, FRAMES_PER_CACHE_BLOCK):
+        for start in range(first_block_start, last_position + 1, FRAMES_PER_CACHE_BLOCK):
             block_frames = strided_frames[start : start + FRAMES_PER_CACHE_BLOCK]
             blocks.append(_Window(block_frames, real=np.ones(len(block_frames), bool)))
         cached = self._read_entries(case, blocks)
-        positions = torch.from_numpy(indices.clip(first_frame, last_frame) // stride - first_block_start)
+        unpadded_indices = indices.clip(first_frame, last_frame)
+        positions = torch.from_numpy(unpadded_indices // stride - first_block_start)
         return {
             "features": cached["features"][positions],
             "frame_real": cached["frame_real"][positions] & torch.tensor(real),

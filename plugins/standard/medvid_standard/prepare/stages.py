@@ -1,8 +1,19 @@
 """The stages (pipeline steps) of a preprocessor: each processes a whole video once, and its result is cached.
 
-An expensive preprocessor declares ``stages``: a function ``(config) -> Sequence[Stage]``. A `Stage` receives a `Work`,
-its input and context, through which it reads the output of earlier stages and writes streams frame by frame. It returns
-a `Made`, the metadata of its result, such as the source frames that the new streams show.
+An expensive preprocessor declares ``stages``: a function ``(config) -> Sequence[Stage]``. Three classes define a stage:
+
+- `Stage`: its name, the streams that it reads and writes, and its function ``run``;
+- `Work`: the argument of ``run``, through which it reads the output of earlier stages and writes streams;
+- `Made`: what ``run`` returns: the metadata of its result, such as notes and measurements.
+
+For example, a stage that writes the first frame as a new video::
+
+    def run(work: Work) -> Made:
+        first_frame = work.read([0])[0]
+        work.write("video", "image", [first_frame.transpose(2, 0, 1)])
+        return Made(frames=(0,))
+
+    Stage(name="first-frame", requires=("video",), provides=("video",), run=run)
 
 A *stream* is a named sequence with one item for each frame, such as ``video``, a mask or optical flow. `prepare_case`
 takes one case through the stages, and `medvid_standard.prepare.staged` does so for a data set. The cache key of a
@@ -43,7 +54,6 @@ _READER_VERSIONS = {"frames": 2, "dicom": 3}
 """Version of each file reader: increase it whenever the same file gives different pixels."""
 
 _DISPLAY_FILE = "display.json"
-_COPIED_FIELDS = ("details", "note", "cautions", "refusal")
 
 
 class Display(TypedDict):
@@ -300,19 +310,28 @@ def _gather_assessment(original_case: Case, entries: Sequence[Entry]) -> Assessm
     Cache entries of an earlier release have a note but none of the other keys, which are therefore optional.
     """
     results = [entry.content for entry in entries]
-    measurements = {name: value for result in results for name, value in result.get("measurements", {}).items()}
-    findings = [sentence for result in results for sentence in result.get("findings", ())]
+    measurements: dict[str, Any] = {}
+    findings: list[str] = []
+    cautions: list[str] = []
+    values: list[Value] = []
+    tables: dict[str, Any] = {}
+    for result in results:
+        measurements.update(result.get("measurements", {}))
+        findings += result.get("findings", ())
+        cautions += result.get("cautions", ())
+        values += [Value(**fields) for fields in result.get("values", ())]
+        tables.update(result.get("tables", {}))
     findings += [f"Preparation: {result['note']}." for result in results if result["note"]]
     refusal = next((result["refusal"] for result in results if result.get("refusal")), "")
-    cautions = [refusal] if refusal else []
-    cautions += [sentence for result in results for sentence in result.get("cautions", ())]
+    if refusal:
+        cautions.insert(0, refusal)
     display_files = (entry.folder / _DISPLAY_FILE for entry in entries)
     display = next((str(path) for path in display_files if path.is_file()), "")
-    values = tuple(Value(**value) for result in results for value in result.get("values", ()))
-    tables = {name: rows for result in results for name, rows in result.get("tables", {}).items()}
     if not (measurements or findings or cautions or display or tables):
         return None
-    return Assessment(original_case, measurements, tuple(findings), tuple(cautions), refusal, display, values, tables)
+    return Assessment(
+        original_case, measurements, tuple(findings), tuple(cautions), refusal, display, tuple(values), tables
+    )
 
 
 def describe_content(case: Case, streams: Sequence[str], cache: Cache) -> Any:
@@ -336,7 +355,8 @@ def describe_content(case: Case, streams: Sequence[str], cache: Cache) -> Any:
             _READER_VERSIONS.get(source.reader, 1),
             cache.file_hashes(source.paths),
         ]
-        if ":" in source.reader:  # package:function, which generates the frames or reads them in a custom way
+        is_custom_reader = ":" in source.reader  # package:function
+        if is_custom_reader:
             probe_frames = sorted({0, case.frames // 2, case.frames - 1})
             pixels = read_images(source, probe_frames) if name == "video" else read_stream(source, probe_frames)
             description[name].append(to_plain_data(np.asarray(pixels)))
@@ -367,7 +387,10 @@ def _compute_stage(
         "streams": work.written,
         "frames": result.frames,
         "times_s": [times[frame] for frame in result.frames or ()],
-        **{name: getattr(result, name) for name in _COPIED_FIELDS},
+        "details": result.details,
+        "note": result.note,
+        "cautions": result.cautions,
+        "refusal": result.refusal,
         "measurements": {**result.measurements, **result.measured.columns},
         "findings": [*result.findings, *result.measured.sentences],
         "values": [asdict(value) for value in result.measured.values],

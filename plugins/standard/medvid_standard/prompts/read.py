@@ -100,7 +100,8 @@ class Prompt:
             model_prompt["points"] = _transform_points(self.points, affine)
             model_prompt["labels"] = torch.tensor([int(inside) for inside in self.positive])
         if self.box is not None:
-            corners = _transform_points([(x, y) for x in self.box[::2] for y in self.box[1::2]], affine)
+            left, top, right, bottom = self.box
+            corners = _transform_points([(left, top), (left, bottom), (right, top), (right, bottom)], affine)
             model_prompt["box"] = torch.cat([corners.amin(0), corners.amax(0)])
         if self.mask is not None:
             mask = torch.from_numpy(self.mask.astype(np.float32))[None, None]
@@ -242,7 +243,8 @@ class _Entry:
     def parse_label(self, output: OutputSpec) -> int:
         """Return the entry's class as its value in masks, from 1. The class may be omitted if there is only one."""
         foreground_classes = output.classes if len(output.classes) == 1 else output.classes[1:]
-        name = self.content.get("class", foreground_classes[0] if len(foreground_classes) == 1 else None)
+        default_class = foreground_classes[0] if len(foreground_classes) == 1 else None
+        name = self.content.get("class", default_class)
         class_name = None if name is None else respell(str(name), foreground_classes)
         if class_name is None or class_name not in foreground_classes:
             hint = did_you_mean(str(name)[:200], foreground_classes)

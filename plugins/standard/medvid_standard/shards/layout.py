@@ -174,6 +174,13 @@ def serialise_case_in_format_1(case: Case) -> dict[str, Any]:
 def deserialise_case(row: Mapping[str, Any], root: str) -> Case:
     """Return the case for a row of the index. The case takes ownership of the row's dicts, and may modify them.
 
+    A row looks like this. ``shard`` is the shard's index and size; ``table`` is the offset, length and digest of the
+    case's frame table::
+
+        {"case": {"case_id": "a", ...}, "streams": {"video": "image"}, "shard": [0, 81920], "table": [512, 90, "3f…"]}
+
+    This runs for every case of a large data set, so it avoids copies and constructors.
+
     Raises:
         KeyError, TypeError, ValueError, AttributeError: the line holds something else.
     """
@@ -217,6 +224,7 @@ def _deserialise_streams(row: Mapping[str, Any], root: str) -> dict[str, Source]
     return streams
 
 
+# The fields of `Case`: those that a row may hold, those whose default is an empty dict, and those without a default.
 _STORED_FIELDS = frozenset(field.name for field in dataclasses.fields(Case)) - {"streams"}
 _MAPPING_FIELDS = tuple(field.name for field in dataclasses.fields(Case) if field.default_factory is dict)
 _REQUIRED_FIELDS = frozenset(name for name in _STORED_FIELDS if not hasattr(Case, name)).difference(_MAPPING_FIELDS)

@@ -53,7 +53,29 @@ def format_rows(numbers: Iterable[int]) -> str:
 
 
 def _is_placeholder_id(text: str) -> bool:
+    """Whether an id is ``same``, or a placeholder of more than two characters, such as ``unknown``."""
     return (len(text) > 2 and is_placeholder(text)) or text.lower() == "same"
+
+
+def _find_proven_orders(all_candidates: Iterable[Mapping[str, datetime.datetime]]) -> set[str]:
+    """Return the orders of day and month that some cell proves: ``25/04/2021`` proves ``dmy``."""
+    orders = {order for date_by_order in all_candidates if len(date_by_order) == 1 for order in date_by_order}
+    return orders - {""}  # the key of a date whose order does not matter, such as 3 April 2021
+
+
+def _list_possible_dates(
+    text: str, date_by_order: Mapping[str, datetime.datetime], proven_orders: set[str]
+) -> set[datetime.datetime]:
+    """Return the dates that a cell may mean, given the orders of day and month that its column proves."""
+    if len(date_by_order) == 1:
+        return set(date_by_order.values())
+    if proven_orders:
+        orders = proven_orders
+    elif re.match(r"\d+\. ?\d+\.", text):  # 03.04.2021
+        orders = {"dmy"}
+    else:
+        orders = set(date_by_order)
+    return {date_by_order[order] for order in orders if order in date_by_order}
 
 
 def _explain_unreadable_date(text: str, has_candidates: bool) -> str:
@@ -73,16 +95,23 @@ def _find_class_placeholders(texts: set[str], configured_names: set[str]) -> set
 
 
 def _normalise_numeric_classes(class_by_text: Mapping[str, str], configured_names: set[str]) -> dict[str, str]:
-    """Give classes that are numbers an ordinary minus sign, so that they are ordered by value, and drop ``.0``."""
+    """Return text → class, with classes that are numbers in their plain form. Configured names stay as they are.
+
+    A typographic minus becomes ``-``, so that the classes are ordered by value. ``1.0`` becomes ``1`` if all classes
+    are integers, or if ``1`` is configured.
+    """
     normalised = dict(class_by_text)
     for text, name in class_by_text.items():
-        if name not in configured_names and re.fullmatch(r"-[\d.]+", normalise_characters(name)):
+        is_negative_number = re.fullmatch(r"-[\d.]+", normalise_characters(name))
+        if is_negative_number and name not in configured_names:
             normalised[text] = normalise_characters(name)
-    without_zeros = {text: strip_decimal_zeros(name) for text, name in normalised.items() if name}
-    are_integers = all(name.lstrip("+-").isdecimal() for name in without_zeros.values())
-    for text, name in without_zeros.items():
-        if normalised[text] not in configured_names and (are_integers or name in configured_names):
-            normalised[text] = name
+    short_name_by_text = {text: strip_decimal_zeros(name) for text, name in normalised.items() if name}
+    are_all_integers = all(name.lstrip("+-").isdecimal() for name in short_name_by_text.values())
+    for text, short_name in short_name_by_text.items():
+        if normalised[text] in configured_names:
+            continue
+        if are_all_integers or short_name in configured_names:
+            normalised[text] = short_name
     return normalised
 
 
@@ -141,10 +170,18 @@ class TableColumn:
                     f"{advise_on_non_number(text)}"
                 )
             numbers[row] = number
-        return self._convert_units(numbers, self._resolve_separators(numbers), normalise_unit(unit) or unit)
+        values = self._resolve_separators(numbers)
+        return self._convert_units(numbers, values, target_unit=normalise_unit(unit) or unit)
 
     def _resolve_separators(self, numbers: Mapping[int, ParsedNumber]) -> dict[int, float]:
-        """Return the values, after deciding whether ``1,234`` or ``1.234`` has a decimal or a thousands separator."""
+        """Return the values, after deciding whether ``1,234`` or ``1.234`` has a decimal or a thousands separator.
+
+        Such an ambiguous cell was parsed as 1.234. Its mark is, by the first rule that applies:
+
+        1. a thousands separator, if other cells use it only as that;
+        2. a decimal mark, if it is the only one that other cells use, or if it is a point and none uses a comma;
+        3. an error.
+        """
         values = {row: number.value for row, number in numbers.items()}
         ambiguous_marks = {row: number.decimal_mark for row, number in numbers.items() if number.is_ambiguous}
         if not ambiguous_marks:
@@ -176,25 +213,22 @@ class TableColumn:
         first_row_by_unit = {number.unit: row for row, number in reversed(list(numbers.items())) if number.unit}
         header_unit = split_header(self.name)[1]
         target_unit = target_unit or header_unit
-        if not target_unit and len(first_row_by_unit) > 1:
-            first, second = sorted(first_row_by_unit.values())[:2]
-            raise DataError(
-                f"{self.format_location(second)}: "
-                f"{self.texts[second]!r} has a different unit from {self.texts[first]!r} in row {first}. "
-                "Use one unit in the whole column."
-            )
+        if not target_unit:
+            self._require_one_unit(first_row_by_unit)
         if "%" in first_row_by_unit:
             self._reject_fractions(numbers, values, percentage_row=first_row_by_unit["%"])
         if not target_unit:
             return values
+        rows_with_other_unit = [row for unit, row in first_row_by_unit.items() if unit != target_unit]
         for row, number in numbers.items():
-            unit = number.unit or header_unit or target_unit
-            if not number.unit and not header_unit and set(first_row_by_unit) - {target_unit}:
-                other_row = next(row for unit, row in first_row_by_unit.items() if unit != target_unit)
+            stated_unit = number.unit or header_unit
+            if not stated_unit and rows_with_other_unit:
+                other_row = rows_with_other_unit[0]
                 raise DataError(
                     f"{self.format_location(row)}: {self.texts[row]!r} has no unit, "
                     f"unlike {self.texts[other_row]!r} in row {other_row}. Write all in {target_unit}."
                 )
+            unit = stated_unit or target_unit
             if (scale := conversion_factor(unit, target_unit)) is None:
                 raise DataError(
                     f"{self.format_location(row)}: the unit of {self.texts[row]!r} is {unit}. "
@@ -203,6 +237,16 @@ class TableColumn:
             if scale != 1:
                 values[row] = float(f"{values[row] * scale:.12g}")  # without floating-point error in the last digits
         return values
+
+    def _require_one_unit(self, first_row_by_unit: Mapping[str, int]) -> None:
+        """Raise a `DataError` if the cells have different units."""
+        if len(first_row_by_unit) > 1:
+            first, second = sorted(first_row_by_unit.values())[:2]
+            raise DataError(
+                f"{self.format_location(second)}: "
+                f"{self.texts[second]!r} has a different unit from {self.texts[first]!r} in row {first}. "
+                "Use one unit in the whole column."
+            )
 
     def _reject_fractions(
         self, numbers: Mapping[int, ParsedNumber], values: Mapping[int, float], percentage_row: int
@@ -223,9 +267,8 @@ class TableColumn:
         """
         clock_times = {row: time for row, text in self.texts.items() if (time := clock_seconds(text)) is not None}
         other_texts = {row: text for row, text in self.texts.items() if row not in clock_times}
-        seconds = clock_times | TableColumn(
-            self.table, self.name, other_texts, self.notes, self.get_decimal_mark
-        ).numbers("s")
+        other_cells = TableColumn(self.table, self.name, other_texts, self.notes, self.get_decimal_mark)
+        seconds = clock_times | other_cells.numbers("s")
         return dict(sorted(seconds.items()))
 
     def dates(self) -> dict[int, datetime.datetime]:
@@ -238,17 +281,11 @@ class TableColumn:
             DataError: a cell is no date, or the order of day and month is unknown.
         """
         texts = self.drop_placeholders()
-        readings_by_text = {text: parse_date_candidates(text) for text in set(texts.values())}  # order → date
-        proven_orders = {order for dates in readings_by_text.values() if len(dates) == 1 for order in dates} - {""}
+        candidates_by_text = {text: parse_date_candidates(text) for text in set(texts.values())}
+        proven_orders = _find_proven_orders(candidates_by_text.values())
         date_by_row = {}
         for row, text in texts.items():
-            date_by_order = readings_by_text[text]
-            if len(date_by_order) == 1:
-                candidates = set(date_by_order.values())
-            else:
-                is_dotted = re.match(r"\d+\. ?\d+\.", text)
-                orders = proven_orders or ({"dmy"} if is_dotted else set(date_by_order))
-                candidates = {date_by_order[order] for order in orders if order in date_by_order}
+            candidates = _list_possible_dates(text, candidates_by_text[text], proven_orders)
             if len(candidates) != 1:
                 reason = _explain_unreadable_date(text, has_candidates=bool(candidates))
                 raise DataError(
@@ -277,7 +314,7 @@ class TableColumn:
             if len(configured_spellings) > 1:
                 continue
             used_spellings = [text for text in group if text in canonical]
-            name = (configured_spellings or group)[0]
+            name = configured_spellings[0] if configured_spellings else group[0]  # the commonest comes first
             canonical |= dict.fromkeys(used_spellings, name)
             if len(used_spellings) > 1:
                 self.add_note(f"{quote_spellings(used_spellings)} are treated as one name, {name!r}{remedy}")
@@ -286,8 +323,8 @@ class TableColumn:
     def classes(self, configured: Sequence[str] = (), setting: str = "", texts: Sequence[str] = ()) -> dict[str, str]:
         """Map each text to the name of its class; to an empty name for a placeholder such as ``?``.
 
-        Spellings are `unify_spellings`. ``1.0`` becomes ``1`` only if all are whole numbers: beside ``1.10`` it is a
-        version.
+        Spellings are merged by `unify_spellings`, which has the same arguments. ``1.0`` becomes ``1`` only if all
+        classes are whole numbers: beside ``1.10`` it is a version.
         """
         texts = texts or list(self.texts.values())
         configured_names = set(configured)

@@ -1,13 +1,23 @@
 """Video-level tasks: classification, ordinal grading, multilabel classification and regression.
 
-Each class implements `medvid_core.tasks.Task`. Its main methods, by purpose:
+Each class implements `medvid_core.tasks.Task`. For K classes, grades, labels or numbers:
+
+| task | raw network output | prediction | decision |
+| --- | --- | --- | --- |
+| `Classification` | K logits | their softmax | the likeliest class |
+| `Ordinal` | K-1 logits | P(grade > k), by sigmoid | the number of probabilities above 0.5 |
+| `Multilabel` | K logits | their sigmoid | the labels above 0.5 |
+| `Regression` | K numbers | the same | none |
+
+The methods of each class, by purpose:
 
 - Targets: ``wrong_values`` validates them; ``classes_in`` and ``stratum`` serve stratified splitting.
-- Predictions: ``activate`` turns raw network outputs into probabilities, ``logits`` inverts it, and ``decide`` picks
-  the class. ``constant`` is the raw output of the best constant baseline, given the ``known`` training targets.
+- Predictions: ``activate`` turns raw outputs into predictions, ``logits`` inverts it, and ``decide`` makes the
+  decision. ``constant`` is the raw output of the best constant baseline, given the ``known`` training targets.
 - ``cases.csv``: ``columns`` writes a case's row, and ``read`` parses prediction and ground truth from it.
-- The report: ``heads`` and ``cells`` give the table's headers (which end in the suffix ``of``) and one row, ``words``
-  the caption of a video, and ``pictures`` the figures. ``_fit`` ranks the cases, higher being better.
+- The report: ``heads`` gives the table's headers, which end in the suffix ``of``, and ``cells`` gives one row.
+  ``words`` is the caption of a video, and ``pictures`` are the figures.
+- Ranking: ``_fit`` scores how well one case is predicted, higher being better; ``fit_meaning`` says how, in words.
 """
 
 import math
@@ -54,10 +64,11 @@ class Classification(Task):
         return (output.classes[int(np.asarray(case.targets[output.name]))],)
 
     def list_findings(self, output: OutputSpec) -> tuple[str, ...]:
-        """Return the classes to report. Of two, omit the healthy one, if their names show which that is."""
+        """Return the classes to report: of ``normal`` and ``stenosis`` only ``stenosis``; otherwise all of them."""
         labels = self.labels(output)
         is_binary = labels == output.classes and len(labels) == 2
-        if not is_binary or rate_health(labels[0]) == rate_health(labels[1]):
+        is_healthy_versus_diseased = is_binary and rate_health(labels[0]) != rate_health(labels[1])
+        if not is_healthy_versus_diseased:
             return labels
         diseased_index = 1 - find_normal(labels)
         return (labels[diseased_index],)
@@ -316,12 +327,12 @@ class Regression(Task):
         return -float(np.abs(predicted - true).mean())
 
     def columns(self, output: OutputSpec, case: ScoredCase) -> dict[str, Any]:
-        """Return ``true/``, ``predicted/`` for every number; for a forecast, also ``last/`` and its interval."""
+        """Return ``true/`` and ``predicted/`` of each number; for a forecast also ``last/``, ``lower/``, ``upper/``."""
         from medvid_core.inference.running import INTERVAL_SUFFIX
 
         name = output.name
         true = case.true.get(name)
-        last = case.last.get(name)
+        last = case.last.get(name)  # the patient's latest measurement, for a forecast
         row: dict[str, Any] = {}
         for target_index, suffix in enumerate(list_column_suffixes(output)):
             row[f"true/{suffix}"] = math.nan if true is None else float(true[target_index])

@@ -147,11 +147,12 @@ def write_board(
         data = str(folders[name]) if question.source else question.data
         overrides = ["preset=small", *question.settings, *settings, f"metrics=[{question.metric}]"]
         runs, failures = _train_models(eligible_models, data, seeds, overrides, out / name, log)
-        try:
-            comparison = compare(read_groups(runs), log=log) if runs else None
-        except MedvidError as error:
-            comparison = None
-            failures["The comparison"] = _summarise_error(error)
+        comparison = None
+        if runs:
+            try:
+                comparison = compare(read_groups(runs), log=log)
+            except MedvidError as error:
+                failures["The comparison"] = _summarise_error(error)
         failure_reasons += failures.values()
         if comparison is None:
             notes.append(f"No model has a result for the question {name}. {_describe_failures(failures)}")

@@ -103,7 +103,8 @@ def _tabulate_output(output: OutputSpec, inspections: Sequence[CaseInspection]) 
         cases_with_class = [
             inspection.case for inspection in inspections if f"{output.name}: {name}" in inspection.content.classes
         ]
-        if output == find_mask_output([output]):
+        is_mask_output = output == find_mask_output([output])
+        if is_mask_output:
             coverage = _measure_mask_coverage(class_index, inspections)
         else:
             coverage = _count_labelled_frames(output, class_index, inspections)

@@ -5,7 +5,12 @@ with the topics that answer it. For each topic there is one function ``describe_
 looks up by name. It yields pairs of a sentence and the file that supports it, such as
 ``("Disjoint by patient", StoredRun.IDENTITIES)``, or nothing if the records do not cover the topic.
 
-``evidence.evaluations`` begins with the run's own result. An *external* evaluation used other data than the run.
+The functions all take a `RunEvidence`:
+
+- ``evidence.run``: the run's ``settings``, its ``record``, its ``data`` set, its ``splits``, and the model's ``info``;
+- ``evidence.evaluations``: the run's own result first, then later evaluations. Each has its ``record``, its metrics
+  (``values``) and its scored cases (``tables.rows``). An *external* evaluation used other data than the run;
+- ``evidence.patients``: the patients of each split.
 
 Checklists get published, so no sentence may contain a path or a case id.
 """
@@ -47,6 +52,7 @@ def _format_values(values: Mapping[str, Any]) -> str:
 
 
 def _format_settings(evidence: RunEvidence, *prefixes: str) -> str:
+    """Return the run's settings whose keys begin with one of the prefixes, as ``key=value, ...``."""
     return _format_values({key: value for key, value in evidence.run.settings.items() if key.startswith(prefixes)})
 
 
@@ -54,11 +60,14 @@ def _format_interval(values: Sequence[Any]) -> str:
     return format_with_interval(*map(as_float, values))
 
 
+# The data
+
+
 def describe_sources(evidence: RunEvidence) -> Facts:
     """The data sets."""
     for evaluation in evidence.evaluations:
-        if not evaluation.is_external and evaluation.tables is not evidence.run:
-            # A later evaluation on the run's own data has the same source as the run.
+        repeats_run_data = not evaluation.is_external and evaluation.tables is not evidence.run
+        if repeats_run_data:
             continue
         data = evaluation.tables.data
         kind = "synthetic videos from" if data.get("synthetic") else "files in the layout"
@@ -152,13 +161,18 @@ def _format_scored_counts(evaluation: Evaluation) -> str:
 
 def describe_disjoint(evidence: RunEvidence) -> Facts:
     """Whether any patient is in several splits. This is counted, not inferred from the settings."""
-    split_counts = Counter(patient for patients in evidence.patients.values() for patient in patients)
-    if num_shared := sum(count > 1 for count in split_counts.values()):
+    num_splits_by_patient = Counter(patient for patients in evidence.patients.values() for patient in patients)
+    num_patients = len(num_splits_by_patient)
+    num_videos = sum(map(len, evidence.run.splits.values()))
+    if num_shared := sum(count > 1 for count in num_splits_by_patient.values()):
         yield f"NOT disjoint: {counted(num_shared, 'patient')} in more than one split", StoredRun.IDENTITIES
-    elif len(split_counts) == sum(map(len, evidence.run.splits.values())):
+    elif num_patients == num_videos:
         yield "Disjoint by video; the data treat each video as a different patient", StoredRun.IDENTITIES
-    elif split_counts:
+    elif num_patients:
         yield "Disjoint by patient", StoredRun.IDENTITIES
+
+
+# The model and its training
 
 
 def describe_model(evidence: RunEvidence) -> Facts:
@@ -246,6 +260,9 @@ def describe_imbalance(evidence: RunEvidence) -> Facts:
         yield _format_settings(evidence, "loss.name", *keys), CONFIG_FILE
 
 
+# Results
+
+
 def describe_metrics(evidence: RunEvidence) -> Facts:
     """The names of the metrics."""
     names = [metric_name(name) for evaluation in evidence.evaluations for name in evaluation.values]
@@ -262,6 +279,7 @@ def describe_uncertainty(evidence: RunEvidence) -> Facts:
 
 
 def _describe_result(evaluation: Evaluation) -> Facts:
+    """Yield one evaluation's metrics with their intervals, followed by its cautions."""
     values = {name: value for name, value in evaluation.values.items() if not math.isnan(value.value)}
     scores = "; ".join(
         f"{metric_name(name)} {format_with_interval(value.value, value.low, value.high)}"
@@ -340,6 +358,9 @@ def _format_class_mapping(output_mapping: Mapping[str, Any]) -> str:
     return "; ".join(entries)
 
 
+# Subgroups
+
+
 class _SubgroupTable(NamedTuple):
     """The results of an evaluation by the values of one ``--by`` column.
 
@@ -414,6 +435,9 @@ def describe_site_method(evidence: RunEvidence) -> Facts:
         yield f"Each site of {MIN_PATIENTS} or more patients was scored separately, with intervals", SUMMARY_FILE
 
 
+# Calibration, thresholds and errors
+
+
 def _iterate_calibration_fits(evidence: RunEvidence) -> Iterator[dict[str, Any]]:
     return (fit for evaluation in evidence.evaluations for fit in evaluation.record["model"].get("calibration", ()))
 
@@ -444,6 +468,7 @@ def _iterate_findings(evidence: RunEvidence) -> Iterator[tuple[str, dict[str, An
 
 
 def _format_reliability(name: str, entry: Mapping[str, Any], state: str) -> tuple[str, str]:
+    """Return the calibration statistics of a finding; ``state`` is ``calibrated`` or ``uncalibrated``."""
     statistics = (
         f"{key} {_format_interval(entry[state][key.lower()])}" for key in ("ECE", "Brier", "intercept", "slope")
     )

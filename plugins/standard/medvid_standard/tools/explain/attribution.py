@@ -93,9 +93,10 @@ def select_output(info: ModelInfo, name: str = "") -> OutputSpec:
             f"--output {name}: the model has no such output.{did_you_mean(name, all_names)} "
             f"It has: {', '.join(all_names)}."
         )
-    matches = [output for output in explainable if name in ("", output.name)]
+    requested = [output for output in info.outputs if not name or output.name == name]
+    matches = [output for output in requested if output.task in EXPLAINED_TASKS]
     if not matches:
-        unsupported = next(output for output in info.outputs if name in ("", output.name))
+        unsupported = requested[0]
         raise ConfigError(
             f"Output {unsupported.name!r} ({unsupported.task}) cannot be explained: it has a value for every frame or "
             f"pixel. Only outputs for whole videos can be explained ({', '.join(EXPLAINED_TASKS)})"
@@ -138,8 +139,10 @@ def choose_predicted_target(output: OutputSpec, predicted: Tensor) -> Attributio
     It is the likeliest class or label, the regressed number, or for grade k "above k - 1". For the lowest grade, it is
     "not above" that grade.
     """
+    if output.task == "regression":
+        return AttributionTarget(output, index=0)
     if output.task != "ordinal":
-        return AttributionTarget(output, 0 if output.task == "regression" else int(predicted.argmax()))
+        return AttributionTarget(output, index=int(predicted.argmax()))
     grade = int((predicted > 0.5).sum())
     return AttributionTarget(output, max(0, grade - 1), negated=grade == 0)
 
@@ -200,10 +203,14 @@ def enable_gradients(model: nn.Module) -> Iterator[None]:
 class GradCam:
     """Grad-CAM (Selvaraju et al., ICCV 2017, equations 1 and 2), by Captum, for one layer per stream.
 
-    The features of the layer, weighted by the mean of their gradients, summed over channels; negative sums are 0. A
-    layer may give maps over space and time, [1,C,T',h,w], weighted as one, or of each frame, [T',C,h,w], each with
-    weights of its own. They are interpolated linearly to the frames and pixels of the clip; if they describe pairs of
-    neighbouring frames (T' = T - 1), a map belongs to the first frame of its pair, and the last map is repeated.
+    A map is the sum over channels of the layer's features, each weighted by the mean of its gradient; negative sums
+    become 0. The weights depend on the layer's shape:
+
+    - [1,C,T',h,w], over space and time: one weight for each channel;
+    - [T',C,h,w], of single frames: one for each channel and frame.
+
+    The maps are interpolated linearly to the frames and pixels of the clip. If they describe pairs of neighbouring
+    frames (T' = T - 1), a map belongs to the first frame of its pair, and the last map is repeated.
 
     Args:
         scorer: the model.
@@ -273,6 +280,7 @@ class GradCam:
             return value
 
         with layer.register_forward_hook(record):
+            # Captum needs an input, but ``score`` ignores it and runs the model on the whole batch.
             maps: Tensor = attr.LayerGradCam(score, layer).attribute(batch["video"], relu_attributions=True).detach()
         return maps[0, 0] if maps.dim() == 5 else maps[:, 0]
 
@@ -284,6 +292,7 @@ class GradCam:
 
 
 def _depends_on(value: Tensor, features: Tensor) -> bool:
+    """Whether gradients flow from a value back to these features."""
     if not (value.requires_grad and features.requires_grad):
         return False
     (gradient,) = torch.autograd.grad(value.sum(), [features], retain_graph=True, allow_unused=True)
@@ -338,7 +347,7 @@ class IntegratedGradients:
 
         inputs = tuple(streams.values())
         with torch.no_grad():
-            difference = float(score(*inputs) - score(*map(torch.zeros_like, inputs)))
+            expected_sum = float(score(*inputs) - score(*map(torch.zeros_like, inputs)))
         for steps in INTEGRATION_STEPS:
             attributions = attr.IntegratedGradients(score).attribute(inputs, n_steps=steps, internal_batch_size=1)
             maps = {
@@ -346,9 +355,9 @@ class IntegratedGradients:
                 for name, attribution in zip(streams, attributions, strict=True)
             }
             total = sum(float(stream_map.double().sum()) for stream_map in maps.values())
-            if abs(total - difference) <= COMPLETENESS_TOLERANCE * abs(difference):
+            if abs(total - expected_sum) <= COMPLETENESS_TOLERANCE * abs(expected_sum):
                 break
-        return Attribution(maps, total, difference)
+        return Attribution(maps, attribution_sum=total, expected_sum=expected_sum)
 
 
 type AttributionMethod = GradCam | IntegratedGradients
