@@ -1,4 +1,4 @@
-"""Layered settings, in which each value keeps a record of its origin. ``composition.py`` lists the layers of a run.
+"""Layered settings, in which each value keeps a record of its origin. ``sources.py`` has the layers of a run.
 
 For example::
 
