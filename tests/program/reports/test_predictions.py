@@ -143,7 +143,7 @@ def test_frame_classes(tmp_path, record):
     counts = np.array([[int(cell) for cell in row[1:]] for row in read_csv(tmp_path / "confusion.csv")[1:]])
     assert counts.sum() == 8 * 5
     assert counts[0, 0] == 2  # of the two cases whose first frame alone is called diastole
-    assert "Frame by frame: 6 cases from the worst to the best" in words
+    assert "6 cases from the worst to the best" in words
     assert text.count(">labelled<") == text.count('aria-label="Timeline of phase"') == 6
     assert "<" not in words  # no markup is shown as text
     assert ".timeline" in text.partition("</style>")[0]

@@ -4,6 +4,6 @@ from medvid.formatting import number
 from medvid.reports.render.figures import render_figures
 from medvid.reports.render.pages import render
 from medvid.reports.render.plots import plot
-from medvid.reports.render.tables import TextTable
+from medvid.reports.render.tables import TextTable as Table
 
-__all__ = ["TextTable", "number", "plot", "render", "render_figures"]
+__all__ = ["Table", "number", "plot", "render", "render_figures"]

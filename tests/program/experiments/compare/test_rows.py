@@ -67,7 +67,7 @@ def test_settings_of_a_model_stay_with_its_rows():
 def test_rows_of_one_model_get_the_first_plans_clips_and_the_weights(monkeypatch, tmp_path):
     asked = []
 
-    def plan(planner, searches):
+    def plan(planner, is_search):
         asked.append(planner.options)
         return PlanAndWeights(
             plan=Plan((Choice("size", "", {"clip.size": (32 * len(asked),) * 2, "train.epochs": 3}),))
@@ -172,12 +172,16 @@ def test_a_table_of_costs_trains_nothing_and_keeps_its_rows(medvid, offer, monke
     ],
 )
 def test_a_row_that_runs_out_of_memory_does_not_end_the_table(medvid, offer, monkeypatch, tmp_path, error):
-    def submit(pool, measure, row, data, file):
+    def measure(row, data, file):
         file.write_text(json.dumps({"inference, ms": 2.0, "inference, MiB": 5.0}))
+
+    def submit(pool, job):
+        job()
         future = Future()
         future.set_exception(error)
         return future
 
+    monkeypatch.setattr(untrained, "_measure", measure)
     monkeypatch.setattr(untrained.ProcessPoolExecutor, "submit", submit)
     offer(Table(summary="memory", rows=(Row("long", {"clip.frames": 9}), Row("short")), costs_only=True))
     medvid("compare", "--models", "unet", "--table", "lab", *PHANTOM, "--out", tmp_path)
