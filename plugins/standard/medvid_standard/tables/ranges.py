@@ -125,9 +125,8 @@ def _check_against_quantity(
 
     impossible_rows = {row for row in implausible_rows if not known_quantity.is_possible(values[row], unit)}
     if impossible_rows:
-        column.add_note(
-            f"{quantity_name} cannot be {_format_values(values, impossible_rows)}, so such cells are treated as unknown"
-        )
+        listed_values = _format_values(values, impossible_rows)
+        column.add_note(f"values that are impossible for {quantity_name} are treated as unknown: {listed_values}")
     rare_rows = set(implausible_rows) - impossible_rows
     if suspicious_rows := [row for row in rare_rows if _is_suspicious(values[row], known_quantity, unit)]:
         column.add_note(

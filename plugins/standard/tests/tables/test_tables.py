@@ -444,8 +444,8 @@ def test_contradictions_are_refused(header, rows, cause):
 @pytest.mark.parametrize(
     ("name", "cells", "values", "note"),
     [
-        ("LVEF", "55 -1 999 0 35", [55, None, None, None, 35], "-1, 0, 999 in rows 3, 4, 5 .*impossible"),
-        ("ef", "0.55 0.6 -1", [0.55, 0.6, None], "cannot be -1 in row 4"),
+        ("LVEF", "55 -1 999 0 35", [55, None, None, None, 35], "impossible.*-1, 0, 999 in rows 3, 4, 5"),
+        ("ef", "0.55 0.6 -1", [0.55, 0.6, None], "impossible.*-1 in row 4"),
         ("ef", "6.9 55 96.9", [6.9, 55, 96.9], ""),
         ("lvidd", "48 52 39", [48, 52, 39], ""),
         ("age", "40 60 999", [40, 60, 999], "999 in row 4 is far from all other values"),
