@@ -34,10 +34,12 @@ from medvid_standard.annotations.files import (
     iter_candidate_files,
     read_drawings,
 )
+from medvid_standard.annotations.image_numbers import detect_first_number, resolve_frame_numbers
 from medvid_standard.annotations.joining import merge_drawings
 from medvid_standard.annotations.names import DrawingMatch, VideoMatcher
 from medvid_standard.annotations.picture_clips import divide_folder, join_splits, parse_image_name
 from medvid_standard.annotations.shapes import Size
+from medvid_standard.annotations.video_finder import VideoFinder
 from medvid_standard.datasets.clips import Media, list_clips
 from medvid_standard.datasets.folders import is_output_folder, list_files, list_folders
 from medvid_standard.datasets.layouts.unlabelled import list_videos_at
@@ -96,10 +98,10 @@ def read_annotated_videos(listing: Listing, config: AnnotationsConfig) -> list[A
     else:
         files = _find_files(iter_candidate_files(root), listing)
 
-    matcher = VideoMatcher(index.cases, config.mask_first_frame, has_all_videos=are_files_named or not is_one_video)
-    matches, unmatched = _read_and_match(files, matcher, listing, landmarks=config.landmarks)
+    finder = VideoFinder(index.cases, has_all_videos=are_files_named or not is_one_video)
+    matches, unmatched = _read_and_match(files, VideoMatcher(finder), listing, landmarks=config.landmarks)
     has_matched_annotations = any(not match.drawing.is_blank for match in matches)
-    if unmatched and matcher.has_all_videos and not has_matched_annotations:
+    if unmatched and finder.has_all_videos and not has_matched_annotations:
         _, first_unmatched = unmatched[0]
         raise DataError(_explain_unmatched(first_unmatched, index, root))
     if not is_one_video:
@@ -108,7 +110,7 @@ def read_annotated_videos(listing: Listing, config: AnnotationsConfig) -> list[A
 
     requested_labels = (*config.classes, *config.labels)
     canonical_labels = _choose_spellings([match.drawing for match in matches], requested_labels, listing.notes)
-    videos = _merge_matches(matches, matcher, canonical_labels, listing)
+    videos = _merge_matches(matches, index.cases, config.mask_first_frame, canonical_labels, listing)
     return _unify_labels(videos, requested_labels, canonical_labels, listing.notes)
 
 
@@ -144,35 +146,45 @@ def _unify_labels(
 
 
 def _merge_matches(
-    matches: Sequence[DrawingMatch], matcher: VideoMatcher, canonical_labels: dict[str, str], listing: Listing
+    matches: Sequence[DrawingMatch],
+    cases: Sequence[Case],
+    mask_first_frame: int,
+    canonical_labels: dict[str, str],
+    listing: Listing,
 ) -> list[AnnotatedVideo]:
     """Determine the frame of each matched image, and merge the drawings of each video. Unreadable ones are skipped."""
     sizes: dict[int, Size] = {}  # of the readable videos, by their index
-    for video_index, case in enumerate(matcher.cases):
+    for video_index, case in enumerate(cases):
         with listing.skip_on_error(case.case_id):
             sizes[video_index] = image_size(case.streams["video"])
 
     matched_by_name = _group_by_video(match for match in matches if match.video in sizes)
-    trusts_numbers = matcher.first_frame_number >= 0
     matched_by_pixels = []
     for video_index, video_matches in matched_by_name.items():
-        matched_by_pixels += match_by_pixels(video_matches, matcher.cases[video_index], trusts_numbers)
+        matched_by_pixels += match_by_pixels(video_matches, cases[video_index], trusts_numbers=mask_first_frame >= 0)
     matches_by_video = _group_by_video(matched_by_pixels)
 
     # Clips of loose images that turned out to be copies of a video's frames are no videos themselves.
     image_clips = {match.image_clip_match.video for match in matches if match.image_clip_match}
     copied_clips = image_clips - matches_by_video.keys()
-    # If some videos show that image names count from 0 or from 1, and they agree, that holds for the others too.
-    first_numbers = set(map(matcher.detect_first_number, matches_by_video.values())) - {None}
-    default_first = first_numbers.pop() if len(first_numbers) == 1 else None
+    default_first = _detect_common_first_number(matches_by_video, cases)
 
     annotated_videos = []
-    for video_index, case in enumerate(matcher.cases):
-        if video_index in sizes and video_index not in copied_clips:
-            video_matches = matcher.resolve_frame_numbers(matches_by_video.get(video_index, []), default_first)
-            drawing = merge_drawings(video_matches, case, sizes[video_index], canonical_labels)
-            annotated_videos.append(AnnotatedVideo(case, sizes[video_index], drawing))
+    for video_index, size in sizes.items():
+        if video_index not in copied_clips:
+            case = cases[video_index]
+            video_matches = matches_by_video.get(video_index, [])
+            video_matches = resolve_frame_numbers(video_matches, case, mask_first_frame, default_first)
+            drawing = merge_drawings(video_matches, case, size, canonical_labels)
+            annotated_videos.append(AnnotatedVideo(case, size, drawing))
     return annotated_videos
+
+
+def _detect_common_first_number(matches_by_video: dict[int, list[DrawingMatch]], cases: Sequence[Case]) -> int | None:
+    """Return whether image names count from 0 or 1, if some videos reveal that and they agree; else None."""
+    first_numbers = {detect_first_number(matches, cases[video]) for video, matches in matches_by_video.items()}
+    first_numbers.discard(None)
+    return first_numbers.pop() if len(first_numbers) == 1 else None
 
 
 def _group_by_video(matches: Iterable[DrawingMatch]) -> dict[int, list[DrawingMatch]]:
@@ -219,7 +231,7 @@ def _skip_unmatched(file: AnnotationFile, drawing: Drawing, index: Index, listin
     if drawing.uids:
         listing.skipped[name] = "it is a Segmentation of DICOM files that are not there"
         listing.real_paths[name] = str(file)
-    elif index.paths:
+    elif index.paths:  # the index has real paths only where its names are pseudonyms
         name = pseudonym("file", name)
         listing.skipped[name] = _NO_VIDEO_REASON
         listing.real_paths[name] = f"{file} ({video})" if video else str(file)
@@ -266,18 +278,20 @@ def list_videos(path: Path, stills: Stills = None) -> Index:
         index = Index(cases=(), outputs=())
     cases = [case for case in index.cases if not _is_in_output_folder(Path(case.streams["video"].paths[0]), root)]
 
-    # Beside subfolders with videos, top-level images are previews or screenshots, unless they are annotated.
-    if has_top_level_images and not cases:
+    if has_top_level_images and not cases:  # the root itself is the folder of frames
         index = list_videos_at(root, divide=divide, by_recording=False)
         cases = list(index.cases)
-    elif has_top_level_images and any(
-        holds_annotations(path.with_suffix(".json")) for path in list_files(root, IMAGES)
-    ):
+    elif has_top_level_images and _has_annotated_images(root):  # else they are previews or screenshots
         top_level_cases = list_videos_at(root, divide=divide, by_recording=False).cases
         cases = [*top_level_cases, *cases]
     if root.is_dir():
         return replace(index, cases=tuple(merge_same_name_patients(join_splits(cases, root), root, stills)))
     return replace(index, cases=tuple(cases))
+
+
+def _has_annotated_images(folder: Path) -> bool:
+    """Whether an image directly in a folder has an annotation file of its own: ``a.png`` and ``a.json``."""
+    return any(holds_annotations(image.with_suffix(".json")) for image in list_files(folder, IMAGES))
 
 
 def _find_clips(media: Media, root: Path, stills: Stills) -> list[Media]:
@@ -323,11 +337,13 @@ def _find_files(paths: Iterable[Path], listing: Listing) -> list[RecognisedFile]
         try:
             path_files = list(iter_annotation_files(path))
         except DataError as error:
-            name = path.name if path.name not in listing.skipped else f"{path.parent.name}/{path.name}"
             if pseudonymises_names:
                 name = pseudonym("file", path.name)
                 listing.real_paths[name] = str(path)
-            listing.skipped[name] = _UNREADABLE_REASON if pseudonymises_names else str(error)
+                listing.skipped[name] = _UNREADABLE_REASON
+            else:
+                name = path.name if path.name not in listing.skipped else f"{path.parent.name}/{path.name}"
+                listing.skipped[name] = str(error)
             continue
         files += path_files
         if not path_files and path.suffix.lower() in (".json", ".xml", ".zip"):
@@ -341,7 +357,7 @@ def _find_files(paths: Iterable[Path], listing: Listing) -> list[RecognisedFile]
 
 
 def _explain_unmatched(drawing: Drawing, index: Index, path: Path) -> str:
-    """Return why a drawing has no video: that cannot be read, or is not there."""
+    """Return why a drawing has no video: the video cannot be read, or is not there."""
     annotated_path = Path((drawing.video or drawing.image).replace("\\", "/"))
     stem = strip_media_suffix(annotated_path)
     names = {stem, annotated_path.parent.name}  # what its video may be called
