@@ -15,7 +15,7 @@ Tools list every image, so one without annotations is unlabelled, unless it is m
 
 import functools
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
@@ -62,6 +62,15 @@ class _VideoImage(NamedTuple):
     drawing: Drawing
 
 
+class _Contents(NamedTuple):
+    """The lists of a COCO file, by id. ``labels`` are the names of the categories."""
+
+    images: dict[Any, JsonObject]
+    annotations_by_image: dict[Any, list[JsonObject]]
+    labels: dict[Any, str]
+    videos: dict[Any, JsonObject]
+
+
 def recognises(file: AnnotationFile, head: bytes) -> bool:
     """Whether the start of a JSON file, ``head``, has the keys of COCO, and is not a file of image captions."""
     key_sets = (("images", "file_name", "id"), ("videos", "file_names"), ("annotations", "image_id", "category_id"))
@@ -76,27 +85,21 @@ def read(file: AnnotationFile, *, landmarks: bool = False) -> Iterator[Drawing]:
             data = _convert_youtube_vis(data)
         if landmarks:
             data = split_coco_skeletons(data)
-        images = {image["id"]: image for image in data["images"]}
-        if len(images) < len(data["images"]):
-            raise ValueError("two images have the same id")
-        annotations_by_image = _group_annotations(data, images)
-        labels = _read_category_names(data)
-        after_last_keyframe = _find_images_after_last_keyframe(annotations_by_image)
-        videos = {video["id"]: video for video in data.get("videos") or ()}
-        uploads = UploadNames(file)
-        is_label_studio = isinstance(data.get("info"), dict) and data["info"].get("contributor") == "Label Studio"
-        restore_name = uploads.restore_label_studio_name if is_label_studio else uploads.restore_roboflow_name
+        contents = _index_contents(data)
+        images_after_last_keyframe = _find_images_after_last_keyframe(contents.annotations_by_image)
+        restore_name = _choose_name_restorer(file, data)
     subset = re.fullmatch(r"(?:instances|person_keypoints)_(.+)\.json", file.name)  # its images are in images/SUBSET
-    base = Drawing(file=str(file), task=subset[1] if subset else "", classes=tuple(dict.fromkeys(labels.values())))
+    classes = tuple(dict.fromkeys(contents.labels.values()))
+    base = Drawing(file=str(file), task=subset[1] if subset else "", classes=classes)
 
     images_by_video: dict[Any, list[_VideoImage]] = {}
-    for image_id, image in images.items():
+    for image_id, image in contents.images.items():
         with report_damage_in(file, f"the frame {image.get('file_name', image_id)}"):
-            drawing = _read_image(file, base, image, annotations_by_image[image_id], labels)
-            if image_id in after_last_keyframe:
+            drawing = _read_image(file, base, image, contents.annotations_by_image[image_id], contents.labels)
+            if image_id in images_after_last_keyframe:
                 drawing = replace(drawing, frames={}, notes=(_AFTER_LAST_KEYFRAME,))
             number = image.get("frame_index", image.get("frame_id"))
-            is_video_frame = number is not None and _get_video_name(videos.get(image.get("video_id"), {}))
+            is_video_frame = number is not None and _get_video_name(contents.videos.get(image.get("video_id"), {}))
             if is_video_frame:
                 drawing = replace(drawing, image=image.get("file_name", "").replace("\\", "/"))
                 video_image = _VideoImage(round(parse_number(number)), drawing)
@@ -105,12 +108,38 @@ def read(file: AnnotationFile, *, landmarks: bool = False) -> Iterator[Drawing]:
                 yield replace(drawing, image=restore_name(image["file_name"].replace("\\", "/")))
 
     for video_id, video_images in images_by_video.items():
-        video_name = _get_video_name(videos[video_id])
-        with report_damage_in(file, f"the video {video_name}"):
-            length = videos[video_id].get("length")
-            num_frames = None if length is None else round(parse_number(length))
-        video_drawing = replace(base, task="", video=video_name, num_frames=num_frames)
-        yield replace(video_drawing, fit_to_video=functools.partial(_fit_to_video, video_drawing, video_images))
+        yield _make_video_drawing(file, base, contents.videos[video_id], video_images)
+
+
+def _index_contents(data: JsonObject) -> _Contents:
+    images = {image["id"]: image for image in data["images"]}
+    if len(images) < len(data["images"]):
+        raise ValueError("two images have the same id")
+    return _Contents(
+        images=images,
+        annotations_by_image=_group_annotations(data, images),
+        labels=_read_category_names(data),
+        videos={video["id"]: video for video in data.get("videos") or ()},
+    )
+
+
+def _choose_name_restorer(file: AnnotationFile, data: JsonObject) -> Callable[[str], str]:
+    """Return the function that undoes the renaming of uploaded images, by Label Studio or else by Roboflow."""
+    uploads = UploadNames(file)
+    is_label_studio = isinstance(data.get("info"), dict) and data["info"].get("contributor") == "Label Studio"
+    return uploads.restore_label_studio_name if is_label_studio else uploads.restore_roboflow_name
+
+
+def _make_video_drawing(
+    file: AnnotationFile, base: Drawing, video: JsonObject, images: Sequence[_VideoImage]
+) -> Drawing:
+    """Return the drawing of a video. Its images become frames later, once the video on disk is known."""
+    video_name = _get_video_name(video)
+    with report_damage_in(file, f"the video {video_name}"):
+        length = video.get("length")
+        num_frames = None if length is None else round(parse_number(length))
+    drawing = replace(base, task="", video=video_name, num_frames=num_frames)
+    return replace(drawing, fit_to_video=functools.partial(_fit_to_video, drawing, images))
 
 
 def _group_annotations(data: JsonObject, images: Mapping[Any, JsonObject]) -> dict[Any, list[JsonObject]]:
@@ -147,11 +176,15 @@ def _get_attributes(annotation: JsonObject) -> JsonObject:
 def _find_size_of_masks(file: AnnotationFile, entries: Sequence[JsonObject]) -> Size | None:
     """Return the size of the first run-length encoded mask, for an image that states no size of its own."""
     sizes = (entry["segmentation"]["size"] for entry in entries if isinstance(entry.get("segmentation"), dict))
-    return read_size(file, dict(zip("hw", next(sizes, ()), strict=False)), "h", "w")
+    size = dict(zip(("height", "width"), next(sizes, ()), strict=False))
+    return read_size(file, size, "height", "width")
 
 
 def _find_images_after_last_keyframe(entries: Mapping[Any, Sequence[JsonObject]]) -> set[Any]:
-    """Return the ids of images without a keyframe, on which CVAT has only repeated the last outline of a track."""
+    """Return the ids of images without a keyframe, on which CVAT has only repeated the last outline of a track.
+
+    With keyframes on images 1 and 3, and the outline of image 3 unchanged on images 4 and 5, these are 4 and 5.
+    """
     repeats_by_track: dict[Any, list[Any]] = {}
     last_outline_by_track: dict[Any, Any] = {}
     keyframe_images = set()
@@ -205,20 +238,10 @@ def _convert_youtube_vis(data: JsonObject) -> JsonObject:
 
 
 def _fit_to_video(video: Drawing, images: Sequence[_VideoImage], case: Case) -> Drawing:
-    """Map a video's images to its frames: by file name if they are its frame files, else by their frame numbers."""
-    source = case.streams["video"]
-    numbers = [image.number for image in images]
-    notes = tuple(dict.fromkeys(note for image in images for note in image.drawing.notes))
-    frame_by_name = {}
-    if source.reader == "frames":
-        frame_by_name = {Path(path).stem: frame for frame, path in enumerate(source.paths)}
-    names = [PurePosixPath(image.drawing.image).stem for image in images]
-    if all(name in frame_by_name for name in names):
-        numbers = [frame_by_name[name] for name in names]
-    elif min(numbers) > 0 and max(numbers) == case.frames:  # they can only count from 1
-        numbers = [number - 1 for number in numbers]
-    elif min(numbers) > 0:
-        notes += (_COUNTED_FROM_0_NOTE,)
+    """Return the drawing of a video with the shapes of its images, each on its frame."""
+    numbers, numbering_notes = _find_frame_indices(images, case)
+    image_notes = dict.fromkeys(note for image in images for note in image.drawing.notes)
+    notes = (*image_notes, *numbering_notes)
     size = images[0].drawing.size
     frames: dict[int, tuple[Shape, ...]] = {}
     empty_by_model = set()
@@ -233,6 +256,24 @@ def _fit_to_video(video: Drawing, images: Sequence[_VideoImage], case: Case) -> 
         if image.empty_by_model:
             empty_by_model.add(frame)
     return replace(video, size=size, frames=frames, empty_by_model=frozenset(empty_by_model), notes=notes)
+
+
+def _find_frame_indices(images: Sequence[_VideoImage], case: Case) -> tuple[list[int], tuple[str, ...]]:
+    """Return the frame of each image, and notes: by file name in a folder of frames, else by its frame number."""
+    source = case.streams["video"]
+    frame_by_name = {}
+    if source.reader == "frames":
+        frame_by_name = {Path(path).stem: frame for frame, path in enumerate(source.paths)}
+    names = [PurePosixPath(image.drawing.image).stem for image in images]
+    if all(name in frame_by_name for name in names):
+        return [frame_by_name[name] for name in names], ()
+
+    numbers = [image.number for image in images]
+    if min(numbers) <= 0:
+        return numbers, ()
+    if max(numbers) == case.frames:  # they can only count from 1
+        return [number - 1 for number in numbers], ()
+    return numbers, (_COUNTED_FROM_0_NOTE,)
 
 
 def _read_shapes(entry: JsonObject, labels: Mapping[Any, str], size: Size | None) -> Iterator[Shape]:
@@ -288,14 +329,16 @@ def _decode_rle(rle: JsonObject, size: Size | None) -> Mask:
     counts = unpack_runs(rle["counts"]) if isinstance(rle["counts"], str) else rle["counts"]
     if sum(counts) != size[0] * size[1] or min(counts) < 0:
         raise ValueError(f"the runs of a mask do not add up to its {width} x {height} pixels")
-    return Mask.from_pixels(np.repeat(np.arange(len(counts)) % 2 == 1, counts).reshape(size[::-1]).T)
+    is_foreground_run = np.arange(len(counts)) % 2 == 1
+    return Mask.from_pixels(np.repeat(is_foreground_run, counts).reshape(size[::-1]).T)
 
 
 def unpack_runs(text: str) -> list[int]:
-    """Decode the counts of a compressed RLE. pycocotools returns uninitialised memory if they are too short.
+    """Decode the counts of a compressed RLE.
 
     A character holds five bits, the lowest first, and a continuation bit. From the fourth run on, the number is the
-    difference to the run before the last.
+    difference to the run before the last. pycocotools is not used, since it returns uninitialised memory if the runs
+    are too short.
     """
     counts: list[int] = []
     value = 0

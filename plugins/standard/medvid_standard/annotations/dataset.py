@@ -65,12 +65,13 @@ _UNTRACKED_CLASSES_NOTE = (
 
 
 def can_read(root: Path) -> bool:
-    """Whether this is an annotation file, or a folder with one that is not read as folders of classes."""
+    """Whether this is an annotation file, or a folder with one that has neither a manifest nor class folders."""
     if root.is_file():
         return _has_annotations(root)
     if not root.is_dir() or find_manifests(root) or not _has_annotations(root):
         return False
-    is_ambiguous = (root / "healthy").is_dir() and not NewData.get_current()  # then the user must choose the layout
+    # healthy/ may be a class, or the videos without objects. Both layouts then accept it, so that the user chooses.
+    is_ambiguous = (root / "healthy").is_dir() and not NewData.get_current()
     return is_ambiguous or not class_folders.can_read(root)
 
 
@@ -83,7 +84,10 @@ def _has_annotations(root: Path) -> bool:
 
 
 def can_read_class_folders(root: Path) -> bool:
-    """Whether this has the layout ``class-folders``. To test a classifier, one class or one clip of each will do."""
+    """Whether a folder has the layout ``class-folders``, which is decided here because it competes with this one.
+
+    To test a trained classifier, less is needed: a single class, or a single clip of each.
+    """
     if class_folders.can_read(root):
         return True
     new_data = NewData.get_current()
@@ -101,7 +105,7 @@ def index_class_folders(root: Path | None, config: class_folders.ClassFoldersCon
 
 
 def unlabelled(root: Path | None, config: AnnotationsConfig) -> Index:
-    """List every video, without reading annotations. DataError: there is none."""
+    """List every video, without reading annotations. Raises a `DataError` if there is none."""
     root = _require_root(root)
     video_index = list_videos(root, config.stills)
     listing = Listing(root, LAYOUT, dict(video_index.skipped))
@@ -133,10 +137,23 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
     videos, tag_outputs = _add_labels_if_usable(videos, config, listing, has_masks)
 
     # With nothing else to learn, the points in the files may be landmarks.
-    may_be_landmarks = not (has_outlines or tag_outputs or config.classes or (new_data and new_data.outputs))
+    has_trained_outputs = new_data and new_data.outputs
+    may_be_landmarks = not (has_outlines or tag_outputs or config.classes or has_trained_outputs)
     if may_be_landmarks and (landmark_index := _index_landmarks(root, config, is_requested=False)):
         return landmark_index
 
+    return _index_masks_and_labels(videos, tag_outputs, config, listing, has_masks=has_masks)
+
+
+def _index_masks_and_labels(
+    videos: Sequence[AnnotatedVideo],
+    tag_outputs: list[OutputSpec],
+    config: AnnotationsConfig,
+    listing: Listing,
+    *,
+    has_masks: bool,
+) -> Index:
+    """Return the index of videos that already have their labels, with masks from their outlines."""
     has_tags_only = bool(tag_outputs) and not has_masks
     class_by_label = {} if has_tags_only else outlines.choose_classes(videos, config, listing)
     classes = (BACKGROUND, *dict.fromkeys(class_by_label.values()))
@@ -245,9 +262,8 @@ def list_prompted_videos(root: Path, config: AnnotationsConfig, skipped: dict[st
     whole_videos = read_annotated_videos(listing, config)
     videos = [recording for video in whole_videos for recording in _divide_video(video, listing)]
     declared_labels = videos[0].drawing.classes if videos else ()
-    class_by_label = outlines.map_requested_labels(config, declared_labels, declared_labels) or {
-        label: label for label in declared_labels
-    }
+    requested_classes = outlines.map_requested_labels(config, declared_labels, declared_labels)
+    class_by_label = requested_classes or {label: label for label in declared_labels}
     classes = tuple(dict.fromkeys(class_by_label.values()))
     config = replace(config, interpolated=True)
     return [
@@ -280,17 +296,22 @@ def _start_listing(root: Path) -> Listing:
 
 
 def _inherit_settings(root: Path, config: AnnotationsConfig, new_data: NewData) -> AnnotationsConfig:
-    """Inherit a trained run's settings for new data; ``annotations`` only if the new data contain such a file."""
-    file = (root / new_data.run_settings.get("annotations", "")).resolve()
-    inherited_settings = ["annotations"] if file.exists() and file.is_relative_to(root.resolve()) else []
-    if new_data.run_settings.get("mask_nonzero") and len(config.classes) < 2:
+    """Return the config with those settings of the training run that also apply to the new data."""
+    run_settings = new_data.run_settings
+    inherited_settings = []
+    annotation_path = (root / run_settings.get("annotations", "")).resolve()
+    if annotation_path.exists() and annotation_path.is_relative_to(root.resolve()):  # the new data have it too
+        inherited_settings.append("annotations")
+    if run_settings.get("mask_nonzero") and len(config.classes) < 2:
         inherited_settings.append("mask_nonzero")
-    if new_data.run_settings.get("mask_empty") == "absent":
+    if run_settings.get("mask_empty") == "absent":
         inherited_settings.append("mask_empty")
     config = replace(config, **new_data.inherit(*inherited_settings))
-    classes = new_data.list_classes("segmentation")
+
+    # mask_nonzero merges all labels into one class. If nothing names that class, it is the model's only one.
+    model_classes = new_data.list_classes("segmentation")
     lacks_class_name = config.mask_nonzero and not config.classes and not new_data.mapped_names
-    return replace(config, classes=classes) if lacks_class_name and len(classes) == 1 else config
+    return replace(config, classes=model_classes) if lacks_class_name and len(model_classes) == 1 else config
 
 
 def _assign_patients(cases: Sequence[Case], listing: Listing) -> list[Case]:

@@ -13,6 +13,7 @@ import itertools
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -25,6 +26,13 @@ from medvid_standard.annotations.shapes import BinaryMask, Polygon, RotatedBox, 
 _SAME_VIDEO_ADVICE = "Give the very video that was annotated, neither cut nor resized."
 _DEFAULT_SEGMENT_NAME = re.compile(r"Segment_[0-9]+")
 """The names that the values of a label map are given."""
+
+
+class _IndicesByOrigin(NamedTuple):
+    """The drawings in which a person, and those in which a model, labelled one class on one frame."""
+
+    manual: list[int]
+    predicted: list[int]
 
 
 def merge_drawings(
@@ -47,35 +55,44 @@ def merge_drawings(
         frame: _sort_back_to_front(_merge_frame(drawings_by_frame[frame], frame, case, size))
         for frame in sorted(drawings_by_frame)
     }
-    empty_by_model = []
-    ended_labels_by_frame = {}
-    for frame, frame_drawings in drawings_by_frame.items():
-        if not frames[frame] and all(frame in drawing.empty_by_model for drawing in frame_drawings):
-            empty_by_model.append(frame)
-        if all(frame in drawing.ended_track_labels for drawing in frame_drawings):
-            ended_labels_by_frame[frame] = frozenset(
-                label for drawing in frame_drawings for label in drawing.ended_track_labels[frame]
-            )
-
-    hidden_frames = set[int]().union(*(drawing.hidden_frames for drawing in drawings))
-    saved_frames = {match.frame for match in matches if match.is_frame_from_name or match.is_frame_from_pixels}
-    if saved_frames:  # only these frames were saved as images, so nobody saw the others
-        hidden_frames |= {frame for frame in range(case.frames) if frame not in saved_frames}
+    empty_by_model = [
+        frame
+        for frame, frame_drawings in drawings_by_frame.items()
+        if not frames[frame] and all(frame in drawing.empty_by_model for drawing in frame_drawings)
+    ]
     notes = [*(note for drawing in drawings for note in drawing.notes), *_warn_of_hidden_shapes(frames, size)]
     return Drawing(
         file=join_truncated(list(dict.fromkeys(str(match.file) for match in matches))),
         video=case.case_id,
         shown_frames=_merge_shown_ranges(drawings),
-        hidden_frames=frozenset(hidden_frames),
+        hidden_frames=_find_unseen_frames(drawings, matches, case),
         size=size,
         num_frames=case.frames,
         classes=tuple(dict.fromkeys(itertools.chain.from_iterable(drawing.classes for drawing in drawings))),
         frames=frames,
         tags=tuple(dict.fromkeys(tag for drawing in drawings for tag in drawing.tags)),
         empty_by_model=frozenset(empty_by_model),
-        ended_track_labels=ended_labels_by_frame,
+        ended_track_labels=_merge_ended_track_labels(drawings_by_frame),
         notes=tuple(dict.fromkeys(notes)),
     )
+
+
+def _find_unseen_frames(drawings: Sequence[Drawing], matches: Sequence[DrawingMatch], case: Case) -> frozenset[int]:
+    """Return the frames that no annotator saw: those that a tool hid and, if images were saved, all the others."""
+    unseen_frames = set[int]().union(*(drawing.hidden_frames for drawing in drawings))
+    saved_frames = {match.frame for match in matches if match.is_frame_from_name or match.is_frame_from_pixels}
+    if saved_frames:
+        unseen_frames |= {frame for frame in range(case.frames) if frame not in saved_frames}
+    return frozenset(unseen_frames)
+
+
+def _merge_ended_track_labels(drawings_by_frame: Mapping[int, Sequence[Drawing]]) -> dict[int, frozenset[str]]:
+    """Unite `Drawing.ended_track_labels`, for the frames on which every drawing has only the end of a track."""
+    return {
+        frame: frozenset(label for drawing in drawings for label in drawing.ended_track_labels[frame])
+        for frame, drawings in drawings_by_frame.items()
+        if all(frame in drawing.ended_track_labels for drawing in drawings)
+    }
 
 
 def _merge_shown_ranges(drawings: Sequence[Drawing]) -> range | None:
@@ -129,7 +146,10 @@ def _are_alike(first: Iterable[Shape], second: Iterable[Shape], size: Size) -> b
 
 
 def _drop_label_maps(drawings: Sequence[Drawing], size: Size) -> list[Drawing]:
-    """Drop unnamed label maps that duplicate a segmentation with class names, from which they were exported."""
+    """Drop the label maps that were exported from a segmentation which is also here.
+
+    A label map has the same pixels, but only default class names such as "Segment_1".
+    """
 
     def is_unnamed(drawing: Drawing) -> bool:
         labels = {shape.label for shape in drawing.shapes}
@@ -209,22 +229,20 @@ def _merge_frame(drawings: Sequence[Drawing], frame: int, case: Case, size: Size
     shape_lists = [list(drawing.frames[frame]) for drawing in distinct_drawings]
     outlined_labels = {shape.label for shapes in shape_lists for shape in shapes if shape.is_outline}
     for label in sorted(outlined_labels - NON_OBJECT_LABELS):
-        is_predicted_by_index = {}  # only the drawings that label this class
-        for index, drawing in enumerate(distinct_drawings):
-            if (is_predicted := _is_class_predicted(drawing, frame, label)) is not None:
-                is_predicted_by_index[index] = is_predicted
-        manual_indices = [index for index, is_predicted in is_predicted_by_index.items() if not is_predicted]
+        indices = _group_by_origin(distinct_drawings, frame, label)
 
-        # One drawing supplies the outlines of this class. Those of equal rank must agree with it.
-        chosen_index, *rival_indices = manual_indices or list(is_predicted_by_index)
+        # The first manual drawing, or else the first predicted one, supplies the class. Its equals must agree with it.
+        chosen_index, *rival_indices = indices.manual or indices.predicted
         chosen_shapes = [shape for shape in shape_lists[chosen_index] if shape.label == label]
         for index in rival_indices:
             rival_shapes = [shape for shape in shape_lists[index] if shape.label == label]
             if not _are_alike(chosen_shapes, rival_shapes, size):
                 subject = f"{label!r} on frame {frame}"
                 raise _describe_conflict(distinct_drawings[chosen_index], distinct_drawings[index], subject, case)
-        for index in is_predicted_by_index.keys() - {chosen_index}:
-            shape_lists[index] = [shape for shape in shape_lists[index] if shape.label != label or not shape.is_outline]
+
+        for index, shapes in enumerate(shape_lists):
+            if index != chosen_index:
+                shape_lists[index] = [shape for shape in shapes if not (shape.is_outline and shape.label == label)]
     return tuple(itertools.chain.from_iterable(reversed(shape_lists)))
 
 
@@ -254,10 +272,21 @@ def _is_predicted(drawing: Drawing, frame: int) -> bool:
     return frame in drawing.empty_by_model or any(shape.origin == "model" for shape in drawing.frames[frame])
 
 
-def _is_class_predicted(drawing: Drawing, frame: int, label: str) -> bool | None:
-    """Whether the outline of a class on a frame, or its absence, comes from a model; None if it is not labelled."""
-    shapes = drawing.frames[frame]
-    if outlines := [shape for shape in shapes if shape.label == label and shape.is_outline]:
-        return all(shape.origin == "model" for shape in outlines)
-    is_absent = not shapes and (not drawing.classes or label in drawing.classes)
-    return frame in drawing.empty_by_model if is_absent else None
+def _group_by_origin(drawings: Sequence[Drawing], frame: int, label: str) -> _IndicesByOrigin:
+    """Return which drawings label a class on a frame: with an outline of it, or by marking the frame as empty."""
+    indices = _IndicesByOrigin(manual=[], predicted=[])
+    for index, drawing in enumerate(drawings):
+        shapes = drawing.frames[frame]
+        outlines = [shape for shape in shapes if shape.label == label and shape.is_outline]
+        knows_class = not drawing.classes or label in drawing.classes
+        if outlines:
+            is_predicted = all(shape.origin == "model" for shape in outlines)
+        elif not shapes and knows_class:
+            is_predicted = frame in drawing.empty_by_model
+        else:
+            continue
+        if is_predicted:
+            indices.predicted.append(index)
+        else:
+            indices.manual.append(index)
+    return indices

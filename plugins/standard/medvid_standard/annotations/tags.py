@@ -14,7 +14,7 @@ Functions with a ``notes`` parameter append to it what they assumed, for the use
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from statistics import median_low
 from typing import NamedTuple
@@ -53,6 +53,7 @@ _UNKNOWN_PLAYER_RATE = Remark(
 )
 _DEFAULT_FPS = 24.0  # Label Studio's frameRate if the labelling configuration sets none
 _TEMPLATE_FPS = 25.0  # that of its templates
+_VIDEO_RATE = 0.0  # as a player rate: the player counted at each video's own rate
 _ROUNDING_TOLERANCE = 1e-6  # keeps floating-point error from rounding a whole frame number up to the next
 
 
@@ -72,14 +73,8 @@ def add_labels(
     Raises:
         ConfigError: a setting does not fit the tags. DataError: the tags give nothing to learn, or do not fit a video.
     """
-    if config.tags not in ("", "video", "frames", "none"):
-        raise ConfigError(f"dataset.tags={config.tags} must be video, frames or none.")
     tag_names = sort_class_names({tag.label for video in videos for tag in video.drawing.tags})
-    if unknown := [name for name in config.labels if name not in (*tag_names, config.untagged)]:
-        raise ConfigError(
-            f"dataset.labels: the files have no tag {unknown[0]!r}, but {join_truncated(tag_names, 20) or 'none'}."
-            f"{did_you_mean(unknown[0], tag_names)}"
-        )
+    _check_settings(config, tag_names)
     if config.tags == "none" or not tag_names:
         unused_setting = "labels" if config.tags == "none" else "tags"
         notes += describe_unused(config, "tags", unused_setting, "untagged", "unmarked", "timeline_fps")
@@ -88,11 +83,7 @@ def add_labels(
     names = config.labels or tag_names
 
     tags_by_video = _select_tags(videos, names, config, notes)
-    is_scope_set = config.tags or config.untagged or config.unmarked == "background"
-    are_video_labels = not is_scope_set and all(map(_are_video_labels, tags_by_video, videos, strict=False))
-    if are_video_labels and any(tag.frames is not None for tags in tags_by_video for tag in tags):
-        notes.append(_TAGS_LABEL_VIDEO)
-    if are_video_labels or config.tags == "video":
+    if _should_label_videos(tags_by_video, videos, config, notes):
         tags_by_video = [[Tag(tag.label) for tag in tags] for tags in tags_by_video]  # without their frames
 
     cases, outputs = _label_videos([video.case for video in videos], tags_by_video, names)
@@ -104,6 +95,34 @@ def add_labels(
     else:
         notes += describe_unused(config, "tags of frames", "untagged", "unmarked")
     return [replace(video, case=case) for video, case in zip(videos, cases, strict=True)], outputs
+
+
+def _check_settings(config: AnnotationsConfig, tag_names: Sequence[str]) -> None:
+    """Raise a `ConfigError` if ``dataset.tags`` is invalid, or ``dataset.labels`` names a tag that does not exist."""
+    if config.tags not in ("", "video", "frames", "none"):
+        raise ConfigError(f"dataset.tags={config.tags} must be video, frames or none.")
+    if unknown := [name for name in config.labels if name not in (*tag_names, config.untagged)]:
+        raise ConfigError(
+            f"dataset.labels: the files have no tag {unknown[0]!r}, but {join_truncated(tag_names, 20) or 'none'}."
+            f"{did_you_mean(unknown[0], tag_names)}"
+        )
+
+
+def _should_label_videos(
+    tags_by_video: Sequence[Sequence[Tag]],
+    videos: Sequence[AnnotatedVideo],
+    config: AnnotationsConfig,
+    notes: list[Note],
+) -> bool:
+    """Whether all tags are video labels, even those that stand on frames: as configured, or else as inferred."""
+    if config.tags:
+        return config.tags == "video"
+    has_setting_for_frames = config.untagged or config.unmarked == "background"
+    if has_setting_for_frames or not all(map(_are_video_labels, tags_by_video, videos, strict=False)):
+        return False
+    if any(tag.frames is not None for tags in tags_by_video for tag in tags):
+        notes.append(_TAGS_LABEL_VIDEO)
+    return True
 
 
 def _inherit_labels(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig) -> AnnotationsConfig:
@@ -127,7 +146,7 @@ def _select_tags(
         tag.counts_player_frames and tag.label in names for video in videos for tag in video.drawing.tags
     )
     is_rate_set = config.timeline_fps >= 0
-    default_fps = 0.0
+    default_fps = _VIDEO_RATE
     if not has_timeline_labels:
         notes += describe_unused(config, "timeline labels", "timeline_fps")
     elif not is_rate_set and config.tags != "video":
@@ -143,7 +162,9 @@ def _label_videos(
 ) -> tuple[list[Case], list[OutputSpec]]:
     """Return the cases with their video labels, and the output for these; no output if there are none."""
     label_sets = [{tag.label for tag in tags if tag.frames is None} for tags in tags_by_video]
-    classes = _list_classes(names, set[str]().union(*label_sets))
+    used_names = set[str]().union(*label_sets)
+    _reject_single_class(used_names)
+    classes = tuple(name for name in dict.fromkeys(names) if name in used_names)
     if not classes:
         return cases, []
     new_data = NewData.get_current()
@@ -154,22 +175,15 @@ def _label_videos(
 
 
 def _detect_player_rate(videos: Sequence[AnnotatedVideo], notes: list[Note]) -> float:
-    """Infer the player's frame rate for timelines that do not reveal it; 0 stands for each video's own rate.
+    """Infer the player's frame rate for the timelines that do not reveal it; it may be `_VIDEO_RATE`.
 
     A rate fits if, within one frame, most timelines end with their video and none ends after it. For example, labels
     that end at frame 240 of a video of 10 s at 30 fps were counted at 24 fps.
     """
-    timelines = []
-    for video in videos:
-        ends = [
-            tag.frames.stop
-            for tag in video.drawing.tags
-            if tag.frames and tag.counts_player_frames and not tag.player_fps
-        ]
-        if ends and video.case.fps:
-            timelines.append(_Timeline(max(ends), video.case.frames, video.case.fps))
+    timelines = _list_timelines_without_rate(videos)
     error_by_rate = {}
-    for rate in (0.0, _DEFAULT_FPS, _TEMPLATE_FPS):
+    for rate in (_VIDEO_RATE, _DEFAULT_FPS, _TEMPLATE_FPS):
+        # By how many player frames each timeline ends after its video.
         overruns = [end - num_frames * (rate or fps) / fps for end, num_frames, fps in timelines]
         if overruns and max(overruns) <= 1 and median_low(overruns) > -1:
             error_by_rate[rate] = sum(map(abs, overruns))
@@ -180,7 +194,20 @@ def _detect_player_rate(videos: Sequence[AnnotatedVideo], notes: list[Note]) -> 
     would_default_move_a_label = any(timeline.end * abs(timeline.fps / _DEFAULT_FPS - 1) >= 1 for timeline in timelines)
     if would_default_move_a_label:
         notes.append(_UNKNOWN_PLAYER_RATE)
-    return 0.0
+    return _VIDEO_RATE
+
+
+def _list_timelines_without_rate(videos: Sequence[AnnotatedVideo]) -> list[_Timeline]:
+    timelines = []
+    for video in videos:
+        ends = [
+            tag.frames.stop
+            for tag in video.drawing.tags
+            if tag.frames and tag.counts_player_frames and not tag.player_fps
+        ]
+        if ends and video.case.fps:
+            timelines.append(_Timeline(max(ends), video.case.frames, video.case.fps))
+    return timelines
 
 
 def _to_video_frames(tag: Tag, case: Case, config: AnnotationsConfig, default_fps: float) -> Tag:
@@ -218,14 +245,13 @@ def _are_video_labels(tags: Sequence[Tag], video: AnnotatedVideo) -> bool:
     return len(tagged_frames) <= 1 or all(len(frames) >= min_frames for frames in frames_by_label.values())
 
 
-def _list_classes(order: Iterable[str], used: set[str]) -> tuple[str, ...]:
-    """Return the used names in order. DataError: there is only one, and a classifier needs two."""
+def _reject_single_class(used: set[str]) -> None:
+    """Raise a `DataError` if only one class is used: training needs two, although a test does not."""
     if len(used) == 1 and not NewData.get_current():
         raise DataError(
             f"All tags and timeline labels are {min(used)!r}, and a label needs two classes. If the other frames are a "
             "class too, name it with dataset.untagged=NAME."
         )
-    return tuple(name for name in dict.fromkeys(order) if name in used)
 
 
 def _label_video(case: Case, tags: set[str], output: OutputSpec) -> Case:
@@ -244,7 +270,11 @@ def _label_frames(
     config: AnnotationsConfig,
     notes: list[Note],
 ) -> tuple[list[Case], list[OutputSpec]]:
-    """Return the cases with their frame labels, and the outputs for these. Frames that were not shown get NaN."""
+    """Return the cases with their frame labels, and the outputs for these.
+
+    The work is shared with tables of events: each video becomes a `MarkedVideo` of only the frames that the tool
+    showed, `label_frames` makes targets for those, and all other frames get NaN.
+    """
     shown_frames_by_video = [
         sorted({*video.drawing.list_seen_frames(), *(frame for tag in tags for frame in tag.frames or ())})
         for video, tags in zip(videos, tags_by_video, strict=True)
@@ -256,7 +286,7 @@ def _label_frames(
     # `label_frames` fills in the `targets` and `notes` of these: the videos that some annotation file mentions.
     exported_videos = [marked for marked, video in zip(marked_videos, videos, strict=True) if video.drawing.file]
     outputs = label_frames(exported_videos, classes, "unknown" if config.untagged else config.unmarked, notes)
-    _list_classes(classes, {name for output in outputs for name in output.classes})  # raises for a single class
+    _reject_single_class({name for output in outputs for name in output.classes})
 
     labelled_cases = []
     for case, shown_frames, marked_video in zip(cases, shown_frames_by_video, marked_videos, strict=True):
@@ -269,7 +299,7 @@ def _label_frames(
 
 
 def _mark_frames(case: Case, tags: Sequence[Tag], shown: Sequence[int], config: AnnotationsConfig) -> MarkedVideo:
-    """Return the tags as `Mark` intervals, as tables of events give them, on a video of only the ``shown`` frames."""
+    """Return a video of only the ``shown`` frames, in which each run of frames with the same tag is one `Mark`."""
     labels_by_frame: dict[int, set[str]] = {}
     for tag in tags:
         for frame in tag.frames or ():

@@ -14,7 +14,7 @@ of images of one slice. Files and cines need not correspond one to one:
 
 import itertools
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
@@ -164,21 +164,33 @@ def group_into_clips(files: Sequence[Path]) -> list[Media]:
 
 def _list_dicom_clips(dicom_cines: Sequence[cines.Cine], has_several_files: bool) -> Iterator[Media]:
     """Yield a clip for each cine of a folder. If the frames of one are really separate images, each is a clip."""
-    has_multi_file_cine = any(
-        cine.is_timed and not cine.fault and cine.frames[0].path != cine.frames[-1].path for cine in dicom_cines
-    )
+    has_multi_file_cine = any(map(_is_valid_multi_file_cine, dicom_cines))
     for cine in dicom_cines:
-        first_frame = cine.frames[0]
-        is_single_frame = cine.fault == cines.SINGLE_FRAME_FAULT and len(dicom.read_frame_layout(first_frame.path)) == 1
-        # A single slice next to a real cine is not used as an image: it stays a clip with its fault.
-        is_standalone_image = is_single_frame and not (has_multi_file_cine and first_frame.position)
-        are_untimed_images = not cine.is_timed and not any(frame.stored for frame in cine.frames)
-        if is_standalone_image or are_untimed_images:
+        if _are_separate_images(cine, is_beside_cine=has_multi_file_cine):
+            first_frame = cine.frames[0]
             looks_like_cine_frame = has_several_files and first_frame.position and first_frame.trigger_ms
             notes = (_LONE_FRAME_NOTE,) if looks_like_cine_frame else ()
             yield from (Media("dicom", (Path(frame.path),), notes=notes) for frame in cine.frames)
         else:
             yield convert_cine(cine)
+
+
+def _is_valid_multi_file_cine(cine: cines.Cine) -> bool:
+    return cine.is_timed and not cine.fault and cine.frames[0].path != cine.frames[-1].path
+
+
+def _are_separate_images(cine: cines.Cine, *, is_beside_cine: bool) -> bool:
+    """Whether the frames of a cine are images of their own: one single-frame file, or several files without times.
+
+    A single slice beside a real cine is not used as an image. It stays a cine, which is reported as invalid.
+    """
+    first_frame = cine.frames[0]
+    is_single_frame = cine.fault == cines.SINGLE_FRAME_FAULT and len(dicom.read_frame_layout(first_frame.path)) == 1
+    is_slice_beside_cine = is_beside_cine and first_frame.position
+    if is_single_frame and not is_slice_beside_cine:
+        return True
+    has_multi_frame_file = any(frame.stored for frame in cine.frames)  # `stored` is a frame's index in its file
+    return not cine.is_timed and not has_multi_frame_file
 
 
 def join_folders(clips: Sequence[Media]) -> list[Media]:
@@ -188,20 +200,21 @@ def join_folders(clips: Sequence[Media]) -> list[Media]:
     the fragments of each DICOM series. The second handles scans that store each time point as a series of its own.
     """
     series_numbers = itertools.count(1)
-    clips = _join_fragments(clips, series_numbers, across_series=False)
-    return _join_fragments(clips, series_numbers, across_series=True)
+    clips = _join_fragments(clips, _group_by_series(clips), series_numbers)
+    return _join_fragments(clips, _group_static_by_scan(clips), series_numbers)
 
 
-def _join_fragments(clips: Sequence[Media], series_numbers: Iterator[int], across_series: bool) -> list[Media]:
+def _join_fragments(
+    clips: Sequence[Media], groups: Iterable[list[Media]], series_numbers: Iterator[int]
+) -> list[Media]:
     """Return the clips, with each group of fragments replaced by the cines that they form together.
 
     ``series_numbers`` counts the joined groups over both passes, which makes the labels of their cines unique.
     """
     replacements: dict[Media, list[Media]] = {}
-    for fragments in _group_fragments(clips, across_series):
-        was_tried_in_first_pass = across_series and _count_series(fragments) == 1
+    for fragments in groups:
         is_in_one_folder = len({fragment.paths[0].parent for fragment in fragments}) == 1
-        if was_tried_in_first_pass or is_in_one_folder:
+        if is_in_one_folder:
             continue
         longest_first = sorted(fragments, key=lambda fragment: (-len(fragment.paths), fragment.paths[0]))
         paths = [path for fragment in longest_first for path in fragment.paths]
@@ -217,19 +230,35 @@ def _join_fragments(clips: Sequence[Media], series_numbers: Iterator[int], acros
     return [replacement for clip in clips for replacement in replacements.get(clip, [clip])]
 
 
-def _group_fragments(clips: Sequence[Media], across_series: bool) -> list[list[Media]]:
-    """Group the clips made of single-frame DICOM slices by series; or, ``across_series``, the static ones by scan."""
+def _group_by_series(clips: Sequence[Media]) -> Iterable[list[Media]]:
+    """Group the fragments by their DICOM series."""
     groups: dict[str, list[Media]] = {}
+    for fragment, frame in _iter_fragments(clips):
+        groups.setdefault(frame.series, []).append(fragment)
+    return groups.values()
+
+
+def _group_static_by_scan(clips: Sequence[Media]) -> Iterable[list[Media]]:
+    """Group the fragments that show one time point by their scan. Groups of one series were tried already."""
+    groups: dict[str, list[Media]] = {}
+    for fragment, frame in _iter_fragments(clips):
+        is_static = len(fragment.paths) == 1 or fragment.error_message == cines.VOLUME_FAULT
+        if is_static:
+            groups.setdefault(frame.scan, []).append(fragment)
+    return (fragments for fragments in groups.values() if _count_series(fragments) > 1)
+
+
+def _iter_fragments(clips: Sequence[Media]) -> Iterator[tuple[Media, dicom.Frame]]:
+    """Yield the clips whose DICOM files hold one frame of a slice each, with the header of the first frame."""
     for clip in clips:
         if clip.reader not in series.DICOM_READERS:
             continue
-        with suppress(DataError):
+        try:
             frames = dicom.read_frame_layout(str(clip.paths[0]))
-            is_single_slice_file = len(frames) == 1 and frames[0].position
-            is_static = len(clip.paths) == 1 or clip.error_message == cines.VOLUME_FAULT
-            if is_single_slice_file and (is_static or not across_series):
-                groups.setdefault(frames[0].scan if across_series else frames[0].series, []).append(clip)
-    return list(groups.values())
+        except DataError:  # `Media.read_header` raises it later
+            continue
+        if len(frames) == 1 and frames[0].position:
+            yield clip, frames[0]
 
 
 def _count_series(fragments: Sequence[Media]) -> int:
@@ -254,9 +283,8 @@ def _list_nifti_clips(paths: Sequence[Path]) -> Iterator[Media]:
             continue
         fault = ""
         with suppress(DataError):  # `Media.read_header` raises it later
-            fault = (
-                cines.VOLUME_FAULT if volume_shapes and nifti.read_geometry(str(path)).shape in volume_shapes else ""
-            )
+            if volume_shapes and nifti.read_geometry(str(path)).shape in volume_shapes:
+                fault = cines.VOLUME_FAULT
         yield Media("nifti", (path,), error_message=fault)
 
 

@@ -1,4 +1,14 @@
-"""Helpers for layouts that read folders: sorted listings, and the matching of mask files to frame files."""
+"""Helpers for layouts that read folders: sorted listings, and the pairing of mask files with frame files.
+
+`pair_masks_with_frames` uses the first of these keys under which some mask matches a frame:
+
+| key | frame | mask |
+| --- | --- | --- |
+| the name without its ending | ``img_007.png`` | ``img_007.tif`` |
+| the number after the word "frame" | ``frame7_cam2.png`` | ``mask_frame7.png`` |
+| else the last number that differs between the files | ``img_007_ch0.png`` | ``mask7.png`` |
+| all numbers together | ``rec2_007.png`` | ``mask_2_7.png`` |
+"""
 
 import re
 from collections import Counter
@@ -124,10 +134,9 @@ def make_sparse_error(message: str) -> SettingNeededError:
 def pair_masks_with_frames(
     frames: Sequence[Path], masks: Sequence[Path], location: str, *, sparse: bool
 ) -> tuple[str, ...]:
-    """Find the mask of each frame: by file stem or, if no stem matches, by the last number that distinguishes them.
+    """Find the mask of each frame by the names of the files; see the table at the top.
 
-    For example, ``img_007.png`` matches ``img_007.tif`` or ``mask7.png``. If one of the two counts from 0 and the other
-    from 1, equally many masks and frames are matched in order.
+    If one of the two counts from 0 and the other from 1, equally many masks and frames are matched in order.
 
     Args:
         frames: the frame files.
@@ -220,27 +229,45 @@ def _index_by_stem(paths: Sequence[Path]) -> dict[str, Path]:
 
 
 def _index_by_number(paths: Sequence[Path], counterparts: Sequence[Path]) -> dict[str, Path]:
-    """Map the last number that distinguishes file names to files; empty if none does.
+    """Map the frame number in each file name to its file; empty if no number tells the files apart.
 
-    A number that follows the word "frame" is preferred. ``counterparts`` are the frames if ``paths`` are masks, and
-    vice versa. For a single file with several numbers, they show which of the numbers counts the frames.
+    ``counterparts`` are the frames if ``paths`` are masks, and vice versa.
     """
-    frame_numbers = parse_frame_numbers(paths)
-    are_distinguishing = len(set(frame_numbers)) > 1
-    is_sparse_subset = 0 < len(frame_numbers) < len(counterparts) and len(set(parse_frame_numbers(counterparts))) != 1
-    if are_distinguishing or is_sparse_subset:
+    if _is_numbered_after_word_frame(paths, counterparts):
+        frame_numbers = parse_frame_numbers(paths)
         are_unique = len(set(frame_numbers)) == len(paths)
         return dict(zip(map(str, frame_numbers), paths, strict=True)) if are_unique else {}
+    position = _find_counter_position(paths, counterparts)
+    if position is None:
+        return {}
+    return {str(int(DIGITS.findall(path.stem)[position])): path for path in paths}
+
+
+def _is_numbered_after_word_frame(paths: Sequence[Path], counterparts: Sequence[Path]) -> bool:
+    """Whether the number after the word "frame" counts these files. In ``frame1_001``, ``frame1_002`` it does not."""
+    frame_numbers = parse_frame_numbers(paths)
+    if not frame_numbers:
+        return False
+    if len(set(frame_numbers)) > 1:
+        return True
+    # It is the same in all names. It may still count, as for the one mask ``frame7.png`` of many frames.
+    is_constant_in_counterparts = len(set(parse_frame_numbers(counterparts))) == 1
+    return len(paths) < len(counterparts) and not is_constant_in_counterparts
+
+
+def _find_counter_position(paths: Sequence[Path], counterparts: Sequence[Path]) -> int | None:
+    """Return which number of the names counts the frames, as a negative index: -2 for ``img3_ch0``, ``img4_ch0``.
+
+    A single name with several numbers does not show that. Its counterparts do, if they have as many numbers.
+    """
     numbers_per_file = [DIGITS.findall(path.stem) for path in paths]
-    positions = _find_distinguishing_positions(numbers_per_file)
     is_single_ambiguous_file = len(paths) == 1 and len(numbers_per_file[0]) > 1
     if is_single_ambiguous_file and len(counterparts) > 1:
-        numbers_of_others = [DIGITS.findall(path.stem) for path in counterparts]
-        are_named_alike = len(numbers_of_others[0]) == len(numbers_per_file[0])
-        positions = _find_distinguishing_positions(numbers_of_others) if are_named_alike else []
-    if not positions:
-        return {}
-    return {str(int(numbers[positions[0]])): path for numbers, path in zip(numbers_per_file, paths, strict=True)}
+        numbers_per_counterpart = [DIGITS.findall(path.stem) for path in counterparts]
+        if len(numbers_per_counterpart[0]) != len(numbers_per_file[0]):
+            return None
+        numbers_per_file = numbers_per_counterpart
+    return next(iter(_find_distinguishing_positions(numbers_per_file)), None)
 
 
 def _index_by_all_numbers(paths: Sequence[Path]) -> dict[str, Path]:

@@ -30,14 +30,24 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 
 _INTEGER = re.compile(r"(-?)([0-9]+)")
-_DECIMAL = re.compile(r"(-?)((?<![0-9][.,])[0-9]+[.,][0-9]+(?:e-[0-9]{2})?(?![.,]?[0-9])|[0-9]e-0[0-9]\b|[0-9]+)")
+"""An optional hyphen, and digits."""
+_DECIMAL = re.compile(
+    r"(-?)("
+    r"(?<![0-9][.,])[0-9]+[.,][0-9]+(?:e-[0-9]{2})?(?![.,]?[0-9])"  # 1.5, 1,5 or 1.5e-05, but no part of 1.2.3
+    r"|[0-9]e-0[0-9]\b"  # 5e-05
+    r"|[0-9]+"
+    r")"
+)
+"""An optional hyphen, and a decimal or whole number."""
 _FRACTION = re.compile(r"(?<![0-9][.,])(?<![0-9])[0-9]+[.,]([0-9]+)(?![.,]?[0-9])")
+"""The digits after a decimal point or comma: "05" in ``1.05``, and nothing in ``1.2.3``."""
 CLOCK = re.compile(
     r"(?<![0-9])(?P<hour>[012]?[0-9])(?P<separator>[-_.:])(?P<minute>[0-5][0-9])(?P=separator)"
     r"(?P<second>[0-5][0-9](?:\.[0-9]+)?)(?:\s?(?P<half_day>[ap])m\b)?(?=[^0-9]*$)"
 )
 """A time of day, such as ``1-30-05 pm``. ``half_day`` is the "a" or "p" of am/pm."""
 _COPY_SUFFIX = re.compile(r"(?:[-_ ]+(?:copy|kopie|copie|copia)(?: [0-9]+)?)?(?: ?\([0-9]+\))?$")
+"""What file managers append to the name of a copy: `` copy``, `` - Copy (2)`` or `` (1)``."""
 _TIME_UNITS = ("h", "m", "min", "s")
 _STEP_TOLERANCE = 0.1
 """A step between frame numbers is regular if it differs from the median step by at most this fraction."""
@@ -100,10 +110,10 @@ def sort_frame_names(names: Sequence[str]) -> list[str]:
     has_punctuation = any(mark in stem for stem in stems for mark in ".,-:(")
     if not has_punctuation and not (stems and CLOCK.search(stems[0])):
         return list(names)
-    reading = _parse_names(stems)
-    if reading.is_natural_order:
+    interpretation = _parse_names(stems)
+    if interpretation.is_natural_order:
         return list(names)
-    return [names[index] for index in _argsort(reading.names)]
+    return [names[index] for index in _argsort(interpretation.names)]
 
 
 def sort_frame_paths(paths: Sequence[Path]) -> list[Path]:
@@ -131,17 +141,21 @@ def _parse_names(stems: Sequence[str]) -> _Interpretation:
         integers = integers._replace(is_natural_order=False)
     fractions = [digits for stem in stems_24h for digits in _FRACTION.findall(stem)]
     has_trailing_zero = any(len(digits) > 1 and digits.endswith("0") for digits in fractions)
-    if not fractions or has_trailing_zero:  # counters, or decimals that are padded to one width
+    if not fractions or has_trailing_zero:  # 1.10 is a counter, or is padded like all others: integers sort both
         return integers
 
     decimals = _split_numbers(stems_24h, _DECIMAL)
-    has_leading_zero = any(len(digits) > 1 and digits.startswith("0") for digits in fractions)
+    has_leading_zero = any(len(digits) > 1 and digits.startswith("0") for digits in fractions)  # 1.05 is no counter
     is_same_order = _argsort(decimals.names) == _argsort(integers.names)
     if has_leading_zero or is_same_order:
         is_natural_order = integers.is_natural_order and decimals.is_natural_order and is_same_order
         return decimals._replace(is_natural_order=is_natural_order)
 
-    # The two interpretations disagree: choose the one that spaces the frames more evenly.
+    return _choose_more_even(integers, decimals)
+
+
+def _choose_more_even(integers: _Interpretation, decimals: _Interpretation) -> _Interpretation:
+    """Of two interpretations that sort differently, return the one that spaces the frames more evenly."""
     decimal_unevenness = _measure_unevenness(decimals.names)
     integer_unevenness = _measure_unevenness(integers.names)
     is_ambiguous = decimals.is_ambiguous or min(decimal_unevenness, integer_unevenness) > _MAX_CLEAR_UNEVENNESS
@@ -244,19 +258,16 @@ def check_frame_order(paths: Sequence[str]) -> tuple[str, ...]:
     if len(files) < 3 or len({os.path.dirname(path) for path in paths}) > 1:
         return ()
     stems = [_get_lower_stem(file) for file in files]
-    reading = _parse_names(stems)
-    names = reading.names
+    interpretation = _parse_names(stems)
+    names = interpretation.names
     if problem := _describe_stray_file(files, stems, names):
         raise DataError(
             f"{os.path.dirname(paths[0])}: {problem}, so the order of the frames is unknown. "
             "Keep only the frames of one video in the folder, or name them with a pattern such as frame_*.png."
         )
-    numbers = [name.numbers for name in names]
     positions = _find_varying_positions(names)
-    have_different_texts = len({name.texts[:-1] for name in names}) > 1
-    do_texts_override_numbers = have_different_texts and positions and numbers != sorted(numbers)
     warnings = []
-    if reading.is_ambiguous or do_texts_override_numbers:
+    if interpretation.is_ambiguous or _do_texts_override_numbers(names, positions):
         warnings.append(_AMBIGUOUS_ORDER_WARNING)
     if _has_gaps(names, positions):
         warnings.append(_GAPS_WARNING)
@@ -270,16 +281,27 @@ def _describe_stray_file(files: Sequence[str], stems: Sequence[str], names: Sequ
     originals = [_COPY_SUFFIX.sub("", stem, count=1) for stem in stems]
     if len(set(originals)) == 1:
         return ""
-    by_stem = dict(zip(stems, files, strict=True))
+    file_by_stem = dict(zip(stems, files, strict=True))
     for file, stem, original in zip(files, stems, originals, strict=True):
-        if original != stem and original in by_stem:
-            return f"{file} is named like a copy of {by_stem[original]}"
-    if len({name.numbers for name in names if name.numbers}) < 2:
+        if original != stem and original in file_by_stem:
+            return f"{file} is named like a copy of {file_by_stem[original]}"
+    are_numbered = len({name.numbers for name in names if name.numbers}) >= 2
+    if not are_numbered:
         return ""
+    return _describe_repeated_number(files, names) or _describe_missing_number(files, names)
+
+
+def _describe_repeated_number(files: Sequence[str], names: Sequence[_ParsedName]) -> str:
+    """Describe two files with the same numbers, such as ``a_1.png`` and ``b_1.png``; empty if there are none."""
     file_by_numbers: dict[tuple[Decimal, ...], str] = {}
     for file, name in zip(files, names, strict=True):
         if name.numbers and file_by_numbers.setdefault(name.numbers, file) != file:
             return f"{file_by_numbers[name.numbers]} and {file} have the same number"
+    return ""
+
+
+def _describe_missing_number(files: Sequence[str], names: Sequence[_ParsedName]) -> str:
+    """Describe a file with fewer numbers than most, such as ``preview.png`` among frames; empty if there is none."""
     common_length, num_alike = Counter(len(name.numbers) for name in names).most_common(1)[0]
     is_clear_majority = num_alike >= max(3, 0.75 * len(names))
     if is_clear_majority:
@@ -287,6 +309,13 @@ def _describe_stray_file(files: Sequence[str], stems: Sequence[str], names: Sequ
             if len(name.numbers) < common_length:
                 return f"{file} is not numbered like the other images"
     return ""
+
+
+def _do_texts_override_numbers(names: Sequence[_ParsedName], positions: list[int]) -> bool:
+    """Whether the sorted names are out of numerical order because of their texts, as ``a_2``, ``b_1`` are."""
+    numbers = [name.numbers for name in names]
+    have_different_texts = len({name.texts[:-1] for name in names}) > 1
+    return have_different_texts and bool(positions) and numbers != sorted(numbers)
 
 
 def _has_gaps(names: Sequence[_ParsedName], positions: list[int]) -> bool:
@@ -313,9 +342,11 @@ def _has_restarts(names: Sequence[_ParsedName], positions: list[int]) -> bool:
         return False
     sequence_position, frame_position = positions
     texts = names[0].texts
-    is_named = texts[sequence_position][-1:].isalpha() or any(letter.isalpha() for letter in texts[frame_position])
+    follows_word = texts[sequence_position][-1:].isalpha()  # cam1_07
+    has_word_between = any(letter.isalpha() for letter in texts[frame_position])  # 1_frame07
+    is_time = texts[frame_position].strip("-_ ") in _TIME_UNITS  # 1m07
     has_repeats = len({name.numbers[frame_position] for name in names}) < len(names)
-    return is_named and has_repeats and texts[frame_position].strip("-_ ") not in _TIME_UNITS
+    return (follows_word or has_word_between) and has_repeats and not is_time
 
 
 def add_order_warnings(case: Case) -> Case:

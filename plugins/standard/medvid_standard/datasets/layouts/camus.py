@@ -107,12 +107,17 @@ def index(root: Path | None, config: CAMUSConfig) -> Index:
     if any(case.targets for case in cases):
         outputs.append(EJECTION_FRACTION)
         listing.notes.append(_EF_FORMULA_NOTE)
+    listing.unread_files = _list_expected_unread_files(root, cases)
+    return listing.make_index(add_healthy(cases, outputs, listing), outputs)
+
+
+def _list_expected_unread_files(root: Path, cases: Sequence[Case]) -> dict[str, str]:
+    """Return the files that are not read and need no report, each with an empty reason."""
     listed_stems = {case.case_id.replace("/", "_") for case in cases}
     all_stems = {f"{folder.name}_{view}" for folder in _list_patient_folders(root) for view in VIEWS}
     unlisted_stems = all_stems - listed_stems  # skipped, or not chosen
     single_frame_patterns = ("*CH_E[DS].nii*", "*CH_E[DS]_gt.nii*")  # the clips hold these frames too
-    listing.unread_files = dict.fromkeys((*unlisted_stems, *single_frame_patterns), "")
-    return listing.make_index(add_healthy(cases, outputs, listing), outputs)
+    return dict.fromkeys((*unlisted_stems, *single_frame_patterns), "")
 
 
 def unlabelled(root: Path | None, config: CAMUSConfig) -> Index:
@@ -272,11 +277,11 @@ def _find_masks(
     Raises:
         DataError: if one of the two masks is missing, or they do not fit the clip.
     """
-    values = tuple(range(len(MASK.classes)))
+    label_values = tuple(range(len(MASK.classes)))
     sequence_masks = _find_nifti(folder, f"{stem}_half_sequence_gt")
     if sequence_masks is not None:
         nifti.require_matching_mask(str(sequence_masks), str(clip), nifti.probe(str(clip)).frames)
-        return Source(reader="nifti", paths=(str(sequence_masks), str(clip)), values=values), None
+        return Source(reader="nifti", paths=(str(sequence_masks), str(clip)), values=label_values), None
     phase_files = {phase: _find_nifti(folder, f"{stem}_{phase}_gt") for phase in ("ED", "ES")}
     existing = [path for path in phase_files.values() if path is not None]
     if not existing:
@@ -287,7 +292,7 @@ def _find_masks(
     for path in existing:
         nifti.require_matching_mask(str(path), str(clip), 1)
     paths = (*map(str, existing), str(clip))
-    source = Source(reader=f"{__name__}:read_ends", paths=paths, values=values, options=phase_frames)
+    source = Source(reader=f"{__name__}:read_ends", paths=paths, values=label_values, options=phase_frames)
     return source, tuple(sorted(phase_frames))
 
 

@@ -76,7 +76,7 @@ class CardiacUDCConfig:
     fill_contours: bool = True
     held_out_site: str = ""
 
-    OF_FOLDER = frozenset(("held_out_site",))
+    OF_FOLDER = frozenset(("held_out_site",))  # settings that describe one folder, and do not carry over to another
 
 
 @dataclass(frozen=True)
@@ -118,11 +118,11 @@ def index(root: Path | None, config: CardiacUDCConfig) -> Index:
     root = require_folder(root, LAYOUT)
     _check_classes(config)
     clips = _list_clips(root)
-    originals = _find_originals(clips)
-    sites = {clip: originals.get(clip, clip).folder for clip in clips}
+    originals = _find_originals(clips)  # copy in label_all_frame → the same recording in a site's folder
+    sites = {clip: originals.get(clip, clip).folder for clip in clips}  # a copy has the site of its original
     patients = _name_patients(sites)
-    held_out = _find_held_out_folders(config.held_out_site, {clip.folder for clip in clips})
-    test_clips = {clip for clip in clips if sites[clip] in held_out or clip.folder in held_out}
+    held_out_folders = _find_held_out_folders(config.held_out_site, {clip.folder for clip in clips})
+    test_clips = {clip for clip in clips if sites[clip] in held_out_folders or clip.folder in held_out_folders}
     listing = Listing(root, LAYOUT)
     selected = [clip for clip in clips if clip.view in config.views]
     test_patients = {patients[clip] for clip in test_clips}
@@ -135,7 +135,7 @@ def index(root: Path | None, config: CardiacUDCConfig) -> Index:
             listing.excluded[clip.name] = f"the patient is also in the held-out site {config.held_out_site}"
             continue
         split = None
-        if held_out:
+        if held_out_folders:
             split = "test" if clip in test_clips else "train"
         with listing.skip_on_error(clip.name):
             case_by_clip[clip] = _make_case(clip, patients[clip], sites[clip], split, config, has_diagnosis)
@@ -161,7 +161,7 @@ def _list_outputs(cases: Sequence[Case], config: CardiacUDCConfig, has_diagnosis
 
 
 def _explain_unread_files(clips: Sequence[_Clip], views: Sequence[int]) -> dict[str, str]:
-    """Return the clips' files as `Index.left_out`. Only those that the default view excludes get a reason."""
+    """Return a reason for each of the clips' files, in case it is not read. An empty one keeps it out of the report."""
     other_view_reason = "they show other views than dataset.views=[4]" if tuple(views) == (4,) else ""
     reason_by_file = {}
     for clip in clips:
@@ -202,7 +202,7 @@ def _find_hospital(site: str) -> str:
 def _name_patients(sites: dict[_Clip, str]) -> dict[_Clip, str]:
     """Return the patient id of each clip, given its site.
 
-    The id is prefixed with the hospital, unless the hospital of any clip with that id is unknown.
+    That is ``G/patient-1``, or just ``patient-1`` if the hospital of any clip with that id is unknown.
     """
     without_hospital = {clip.person for clip, site in sites.items() if site.lower() == _ALL_FRAMES}
     patients = {clip: f"{_find_hospital(site)}/{clip.person}" for clip, site in sites.items()}
@@ -246,14 +246,14 @@ def _find_held_out_folders(site_name: str, sites: set[str]) -> set[str]:
 
 
 def _drop_duplicates(
-    case_by_clip: dict[_Clip, Case], originals: dict[_Clip, _Clip], unwanted: dict[str, str]
+    case_by_clip: dict[_Clip, Case], originals: dict[_Clip, _Clip], excluded: dict[str, str]
 ) -> list[Case]:
-    """Return the cases, keeping of two copies the one with more labelled frames. The other is added to ``unwanted``."""
+    """Return the cases, keeping of two copies the one with more labelled frames. The other is added to ``excluded``."""
     remaining = dict(case_by_clip)
     for copy, original in originals.items():
         if copy in case_by_clip and original in case_by_clip:
             fewer, more = sorted((original, copy), key=lambda clip: case_by_clip[clip].mask_count)
-            unwanted[fewer.name] = f"the same clip is in {more.folder}, with as many labelled frames or more"
+            excluded[fewer.name] = f"the same clip is in {more.folder}, with as many labelled frames or more"
             remaining.pop(fewer, None)
     return list(remaining.values())
 

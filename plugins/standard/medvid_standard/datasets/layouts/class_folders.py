@@ -10,36 +10,37 @@ A video as a whole has one class and is never split: frames of one video on both
 however many frames there are. Without a folder for the group, each clip is a group, and a DICOM file belongs to the
 patient it names (as a pseudonym, see `medvid.cohort.pseudonyms`). If patients are listed in a
 table, use the ``manifest`` layout.
+
+This module decides whether the folders are classes, and not patients or splits. `class_clips` finds the clips in each.
 """
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Literal
 
 from medvid.cohort.new_data import NewData
 from medvid.formatting import counted
 from medvid.media.frames import SUFFIXES as IMAGES
-from medvid.system.file_names import natural_key
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError, did_you_mean, join_truncated
 from medvid_core.remarks import Remark
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets.clips import Media, group_into_clips, join_folders, list_clips
+from medvid_standard.datasets.clips import group_into_clips, list_clips
 from medvid_standard.datasets.folders import list_files, list_folders, order_for_model, require_folder
 from medvid_standard.datasets.layouts import buv, camus, cardiac_udc, echonet, ovarian, polyps, videos, vos, vtus
+from medvid_standard.datasets.layouts.class_clips import ClassClipFinder
 from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
 from medvid_standard.datasets.mask_detection import find_masks_among
 from medvid_standard.datasets.masks.mask_names import are_parallel
-from medvid_standard.datasets.media import get_relative_name, is_one_series, join_frames
-from medvid_standard.datasets.recordings import drop_other_streams, group_series
-from medvid_standard.datasets.stills import Stills, divide_stills, merge_same_name_patients
+from medvid_standard.datasets.media import get_relative_name, is_one_series
+from medvid_standard.datasets.stills import Stills, merge_same_name_patients
 from medvid_standard.formats import dicom
 from medvid_standard.formats.detect import reader_by_name
-from medvid_standard.formats.series import DICOM_READERS, READER
+from medvid_standard.formats.series import DICOM_READERS
 
 LAYOUT = "<class>/<clip> or <class>/<group>/<clip>, two classes or more; a clip is a file or a folder of frames"
 _OTHER_LAYOUTS = (buv, camus, cardiac_udc, echonet, ovarian, polyps, videos, vos, vtus)
@@ -62,8 +63,6 @@ _NON_CLASS_NAMES = (*_CONTENT_WORDS, *(f"{name}s" for name in _CONTENT_WORDS))
 
 _MAX_GRADES = 5
 _MASKS_ADVICE = "To train on the masks, write a manifest with the columns file, mask and group_id."
-_NERTHUS_VIDEO = re.compile(r"bowel_[0-9]+(?=_score_)")
-"""Nerthus files the segments of one video under several grades. This part of their names is their group."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,16 +98,20 @@ def count_clips(root: Path) -> list[int]:
     """Estimate the number of clips in each folder; an empty list if the folders cannot be classes."""
     trained_model = NewData.get_current()
     if trained_model and trained_model.outputs and not trained_model.list_classes("classification", "ordinal"):
-        return []
+        return []  # the model to be applied is no classifier
     if not root.is_dir() or find_manifests(root) or any(other.can_read(root) for other in _OTHER_LAYOUTS):
         return []
+
     folders = list_folders(root)
     if any(folder.name.lower() in (*_SPLIT_NAMES, *_NON_CLASS_NAMES) for folder in folders):
         return []
-    if are_parallel(folders) or any(_holds_only_pairs(folder) for folder in folders):
+    are_images_and_masks = are_parallel(folders) or any(_holds_only_pairs(folder) for folder in folders)
+    if are_images_and_masks:
         return []
     counts = [_count_class_clips(folder) for folder in folders]
-    return counts if any(counts) else [_count_class_clips(folder, includes_nrrd=True) for folder in folders]
+    if any(counts):  # NRRD files count only if there are no other clips
+        return counts
+    return [_count_class_clips(folder, includes_nrrd=True) for folder in folders]
 
 
 def _holds_only_pairs(folder: Path) -> bool:
@@ -181,17 +184,21 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
     unused_folders = [f"{name}/*" for name in folders if name not in candidate_classes]
     listing = Listing(root, LAYOUT, skipped, unread_files=dict.fromkeys((*unused_folders, *map(str, masks)), ""))
     if masks:
-        examples = _format_examples(masks, root)
-        text = f"{counted(len(masks), 'mask')} found among the clips and ignored ({examples}); each folder is a class"
-        listing.notes.append(Remark("note" if config.classes else "doubt", f"{text}. {_MASKS_ADVICE}"))
+        listing.notes.append(_describe_ignored_masks(masks, root, config))
     task = "ordinal" if config.ordinal else "classification"
     return listing.make_index(cases, [OutputSpec(name="label", task=task, classes=class_names)])
 
 
-def _find_cases(class_folders: Sequence[Path], stills: Stills) -> tuple[_ClipFinder, dict[str, list[Case]]]:
+def _describe_ignored_masks(masks: Sequence[Path], root: Path, config: ClassFoldersConfig) -> Remark:
+    examples = _format_examples(masks, root)
+    text = f"{counted(len(masks), 'mask')} found among the clips and ignored ({examples}); each folder is a class"
+    return Remark("note" if config.classes else "doubt", f"{text}. {_MASKS_ADVICE}")
+
+
+def _find_cases(class_folders: Sequence[Path], stills: Stills) -> tuple[ClassClipFinder, dict[str, list[Case]]]:
     """Return the finder, with what it skipped, and the cases by class. NRRD files count only without other clips."""
     for includes_nrrd in (False, True):
-        finder = _ClipFinder(includes_nrrd)
+        finder = ClassClipFinder(includes_nrrd)
         cases_by_class = {folder.name: finder.list_cases(folder, stills) for folder in class_folders}
         if any(cases_by_class.values()):
             break
@@ -245,7 +252,10 @@ def _format_examples(paths: Sequence[Path], root: Path) -> str:
 
 
 def _are_numbered(names: Collection[str]) -> bool:
-    """Return whether folder names differ only in a number, and are too many or too long to be grades."""
+    """Return whether folder names differ only in a number, and are too many or too long to be grades.
+
+    ``case01``, ``case02`` are numbered; ``grade0`` to ``grade3`` are not.
+    """
     have_one_pattern = len({re.sub("[0-9]+", "#", name) for name in names}) == 1
     return have_one_pattern and (len(names) > _MAX_GRADES or all(re.search("[0-9]{2}", name) for name in names))
 
@@ -276,114 +286,8 @@ def unlabelled(root: Path | None, config: ClassFoldersConfig) -> Index:
 
 def _may_not_be_classes(root: Path) -> bool:
     """Return whether the folders hold DICOM or masks; or, for a trained model, whether `index` would miss clips."""
-    finder = _ClipFinder()
+    finder = ClassClipFinder()
     clips = (clip for folder in list_folders(root) for clip in finder.find_clips(folder))
     if any(clip.media.reader in DICOM_READERS for clip in clips) or finder.masks:
         return True
     return bool(NewData.get_current() and (list_clips(root) or finder.found_empty_folder))
-
-
-class _NamedClip(NamedTuple):
-    """A clip with its name, which starts with its class, and its patient; the latter is empty if it is unknown."""
-
-    name: str
-    patient: str
-    media: Media
-
-
-class _FolderContent(NamedTuple):
-    video_files: list[Path]
-    images: list[Path]
-    subfolders: list[Path]
-
-
-@dataclass
-class _ClipFinder:
-    """A finder of the clips in class folders, which records what it skips.
-
-    Attributes:
-        includes_nrrd: whether NRRD files are clips.
-        skipped: name of each clip that cannot be used → the reason.
-        masks: the files and folders among the clips that hold masks.
-        found_empty_folder: whether some subfolder holds neither frames nor clips.
-    """
-
-    includes_nrrd: bool = False
-    skipped: dict[str, str] = field(default_factory=dict)
-    masks: list[Path] = field(default_factory=list)
-    found_empty_folder: bool = False
-
-    def list_cases(self, folder: Path, stills: Stills) -> list[Case]:
-        """Return the cases of one class."""
-        cases = []
-        for name, patient, media in self.find_clips(folder):
-            is_own_file_or_folder = media.origin != folder  # otherwise its images lie directly in the class folder
-            name_in_class = name.partition("/")[2]
-            clips = divide_stills(
-                replace(media, label=name_in_class), folder, stills, expects_clip=is_own_file_or_folder
-            )
-            are_stills = len(clips) > 1
-            try:
-                if are_stills:
-                    stills_patient = (patient or name) if is_own_file_or_folder else ""
-                    cases += [still.case(get_relative_name(folder.parent, still), stills_patient) for still in clips]
-                else:
-                    cases.append(replace(clips[0], label=media.label).case(name, patient))
-            except DataError as error:
-                self.skipped[media.format_name(name)] = str(error)
-        return cases
-
-    def find_clips(self, folder: Path) -> Iterator[_NamedClip]:
-        """Yield the clips of one class in natural order: video files, then series of images, then subfolders."""
-        content = self._list_folder(folder, self.includes_nrrd)
-        for media in group_into_clips(content.video_files):
-            yield _NamedClip(f"{folder.name}/{get_relative_name(folder, media)}", "", media)
-        images_by_series = group_series(drop_other_streams(content.images))
-        for series_name in sorted(images_by_series, key=natural_key):
-            nerthus_video = _NERTHUS_VIDEO.match(series_name)
-            patient = nerthus_video[0] if nerthus_video else ""
-            media = Media("frames", tuple(images_by_series[series_name]))
-            yield _NamedClip(f"{folder.name}/{series_name or folder.name}", patient, media)
-        for subfolder in content.subfolders:
-            yield from self._find_in_subfolder(f"{folder.name}/{subfolder.name}", subfolder)
-
-    def _find_in_subfolder(self, name: str, folder: Path) -> Iterator[_NamedClip]:
-        """Yield the clips of a subfolder of a class, which is either one clip or the folder of a patient."""
-        content = self._list_folder(folder, self.includes_nrrd)
-        if content.images:
-            yield _NamedClip(name, "", join_frames(folder, content.images))
-            return
-        clips = group_into_clips(content.video_files)
-        is_one_cine = all(media.origin == folder or media.error_message for media in clips)
-        for media in clips:
-            clip_name = name if media.origin == folder else f"{name}/{get_relative_name(folder, media)}"
-            yield _NamedClip(clip_name, "" if is_one_cine else folder.name, media)
-
-        # One level deeper, a patient may have folders of DICOM files, and folders of frames.
-        images_by_folder = {subfolder: self._list_folder(subfolder).images for subfolder in content.subfolders}
-        frame_folders = [subfolder for subfolder, images in images_by_folder.items() if images]
-        other_folders = [subfolder for subfolder, images in images_by_folder.items() if not images]
-        nested_clips = [media for subfolder in other_folders for media in group_into_clips(list_clips(subfolder))]
-        cines = [media for media in join_folders(nested_clips) if media.reader == READER or media.label]
-        for media in cines:
-            yield _NamedClip(f"{name}/{get_relative_name(folder, media)}", folder.name, media)
-        for subfolder in frame_folders:
-            media = join_frames(subfolder, images_by_folder[subfolder])
-            yield _NamedClip(f"{name}/{subfolder.name}", folder.name, media)
-        if not (clips or cines or frame_folders):
-            self.skipped[name] = "the folder holds neither frames nor clips"
-            self.found_empty_folder = True
-
-    def _list_folder(self, folder: Path, volumes: bool = False) -> _FolderContent:
-        """Return the content of a folder without its masks, which are added to `masks`."""
-        video_files = list_clips(folder, volumes)
-        images = list_files(folder, IMAGES)
-        subfolders = list_folders(folder)
-        all_paths = [*video_files, *images, *subfolders]
-        masks = find_masks_among(all_paths)
-        self.masks += [path for path in all_paths if path in masks]
-        return _FolderContent(
-            video_files=[path for path in video_files if path not in masks],
-            images=[path for path in images if path not in masks],
-            subfolders=[path for path in subfolders if path not in masks],
-        )
