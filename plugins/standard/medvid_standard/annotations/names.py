@@ -96,7 +96,7 @@ class VideoMatcher:
 
     def __init__(self, finder: VideoFinder) -> None:
         self.finder = finder
-        self._archives: dict[Path, dict[str, list[str]]] = {}  # archive → image name → members; filled on demand
+        self._image_matcher = _ImageMatcher(finder)
 
     def match_drawings(
         self, file: AnnotationFile, drawings: Sequence[Drawing]
@@ -114,7 +114,7 @@ class VideoMatcher:
             try:
                 drawing_matches = self._match_drawing(file, drawing, is_only_target=is_only_target)
             except DataError:
-                if drawing.is_blank:
+                if drawing.is_blank:  # nothing is annotated, so the ambiguity does no harm
                     continue
                 raise
             matches += drawing_matches
@@ -131,7 +131,7 @@ class VideoMatcher:
         if drawing.uids:
             return [DrawingMatch(file, drawing, video) for video in self.finder.find_by_dicom_uids(drawing.uids)]
         if drawing.image:
-            return self._match_image(file, drawing)
+            return self._image_matcher.match_image(file, drawing)
         if matches := self._match_by_video_name(file, drawing):
             return matches
         return self._match_by_annotation_file(file, drawing) if is_only_target else []
@@ -169,119 +169,6 @@ class VideoMatcher:
             return []
         return [DrawingMatch(file, drawing, only_video, notes=(Remark("note", _MATCHED_BY_FILE),))]
 
-    def _match_image(self, file: AnnotationFile, drawing: Drawing) -> list[DrawingMatch]:
-        """Match the drawing of an image, which is a file in a folder of frames, or was saved from a video file.
-
-        If both fit, the video file is returned, with the folder as its `DrawingMatch.image_clip_match`.
-        """
-        name = split_path(drawing.image)
-        parsed_name = self._parse_image_name(name[-1]) if name else None
-        video_name, frame_number = parsed_name or (None, None)
-        frame_matches, video_files, notes = self._find_image_candidates(name, video_name, file, drawing)
-
-        archived_image = self._find_in_archive(name, file) if video_files else None
-        if len(frame_matches) > 1 and not archived_image:  # an image in the archive makes the folders irrelevant
-            rival_videos = [match.video for match in frame_matches]
-            raise self.finder.make_ambiguity_error(drawing, f"the image {drawing.image}", rival_videos)
-        if not video_files:
-            return frame_matches
-
-        video = video_files[0]
-        image_clip_match = frame_matches[0] if len(frame_matches) == 1 else None
-        image_file = archived_image or self._find_image_file(file, drawing, video, image_clip_match)
-        video_match = DrawingMatch(
-            file,
-            drawing,
-            video,
-            frame=frame_number,
-            is_frame_from_name=True,
-            notes=notes,
-            image_file=image_file,
-            image_clip_match=image_clip_match,
-        )
-        return [video_match]
-
-    def _parse_image_name(self, name: str) -> tuple[str, int] | None:
-        """Return the video and frame number in an image's name: "scan_000012" → ("scan", 12).
-
-        A prefix such as tools add on upload is dropped, unless a video of that full name exists.
-        """
-        parsed = parse_image_name(name)
-        is_known = parsed and any(part in self.finder.videos_by_name for part in split_path(parsed[0]))
-        return parsed if is_known else parse_image_name(UPLOAD_PREFIX.sub("", name))
-
-    def _find_image_candidates(
-        self, name: PathParts, video_name: str | None, file: AnnotationFile, drawing: Drawing
-    ) -> _ImageCandidates:
-        """Find the folders of frames that hold an image, and the video files from which it may have been saved.
-
-        ``video_name`` is "scan" for the image "scan_000012", empty for "frame_000012", and None if the image's name has
-        no frame number.
-        """
-        frame_matches = self._match_frame_files(name, file, drawing)
-        if video_name is None:
-            return _ImageCandidates(frame_matches, video_files=[])
-        is_in_generic_folders = EXPORT_FOLDERS.issuperset(name[:-1])  # such as images/
-        is_only_a_number = not video_name and is_in_generic_folders
-        if is_only_a_number:
-            return self._find_candidates_by_context(name, frame_matches, file, drawing)
-        video_path = (*name[:-1], *split_path(video_name))
-        return _ImageCandidates(frame_matches, self.finder.find_by_name(video_path, file, drawing, files_only=True))
-
-    def _find_candidates_by_context(
-        self, name: PathParts, frame_matches: list[DrawingMatch], file: AnnotationFile, drawing: Drawing
-    ) -> _ImageCandidates:
-        """Find the video file of an image such as "frame_000012" by the name of its task or its annotation file."""
-        video_files = self.finder.find_by_name(split_path(drawing.task), file, drawing, files_only=True)
-        if not video_files:
-            video_files = self.finder.find_by_file_name(file, drawing, files_only=True)
-        if not video_files and not frame_matches:
-            video_files = list(filter(self.finder.is_video_file, self.finder.find_only_video(file)))
-            return _ImageCandidates(frame_matches, video_files, notes=(Remark("note", _MATCHED_BY_FILE),))
-
-        is_bare_name_in_archive = bool(file.member) and len(name) == 1
-        if video_files and is_bare_name_in_archive:
-            # Every export has a frame_000000.png, so only a folder that is named after the video can hold this one.
-            video_ending = self.finder.paths[video_files[0]][-1:]
-            frame_matches = [match for match in frame_matches if self.finder.paths[match.video][-1:] == video_ending]
-        return _ImageCandidates(frame_matches, video_files)
-
-    def _match_frame_files(self, name: PathParts, file: AnnotationFile, drawing: Drawing) -> list[DrawingMatch]:
-        """Return the frames, in folders of frames, whose files best match the name of an image."""
-        matches = []
-        for video, frame, path in self.finder.find_frame_files(name, file, drawing):
-            is_other_folder = len(name) > 1 and count_common_end(name, path) == 1
-            matches.append(DrawingMatch(file, drawing, video, frame, notes=(_OTHER_FOLDER,) if is_other_folder else ()))
-        return matches
-
-    def _find_image_file(
-        self, file: AnnotationFile, drawing: Drawing, video: int, image_clip_match: DrawingMatch | None
-    ) -> AnnotationFile | None:
-        """Find the file on disk that has the pixels of an annotated image, for comparison with the video's frames."""
-        if image_clip_match:
-            clip_paths = self.finder.cases[image_clip_match.video].streams["video"].paths
-            return AnnotationFile(Path(clip_paths[image_clip_match.frame or 0]))
-        if drawing.embeds_image:
-            return file
-        return self._find_image_beside(file, drawing, video)
-
-    def _find_image_beside(self, file: AnnotationFile, drawing: Drawing, video: int) -> AnnotationFile | None:
-        """Find an image beside the annotation file or the video. Such an image belongs to no clip."""
-        folders = file.path.parent, Path(get_video_path(self.finder.cases[video])).parent
-        image_name = drawing.image.replace("\\", "/").rpartition("/")[2]
-        paths = (folder / image_name for folder in folders)
-        return next((AnnotationFile(path) for path in paths if os.path.isfile(path)), None)
-
-    def _find_in_archive(self, name: PathParts, file: AnnotationFile) -> AnnotationFile | None:
-        """Return the one image of this name that was exported into the same archive as the annotations."""
-        if file.member and file.path not in self._archives:
-            self._archives[file.path] = _index_archived_images(file.path)
-        members = self._archives.get(file.path, {}).get(name[-1], [])
-        folder = split_path(file.member)[:-1]
-        ranks = [(count_common_end(name, path), count_common_start(folder, path)) for path in map(split_path, members)]
-        best = list_best_indices(ranks)
-        return AnnotationFile(file.path, members[best[0]]) if len(best) == 1 else None
-
     def _reject_other_folders(self, matches: Sequence[DrawingMatch]) -> tuple[list[DrawingMatch], list[Drawing]]:
         """Reject the matches whose folders fit their video less well than those of other drawings in the same file.
 
@@ -310,6 +197,139 @@ class VideoMatcher:
         video_path = self.finder.paths[match.video]
         num_common = max(count_common_end(folders, video_path), count_common_end(folders, video_path[:-1]))
         return num_common, len(folders)
+
+
+class _ImageMatcher:
+    """Matches the drawings of images. An image is a frame file, or was saved from a video file."""
+
+    def __init__(self, finder: VideoFinder) -> None:
+        self.finder = finder
+        self._archives: dict[Path, dict[str, list[str]]] = {}  # archive → image name → members; filled on demand
+
+    def match_image(self, file: AnnotationFile, drawing: Drawing) -> list[DrawingMatch]:
+        """Return the match of an image, as a list that is empty if there is none.
+
+        If both a frame file and a video file fit, the video file wins. The frame file is kept as its
+        `DrawingMatch.image_clip_match`, in case the pixels show that the image is not from that video.
+        """
+        name = split_path(drawing.image)
+        parsed_name = self._parse_image_name(name[-1]) if name else None
+        frame_matches = self._match_frame_files(name, file, drawing)
+        if parsed_name is None:  # without a frame number, it can only be a frame file
+            self._reject_ambiguous(frame_matches, drawing)
+            return frame_matches
+
+        video_name, frame_number = parsed_name
+        candidates = self._find_candidates(name, video_name, frame_matches, file, drawing)
+        if not candidates.video_files:
+            self._reject_ambiguous(candidates.frame_matches, drawing)
+            return candidates.frame_matches
+
+        video = candidates.video_files[0]
+        image_clip_match = candidates.frame_matches[0] if len(candidates.frame_matches) == 1 else None
+        image_file = self._find_in_archive(name, file)
+        if image_file is None:
+            self._reject_ambiguous(candidates.frame_matches, drawing)
+            image_file = self._find_image_file(file, drawing, video, image_clip_match)
+        video_match = DrawingMatch(
+            file,
+            drawing,
+            video,
+            frame=frame_number,
+            is_frame_from_name=True,
+            notes=candidates.notes,
+            image_file=image_file,
+            image_clip_match=image_clip_match,
+        )
+        return [video_match]
+
+    def _reject_ambiguous(self, frame_matches: Sequence[DrawingMatch], drawing: Drawing) -> None:
+        """Raise a `DataError` if an image fits several frame files equally well."""
+        if len(frame_matches) > 1:
+            rival_videos = [match.video for match in frame_matches]
+            raise self.finder.make_ambiguity_error(drawing, f"the image {drawing.image}", rival_videos)
+
+    def _parse_image_name(self, name: str) -> tuple[str, int] | None:
+        """Return the video and frame number in an image's name: "scan_000012" → ("scan", 12).
+
+        A prefix such as tools add on upload is dropped, unless a video of that full name exists.
+        """
+        parsed = parse_image_name(name)
+        is_known = parsed and any(part in self.finder.videos_by_name for part in split_path(parsed[0]))
+        return parsed if is_known else parse_image_name(UPLOAD_PREFIX.sub("", name))
+
+    def _match_frame_files(self, name: PathParts, file: AnnotationFile, drawing: Drawing) -> list[DrawingMatch]:
+        """Return the frames, in folders of frames, whose files best match the name of an image."""
+        matches = []
+        for video, frame, path in self.finder.find_frame_files(name, file, drawing):
+            is_other_folder = len(name) > 1 and count_common_end(name, path) == 1
+            matches.append(DrawingMatch(file, drawing, video, frame, notes=(_OTHER_FOLDER,) if is_other_folder else ()))
+        return matches
+
+    def _find_candidates(
+        self,
+        name: PathParts,
+        video_name: str,
+        frame_matches: list[DrawingMatch],
+        file: AnnotationFile,
+        drawing: Drawing,
+    ) -> _ImageCandidates:
+        """Find the video files from which an image may have been saved, and return them with its frame files.
+
+        ``video_name`` is "scan" for the image "scan_000012", and empty for "frame_000012".
+        """
+        is_in_generic_folders = EXPORT_FOLDERS.issuperset(name[:-1])  # such as images/
+        is_only_a_number = not video_name and is_in_generic_folders
+        if is_only_a_number:
+            return self._find_candidates_by_context(name, frame_matches, file, drawing)
+        video_path = (*name[:-1], *split_path(video_name))
+        return _ImageCandidates(frame_matches, self.finder.find_by_name(video_path, file, drawing, files_only=True))
+
+    def _find_candidates_by_context(
+        self, name: PathParts, frame_matches: list[DrawingMatch], file: AnnotationFile, drawing: Drawing
+    ) -> _ImageCandidates:
+        """Find the video file of an image such as "frame_000012" by the name of its task or its annotation file."""
+        video_files = self.finder.find_by_name(split_path(drawing.task), file, drawing, files_only=True)
+        if not video_files:
+            video_files = self.finder.find_by_file_name(file, drawing, files_only=True)
+        if not video_files and not frame_matches:
+            video_files = list(filter(self.finder.is_video_file, self.finder.find_only_video(file)))
+            return _ImageCandidates(frame_matches, video_files, notes=(Remark("note", _MATCHED_BY_FILE),))
+
+        is_bare_name_in_archive = bool(file.member) and len(name) == 1
+        if video_files and is_bare_name_in_archive:
+            # Every export has a frame_000000.png, so only a folder that is named after the video can hold this one.
+            video_ending = self.finder.paths[video_files[0]][-1:]
+            frame_matches = [match for match in frame_matches if self.finder.paths[match.video][-1:] == video_ending]
+        return _ImageCandidates(frame_matches, video_files)
+
+    def _find_image_file(
+        self, file: AnnotationFile, drawing: Drawing, video: int, image_clip_match: DrawingMatch | None
+    ) -> AnnotationFile | None:
+        """Find the file on disk that has the pixels of an annotated image, for comparison with the video's frames."""
+        if image_clip_match:
+            clip_paths = self.finder.cases[image_clip_match.video].streams["video"].paths
+            return AnnotationFile(Path(clip_paths[image_clip_match.frame or 0]))
+        if drawing.embeds_image:
+            return file
+        return self._find_image_beside(file, drawing, video)
+
+    def _find_image_beside(self, file: AnnotationFile, drawing: Drawing, video: int) -> AnnotationFile | None:
+        """Find an image beside the annotation file or the video. Such an image belongs to no clip."""
+        folders = file.path.parent, Path(get_video_path(self.finder.cases[video])).parent
+        image_name = drawing.image.replace("\\", "/").rpartition("/")[2]
+        paths = (folder / image_name for folder in folders)
+        return next((AnnotationFile(path) for path in paths if os.path.isfile(path)), None)
+
+    def _find_in_archive(self, name: PathParts, file: AnnotationFile) -> AnnotationFile | None:
+        """Return the one image of this name that was exported into the same archive as the annotations."""
+        if file.member and file.path not in self._archives:
+            self._archives[file.path] = _index_archived_images(file.path)
+        members = self._archives.get(file.path, {}).get(name[-1], [])
+        folder = split_path(file.member)[:-1]
+        ranks = [(count_common_end(name, path), count_common_start(folder, path)) for path in map(split_path, members)]
+        best = list_best_indices(ranks)
+        return AnnotationFile(file.path, members[best[0]]) if len(best) == 1 else None
 
 
 def _index_archived_images(archive_path: Path) -> dict[str, list[str]]:

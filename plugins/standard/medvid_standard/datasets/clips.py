@@ -30,6 +30,7 @@ from medvid_core.remarks import Note
 from medvid_standard.datasets.divided_cases import check_frame_names
 from medvid_standard.formats import cines, dicom, nifti, nrrd, series
 from medvid_standard.formats.detect import clip_reader
+from medvid_standard.formats.dicom_frames import Frame
 
 _SEGMENTATION_ERROR = (
     "This is a DICOM Segmentation: it holds masks, and is no clip. Name it in the column mask of a manifest."
@@ -248,7 +249,7 @@ def _group_static_by_scan(clips: Sequence[Media]) -> Iterable[list[Media]]:
     return (fragments for fragments in groups.values() if _count_series(fragments) > 1)
 
 
-def _iter_fragments(clips: Sequence[Media]) -> Iterator[tuple[Media, dicom.Frame]]:
+def _iter_fragments(clips: Sequence[Media]) -> Iterator[tuple[Media, Frame]]:
     """Yield the clips whose DICOM files hold one frame of a slice each, with the header of the first frame."""
     for clip in clips:
         if clip.reader not in series.DICOM_READERS:
