@@ -139,7 +139,11 @@ def _read_traces(table_path: Path, notes: list[Note]) -> dict[str, Traces]:
 
 
 def _choose_tracing(rows: Sequence[Chord]) -> tuple[Chord, ...]:
-    """Return the first of a frame's tracings with the most chords. Each begins with a row that runs along the axis."""
+    """Return the longest tracing among the rows of a frame; of equally long ones, the first.
+
+    A frame that was traced twice has the rows: axis, chord, chord, …, axis, chord, chord, …. Chords run across the
+    long axis, so a row that runs along it begins the next tracing.
+    """
     ends = np.array(rows)
     directions = ends[:, 2:] - ends[:, :2]
     long_axis = directions[0]
@@ -222,7 +226,7 @@ def _infer_traced_size(
         if _fits_size(extent, candidate):
             return candidate
     if table_size in (None, size) and not _fits_size(extent, _PUBLISHED_SIZE):
-        return size  # the only remaining candidate
+        return size  # the table suggests no other size, and the published one does not fit
     raise DataError(
         f"its tracings reach to row {extent[0]:.0f} and column {extent[1]:.0f}, which fits neither the video's size, "
         f"{size[0]}x{size[1]}, nor FrameHeight and FrameWidth: set these to the size that was traced (112 as published)"

@@ -115,7 +115,7 @@ class _Patient:
         self.rng = np.random.default_rng([config.seed, number])
         self.anatomy = sample_anatomy(self.rng, config)
         self.ejection_fraction = float(self.rng.uniform(*config.ejection_fraction))
-        self.phase = float(self.rng.uniform())
+        self.phase = float(self.rng.uniform())  # where in a beat the recording starts
         self.name = f"{config.question.replace('_', '-')}-{number:05d}"
 
     @property
@@ -240,14 +240,14 @@ def _make_arrhythmia_cases(patient: _Patient) -> list[Case]:
     """
     rng = patient.rng
     beats = patient.num_beats
-    intervals = 1.0 + 0.02 * rng.standard_normal(beats + 2)
-    early_beat = -1
+    intervals = 1.0 + 0.02 * rng.standard_normal(beats + 2)  # between beats, in units of the normal interval
+    early_beat = -1  # the index of no beat
     kind = "normal"
     if patient.is_abnormal:
         kind = str(rng.choice(["premature", "irregular"]))
     if kind == "premature":
         early_beat = int(rng.integers(2, beats))
-        coupling = float(rng.uniform(0.65, 0.8))
+        coupling = float(rng.uniform(0.65, 0.8))  # the shortened interval; the pause after it makes up for it
         intervals[early_beat - 1] = coupling
         intervals[early_beat] = 2.0 - coupling
     elif kind == "irregular":
@@ -331,9 +331,8 @@ def _make_progression_cases(patient: _Patient) -> list[Case]:
     num_visits = int(rng.integers(min_visits, max_visits + 1))
     interval_s = config.visit_interval_days * _DAY_S
     # The times and the true ejection fractions have one more entry than there are recordings: the visit to forecast.
-    visit_times_s = np.concatenate(
-        [[0.0], np.cumsum(interval_s * np.append(rng.uniform(0.5, 1.5, num_visits - 1), 1.0))]
-    )
+    gaps_s = interval_s * np.append(rng.uniform(0.5, 1.5, num_visits - 1), 1.0)
+    visit_times_s = np.concatenate([[0.0], np.cumsum(gaps_s)])
     slope = float(rng.normal(*config.slope_per_year))
     true_fractions = (
         patient.ejection_fraction

@@ -13,7 +13,8 @@ clinic/
 
 `list_videos_at` works in three steps:
 
-1. It groups the files into *clips*. A clip (`Media`) is the file or files of one video, not yet read.
+1. It groups the files into *clips*. A clip (`Media`) is the file or files of one video, not yet read. The module
+   `clip_search` does this for folders, and `clip_patterns` for wildcard patterns.
 2. It reads the header of each clip, which gives a `Case`. An unreadable clip is skipped, and the reason is recorded.
 3. It replaces the names of DICOM clips with pseudonyms.
 
@@ -21,8 +22,7 @@ A *disc* is a hospital's export of DICOM files, such as a CD, and is recognised 
 """
 
 import functools
-import glob
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -31,23 +31,24 @@ from medvid.cohort.pseudonyms import pseudonym
 from medvid.formatting import counted
 from medvid.media import frames
 from medvid.settings.datasets import find_matching_datasets
-from medvid.system.file_names import natural_key
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.readers.formats import get_format_spec
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
-from medvid_core.remedies import advise_on_path
-from medvid_standard.datasets.clips import Media, group_into_clips, join_folders, list_clips
-from medvid_standard.datasets.folders import is_output_folder, list_files, list_folders, require_folder
-from medvid_standard.datasets.frame_order import sort_frame_paths
-from medvid_standard.datasets.layouts.ovarian import list_frames
+from medvid_standard.datasets.clips import Media, join_folders, list_clips
+from medvid_standard.datasets.folders import list_files, require_folder
+from medvid_standard.datasets.layouts.clip_patterns import find_base, list_matching_clips, list_selected_clips
+from medvid_standard.datasets.layouts.clip_search import (
+    is_dicom,
+    list_input_folders,
+    list_nested_dicom_clips,
+    make_frames_clip,
+    search_folder,
+)
 from medvid_standard.datasets.layouts.videos import LAYOUT, VideosConfig
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
-from medvid_standard.datasets.mask_detection import find_masks_among
-from medvid_standard.datasets.media import are_dicom, get_relative_name, join_frames, locate_all
-from medvid_standard.datasets.stills import STILLS_NOTE, divide_stills
-from medvid_standard.formats import series
+from medvid_standard.datasets.media import get_relative_name, locate_all
+from medvid_standard.datasets.stills import divide_stills
 from medvid_standard.formats.detect import clip_reader
 
 Divide = Callable[[Media], list[Media]]
@@ -98,7 +99,7 @@ def find_loose(path: Path, stills: bool | None = None, chosen: Sequence[Path] = 
         stills: whether the images of a folder are unrelated, rather than the frames of a video. None infers it.
         chosen: files, folders or patterns below ``path``; if there are any, only these are listed.
     """
-    divide = functools.partial(divide_stills, root=_find_base(path), stills=stills)
+    divide = functools.partial(divide_stills, root=find_base(path), stills=stills)
     if chosen:
         return list_videos_at(path, divide=divide, selected_paths=chosen)
     subfolders = _list_subfolders_with_videos(path)
@@ -119,7 +120,7 @@ def _list_subfolders_with_videos(path: Path) -> list[Path]:
     suffixes = get_format_spec("video").suffixes + get_format_spec("nifti").suffixes
     return [
         folder
-        for folder in _list_input_folders(path)
+        for folder in list_input_folders(path)
         if any(file.name.lower().endswith(suffixes) for file in folder.glob("*"))
     ]
 
@@ -153,11 +154,11 @@ def list_videos_at(
         DataError: nothing exists there, or nothing readable.
     """
     readable, unreadable = _find_cases(path, nested, volumes, divide, selected_paths)
-    pseudonymiser = _DicomPseudonymiser(_find_base(path))
+    pseudonymiser = _DicomPseudonymiser(find_base(path))
     cases = [pseudonymiser.rename_case(case, clip) for case, clip in readable]
     skipped = {}
     for name, (reason, clip) in unreadable.items():
-        if _is_dicom(clip):
+        if is_dicom(clip):
             skipped[pseudonymiser.make_pseudonym(clip.paths[0], clip)] = reason
         elif _is_folder_with_dicom(path / name):
             folder_pseudonym = pseudonymiser.make_pseudonym(path / name, clip)
@@ -183,7 +184,7 @@ class _DicomPseudonymiser:
 
     def rename_case(self, case: Case, clip: Media) -> Case:
         """Return a DICOM case with a pseudonym as its id, and any other case unchanged."""
-        if not _is_dicom(clip):
+        if not is_dicom(clip):
             return case
         case_id = self.make_pseudonym(clip.paths[0], clip, case.study_uid)
         # If the header names no patient, the group is the name of the file, which must be hidden too.
@@ -211,18 +212,19 @@ def _find_cases(
     selected_paths: Sequence[Path] = (),
 ) -> tuple[list[_ReadableClip], dict[str, _UnreadableClip]]:
     """Return the readable clips, and the unreadable ones by name. The arguments are those of `list_videos_at`."""
-    is_disc = _is_disc(path)
-    if selected_paths or not path.exists():
-        matches = [match for pattern in selected_paths or [path] for match in _match_pattern(pattern)]
-        clips = _divide_all(_list_clips_among(list(dict.fromkeys(matches)), is_explicit=bool(selected_paths)), divide)
+    is_on_disc = _is_disc(path)
+    if selected_paths:
+        clips = _divide_all(list_selected_clips(selected_paths), divide)
+    elif not path.exists():
+        clips = _divide_all(list_matching_clips(path), divide)
     elif path.is_file():
         clips = locate_all(path.parent, path.name)
-    elif is_disc:
-        clips = _divide_all(_list_nested_dicom_clips(path), divide)
+    elif is_on_disc:
+        clips = _divide_all(list_nested_dicom_clips(path), divide)
     elif not nested and list_files(path, frames.SUFFIXES):
         return _read_image_folder(path, divide), {}
     else:
-        clips = _divide_all(_search_folder(path, nested, volumes), divide)
+        clips = _divide_all(search_folder(path, nested, volumes), divide)
     clips = join_folders(clips)
     if not clips:
         raise DataError(
@@ -239,25 +241,10 @@ def _divide_all(clips: Sequence[Media], divide: Divide) -> list[Media]:
 def _read_image_folder(folder: Path, divide: Divide) -> list[_ReadableClip]:
     """Return the images of a folder as one case named after the folder, or as one case per still."""
     readable = []
-    for clip in divide(_make_frames_clip(folder)):
+    for clip in divide(make_frames_clip(folder)):
         name = get_relative_name(folder, clip) if clip.is_still else folder.name
         readable.append(_ReadableClip(clip.case(name), clip))
     return readable
-
-
-def _search_folder(folder: Path, nested: bool, volumes: bool) -> list[Media]:
-    """Return the clips in a folder. If there are none, DICOM files at any depth are tried, and then NRRD files."""
-    clips = list(_walk_clips(folder, nested, volumes))
-    has_only_dicom_in_subfolders = all(_is_dicom(clip) and clip.paths[0].parent != folder for clip in clips)
-    if not clips or has_only_dicom_in_subfolders:
-        clips = _list_nested_dicom_clips(folder)
-    if not clips and not volumes:
-        clips = list(_walk_clips(folder, nested, volumes=True))
-    return clips
-
-
-def _list_nested_dicom_clips(folder: Path) -> list[Media]:
-    return [clip for clip in _walk_clips(folder, nested=True) if _is_dicom(clip)]
 
 
 def _read_headers(clips: Sequence[Media], path: Path) -> tuple[list[_ReadableClip], dict[str, _UnreadableClip]]:
@@ -266,7 +253,7 @@ def _read_headers(clips: Sequence[Media], path: Path) -> tuple[list[_ReadableCli
     Raises:
         DataError: the path itself is the only clip, and is unreadable.
     """
-    base = _find_base(path)
+    base = find_base(path)
     readable = []
     unreadable = {}
     for clip in clips:
@@ -284,119 +271,6 @@ def _read_headers(clips: Sequence[Media], path: Path) -> tuple[list[_ReadableCli
         else:
             readable.append(_ReadableClip(case, clip))
     return readable, unreadable
-
-
-def _find_base(path: Path) -> Path:
-    """Return the folder to which the names of clips are relative: the path itself or its nearest existing ancestor."""
-    return next((folder for folder in (path, *path.parents) if folder.is_dir()), path)
-
-
-def _match_pattern(pattern: Path) -> list[Path]:
-    """Return the paths that match a pattern. Wildcards are expanded here, because Windows' shells do not."""
-    if pattern.exists():
-        return [pattern]
-    base = _find_base(pattern)
-    names = glob.glob(str(pattern.relative_to(base)), root_dir=base, recursive=True)
-    if not names:
-        raise DataError(
-            f"There is no file or folder {pattern} to predict on. {advise_on_path(pattern, 'Check the path.')}"
-        )
-    return [base / name for name in names]
-
-
-def _list_clips_among(paths: Sequence[Path], is_explicit: bool) -> list[Media]:
-    """Return the clips among some files and folders, without masks.
-
-    Video files and folders of images are always clips. The remaining paths, such as single images and folders of
-    videos, are used only if the user named them (``is_explicit``), or if there are no such clips.
-    """
-    paths = sorted(paths, key=lambda path: natural_key(str(path)))
-    masks = find_masks_among(paths)
-    video_files = [path for path in paths if path.is_file() and clip_reader(path) and path not in masks]
-    image_folders = [
-        path for path in paths if path.is_dir() and list_files(path, frames.SUFFIXES) and path not in masks
-    ]
-    clips = [*group_into_clips(video_files), *map(_make_frames_clip, image_folders)]
-    if is_explicit or not clips:
-        clips += _list_remaining_clips([path for path in paths if path not in masks and path not in image_folders])
-    return list(dict.fromkeys(clips))
-
-
-def _list_remaining_clips(paths: Sequence[Path]) -> list[Media]:
-    """Return the clips inside the folders among some paths, and then the images, as one clip per parent folder."""
-    clips: list[Media] = []
-    images_by_folder: dict[Path, list[Path]] = {}
-    for path in paths:
-        if is_output_folder(path):
-            continue
-        if find_manifests(path):
-            raise DataError(f"{path} has a manifest, which is not read beside other paths. Give it alone.")
-        if path.is_dir():
-            clips += _walk_clips(path, nested=True)
-        elif path.suffix.lower() in frames.SUFFIXES:
-            images_by_folder.setdefault(path.parent, []).append(path)
-    for images in images_by_folder.values():
-        is_still = len(images) == 1
-        notes = (STILLS_NOTE,) if is_still else ()
-        clips.append(Media("frames", tuple(sort_frame_paths(images)), is_still=is_still, notes=notes))
-    return clips
-
-
-def _walk_clips(folder: Path, nested: bool, volumes: bool = False, ancestors: tuple[Path, ...] = ()) -> Iterator[Media]:
-    """Yield the clips in a folder, without masks: its video files, its folders of frames, and then any deeper clips.
-
-    ``ancestors`` are the folders above this one in the recursion, so that a circular link is not followed.
-    """
-    resolved_folder = folder.resolve()
-    if resolved_folder in ancestors:
-        return
-    subfolders = _list_input_folders(folder)
-    video_files = list_clips(folder, volumes)
-    frame_clips = {subfolder: _list_frame_clips(subfolder, nested, volumes) for subfolder in subfolders}
-    masks = find_masks_among([*video_files, *subfolders])
-    subfolders = [subfolder for subfolder in subfolders if subfolder not in masks]
-
-    yield from group_into_clips([file for file in video_files if file not in masks])
-    for subfolder in subfolders:
-        yield from frame_clips[subfolder]
-    if not nested:
-        return
-    for subfolder in subfolders:
-        is_image_folder = any(clip.reader == "frames" for clip in frame_clips[subfolder])
-        if is_image_folder:
-            continue
-        is_dicom_folder = bool(frame_clips[subfolder])
-        for clip in _walk_clips(subfolder, nested, volumes, (*ancestors, resolved_folder)):
-            is_already_listed = is_dicom_folder and clip.paths[0].parent == subfolder
-            if not is_already_listed:
-                yield clip
-
-
-def _list_frame_clips(folder: Path, nested: bool, volumes: bool) -> list[Media]:
-    """Return the clips of a folder that has one file per frame, as images or DICOM; empty for any other folder."""
-    if list_files(folder, frames.SUFFIXES):
-        are_images_beside_videos = nested and list_clips(folder, volumes)
-        return [] if are_images_beside_videos else [_make_frames_clip(folder)]
-    files = list_clips(folder)
-    dicom_clips = group_into_clips(files) if are_dicom(files) else []
-    has_multi_file_clip = any(clip.origin == folder for clip in dicom_clips)
-    return dicom_clips if has_multi_file_clip else []
-
-
-def _list_input_folders(folder: Path) -> list[Path]:
-    """List the subfolders, except those of earlier results, whose overlays would be mistaken for videos."""
-    return [subfolder for subfolder in list_folders(folder) if not is_output_folder(subfolder)]
-
-
-def _make_frames_clip(folder: Path) -> Media:
-    """Return the images of a folder as a clip, without the masks among them, unless all look like masks."""
-    images = list_frames(folder) or list_files(folder, frames.SUFFIXES)
-    masks = find_masks_among(images)
-    return join_frames(folder, [image for image in images if image not in masks] or images)
-
-
-def _is_dicom(clip: Media) -> bool:
-    return clip.reader in series.DICOM_READERS
 
 
 def _is_folder_with_dicom(path: Path) -> bool:

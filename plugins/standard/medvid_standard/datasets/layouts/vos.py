@@ -4,7 +4,7 @@
 unlabelled. Frames without an annotation file are unlabelled. ``ImageSets/{train,val,test}.txt`` (one case per line) fix
 the split.
 
-Unless the settings list the mask values, `_infer_mask_plan` infers the classes from the values in the annotations:
+Unless the settings list the mask values, `infer_mask_plan` infers the classes from the values in the annotations:
 
 | values | interpretation |
 | --- | --- |
@@ -18,20 +18,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import numpy as np
-
 from medvid.cohort.new_data import NewData
 from medvid.faults import collect_data_errors
-from medvid.media.frames import SUFFIXES, is_lossy, read_raw_mask
-from medvid_core.arrays import Array
+from medvid.media.frames import SUFFIXES
 from medvid_core.data.cases import Index
-from medvid_core.data.readers.masks import find_flat_blocks, make_colour_error
 from medvid_core.errors import DataError, did_you_mean
 from medvid_standard.datasets.folders import list_files, list_folders, pair_masks_with_frames, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_default_classes, make_mask_plan
-from medvid_standard.datasets.masks.model_masks import are_predicted
+from medvid_standard.datasets.masks.mask_classes import infer_mask_plan
+from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
 from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.datasets.tables import respell_path
 from medvid_standard.tables import read_label_file
@@ -40,15 +36,6 @@ LAYOUT = "JPEGImages/<case>/*.jpg with Annotations/<case>/*.png"
 _SPLITS = ("train", "val", "test")
 _RESOLUTIONS = ("480p", "1080p", "Full-Resolution")  # DAVIS has the folders of its cases in these
 _DAVIS_FRAME = re.compile(r"^/JPEGImages/[^/]+/([^/]+)/.*")  # DAVIS 2016 lists frames, not cases
-_WHITE = 255
-_NOISE_MARGIN = 32
-"""Values this close to black or white may be noise around it."""
-_MAX_NOISE_DISTANCE = 3
-"""Grey values that differ by at most this are different classes only if they fill areas."""
-_MAX_GREY_CLASSES = 8
-"""If masks have more grey values than this, these are unlikely to be classes."""
-_NUM_SAMPLED_MASKS = 500
-"""Number of masks inspected to distinguish noise from classes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,7 +86,7 @@ def index(root: Path | None, config: VOSConfig) -> Index:
     if config.mask_values or NewData.get_current():
         mask_plan = make_mask_plan(config)
     else:
-        mask_plan = _infer_mask_plan(config, masks, listing)
+        mask_plan = infer_mask_plan(config, masks, listing)
     cases = [mask_plan.make_case(name, frames[name], masks[name], splits.get(name)) for name in masks]
     return index_with_masks(listing, cases, mask_plan, config)
 
@@ -158,143 +145,3 @@ def read_splits(folder: Path, cases: Sequence[str], case_folder: Path) -> dict[s
                     "Remove it from one."
                 )
     return splits
-
-
-def _infer_mask_plan(config: VOSConfig, masks: dict[str, tuple[str, ...]], listing: Listing) -> MaskPlan:
-    """Infer the classes from the values in all annotations.
-
-    A case with a damaged annotation is removed from ``masks``, and recorded as skipped in ``listing``.
-    """
-    values: set[int] = set()
-    values_with_ignore: set[int] = set()  # the values of those masks that also contain `mask_ignore`
-    manual_cases = [name for name, paths in masks.items() if not are_predicted(paths)]  # predictions store classes
-    for name in manual_cases:
-        try:
-            for mask_values in _read_mask_values(masks[name], config.mask_nonzero):
-                values |= mask_values
-                if config.mask_ignore in mask_values:
-                    values_with_ignore |= mask_values
-        except DataError as error:
-            listing.skipped[name] = str(error)
-            del masks[name]
-    subject = f"The annotations in {listing.root / 'Annotations'}"
-    has_grey_values = max(values - {_WHITE}, default=0) > _NOISE_MARGIN
-    if has_grey_values:
-        manual_paths = [path for name in manual_cases for path in masks.get(name, ()) if path]
-        values = _drop_noise_values(values, manual_paths, subject, config)
-    are_all_manual = masks.keys() <= {*manual_cases}
-    if masks and are_all_manual and values <= {0}:
-        raise DataError(f"{subject} are all background. Check that they are the masks.")
-    return _plan_classes(config, values, values_with_ignore, subject)
-
-
-def _plan_classes(config: VOSConfig, values: set[int], values_with_ignore: set[int], subject: str) -> MaskPlan:
-    """Assign a class to each mask value, after deciding whether ``mask_ignore`` is a class or means unlabelled.
-
-    ``values_with_ignore`` occur in one mask together with ``mask_ignore``. ``subject`` begins the error messages.
-    """
-    classes = tuple(config.classes)
-    foreground_values = sorted(values - {0, config.mask_ignore})
-    # `mask_ignore` clearly means unlabelled only if it occurs in one mask together with class indices.
-    is_clearly_unlabelled = _are_class_indices(foreground_values) and values_with_ignore & {*foreground_values}
-    if config.mask_ignore in values and not is_clearly_unlabelled:
-        has_class_name = (
-            len(classes) == len(foreground_values) + 2
-        )  # the two further names are for background and for it
-        if not foreground_values or config.mask_nonzero or has_class_name:
-            config = replace(config, mask_ignore=-1)
-            foreground_values = sorted(values - {0})
-        elif len(classes) < 2:
-            value_list = ",".join(map(str, (0, *foreground_values)))
-            raise DataError(
-                f"{subject} hold the values {value_list} and {config.mask_ignore}, which normally means unlabelled. "
-                f'Set "dataset.mask_values=[{value_list},{config.mask_ignore}]" if it is a class here, [{value_list}] '
-                "if it is not, or dataset.mask_nonzero=true if every non-zero pixel is the one class."
-            )
-    if config.mask_nonzero or not foreground_values:
-        return make_mask_plan(config)
-    classes = classes or make_default_classes(len(foreground_values))
-    if foreground_values[-1] < len(classes):  # class numbers, some of them perhaps in no annotation
-        foreground_values = list(range(1, len(classes)))
-    if max(2, len(classes)) != len(foreground_values) + 1:
-        raise DataError(
-            f"{subject} hold the values 0, {', '.join(map(str, foreground_values))}, which do not fit "
-            f"dataset.classes={list(classes)}. Name background and every class, set dataset.mask_values=[…], "
-            "or set dataset.mask_nonzero=true to make one class of all."
-        )
-    return make_mask_plan(replace(config, classes=classes, mask_values=(0, *foreground_values)))
-
-
-def _read_mask_values(paths: Sequence[str], nonzero: bool) -> list[set[int]]:
-    """Return the set of raw values in each mask. With ``nonzero``, colour masks are reduced to their largest channel.
-
-    Raises:
-        DataError: if one cannot be read, or is in colour.
-    """
-    values = []
-    for path in filter(None, paths):
-        raw = _read_grey_mask(path, nonzero)
-        mask_values = np.flatnonzero(np.bincount(raw.ravel(), minlength=1)) if raw.dtype == np.uint8 else np.unique(raw)
-        values.append({int(value) for value in mask_values})
-    return values
-
-
-def _read_grey_mask(path: str, nonzero: bool) -> Array:
-    """Read one mask [H,W] for `_read_mask_values`."""
-    raw = read_raw_mask(path)
-    if raw.ndim == 3:
-        if not nonzero:
-            raise make_colour_error(path)
-        raw = raw.max(axis=-1)
-    return raw * np.uint8(_WHITE) if raw.dtype == np.bool_ else raw
-
-
-def _are_class_indices(values: Sequence[int]) -> bool:
-    """Return whether sorted values look like class indices, not grey levels: they are small, though gaps may occur."""
-    return len(values) > 0 and values[-1] <= max(_NOISE_MARGIN, 8 * len(values))
-
-
-def _drop_noise_values(values: set[int], paths: Sequence[str], subject: str, config: VOSConfig) -> set[int]:
-    """Remove the values that smoothing or JPEG compression create at the edges of objects.
-
-    A real class fills areas, see `_find_grey_values`. ``subject`` begins the error message.
-
-    Raises:
-        DataError: there are areas of several grey values, not one class, with noise around them.
-    """
-    if max(values) > _WHITE:
-        return values
-    greys, area_values = _find_grey_values(paths)
-    are_few_and_distinct = len(greys) <= _MAX_GREY_CLASSES and np.diff([0, *greys, _WHITE]).min() > _MAX_NOISE_DISTANCE
-    do_nearly_all_fill_areas = max(2, len(greys) - 1) <= len(area_values) <= _NOISE_MARGIN
-    if do_nearly_all_fill_areas and not any(map(is_lossy, paths[:1])):
-        return values
-    do_half_fill_areas = len(greys) <= 2 * len(area_values) + 1
-    if do_half_fill_areas and (are_few_and_distinct or _are_class_indices(greys.tolist())):
-        return values
-    area_values = area_values[(area_values > _NOISE_MARGIN) & (area_values < _WHITE - _NOISE_MARGIN)]
-    if not len(area_values):
-        return {0, _WHITE}
-    if config.mask_nonzero:
-        return {0, *map(int, area_values), *(values & {_WHITE})}
-    raise DataError(
-        f"{subject} hold {len(values)} values, most of them from smoothing or JPEG compression; the areas have the "
-        f"values {', '.join(map(str, area_values[:_MAX_GREY_CLASSES]))}. Export them again as PNG, without smoothing; "
-        "or set dataset.mask_nonzero=true to make them all one class, or dataset.mask_values=[…] if each is a class of "
-        "its own."
-    )
-
-
-def _find_grey_values(paths: Sequence[str]) -> tuple[Array, Array]:
-    """Return the values between black and white in a sample of the masks, and those of them that fill areas.
-
-    A value fills areas if it has at least one uniform block of 2x2 for every four of its pixels.
-    """
-    pixel_counts = np.zeros(_WHITE + 1, np.int64)
-    block_counts = np.zeros(_WHITE + 1, np.int64)
-    for path in paths[:: 1 + len(paths) // _NUM_SAMPLED_MASKS]:
-        mask = _read_grey_mask(path, nonzero=True).astype(np.uint8)
-        pixel_counts += np.bincount(mask.ravel(), minlength=_WHITE + 1)
-        block_counts += np.bincount(mask[1:, 1:][find_flat_blocks(mask)], minlength=_WHITE + 1)
-    greys = np.flatnonzero(pixel_counts[1:_WHITE]) + 1
-    return greys, greys[4 * block_counts[greys] >= pixel_counts[greys]]

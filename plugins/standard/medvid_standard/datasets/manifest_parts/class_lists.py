@@ -14,68 +14,50 @@ number of frames before the class: ``walk/a 120 0``.
 
 import functools
 import os
-import re
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path, PureWindowsPath
 
 from medvid.cohort.new_data import NewData
 from medvid.formatting import counted
 from medvid.media.formats import strip_media_suffix
-from medvid.media.frames import SUFFIXES as IMAGES
 from medvid.media.whole_folders import are_folders_kept
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
-from medvid_core.remarks import Note, Remark
+from medvid_core.remarks import Remark
 from medvid_core.specs import DatasetSpec, resolve
-from medvid_standard import limits
 from medvid_standard.datasets.clips import Media
 from medvid_standard.datasets.folders import list_files
+from medvid_standard.datasets.manifest_parts.class_list_lines import (
+    FORMAT_ADVICE,
+    Line,
+    read_first_lines,
+    read_frame_count,
+    read_label,
+    split_lines,
+)
 from medvid_standard.datasets.manifest_parts.listed_videos import index_files
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
-from medvid_standard.datasets.manifest_parts.manifest_rows import FILE_ALIASES, SPLITS, ManifestRow, find_manifests
+from medvid_standard.datasets.manifest_parts.manifest_rows import SPLITS, ManifestRow, find_manifests
 from medvid_standard.datasets.name_words import split_words
-from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.datasets.tables import respell_path
 from medvid_standard.formats.detect import reader_by_name
 from medvid_standard.tables import Table, read_label_file
-from medvid_standard.tables.text import decode
 
 _FRAME_COUNT = "listed frames"
 _LIST_SUFFIXES = (".csv", ".tsv", ".txt")
 _SPLIT_PRIORITY = ("test", "val", "train")  # a video stays in the first of these that lists it
-_PREVIEW_BYTES = 4096
-_PREVIEW_LINES = 5
-_WORD = re.compile(r'[^\s,;"]+')
-_HEADER = re.compile(rf".*[,;\t].*|(.* )?(file|{'|'.join(FILE_ALIASES)})( .*)?", re.IGNORECASE)
-_FRACTION = re.compile(r"-?\d*\.\d*[1-9]\d*")
-_FORMAT_ADVICE = (
-    "Without a header, a line holds a path and one class. For anything else, add a header such as file,label."
-)
-
-
-@dataclass(frozen=True)
-class _Line:
-    """A line of a list: the name of a video, and the cells that follow it."""
-
-    path: Path
-    number: int
-    name: str
-    cells: list[str]
-
-    def make_error(self, problem: str) -> DataError:
-        return DataError(f"{self.path}, line {self.number}: {problem}")
 
 
 def find_lists(root: Path) -> dict[Path, str]:
     """Return the split of each list. ``root`` is one list, or a folder with a training list and no manifest."""
     if root.is_file():
-        return {root: ""} if root.suffix.lower() in _LIST_SUFFIXES and _read_first_lines(root) else {}
+        return {root: ""} if root.suffix.lower() in _LIST_SUFFIXES and read_first_lines(root) else {}
     paths = list_files(root, _LIST_SUFFIXES) if root.is_dir() and not find_manifests(root) else []
     splits = {path: split for path in paths if (split := _find_split(path))}
     # A file that is called exactly val.csv is never ignored: if it is not a valid list, reading it reports why.
-    lists = [path for path in splits if path.stem.lower() in SPLITS or _read_first_lines(path)]
+    lists = [path for path in splits if path.stem.lower() in SPLITS or read_first_lines(path)]
     training_lists = [path for path in lists if splits[path] == "train" and _has_classes(path)]
     if not training_lists:
         return {}
@@ -90,36 +72,29 @@ def _find_split(path: Path) -> str:
     return splits.pop() if len(splits) == 1 else ""
 
 
-def _read_first_lines(path: Path) -> list[_Line]:
-    """Return the first lines of a list; none if the file is something else. A header may stand below a title."""
-    with suppress(DataError, OSError), path.open("rb") as file:
-        lines = _split_lines(path, file.read(_PREVIEW_BYTES), [])[:_PREVIEW_LINES]
-        if all(map(_may_name_video, lines)) and path.stat().st_size <= limits.TABLE_BYTES:
-            return lines
-    return []
-
-
-def _may_name_video(line: _Line) -> bool:
-    """Return whether a line starts with a media file's name, or with another name that is no column header."""
-    return bool(reader_by_name(line.name) or (line.cells and not _HEADER.fullmatch(line.name)))
-
-
 def _has_classes(path: Path) -> bool:
-    """Whether a file lists videos with classes. Names without endings must be found: ``epochs 50`` is no video."""
-    lines = _read_first_lines(path)
+    """Return whether a file lists videos with classes.
+
+    If the first name has no media suffix, one of the first videos must exist. Otherwise a file of settings, with lines
+    such as ``epochs 50``, would count as a list.
+    """
+    lines = read_first_lines(path)
     if not lines or not all(line.cells for line in lines):
         return False
     return bool(reader_by_name(lines[0].name) or _pair_with_top_folders(lines, path.parent))
 
 
 def _repeats_class_folders(path: Path) -> bool:
-    """Return whether a list only repeats the class folders next to it, which are preferable as they give patients."""
+    """Return whether a list only repeats the folders next to it: ``walk/a.mp4 0``, ``run/b.mp4 1``.
+
+    The folders are then read instead, since that layout also finds the patients.
+    """
     if not resolve(registry().get(DatasetSpec, "class-folders").can_read)(path.parent):
         return False
-    return _is_one_to_one(_pair_with_top_folders(_split_lines(path, path.read_bytes(), []), path.parent))
+    return _is_one_to_one(_pair_with_top_folders(split_lines(path, path.read_bytes(), []), path.parent))
 
 
-def _pair_with_top_folders(lines: list[_Line], root: Path) -> set[tuple[str, str]]:
+def _pair_with_top_folders(lines: list[Line], root: Path) -> set[tuple[str, str]]:
     """Return the class of each video that is found, with the folder of ``root`` in which it lies."""
     finder = index_files(root, with_frames=True)
     pairs = set()
@@ -135,24 +110,6 @@ def _is_one_to_one(pairs: Collection[tuple[str, str]]) -> bool:
     return len({label for label, _ in pairs}) == len({folder for _, folder in pairs}) == len(pairs)
 
 
-def _split_lines(path: Path, data: bytes, notes: list[Note]) -> list[_Line]:
-    """Split each line into the video's name, which may hold spaces, and the cells after it.
-
-    The name ends with the last word that has a media suffix (``my clip.mp4 cat``), or else with the last word that is
-    no integer (``my clip 120 3``), or else with the first word.
-    """
-    lines = []
-    for number, text in enumerate(decode(path, data, notes).splitlines(), 1):
-        if words := list(_WORD.finditer(text)):
-            media_words = [word for word in words if reader_by_name(word[0])]
-            non_integer_words = [word for word in words if not word[0].lstrip("-").isdecimal()]
-            last_word_of_name = (media_words or non_integer_words or words[:1])[-1]
-            name_end = last_word_of_name.end()
-            name = text[words[0].start() : name_end]
-            lines.append(_Line(path, number, name, _WORD.findall(text, name_end)))
-    return lines
-
-
 def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[ManifestRow], Table, ManifestConfig]:
     """Return a row for each video, a table that holds the notes, and the settings with the class names.
 
@@ -163,34 +120,41 @@ def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[Man
         raise DataError(f"Several of {', '.join(map(str, lists))} list the same split. Keep one for each split.")
     table = Table(list(lists)[-1], [], {}, [])
     list_folder = Path(os.path.abspath(table.path.parent))
-    lines = [line for path in lists for line in _split_lines(path, path.read_bytes(), table.notes)]
-    has_frame_counts = any(len(line.cells) == 2 and not reader_by_name(line.name) for line in lines)  # MMAction2
-    rows: dict[Path, ManifestRow] = {}
-    for line, file in zip(lines, _find_videos(lines, list_folder), strict=True):
-        has_frame_count = has_frame_counts and file.is_dir()
-        label = _read_label(line, has_frame_count)
-        earlier_label = rows[file].cells["label"] if file in rows else ""
-        if not earlier_label:
-            cells = {
-                "file": str(file),
-                "case_id": _name_case(file, list_folder),
-                "label": label,
-                "split": lists[line.path],
-            }
-            if has_frame_count and line.cells and not are_folders_kept():
-                cells[_FRAME_COUNT] = _read_frame_count(line, file)
-            rows[file] = ManifestRow(line.number, cells)
-        elif label and label != earlier_label:
-            raise line.make_error(f"another line gives {line.name!r} another class. Correct one of them.")
+    lines = [line for path in lists for line in split_lines(path, path.read_bytes(), table.notes)]
+    rows = _make_rows(lines, lists, list_folder)
     if num_repeats := len(lines) - len(rows):
         text = (
             f"each video is used once, preferably in the test split, then validation ({counted(num_repeats, 'repeat')})"
         )
         table.notes.append(Remark("note", text))
-    return _name_classes(list(rows.values()), table, config)
+    return _name_classes(rows, table, config)
 
 
-def _find_videos(lines: list[_Line], list_folder: Path) -> list[Path]:
+def _make_rows(lines: list[Line], split_by_list: dict[Path, str], list_folder: Path) -> list[ManifestRow]:
+    """Return a row for each video. If several lines name it, the first one with a class counts."""
+    has_frame_counts = any(len(line.cells) == 2 and not reader_by_name(line.name) for line in lines)  # walk/a 120 0
+    row_by_video: dict[Path, ManifestRow] = {}
+    for line, video in zip(lines, _find_videos(lines, list_folder), strict=True):
+        has_frame_count = has_frame_counts and video.is_dir()
+        label = read_label(line, has_frame_count)
+        earlier_label = row_by_video[video].cells["label"] if video in row_by_video else ""
+        if earlier_label:
+            if label and label != earlier_label:
+                raise line.make_error(f"another line gives {line.name!r} another class. Correct one of them.")
+            continue
+        cells = {
+            "file": str(video),
+            "case_id": _name_case(video, list_folder),
+            "label": label,
+            "split": split_by_list[line.path],
+        }
+        if has_frame_count and line.cells and not are_folders_kept():
+            cells[_FRAME_COUNT] = read_frame_count(line, video)
+        row_by_video[video] = ManifestRow(line.number, cells)
+    return list(row_by_video.values())
+
+
+def _find_videos(lines: list[Line], list_folder: Path) -> list[Path]:
     """Return the video of each line: in the usual folders, in one named like its list, or else anywhere below."""
     folders = (
         list_folder,
@@ -200,7 +164,8 @@ def _find_videos(lines: list[_Line], list_folder: Path) -> list[Path]:
         list_folder.parent / "videos",
     )
     get_finder = functools.cache(lambda: index_files(list_folder, with_frames=True))
-    listed_folders: dict[Path, str] = {}  # a missing video must not match one of the same name in another folder
+    # The search by name is loose. If run/a.mp4 is missing, its line must not get walk/a.mp4, which has its own line.
+    listed_folders: dict[Path, str] = {}
     videos = []
     for line in lines:
         candidates = (folder / respell_path(folder, line.name) for folder in (*folders, list_folder / line.path.stem))
@@ -209,32 +174,9 @@ def _find_videos(lines: list[_Line], list_folder: Path) -> list[Path]:
         listed_folder = PureWindowsPath(line.name).parent.name
         is_taken_by_other_line = listed_folders.setdefault(video, listed_folder) != listed_folder
         if not match or is_taken_by_other_line:
-            raise line.make_error(f"no video of its own is found for {line.name!r} in {list_folder}. {_FORMAT_ADVICE}")
+            raise line.make_error(f"no video of its own is found for {line.name!r} in {list_folder}. {FORMAT_ADVICE}")
         videos.append(video)
     return videos
-
-
-def _read_label(line: _Line, has_frame_count: bool) -> str:
-    """Return the class of a line; empty if it has none, or -1."""
-    cells = line.cells[1:] if has_frame_count else line.cells
-    if len(cells) > 1 or any(map(_FRACTION.fullmatch, cells)):
-        raise line.make_error(f"{' '.join(line.cells)!r} is not one class. {_FORMAT_ADVICE}")
-    return "" if cells in ([], ["-1"]) else cells[0]
-
-
-def _read_frame_count(line: _Line, folder: Path) -> str:
-    """Return the number of frames that a line specifies.
-
-    It may be less than the folder holds: MMAction2 reads the first frames, and its optical flow has one fewer.
-    """
-    count = line.cells[0]
-    num_files = len(drop_other_streams(list_files(folder, IMAGES)))
-    if not count.isdecimal() or (num_files and not 0 < int(count) <= num_files):
-        raise line.make_error(
-            f"it gives {line.name!r} {count} frames, but the folder holds {num_files}. Extract the frames again, or "
-            "correct the number."
-        )
-    return count
 
 
 def take_listed_frames(images: Media, row: ManifestRow) -> Media:

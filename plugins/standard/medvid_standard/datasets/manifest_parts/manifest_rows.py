@@ -10,40 +10,37 @@ If the folder holds a.mp4, this gives a `ManifestRow` with the cells ``{"file": 
 ``study_id`` the examination.
 
 The helpers edit the cells of the `Table` in place. Warnings for the user are collected in ``table.notes``, to which
-``column.note(…)`` also adds. ``table.found`` maps each recognised column to its header in the file, such as ``file``
-to ``filename``.
+``column.add_note(…)`` also adds. ``table.found`` maps each recognised column to its header in the file, such as
+``file`` to ``filename``.
 """
 
 import functools
 import os
-import re
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from medvid.cohort.identifiers import is_identifying
-from medvid.cohort.identity import names_patients
 from medvid.cohort.new_data import NewData
 from medvid.evaluation.analysis.shortcuts.columns import MAX_COLUMNS
-from medvid.measuring.names import id_key, normalise_characters
-from medvid.measuring.quantities import find_quantity
 from medvid.media.files import FileVersion
-from medvid.media.formats import strip_media_suffix
-from medvid.settings.parsing import quote_setting
-from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, did_you_mean, join_truncated
 from medvid_core.remarks import Remark
 from medvid_standard.datasets.manifest_parts.events.files import MEDIA_COLUMN
-from medvid_standard.datasets.manifest_parts.labels import make_column_error, split_labels
+from medvid_standard.datasets.manifest_parts.labels import make_column_error
 from medvid_standard.datasets.manifest_parts.listed_videos import list_videos
+from medvid_standard.datasets.manifest_parts.manifest_cells import (
+    complete_files,
+    normalise_ids,
+    normalise_labels,
+    normalise_numbers,
+    normalise_scales,
+)
+from medvid_standard.datasets.manifest_parts.patient_columns import is_trial_arm
 from medvid_standard.datasets.tables import respell_path
 from medvid_standard.tables import Table, TableColumn, column_key, is_table, open_table
-from medvid_standard.tables.columns import format_rows, split_header
-from medvid_standard.tables.numbers import conversion_factor, parse_number_cell
-from medvid_standard.tables.ranges import drop_impossible_values, note_other_scale
-from medvid_standard.tables.spellings import is_placeholder, quote_spellings
+from medvid_standard.tables.columns import format_rows
 from medvid_standard.tables.table import OTHER_SUFFIXES, SUFFIXES
 
 if TYPE_CHECKING:
@@ -70,12 +67,9 @@ KNOWN_COLUMNS = (
 SPLITS = {"train": "train", "training": "train", "test": "test", "testing": "test"}
 SPLITS |= dict.fromkeys(("val", "valid", "validation", "validate", "dev"), "val")
 
-_AMBIGUOUS_ID_COLUMNS = frozenset(("id", "caseid", "case", "casenumber", "caseno", "name", "group"))
-_MAX_TRIAL_ARMS = 4  # a column called "group" with at most this many values may be the arm of a clinical trial
 _TRUE_WORDS = ("1", "x", "y", "yes", "true")
-_NUMBER_SEPARATOR = re.compile(r",? +(?=[\d.])|[x×\\;]")
 
-_CellsByRow = Mapping[int, dict[str, str]]
+_NumberedRow = tuple[int, dict[str, str]]
 
 
 @dataclass(frozen=True)
@@ -137,32 +131,34 @@ def read_rows(path: Path, config: ManifestConfig, annotated: bool = True) -> tup
     table = _open_manifest(path, config, numeric_columns, annotated)
 
     _normalise_paths(table, path, config.progression)
-    _complete_files(table)
+    complete_files(table)
     _normalise_categories(table)
     if annotated:
         _normalise_label_column(table, config)
-    _replace_column(table, "fps", _normalise_scales(table.column("fps"), max_values=1, unit="fps"))
-    _replace_column(table, "spacing_mm", _normalise_scales(table.column("spacing_mm"), max_values=2, unit="mm"))
+    _replace_column(table, "fps", normalise_scales(table.column("fps"), max_values=1, unit="fps"))
+    _replace_column(table, "spacing_mm", normalise_scales(table.column("spacing_mm"), max_values=2, unit="mm"))
     _note_excluded(table)
     for name in numeric_columns:
         if name in table.found:
-            _replace_column(table, name, _normalise_numbers(table, name, is_only_number=len(numeric_columns) == 1))
+            _replace_column(table, name, normalise_numbers(table, name, is_only_number=len(numeric_columns) == 1))
     _propagate_patients([cells for _, cells in table.rows])
     if is_identifying(config.group_column):  # as metadata, its cells are pseudonymised wherever the cases go
         for _, cells in table.rows:
             cells[config.group_column] = cells["group_id"]
 
-    # Evaluation later tests whether the other columns predict the label, which would reveal shortcut learning.
-    num_other_columns = len(table.header) - len(table.found)
-    if annotated and num_other_columns > MAX_COLUMNS:
-        table.notes.append(
-            Remark(
-                "note", f"{path.name}: only the {MAX_COLUMNS} columns with the fewest values are tested as shortcuts"
-            )
-        )
+    if annotated:
+        _note_untested_columns(table, path)
     planned_visits = [(number, cells) for number, cells in table.rows if not cells["file"]]
     clip_rows = _drop_duplicate_rows(table, ["label", *_ID_COLUMNS, "split", *numeric_columns])
     return [_make_row(number, cells) for number, cells in (*clip_rows, *planned_visits)], table
+
+
+def _note_untested_columns(table: Table, path: Path) -> None:
+    """Add a note if there are too many extra columns to test whether each predicts the label (shortcut learning)."""
+    num_extra_columns = len(table.header) - len(table.found)
+    if num_extra_columns > MAX_COLUMNS:
+        text = f"{path.name}: only the {MAX_COLUMNS} columns with the fewest values are tested as shortcuts"
+        table.notes.append(Remark("note", text))
 
 
 def _list_numeric_columns(config: ManifestConfig, annotated: bool) -> list[str]:
@@ -192,7 +188,7 @@ def _normalise_categories(table: Table) -> None:
     """Give each split, patient, study, view and stratum one spelling, and check the case ids."""
     _replace_column(table, "split", _normalise_splits(table.column("split")))
     for name, kind in _ID_COLUMNS.items():
-        _replace_column(table, name, _normalise_ids(table.column(name), kind, dict(table.rows)))
+        _replace_column(table, name, normalise_ids(table.column(name), kind, dict(table.rows)))
     table.column("case_id").check_ids()
     for name in ("view", "stratum"):
         column = table.column(name)
@@ -203,7 +199,7 @@ def _normalise_categories(table: Table) -> None:
 def _normalise_label_column(table: Table, config: ManifestConfig) -> None:
     """Give each class one spelling. The labels also become the strata for splitting, unless any row has a stratum."""
     classes = tuple(config.labels or config.classes)
-    _replace_column(table, "label", _normalise_labels(table.column("label"), classes, config.multilabel))
+    _replace_column(table, "label", normalise_labels(table.column("label"), classes, config.multilabel))
     if not table.column("stratum").texts:
         for _, cells in table.rows:
             cells["stratum"] = cells.get("label", "")
@@ -272,40 +268,6 @@ def _demote_misleading_column(table: Table, name: str) -> None:
         cells[column.name] = cells.pop(name)
 
 
-def _complete_files(table: Table) -> None:
-    """Complete file names that lack the suffix or leading zeros, or differ in case, if exactly one file matches."""
-
-    @functools.cache
-    def index_folder(folder: Path) -> dict[str, set[str]]:
-        """Map each abbreviation of a name to the files that it may mean: "7" → {"007.mp4"}."""
-        names: dict[str, set[str]] = {}
-        with suppress(OSError):
-            for path in folder.iterdir():
-                if is_table(path):
-                    continue
-                for key in (path.name, strip_media_suffix(path)):
-                    names.setdefault(key.casefold(), set()).add(path.name)
-                    if key.isdecimal():  # a spreadsheet turns 007 into 7
-                        names.setdefault(key.lstrip("0") or "0", set()).add(path.name)
-        return names
-
-    completed_rows = []
-    manifest_folder = str(table.path.parent)
-    for number, cells in table.rows:
-        if not os.path.lexists(os.path.join(manifest_folder, cells["file"])):
-            path = Path(cells["file"].replace("\\", "/"))
-            matches = index_folder(table.path.parent / path.parent).get(path.name.casefold(), set())
-            if len(matches) == 1:
-                (file_name,) = matches
-                cells["file"] = path.with_name(file_name).as_posix()
-                completed_rows.append(number)
-    if completed_rows:
-        table.column("file").add_note(
-            f"in {format_rows(completed_rows)} the only file with that name, apart from extension, case and leading "
-            "zeros, was taken"
-        )
-
-
 def _replace_column(table: Table, name: str, texts: Mapping[int, str]) -> None:
     """Replace the cells of a column by new texts, given by row number. The other cells become empty."""
     for number, cells in table.rows:
@@ -322,98 +284,6 @@ def _normalise_splits(column: TableColumn) -> dict[int, str]:
                 f"{did_you_mean(text.lower(), SPLITS.values())}"
             )
     return {number: SPLITS[text.lower()] for number, text in column.texts.items()}
-
-
-def _normalise_ids(column: TableColumn, kind: str, cells_by_row: _CellsByRow) -> dict[int, str]:
-    """Return the id of each row in a canonical spelling. Raises if two spellings of one id are in different splits."""
-    ids = column.ids(kind)
-    first_row_by_id: dict[str, int] = {}
-    for number, canonical_id in ids.items():
-        if not (split := cells_by_row[number].get("split")):
-            continue
-        first_row = first_row_by_id.setdefault(canonical_id, number)
-        first_split = cells_by_row[first_row]["split"]
-        first_spelling = column.texts[first_row]
-        spelling = column.texts[number]
-        if first_split != split and first_spelling != spelling:
-            raise DataError(
-                f"{column.format_location(number)}: "
-                f"{quote_spellings((first_spelling, spelling))} look like one {kind}, but are in {first_split} "
-                f"(row {first_row}) and {split}. Put both in one split, "
-                "or give them ids that differ in more than case and zeros."
-            )
-    return ids
-
-
-def _normalise_labels(column: TableColumn, classes: Sequence[str], multilabel: bool) -> dict[int, str]:
-    """Return the canonical class name of each row, or its sorted labels joined by ``|``."""
-    labels_by_row = {number: split_labels(text) if multilabel else [text] for number, text in column.texts.items()}
-    all_labels = [label for row_labels in labels_by_row.values() for label in row_labels]
-    canonical = column.classes(classes, "labels", all_labels)
-    labels = {}
-    for number, row_labels in labels_by_row.items():
-        names = sorted({canonical[label] for label in row_labels})
-        if all(names):
-            labels[number] = "|".join(names) or "|"  # a bar alone: none applies
-    return labels
-
-
-def _normalise_numbers(table: Table, name: str, is_only_number: bool) -> dict[int, str]:
-    """Return the cells of a numeric column in a form that `float` can parse.
-
-    Units may be in a column ``<name>_unit`` or, if this is the only numeric column, in a column ``unit``.
-    """
-    column = table.column(name)
-    candidates = (f"{name}_unit".lower(), "unit" if is_only_number else "")
-    unit_columns = [candidate for candidate in candidates if candidate in table.rows[0][1]]
-    known_quantity = find_quantity(name) or find_quantity(column.name)
-    units = {}
-    if unit_columns:
-        units = {number: text.lower() for number, text in table.column(unit_columns[0]).texts.items()}
-    if unit_columns == ["unit"]:  # it may also mean a hospital ward
-        units = {number: unit for number, unit in units.items() if known_quantity and unit in known_quantity.sizes}
-    texts = {}
-    for number, value in drop_impossible_values(column, column.numbers(), known_quantity, units).items():
-        text = column.texts[number]
-        texts[number] = text if text.isascii() and text.isdecimal() else repr(value)
-    return texts
-
-
-def _normalise_scales(column: TableColumn, max_values: int, unit: str) -> dict[int, str]:
-    """Return frame rates or pixel sizes, converted to ``unit``, as numbers separated by spaces."""
-    header_unit = split_header(column.name)[1] or unit
-    values_by_row = {
-        row: _parse_positive_numbers(text, max_values, unit, header_unit, column.format_location(row))
-        for row, text in column.texts.items()
-    }
-    note_other_scale(column, {row: values[0] for row, values in values_by_row.items() if values})
-    return {row: " ".join(map(repr, values)) for row, values in values_by_row.items()}
-
-
-def _parse_positive_numbers(text: str, max_values: int, unit: str, header_unit: str, location: str) -> list[float]:
-    r"""Read up to ``max_values`` positive numbers, as in ``0.3``, ``0,3 x 0,4 mm``, ``[0.3, 0.4]`` or ``0.3\0.4``.
-
-    They are converted to ``unit`` from the unit in the cell or, without one, from ``header_unit``.
-    """
-    if header_unit == "fps" and (ratio := re.fullmatch(r"([1-9]\d{0,8})/([1-9]\d{0,8})", text)):
-        return [int(ratio[1]) / int(ratio[2])]  # such as 30000/1001, as ffprobe prints a rate
-    plain_text = normalise_characters(text).lower().strip("[]()")
-    tokens = [] if is_placeholder(text) else _NUMBER_SEPARATOR.split(plain_text)
-    numbers = [parse_number_cell(token.strip()) for token in tokens if token.strip()]
-    readable_numbers = [number for number in numbers if number]
-    cell_unit = next((number.unit for number in readable_numbers if number.unit), header_unit)
-    if (scale := conversion_factor(cell_unit, unit)) is None:
-        raise DataError(f"{location}: the unit of {text[:60]!r} is {cell_unit}. Write it in {unit}.")
-    values = [number.value for number in readable_numbers]
-    # In a frame rate, 1,000 may be one or a thousand.
-    is_ambiguous = unit == "fps" and any(
-        number.is_ambiguous and number.decimal_mark == "," for number in readable_numbers
-    )
-    if is_ambiguous or len(values) != len(numbers) or len(values) > max_values or min(values, default=1) <= 0:
-        raise DataError(
-            f"{location}: {text[:60]!r} is not {'one number' if max_values == 1 else 'one or two numbers'} above 0."
-        )
-    return [value * scale for value in values]
 
 
 def _note_excluded(table: Table) -> None:
@@ -440,13 +310,13 @@ def _propagate_patients(rows: Sequence[dict[str, str]]) -> None:
             (cells["group_id"],) = study_patients
 
 
-def _drop_duplicate_rows(table: Table, checked_columns: Sequence[str]) -> list[tuple[int, dict[str, str]]]:
+def _drop_duplicate_rows(table: Table, checked_columns: Sequence[str]) -> list[_NumberedRow]:
     """Return the rows without duplicates. One file may be several cases if they have different case ids.
 
     Such cases get a warning if they differ in one of the ``checked_columns``.
     """
-    first_row_by_case: dict[tuple[str, str], tuple[int, dict[str, str]]] = {}
-    first_row_by_file: dict[str, tuple[int, dict[str, str]]] = {}
+    first_row_by_case: dict[tuple[str, str], _NumberedRow] = {}
+    first_row_by_file: dict[str, _NumberedRow] = {}
     duplicate_rows = []
     contradictions = []
     for number, cells in table.rows:
@@ -457,13 +327,7 @@ def _drop_duplicate_rows(table: Table, checked_columns: Sequence[str]) -> list[t
         file_row, file_cells = first_row_by_file.setdefault(file, (number, cells))
         is_duplicate = case_row != number
         if is_duplicate:
-            differing = [name for name in table.found if name != "file" and case_cells.get(name) != cells.get(name)]
-            if differing:
-                headers = [table.found[name] for name in differing]
-                raise DataError(
-                    f"{table.path}: rows {case_row} and {number} name the same file but differ in "
-                    f"{join_truncated(headers)}. Remove one, or give each a case_id if both are meant."
-                )
+            _require_same_cells(table, (case_row, case_cells), (number, cells))
             duplicate_rows.append(number)
         elif differing := [name for name in checked_columns if _contradict(file_cells.get(name), cells.get(name))]:
             contradictions.append(f"rows {file_row} and {number} ({table.found[differing[0]]})")
@@ -476,73 +340,18 @@ def _drop_duplicate_rows(table: Table, checked_columns: Sequence[str]) -> list[t
     return list(first_row_by_case.values())
 
 
+def _require_same_cells(table: Table, first: _NumberedRow, repeat: _NumberedRow) -> None:
+    """Raise `DataError` if two rows of one case differ in a recognised column."""
+    first_number, first_cells = first
+    number, cells = repeat
+    differing = [name for name in table.found if name != "file" and first_cells.get(name) != cells.get(name)]
+    if differing:
+        headers = [table.found[name] for name in differing]
+        raise DataError(
+            f"{table.path}: rows {first_number} and {number} name the same file but differ in "
+            f"{join_truncated(headers)}. Remove one, or give each a case_id if both are meant."
+        )
+
+
 def _contradict(first_cell: str | None, second_cell: str | None) -> bool:
     return bool(first_cell and second_cell) and first_cell != second_cell
-
-
-def is_trial_arm(table: Table) -> bool:
-    """Return whether the column ``group_id`` seems to hold the arms of a trial instead of patients.
-
-    It does if it has only a few values, and either a patient column has more, or it just repeats the label.
-    """
-    group_by_row = table.column("group_id").texts
-    label_by_row = table.column("label").texts
-    num_groups = len(set(group_by_row.values()))
-    if num_groups > _MAX_TRIAL_ARMS:
-        return False
-    patient_columns = (table.column(header) for header in table.header if names_patients(header))
-    if any(len(set(column.texts.values())) > num_groups for column in patient_columns):
-        return True
-    group_label_pairs = {(group, label_by_row.get(number)) for number, group in group_by_row.items()}
-    num_labels = len({label for _, label in group_label_pairs if label})
-    repeats_label = len(group_label_pairs) == num_groups == num_labels
-    return repeats_label and len(group_by_row) > 2 * num_groups
-
-
-def check_patient_ids(table: Table, cases: Sequence[Case]) -> list[str]:
-    """Return warnings if clips of one patient may count as different patients, and so leak between splits."""
-    notes = []
-    patient_ids = set(table.column("group_id").texts.values())
-    # A clip without a patient has its own case id as its group_id.
-    unassigned = [case.case_id for case in cases if case.group_id == case.case_id and case.group_id not in patient_ids]
-    if patient_ids and unassigned:
-        header = table.found["group_id"]  # NA may be a gap, but also somebody's initials
-        notes.append(
-            f"{header} is empty or NA for {len(unassigned)} case(s), each of which counts as a separate patient: "
-            f"{join_truncated(unassigned)}"
-        )
-    if not patient_ids:
-        notes += _check_other_id_columns(table.header, cases)
-    return notes
-
-
-def _check_other_id_columns(headers: Sequence[str], cases: Sequence[Case]) -> list[str]:
-    """For a manifest without ``group_id``, return a warning about the first suspicious column, if there is one.
-
-    That is a patient column with gaps, or a column such as ``id`` in which clips of different patients share a value.
-    """
-    has_one_clip_per_patient = len({case.group_id for case in cases}) == len(cases)
-    for header in headers:
-        if names_patients(header):
-            has_gaps = 0 < len(_list_filled_cells(cases, header)) < len(cases)
-            if has_one_clip_per_patient and has_gaps:
-                return [
-                    f"{header} is empty for some clips, each of which counts as a patient. If an empty cell means the "
-                    "patient above, fill it in"
-                ]
-        elif column_key(header) in _AMBIGUOUS_ID_COLUMNS:
-            id_patient_pairs = {(id_key(text), patient) for text, patient in _list_filled_cells(cases, header)}
-            num_ids = len({identifier for identifier, _ in id_patient_pairs})
-            may_be_trial_arm = column_key(header) == "group" and num_ids <= _MAX_TRIAL_ARMS
-            if num_ids < len(id_patient_pairs) and not may_be_trial_arm:
-                return [
-                    f"clips with the same {header} count as different patients: the result may be too optimistic. "
-                    f"Keep them together with {quote_setting('dataset.group_column', header)}"
-                ]
-    return []
-
-
-def _list_filled_cells(cases: Sequence[Case], header: str) -> list[tuple[str, str]]:
-    """Return (cell, patient) for each case that has a value in a metadata column."""
-    cells = ((case.metadata.get(header, ""), case.group_id) for case in cases)
-    return [(text, patient) for text, patient in cells if text and not is_placeholder(text)]

@@ -15,7 +15,7 @@ Functions with a parameter ``notes`` append warnings for the user to that list. 
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
@@ -193,17 +193,24 @@ def _read_positions(table: Table, min_likelihood: float, notes: list[Note]) -> d
             notes.append(f"points with a likelihood below {min_likelihood:g} are excluded (dataset.min_likelihood)")
         else:
             positions[row] = x, y
-
-    are_percentages = max(likelihoods.values(), default=0) > 50
-    low_likelihood = 50 if are_percentages else 0.5
-    if not min_likelihood and any(likelihoods[row] < low_likelihood for row in positions if row in likelihoods):
-        header = table.found.get("likelihood") or table.found.get("visibility", "likelihood")
-        notes.append(
-            f"points with a low likelihood (column {header}) are used like all others: to exclude them, add "
-            f"dataset.min_likelihood={low_likelihood:g}"
-        )
+    if not min_likelihood:
+        notes += _describe_low_likelihoods(table, likelihoods, positions)
     notes[:] = dict.fromkeys(notes)  # keep each warning once, however many rows caused it
     return positions
+
+
+def _describe_low_likelihoods(table: Table, likelihoods: Mapping[int, float], used_rows: Collection[int]) -> list[str]:
+    """Return a warning if any point is used although its likelihood is below one half, or 50 percent."""
+    are_percentages = max(likelihoods.values(), default=0) > 50
+    low_likelihood = 50 if are_percentages else 0.5
+    if not any(likelihoods[row] < low_likelihood for row in used_rows if row in likelihoods):
+        return []
+    header = table.found.get("likelihood") or table.found.get("visibility", "likelihood")
+    warning = (
+        f"points with a low likelihood (column {header}) are used like all others: to exclude them, add "
+        f"dataset.min_likelihood={low_likelihood:g}"
+    )
+    return [warning]
 
 
 def _is_placeholder(x: float, y: float, *, is_flagged_visible: bool) -> bool:

@@ -7,12 +7,12 @@ Several rows of a manifest may refer to one table of events or keypoints, whose 
     b,0.0,2.5,suture
 
 `match_videos` matches such names loosely: here to the manifest's clips/a.mp4 and clips/b.mp4. `read_table` then yields
-the events of each video as a `EventTrack`, a list of labelled time spans.
+the events of each video as an `EventTrack`, a list of labelled time spans.
 
 The event logger BORIS adds three terms: an *observer* is an annotator, a *subject* is whose behaviour is annotated, and
 an *observation* is one annotation session, which may play several videos in a row.
 
-Warnings for the user are added to ``video.notes`` or, with ``column.note(…)``, to the table's notes.
+Warnings for the user are added to ``video.notes`` or, with ``column.add_note(…)``, to the table's notes.
 """
 
 import math
@@ -26,16 +26,20 @@ from medvid.settings.parsing import quote_setting
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note
+from medvid_standard.datasets.manifest_parts.events.boris_timeline import (
+    compare_recordings,
+    cut_track,
+    lay_out_playlist,
+    read_player_values,
+)
 from medvid_standard.datasets.manifest_parts.events.files import group_rows
-from medvid_standard.datasets.manifest_parts.events.marks import MAX_OVERRUN_S, UNKNOWN, EventTrack, list_times
+from medvid_standard.datasets.manifest_parts.events.marks import UNKNOWN, EventTrack
 from medvid_standard.datasets.manifest_parts.events.spans import Span, is_image_name
 from medvid_standard.datasets.manifest_parts.events.table_formats import TimeTable, list_other_columns, read_tracks
 from medvid_standard.datasets.manifest_parts.labels import LabelConfig
-from medvid_standard.tables import Table
+from medvid_standard.tables import Table, TableColumn
 from medvid_standard.tables.columns import format_rows
 from medvid_standard.tables.numbers import parse_number_cell
-
-_RELATIVE_TOLERANCE = 0.01  # of a duration or frame rate
 
 
 @dataclass(eq=False)
@@ -163,35 +167,43 @@ def match_videos(table: Table, videos: Sequence[ManifestVideo]) -> dict[str, lis
     finder = FileFinder(by_file)
     _replace_image_names(table, by_file)
     table_by_name = group_rows(table, "video")
-    column = table.column("video")
     videos_by_name = {name: by_id.get(name) or by_file.get(finder.find(name, table.path), []) for name in table_by_name}
 
     has_match = any(videos_by_name.values())
     names_several_videos = len(table_by_name.keys() - {""}) > 1
     applies_to_all = not names_several_videos and (len(videos) == 1 or not has_match)
-    if applies_to_all:
-        if column.texts and not has_match:
-            column.add_note("it names another video than the manifest does: check that the two belong together")
-        elif len(by_file) > 1 and table.rows and not column.texts:
-            _reject_misnamed_video_column(table, finder)
-            column.add_note("it is missing or empty, so every row labels all the videos that name this table")
-        return {name: list(videos) for name in table_by_name}
+    column = table.column("video")
+    if not applies_to_all:
+        if "" in table_by_name:
+            first_unnamed_row, _ = table_by_name[""].rows[0]
+            raise DataError(f"{column.format_location(first_unnamed_row)}: name the video of this row.")
+        _report_unmatched_rows(column, videos_by_name, len(videos))
+        return videos_by_name
+    if column.texts and not has_match:
+        column.add_note("it names another video than the manifest does: check that the two belong together")
+    elif len(by_file) > 1 and table.rows and not column.texts:
+        _reject_misnamed_video_column(table, finder)
+        column.add_note("it is missing or empty, so every row labels all the videos that name this table")
+    return {name: list(videos) for name in table_by_name}
 
-    if "" in table_by_name:
-        first_unnamed_row, _ = table_by_name[""].rows[0]
-        raise DataError(f"{column.format_location(first_unnamed_row)}: name the video of this row.")
-    if unmatched_rows := [row for row, name in column.texts.items() if not videos_by_name[name]]:
-        matched_videos = {video for matches in videos_by_name.values() for video in matches}
-        if len(matched_videos) < len(videos):
-            raise DataError(
-                f"{column.format_location(unmatched_rows[0])}: the table names several clips, and "
-                f"{column.texts[unmatched_rows[0]]!r} is none of the usable videos that name the table in the "
-                "manifest. Correct the name, or remove its rows."
-            )
-        column.add_note(
-            f"rows whose video is unusable or does not name this table are excluded: {format_rows(unmatched_rows)}"
+
+def _report_unmatched_rows(
+    column: TableColumn, videos_by_name: Mapping[str, Sequence[ManifestVideo]], num_videos: int
+) -> None:
+    """Warn of rows that name an unknown video. If some video has no rows, a misspelling is likely, so raise instead."""
+    unmatched_rows = [row for row, name in column.texts.items() if not videos_by_name[name]]
+    if not unmatched_rows:
+        return
+    matched_videos = {video for matches in videos_by_name.values() for video in matches}
+    if len(matched_videos) < num_videos:
+        raise DataError(
+            f"{column.format_location(unmatched_rows[0])}: the table names several clips, and "
+            f"{column.texts[unmatched_rows[0]]!r} is none of the usable videos that name the table in the "
+            "manifest. Correct the name, or remove its rows."
         )
-    return videos_by_name
+    column.add_note(
+        f"rows whose video is unusable or does not name this table are excluded: {format_rows(unmatched_rows)}"
+    )
 
 
 def _reject_misnamed_video_column(table: Table, finder: FileFinder) -> None:
@@ -223,93 +235,32 @@ def _replace_image_names(table: Table, files: Collection[str]) -> None:
 def _read_observation(
     table: TimeTable, videos_by_name: Mapping[str, Sequence[ManifestVideo]], subjects: Collection[str]
 ) -> Iterator[tuple[ManifestVideo, EventTrack]]:
-    """Yield the tracks of one observation, which is a coding session of the tool BORIS.
-
-    If BORIS played several videos in a row, its times run on through all of them, and are converted here.
-    """
+    """Yield the tracks of the rows of one observation. A table without observations counts as one."""
     table_by_name = group_rows(table, "video")
-    stated_durations = _read_player_values(table, "media duration")
+    clip_by_name = {name: videos_by_name[name][0].clip for name in table_by_name if videos_by_name[name]}
+    stated_durations = read_player_values(table, "media duration")
     has_several_videos = len(table_by_name) > 1 or len(stated_durations) > 1
     is_playlist = "observation id" in table.found and bool(stated_durations) and has_several_videos
-    has_match = any(videos_by_name[name] for name in table_by_name)
-    intervals = _lay_out_playlist(table_by_name, videos_by_name, stated_durations) if is_playlist and has_match else {}
+    intervals = lay_out_playlist(table_by_name, clip_by_name, stated_durations) if is_playlist and clip_by_name else {}
     for name, video_table in table_by_name.items():
         for video in videos_by_name[name]:
-            if not intervals:
-                _compare_recordings(video_table, video)
-            offset_s = sum(_read_player_values(video_table, "time offset"))
-            start_s, end_s = intervals.get(name, (0.0, math.inf))
-            # In a playlist, an event may run on from one video into the next, so all rows are read and then cropped.
-            subject_table = select_rows(table if intervals else video_table, "subjects", subjects)
-            for track in read_tracks(subject_table, video.clip, video.notes):
-                if offset_s and any(isinstance(span.start, float) and span.start < offset_s for span in track.spans):
-                    video.notes.append("what is marked before the time offset lies outside the video, and is excluded")
-                if offset_s or intervals:
-                    yield video, _cut_track(track, offset_s + start_s, offset_s + end_s)
-                else:
-                    yield video, track
+            if is_playlist:
+                rows = table  # an event may run on from one video into the next, so all rows are read and then cropped
+            else:
+                rows = video_table
+                video.notes += compare_recordings(video_table, video.clip)
+            offset_s = sum(read_player_values(video_table, "time offset"))
+            for track in read_tracks(select_rows(rows, "subjects", subjects), video.clip, video.notes):
+                yield video, _shift_to_video(track, video, offset_s, intervals.get(name))
 
 
-def _read_player_values(table: Table, column: str) -> list[float]:
-    """Return the numbers in the first cell of a column, one for each video of BORIS's first player.
-
-    BORIS separates players by a bar, and videos by a semicolon: ``10;20|30`` gives [10, 20].
-    """
-    _, first_cells = table.rows[0]
-    first_player, _, _ = first_cells.get(column, "").partition("|")
-    return [number.value for text in first_player.split(";") if (number := parse_number_cell(text))]
-
-
-def _compare_recordings(table: Table, video: ManifestVideo) -> None:
-    """Warn if the table gives another duration or frame rate than the video has."""
-    if not (fps := video.clip.fps):
-        return
-    for column, actual, margin in (("media duration", video.clip.frames / fps, MAX_OVERRUN_S), ("fps", fps, 0.0)):
-        tolerance = margin + _RELATIVE_TOLERANCE * actual
-        if any(abs(stated - actual) > tolerance for stated in _read_player_values(table, column)):
-            video.notes.append(
-                f"the labels were made on a recording of another length or frame rate, according to their column "
-                f"{table.found[column]}: check that they belong to this video"
-            )
-
-
-def _lay_out_playlist(
-    table_by_name: Mapping[str, Table],
-    videos_by_name: Mapping[str, Sequence[ManifestVideo]],
-    stated_durations: Sequence[float],
-) -> dict[str, tuple[float, float]]:
-    """Return when each video begins and ends on the clock of its observation, in seconds.
-
-    Videos of 10 s and 20 s get (0, 10) and (10, inf). They are ordered by the time of their first event.
-    """
-    table = next(iter(table_by_name.values()))
-    time_column = "start" if "start" in table.found else "time"
-    names = sorted(table_by_name, key=lambda name: _read_player_values(table_by_name[name], time_column))
-    first_row, _ = table.rows[0]
-    location = f"{table.path}, row {first_row}"
-    durations = []
-    for name in names:
-        if videos_by_name[name]:
-            _, duration = list_times(videos_by_name[name][0].clip, location)
-            durations.append(duration)
-    excess_per_video = (sum(durations) - sum(stated_durations)) / len(names)  # BORIS may not count the last frame
-    if len(durations) < len(names) or abs(excess_per_video) > MAX_OVERRUN_S:
-        raise DataError(
-            f"{location}: the times of this observation run through several videos, {sum(stated_durations):g} s in "
-            f"all, but those with marks last {sum(durations):g} s. List all of them, or make an observation for each "
-            "video."
-        )
-    starts = [sum(durations[:index]) - index * excess_per_video for index in range(len(names))]
-    ends = [*starts[1:], math.inf]
-    return {name: (start, end) for name, start, end in zip(names, starts, ends, strict=True)}
-
-
-def _cut_track(track: EventTrack, start: float, end: float) -> EventTrack:
-    """Return the track cropped to an interval in seconds, with times relative to its start."""
-    spans = []
-    for span in track.spans:
-        if not isinstance(span.start, float) or not isinstance(span.end, float):  # only floats are seconds
-            spans.append(span)
-        elif start <= span.start < end or span.start < start < span.end:
-            spans.append(span._replace(start=max(span.start, start) - start, end=min(span.end, end) - start))
-    return track._replace(spans=spans)
+def _shift_to_video(
+    track: EventTrack, video: ManifestVideo, offset_s: float, interval_s: tuple[float, float] | None
+) -> EventTrack:
+    """Return a track on a video's own timeline, given BORIS's time offset and the video's interval in a playlist."""
+    if not offset_s and interval_s is None:
+        return track
+    if offset_s and any(isinstance(span.start, float) and span.start < offset_s for span in track.spans):
+        video.notes.append("what is marked before the time offset lies outside the video, and is excluded")
+    start_s, end_s = interval_s or (0.0, math.inf)
+    return cut_track(track, offset_s + start_s, offset_s + end_s)

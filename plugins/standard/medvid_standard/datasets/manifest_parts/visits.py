@@ -16,14 +16,12 @@ Terms:
 - An *examination* is one or more visits that are only hours apart. Its measurement is forecast once.
 - A *series* is what is followed over time: a patient or, with ``dataset.series_column``, one eye or lesion of theirs.
 
-Throughout, ``target`` is the name of the measurement, and ``column`` is the manifest's ``visit_time``, whose method
-``note`` collects warnings for the user.
+Throughout, ``target`` is the name of the measurement, and ``column`` is the manifest's ``visit_time``, which collects
+warnings for the user.
 """
 
-import itertools
-import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
@@ -33,26 +31,28 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.manifest_parts.visit_times import YEAR_S, read_horizon, read_visit_seconds
+from medvid_standard.datasets.manifest_parts.examinations import (
+    TimedClip,
+    Visit,
+    check_gaps,
+    detect_hourly_changes,
+    group_examinations,
+)
+from medvid_standard.datasets.manifest_parts.visit_times import read_horizon, read_visit_seconds
 from medvid_standard.formats.joined import join
 from medvid_standard.tables import TableColumn
-from medvid_standard.tables.columns import format_rows
 
 _NO_HORIZON_NOTE = (
     "to forecast a visit that has not happened, add dataset.horizon=6months or a date, or a row with only its "
     "group_id and visit_time"
 )
-_MAX_EXAMINATION_S = DAY_S / 2
-_LONG_GAP_S = 15 * YEAR_S  # a longer gap between visits gets a warning
-_MAX_GAP_S = 40 * YEAR_S  # a longer one is an error
 
 
-class _TimedClip(NamedTuple):
-    """A clip with its visit time in seconds and the number of its row in the manifest."""
+class _Forecasts(NamedTuple):
+    """The cases of one series by id, and the reason for each case that cannot be made."""
 
-    time_s: float
-    row: int
-    clip: Case
+    cases: dict[str, Case]
+    skipped: dict[str, str]
 
 
 class _Timing(NamedTuple):
@@ -60,21 +60,6 @@ class _Timing(NamedTuple):
 
     fps: float | None
     times_s: tuple[float, ...]
-
-
-@dataclass(frozen=True)
-class Visit:
-    """One visit of a patient.
-
-    Attributes:
-        time_s: time in seconds from an arbitrary start.
-        clips: its recordings, in the order of their times, then of the table.
-        value: the measured number; None if unknown.
-    """
-
-    time_s: float
-    clips: tuple[Case, ...]
-    value: float | None
 
 
 @dataclass(frozen=True)
@@ -132,51 +117,54 @@ def list_histories(
         )
     clips_by_series = _group_by_series(clips, rows, seconds, listing)
     for timed_clips in clips_by_series.values():
-        _check_gaps(timed_clips, column)
-    is_hourly = _is_hourly(clips_by_series, target, column)
+        check_gaps(timed_clips, column)
+    is_hourly = detect_hourly_changes(clips_by_series, target, column)
     horizon = read_horizon(forecast_times.horizon, column) if forecast_times and forecast_times.horizon else None
 
     cases: list[Case] = []
     single_visit_series = []
     for series, timed_clips in clips_by_series.items():
-        examinations = _group_examinations(timed_clips, target, is_hourly, column)
-        # Each case id maps to its case, or to a text with the reason why it is skipped.
-        forecasts = {} if horizon else _list_past_forecasts(series, examinations, target)
+        examinations = group_examinations(timed_clips, target, is_hourly, column)
+        forecasts = _Forecasts({}, {}) if horizon else _list_past_forecasts(series, examinations, target)
         if forecast_times:
             patient = timed_clips[0].clip.group_id
             planned_rows = [row for name in {series, patient} for row in forecast_times.planned_rows.get(name, ())]
             planned_s = [seconds[row] for row in planned_rows if row in seconds]
+            future = _list_future_forecasts(series, examinations, target, planned_s, horizon)
             # Past visits that cannot be forecast are not worth reporting in a prediction.
-            forecasts = {name: case for name, case in forecasts.items() if isinstance(case, Case)}
-            forecasts |= _list_future_forecasts(series, examinations, target, planned_s, horizon)
-        if not forecasts:
+            forecasts = _Forecasts(forecasts.cases | future.cases, future.skipped)
+        if not forecasts.cases and not forecasts.skipped:
             single_visit_series.append(series)
-        cases += [case for case in forecasts.values() if isinstance(case, Case)]
-        listing.skipped |= {name: reason for name, reason in forecasts.items() if isinstance(reason, str)}
+        cases += forecasts.cases.values()
+        listing.skipped |= forecasts.skipped
 
-    if not cases:
-        listing.skipped |= dict.fromkeys(single_visit_series, "the patient (group_id) has only one visit")
     has_future_forecast = any(not case.targets for case in cases)
     if forecast_times and not has_future_forecast:
         listing.inform(_NO_HORIZON_NOTE)
-    if cases and single_visit_series:
-        count = len(single_visit_series)
-        listing.inform(
-            f"there is no later visit to forecast for {count} of the series: {join_truncated(single_visit_series)}"
-        )
+    _report_single_visits(single_visit_series, listing, has_cases=bool(cases))
     return cases
+
+
+def _report_single_visits(series_names: Sequence[str], listing: Listing, *, has_cases: bool) -> None:
+    """Mention the series with only one visit. If there is no case at all, they are recorded as the reason."""
+    if not has_cases:
+        listing.skipped |= dict.fromkeys(series_names, "the patient (group_id) has only one visit")
+    elif series_names:
+        listing.inform(
+            f"there is no later visit to forecast for {len(series_names)} of the series: {join_truncated(series_names)}"
+        )
 
 
 def _group_by_series(
     clips: Sequence[Case], row_by_case: Mapping[str, int], seconds_by_row: Mapping[int, float], listing: Listing
-) -> dict[str, list[_TimedClip]]:
+) -> dict[str, list[TimedClip]]:
     """Return the clips of each series, the oldest first. Those without a time are recorded in ``listing.skipped``."""
-    clips_by_series: dict[str, list[_TimedClip]] = {}
+    clips_by_series: dict[str, list[TimedClip]] = {}
     for clip in clips:
         row = row_by_case[clip.case_id]
         if row in seconds_by_row:
             series = name_series(clip.group_id, clip.metadata.get(SERIES, ""))
-            clips_by_series.setdefault(series, []).append(_TimedClip(seconds_by_row[row], row, clip))
+            clips_by_series.setdefault(series, []).append(TimedClip(seconds_by_row[row], row, clip))
         else:
             listing.skipped[clip.case_id] = "it has no visit_time"
     for timed_clips in clips_by_series.values():
@@ -184,18 +172,19 @@ def _group_by_series(
     return clips_by_series
 
 
-def _list_past_forecasts(series: str, examinations: Sequence[Sequence[Visit]], target: str) -> dict[str, Case | str]:
-    """Return by id the case of each examination but the first, or the reason why it has none."""
-    forecasts: dict[str, Case | str] = {}
+def _list_past_forecasts(series: str, examinations: Sequence[Sequence[Visit]], target: str) -> _Forecasts:
+    """Return a case for each examination but the first, if it and an earlier one have a measurement."""
+    forecasts = _Forecasts({}, {})
     past_visits = list(examinations[0])
     for visits in examinations[1:]:
         name = f"{series}/visit-{len(past_visits) + 1}"
-        if (next_value := next((visit.value for visit in visits if visit.value is not None), None)) is None:
-            forecasts[name] = f"the visit has no {target} to forecast"
+        next_value = next((visit.value for visit in visits if visit.value is not None), None)
+        if next_value is None:
+            forecasts.skipped[name] = f"the visit has no {target} to forecast"
         elif all(visit.value is None for visit in past_visits):
-            forecasts[name] = f"no {target} is known for any earlier visit"
+            forecasts.skipped[name] = f"no {target} is known for any earlier visit"
         else:
-            forecasts[name] = _make_history_case(name, past_visits, visits[0].time_s, next_value, target)
+            forecasts.cases[name] = _make_history_case(name, past_visits, visits[0].time_s, next_value, target)
         past_visits += visits
     return forecasts
 
@@ -206,16 +195,16 @@ def _list_future_forecasts(
     target: str,
     planned_s: Sequence[float],
     horizon: tuple[float, bool] | None,
-) -> dict[str, Case | str]:
-    """Return by id a case, or the reason for none, for each time after the last measurement.
+) -> _Forecasts:
+    """Return a case without a target for each time after the last measurement.
 
-    These times are the planned visits, later examinations without a measurement, and the horizon, which is given as
-    `read_horizon` returns it.
+    These times are the planned visits, later examinations without a measurement, and the horizon, which is a pair:
+    seconds, and whether these are a date instead of a duration.
     """
     visits = [visit for examination in examinations for visit in examination]
     last_s = max((visit.time_s for visit in visits if visit.value is not None), default=None)
     if last_s is None:
-        return {series: f"no {target} is known for any visit"}
+        return _Forecasts({}, {series: f"no {target} is known for any visit"})
     unmeasured_s = [examination[0].time_s for examination in examinations if examination[0].time_s > last_s]
     times_s = [*planned_s, *unmeasured_s]
     if horizon:
@@ -225,107 +214,17 @@ def _list_future_forecasts(
         is_too_early = horizon_time_s <= last_s
     else:
         is_too_early = bool(times_s) and max(times_s) <= last_s
-    forecasts: dict[str, Case | str] = {}
+    forecasts = _Forecasts({}, {})
     if is_too_early:
-        forecasts[series] = f"a planned visit or dataset.horizon is not after the last {target}: name a later date"
+        forecasts.skipped[series] = (
+            f"a planned visit or dataset.horizon is not after the last {target}: name a later date"
+        )
     for time_s in sorted(times_s):
         if time_s > last_s:  # earlier times are missed appointments
             name = f"{series}/in-{(time_s - last_s) / DAY_S:g}-days"
             past = [visit for visit in visits if visit.time_s < time_s]
-            forecasts[name] = _make_history_case(name, past, time_s, None, target)
+            forecasts.cases[name] = _make_history_case(name, past, time_s, None, target)
     return forecasts
-
-
-def _check_gaps(timed_clips: Sequence[_TimedClip], column: TableColumn) -> None:
-    """Reject visits that are decades apart: one is a placeholder such as 1900-01-01, or in another format."""
-    for earlier, later in itertools.pairwise(timed_clips):
-        gap_s = later.time_s - earlier.time_s
-        if gap_s > _LONG_GAP_S:
-            text = (
-                f"a patient's visits in {format_rows((earlier.row, later.row))} are {gap_s / YEAR_S:.0f} years "
-                "apart: if one is a placeholder for an unknown date, empty it, and write all in one form, "
-                "with the full year"
-            )
-            if gap_s > _MAX_GAP_S:
-                raise DataError(f"{column.table}, column {column.name}: {text}.")
-            column.add_note(text)
-
-
-def _collect_values(timed_clips: Sequence[_TimedClip], target: str) -> set[float]:
-    """Return the distinct values measured in these clips."""
-    values = (timed_clip.clip.targets.get(target) for timed_clip in timed_clips)
-    return {value for value in values if isinstance(value, float)}
-
-
-def _find_examination_starts(timed_clips: Sequence[_TimedClip]) -> dict[float, float]:
-    """Map each visit time to the start of its examination, which lasts 12 hours, or 24 if only the day is given."""
-    starts = {}
-    start_s = -math.inf
-    end_s = -math.inf
-    for timed_clip in timed_clips:
-        time_s = timed_clip.time_s
-        if time_s >= end_s:
-            has_time_of_day = time_s % DAY_S != 0
-            start_s = time_s
-            end_s = time_s + (_MAX_EXAMINATION_S if has_time_of_day else DAY_S)
-        starts[time_s] = start_s
-    return starts
-
-
-def _is_hourly(clips_by_series: Mapping[str, Sequence[_TimedClip]], target: str, column: TableColumn) -> bool:
-    """Return whether the measurement changes within hours for any patient, as in intensive care, and warn if so."""
-    for timed_clips in clips_by_series.values():
-        starts = _find_examination_starts(timed_clips)
-        measured_clips = [timed_clip for timed_clip in timed_clips if _collect_values([timed_clip], target)]
-        for earlier, later in itertools.pairwise(measured_clips):
-            are_hours_apart = starts[later.time_s] <= earlier.time_s < later.time_s
-            if are_hours_apart and len(_collect_values([earlier, later], target)) > 1:
-                column.add_note(
-                    f"{format_rows((earlier.row, later.row))} are only hours apart but differ in {target}, "
-                    "so each time of day counts as a visit. If such clips are of one examination, "
-                    "its measurement would be forecast from itself: give them one date and one value"
-                )
-                return True
-    return False
-
-
-def _group_examinations(
-    timed_clips: Sequence[_TimedClip], target: str, is_hourly: bool, column: TableColumn
-) -> list[list[Visit]]:
-    """Return the visits of a series, grouped by examination. With ``is_hourly``, each visit is an examination.
-
-    Without grouping, a measurement could be forecast from an earlier clip of the very examination that measured it.
-    Only the first measured visit of an examination keeps its value.
-    """
-    examinations: list[list[Visit]] = []
-    starts = _find_examination_starts(timed_clips)
-    for _, simultaneous_clips in itertools.groupby(timed_clips, key=lambda timed_clip: timed_clip.time_s):
-        visit = _make_visit(list(simultaneous_clips), target, column)
-        starts_examination = is_hourly or starts[visit.time_s] == visit.time_s
-        if starts_examination:
-            examinations.append([visit])
-            continue
-        column.add_note(
-            f"a patient's clips that are only hours apart count as one visit, whose {target} is forecast "
-            "only from earlier visits"
-        )
-        is_measured = any(earlier.value is not None for earlier in examinations[-1])
-        examinations[-1].append(replace(visit, value=None) if is_measured else visit)
-    return examinations
-
-
-def _make_visit(timed_clips: Sequence[_TimedClip], target: str, column: TableColumn) -> Visit:
-    """Return the `Visit` of clips with the same time. Raises `DataError` if their measurements differ."""
-    values = _collect_values(timed_clips, target)
-    if len(values) > 1:
-        raise DataError(
-            f"{column.table}, {format_rows(timed_clip.row for timed_clip in timed_clips)}: "
-            f"the clips of one patient and visit_time differ in {target}: "
-            f"{' and '.join(f'{value:g}' for value in sorted(values))}. A visit has one. "
-            "If they show two eyes or lesions, name the column that says which with dataset.series_column."
-        )
-    clips = tuple(timed_clip.clip for timed_clip in timed_clips)
-    return Visit(timed_clips[0].time_s, clips, values.pop() if values else None)
 
 
 def _make_history_case(name: str, past: Sequence[Visit], next_s: float, next_value: float | None, target: str) -> Case:

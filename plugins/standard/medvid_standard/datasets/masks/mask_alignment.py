@@ -1,7 +1,7 @@
 """Align a NIfTI mask with the frames of a clip, by their positions in patient coordinates.
 
 A NIfTI mask has the axes (x, y, slice, time), and its affine may rotate or flip it relative to the clip, which is often
-DICOM. `align_nifti_mask` finds the slice and time that each frame shows, and the rotation or flip (a
+DICOM. `align_nifti_mask` finds the slice and time that each frame shows, and the rotation or flip (an
 `InPlaneTransform`) between them. For a cine of three frames that lies in slice 4 of its mask, these are (4, 0), (4, 1)
 and (4, 2).
 
@@ -93,11 +93,11 @@ def read_frame_geometry(video: Source, num_frames: int) -> list[FrameGeometry]:
         counts = {path: len(dicom.stored_frames(path)) for path in set(video.paths)}
         return [
             FrameGeometry(
-                frame.instance,
-                frame.stored + 1,
-                counts[frame.path],
-                frame.reference,
-                build_plane(frame.position, frame.orientation, frame.spacing),
+                instance_id=frame.instance,
+                frame_number=frame.stored + 1,
+                frames=counts[frame.path],
+                frame_of_reference=frame.reference,
+                plane=build_plane(frame.position, frame.orientation, frame.spacing),
             )
             for frame in series.list_frames_metadata(video)
         ]
@@ -147,12 +147,10 @@ def align_nifti_mask(path: str, geometries: Sequence[FrameGeometry], size: tuple
             f"The orientation of the mask {path} is ambiguous: its qform and sform contradict each other, and programs "
             "differ in which they follow. Save it with one affine in both forms."
         )
-    if (
-        alignments and layout.is_default and alignments[0].turn != InPlaneTransform()
-    ):  # a default header only fits by chance
-        alignments = []
     if alignments:
-        return alignments[0]
+        fits_only_by_chance = layout.is_default and alignments[0].turn != InPlaneTransform()
+        if not fits_only_by_chance:
+            return alignments[0]
     if errors and not layout.is_default:
         raise errors[0]
     return _align_as_stored(path, layout, geometries, size)
@@ -164,7 +162,8 @@ def _align_as_stored(
     """Align a mask with the frames pixel to pixel, without using positions."""
     slices, times = layout.shape[2:]
     time_first_shapes = ((len(geometries), *size), (len(geometries), *size[::-1]))
-    if layout.shape[:3] in time_first_shapes and slices != len(geometries) and times == 1:
+    has_time_as_first_axis = layout.shape[:3] in time_first_shapes and slices != len(geometries) and times == 1
+    if has_time_as_first_axis:
         raise DataError(
             f"The mask {path} has the shape {layout.shape[:3]}, with time as its first axis. NIfTI has the axes (x, y, "
             f"time): transpose the array to {(size[1], size[0], len(geometries))} and save it again."
@@ -185,7 +184,8 @@ def _match_time_points(path: str, num_masks: int, geometries: Sequence[FrameGeom
     """Return the mask index of each frame. There is one mask per frame of the clip, or per frame of its whole file."""
     if num_masks == len(geometries):
         return list(range(num_masks))
-    if num_masks == geometries[0].frames and len({image.instance_id for image in geometries}) == 1:
+    is_from_one_file = len({image.instance_id for image in geometries}) == 1
+    if num_masks == geometries[0].frames and is_from_one_file:
         return [image.frame_number - 1 for image in geometries]
     raise SettingNeededError(
         f"{path}: {num_masks} masks do not match the {len(geometries)} frames of their clip, and a NIfTI file does not "
@@ -198,7 +198,14 @@ def _match_time_points(path: str, num_masks: int, geometries: Sequence[FrameGeom
 def _align_by_position(
     path: str, affine: Array, shape: Sequence[int], geometries: Sequence[FrameGeometry], size: tuple[int, int]
 ) -> MaskAlignment:
-    """Align a mask by one of its affines: find the slice in each frame's plane, and then the time points."""
+    """Align a mask by one of its affines: find the slice in each frame's plane, and then the time points.
+
+    | the mask's axes      | the clip                | (slice, time) of three frames |
+    | -------------------- | ----------------------- | ----------------------------- |
+    | (x, y, slice, time)  | a cine in slice 4       | (4, 0), (4, 1), (4, 2)        |
+    | (x, y, slice)        | a sweep through slices  | (0, 0), (1, 0), (2, 0)        |
+    | (x, y, time)         | a cine in slice 0       | (0, 0), (1, 0), (2, 0)        |
+    """
     planes = [image.plane for image in geometries if image.plane]
     voxel_to_pixel = planes[0].to_pixels() @ affine  # from voxel indices to (column, row, mm from the plane)
     # The axis that counts slices is the one most nearly perpendicular to the image plane.
@@ -208,7 +215,8 @@ def _align_by_position(
     slice_by_plane = {
         plane: _find_slice(path, plane.to_pixels() @ affine, shape, depth_axis, size) for plane in dict.fromkeys(planes)
     }
-    if len(turns := {turn for _, turn in slice_by_plane.values()}) > 1:
+    turns = {turn for _, turn in slice_by_plane.values()}
+    if len(turns) > 1:
         raise _make_misalignment_error(path)
     slice_indices = [slice_by_plane[plane][0] for plane in planes]
     turn = turns.pop()
@@ -237,23 +245,27 @@ def _find_slice(
     """
     x, y = (axis for axis in range(3) if axis != depth_axis)
     slice_size = (shape[y], shape[x])
-    slice_spacing = float(to_pixels[2, depth_axis])
-    centre_depth = to_pixels[2, 3] + to_pixels[2, x] * (shape[x] - 1) / 2 + to_pixels[2, y] * (shape[y] - 1) / 2
-    slice_index = min(max(round(-centre_depth / slice_spacing), 0), shape[depth_axis] - 1)
-    slice_affine = np.column_stack(
-        [to_pixels[:3, x], to_pixels[:3, y], to_pixels[:3, 3] + slice_index * to_pixels[:3, depth_axis]]
-    )
+    to_depth = to_pixels[2]  # from (voxel indices, 1) to the signed distance from the plane, in mm
+    slice_spacing_mm = float(to_depth[depth_axis])
+
+    # Choose the slice whose centre is nearest to the plane. `centre_depth_mm` is that of slice 0.
+    centre_depth_mm = to_depth[3] + to_depth[x] * (shape[x] - 1) / 2 + to_depth[y] * (shape[y] - 1) / 2
+    slice_index = min(max(round(-centre_depth_mm / slice_spacing_mm), 0), shape[depth_axis] - 1)
+    slice_origin = to_pixels[:3, 3] + slice_index * to_pixels[:3, depth_axis]
+    slice_affine = np.column_stack([to_pixels[:3, x], to_pixels[:3, y], slice_origin])
+
+    # Check that this slice lies in the plane, and covers the frame.
     turn = find_alignment(slice_affine[:2], slice_size, size)
-    tolerance = max(SAME_SLICE_MM, abs(slice_spacing) / 4)
-    distance_mm = abs(centre_depth + slice_index * slice_spacing)
+    tolerance_mm = max(SAME_SLICE_MM, abs(slice_spacing_mm) / 4)
+    centre_distance_mm = abs(centre_depth_mm + slice_index * slice_spacing_mm)
     largest_distance_mm = max_distance_from_plane(slice_affine[2], slice_size)
-    is_parallel = largest_distance_mm < distance_mm + tolerance
-    if distance_mm > tolerance and is_parallel:
+    is_parallel = largest_distance_mm < centre_distance_mm + tolerance_mm
+    if centre_distance_mm > tolerance_mm and is_parallel:
         raise OtherSliceError(
-            f"The mask {path} lies on another slice, {distance_mm:.3g} mm from its clip, by its affine and the "
+            f"The mask {path} lies on another slice, {centre_distance_mm:.3g} mm from its clip, by its affine and the "
             "position in the clip's header. Pair it with the slice that it was annotated on."
         )
-    if turn is None or largest_distance_mm > tolerance:
+    if turn is None or largest_distance_mm > tolerance_mm:
         raise _make_misalignment_error(path)
     return slice_index, turn
 

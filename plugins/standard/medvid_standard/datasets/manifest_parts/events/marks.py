@@ -32,6 +32,7 @@ MAX_SLIP_FRAMES = 2  # tools count and round differently
 ROUNDING_S = 0.0006  # times are written to the millisecond
 _MAX_DRIFT = 0.02  # of the times in a table against the frames, as a fraction of the elapsed time
 _MAX_OFFSET_FRAMES = 1.5
+_TIME_UNITS_S = (1, 1e-3, 1e-6, 1e-9)  # a table's times may be in seconds, milli-, micro- or nanoseconds
 _SLIP_WARNING = (
     "ranges overlap in one frame or two, where one ends and the next starts: these frames get the next label"
 )
@@ -78,6 +79,14 @@ class Mark(NamedTuple):
     tier: str = ""
 
 
+class _Moment(NamedTuple):
+    """A span that is too short to hold a frame, with the nearest frame and its distance from it."""
+
+    span: Span
+    frame: int
+    distance_s: float
+
+
 def convert_track_to_marks(track: EventTrack, clip: CineInfo, location: str, notes: list[Note]) -> list[Mark]:
     """Return the sorted marks of a track. Raises `DataError` if they do not fit the clip."""
     spans = track.spans
@@ -85,7 +94,7 @@ def convert_track_to_marks(track: EventTrack, clip: CineInfo, location: str, not
         spans = _extend_starts(spans, clip, location)
     if track.kind == "line":
         spans = _fit_lines(spans, clip.frames, location, notes)
-    time_spans = [span for span in spans if isinstance(span.start, float)]
+    time_spans = [span for span in spans if isinstance(span.start, float)]  # floats are seconds
     frame_spans = [span for span in spans if not isinstance(span.start, float)]
     marks = []
     if time_spans:
@@ -93,9 +102,13 @@ def convert_track_to_marks(track: EventTrack, clip: CineInfo, location: str, not
     frame_marks = [_convert_frame_span(span, clip, location) for span in frame_spans]
     marks += _fit_ranges(sorted(frame_marks), clip.frames, location, notes)
     notes += _compare_rates(spans, clip)
+    return _finish_marks(marks, track, clip.frames)
 
+
+def _finish_marks(marks: list[Mark], track: EventTrack, num_frames: int) -> list[Mark]:
+    """Join the marks of a track where they touch, give them its kind and tier, and drop those without a label."""
     if track.kind == "flag":  # frames that have no row in a table of binary columns are unknown
-        marks += [Mark(gap[0], gap[-1], UNKNOWN) for gap in find_gaps(marks, clip.frames)]
+        marks = marks + [Mark(gap[0], gap[-1], UNKNOWN) for gap in find_gaps(marks, num_frames)]
     # Join touching marks of one label, but not if any marks overlap: `paint_frames` must then see how they are nested.
     are_disjoint = all(earlier.last < later.first for earlier, later in itertools.pairwise(sorted(marks)))
     if track.kind == "flag" or are_disjoint:
@@ -150,34 +163,43 @@ def paint_frames(
 ) -> tuple[float, ...]:
     """Give each frame the value of the innermost mark around it, or else the value that it has in ``unmarked``.
 
-    Marks whose label is not in ``values`` are ignored.
+    The marks a 0 to 4 and b 2 to 3 give the frames a, a, b, b, a. Marks whose label is not in ``values`` are ignored.
 
     Raises:
         DataError: if marks with different values overlap partly, by more than a slip (see `is_slip`).
     """
     painted = list(unmarked)
-    enclosing: list[Mark] = []  # earlier marks that may still be open, the innermost last
-    for mark in sorted((mark for mark in marks if mark.name in values), key=lambda mark: (mark.first, -mark.last)):
-        enclosing = [outer for outer in enclosing if outer.last >= mark.first]
-        while enclosing:
-            outer = enclosing[-1]
-            has_same_frames = (mark.first, mark.last) == (outer.first, outer.last)
-            is_inside = mark.last <= outer.last and not has_same_frames
-            if values[mark.name] == values[outer.name]:
-                notes.append(_REPEATED_LABEL_NOTE)
-            elif is_slip(outer, mark):
-                notes.append(_SLIP_WARNING)
-            elif is_inside:
-                notes.append(_NESTED_WARNING)
-            else:
-                raise _make_overlap_error(outer, mark, location)
-            if is_inside:
+    used_marks = [mark for mark in marks if mark.name in values]
+    used_marks.sort(key=lambda mark: (mark.first, -mark.last))  # an outer mark comes before those inside it
+    overlapping: list[Mark] = []  # the earlier marks that reach the current one, the innermost last
+    for mark in used_marks:
+        overlapping = [earlier for earlier in overlapping if earlier.last >= mark.first]
+        while overlapping:
+            notes.append(_check_overlap(overlapping[-1], mark, values, location))
+            if _is_inside(mark, overlapping[-1]):
                 break
-            enclosing.pop()
-        enclosing.append(mark)
+            overlapping.pop()
+        overlapping.append(mark)
         painted[mark.first : mark.last + 1] = [values[mark.name]] * (mark.last + 1 - mark.first)
     notes[:] = dict.fromkeys(notes)  # remove repeated notes from the caller's list
     return tuple(painted)
+
+
+def _is_inside(mark: Mark, earlier: Mark) -> bool:
+    """Return whether a mark lies within an earlier one, and is shorter."""
+    has_same_frames = (mark.first, mark.last) == (earlier.first, earlier.last)
+    return mark.last <= earlier.last and not has_same_frames
+
+
+def _check_overlap(earlier: Mark, later: Mark, values: Mapping[str, float], location: str) -> Note:
+    """Return the note on two overlapping marks. Raises `DataError` if it is unclear which label their frames get."""
+    if values[later.name] == values[earlier.name]:
+        return _REPEATED_LABEL_NOTE
+    if is_slip(earlier, later):
+        return _SLIP_WARNING
+    if _is_inside(later, earlier):
+        return _NESTED_WARNING
+    raise _make_overlap_error(earlier, later, location)
 
 
 def _make_overlap_error(earlier: Mark, later: Mark, location: str) -> SettingNeededError:
@@ -194,7 +216,7 @@ def _extend_starts(spans: Sequence[Span], clip: CineInfo, location: str) -> list
     if spans and all(isinstance(span.start, float) for span in spans):
         starts = [span.start for span in spans if isinstance(span.start, float)]
         end = list_times(clip, f"{location}: {spans[0].description}")[1]
-        step = 0
+        step = 0  # a range of times excludes its end
     else:
         starts = [_find_frame(span.start, span, clip, location) for span in spans]
         end = clip.frames
@@ -213,22 +235,12 @@ def _convert_frame_span(span: Span, clip: CineInfo, location: str) -> Mark:
     return Mark(first, last, span.name, span.description, "single" if first == last else "range")
 
 
-def _fit_ranges(ranges: list[Mark], num_frames: int, location: str, notes: list[Note]) -> list[Mark]:
-    """Check sorted ranges of frames against the clip. If one ends where the next starts, the next gets that frame."""
-    for span in ranges:
-        if span.last < span.first:
-            raise DataError(f"{location}: {span.description} ends before it starts. Write the first frame first.")
-    label_by_start = {span.first: span.name for span in ranges if span.first < span.last}
-    shares_end = [span.first < span.last and span.last in label_by_start for span in ranges]
-    flagged_ranges = list(zip(ranges, shares_end, strict=True))
-    marks = [span._replace(last=span.last - 1) if is_shared else span for span, is_shared in flagged_ranges]
-    if any(is_shared and label_by_start[span.last] != span.name for span, is_shared in flagged_ranges):
-        notes.append(_SLIP_WARNING)
-    # If every range ends where the next starts, and the last ends one frame past the clip, the annotator wrote
-    # half-open ranges throughout. Not so if the first starts at 1: the frames were then probably counted from 1.
-    are_half_open = len(ranges) > 1 and all(shares_end[:-1]) and ranges[-1].last == num_frames
-    if are_half_open and ranges[0].first != 1:
-        marks[-1] = marks[-1]._replace(last=num_frames - 1)
+def _fit_ranges(marks: list[Mark], num_frames: int, location: str, notes: list[Note]) -> list[Mark]:
+    """Check sorted marks that were written as frame numbers against the clip, and separate those that share a frame."""
+    for mark in marks:
+        if mark.last < mark.first:
+            raise DataError(f"{location}: {mark.description} ends before it starts. Write the first frame first.")
+    marks = _separate_shared_frames(marks, num_frames, notes)
     last = max((mark.last for mark in marks), default=0)
     if marks and last >= num_frames:
         cause = " Frames count from 0: if yours count from 1, subtract 1." if last == num_frames else ""
@@ -237,6 +249,24 @@ def _fit_ranges(ranges: list[Mark], num_frames: int, location: str, notes: list[
             + (cause or " Were the labels made on a longer video, or at another frame rate?")
         )
     return marks
+
+
+def _separate_shared_frames(marks: list[Mark], num_frames: int, notes: list[Note]) -> list[Mark]:
+    """Shorten each mark that ends where another starts: ``0-10:a;10-20:b`` → a 0 to 9, b 10 to 20."""
+    label_by_start = {mark.first: mark.name for mark in marks if mark.first < mark.last}
+
+    def ends_at_a_start(mark: Mark) -> bool:
+        return mark.first < mark.last and mark.last in label_by_start
+
+    if any(ends_at_a_start(mark) and label_by_start[mark.last] != mark.name for mark in marks):
+        notes.append(_SLIP_WARNING)
+    separated = [mark._replace(last=mark.last - 1) if ends_at_a_start(mark) else mark for mark in marks]
+    # ``0-10:a;10-20:b`` for a clip of 20 frames: the annotator excluded every end, so b is 10 to 19.
+    # If the first range starts at 1, the frames were more likely counted from 1, which the caller reports.
+    are_half_open = len(marks) > 1 and all(map(ends_at_a_start, marks[:-1])) and marks[-1].last == num_frames
+    if are_half_open and marks[0].first != 1:
+        separated[-1] = separated[-1]._replace(last=num_frames - 1)
+    return separated
 
 
 def _find_frame(time_point: float | Timecode, span: Span, clip: CineInfo, location: str) -> int:
@@ -266,30 +296,39 @@ def _convert_time_spans(
     """
     times, duration = list_times(clip, f"{location}: {spans[0].description}")
     marks: list[Mark] = []
-    moments: dict[int, list[tuple[float, Span]]] = {}  # by nearest frame: each span, after its distance in seconds
+    moments: list[_Moment] = []
     for span in spans:
         assert isinstance(span.start, float)
         assert isinstance(span.end, float)
         _check_times(span.start, span.end, duration, f"{location}: {span.description}")
-        first, after = (bisect.bisect_left(times, time - ROUNDING_S) for time in (span.start, span.end))
-        if first < after:
-            marks.append(Mark(first, after - 1, span.name, span.description))
+        first = bisect.bisect_left(times, span.start - ROUNDING_S)
+        after_last = bisect.bisect_left(times, span.end - ROUNDING_S)
+        if first < after_last:
+            marks.append(Mark(first, after_last - 1, span.name, span.description))
         elif span.start == span.end or keep_brief:
             neighbours = (frame for frame in (first - 1, first) if 0 <= frame < len(times))
-            distance, frame = min((abs(times[frame] - span.start), frame) for frame in neighbours)
-            moments.setdefault(frame, []).append((distance, span))
+            distance_s, nearest_frame = min((abs(times[frame] - span.start), frame) for frame in neighbours)
+            moments.append(_Moment(span, nearest_frame, distance_s))
         else:
             notes.append("a labelled range of times lies between two frames, and labels neither")
-    # If several moments fall on one frame, only those at the time nearest to it label it.
-    for frame, candidates in moments.items():
-        nearest = min(candidates, key=lambda candidate: candidate[0])[1].start
-        marks += [
-            Mark(frame, frame, span.name, span.description, "single") for _, span in candidates if span.start == nearest
-        ]
+    marks += _mark_moments(moments)
     if not marks:
         raise DataError(
             f"{location}: no range of times is as long as a frame. Write seconds, or times such as 0:01:30."
         )
+    return marks
+
+
+def _mark_moments(moments: Sequence[_Moment]) -> list[Mark]:
+    """Return marks of one frame each. Of several moments on one frame, only those at the nearest time label it."""
+    moments_by_frame: dict[int, list[_Moment]] = {}
+    for moment in moments:
+        moments_by_frame.setdefault(moment.frame, []).append(moment)
+    marks = []
+    for frame, candidates in moments_by_frame.items():
+        nearest = min(candidates, key=lambda moment: moment.distance_s)
+        spans = [moment.span for moment in candidates if moment.span.start == nearest.span.start]
+        marks += [Mark(frame, frame, span.name, span.description, "single") for span in spans]
     return marks
 
 
@@ -320,25 +359,30 @@ def list_times(clip: CineInfo, subject: str) -> tuple[list[float], float]:
 
 def _compare_rates(spans: Sequence[Span], clip: CineInfo) -> list[Note]:
     """Return a warning if a table's times, whatever their origin, advance faster or slower than the clip's frames."""
-    timed_frames = [
-        (span.start, span.stated_time) for span in spans if isinstance(span.start, int) and span.stated_time is not None
+    frames_and_times = [
+        (span.start, span.stated_time)
+        for span in spans
+        if isinstance(span.start, int) and span.stated_time is not None and span.start < clip.frames
     ]
-    timed_frames = [pair for pair in timed_frames if pair[0] < clip.frames]
-    if not timed_frames or not (clip.fps or len(clip.times_s) > 1):
+    has_timing = clip.fps or len(clip.times_s) > 1
+    if not frames_and_times or not has_timing:
         return []
-    first_frame, first_time = min(timed_frames)
-    last_frame, last_time = max(timed_frames)
+    first_frame, first_time = min(frames_and_times)
+    last_frame, last_time = max(frames_and_times)
     times, duration = list_times(clip, "")
     elapsed_s = times[last_frame] - times[first_frame]
-    # Allow for the precision with which the times were written, for drift, and for a small offset.
-    rounding = next(
-        (step for step in (1, 0.1) if all(round(time / step, 6).is_integer() for _, time in timed_frames)), 0.01
-    )
-    tolerance = _MAX_DRIFT * elapsed_s + _MAX_OFFSET_FRAMES * duration / clip.frames
-    # The unit of the times may be unknown: try seconds, milliseconds, microseconds and nanoseconds.
-    if any(
-        abs((last_time - first_time) * unit - elapsed_s) <= tolerance + rounding * unit
-        for unit in (1, 1e-3, 1e-6, 1e-9)
-    ):
-        return []
+    stated_elapsed = last_time - first_time  # in an unknown unit
+    precision = _infer_precision([time for _, time in frames_and_times])
+    tolerance_s = _MAX_DRIFT * elapsed_s + _MAX_OFFSET_FRAMES * duration / clip.frames
+    for unit_s in _TIME_UNITS_S:
+        if abs(stated_elapsed * unit_s - elapsed_s) <= tolerance_s + precision * unit_s:
+            return []
     return [_FRAME_RATE_WARNING]
+
+
+def _infer_precision(times: Sequence[float]) -> float:
+    """Return the step to which times were rounded: 3, 7 → 1; 3.5, 7 → 0.1; any finer → 0.01."""
+    for step in (1, 0.1):
+        if all(round(time / step, 6).is_integer() for time in times):
+            return step
+    return 0.01

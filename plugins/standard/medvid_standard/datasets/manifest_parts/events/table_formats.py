@@ -13,43 +13,39 @@ one video. The columns decide the format:
 | ELAN's times and a column for each tier   | each filled cell is a range of that tier     | `_read_spans`       |
 | times alone                               | each row is an occurrence of "event"         | `_read_spans`       |
 | a column of 0 and 1 for each action       | the actions of each frame or range           | `_read_flags`       |
-| as_predicted                              | medvid's ``segments.csv``, after corrections | `_read_segments`    |
+| as_predicted                              | medvid's ``segments.csv``, after corrections | `read_segments`     |
 
-A *tier* is an independent layer of annotation, and a *bout* is one continuous occurrence of a behaviour.
+BORIS and ELAN are annotation tools. A *tier* is an independent layer of annotation, and a *bout* is one continuous
+occurrence of a behaviour. ``table.found`` maps each recognised column to its header in the file. ``time_keys`` are the
+recognised time columns, such as ``("start", "end")`` or ``("frame",)``.
 """
 
-import functools
-import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-
-import numpy as np
 
 from medvid.measuring.names import id_key, name_key
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note, Remark
-from medvid_standard.datasets.manifest_parts.events.corrected_segments import read_corrected_segments
 from medvid_standard.datasets.manifest_parts.events.files import (
     ELAN_TIME,
     find_time_columns,
     group_rows,
     open_time_table,
 )
-from medvid_standard.datasets.manifest_parts.events.marks import BACKGROUND, UNKNOWN, EventTrack, Kind, list_times
-from medvid_standard.datasets.manifest_parts.events.outputs import FRAME_LABEL, INSTANT, name_output
+from medvid_standard.datasets.manifest_parts.events.marks import BACKGROUND, UNKNOWN, EventTrack
+from medvid_standard.datasets.manifest_parts.events.segment_tracks import read_segments
 from medvid_standard.datasets.manifest_parts.events.spans import (
     Span,
     Timecode,
     TimePoint,
     parse_spans,
-    read_frame_numbers,
 )
-from medvid_standard.tables import Table, TableColumn, column_key
-from medvid_standard.tables.columns import format_rows, split_header
-from medvid_standard.tables.numbers import parse_number_cell
+from medvid_standard.datasets.manifest_parts.events.time_columns import read_time_points
+from medvid_standard.tables import Table, TableColumn
+from medvid_standard.tables.columns import format_rows
 from medvid_standard.tables.spellings import is_spreadsheet_error
 
 _FLAGS = dict.fromkeys(("0", "false", "no", "falsch"), False) | dict.fromkeys(("1", "true", "yes", "wahr", "x"), True)
@@ -83,9 +79,10 @@ def read_time_table(path: Path) -> TimeTable:
     _label_by_tier(table)
     time_keys = find_time_columns(table.found)
     # Rows with an empty label are ignored, except in a table of starts, where such a row ends the previous label.
-    used_rows = [(row, cells) for row, cells in table.rows if cells.get("label") != "" or time_keys == ("start",)]
+    has_only_starts = time_keys == ("start",)
+    used_rows = [(row, cells) for row, cells in table.rows if cells.get("label") != "" or has_only_starts]
     if time_keys:
-        table = replace(table, time_points=list(_read_time_points(replace(table, rows=used_rows), time_keys)))
+        table = replace(table, time_points=list(read_time_points(replace(table, rows=used_rows), time_keys)))
     if "label" not in table.found:
         return replace(table, actions=_find_action_columns(table))
     return replace(table, status_column=_find_status_column(table, len(used_rows)))
@@ -147,7 +144,7 @@ def read_tracks(table: TimeTable, clip: CineInfo, notes: list[Note]) -> list[Eve
     if not table.rows:
         return []
     if _is_predicted(table):
-        return list(_read_segments(table, clip, notes))
+        return list(read_segments(table, clip, notes))
     if "label" in table.found:
         return _read_with_label_column(table, notes)
     return _read_without_label_column(table, clip, notes)
@@ -258,19 +255,32 @@ def _read_starts(table: TimeTable, tier: str) -> EventTrack:
 
 
 def _read_status_rows(table: TimeTable) -> list[EventTrack]:
-    """Read rows with the status STATE, POINT, START or STOP. A STOP ends the bout of the same subject and behaviour."""
+    """Read rows with the status STATE, POINT, START or STOP: one track of bouts, and one for each label of POINTs."""
     labels = table.column("label").texts
     statuses = {row: text.lower() for row, text in table.column(table.status_column).texts.items()}
-    points = {row: name for row, name in labels.items() if statuses.get(row) in _POINT_STATUSES}
-    states = {row: name for row, name in labels.items() if row not in points}
+    instant_labels = {row: name for row, name in labels.items() if statuses.get(row) in _POINT_STATUSES}
+    bout_labels = {row: name for row, name in labels.items() if row not in instant_labels}
+
+    bouts = _read_spans(table, bout_labels)
+    rows_have_start_and_end = len(table.time_points) == 2
+    if not rows_have_start_and_end:
+        bouts = _pair_starts_with_stops(table, dict(zip(bout_labels, bouts, strict=True)), statuses)
+    tracks = [EventTrack(bouts, "bout")]
+
+    instants = _read_spans(table, instant_labels, are_instants=True)
+    for name in dict.fromkeys(instant_labels.values()):
+        tracks.append(EventTrack([span for span in instants if span.name == name], "instant"))
+    return tracks
+
+
+def _pair_starts_with_stops(table: Table, span_by_row: Mapping[int, Span], statuses: Mapping[int, str]) -> list[Span]:
+    """Return a bout for each STOP. It begins at the earliest unpaired START of the same subject and behaviour."""
     subjects = table.column("subject").texts
     bouts = []
-    open_bouts: dict[tuple[str, str], list[Span]] = {}
-    for row, span in zip(states, _read_spans(table, states), strict=True):
-        starts = open_bouts.setdefault((subjects.get(row, ""), name_key(span.name)), [])
-        if len(table.time_points) == 2:  # the row has both a start and an end
-            bouts.append(span)
-        elif statuses.get(row) in _START_STATUSES:
+    unpaired_starts: dict[tuple[str, str], list[Span]] = {}
+    for row, span in span_by_row.items():
+        starts = unpaired_starts.setdefault((subjects.get(row, ""), name_key(span.name)), [])
+        if statuses.get(row) in _START_STATUSES:
             starts.append(span)
         elif statuses.get(row) in _STOP_STATUSES and starts:
             bouts.append(starts.pop(0)._replace(end=span.end))
@@ -278,17 +288,16 @@ def _read_status_rows(table: TimeTable) -> list[EventTrack]:
             raise DataError(
                 f"{table.path}, row {row}: {span.name!r} must be a POINT, a START, or a STOP after a START."
             )
-    if unended := next((starts[-1] for starts in open_bouts.values() if starts), None):
+    if unended := next((starts[-1] for starts in unpaired_starts.values() if starts), None):
         raise DataError(f"{table.path}, {unended.description}: {unended.name!r} has a START but no STOP. Add that row.")
-    instants = _read_spans(table, points, are_instants=True)
-    by_name = ([span for span in instants if span.name == name] for name in dict.fromkeys(points.values()))
-    return [EventTrack(bouts, "bout"), *(EventTrack(spans, "instant") for spans in by_name)]
+    return bouts
 
 
 def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo) -> EventTrack:
     """Read a column of 0 and 1 for each action. An empty cell is unknown if its column has zeros, and else 0."""
     actions = [column for column in columns if column.name in table.actions]
-    if not actions or not (table.time_points or len(table.rows) == clip.frames):
+    can_locate_rows = table.time_points or len(table.rows) == clip.frames
+    if not actions or not can_locate_rows:
         raise DataError(
             f"{table.path} has no column 'label'. It must have that, or a column of 0 and 1 for each action; and "
             f"frame, or start and end, or time, or a row for every frame. Columns found: {table.format_columns()}."
@@ -303,89 +312,7 @@ def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo
     for column in actions:
         flags = {row: _FLAGS[id_key(text)] for row, text in column.texts.items()}
         spans += [span_by_row[row]._replace(name=column.name) for row, is_set in flags.items() if is_set]
-        if table.actions[column.name]:
+        has_zeros = table.actions[column.name]
+        if has_zeros:
             spans += [span_by_row[row]._replace(name=UNKNOWN) for row in rows if row not in flags]
     return EventTrack(spans, "flag")
-
-
-def _read_segments(table: Table, clip: CineInfo, notes: list[Note]) -> Iterator[EventTrack]:
-    """Yield a track for each output of a corrected ``segments.csv``."""
-    _fill_missing_outputs(table)
-    # The times are computed only when needed, since corrections in frames work without a frame rate.
-    get_times = functools.cache(lambda: np.append(*list_times(clip, "a corrected cell")).tolist())
-    for output, rows in group_rows(table, "output").items():
-        labels = rows.column("label").texts
-        class_names = set(labels.values())
-        kind = _infer_kind(output, class_names)
-        ranges = read_corrected_segments(rows, clip.frames, get_times, notes, kind)
-        is_tier = kind in ("bout", "phase") and output != FRAME_LABEL and class_names != {BACKGROUND}
-        spans = [Span(first, last, labels[row], f"row {row}") for row, first, last in ranges]
-        yield EventTrack(spans, kind, tier=output if is_tier else "")
-
-
-def _fill_missing_outputs(table: Table) -> None:
-    """Give each row that the user added the output of the other rows with its label, or the only one. In place."""
-    output_by_label = {cells["label"]: cells["output"] for _, cells in table.rows if cells.get("output")}
-    outputs = set(table.column("output").texts.values())
-    for row, cells in table.rows:
-        label = cells["label"]
-        if not label or cells.get("output"):
-            continue
-        label_identifies_output = label in output_by_label and label != BACKGROUND
-        if len(outputs) > 1 and not label_identifies_output:
-            raise DataError(f"{table.path}, row {row}: the table has several outputs, so fill the column output.")
-        cells["output"] = output_by_label.get(label, min(outputs, default=""))
-
-
-def _infer_kind(output: str, class_names: set[str]) -> Kind:
-    """Return the kind of annotation that a predicted output stands for, by its name (see `name_output`) and classes."""
-    if output.partition("_")[0] == INSTANT:
-        return "instant"
-    if output in map(name_output, class_names):
-        return "action"
-    return "bout" if BACKGROUND in class_names else "phase"
-
-
-def _read_time_points(table: Table, keys: Sequence[str]) -> Iterator[dict[int, TimePoint]]:
-    """Yield the values of each time column by row: seconds if a header or a cell indicates so, else frames."""
-    columns = [table.column(key) for key in keys]
-    are_times = _are_times(columns, keys)
-    for column in columns:
-        timecodes = {row: code for row, text in column.texts.items() if ":" in text and (code := Timecode.parse(text))}
-        plain_column = replace(column, texts={row: text for row, text in column.texts.items() if row not in timecodes})
-        if are_times:
-            yield {**_read_seconds(plain_column), **timecodes}
-        else:
-            yield dict(read_frame_numbers(plain_column))
-
-
-def _are_times(columns: Sequence[TableColumn], keys: Sequence[str]) -> bool:
-    """Return whether the time columns hold times, and not frame numbers. Warns if only their decimals indicate it."""
-    texts = {text for column in columns for text in column.texts.values()}
-    numbers = [number for text in texts if not text.isdecimal() and (number := parse_number_cell(text))]
-    names = [column_key(column.name) for column in columns]
-    cells_have_unit = any(":" in text for text in texts) or any(number.unit for number in numbers)
-    headers_have_unit = any(split_header(column.name)[1] for column in columns)  # in brackets
-    # Such as "start_time", "start_s" or "start_sec", but not "frames".
-    names_suggest_time = "time" in keys or any(re.search("time|(?<!frame)s$|sec$", name) for name in names)
-    if cells_have_unit or headers_have_unit or names_suggest_time:
-        return True
-    if "frame" not in names[0] and any(not number.value.is_integer() for number in numbers):
-        columns[0].add_note("it has decimals, so start and end are taken for seconds: name them start_s and end_s")
-        return True
-    return False
-
-
-def _read_seconds(column: TableColumn) -> dict[int, float]:
-    """Return the times in a column without timecodes, in seconds by row."""
-    name = column_key(column.name)
-    if "frame" in name and (unitless_rows := [row for row, text in column.texts.items() if text.isdecimal()]):
-        raise DataError(
-            f"{column.format_location(unitless_rows[0])}: the table mixes frames and times. Write all in one form."
-        )
-    # A name that ends in "ms" gives the unit, unless that is part of a format such as ELAN's "ss.msec".
-    if re.search("(?<!ss)(ms|msec)$", name) and not split_header(column.name)[1]:
-        column = replace(column, name=f"{column.name} (ms)")
-    if split_header(column.name)[1] != "ms" and all("," in text for text in column.texts.values()):
-        column = replace(column, get_decimal_mark=lambda: ",")  # seconds with three decimals, not thousands
-    return column.seconds()
