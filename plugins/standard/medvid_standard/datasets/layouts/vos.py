@@ -4,7 +4,7 @@
 unlabelled. Frames without an annotation file are unlabelled. ``ImageSets/{train,val,test}.txt`` (one case per line) fix
 the split.
 
-Unless the settings list the mask values, `infer_mask_plan` infers the classes from the values in the annotations:
+Unless the settings list the mask values, `_infer_mask_plan` infers the classes from the values in the annotations:
 
 | values | interpretation |
 | --- | --- |
@@ -13,21 +13,28 @@ Unless the settings list the mask values, `infer_mask_plan` infers the classes f
 | 0, 255, and many greys at the edges of objects | one class; the greys are noise from smoothing or JPEG |
 """
 
+import functools
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import numpy as np
+
 from medvid.cohort.new_data import NewData
 from medvid.faults import collect_data_errors
-from medvid.media.frames import SUFFIXES
+from medvid.media.frames import SUFFIXES, read_raw_mask
+from medvid_core.arrays import Array
 from medvid_core.data.cases import Index
+from medvid_core.data.readers.masks import make_colour_error
 from medvid_core.errors import DataError, did_you_mean
 from medvid_standard.datasets.folders import list_files, list_folders, pair_masks_with_frames, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.masks.mask_classes import infer_mask_plan
-from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
+from medvid_standard.datasets.masks.mask_classes import plan_classes
+from medvid_standard.datasets.masks.mask_noise import NOISE_MARGIN, WHITE, drop_noise_values
+from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
+from medvid_standard.datasets.masks.model_masks import are_predicted
 from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.datasets.tables import respell_path
 from medvid_standard.tables import read_label_file
@@ -86,7 +93,7 @@ def index(root: Path | None, config: VOSConfig) -> Index:
     if config.mask_values or NewData.get_current():
         mask_plan = make_mask_plan(config)
     else:
-        mask_plan = infer_mask_plan(config, masks, listing)
+        mask_plan = _infer_mask_plan(config, masks, listing)
     cases = [mask_plan.make_case(name, frames[name], masks[name], splits.get(name)) for name in masks]
     return index_with_masks(listing, cases, mask_plan, config)
 
@@ -145,3 +152,56 @@ def read_splits(folder: Path, cases: Sequence[str], case_folder: Path) -> dict[s
                     "Remove it from one."
                 )
     return splits
+
+
+def _infer_mask_plan(config: MaskConfig, masks: dict[str, tuple[str, ...]], listing: Listing) -> MaskPlan:
+    """Infer the classes from the values in all annotations.
+
+    A case with a damaged annotation is removed from ``masks``, and recorded as skipped in ``listing``.
+    """
+    values: set[int] = set()
+    values_with_ignore: set[int] = set()  # the values of those masks that also contain `mask_ignore`
+    manual_cases = [name for name, paths in masks.items() if not are_predicted(paths)]  # predictions store classes
+    for name in manual_cases:
+        try:
+            for mask_values in _read_mask_values(masks[name], config.mask_nonzero):
+                values |= mask_values
+                if config.mask_ignore in mask_values:
+                    values_with_ignore |= mask_values
+        except DataError as error:
+            listing.skipped[name] = str(error)
+            del masks[name]
+    subject = f"The annotations in {listing.root / 'Annotations'}"
+    has_grey_values = max(values - {WHITE}, default=0) > NOISE_MARGIN
+    if has_grey_values:
+        manual_paths = [path for name in manual_cases for path in masks.get(name, ()) if path]
+        read_mask = functools.partial(_read_grey_mask, nonzero=True)
+        values = drop_noise_values(values, manual_paths, read_mask, subject, config)
+    are_all_manual = masks.keys() <= {*manual_cases}
+    if masks and are_all_manual and values <= {0}:
+        raise DataError(f"{subject} are all background. Check that they are the masks.")
+    return plan_classes(config, values, values_with_ignore, subject)
+
+
+def _read_mask_values(paths: Sequence[str], nonzero: bool) -> list[set[int]]:
+    """Return the set of raw values in each mask. With ``nonzero``, colour masks are reduced to their largest channel.
+
+    Raises:
+        DataError: if one cannot be read, or is in colour.
+    """
+    values = []
+    for path in filter(None, paths):
+        raw = _read_grey_mask(path, nonzero)
+        mask_values = np.flatnonzero(np.bincount(raw.ravel(), minlength=1)) if raw.dtype == np.uint8 else np.unique(raw)
+        values.append({int(value) for value in mask_values})
+    return values
+
+
+def _read_grey_mask(path: str, nonzero: bool) -> Array:
+    """Read one mask [H,W]. A colour mask is an error, unless ``nonzero`` reduces it to its largest channel."""
+    raw = read_raw_mask(path)
+    if raw.ndim == 3:
+        if not nonzero:
+            raise make_colour_error(path)
+        raw = raw.max(axis=-1)
+    return raw * np.uint8(WHITE) if raw.dtype == np.bool_ else raw

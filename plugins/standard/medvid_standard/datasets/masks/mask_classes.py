@@ -13,50 +13,14 @@ The value ``mask_ignore``, here 255, may be a class, or may mark unlabelled pixe
 from collections.abc import Sequence
 from dataclasses import replace
 
-import numpy as np
-
 from medvid_core.errors import DataError
-from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.masks.mask_noise import (
-    NOISE_MARGIN,
-    WHITE,
     are_class_indices,
-    drop_noise_values,
-    read_grey_mask,
 )
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_default_classes, make_mask_plan
-from medvid_standard.datasets.masks.model_masks import are_predicted
 
 
-def infer_mask_plan(config: MaskConfig, masks: dict[str, tuple[str, ...]], listing: Listing) -> MaskPlan:
-    """Infer the classes from the values in all annotations.
-
-    A case with a damaged annotation is removed from ``masks``, and recorded as skipped in ``listing``.
-    """
-    values: set[int] = set()
-    values_with_ignore: set[int] = set()  # the values of those masks that also contain `mask_ignore`
-    manual_cases = [name for name, paths in masks.items() if not are_predicted(paths)]  # predictions store classes
-    for name in manual_cases:
-        try:
-            for mask_values in _read_mask_values(masks[name], config.mask_nonzero):
-                values |= mask_values
-                if config.mask_ignore in mask_values:
-                    values_with_ignore |= mask_values
-        except DataError as error:
-            listing.skipped[name] = str(error)
-            del masks[name]
-    subject = f"The annotations in {listing.root / 'Annotations'}"
-    has_grey_values = max(values - {WHITE}, default=0) > NOISE_MARGIN
-    if has_grey_values:
-        manual_paths = [path for name in manual_cases for path in masks.get(name, ()) if path]
-        values = drop_noise_values(values, manual_paths, subject, config)
-    are_all_manual = masks.keys() <= {*manual_cases}
-    if masks and are_all_manual and values <= {0}:
-        raise DataError(f"{subject} are all background. Check that they are the masks.")
-    return _plan_classes(config, values, values_with_ignore, subject)
-
-
-def _plan_classes(config: MaskConfig, values: set[int], values_with_ignore: set[int], subject: str) -> MaskPlan:
+def plan_classes(config: MaskConfig, values: set[int], values_with_ignore: set[int], subject: str) -> MaskPlan:
     """Assign a class to each mask value, after deciding whether ``mask_ignore`` is a class or means unlabelled.
 
     ``values_with_ignore`` occur in one mask together with ``mask_ignore``. ``subject`` begins the error messages.
@@ -100,17 +64,3 @@ def _is_ignore_value_a_class(
         f'Set "dataset.mask_values=[{value_list},{config.mask_ignore}]" if it is a class here, [{value_list}] '
         "if it is not, or dataset.mask_nonzero=true if every non-zero pixel is the one class."
     )
-
-
-def _read_mask_values(paths: Sequence[str], nonzero: bool) -> list[set[int]]:
-    """Return the set of raw values in each mask. With ``nonzero``, colour masks are reduced to their largest channel.
-
-    Raises:
-        DataError: if one cannot be read, or is in colour.
-    """
-    values = []
-    for path in filter(None, paths):
-        raw = read_grey_mask(path, nonzero)
-        mask_values = np.flatnonzero(np.bincount(raw.ravel(), minlength=1)) if raw.dtype == np.uint8 else np.unique(raw)
-        values.append({int(value) for value in mask_values})
-    return values

@@ -9,13 +9,13 @@ A class fills areas, whereas noise lies only along the edges of objects:
 | areas of 0, 128 and 255, with many grey edges | an error, unless ``dataset.mask_nonzero`` is set  |
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from medvid.media.frames import is_lossy, read_raw_mask
+from medvid.media.frames import is_lossy
 from medvid_core.arrays import Array
-from medvid_core.data.readers.masks import find_flat_blocks, make_colour_error
+from medvid_core.data.readers.masks import find_flat_blocks
 from medvid_core.errors import DataError
 from medvid_standard.datasets.masks.masks import MaskConfig
 
@@ -30,17 +30,19 @@ _NUM_SAMPLED_MASKS = 500
 """Number of masks inspected to distinguish noise from classes."""
 
 
-def drop_noise_values(values: set[int], paths: Sequence[str], subject: str, config: MaskConfig) -> set[int]:
+def drop_noise_values(
+    values: set[int], paths: Sequence[str], read_mask: Callable[[str], Array], subject: str, config: MaskConfig
+) -> set[int]:
     """Remove the values that smoothing or JPEG compression create at the edges of objects.
 
-    A real class fills areas, see `_find_grey_values`. ``subject`` begins the error message.
+    ``read_mask`` reads one of ``paths`` as grey values [H,W]. ``subject`` begins the error message.
 
     Raises:
         DataError: there are areas of several grey values, not one class, with noise around them.
     """
     if max(values) > WHITE:
         return values
-    greys, area_values = _find_grey_values(paths)
+    greys, area_values = _find_grey_values(paths, read_mask)
     if _are_classes(greys, area_values, paths):
         return values
     area_values = area_values[(area_values > NOISE_MARGIN) & (area_values < WHITE - NOISE_MARGIN)]
@@ -67,7 +69,7 @@ def _are_classes(greys: Array, area_values: Array, paths: Sequence[str]) -> bool
     return bool(do_half_fill_areas and (are_few_and_distinct or are_class_indices(greys.tolist())))
 
 
-def _find_grey_values(paths: Sequence[str]) -> tuple[Array, Array]:
+def _find_grey_values(paths: Sequence[str], read_mask: Callable[[str], Array]) -> tuple[Array, Array]:
     """Return the values between black and white in a sample of the masks, and those of them that fill areas.
 
     A value fills areas if it has at least one uniform block of 2x2 for every four of its pixels.
@@ -75,7 +77,7 @@ def _find_grey_values(paths: Sequence[str]) -> tuple[Array, Array]:
     pixel_counts = np.zeros(WHITE + 1, np.int64)
     block_counts = np.zeros(WHITE + 1, np.int64)
     for path in paths[:: 1 + len(paths) // _NUM_SAMPLED_MASKS]:
-        mask = read_grey_mask(path, nonzero=True).astype(np.uint8)
+        mask = read_mask(path).astype(np.uint8)
         pixel_counts += np.bincount(mask.ravel(), minlength=WHITE + 1)
         block_counts += np.bincount(mask[1:, 1:][find_flat_blocks(mask)], minlength=WHITE + 1)
     greys = np.flatnonzero(pixel_counts[1:WHITE]) + 1
@@ -85,13 +87,3 @@ def _find_grey_values(paths: Sequence[str]) -> tuple[Array, Array]:
 def are_class_indices(values: Sequence[int]) -> bool:
     """Return whether sorted values look like class indices, not grey levels: they are small, though gaps may occur."""
     return len(values) > 0 and values[-1] <= max(NOISE_MARGIN, 8 * len(values))
-
-
-def read_grey_mask(path: str, nonzero: bool) -> Array:
-    """Read one mask [H,W]. A colour mask is an error, unless ``nonzero`` reduces it to its largest channel."""
-    raw = read_raw_mask(path)
-    if raw.ndim == 3:
-        if not nonzero:
-            raise make_colour_error(path)
-        raw = raw.max(axis=-1)
-    return raw * np.uint8(WHITE) if raw.dtype == np.bool_ else raw
