@@ -38,20 +38,21 @@ from medvid_standard.datasets.frame_order import CLOCK
 from medvid_standard.datasets.name_words import Words, has_mask_word, split_words
 from medvid_standard.datasets.timed_frames import POSSIBLE_CLOCK, UnclearTimesError, find_timed_videos
 
-_NUMBER = re.compile(r"([0-9]+)")
-_LAST_DIGITS = re.compile(r"[0-9]+$")
-_LAST_NUMBER = re.compile(r"[-_. ]*[0-9]*$")
+_NUMBER = re.compile(r"([0-9]+)")  # splits a name into *tokens*: "a9_01" → ["a", "9", "_", "01", ""]
+_LAST_DIGITS = re.compile(r"[0-9]+$")  # "01" in "a9_01"
+_LAST_NUMBER = re.compile(r"[-_. ]*[0-9]*$")  # "_01" in "a9_01"
 _SEPARATORS = "-_. "
 _FRAME_WORD = re.compile(r"(frame|frm|f|image|img|im|picture|pic|rgb|colou?r)s?")
 _TIME_WORD = re.compile(r"t|time|h|m|min|s|sec|ms")
 _STREAM_WORD = re.compile(r"(optical)?flow[xyuv]?|optical|[xyuv]|depth|disp(arity)?|overlay|thumb(nail)?")
+_AXIS_WORD = re.compile("(.*flow)?[xyuv]")  # "x", "flowx"
 _AXES = ({"x", "y"}, {"u", "v"})
-_TIME_OR_DATE = re.compile(r"(?:[tTzZ]?[0-9]+(?:[-_. ]+|T|$))*")
-_MINUTES_AND_SECONDS = re.compile(r"[0-9]m(in)?[-_ ]?[0-5]?[0-9]s(ec)?(?![a-z])", re.IGNORECASE)
+_TIME_OR_DATE = re.compile(r"(?:[tTzZ]?[0-9]+(?:[-_. ]+|T|$))*")  # "12-30", "t1", "20240131T1230"
+_MINUTES_AND_SECONDS = re.compile(r"[0-9]m(in)?[-_ ]?[0-5]?[0-9]s(ec)?(?![a-z])", re.IGNORECASE)  # "1m30s"
 _FRACTION_WIDTHS = ({3}, {6}, {9})
 """The digits of milliseconds, microseconds and nanoseconds, which need no decimal point before them."""
 _LAST_NUMBER_POSITION = -2
-"""The index of the last number in a name that is split into text, number, text, …, text."""
+"""The index of the last number among the tokens of a name, which always end in a text, even an empty one."""
 _LAST_SECOND = 59
 _MIN_CLOCK_BASE = 10
 """A field of a clock, such as the seconds, runs through at least this many values before it carries over."""
@@ -96,6 +97,7 @@ def drop_other_streams(paths: Sequence[Path]) -> list[Path]:
 
 
 def _cover_same_frames(stream: _Series, video: _Series) -> bool:
+    """Return whether a stream has the frame numbers of a video, except for one at most."""
     num_common = len({*stream.numbers} & {*video.numbers})
     return num_common >= max(2, len(stream.numbers) - 1)  # flow may count from 0
 
@@ -104,7 +106,7 @@ def _find_optical_flow(streams: Sequence[_Series]) -> list[_Series]:
     """Return the streams that are the horizontal and the vertical component of optical flow, if both are there."""
     by_axis: dict[str, _Series] = {}
     for stream in streams:
-        axes = [word[-1] for word in stream.words if re.fullmatch("(.*flow)?[xyuv]", word)]
+        axes = [word[-1] for word in stream.words if _AXIS_WORD.fullmatch(word)]
         if axes and are_grey(stream.paths) and (_is_named_flow(stream) or are_mid_grey(stream.paths)):
             by_axis[axes[-1]] = stream
     return [by_axis[axis] for pair in _AXES if pair <= by_axis.keys() for axis in pair]
@@ -119,8 +121,8 @@ def find_recordings(paths: Sequence[Path], is_collection: bool = False) -> dict[
 
     Args:
         paths: the images of one folder, in their order.
-        is_collection: whether the folder need not stand for one video. Series with a number before that of the
-            frame are then recordings, unless it is a time of day or has a unit of time.
+        is_collection: whether the folder is that of a class or a split. ``p1_1 p1_2 p2_3 p2_4`` are then two
+            recordings, although the count runs on.
 
     Raises:
         UnclearTimesError: see `find_timed_videos`.
@@ -184,15 +186,18 @@ def _list_series(paths: Sequence[Path]) -> list[_Series]:
         return []
     tokens_by_path = dict(zip(paths, split_names, strict=True))
     has_trailing_text = any(tokens[-1] for tokens in split_names)
+    ends_in_frame_number = position == _LAST_NUMBER_POSITION and (not has_trailing_text or _are_all_timed(paths))
+    groups = group_series(paths) if ends_in_frame_number else _group_without_number(paths, position)
+    number_by_path = {path: int(tokens[position]) for path, tokens in tokens_by_path.items()}
+    return [_Series(name, files, [number_by_path[path] for path in files]) for name, files in groups.items()]
+
+
+def _group_without_number(paths: Sequence[Path], position: int) -> dict[str, list[Path]]:
+    """Group files by their names without the number at a position: ``f7_cam2`` and ``f8_cam2`` form ``f_cam2``."""
     groups: dict[str, list[Path]] = {}
-    if position == _LAST_NUMBER_POSITION and (not has_trailing_text or _are_all_timed(paths)):
-        groups = group_series(paths)
-    else:
-        for path, tokens in zip(paths, split_names, strict=True):
-            groups.setdefault(_join_without_number(tokens, position), []).append(path)
-    return [
-        _Series(name, files, [int(tokens_by_path[path][position]) for path in files]) for name, files in groups.items()
-    ]
+    for path in paths:
+        groups.setdefault(_join_without_number(_NUMBER.split(path.stem), position), []).append(path)
+    return groups
 
 
 def _join_without_number(tokens: Sequence[str], position: int) -> str:
@@ -203,6 +208,7 @@ def _join_without_number(tokens: Sequence[str], position: int) -> str:
 
 
 def _are_all_timed(paths: Sequence[Path]) -> bool:
+    """Return whether all names end in a time, as ``echo_0.96s`` does."""
     videos = find_timed_videos(paths)
     return sum(map(len, videos.values())) == len(paths)
 
@@ -215,13 +221,13 @@ def _find_frame_number(split_names: Sequence[Sequence[str]]) -> int | None:
     positions = range(_LAST_NUMBER_POSITION, -1 - min(map(len, split_names)), -2)
     num_values = {position: len({int(tokens[position]) for tokens in split_names}) for position in positions}
     varying_positions = [position for position in positions if num_values[position] > 1]
-    if len(varying_positions) > 1:
-        last, earlier = varying_positions[:2]
-        example = split_names[0]
-        is_earlier_a_counter = not _ends_in_identifier(example[earlier - 1]) and num_values[earlier] > num_values[last]
-        if is_earlier_a_counter and _ends_in_identifier(example[last - 1]):
-            return earlier
-    return varying_positions[0] if varying_positions else None
+    if len(varying_positions) < 2:
+        return varying_positions[0] if varying_positions else None
+    last, earlier = varying_positions[:2]
+    tokens = split_names[0]
+    is_last_an_identifier = _ends_in_identifier(tokens[last - 1])  # the 2 of "cam2"
+    is_earlier_a_counter = not _ends_in_identifier(tokens[earlier - 1]) and num_values[earlier] > num_values[last]
+    return earlier if is_last_an_identifier and is_earlier_a_counter else last
 
 
 def _are_fractions_of_seconds(split_names: Sequence[Sequence[str]], position: int) -> bool:
@@ -259,14 +265,16 @@ def _are_recordings(series: Sequence[_Series], is_collection: bool) -> bool:
     if are_numbered and _is_clock(series, is_collection):
         return False
     is_frame_number_last = all(member.paths[0].stem.startswith(member.name) for member in series)
-    if are_numbered and is_collection and is_frame_number_last:
+    if are_numbered and is_collection and is_frame_number_last:  # p1_1 p1_2 p2_3 p2_4 in the folder of a class
         return True
-    has_lone_file = min(len(member.paths) for member in series) == 1  # it may be a copy, or no frame at all
+    if _may_hold_streams(series):  # img_1 img_2 mask_1 mask_2
+        return False
+    has_lone_file = min(len(member.paths) for member in series) == 1
     are_named_alike = are_numbered and len({_NUMBER.sub("#", member.name) for member in series}) == 1
-    if _may_hold_streams(series) or (has_lone_file and not are_named_alike):
+    if has_lone_file and not are_named_alike:  # a_1 a_2 a_3 copy_1: that file may be no frame at all
         return False
     frame_numbers = [number for member in series for number in member.numbers]
-    does_count_restart = len(set(frame_numbers)) < len(frame_numbers)
+    does_count_restart = len(set(frame_numbers)) < len(frame_numbers)  # a_1 a_2 b_1 b_2
     return does_count_restart or (are_numbered and _has_pauses(series))
 
 
@@ -274,9 +282,9 @@ def _may_hold_streams(series: Sequence[_Series]) -> bool:
     """Return whether the names suggest that two series belong to the same frames, as images and their masks do."""
     by_words = {member.words: member for member in series}
     names = [member.words for member in series if not _is_colour_flow(member, by_words)]
-    if len({has_mask_word(member.name) for member in series}) > 1 or _has_extended_name(names):
-        return True
-    return len(set(map(_strip_stream_words, names))) < len(names)
+    are_only_some_masks = len({has_mask_word(member.name) for member in series}) > 1  # img, mask
+    differ_only_in_stream_words = len(set(map(_strip_stream_words, names))) < len(names)  # scan_x, scan_y
+    return are_only_some_masks or _has_extended_name(names) or differ_only_in_stream_words
 
 
 def _is_colour_flow(series: _Series, by_words: Mapping[Words, _Series]) -> bool:
@@ -288,7 +296,7 @@ def _is_colour_flow(series: _Series, by_words: Mapping[Words, _Series]) -> bool:
 
 
 def _has_extended_name(names: Sequence[Words]) -> bool:
-    """Return whether one name is another with further words, as that of a stream is."""
+    """Return whether one name is another with further words, as ``scan_edges`` is ``scan`` with ``edges``."""
     all_names = set(names)
     for name in names:
         for length in range(len(name)):
@@ -300,11 +308,22 @@ def _has_extended_name(names: Sequence[Words]) -> bool:
 
 
 def _strip_stream_words(name: Words) -> Words:
+    """Return a name without words such as flow or depth: ``scan_flow_x`` gives ``scan``."""
     return tuple(word for word in name if not _STREAM_WORD.fullmatch(word))
 
 
 def _is_clock(series: Sequence[_Series], is_collection: bool) -> bool:
-    """Return whether numbered series are one recording, because their numbers are the minutes or hours of a clock."""
+    """Return whether numbered series are one recording, because their numbers are the minutes or hours of a clock.
+
+    The text around the first number in which two series differ decides:
+
+    | file names            | clock? | reason                                      |
+    | --------------------- | ------ | ------------------------------------------- |
+    | ``cam1_5 cam2_5``     | no     | the number belongs to an identifier         |
+    | ``echo1m30s``         | yes    | minutes and seconds, despite the identifier |
+    | ``00m59s 01m00s``     | yes    | a unit of time follows                      |
+    | ``0_23 0_24 1_00``    | yes    | see `_count_like_clock`; not in collections |
+    """
     first_tokens = _NUMBER.split(series[0].name)  # text, number, text, …
     second_tokens = _NUMBER.split(series[1].name)
     token_pairs = enumerate(zip(first_tokens, second_tokens, strict=False))
@@ -329,12 +348,14 @@ def _count_like_clock(series: Sequence[_Series]) -> bool:
     """Return whether the frame numbers behave like seconds: they carry over, or the series start at different ones."""
     starts = [member.numbers[0] for member in series]
     ends = [member.numbers[-1] for member in series]
+    if len(set(starts)) > 1:
+        return True
     # Unlike recordings, the minutes of a clock are all complete, except the first and the last.
     are_complete = len(set(ends[:-1])) == 1 and ends[-1] <= ends[0] and set(starts[1:]) == {0}
     carries_over = are_complete and ends[0] + 1 >= _MIN_CLOCK_BASE
-    # `find_timed_videos` has already examined such names, and has found scene cuts between the series.
+    # `find_timed_videos` joins names such as "00-59", "01-00". If they are still apart, it found a scene cut.
     has_known_cuts = POSSIBLE_CLOCK.fullmatch(series[0].paths[-1].stem) and ends[0] == _LAST_SECOND
-    return (carries_over and not has_known_cuts) or len(set(starts)) > 1
+    return carries_over and not has_known_cuts
 
 
 def _ends_in_clock(series: _Series) -> bool:
@@ -344,7 +365,7 @@ def _ends_in_clock(series: _Series) -> bool:
 
 
 def _has_pauses(series: Sequence[_Series]) -> bool:
-    """Return whether the series follow each other, with numbers missing between them."""
+    """Return whether the series follow each other with numbers missing between them: ``a1_1 a1_2 a2_50 a2_51``."""
     step = statistics.median(
         later - earlier for member in series for earlier, later in itertools.pairwise(member.numbers)
     )

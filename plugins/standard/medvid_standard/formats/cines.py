@@ -106,6 +106,9 @@ class _CineKey(NamedTuple):
     repeat: int
 
 
+type _KeyedCine = tuple[_CineKey | None, Cine]  # the slices of a volume have no key
+
+
 def arrange(frames: Iterable[Frame], hash_pixels: Callable[[Frame], Hashable]) -> list[Cine]:
     """Group frames into cines by series, image type and slice. Frames that form no cine are returned with a fault.
 
@@ -113,26 +116,37 @@ def arrange(frames: Iterable[Frame], hash_pixels: Callable[[Frame], Hashable]) -
         frames: in any order.
         hash_pixels: returns a hash of a frame's pixels; it is called only for frames that may be copies of each other.
     """
-    keyed_cines: list[tuple[_CineKey | None, Cine]] = []  # the slices of a volume have no key
-    all_series = sorted(_group_by_series(frames), key=lambda series: series[0].series_number or 0)
-    series_numbers = [int(series[0].series_number or 0) for series in all_series]
-    if not _are_distinct(series_numbers):
-        series_numbers = list(range(1, len(all_series) + 1))
-    for series_number, series in zip(series_numbers, all_series, strict=True):
+    keyed_cines: list[_KeyedCine] = []
+    for series_number, series in _number_series(_group_by_series(frames)):
         for type_number, same_type in enumerate(_group_by_image_type(series), 1):
-            cines_by_slice = [_cines_of_slice(plane, hash_pixels) for plane in _group_by_slice(same_type)]
-            has_one_frame_per_slice = all(
-                cine.fault == SINGLE_FRAME_FAULT for cines in cines_by_slice for cine in cines
-            )
-            if len(cines_by_slice) > 1 and has_one_frame_per_slice:
-                keyed_cines.append((None, Cine(tuple(same_type), fault=VOLUME_FAULT)))
-                continue
-            majority_length = _find_majority_length(cines_by_slice)
-            for slice_number, cines in enumerate(cines_by_slice, 1):
-                for repeat, cine in enumerate(cines, 1):
-                    key = _CineKey(series_number, type_number, slice_number, repeat)
-                    keyed_cines.append((key, _note_missing_frames(cine, majority_length)))
+            keyed_cines += _arrange_slices(same_type, series_number, type_number, hash_pixels)
     return _label_cines(keyed_cines)
+
+
+def _number_series(all_series: list[list[Frame]]) -> list[tuple[int, list[Frame]]]:
+    """Return the series in order, each with its SeriesNumber; or with 1, 2, … if those numbers are not distinct."""
+    ordered = sorted(all_series, key=lambda series: series[0].series_number or 0)
+    numbers = [int(series[0].series_number or 0) for series in ordered]
+    if not _are_distinct(numbers):
+        return list(enumerate(ordered, 1))
+    return list(zip(numbers, ordered, strict=True))
+
+
+def _arrange_slices(
+    frames: list[Frame], series_number: int, type_number: int, hash_pixels: Callable[[Frame], Hashable]
+) -> list[_KeyedCine]:
+    """Return the cines in the frames of one series and image type (steps 3 and 4)."""
+    cines_by_slice = [_cines_of_slice(slice_frames, hash_pixels) for slice_frames in _group_by_slice(frames)]
+    has_one_frame_per_slice = all(cine.fault == SINGLE_FRAME_FAULT for cines in cines_by_slice for cine in cines)
+    if len(cines_by_slice) > 1 and has_one_frame_per_slice:
+        return [(None, Cine(tuple(frames), fault=VOLUME_FAULT))]
+    majority_length = _find_majority_length(cines_by_slice)
+    keyed_cines: list[_KeyedCine] = []
+    for slice_number, cines in enumerate(cines_by_slice, 1):
+        for repeat, cine in enumerate(cines, 1):
+            key = _CineKey(series_number, type_number, slice_number, repeat)
+            keyed_cines.append((key, _note_missing_frames(cine, majority_length)))
+    return keyed_cines
 
 
 def _find_majority_length(cines_by_slice: list[list[Cine]]) -> int:
@@ -145,9 +159,8 @@ def _note_missing_frames(cine: Cine, majority_length: int) -> Cine:
     """Add a note if a cine is shorter than its header says or, failing that, than most of the slices."""
     expected_length = cine.frames[0].phases or majority_length
     is_already_noted = has_code(cine.notes, _GAP_NOTE.code)
-    return (
-        _add_note(cine, _TOO_FEW_FRAMES_NOTE) if len(cine.frames) < expected_length and not is_already_noted else cine
-    )
+    is_too_short = len(cine.frames) < expected_length
+    return _add_note(cine, _TOO_FEW_FRAMES_NOTE) if is_too_short and not is_already_noted else cine
 
 
 def _group_by_series(frames: Iterable[Frame]) -> list[list[Frame]]:
@@ -159,21 +172,24 @@ def _group_by_series(frames: Iterable[Frame]) -> list[list[Frame]]:
     if len(all_series) < _MIN_PHASES:
         return all_series
     single_phase_series = [series for series in all_series if _is_one_phase(series)]
+    # A SeriesNumber that survived anonymisation separates repeated scans, so it is tried first.
+    scan_by_series = _join_phases(single_phase_series, key=lambda frame: (frame.scan, frame.series_number))
+    remaining_series = [series for series in single_phase_series if series[0].series not in scan_by_series]
+    scan_by_series |= _join_phases(remaining_series, key=lambda frame: frame.scan)
+    # All series of a joined scan now refer to the same list of frames; the dict keeps that list once.
+    joined_series = (scan_by_series.get(series[0].series, series) for series in all_series)
+    return list({series[0].series: series for series in joined_series}.values())
+
+
+def _join_phases(all_series: list[list[Frame]], key: Callable[[Frame], Hashable]) -> dict[str, list[Frame]]:
+    """Join frames of equal ``key`` into a scan if each slice is then a heart beat. Return the scans by series UID."""
     scan_by_series: dict[str, list[Frame]] = {}
-    for use_series_number in (True, False):  # a SeriesNumber that survived anonymisation separates repeated scans
-        unmerged = [series for series in single_phase_series if series[0].series not in scan_by_series]
-        scans: dict[Hashable, list[Frame]] = {}
-        for frame in itertools.chain.from_iterable(unmerged):
-            series_number = frame.series_number if use_series_number else None
-            scans.setdefault((frame.scan, series_number), []).append(frame)
-        for scan in scans.values():
-            slices = (plane for same_type in _group_by_image_type(scan) for plane in _group_by_slice(same_type))
-            if all(map(_is_cardiac_cycle, slices)):
-                scan.sort(key=lambda frame: frame.series_number or 0)
-                scan_by_series.update({frame.series: scan for frame in scan})
-    # All series of a merged scan now refer to the same list of frames; the dict keeps that list once.
-    merged_series = (scan_by_series.get(series[0].series, series) for series in all_series)
-    return list({series[0].series: series for series in merged_series}.values())
+    for scan in _group_by(itertools.chain.from_iterable(all_series), key):
+        slices = (plane for same_type in _group_by_image_type(scan) for plane in _group_by_slice(same_type))
+        if all(map(_is_cardiac_cycle, slices)):
+            scan.sort(key=lambda frame: frame.series_number or 0)
+            scan_by_series.update({frame.series: scan for frame in scan})
+    return scan_by_series
 
 
 def _is_one_phase(series: list[Frame]) -> bool:
@@ -199,15 +215,8 @@ def _group_by_slice(frames: list[Frame]) -> list[list[Frame]]:
     if not all(frame.position for frame in frames):
         return frame_planes
     thickness_mm = frames[0].thickness or _DRIFT_MM
-    # A run is a sequence of parallel planes, each less than half a thickness from the previous one.
-    runs = [[frame_planes[0]]]
-    for previous, plane in itertools.pairwise(frame_planes):
-        distance_mm = abs(_position_along_normal(plane[0]) - _position_along_normal(previous[0]))
-        if not _are_parallel(previous[0], plane[0]) or distance_mm >= thickness_mm / 2:
-            runs.append([])
-        runs[-1].append(plane)
     slices = []
-    for run in runs:
+    for run in _group_adjacent_planes(frame_planes, max_distance_mm=thickness_mm / 2):
         run_frames = [frame for plane in run for frame in plane]
         is_close = all(math.dist(plane[0].position, run_frames[0].position) < thickness_mm for plane in run)
         if is_close and _is_cardiac_cycle(run_frames):
@@ -215,6 +224,17 @@ def _group_by_slice(frames: list[Frame]) -> list[list[Frame]]:
         else:
             slices.extend(run)
     return slices
+
+
+def _group_adjacent_planes(planes: list[list[Frame]], max_distance_mm: float) -> list[list[list[Frame]]]:
+    """Divide ordered planes into runs of parallel ones, each closer than ``max_distance_mm`` to the previous one."""
+    runs = [[planes[0]]]
+    for previous, plane in itertools.pairwise(planes):
+        distance_mm = abs(_position_along_normal(plane[0]) - _position_along_normal(previous[0]))
+        if not _are_parallel(previous[0], plane[0]) or distance_mm >= max_distance_mm:
+            runs.append([])
+        runs[-1].append(plane)
+    return runs
 
 
 def _group_by_image_type(frames: list[Frame]) -> list[list[Frame]]:
@@ -227,7 +247,7 @@ def _group_by_image_type(frames: list[Frame]) -> list[list[Frame]]:
     return sorted(groups, key=lambda group: (group[0].kind, group[0].echo_ms or 0))
 
 
-def _label_cines(keyed_cines: Sequence[tuple[_CineKey | None, Cine]]) -> list[Cine]:
+def _label_cines(keyed_cines: Sequence[_KeyedCine]) -> list[Cine]:
     """Label each cine by whichever of series, image type, slice and repeat vary among the cines."""
     keys = [key for key, cine in keyed_cines if key is not None and cine.fault != SINGLE_FRAME_FAULT]
     varying_fields = {name for name in _CineKey._fields if len({getattr(key, name) for key in keys}) > 1}
@@ -259,6 +279,7 @@ def _format_label(key: _CineKey, varying_fields: set[str]) -> str:
 
 
 def _group_by[T](items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
+    """Return the lists of items that have the same key, in the order of their first items."""
     groups: dict[Hashable, list[T]] = {}
     for item in items:
         groups.setdefault(key(item), []).append(item)
@@ -322,6 +343,7 @@ def _coincide(frame: Frame, other: Frame) -> bool:
 
 
 def _are_parallel(frame: Frame, other: Frame) -> bool:
+    """Whether two frames have the same direction cosines, up to rounding."""
     return all(abs(a - b) <= _JITTER_COSINE for a, b in zip(frame.orientation, other.orientation, strict=False))
 
 
@@ -401,8 +423,8 @@ def _order_by_time(frames: list[Frame]) -> list[Cine]:
         return [_order_by_instance_number(frames, instance_numbers)]
 
     # The trigger times or phases repeat or are uneven, so the slice may have been acquired several times.
-    if cines := _split_into_acquisitions(frames, cardiac_times, clock_times, instance_numbers):
-        return cines
+    if acquisitions := _split_into_acquisitions(frames, cardiac_times, clock_times, instance_numbers):
+        return [_add_note(_build_cine(members, times), _REPEATED_SLICE_NOTE) for members, times in acquisitions]
     return [_order_by_irregular_times(frames, cardiac_times, instance_numbers)]
 
 
@@ -431,8 +453,8 @@ def _order_by_irregular_times(frames: list[Frame], cardiac_times: list[float], i
 
 def _split_into_acquisitions(
     frames: list[Frame], cardiac_times: list[float], clock_times: list[float], instance_numbers: list[float]
-) -> list[Cine]:
-    """Return a cine for each acquisition of a slice; nothing if the frames cannot be split into several.
+) -> list[tuple[list[Frame], list[float]]]:
+    """Return the frames and cardiac times of each acquisition of a slice; nothing if there are not several.
 
     The first proposal is accepted in which each acquisition has a valid time axis, and all overlap in the heart beat.
     """
@@ -444,8 +466,7 @@ def _split_into_acquisitions(
         earliest_end = min(map(max, time_axes))
         is_overlapping = len(acquisitions) > 1 and latest_start < earliest_end
         if is_overlapping and all(map(is_valid_time_axis, time_axes)):
-            pairs = zip(acquisitions, time_axes, strict=True)
-            return [_add_note(_build_cine(acquisition, times), _REPEATED_SLICE_NOTE) for acquisition, times in pairs]
+            return list(zip(acquisitions, time_axes, strict=True))
     return []
 
 
@@ -469,14 +490,19 @@ def _propose_acquisitions(
     yield _group_by(frames_in_order, lambda frame: frame.phase)
     yield _group_by(frames_in_order, lambda frame: frame.clock_s)
     for sort_keys in filter(_are_distinct, (clock_times, instance_numbers)):
-        runs: list[list[Frame]] = []
-        previous_time = math.inf
-        for frame in _sort_frames(frames, sort_keys):
-            if time_by_frame[frame] <= previous_time:  # a new acquisition begins where the time falls back
-                runs.append([])
-            runs[-1].append(frame)
-            previous_time = time_by_frame[frame]
-        yield runs
+        yield _split_where_time_restarts(_sort_frames(frames, sort_keys), time_by_frame)
+
+
+def _split_where_time_restarts(frames: Sequence[Frame], time_by_frame: dict[Frame, float]) -> list[list[Frame]]:
+    """Begin a new group wherever the time does not advance: 0, 40, 80, 0, 40 → (0, 40, 80) and (0, 40)."""
+    runs: list[list[Frame]] = []
+    previous_time = math.inf
+    for frame in frames:
+        if time_by_frame[frame] <= previous_time:
+            runs.append([])
+        runs[-1].append(frame)
+        previous_time = time_by_frame[frame]
+    return runs
 
 
 def _build_cine(frames: list[Frame], times: list[float]) -> Cine:
@@ -513,14 +539,17 @@ def _varying_values(values: Sequence[float | None]) -> list[float]:
 
 
 def _sort_frames(frames: Sequence[Frame], values: Sequence[float]) -> tuple[Frame, ...]:
+    """Return the frames sorted by ``values``, which has one value for each."""
     return tuple(frame for _, frame in sorted(zip(values, frames, strict=True), key=lambda pair: pair[0]))
 
 
 def _differences(values: Sequence[float]) -> list[float]:
+    """Return the step from each value to the next."""
     return [later - earlier for earlier, later in itertools.pairwise(values)]
 
 
 def _are_distinct(values: Sequence[float]) -> bool:
+    """Whether there are several values, and no two are equal."""
     return len(set(values)) == len(values) > 1
 
 

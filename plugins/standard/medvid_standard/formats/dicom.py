@@ -10,7 +10,14 @@ four ways to read frames, from the least processed to the most:
 | `read_as_recorded` | 8-bit RGB, after the grey window or palette                                      |
 | `read`             | the same, with the burned-in annotations of ultrasound images blacked out        |
 
-`probe` reads only the header. Headers are cached by `FileVersion`, so a file that has changed is read again.
+`probe` reads only the header. Headers are read at three levels, and each cache is keyed by `FileVersion`, so a file
+that has changed is read again:
+
+| function        | result                                                | cached                |
+| --------------- | ----------------------------------------------------- | --------------------- |
+| `open_header`   | pydicom's `Dataset`, and the open file                | no                    |
+| `_load_dataset` | that `Dataset`, and the byte offset of the pixel data | for the last 8 files  |
+| `_load_summary` | timing, calibration and the position of each frame    | in memory and on disk |
 
 No patient name, id or date appears in any result, error message, warning or log: in a damaged header any element may
 hold them, and pydicom quotes what it cannot parse. Errors do not name the path either, as exported files are often
@@ -74,6 +81,7 @@ _MAX_SIDE_WITHOUT_TEXT = 32  # pixels
 _FIRST_ELEMENT = re.compile(rb"[\x02\x08]\0.\0[A-Z]{2}|\x08\0.\0.\0\0\0", re.DOTALL)  # of a file without preamble
 _MISSING_FILE_ERROR = "The DICOM file does not exist. Restore it, or remove its case from the data."
 _PLACEHOLDER_ID_NOTE = "the PatientID is a placeholder, such as ANONYMOUS, so all who have it count as one patient"
+_ERRORS_INCLUDE_SIZES = ContextVar("gives_sizes", default=True)
 
 
 def recognises(path: Path) -> bool:
@@ -111,12 +119,12 @@ def probe(path: str) -> CineInfo:
         DataError: also if the file holds no pixels, or is compressed in a way that nothing installed can read.
     """
     file = stat_dicom(path)
-    file_header = _cached_header(file, key_fingerprint())
-    if isinstance(file_header.info, str):  # an error: read again, since its wording depends on who is calling
-        file_header = _read_header(file.path, file.size)
-    if isinstance(file_header.info, str):
-        raise DataError(file_header.info)
-    return file_header.info
+    summary = _load_summary(file, key_fingerprint())
+    if isinstance(summary.info, str):  # an error: read again, since its wording depends on who is calling
+        summary = _read_header(file.path, file.size)
+    if isinstance(summary.info, str):
+        raise DataError(summary.info)
+    return summary.info
 
 
 @retry_reads
@@ -125,7 +133,7 @@ def read_frame_layout(path: str) -> tuple[Frame, ...]:
 
     Empty if the file is no image, is a segmentation, or is a video without per-frame metadata.
     """
-    return _cached_header(stat_dicom(path), key_fingerprint()).frames
+    return _load_summary(stat_dicom(path), key_fingerprint()).frames
 
 
 def stored_frames(path: str) -> tuple[Frame, ...]:
@@ -141,13 +149,13 @@ def stored_frames(path: str) -> tuple[Frame, ...]:
 def is_segmentation(path: str) -> bool:
     """Whether a file is a DICOM Segmentation; not if its header cannot be read."""
     try:
-        return _cached_header(stat_dicom(path), key_fingerprint()).segmentation
+        return _load_summary(stat_dicom(path), key_fingerprint()).segmentation
     except DataError:
         return False
 
 
-class _Header(NamedTuple):
-    """The parsed content of a file's header.
+class _FileSummary(NamedTuple):
+    """What listing a data set needs to know about a file.
 
     Attributes:
         frames: see `read_frame_layout`.
@@ -160,8 +168,8 @@ class _Header(NamedTuple):
     segmentation: bool
 
 
-class _PlainHeader(NamedTuple):
-    """A `_Header` as the disk cache stores it: plain data without the path, which may name a patient."""
+class _StoredSummary(NamedTuple):
+    """A summary as the disk cache stores it: plain data without the path, which may name a patient."""
 
     frames: tuple[Frame, ...]
     info: SerialisableCineInfo | str
@@ -169,27 +177,27 @@ class _PlainHeader(NamedTuple):
 
 
 @functools.lru_cache(maxsize=32768)  # an entry takes about two kilobytes for each `Frame`
-def _cached_header(file: FileVersion, pseudonym_key_fingerprint: str) -> _Header:
-    """Return a header from memory, else from the cache on disk, else from the file.
+def _load_summary(file: FileVersion, pseudonym_key_fingerprint: str) -> _FileSummary:
+    """Return the summary of a file from memory, else from the cache on disk, else from its header.
 
-    A header holds pseudonyms, so it is cached separately for each pseudonymisation key.
+    A summary holds pseudonyms, so it is cached separately for each pseudonymisation key.
     """
 
-    def read_plain_header() -> _PlainHeader:
+    def read_plain_header() -> _StoredSummary:
         frames, info, segmentation = _read_header(file.path, file.size)
         plain_info = info if isinstance(info, str) else SerialisableCineInfo.pack(info)
-        return _PlainHeader(tuple(replace(frame, path="") for frame in frames), plain_info, segmentation)
+        return _StoredSummary(tuple(replace(frame, path="") for frame in frames), plain_info, segmentation)
 
     frames, info, segmentation = compute_cached(
-        f"DICOM header {pseudonym_key_fingerprint}", file, _PlainHeader, read_plain_header
+        f"DICOM header {pseudonym_key_fingerprint}", file, _StoredSummary, read_plain_header
     )
     if isinstance(info, str):  # a decoder that was missing may have been installed since
         return _read_header(file.path, file.size)
-    return _Header(tuple(replace(frame, path=file.path) for frame in frames), info.unpack(), segmentation)
+    return _FileSummary(tuple(replace(frame, path=file.path) for frame in frames), info.unpack(), segmentation)
 
 
-def _read_header(path: str, file_size: int) -> _Header:
-    """Read a header without any cache. If the pixels are unreadable, the reason is returned in place of the info."""
+def _read_header(path: str, file_size: int) -> _FileSummary:
+    """Summarise a header without any cache. If the pixels are unreadable, the reason takes the place of the info."""
     with open_header(path) as (dataset, file):
         num_frames = _count_frames(dataset)
         num_described = _count_per_frame_groups(dataset)
@@ -209,7 +217,7 @@ def _read_header(path: str, file_size: int) -> _Header:
         is_count_verified = isinstance(info, CineInfo) or num_frames == num_described
         has_layout = is_single_image or (is_count_verified and dicom_frames.has_frame_layout(dataset))
         frames = dicom_frames.read_frames_metadata(dataset, path, num_frames) if has_layout else ()
-        return _Header(frames, info, segmentation=holds_masks)
+        return _FileSummary(frames, info, segmentation=holds_masks)
 
 
 def _read_cine_info(dataset: Dataset, file: BinaryIO, path: str, file_size: int) -> CineInfo:
@@ -241,7 +249,7 @@ def _read_cine_info(dataset: Dataset, file: BinaryIO, path: str, file_size: int)
 def size(path: str) -> tuple[int, int]:
     """Return height and width."""
     with guard_reading(path):
-        dataset, _ = _parse_header(stat_dicom(path))
+        dataset, _ = _load_dataset(stat_dicom(path))
         return int(dataset.Rows), int(dataset.Columns)
 
 
@@ -275,7 +283,7 @@ def _check_deflated(path: str, file: BinaryIO) -> None:
 
 def release() -> None:
     """Clear the caches of headers, grey windows and burned-in annotations."""
-    for cached in (_find_marks, _cached_header, _parse_header, _cached_window):
+    for cached in (_find_marks, _load_summary, _load_dataset, _cached_window):
         cached.cache_clear()
 
 
@@ -312,7 +320,7 @@ def _find_marks(*files: FileVersion) -> BurnedInMarks | None:
     """Compute the result of `find_marks` from sample frames of these files."""
     first_path = files[0].path
     with guard_reading(first_path):
-        dataset, _ = _parse_header(files[0])
+        dataset, _ = _load_dataset(files[0])
         num_frames = _count_frames(dataset)
         is_single_image = num_frames == 1 and len(files) == 1
         if is_single_image and header.is_screenshot(dataset):
@@ -321,7 +329,8 @@ def _find_marks(*files: FileVersion) -> BurnedInMarks | None:
             return None
         sector_boxes = ultrasound.region_boxes(dataset, ultrasound.SECTOR_FORMATS)
         strip_boxes = ultrasound.region_boxes(dataset, ultrasound.STRIP_FORMATS)
-    clips = [read_windowed(file.path, choose_sample_frames(num_frames), find_window([first_path])) for file in files]
+    sample_frames = choose_sample_frames(num_frames)
+    clips = [read_windowed(file.path, sample_frames, find_window([first_path])) for file in files]
     same_size_clips = [clip for clip in clips if clip.shape == clips[0].shape]
     images = np.concatenate(same_size_clips) if len(same_size_clips) > 1 else same_size_clips[0]
     return BurnedInMarks.find(images, sector_boxes, strip_boxes)
@@ -354,25 +363,26 @@ def find_window(paths: Sequence[str], stored_indices: Sequence[int] = ()) -> Win
 def _cached_window(first_file: FileVersion, paths: tuple[str, ...], stored_indices: tuple[int, ...]) -> Window | None:
     """Compute the result of `find_window`. ``stored_indices`` is empty if the cine is all frames of one file."""
     with guard_reading(paths[0]):
-        dataset, _ = _parse_header(first_file)
-
-        def locate_frames(num_frames_in_file: int) -> Iterable[tuple[str, int]]:
-            """Return the file of each frame of the cine, and its index in that file."""
-            if stored_indices:
-                return zip(paths, stored_indices, strict=True)
-            return ((paths[0], index) for index in range(num_frames_in_file))
-
-        rescales = (_read_rescale(path, index) for path, index in locate_frames(_count_per_frame_groups(dataset)))
+        dataset, _ = _load_dataset(first_file)
+        frames_with_rescale = _locate_frames(paths, stored_indices, _count_per_frame_groups(dataset))
+        rescales = (_read_rescale(path, index) for path, index in frames_with_rescale)
         first_index = stored_indices[0] if stored_indices else 0
         header_window = cine_window(dataset, first_index, rescales)
         if header_window is None and needs_window(dataset):
-            return _measure_window(locate_frames(_count_frames(dataset)))
+            return _measure_window(_locate_frames(paths, stored_indices, _count_frames(dataset)))
         return header_window
+
+
+def _locate_frames(paths: Sequence[str], stored_indices: Sequence[int], num_frames: int) -> Iterable[tuple[str, int]]:
+    """Return the file and stored index of each frame. Without indices, the first ``num_frames`` of the only file."""
+    if stored_indices:
+        return zip(paths, stored_indices, strict=True)
+    return ((paths[0], index) for index in range(num_frames))
 
 
 def _read_rescale(path: str, index: int) -> tuple[float, float]:
     """Return the rescale slope and intercept of a stored frame."""
-    dataset, _ = _parse_header(stat_dicom(path))
+    dataset, _ = _load_dataset(stat_dicom(path))
     return header.read_rescale(header.frame_lookup(dataset, index))
 
 
@@ -381,9 +391,10 @@ def _measure_window(frames: Iterable[tuple[str, int]]) -> Window:
     low = np.inf
     high = -np.inf
     for path, file_frames in itertools.groupby(frames, key=lambda frame: frame[0]):
-        dataset, start = _parse_header(stat_dicom(path))
+        dataset, pixel_offset = _load_dataset(stat_dicom(path))
         indices = sorted({index for _, index in file_frames})
-        for index, pixels in zip(indices, decode(path, start, dataset, indices, _describe_file(path)), strict=True):
+        raw_frames = decode(path, pixel_offset, dataset, indices, _describe_file(path))
+        for index, pixels in zip(indices, raw_frames, strict=True):
             values = rescale_frame(pixels, dataset, index)
             low = min(low, values.min())
             high = max(high, values.max())
@@ -395,7 +406,7 @@ def _measure_window(frames: Iterable[tuple[str, int]]) -> Window:
 def has_high_bit_depth(path: str) -> bool:
     """Whether a file holds grey values of high bit depth, which need a window, and no burned-in text to hide."""
     with guard_reading(path):
-        dataset, _ = _parse_header(stat_dicom(path))
+        dataset, _ = _load_dataset(stat_dicom(path))
         is_grey = str(dataset.PhotometricInterpretation).startswith("MONOCHROME")
         is_screenshot = _count_frames(dataset) == 1 and header.is_screenshot(dataset)
         return is_grey and not (is_shown_as_stored(dataset) or ultrasound.is_ultrasound(dataset) or is_screenshot)
@@ -404,8 +415,8 @@ def has_high_bit_depth(path: str) -> bool:
 def read_values(path: str, frame: int) -> Array:
     """Read a grey frame before any window, float [H,W], with larger values brighter."""
     with guard_reading(path):
-        dataset, start = _parse_header(stat_dicom(path))
-        (pixels,) = decode(path, start, dataset, [frame], _describe_file(path))
+        dataset, pixel_offset = _load_dataset(stat_dicom(path))
+        (pixels,) = decode(path, pixel_offset, dataset, [frame], _describe_file(path))
         values = rescale_frame(pixels, dataset, frame).astype(float)
         return -values if dataset.PhotometricInterpretation == "MONOCHROME1" else values
 
@@ -413,14 +424,14 @@ def read_values(path: str, frame: int) -> Array:
 def read_windowed(path: str, frames: Sequence[int], grey_window: Window | None) -> Array:
     """Read frames as `read_as_recorded` does, through the window of their cine."""
     with guard_reading(path):
-        dataset, _ = _parse_header(stat_dicom(path))
+        dataset, _ = _load_dataset(stat_dicom(path))
         return _decode_frames(path, frames, make_rgb_converter(dataset, _describe_file(path), grey_window))
 
 
 def read_raw(path: str, frames: Sequence[int]) -> Array:
     """Read the requested frames as the integers in the file, [T,H,W], or [T,H,W,3] if they are in colour."""
     with guard_reading(path):
-        dataset, _ = _parse_header(stat_dicom(path))
+        dataset, _ = _load_dataset(stat_dicom(path))
         if dataset.PhotometricInterpretation == "MONOCHROME1":
             return _decode_frames(path, frames, lambda pixels, _: 2 ** bits_stored(dataset) - 1 - pixels)
         return _decode_frames(path, frames, lambda pixels, _: pixels)
@@ -428,11 +439,11 @@ def read_raw(path: str, frames: Sequence[int]) -> Array:
 
 def _decode_frames(path: str, frames: Sequence[int], convert: Callable[[Array, int], Array]) -> Array:
     """Decode and convert each requested frame once, and put it wherever it was requested."""
-    dataset, start = _parse_header(stat_dicom(path))
+    dataset, pixel_offset = _load_dataset(stat_dicom(path))
     output_positions = group_positions_by_frame(frames)
     indices = sorted(output_positions)
     check_range("a DICOM file", indices, _count_frames(dataset))
-    raw_frames = decode(path, start, dataset, indices, _describe_file(path))
+    raw_frames = decode(path, pixel_offset, dataset, indices, _describe_file(path))
     positioned_images = (
         (output_positions[index], convert(pixels, index)) for index, pixels in zip(indices, raw_frames, strict=True)
     )
@@ -475,7 +486,7 @@ def _tags_to_read() -> tuple[BaseTag, ...]:
 
 
 @functools.lru_cache(maxsize=8)
-def _parse_header(version: FileVersion) -> tuple[Dataset, int]:
+def _load_dataset(version: FileVersion) -> tuple[Dataset, int]:
     """Return a header and the offset of its pixel data. Cached, because a header's size grows with its frames."""
     with open_header(version.path) as (dataset, file):
         return dataset, file.tell()
@@ -505,7 +516,7 @@ def guard_reading(path: str) -> Iterator[None]:
 
 
 def stat_dicom(path: str) -> FileVersion:
-    """Return the version of a file. DataError: it does not exist; the message does not name it."""
+    """Return the version of a file. If it does not exist, raise a `DataError` that does not name it."""
     try:
         return FileVersion.require(path, "DICOM file")
     except DataError as error:
@@ -519,9 +530,6 @@ def _raise_if_unavailable_without_path(error: BaseException | None) -> None:
         raise_if_unavailable(error or DataError(), "The DICOM file")
     except (UnavailableError, MemoryError) as unavailable:
         raise unavailable from None
-
-
-_ERRORS_INCLUDE_SIZES = ContextVar("gives_sizes", default=True)
 
 
 @contextmanager

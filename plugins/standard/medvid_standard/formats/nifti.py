@@ -1,8 +1,15 @@
 """Reader of NIfTI cines and their masks. nibabel is imported only when such a file is read.
 
-A cine (a video of one slice) has the axes (x, y, t) or (x, y, 1, t). A *stack* has the axes (x, y, slice, t), and holds
-a cine for each slice. A parameter ``slice_index`` selects one of these, and is None for a plain cine. A parameter
-``cine`` is the path of the NIfTI video that a mask belongs to.
+A *cine* is a video of one slice, with the axes (x, y, t) or (x, y, 1, t). A *stack* has the axes (x, y, slice, t), and
+holds a cine for each slice.
+
+| content | header                 | pixels                                            |
+| ------- | ---------------------- | ------------------------------------------------- |
+| cine    | `probe`, `size`        | `read` (8-bit RGB), `read_values` (floats)        |
+| stack   | `probe_slice`          | `read_slice`, `read_values` with ``slice_index``  |
+| mask    | `size`                 | `read_raw`, `read_slices` (integers)              |
+
+For a mask, the parameter ``cine`` is the path of the NIfTI video that it belongs to.
 
 - Images are transposed, x to columns and y to rows; the orientation in the header is not applied.
 - uint8 values are used unchanged. All other types are min-max scaled to 0..255 over the whole file, so that frames stay
@@ -156,30 +163,18 @@ def _probe(file: FileVersion, is_stack: bool) -> CineInfo:
     with report_damage("NIfTI", path):
         header = _cached_header(file)
         _, _, num_slices, num_volumes = _volume_shape(header, path)
-        num_frames = num_volumes if is_stack else _cine_shape(header, path)[2]
+        num_frames = num_volumes if is_stack else _cine_shape(header, path).frames
         if _is_truncated(file, header):
             raise DataError(
                 f"The {name_file('NIfTI file', path)} ends before its {num_frames} frames do: it is truncated. {REMEDY}"
             )
-        spacing = _read_spacing_mm(header)
-        notes: list[Note] = []
-        spacing_advice = for_commands(". For lengths and volumes, give spacing_mm in a manifest")
-
-        # Pixels of exactly 1 mm with the origin at 0 are what converters write if they know no geometry.
-        if spacing == (1, 1) and not header.get_best_affine()[:3, 3].any():
-            spacing = None
-            notes.append(Remark("note", _DEFAULT_SPACING_NOTE + spacing_advice, code=CineInfo.UNSCALED))
-
+        spacing, spacing_notes = _read_spacing_mm(header)
         fps, timing_notes = _read_frame_rate(header, num_frames)
-        notes += timing_notes
-
-        if spacing and max(spacing) > _MAX_SPACING_MM:
-            spacing = None
-            text = (
-                f"the pixel size is unknown: the NIfTI header gives pixels of more than {_MAX_SPACING_MM} mm, so its "
-                f"unit is probably wrong{spacing_advice}"
-            )
-            notes.append(Remark("doubt", text, code=CineInfo.UNSCALED))
+        notes: list[Note] = []
+        if _has_default_spacing(header):
+            notes += [*spacing_notes, *timing_notes]
+        else:
+            notes += [*timing_notes, *spacing_notes]
 
         # By the standard the third axis is z, so a file with its frames along that axis may really be a 3D volume.
         has_frames_along_z = not is_stack and num_slices > 1
@@ -188,8 +183,27 @@ def _probe(file: FileVersion, is_stack: bool) -> CineInfo:
         return CineInfo(num_frames, fps, spacing, notes=tuple(notes))
 
 
-def _read_spacing_mm(header: Any) -> tuple[float, float] | None:
-    """Return the pixel spacing (between rows, between columns) that the header states; None if it states none."""
+def _read_spacing_mm(header: Any) -> tuple[tuple[float, float] | None, list[Note]]:
+    """Return the pixel spacing (between rows, between columns); or None, with a note if the header's is implausible."""
+    advice = for_commands(". For lengths and volumes, give spacing_mm in a manifest")
+    if _has_default_spacing(header):
+        return None, [Remark("note", _DEFAULT_SPACING_NOTE + advice, code=CineInfo.UNSCALED)]
+    spacing = _read_stated_spacing_mm(header)
+    if spacing and max(spacing) > _MAX_SPACING_MM:
+        text = (
+            f"the pixel size is unknown: the NIfTI header gives pixels of more than {_MAX_SPACING_MM} mm, so its "
+            f"unit is probably wrong{advice}"
+        )
+        return None, [Remark("doubt", text, code=CineInfo.UNSCALED)]
+    return spacing, []
+
+
+def _has_default_spacing(header: Any) -> bool:
+    """Whether pixels are exactly 1 mm and the origin is at 0, as converters write if they know no geometry."""
+    return _read_stated_spacing_mm(header) == (1, 1) and not header.get_best_affine()[:3, 3].any()
+
+
+def _read_stated_spacing_mm(header: Any) -> tuple[float, float] | None:
     unit, _ = header.get_xyzt_units()
     x_mm, y_mm = (_convert_zoom(float(zoom), _MM_PER_UNIT[unit], unit) for zoom in header.get_zooms()[:2])
     return (y_mm, x_mm) if x_mm and y_mm else None
@@ -237,18 +251,22 @@ def read_geometry(path: str) -> NiftiGeometry:
     """Return the voxel grid and the position of a cine, or of a volume with slices."""
     with report_damage("NIfTI", path):
         header = _load_header(path)
-        ras_to_lps_mm = np.diag([-1.0, -1, 1, 1])  # from NIfTI's axes (RAS) to DICOM's (LPS)
-        space_unit, _ = header.get_xyzt_units()
-        ras_to_lps_mm[:3] *= _MM_PER_UNIT[space_unit]
         ras_affines = _valid_affines(header)
-        lps_affines = tuple(ras_to_lps_mm @ affine for affine in ras_affines)
-        return NiftiGeometry(_volume_shape(header, path), lps_affines, _is_default_affine(ras_affines))
+        return NiftiGeometry(_volume_shape(header, path), read_lps_affines(header), _is_default_affine(ras_affines))
+
+
+def read_lps_affines(header: Any) -> tuple[Array, ...]:
+    """Return the valid affines of a header, from a voxel index to DICOM's patient coordinates (LPS) in mm."""
+    ras_to_lps_mm = np.diag([-1.0, -1, 1, 1])  # NIfTI's axes are RAS
+    space_unit, _ = header.get_xyzt_units()
+    ras_to_lps_mm[:3] *= _MM_PER_UNIT[space_unit]
+    return tuple(ras_to_lps_mm @ affine for affine in _valid_affines(header))
 
 
 def _data_end(header: Any) -> int:
     """Where the values of an uncompressed file end, in bytes."""
-    count: int = math.prod(header.get_data_shape())
-    return int(header.get_data_offset()) + count * int(header.get_data_dtype().itemsize)
+    num_voxels: int = math.prod(header.get_data_shape())
+    return int(header.get_data_offset()) + num_voxels * int(header.get_data_dtype().itemsize)
 
 
 def _convert_zoom(zoom: float, factor: float, unit_name: str) -> float | None:
@@ -337,6 +355,7 @@ def _pick_frames(volume: _Volume, path: str, frames: Sequence[int], slice_index:
 
 
 def _read(path: str, frames: Sequence[int], slice_index: int | None) -> Array:
+    """Read frames as uint8 [T,H,W,3]. With a negative slope, the largest stored value is the darkest."""
     version = FileVersion.require(path, "NIfTI file")
     with report_damage("NIfTI", path):
         volume = _open_volume(version)
@@ -384,11 +403,11 @@ def list_annotated_frames(path: str, cine: str = "") -> tuple[int, ...]:
     """Return the numbers of the frames of a mask with any value other than 0; the whole file is read."""
     _, is_reversed = _mask_orientation(path, cine)
     with report_damage("NIfTI", path):
-        count = probe(path).frames
+        num_frames = probe(path).frames
         volume = _open_volume(FileVersion.require(path, "NIfTI file"))
         stored = volume.frames[..., ::-1] if is_reversed else volume.frames
         stored_zero = -volume.intercept / volume.slope
-        return tuple(t for t in range(count) if (stored[:, :, t] != stored_zero).any())
+        return tuple(frame for frame in range(num_frames) if (stored[:, :, frame] != stored_zero).any())
 
 
 def _mask_orientation(path: str, cine: str) -> _MaskOrientation:
@@ -402,6 +421,10 @@ def _mask_orientation(path: str, cine: str) -> _MaskOrientation:
 
 @functools.lru_cache(maxsize=_CACHED_FILES)
 def _compare_orientations(mask: FileVersion, cine: FileVersion) -> _MaskOrientation:
+    return find_orientation(mask.path, _cached_header(mask), cine.path, _cached_header(cine))
+
+
+def find_orientation(mask_path: str, mask_header: Any, cine_path: str, cine_header: Any) -> _MaskOrientation:
     """Return the orientation of a mask relative to its cine, from the affines in their headers.
 
     Programs differ in whether they follow the sform or the qform, so each affine of the mask is tried with each affine
@@ -411,20 +434,16 @@ def _compare_orientations(mask: FileVersion, cine: FileVersion) -> _MaskOrientat
     Raises:
         DataError: their affines place them in different positions, or are ambiguous.
     """
-    mask_header = _cached_header(mask)
-    cine_header = _cached_header(cine)
     mask_affines = _valid_affines(mask_header)
     cine_affines = _valid_affines(cine_header)
     if not mask_affines or not cine_affines or np.allclose(mask_affines[0], cine_affines[0], atol=1e-4):
         return _MaskOrientation()
-    mask_shape = _cine_shape(mask_header, mask.path)
-    cine_shape = _cine_shape(cine_header, cine.path)
+    mask_shape = _cine_shape(mask_header, mask_path)
+    cine_shape = _cine_shape(cine_header, cine_path)
     is_time_along_z = len(mask_header.get_data_shape()) == 3 and mask_shape.frames > 1
     orientations: set[_MaskOrientation] = set()
     is_aligned_in_plane = False
-    for mask_affine, cine_affine in itertools.product(
-        read_geometry(mask.path).affines, read_geometry(cine.path).affines
-    ):
+    for mask_affine, cine_affine in itertools.product(read_lps_affines(mask_header), read_lps_affines(cine_header)):
         mask_to_cine = np.linalg.solve(cine_affine, mask_affine)  # from voxel index to voxel index
         # Only the mask's first image (z = 0) is mapped, so the z column is dropped.
         transform = find_alignment(mask_to_cine[:2, [0, 1, 3]], mask_shape.image_size, cine_shape.image_size)
@@ -439,7 +458,7 @@ def _compare_orientations(mask: FileVersion, cine: FileVersion) -> _MaskOrientat
             orientations.add(_MaskOrientation(transform, is_reversed))
     if len(orientations) > 1:
         raise DataError(
-            f"The orientation of the mask {mask.path} on its cine {cine.path} is ambiguous: qform and sform contradict "
+            f"The orientation of the mask {mask_path} on its cine {cine_path} is ambiguous: qform and sform contradict "
             "each other, and programs differ in which they follow. Save both files with one affine in both forms."
         )
     if orientations:
@@ -448,7 +467,7 @@ def _compare_orientations(mask: FileVersion, cine: FileVersion) -> _MaskOrientat
         return _MaskOrientation()
     mismatch = "is on another slice: it does not lie where" if is_aligned_in_plane else "does not lie where"
     raise DataError(
-        f"The mask {mask.path} {mismatch} its cine {cine.path} does, by the affines in their headers. If it was "
+        f"The mask {mask_path} {mismatch} its cine {cine_path} does, by the affines in their headers. If it was "
         "annotated on the cine's pixel grid, save it with the affine of the cine; otherwise resample it to the cine."
     )
 
@@ -485,6 +504,7 @@ def _valid_affines(header: Any) -> list[Array]:
 
 
 def _is_default_affine(affines: Sequence[Array]) -> bool:
+    """Whether there is no affine, or the first is the identity up to signs."""
     return not affines or np.array_equal(np.abs(affines[0]), np.eye(4))
 
 
@@ -570,9 +590,14 @@ def _load_header(path: str) -> Any:
 
 @functools.lru_cache(maxsize=_CACHED_FILES)
 def _cached_header(file: FileVersion) -> Any:
-    """Return a header without its extensions. A cine's single slice becomes the third axis, wherever it was stored."""
+    """Return a header without its extensions, and with a cine's single slice as the third axis."""
     header = _read_header(file.path)
     header.extensions.clear()
+    return move_slice_axis(header)
+
+
+def move_slice_axis(header: Any) -> Any:
+    """Return a header in which a cine's single slice is the third axis: (1, a, b, t) becomes (a, b, 1, t)."""
     shape = header.get_data_shape()
     has_misplaced_slice_axis = len(shape) == 4 and shape[2] != 1 and 1 in shape[:2]
     if not has_misplaced_slice_axis:

@@ -1,11 +1,11 @@
-"""Use DICOM Segmentations as masks: match their frames to those of the clip, and their segments to classes.
+"""Use DICOM Segmentations as masks: find the frame of the clip that each of their layers belongs to.
 
-A *segment* is one labelled structure, with a number and a label, such as 2 "Myocardium". A *layer* is one frame of the
-Segmentation file: usually the mask of one segment on one frame of the clip. There are two steps:
+A *segment* is one labelled structure, such as 2 "Myocardium". A *layer* is one frame of the Segmentation file: usually
+the mask of one segment on one frame of the clip. Layers are matched in the first of these ways that is possible:
 
-1. `make_segments_source`, for one clip, finds the frame of each layer: by the layer's reference to its source image
-   (SOP instance and frame number), or else by its position in the patient.
-2. `assign_segment_classes`, for the whole data set, gives each segment a class: by its label, or else by its number.
+1. by reference: each layer names its source image, by SOP instance UID and frame number;
+2. by image plane, and then by the layer's temporal position;
+3. by image plane, and then in the order in which the layers are stored.
 
 Functions with a parameter ``notes`` append warnings for the user to that list. Errors name no file, as exports name
 files after patients: the caller names the row or the case.
@@ -75,8 +75,8 @@ def make_segments_source(
         segmentation = dicom_seg.read_segmentation_header(path)
         try:
             for layer, frame in _match_layers(segmentation, geometries, notes):
-                turn = _find_orientation(segmentation, layer, geometries[frame], size, mask_plan.resize)
-                layers_by_frame[frame].append(SegmentationFrame(file_index, layer, turn))
+                transform = _find_orientation(segmentation, layer, geometries[frame], size, mask_plan.resize)
+                layers_by_frame[frame].append(SegmentationFrame(file_index, layer, transform))
         except OtherSliceError as error:
             slice_errors.append(error)
     if len(slice_errors) == len(paths):
@@ -106,19 +106,35 @@ def _match_layers(
             "with the clip that it was annotated on. If the files were anonymised, both need the same new UIDs."
         )
 
-    # A reference is (SOP instance, frame number from 1 or None). Only references to this clip count.
-    frame_counts = {image.instance_id: image.frames for image in geometries}
-    references = [
-        [(instance, number) for instance, number in layer.sources if instance in frame_counts]
-        for layer in segmentation.layers
-    ]
-    reference_by_layer = {layer: candidates[0] for layer, candidates in enumerate(references) if candidates}
-    has_several_references = any(len(candidates) > 1 for candidates in references)
-    lacks_frame_number = any(number is None and frame_counts[uid] > 1 for uid, number in reference_by_layer.values())
-    lacks_references = "" in frame_counts or not all(layer.sources for layer in segmentation.layers)
-    if has_several_references or lacks_frame_number or lacks_references:
-        return _match_layers_by_plane(segmentation, geometries, notes)
+    if _has_usable_references(segmentation, geometries):
+        return _match_layers_by_reference(segmentation, geometries)
+    return _match_layers_by_plane(segmentation, geometries, notes)
 
+
+def _has_usable_references(segmentation: SegmentationHeader, geometries: Sequence[FrameGeometry]) -> bool:
+    """Return whether every layer names its source image, and none leaves open which frame of the clip it means."""
+    frame_counts = {image.instance_id: image.frames for image in geometries}
+    if "" in frame_counts or not all(layer.sources for layer in segmentation.layers):
+        return False
+    for layer in segmentation.layers:
+        references = [(instance, number) for instance, number in layer.sources if instance in frame_counts]
+        lacks_frame_number = any(number is None and frame_counts[instance] > 1 for instance, number in references)
+        if len(references) > 1 or lacks_frame_number:
+            return False
+    return True
+
+
+def _match_layers_by_reference(
+    segmentation: SegmentationHeader, geometries: Sequence[FrameGeometry]
+) -> list[tuple[int, int]]:
+    """Return (layer, frame) for the layers that refer to the clip, by SOP instance and frame number (from 1)."""
+    frame_counts = {image.instance_id: image.frames for image in geometries}
+    reference_by_layer = {
+        index: (instance, number)
+        for index, layer in enumerate(segmentation.layers)
+        for instance, number in layer.sources
+        if instance in frame_counts
+    }
     frame_by_reference = {(image.instance_id, image.frame_number): frame for frame, image in enumerate(geometries)}
     pairs = []
     for layer, (instance, number) in reference_by_layer.items():
@@ -155,20 +171,23 @@ def _match_layers_by_plane(
     pairs: list[tuple[int, int]] = []
     for (_, frames), layers in layer_groups.items():
         phases = _read_temporal_positions([segmentation.layers[index] for index in layers], len(frames))
-        if phases is None and len(layers) != len(frames):
-            if segmentation.instances and not geometries[0].instance_id:
-                raise DataError(
-                    "The DICOM Segmentation names its frames by their DICOM files, and the clip is a converted copy. "
-                    "Pair it with the DICOM files that it was annotated on."
-                )
+        if phases is not None:
+            pairs += zip(layers, [frames[phase] for phase in phases], strict=True)
+        elif len(layers) == len(frames):
+            if len(frames) > 1:
+                notes.append(_IN_ORDER_WARNING)
+            pairs += zip(layers, frames, strict=True)
+        elif segmentation.instances and not geometries[0].instance_id:
+            raise DataError(
+                "The DICOM Segmentation names its frames by their DICOM files, and the clip is a converted copy. "
+                "Pair it with the DICOM files that it was annotated on."
+            )
+        else:
             raise DataError(
                 f"The DICOM Segmentation has {len(layers)} frame(s) of a segment for the {len(frames)} of the clip, "
                 "and does not say which they belong to (ReferencedFrameNumber). Export it again with references to "
                 "its source images."
             )
-        if phases is None and len(frames) > 1:
-            notes.append(_IN_ORDER_WARNING)
-        pairs += zip(layers, frames if phases is None else [frames[phase] for phase in phases], strict=True)
     return pairs
 
 
@@ -226,13 +245,13 @@ def _find_orientation(
             "it at the size of the frames.",
             "dataset.mask_resize",
         )
-    turn = find_alignment(image.plane.map_pixels_of(plane)[:2], segmentation.size, size, trust_header=True)
-    if turn is None:
+    transform = find_alignment(image.plane.map_pixels_of(plane)[:2], segmentation.size, size, trust_header=True)
+    if transform is None:
         raise DataError(
             "The DICOM Segmentation is not aligned with the frames that it refers to, according to the position and "
             "orientation in their headers. Export it again with the geometry of the clip."
         )
-    return turn
+    return transform
 
 
 def assign_segment_classes(
@@ -260,14 +279,9 @@ def assign_segment_classes(
         label_by_key.setdefault(term_key(segment.label), segment.label)
 
     trained_model = NewData.get_current()  # None unless the data are read for a trained model
-    if trained_model and not _defines_classes(config):
-        model_keys = {
-            term_key(name) for name in (*trained_model.list_classes("segmentation"), *trained_model.mapped_names)
-        }
-        model_keys -= {"background"}
-        if model_keys.isdisjoint(label_by_key):  # labels such as Segment 1 do not identify a class
-            config = replace(config, **trained_model.inherit("classes", "mask_values"))
-            mask_plan = make_mask_plan(config)
+    if trained_model and not _defines_classes(config) and _are_unknown_to_model(label_by_key, trained_model):
+        config = replace(config, **trained_model.inherit("classes", "mask_values"))
+        mask_plan = make_mask_plan(config)
 
     notes: list[Note] = []
     are_all_segmentations = len(segment_sources) == len(sources)
@@ -284,7 +298,15 @@ def assign_segment_classes(
     return [_apply_class_map(case, class_map, mask_plan, config, notes) for case in cases], mask_plan
 
 
+def _are_unknown_to_model(label_by_key: Mapping[str, str], trained_model: NewData) -> bool:
+    """Return whether no label names a class of the model, as with labels such as "Segment 1"."""
+    class_names = (*trained_model.list_classes("segmentation"), *trained_model.mapped_names)
+    foreground_keys = {term_key(name) for name in class_names} - {"background"}
+    return foreground_keys.isdisjoint(label_by_key)
+
+
 def _defines_classes(config: MaskConfig) -> bool:
+    """Return whether the user's settings say which classes there are."""
     return bool(config.classes or config.mask_values or config.mask_nonzero)
 
 
@@ -408,9 +430,10 @@ def _has_overlap(source: Source) -> bool:
     """Return whether two classes share a pixel. Read errors are ignored here, and reported when masks are loaded."""
     with contextlib.suppress(DataError):
         for frame, layers in enumerate(source.options.parts):
-            areas = (
-                list(read_masks_by_class(source, frame).values()) if len(layers) > 1 and len(source.values) > 2 else []
-            )
+            may_overlap = len(layers) > 1 and len(source.values) > 2
+            if not may_overlap:
+                continue
+            areas = list(read_masks_by_class(source, frame).values())
             if len(areas) > 1 and np.sum(areas, axis=0).max() > 1:
                 return True
     return False

@@ -1,13 +1,20 @@
-"""Match mask files to the frames of each clip. Every data layout with masks uses this module, in two steps.
+"""Give each case its masks. Every data layout with masks calls these two steps.
 
-1. `attach_masks` matches the masks of one case: images by name or number (``frame_12.png`` to frame 12), NIfTI and NRRD
-   by position, a DICOM Segmentation by its references, and videos and TIFF stacks frame by frame.
-2. `resolve_masks` then decides what depends on the whole data set: the classes of segments, whether frame numbers start
-   at 0 or 1, which masks are a model's predictions, and whether an empty mask means that the object is absent (the
-   frame is trained on and scored) or that the frame is unlabelled (it is ignored).
+1. `attach_masks`, for one case, finds the mask of each frame. The method depends on the file format (``mask_formats``).
+2. `resolve_masks`, for the whole data set, decides the classes of segments, whether frame numbers start at 0 or 1,
+   which masks are a model's predictions, and what an empty mask means.
 
-A `Media` is the files of a clip or of its masks; a `Source` adds how to decode them. Both have a ``reader``, the name
-of their format, where ``"frames"`` means image files. In a tuple with a mask path for each frame, ``""`` means no mask.
+An empty mask means either that the object is *absent* (the frame is trained on and scored), or that the frame is
+*unlabelled* (it is ignored). The first row that applies decides:
+
+| condition | an empty mask means |
+| --- | --- |
+| ``dataset.mask_empty`` is ``absent`` or ``unlabelled`` | that |
+| a model made the masks, or the data mark unlabelled frames in another way (`_is_empty_absent`) | absent |
+| ``dataset.mask_sparse=true`` | unlabelled |
+| otherwise | absent |
+
+A `Media` is the files of a clip or of its masks. Its ``reader`` names their format: ``"frames"`` means image files.
 """
 
 from collections.abc import Collection, Sequence
@@ -248,12 +255,12 @@ def _match_nifti(video: Source, num_frames: int, path: str, plan: MaskPlan) -> _
     alignment = align_with_stack(path, video, num_frames)
     if alignment is None:
         alignment = align_nifti_mask(path, read_frame_geometry(video, num_frames), size)
-    positions, depth_axis, turn, notes = alignment
+    positions, depth_axis, transform, notes = alignment
     file_order = tuple((slice_index, time) for slice_index in range(shape[2]) for time in range(shape[3]))
-    is_already_aligned = positions == file_order and depth_axis == 2 and turn == InPlaneTransform()
+    is_already_aligned = positions == file_order and depth_axis == 2 and transform == InPlaneTransform()
     if is_already_aligned:
         return _Match(plan.source("nifti", (path,)), notes=notes)
-    stack = MaskStack(plan.source("nifti", ()), size, positions, depth_axis, turn)
+    stack = MaskStack(plan.source("nifti", ()), size, positions, depth_axis, transform)
     return _Match(_make_stack_source(SLICES, (path,), stack, plan), notes=notes)
 
 
@@ -322,6 +329,7 @@ def _pair_by_dicom_name(files: Sequence[Path], masks: Sequence[Path]) -> tuple[s
         return ()
     mask_by_frame = {}
     for mask in masks:
+        # "IM3_gt.png" has the prefixes "IM3" and "IM3_gt". The longest one that names a frame counts.
         prefixes = [mask.name[:end] for end, letter in enumerate(mask.name) if letter in "._- "]
         frame = next((frame_by_name[prefix] for prefix in reversed(prefixes) if prefix in frame_by_name), None)
         if frame is None or frame in mask_by_frame:
@@ -354,13 +362,12 @@ def resolve_masks(
         cases = adopt_only_value(cases, plan)
 
     manual_cases = [case for index, case in enumerate(cases) if _has_masks(case) and index not in predicted_indices]
-    # Explicit mask values switch the checks off. Those of the training run count as explicit, but inferred ones do not.
+    # Mask values that the user gave, now or for training, switch the checks off. Values that were inferred do not.
     uses_training_values = trained_model and config.mask_values == trained_model.run_settings.get("mask_values")
     checked_config = config if uses_training_values else user_config
     check_masks([case for case in manual_cases if case.streams["mask"].reader != SEGMENTS], checked_config)
 
-    annotated = [case for case in manual_cases if case.mask_count] if trained_model else manual_cases
-    omits_unlabelled = any(case.labelled is not None and _has_file_per_frame(case) for case in annotated)
+    omits_unlabelled = _omits_unlabelled_files(manual_cases, trained_model)
     for index, case in enumerate(cases):
         if not _has_masks(case):
             continue
@@ -374,6 +381,13 @@ def resolve_masks(
 def _has_masks(case: Case) -> bool:
     """Return whether a case has masks, other than the implicit empty ones of a clip that is declared healthy."""
     return "mask" in case.streams and not is_declared_healthy(case)
+
+
+def _omits_unlabelled_files(cases: Sequence[Case], trained_model: NewData | None) -> bool:
+    """Return whether the data mark unlabelled frames by having no mask file for them."""
+    if trained_model:
+        cases = [case for case in cases if case.mask_count]
+    return any(case.labelled is not None and _has_file_per_frame(case) for case in cases)
 
 
 def _is_empty_absent(case: Case, plan: MaskPlan, omits_unlabelled: bool) -> bool:
@@ -406,11 +420,12 @@ def _interpret_empty_masks(case: Case, plan: MaskPlan, is_empty_absent: bool, tr
 def _unlabel_empty_frames(case: Case, plan: MaskPlan) -> Case:
     """Return the case with frames whose mask is empty, or only a stray mark, as unlabelled."""
     areas = _measure_areas(case)
-    sparse_case = case if areas is None else label_outlined_frames(case, areas, _find_stray_marks(case, areas))
-    needs_note = not plan.empty_meaning and _are_images(case) and sparse_case.labelled != case.labelled
-    model_frames = tuple(filter(sparse_case.is_labelled, case.model_labelled))
-    notes = (*sparse_case.notes, _EMPTY_FILES_NOTE) if needs_note else sparse_case.notes
-    return replace(sparse_case, model_labelled=model_frames, notes=notes)
+    updated = case if areas is None else label_outlined_frames(case, areas, _find_stray_marks(case, areas))
+    has_lost_frames = updated.labelled != case.labelled
+    needs_note = has_lost_frames and not plan.empty_meaning and _are_images(case)
+    model_frames = tuple(filter(updated.is_labelled, case.model_labelled))
+    notes = (*updated.notes, _EMPTY_FILES_NOTE) if needs_note else updated.notes
+    return replace(updated, model_labelled=model_frames, notes=notes)
 
 
 def _may_be_sparse(case: Case, trained_model: NewData) -> bool:
@@ -451,6 +466,7 @@ def _are_images(case: Case) -> bool:
 
 
 def _has_file_per_frame(case: Case) -> bool:
+    """Return whether each mask of a case is a file of its own: an image, a NIfTI file or a DICOM file."""
     return _are_images(case) or ("mask" in case.streams and case.streams["mask"].reader in (NIFTI_FILES, DICOM_FILES))
 
 
@@ -549,8 +565,10 @@ def _has_exif_mismatch(case: Case) -> bool:
     try:
         first_labelled = case.labelled[0] if case.labelled else 0
         orientation = frame_files.read_exif_orientation(video.paths[first_labelled])
-        # EXIF orientations 2 to 4 flip or rotate by 180 degrees. 5 to 8 swap the axes, which only a square hides.
-        keeps_size = 1 < orientation < 5 or (orientation >= 5 and len(set(image_size(video))) == 1)
-        return keeps_size and frame_files.read_exif_orientation(next(filter(None, masks.paths))) == 1
+        is_flipped = 2 <= orientation <= 4  # mirrored, or rotated by 180 degrees
+        is_transposed = orientation >= 5  # only a square image keeps its size
+        keeps_size = is_flipped or (is_transposed and len(set(image_size(video))) == 1)
+        first_mask = next(filter(None, masks.paths))
+        return keeps_size and frame_files.read_exif_orientation(first_mask) == 1  # 1: shown as stored
     except DataError:
         return False
