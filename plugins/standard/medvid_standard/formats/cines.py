@@ -20,27 +20,40 @@ import itertools
 import math
 import statistics
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from medvid_core.remarks import Note, Remark, has_code
 from medvid_standard.formats.dicom_frames import Frame
+from medvid_standard.formats.frame_planes import (
+    group_adjacent_planes,
+    group_by,
+    group_by_position,
+    group_parallel_planes,
+    position_along_normal,
+)
+from medvid_standard.formats.frame_times import (
+    MIN_PHASES,
+    are_distinct,
+    are_evenly_spaced,
+    is_cardiac_cycle,
+    is_continuous,
+    is_t1_mapping,
+    list_steps,
+    make_time_axis,
+    remove_duplicates,
+    sort_frames,
+    split_into_acquisitions,
+)
 
-_JITTER_MM = 0.5  # tolerances for rounding in positions, direction cosines and echo times
-_JITTER_COSINE = 0.01
-_JITTER_MS = 0.1
+_JITTER_MS = 0.1  # the tolerance for rounding in echo times
 _DAY_S = 86_400
 _DRIFT_MM = 4.0  # how far the position of a slice may move if its thickness is unknown
-_MIN_PHASES = 5  # the fewest frames for which different series or positions are merged into one cine
-_NUM_STACKS_SEARCHED = 8  # a plane is compared only with this many of the latest stacks of parallel planes
 
-# Limits on a time step, as multiples of the median step (of the mean step, for even spacing).
-_MIN_EVEN_STEP = 0.75
+# Limits on a time step, as multiples of the median step.
 _REGULAR_STEP_TOLERANCE = 0.2
 _MIN_GAP_STEP = 1.7
-_MAX_CONTINUOUS_STEP = 3.5
-_MIN_STILL_INTERVAL_S = 0.5  # an operator takes still images no faster than this
 
 VOLUME_FAULT = (
     "Each frame lies in another plane: these are the slices of a volume or a localiser, with no time axis, and no "
@@ -127,7 +140,7 @@ def _number_series(all_series: list[list[Frame]]) -> list[tuple[int, list[Frame]
     """Return the series in order, each with its SeriesNumber; or with 1, 2, … if those numbers are not distinct."""
     ordered = sorted(all_series, key=lambda series: series[0].series_number or 0)
     numbers = [int(series[0].series_number or 0) for series in ordered]
-    if not _are_distinct(numbers):
+    if not are_distinct(numbers):
         return list(enumerate(ordered, 1))
     return list(zip(numbers, ordered, strict=True))
 
@@ -168,8 +181,8 @@ def _group_by_series(frames: Iterable[Frame]) -> list[list[Frame]]:
 
     Some scanners and workstations write a series for each phase, and some anonymisers one for each file.
     """
-    all_series = _group_by(frames, lambda frame: frame.series)
-    if len(all_series) < _MIN_PHASES:
+    all_series = group_by(frames, lambda frame: frame.series)
+    if len(all_series) < MIN_PHASES:
         return all_series
     single_phase_series = [series for series in all_series if _is_one_phase(series)]
     # A SeriesNumber that survived anonymisation separates repeated scans, so it is tried first.
@@ -184,9 +197,9 @@ def _group_by_series(frames: Iterable[Frame]) -> list[list[Frame]]:
 def _join_phases(all_series: list[list[Frame]], key: Callable[[Frame], Hashable]) -> dict[str, list[Frame]]:
     """Join frames of equal ``key`` into a scan if each slice is then a heart beat. Return the scans by series UID."""
     scan_by_series: dict[str, list[Frame]] = {}
-    for scan in _group_by(itertools.chain.from_iterable(all_series), key):
+    for scan in group_by(itertools.chain.from_iterable(all_series), key):
         slices = (plane for same_type in _group_by_image_type(scan) for plane in _group_by_slice(same_type))
-        if all(map(_is_cardiac_cycle, slices)):
+        if all(map(is_cardiac_cycle, slices)):
             scan.sort(key=lambda frame: frame.series_number or 0)
             scan_by_series.update({frame.series: scan for frame in scan})
     return scan_by_series
@@ -199,16 +212,6 @@ def _is_one_phase(series: list[Frame]) -> bool:
     return has_position_and_time and len(distinct_planes) == len(series)
 
 
-def _is_cardiac_cycle(frames: list[Frame]) -> bool:
-    """Whether frames are clearly the phases of one acquisition: evenly spaced from the trigger on, or numbered."""
-    if len(frames) < _MIN_PHASES:
-        return False
-    if triggers := _varying_values([frame.trigger_ms for frame in frames]):
-        # A heart beat is recorded from the trigger on, so its first frame must lie in the first third.
-        return _are_evenly_spaced(triggers) and min(triggers) < max(triggers) / 3
-    return _are_distinct(_varying_values([frame.phase for frame in frames]))
-
-
 def _group_by_slice(frames: list[Frame]) -> list[list[Frame]]:
     """Group frames by plane, and merge planes that lie within one slice thickness and together form a heart beat."""
     frame_planes = group_by_plane(frames)
@@ -216,34 +219,23 @@ def _group_by_slice(frames: list[Frame]) -> list[list[Frame]]:
         return frame_planes
     thickness_mm = frames[0].thickness or _DRIFT_MM
     slices = []
-    for run in _group_adjacent_planes(frame_planes, max_distance_mm=thickness_mm / 2):
+    for run in group_adjacent_planes(frame_planes, max_distance_mm=thickness_mm / 2):
         run_frames = [frame for plane in run for frame in plane]
         is_close = all(math.dist(plane[0].position, run_frames[0].position) < thickness_mm for plane in run)
-        if is_close and _is_cardiac_cycle(run_frames):
+        if is_close and is_cardiac_cycle(run_frames):
             slices.append(run_frames)
         else:
             slices.extend(run)
     return slices
 
 
-def _group_adjacent_planes(planes: list[list[Frame]], max_distance_mm: float) -> list[list[list[Frame]]]:
-    """Divide ordered planes into runs of parallel ones, each closer than ``max_distance_mm`` to the previous one."""
-    runs = [[planes[0]]]
-    for previous, plane in itertools.pairwise(planes):
-        distance_mm = abs(_position_along_normal(plane[0]) - _position_along_normal(previous[0]))
-        if not _are_parallel(previous[0], plane[0]) or distance_mm >= max_distance_mm:
-            runs.append([])
-        runs[-1].append(plane)
-    return runs
-
-
 def _group_by_image_type(frames: list[Frame]) -> list[list[Frame]]:
     """Group the frames of a series by kind of image, size and echo; echo times may jitter."""
     echo_times = sorted({frame.echo_ms or 0 for frame in frames})
-    is_new_echo = (step > _JITTER_MS for step in _differences(echo_times))
+    is_new_echo = (step > _JITTER_MS for step in list_steps(echo_times))
     # Each echo time gets the index of its echo: a running count of the steps that are larger than the jitter.
     echoes = dict(zip(echo_times, itertools.accumulate(is_new_echo, initial=0), strict=True))
-    groups = _group_by(frames, lambda frame: (frame.kind, frame.size, echoes[frame.echo_ms or 0]))
+    groups = group_by(frames, lambda frame: (frame.kind, frame.size, echoes[frame.echo_ms or 0]))
     return sorted(groups, key=lambda group: (group[0].kind, group[0].echo_ms or 0))
 
 
@@ -278,14 +270,6 @@ def _format_label(key: _CineKey, varying_fields: set[str]) -> str:
     return "-".join(tokens)
 
 
-def _group_by[T](items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
-    """Return the lists of items that have the same key, in the order of their first items."""
-    groups: dict[Hashable, list[T]] = {}
-    for item in items:
-        groups.setdefault(key(item), []).append(item)
-    return list(groups.values())
-
-
 def _add_note(cine: Cine, note: Note) -> Cine:
     return replace(cine, notes=(*cine.notes, note))
 
@@ -298,70 +282,19 @@ def in_one_plane(frames: Sequence[Frame]) -> bool:
 def group_by_plane(frames: Sequence[Frame]) -> list[list[Frame]]:
     """Group frames by the plane they show, allowing for rounding; parallel planes come in their order in space."""
     if not all(frame.position for frame in frames):  # without positions, only `Frame.level` identifies a plane
-        levels = _group_by(frames, lambda frame: None if frame.level is None else round(frame.level, 1))
+        levels = group_by(frames, lambda frame: None if frame.level is None else round(frame.level, 1))
         return sorted(levels, key=lambda plane: plane[0].level or 0)
     planes = []
-    for stack in _group_parallel_planes(_group_by_position(frames)):
-        planes += sorted(stack, key=lambda plane: _position_along_normal(plane[0]))
+    for stack in group_parallel_planes(group_by_position(frames)):
+        planes += sorted(stack, key=lambda plane: position_along_normal(plane[0]))
     return planes
-
-
-def _group_by_position(frames: Sequence[Frame]) -> list[list[Frame]]:
-    """Group frames whose position and orientation are equal up to rounding."""
-    planes: list[list[Frame]] = []
-    planes_by_cell: dict[tuple[int, ...], list[list[Frame]]] = {}  # cubes of 1 mm: only neighbours are compared
-    for same_pose in _group_by(frames, lambda frame: (frame.position, frame.orientation)):
-        cell = tuple(map(math.floor, same_pose[0].position))
-        nearby_cells = itertools.product(*((coordinate - 1, coordinate, coordinate + 1) for coordinate in cell))
-        nearby_planes = (plane for nearby_cell in nearby_cells for plane in planes_by_cell.get(nearby_cell, ()))
-        matching_plane = next((plane for plane in nearby_planes if _coincide(plane[0], same_pose[0])), None)
-        if matching_plane is None:
-            planes.append(same_pose)
-            planes_by_cell.setdefault(cell, []).append(same_pose)
-        else:
-            matching_plane.extend(same_pose)
-    return planes
-
-
-def _group_parallel_planes(planes: list[list[Frame]]) -> list[list[list[Frame]]]:
-    """Collect parallel planes into stacks, in order of instance number."""
-    stacks: list[list[list[Frame]]] = []
-    for plane in sorted(planes, key=lambda plane: min(frame.number or 0 for frame in plane)):
-        for stack in stacks[-_NUM_STACKS_SEARCHED:]:
-            first_plane = stack[0]
-            if _are_parallel(first_plane[0], plane[0]):
-                stack.append(plane)
-                break
-        else:
-            stacks.append([plane])
-    return stacks
-
-
-def _coincide(frame: Frame, other: Frame) -> bool:
-    tolerance_mm = min(_JITTER_MM, frame.thickness / 4) if frame.thickness else _JITTER_MM
-    return math.dist(frame.position, other.position) <= tolerance_mm and _are_parallel(frame, other)
-
-
-def _are_parallel(frame: Frame, other: Frame) -> bool:
-    """Whether two frames have the same direction cosines, up to rounding."""
-    return all(abs(a - b) <= _JITTER_COSINE for a, b in zip(frame.orientation, other.orientation, strict=False))
-
-
-def _position_along_normal(frame: Frame) -> float:
-    """Return the position of a plane along its normal (the cross product of its direction cosines), in mm."""
-    row_x, row_y, row_z, column_x, column_y, column_z = frame.orientation or (1, 0, 0, 0, 1, 0)
-    x, y, z = frame.position
-    normal_x = row_y * column_z - row_z * column_y
-    normal_y = row_z * column_x - row_x * column_z
-    normal_z = row_x * column_y - row_y * column_x
-    return x * normal_x + y * normal_y + z * normal_z
 
 
 def _cines_of_slice(slice_frames: list[Frame], hash_pixels: Callable[[Frame], Hashable]) -> list[Cine]:
     """Return the cine of a plane; several if it was acquired more than once."""
-    if _is_t1_mapping(slice_frames):
+    if is_t1_mapping(slice_frames):
         return [Cine(tuple(slice_frames), fault=_T1_MAPPING_FAULT)]
-    unique_frames = _remove_duplicates(slice_frames, hash_pixels)
+    unique_frames = remove_duplicates(slice_frames, hash_pixels)
     cines = (
         _order_by_time(unique_frames)
         if len(unique_frames) > 1
@@ -377,62 +310,39 @@ def _cines_of_slice(slice_frames: list[Frame], hash_pixels: Callable[[Frame], Ha
     return [replace(cine, notes=(*cine.notes, *notes)) for cine in cines]
 
 
-def _is_t1_mapping(frames: list[Frame]) -> bool:
-    """Whether most frames have an inversion time of their own, and these times span more than a factor of 2."""
-    inversion_times = _varying_values([frame.inversion_ms for frame in frames])
-    are_mostly_distinct = len(frames) > 2 and 2 * len(set(inversion_times)) > len(frames)
-    return are_mostly_distinct and max(inversion_times) > 2 * min(inversion_times)
-
-
-def _remove_duplicates(frames: list[Frame], hash_pixels: Callable[[Frame], Hashable]) -> list[Frame]:
-    """Keep the first of frames that are in different files, but have the same time and the same pixels."""
-    is_gated = len({(frame.trigger_ms, frame.phase) for frame in frames}) > 1
-
-    def identify_time(frame: Frame) -> Hashable:
-        # Without cardiac gating, equal images with different instance numbers are a pause in the video.
-        instance_number = None if is_gated else frame.number
-        return frame.trigger_ms, frame.phase, frame.clock_s, instance_number
-
-    unique_frames = []
-    for same_time in _group_by(frames, identify_time):
-        spans_files = len({frame.path for frame in same_time}) > 1
-        unique_frames += [copies[0] for copies in _group_by(same_time, hash_pixels)] if spans_files else same_time
-    return unique_frames
-
-
 def _order_by_time(frames: list[Frame]) -> list[Cine]:
     """Sort the frames of one slice by their most reliable time axis; repeated acquisitions give a cine each."""
     # Each of these lists is empty unless every frame has a value and the values differ.
-    trigger_times = _varying_values([frame.trigger_ms for frame in frames])
-    phases = _varying_values([frame.phase for frame in frames])
-    clock_times = _varying_values(acquisition_times(frames))
-    instance_numbers = _varying_values([frame.number for frame in frames])
+    trigger_times = make_time_axis([frame.trigger_ms for frame in frames])
+    phases = make_time_axis([frame.phase for frame in frames])
+    clock_times = make_time_axis(acquisition_times(frames))
+    instance_numbers = make_time_axis([frame.number for frame in frames])
 
     # The usual cases: a single acquisition, with one time axis that orders all of its frames.
-    if _are_evenly_spaced(trigger_times):
+    if are_evenly_spaced(trigger_times):
         return [_build_cine(frames, trigger_times)]
-    if _are_distinct(phases):
-        triggers_by_phase = [frame.trigger_ms or 0 for frame in _sort_frames(frames, phases)]
-        is_one_beat = bool(trigger_times) and min(_differences(triggers_by_phase)) > 0
+    if are_distinct(phases):
+        triggers_by_phase = [frame.trigger_ms or 0 for frame in sort_frames(frames, phases)]
+        is_one_beat = bool(trigger_times) and min(list_steps(triggers_by_phase)) > 0
         return [_build_cine(frames, trigger_times if is_one_beat else phases)]
-    if _is_continuous(clock_times, frames):  # real-time imaging or perfusion: trigger times restart with each beat
-        return [Cine(_sort_frames(frames, clock_times))]
+    if is_continuous(clock_times, frames):  # real-time imaging or perfusion: trigger times restart with each beat
+        return [Cine(sort_frames(frames, clock_times))]
 
     cardiac_times = trigger_times or phases
     if not cardiac_times:
         return [_order_by_instance_number(frames, instance_numbers)]
 
     # The trigger times or phases repeat or are uneven, so the slice may have been acquired several times.
-    if acquisitions := _split_into_acquisitions(frames, cardiac_times, clock_times, instance_numbers):
+    if acquisitions := split_into_acquisitions(frames, cardiac_times, clock_times, instance_numbers):
         return [_add_note(_build_cine(members, times), _REPEATED_SLICE_NOTE) for members, times in acquisitions]
     return [_order_by_irregular_times(frames, cardiac_times, instance_numbers)]
 
 
 def _order_by_instance_number(frames: list[Frame], instance_numbers: list[float]) -> Cine:
     """Return the cine of frames that have no usable time."""
-    if not _are_distinct(instance_numbers):
+    if not are_distinct(instance_numbers):
         return Cine(tuple(frames), is_timed=False, fault=_UNORDERED_FAULT)
-    sorted_frames = _sort_frames(frames, instance_numbers)
+    sorted_frames = sort_frames(frames, instance_numbers)
     is_one_file = len({frame.path for frame in frames}) == 1
     if is_one_file:
         return Cine(sorted_frames)
@@ -443,79 +353,25 @@ def _order_by_instance_number(frames: list[Frame], instance_numbers: list[float]
 def _order_by_irregular_times(frames: list[Frame], cardiac_times: list[float], instance_numbers: list[float]) -> Cine:
     """Return the cine of frames with uneven trigger times or phases. If some are equal, the cine has a fault."""
     has_position = bool(frames[0].position)  # ultrasound stills have trigger times too, but no position
-    if not _are_distinct(cardiac_times):
+    if not are_distinct(cardiac_times):
         do_most_times_repeat = len(set(cardiac_times)) <= len(cardiac_times) / 2
         return Cine(tuple(frames), is_timed=has_position or do_most_times_repeat, fault=_TIED_FAULT)
     cine = _build_cine(frames, cardiac_times)
-    contradicts_numbers = _are_distinct(instance_numbers) and cine.frames != _sort_frames(frames, instance_numbers)
+    contradicts_numbers = are_distinct(instance_numbers) and cine.frames != sort_frames(frames, instance_numbers)
     return replace(cine, is_timed=has_position or not contradicts_numbers)
-
-
-def _split_into_acquisitions(
-    frames: list[Frame], cardiac_times: list[float], clock_times: list[float], instance_numbers: list[float]
-) -> list[tuple[list[Frame], list[float]]]:
-    """Return the frames and cardiac times of each acquisition of a slice; nothing if there are not several.
-
-    The first proposal is accepted in which each acquisition has a valid time axis, and all overlap in the heart beat.
-    """
-    time_by_frame = dict(zip(frames, cardiac_times, strict=True))
-    is_valid_time_axis = _are_evenly_spaced if _are_distinct(cardiac_times) else _are_distinct
-    for acquisitions in _propose_acquisitions(frames, time_by_frame, clock_times, instance_numbers):
-        time_axes = [[time_by_frame[frame] for frame in acquisition] for acquisition in acquisitions]
-        latest_start = max(map(min, time_axes))
-        earliest_end = min(map(max, time_axes))
-        is_overlapping = len(acquisitions) > 1 and latest_start < earliest_end
-        if is_overlapping and all(map(is_valid_time_axis, time_axes)):
-            return list(zip(acquisitions, time_axes, strict=True))
-    return []
-
-
-def _propose_acquisitions(
-    frames: list[Frame], time_by_frame: dict[Frame, float], clock_times: list[float], instance_numbers: list[float]
-) -> Iterator[list[list[Frame]]]:
-    """Yield the ways in which frames of one slice might be several acquisitions, the most explicit first.
-
-    Args:
-        frames: the frames of the slice.
-        time_by_frame: the trigger time or phase of each frame.
-        clock_times: the time of day of each frame; empty if it does not order them (see `_varying_values`).
-        instance_numbers: the instance number of each frame; empty likewise.
-    """
-    frames_in_order = _sort_frames(frames, instance_numbers) if instance_numbers else frames
-    # Try each DICOM element that may identify an acquisition, such as StackID or AcquisitionNumber.
-    for element_values in zip(*(frame.repeats for frame in frames_in_order), strict=True):
-        groups = _group_by(zip(element_values, frames_in_order, strict=True), lambda pair: pair[0])
-        yield [[frame for _, frame in group] for group in groups]
-    yield _group_by(frames_in_order, lambda frame: frame.path)
-    yield _group_by(frames_in_order, lambda frame: frame.phase)
-    yield _group_by(frames_in_order, lambda frame: frame.clock_s)
-    for sort_keys in filter(_are_distinct, (clock_times, instance_numbers)):
-        yield _split_where_time_restarts(_sort_frames(frames, sort_keys), time_by_frame)
-
-
-def _split_where_time_restarts(frames: Sequence[Frame], time_by_frame: dict[Frame, float]) -> list[list[Frame]]:
-    """Begin a new group wherever the time does not advance: 0, 40, 80, 0, 40 → (0, 40, 80) and (0, 40)."""
-    runs: list[list[Frame]] = []
-    previous_time = math.inf
-    for frame in frames:
-        if time_by_frame[frame] <= previous_time:
-            runs.append([])
-        runs[-1].append(frame)
-        previous_time = time_by_frame[frame]
-    return runs
 
 
 def _build_cine(frames: list[Frame], times: list[float]) -> Cine:
     """Return the cine in order of its trigger times or phases, with a note on gaps and contradictions."""
-    cine = Cine(_sort_frames(frames, times))
-    steps = _differences(sorted(times))
+    cine = Cine(sort_frames(frames, times))
+    steps = list_steps(sorted(times))
     median_step = statistics.median_low(steps)
     num_regular_steps = sum(abs(step - median_step) <= _REGULAR_STEP_TOLERANCE * median_step for step in steps)
     are_most_steps_regular = 2 * num_regular_steps > len(steps)
     if are_most_steps_regular and max(steps) > _MIN_GAP_STEP * median_step:
         cine = _add_note(cine, _GAP_NOTE)
-    phases = _varying_values([frame.phase for frame in cine.frames])
-    if _are_distinct(phases) and phases != sorted(phases):
+    phases = make_time_axis([frame.phase for frame in cine.frames])
+    if are_distinct(phases) and phases != sorted(phases):
         cine = _add_note(cine, _CONTRADICTION_NOTE)
     return cine
 
@@ -530,43 +386,3 @@ def acquisition_times(frames: Sequence[Frame]) -> list[float | None]:
             time_s += _DAY_S
         times_s.append(time_s)
     return times_s
-
-
-def _varying_values(values: Sequence[float | None]) -> list[float]:
-    """Return the values if they can serve as a time axis (all known, not all equal); else an empty list."""
-    known_values = [value for value in values if value is not None]
-    return known_values if len(known_values) == len(values) and len(set(known_values)) > 1 else []
-
-
-def _sort_frames(frames: Sequence[Frame], values: Sequence[float]) -> tuple[Frame, ...]:
-    """Return the frames sorted by ``values``, which has one value for each."""
-    return tuple(frame for _, frame in sorted(zip(values, frames, strict=True), key=lambda pair: pair[0]))
-
-
-def _differences(values: Sequence[float]) -> list[float]:
-    """Return the step from each value to the next."""
-    return [later - earlier for earlier, later in itertools.pairwise(values)]
-
-
-def _are_distinct(values: Sequence[float]) -> bool:
-    """Whether there are several values, and no two are equal."""
-    return len(set(values)) == len(values) > 1
-
-
-def _are_evenly_spaced(values: Sequence[float]) -> bool:
-    """Whether no two values are much closer than the others, as they are if two acquisitions are mixed."""
-    if not _are_distinct(values):
-        return False
-    steps = _differences(sorted(values))
-    return min(steps) >= _MIN_EVEN_STEP * statistics.mean(steps)
-
-
-def _is_continuous(clock_times_s: list[float], frames: list[Frame]) -> bool:
-    """Whether the acquisition time advances without a pause, and faster than an operator takes still images."""
-    if len(clock_times_s) < 3 or not _are_distinct(clock_times_s):
-        return False
-    steps = _differences(sorted(clock_times_s))
-    median_step_s = statistics.median(steps)
-    has_no_pause = max(steps) <= _MAX_CONTINUOUS_STEP * median_step_s
-    may_be_stills = median_step_s >= _MIN_STILL_INTERVAL_S and not frames[0].position
-    return has_no_pause and not may_be_stills
