@@ -7,7 +7,7 @@
 | ``a/`` or ``a/*.dcm``, with DICOM frames | one per *cine*, which is the time series of one slice |
 
 A clip is a `Media`: the files of one video, not yet read. `locate_all` and `locate` find clips, and `locate_masks`
-finds masks.
+finds masks. Files that exist but form no valid clip give a `Media` with an ``error_message``, here called its *fault*.
 """
 
 import glob
@@ -32,7 +32,7 @@ from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.formats import cines, dicom, nifti, series
 from medvid_standard.formats.detect import clip_reader, reader_by_name
 
-_FRAME_SELECTOR = re.compile(r"frame-(?P<number>[0-9]{1,9})(?:-up-(?P<levels>[0-9]{1,2}))?")
+_FRAME_SELECTOR = re.compile(r"frame-(?P<number>[0-9]{1,9})(?:-up-(?P<levels>[0-9]{1,2}))?")  # "frame-7-up-1"
 
 
 def get_relative_name(folder: Path, media: Media) -> str:
@@ -120,6 +120,7 @@ def locate_all(base: Path, text: str, cine: str = "", *, masks: str = "") -> lis
 
 
 def _find_clips_at(base: Path, text: str, masks: str) -> list[Media]:
+    """Return all clips at a file, folder or glob; see `locate_all`."""
     path = base / text
     if reader_by_name(text) == "video" and os.path.isfile(path):  # a manifest may list a million
         return [Media("video", (path,))]
@@ -129,10 +130,14 @@ def _find_clips_at(base: Path, text: str, masks: str) -> list[Media]:
         return _group_files([path])
     if not glob.has_magic(text):
         raise DataError(f"there is no file or folder {path}")
-    paths = [base / name for name in sorted(glob.glob(text, root_dir=base), key=natural_key)]
+    paths = _expand_glob(base, text)
     if not paths:
         raise DataError(f"no file matches {path}")
     return _group_files([path for path in paths if path.is_file() and not is_fan_mask(path)])
+
+
+def _expand_glob(base: Path, pattern: str) -> list[Path]:
+    return [base / name for name in sorted(glob.glob(pattern, root_dir=base), key=natural_key)]
 
 
 def _find_clips_in_folder(folder: Path, base: Path, masks: str) -> list[Media]:
@@ -199,7 +204,8 @@ def _scan_cines(folder: Path, is_recursive: bool) -> dict[_FrameInFile, _CachedC
     clips = [clip for subfolder in folders for clip in group_into_clips(list_clips(subfolder))]
     cine_by_frame = {}
     for clip in join_folders(clips):
-        frames = list(map(_FrameInFile, clip.paths, clip.frame_indices or (0,) * len(clip.paths), strict=True))
+        stored_indices = clip.frame_indices or (0,) * len(clip.paths)
+        frames = list(map(_FrameInFile, clip.paths, stored_indices, strict=True))
         if _has_frame_layout(clip):  # a whole file has one path for all of its frames
             num_frames = len(dicom.read_frame_layout(str(clip.paths[0])))
             frames += [_FrameInFile(clip.paths[0], index) for index in range(num_frames)]
@@ -260,20 +266,31 @@ def _is_video(path: Path) -> bool:
 
 
 def locate_masks(base: Path, path_text: str) -> Media:
-    """Find masks as `locate` does; a folder or glob may also hold several Segmentations or NIfTI masks of a clip."""
+    """Find the masks of a clip. The first row that applies decides.
+
+    | the path holds | masks |
+    | --- | --- |
+    | a folder or glob of DICOM Segmentations | all of them |
+    | a folder with images | as in `locate` |
+    | one or more NIfTI files | all of them |
+    | a folder with one other file, such as a video | that file |
+    | anything else | as in `locate` |
+    """
     path = base / path_text
     files = []
     if path.is_dir():
         files = list_clips(path) or list_clips(path, volumes=True)
     elif not path.exists() and glob.has_magic(path_text):
-        files = [base / name for name in sorted(glob.glob(path_text, root_dir=base), key=natural_key)]
+        files = _expand_glob(base, path_text)
     if files and all(clip_reader(file) == "dicom" and dicom.is_segmentation(str(file)) for file in files):
         return Media("dicom", tuple(files))
-    files = [path] if path.is_file() else files
-    beside_images = path.is_dir() and list_files(path, frame_files.SUFFIXES)
-    if files and not beside_images and all(reader_by_name(file.name) == "nifti" for file in files):
+    if path.is_dir() and list_files(path, frame_files.SUFFIXES):
+        return locate(base, path_text)
+    if path.is_file():
+        files = [path]
+    if files and all(reader_by_name(file.name) == "nifti" for file in files):
         return Media("nifti", tuple(files))
-    if path.is_dir() and len(files) == 1 and not beside_images:
+    if path.is_dir() and len(files) == 1:
         return locate(base, str(Path(path_text, files[0].name)))
     return locate(base, path_text)
 
@@ -283,12 +300,12 @@ def has_slice_positions(masks: Media) -> bool:
     if masks.reader != "nifti":
         return masks.reader == "dicom" and dicom.is_segmentation(str(masks.paths[0]))
     try:
-        layout = nifti.read_geometry(str(masks.paths[0]))
+        geometry = nifti.read_geometry(str(masks.paths[0]))
     except DataError:
         return False
-    has_several_slices = layout.shape[2] > 1  # the axes are x, y, slice and time
-    has_time_axis = layout.shape[3] > 1
-    if layout.is_default:
+    has_several_slices = geometry.shape[2] > 1  # the axes are x, y, slice and time
+    has_time_axis = geometry.shape[3] > 1
+    if geometry.is_default:
         return has_several_slices and (has_time_axis or len(masks.paths) > 1)
     return has_time_axis or is_one_per_frame(masks)
 

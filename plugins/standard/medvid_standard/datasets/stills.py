@@ -5,7 +5,8 @@ video7/frame_001.png, frame_002.png, …     → one clip: the names suggest a v
 benign/smith.png, jones.png, …             → one clip per image, if the images differ in size or look unrelated
 ```
 
-`divide_stills` decides by image sizes and file names first, and then by two measures of the content:
+`divide_stills` decides by image sizes and file names first, and then by two measures of the content. The decision is
+one of three notes: `STILLS_NOTE`, `FRAMES_NOTE`, or `GUESSED_FRAMES` if it is uncertain. The measures are:
 
 - The *similarity* is the correlation of consecutive images.
 - The *jump* is the difference between consecutive images, relative to that between any two. It is near 0 for a video,
@@ -56,7 +57,7 @@ _SEPARATE_PATIENTS_WARNING = (
 )
 BY_NAME: Final = "by-name"
 Stills = bool | Literal["by-name"] | None
-"""The values of the setting ``dataset.stills``."""
+"""The values of ``dataset.stills``. None: detect stills. ``by-name``: detect them, but never by their similarity."""
 
 VIDEO_ENDING = r"[_.](?i:mp4|avi|mov|mkv|webm|wmv|mpg)"
 ADDED_BY_ROBOFLOW = r"_[A-Za-z]{3,4}\.rf\.\w+$"
@@ -77,7 +78,7 @@ _VISIBLE_CHANGE = 8
 _MIN_STILLS_JUMP = 0.78
 """The smallest jump at which images are stills."""
 _MIN_COLLECTION_JUMP = 0.3
-"""The same if the names suggest a collection. It is lower, as these often hold several views of one lesion in a row."""
+"""The same for a *collection*, whose names suggest stills. It is lower: several views of one lesion may be in a row."""
 _MAX_UNRELATED_SIMILARITY = 0.44
 """Below this similarity, consecutive images are unrelated."""
 _MIN_FRAME_SIMILARITY = 0.8
@@ -200,11 +201,22 @@ def make_grey_thumbnail(image: Array) -> Array:
 
 
 def _hide_numbers(name: str) -> str:
+    """Replace each number by ``#``: ``p12_3`` gives ``p#_#``."""
     return re.sub(r"[0-9]+", "#", name)
 
 
 def _classify_images(media: Media, root: Path, expects_clip: bool, by_name: bool) -> Remark:
-    """Return `STILLS_NOTE`, `FRAMES_NOTE` or `GUESSED_FRAMES`. The first rule that applies decides."""
+    """Return `STILLS_NOTE`, `FRAMES_NOTE` or `GUESSED_FRAMES`. The first rule that applies decides.
+
+    | evidence | example | decision |
+    | --- | --- | --- |
+    | frames that Roboflow took from a video | ``a_mp4-3_jpg.rf.1f.jpg`` | frames |
+    | more image sizes than a video can have | | stills |
+    | a word for video in the name | ``frame_001.png``, ``clip2/1.png`` | frames |
+    | a few images of different sizes | | stills |
+    | names of stills, and a large jump | ``smith.png``, ``jones.png`` | stills |
+    | none of these | | by content, or frames if ``by_name`` |
+    """
     paths = media.paths
     folder = media.origin.absolute()
     num_sizes = _count_image_sizes(paths)
@@ -221,14 +233,15 @@ def _classify_images(media: Media, root: Path, expects_clip: bool, by_name: bool
 
     is_numbered_like_video = re.search("[0-9]", media.label) or find_numbered_folder(media.origin, root)
     has_few_images = len(paths) < _MIN_TYPICAL_FRAMES
-    is_declared_video = by_name and is_numbered_like_video
-    if num_sizes > 1 and has_few_images and not is_declared_video:
+    is_video_by_name = by_name and is_numbered_like_video
+    if num_sizes > 1 and has_few_images and not is_video_by_name:
         return STILLS_NOTE
 
     names_suggest_stills = has_individual_names or not (has_few_images or is_numbered_like_video)
     if names_suggest_stills and not expects_clip:
         is_collection = has_individual_names or _is_beside_mask_folder(folder)
-        if _measure_jump(paths) >= (_MIN_COLLECTION_JUMP if is_collection else _MIN_STILLS_JUMP):
+        min_jump = _MIN_COLLECTION_JUMP if is_collection else _MIN_STILLS_JUMP
+        if _measure_jump(paths) >= min_jump:
             return STILLS_NOTE
     return FRAMES_NOTE if by_name else _classify_by_content(paths)
 
@@ -280,7 +293,10 @@ def _read_neighbours(paths: Sequence[Path], max_pairs: int) -> Array:
 def _differ_visibly(pairs: Array, min_change: float) -> bool:
     """Return whether consecutive images differ by ``min_change`` in a quarter of their area, and not only by noise."""
     steps = pairs[:, 1] - pairs[:, 0]
-    return len(steps) > 0 and _measure_change(steps) >= max(min_change, _measure_change(np.diff(steps)))
+    if len(steps) == 0:
+        return False
+    noise = _measure_change(np.diff(steps))  # between adjacent pixels
+    return _measure_change(steps) >= max(min_change, noise)
 
 
 def _measure_similarity(paths: Sequence[Path]) -> float:
@@ -306,9 +322,10 @@ def _measure_jump(paths: Sequence[Path]) -> float:
     pairs = _read_neighbours(paths, _MAX_SAMPLES)
     if not _differ_visibly(pairs, _VISIBLE_CHANGE):
         return 0.0
-    earlier, later = np.triu_indices(len(pairs), min(1, len(pairs) - 1))
+    earlier, later = np.triu_indices(len(pairs), min(1, len(pairs) - 1))  # every combination of two sampled pairs
     neighbour_change = _measure_change(pairs[:, 1] - pairs[:, 0])
-    return neighbour_change / max(1.0, _measure_change(pairs[later, 1] - pairs[earlier, 0]))
+    distant_change = _measure_change(pairs[later, 1] - pairs[earlier, 0])
+    return neighbour_change / max(1.0, distant_change)
 
 
 def _measure_change(differences: Array) -> float:

@@ -4,6 +4,8 @@ DICOM stores the same fact in different places. A classic file has top-level ele
 enhanced multi-frame file has them in functional groups, such as PlanePositionSequence, either for each frame or shared.
 Other multi-frame files have vectors with a value for each frame, such as SliceLocationVector. `read_frames_metadata`
 reduces all three to one `Frame` for each stored frame, which `medvid_standard.formats.cines` groups and sorts.
+
+A ``lookup(keyword, group)`` returns an element of one frame, from that functional group or else from the top level.
 """
 
 import re
@@ -245,9 +247,9 @@ def _read_phase(dataset: Dataset, lookup: header.Lookup, temporal_indices: list[
 
 def _read_time_of_day_s(dataset: Dataset, lookup: header.Lookup) -> float | None:
     """Return when a frame was acquired, in seconds since midnight: by its own date-time, else by that of the file."""
-    frame_datetime = lookup("FrameReferenceDateTime", _FRAME_CONTENT_GROUP) or lookup(
-        "FrameAcquisitionDateTime", _FRAME_CONTENT_GROUP
-    )
+    frame_datetime = lookup("FrameReferenceDateTime", _FRAME_CONTENT_GROUP)
+    if not frame_datetime:
+        frame_datetime = lookup("FrameAcquisitionDateTime", _FRAME_CONTENT_GROUP)
     return _parse_time(
         str(frame_datetime or "")[_DATE_DIGITS:]
         or str(dataset.get("AcquisitionTime") or "")
@@ -288,6 +290,6 @@ def _per_frame_vector(dataset: Dataset, num_frames: int, *keywords: str) -> list
 
 
 def _parse_time(text: str) -> float | None:
-    """Return the seconds since midnight of a DICOM time."""
+    """Return the seconds since midnight of a DICOM time, such as ``101530.25``."""
     match = re.match(r"(\d\d):?(\d\d):?(\d\d(\.\d+)?)", text.strip())
     return 3600 * int(match[1]) + 60 * int(match[2]) + float(match[3]) if match else None

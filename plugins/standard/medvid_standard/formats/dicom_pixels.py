@@ -179,7 +179,9 @@ def cine_window(dataset: Dataset, frame: int, rescales: Iterable[tuple[float, fl
     # the file names a window, use one that spans every value that any of the rescales can give.
     stored_range = (0, 2 ** bits_stored(dataset) - 1)
     ends = [slope * end + intercept for slope, intercept in distinct_rescales for end in stored_range]
-    full_range = Window((min(ends) + max(ends)) / 2, max(ends) - min(ends), "LINEAR_EXACT")
+    lowest = min(ends)
+    highest = max(ends)
+    full_range = Window(center=(lowest + highest) / 2, width=highest - lowest, function="LINEAR_EXACT")
     return read_window(dataset, frame) or full_range
 
 
@@ -216,7 +218,7 @@ def _read_palette(dataset: Dataset) -> Array:
         tables = (dataset[f"{colour}PaletteColorLookupTableData"].value for colour in ("Red", "Green", "Blue"))
         colours = np.stack([_read_lut_entries(table, num_entries, dataset) for table in tables], -1)
     else:
-        colours = _expand_segmented_palette(dataset, num_entries % 2**16 or 2**16)
+        colours = _expand_segmented_palette(dataset, _count_lut_entries(num_entries))
     return (colours >> 8 if colours.max() > 255 else colours).astype(np.uint8)
 
 
@@ -235,9 +237,14 @@ def _expand_segmented_palette(dataset: Dataset, num_entries: int) -> Array:
     return apply_color_lut(np.arange(num_entries), palette_only)
 
 
+def _count_lut_entries(declared: int) -> int:
+    """Return the length of a table from its descriptor: unsigned even among signed pixels, with 0 for 65,536."""
+    return declared % 2**16 or 2**16
+
+
 def _read_lut_entries(data: Any, num_entries: int, dataset: Dataset) -> Array:
     """Return the entries of a look-up table, which holds numbers, or bytes with one or two for each entry."""
-    num_entries = num_entries % 2**16 or 2**16  # unsigned even among signed pixels; 0 stands for 65,536
+    num_entries = _count_lut_entries(num_entries)
     if not isinstance(data, bytes):
         return np.atleast_1d(np.asarray(data, np.int64))[:num_entries]
     words = np.frombuffer(data, "<u2" if dataset.file_meta.TransferSyntaxUID.is_little_endian else ">u2")

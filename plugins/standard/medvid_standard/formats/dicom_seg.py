@@ -117,14 +117,15 @@ def read_segmentation_header(path: str) -> SegmentationHeader:
 
 
 @functools.lru_cache(maxsize=1024)
-def _cached_header(file: FileVersion, key: str) -> SegmentationHeader:
-    """Parse a header. ``key`` only separates the cache's entries: pseudonyms depend on the pseudonymisation key."""
+def _cached_header(file: FileVersion, pseudonym_key_fingerprint: str) -> SegmentationHeader:
+    """Parse a header. It holds pseudonyms, so it is cached separately for each pseudonymisation key."""
     with dicom.open_header(file.path, _KEYWORDS) as (dataset, stream):
         size = (int(dataset.Rows), int(dataset.Columns))
         num_frames = int(dataset.get("NumberOfFrames") or 1)
         pixel_offset = _find_bit_packed_pixels(stream, file.size, dataset, num_pixels=num_frames * size[0] * size[1])
         num_described_frames = len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
-        if num_described_frames not in (0, num_frames) or num_frames > file.size:
+        has_impossible_count = num_described_frames not in (0, num_frames) or num_frames > file.size
+        if has_impossible_count:
             raise DataError(_DAMAGED_ERROR)
 
         segmentation_type = dataset.get("SegmentationType")
@@ -138,6 +139,7 @@ def _cached_header(file: FileVersion, key: str) -> SegmentationHeader:
         labels = {number: label for number, label in all_labels.items() if number not in background_values}
         layers = tuple(_read_layer(dataset, frame, labels, is_label_map) for frame in range(num_frames))
         max_fraction = parse_numbers(dataset.get("MaximumFractionalValue")) or [255]
+        is_predicted = dataset.get("Manufacturer") == "medvid" and len(automatic_numbers) == len(segments)
         return SegmentationHeader(
             size=size,
             labels=labels,
@@ -148,7 +150,7 @@ def _cached_header(file: FileVersion, key: str) -> SegmentationHeader:
             threshold=max_fraction[0] / 2 if segmentation_type == "FRACTIONAL" else 0,
             background_values=background_values,
             start=pixel_offset,
-            predicted=dataset.get("Manufacturer") == "medvid" and len(automatic_numbers) == len(segments),
+            predicted=is_predicted,
             automatic_segments=frozenset(automatic_numbers),
         )
 
@@ -181,10 +183,10 @@ def _find_bit_packed_pixels(stream: BinaryIO, file_size: int, dataset: Dataset, 
     syntax = dataset.file_meta.TransferSyntaxUID
     if syntax.is_encapsulated or syntax.is_deflated:
         return None
-    start = stream.tell() + (8 if syntax.is_implicit_VR else 12)  # after the element's tag, VR and length
-    if 8 * (file_size - start) < num_pixels * dataset.BitsAllocated:
+    pixel_offset = stream.tell() + (8 if syntax.is_implicit_VR else 12)  # after the element's tag, VR and length
+    if 8 * (file_size - pixel_offset) < num_pixels * dataset.BitsAllocated:
         raise DataError(_DAMAGED_ERROR)
-    return start if dataset.BitsAllocated == 1 else None
+    return pixel_offset if dataset.BitsAllocated == 1 else None
 
 
 def _segment_label(segment: Dataset) -> str:
@@ -237,9 +239,8 @@ def read_layers(path: str, frames: Sequence[int]) -> Iterator[Array]:
     with dicom.guard_reading(path):
         dataset = _read_dataset(dicom.stat_dicom(path))
         if dataset.BitsAllocated == 1 and not dataset.file_meta.TransferSyntaxUID.is_encapsulated:
-            layers = [
-                _unpack_frame(np.frombuffer(dataset.PixelData, np.uint8), frame, segmentation.size) for frame in frames
-            ]
+            stored_bits = np.frombuffer(dataset.PixelData, np.uint8)
+            layers = [_unpack_frame(stored_bits, frame, segmentation.size) for frame in frames]
         else:
             read: Any = functools.partial(iter_pixels, dataset)
             layers = list(decode_with_any(list_decoders(dataset, "DICOM file of masks"), read, frames))

@@ -60,6 +60,9 @@ _MAX_PANEL_WIDTH = 0.3
 _MIN_COMPONENT_FRACTION = 0.01
 """The smallest fraction of the image that a connected component of the sector covers."""
 
+_MIN_GRAPHIC_FRACTION = 0.6
+"""A component is a graphic if two grey levels make up at least this fraction of it."""
+
 
 @dataclass(frozen=True)
 class BurnedInMarks:
@@ -187,21 +190,22 @@ def _find_sector(grey: Array, declared_sector: Bools) -> tuple[Bools, bool]:
     subsampled = grey[:, ::stride, ::stride]  # subsampled, since averaging would blur letters into tissue
     size = subsampled.shape[1:]
     brightest = subsampled.max(0)
+
+    # Static tissue is recognised by its texture.
     background_level = float(np.percentile(brightest, 10))
     echoes = _find_echo_texture(grey.max(0), background_level)[::stride, ::stride]
-    # Echoes count only within the declared regions, unless much tissue lies outside, as around a colour Doppler box.
-    declared = declared_sector[::stride, ::stride]
-    if not any(
-        _is_tissue(component, brightest, _MAX_PANEL_WIDTH) for component in _large_components(echoes & ~declared)
-    ):
-        echoes &= declared
+    echoes = _restrict_to_declared(echoes, declared_sector[::stride, ::stride], brightest)
+    echo_components = [component for component in _large_components(echoes) if _is_tissue(component, brightest)]
+
+    # Moving tissue changes more than compression explains.
     flicker = _local_contrast(subsampled.min(0), (3, 3)) // _JPEG_FLICKER_DIVISOR
     temporal_range = np.ptp(subsampled, axis=0)
     moving_components = _large_components(temporal_range > np.maximum(_MAX_STATIC_CHANGE // 2, flicker))
-    echo_components = [component for component in _large_components(echoes) if _is_tissue(component, brightest)]
+
     tissue = np.zeros(size, bool)
     for component in (*moving_components, *echo_components):
         tissue |= component
+
     # Grow the tissue into thin parts that the large components miss, such as the apex.
     is_bright_and_moving = (temporal_range > _MAX_STATIC_CHANGE // 2) & (brightest > _MIN_MARK_CONTRAST)
     iterations = max(1, round(_MAX_PROTRUSION_FRACTION * max(size)))
@@ -211,6 +215,13 @@ def _find_sector(grey: Array, declared_sector: Bools) -> tuple[Bools, bool]:
     sector = _dilate(sector, (3, 3))
     full_size_sector: Bools = sector.repeat(stride, 0).repeat(stride, 1)[: grey.shape[1], : grey.shape[2]]
     return full_size_sector, bool(moving_components)
+
+
+def _restrict_to_declared(echoes: Bools, declared: Bools, image: Array) -> Bools:
+    """Keep only the echoes in the declared sector, unless much tissue lies outside, as around a colour Doppler box."""
+    outside_components = _large_components(echoes & ~declared)
+    has_tissue_outside = any(_is_tissue(component, image, _MAX_PANEL_WIDTH) for component in outside_components)
+    return echoes if has_tissue_outside else echoes & declared
 
 
 def _large_components(mask: Bools) -> list[Bools]:
@@ -228,16 +239,15 @@ def _find_echo_texture(image: Array, background: float) -> Bools:
     bright = (image > background + _MAX_STATIC_CHANGE) & ~flat & ~steep
     stroke_kernel = np.ones((max(3, side // 100),) * 2, np.uint8)
     # A morphological opening, which removes whatever is thinner than the stroke of a letter.
-    return cv2.dilate(
-        cv2.erode(bright.view(np.uint8), stroke_kernel), stroke_kernel, anchor=_mirrored_anchor(stroke_kernel)
-    ).view(bool)
+    eroded = cv2.erode(bright.view(np.uint8), stroke_kernel)
+    return cv2.dilate(eroded, stroke_kernel, anchor=_mirrored_anchor(stroke_kernel)).view(bool)
 
 
 def _is_tissue(component: Bools, image: Array, min_extent: float = _MAX_BAR_WIDTH) -> bool:
     """Whether a static component is neither a narrow bar nor a graphic, which consists mostly of two grey levels."""
     histogram = np.bincount(image[component] // 4)  # bins of 4 grey levels
     two_largest_bins = np.sort(histogram)[-2:]
-    is_graphic = two_largest_bins.sum() >= 0.6 * component.sum()
+    is_graphic = two_largest_bins.sum() >= _MIN_GRAPHIC_FRACTION * component.sum()
     narrow_extent = min(component.any(0).mean(), component.any(1).mean())  # as a fraction of the image
     return bool(narrow_extent > min_extent and not is_graphic)
 
@@ -261,8 +271,8 @@ def _find_text_lines(bright: Bools) -> Bools:
     label, top, bottom, left, right = np.array(boxes, np.int32).reshape(-1, 5).T[..., None]
     height = bottom - top
     gap = left.T - right
-    # follows[i, j]: component j is the next letter to the right of component i.
     is_on_same_line = abs(top - top.T) + abs(bottom - bottom.T) <= height / 5
+    # follows[i, j]: component j is the next letter to the right of component i.
     follows = is_on_same_line & (gap >= 0) & (gap <= height)
     has_both_neighbours = follows.any(0) & follows.any(1)
     is_neighbour = (follows | follows.T)[has_both_neighbours].any(0)

@@ -3,8 +3,15 @@
 The result is a `Placement`: which axes of the file are x, y and time, and which frame each index along time shows.
 
 Such files usually come from 3D Slicer, in one of two forms. In a *volume*, one of the three spatial axes counts the
-frames. A *sequence* has a fourth axis for time, and each of its *items* is the segmentation of one frame. Slicer may
-crop a segmentation to its extent, and reverses the slices of a left-handed volume when it loads one.
+frames. A *sequence* has a fourth axis for time, and each of its *items* is the segmentation of one frame.
+
+Three coordinate systems are involved:
+
+- the *voxels* of the file, which Slicer may crop to the extent of the segments;
+- the *reference volume*, which is the uncropped image as Slicer loaded it;
+- the clip's (column, row, *depth*). Depth is the frame index, or else the distance from the image plane in mm.
+
+`place_nrrd` finds the affine ``to_clip`` from the first to the last, and accepts it if the voxels then fit the frames.
 """
 
 from collections.abc import Sequence
@@ -26,7 +33,7 @@ from medvid_standard.formats.nrrd_segments import (
     time_axis,
 )
 from medvid_standard.formats.nrrd_storage import NrrdHeader, header
-from medvid_standard.formats.planes import SAME_SLICE_MM, find_alignment
+from medvid_standard.formats.planes import SAME_SLICE_MM, InPlaneTransform, find_alignment
 
 _TIME_FIRST = ((2, 1, 0), (1, 2, 0))
 """The axes of x, y and time in arrays that programs write without transposing them."""
@@ -60,6 +67,20 @@ class _ClipGeometry(NamedTuple):
     is_depth_time: bool
 
 
+class _Clip(NamedTuple):
+    """The frames that a segmentation must fit.
+
+    Attributes:
+        num_frames: their number.
+        size: their height and width.
+        item_frames: the frame of each item, if the segmentation is a sequence.
+    """
+
+    num_frames: int
+    size: tuple[int, int]
+    item_frames: Sequence[int]
+
+
 def place_nrrd(mask_header: NrrdHeader, video: Source, num_frames: int, size: tuple[int, int]) -> Placement:
     """Locate the frames of a clip in a segmentation or a label map. ``size`` is their height and width.
 
@@ -69,75 +90,62 @@ def place_nrrd(mask_header: NrrdHeader, video: Source, num_frames: int, size: tu
     path = mask_header.file[0]
     grid = find_reference_grid(mask_header)
     clip_geometry = _read_clip_geometry(video, num_frames)
-    item_frames = _list_item_frames(mask_header, video, num_frames)
+    clip = _Clip(num_frames, size, _list_item_frames(mask_header, video, num_frames))
     if clip_geometry is not None and mask_header.affine is not None:
         to_clip = (np.linalg.inv(clip_geometry.affine) @ mask_header.affine)[:3]
-        if placement := _place_by_position(
-            mask_header, grid, to_clip, clip_geometry.is_depth_time, num_frames, size, item_frames
-        ):
+        if placement := _place_by_position(mask_header, grid, to_clip, clip, clip_geometry.is_depth_time):
             return placement
         if grid.has_position and not _is_default(clip_geometry.affine):
             raise DataError(
                 f"{path} does not lie on the {num_frames} frames of {size[1]} x {size[0]} pixels of its clip, by the "
                 "positions in both headers. Segment it with the clip as the source volume, and time as the third axis."
             )
-    if placement := _place_by_shape(mask_header, grid, num_frames, size, item_frames):
+    if placement := _place_by_shape(mask_header, grid, clip):
         return placement
     mask_lengths = grid.reference_shape or tuple(mask_header.sizes[axis] for axis in mask_header.spatial_axes)
     time = time_axis(mask_header)
-    count = mask_lengths[2] if time is None else mask_header.sizes[time]
+    num_masks = mask_lengths[2] if time is None else mask_header.sizes[time]
     raise DataError(
-        f"{path} has {count} frames of {mask_lengths[0]} x {mask_lengths[1]} pixels, which do not lie on the "
+        f"{path} has {num_masks} frames of {mask_lengths[0]} x {mask_lengths[1]} pixels, which do not lie on the "
         f"{num_frames} frames of {size[1]} x {size[0]} pixels of its clip. Pair it with the clip that it was annotated "
         "on, or save it again with the geometry of that clip."
     )
 
 
 def _place_by_position(
-    mask_header: NrrdHeader,
-    grid: _Grid,
-    to_clip: Array,
-    is_clip_depth_time: bool,
-    num_frames: int,
-    size: tuple[int, int],
-    item_frames: Sequence[int],
+    mask_header: NrrdHeader, grid: _Grid, to_clip: Array, clip: _Clip, is_depth_time: bool
 ) -> Placement | None:
     """Place a segmentation by ``to_clip``, the affine [3,4] from its voxels to the clip's (column, row, depth)."""
-    is_volume = time_axis(mask_header) is None
-    is_depth_time = is_clip_depth_time and is_volume
-    has_slice_per_frame = num_frames > 1 and (not grid.reference_shape or grid.reference_shape[2] == num_frames)
-    if is_volume and not is_depth_time and has_slice_per_frame:
+    is_sequence = time_axis(mask_header) is not None
+    if is_sequence:
+        return _place_in_plane(mask_header, to_clip, clip)
+    if not is_depth_time:
+        has_slice_per_frame = not grid.reference_shape or grid.reference_shape[2] == clip.num_frames
+        if clip.num_frames <= 1 or not has_slice_per_frame:
+            return _place_in_plane(mask_header, to_clip, clip)
         # The cine was loaded as a volume. If its first slice lies in the clip's plane, the slice index is the frame.
         first_voxel = np.linalg.solve(grid.to_reference[:, :3], -grid.to_reference[:, 3])
         is_in_plane = abs(to_clip[2] @ (*first_voxel, 1)) <= SAME_SLICE_MM
         if not is_in_plane:
             return None
         to_clip = np.vstack([to_clip[:2], grid.to_reference[2]])
-        is_depth_time = True
-    if (
-        is_depth_time
-        and grid.reference_shape is not None
-        and sorted(grid.reference_shape) != sorted((*size, num_frames))
-    ):
-        return None
-    return _fit_placement(mask_header, to_clip, num_frames, size, is_depth_time, item_frames)
+    clip_lengths = sorted((*clip.size, clip.num_frames))
+    has_other_shape = grid.reference_shape is not None and sorted(grid.reference_shape) != clip_lengths
+    return None if has_other_shape else _place_slices_as_frames(mask_header, to_clip, clip)
 
 
-def _place_by_shape(
-    mask_header: NrrdHeader, grid: _Grid, num_frames: int, size: tuple[int, int], item_frames: Sequence[int]
-) -> Placement | None:
+def _place_by_shape(mask_header: NrrdHeader, grid: _Grid, clip: _Clip) -> Placement | None:
     """Place a segmentation voxel to pixel, in the first order of its axes that gives the shape of the clip."""
     is_volume = time_axis(mask_header) is None
-    height, width = size
-    clip_shape = (width, height, num_frames if is_volume else 1)
+    height, width = clip.size
+    clip_shape = (width, height, clip.num_frames if is_volume else 1)
     reference_shape = grid.reference_shape or clip_shape
     axis_orders = [(0, 1, 2), *_TIME_FIRST] if is_volume else [(0, 1, 2)]
+    place = _place_slices_as_frames if is_volume else _place_in_plane
     for order in axis_orders:
         if tuple(reference_shape[axis] for axis in order) != clip_shape:
             continue
-        if placement := _fit_placement(
-            mask_header, grid.to_reference[list(order)], num_frames, size, is_volume, item_frames
-        ):
+        if placement := place(mask_header, grid.to_reference[list(order)], clip):
             return placement
     return None
 
@@ -149,21 +157,27 @@ def find_reference_grid(mask_header: NrrdHeader) -> _Grid:
     reference_volume = read_reference_geometry(mask_header)
     affine = mask_header.affine
     if reference_volume and affine is not None:
-        matrix, lengths = reference_volume
-        flip = np.eye(4)
-        flip[2] = 0, 0, -1, lengths[2] - 1
-        if lengths[2] > 1 and not (matrix @ flip)[:3, 3].round(3).any():  # reversed on loading
-            matrix = matrix @ flip
-        return _Grid((np.linalg.inv(matrix) @ affine)[:3], lengths, not _is_default(matrix))
+        reference_affine, lengths = reference_volume
+        reference_affine = _undo_slice_reversal(reference_affine, num_slices=lengths[2])
+        to_reference = (np.linalg.inv(reference_affine) @ affine)[:3]
+        return _Grid(to_reference, lengths, has_position=not _is_default(reference_affine))
+    # Without a reference volume, the header may still give the offset of the cropped region, in voxels.
     try:
         offset = np.array([int(value) for value in mask_header.fields.get(OFFSET, "0 0 0").split()]).reshape(3)
     except ValueError:
         raise make_damage_error(mask_header, "its offset is not three integers") from None
     has_position = affine is not None and bool((affine[:3, 3] - affine[:3, :3] @ offset).round(3).any())
-    sizes = (
-        None if OFFSET in mask_header.fields else tuple(mask_header.sizes[axis] for axis in mask_header.spatial_axes)
-    )
-    return _Grid(np.column_stack([np.eye(3), offset]), sizes, has_position)
+    is_cropped = OFFSET in mask_header.fields
+    reference_shape = None if is_cropped else tuple(mask_header.sizes[axis] for axis in mask_header.spatial_axes)
+    return _Grid(np.column_stack([np.eye(3), offset]), reference_shape, has_position)
+
+
+def _undo_slice_reversal(affine: Array, num_slices: int) -> Array:
+    """Slicer reverses the slices of a left-handed volume on loading. Undo that if it brings the origin back to zero."""
+    flip = np.eye(4)
+    flip[2] = 0, 0, -1, num_slices - 1
+    flipped: Array = affine @ flip
+    return flipped if num_slices > 1 and _is_default(flipped) else affine
 
 
 def _is_default(affine: Array) -> bool:
@@ -184,9 +198,9 @@ def _read_clip_geometry(video: Source, num_frames: int) -> _ClipGeometry | None:
         affine = clip_header.affine[:, [x_column, y_column, depth_column, 3]]
         return _ClipGeometry(affine, is_depth_time=time in clip_header.spatial_axes)
     if video.reader == "nifti":
-        layout = nifti.read_geometry(video.paths[0])
-        if layout.affines and layout.shape[3] == 1:
-            return _ClipGeometry(layout.affines[0], is_depth_time=True)
+        geometry = nifti.read_geometry(video.paths[0])
+        if geometry.affines and geometry.shape[3] == 1:
+            return _ClipGeometry(geometry.affines[0], is_depth_time=True)
     plane = read_frame_geometry(video, num_frames)[0].plane
     return None if plane is None else _ClipGeometry(np.linalg.inv(plane.to_pixels()), is_depth_time=False)
 
@@ -205,56 +219,84 @@ def _list_item_frames(mask_header: NrrdHeader, video: Source, num_frames: int) -
     return nearest if are_on_frames else range(num_frames)
 
 
-def _fit_placement(
-    mask_header: NrrdHeader,
-    to_clip: Array,
-    num_frames: int,
-    size: tuple[int, int],
-    is_depth_time: bool,
-    item_frames: Sequence[int],
-) -> Placement | None:
-    """Return the placement that an affine implies; None if the segmentation then does not fit the clip.
+class _Slices(NamedTuple):
+    """The slices of a segmentation that are parallel to the frames of a clip.
 
-    Args:
-        mask_header: the header of the segmentation.
-        to_clip: the affine [3,4] from its voxel indices to (column, row, depth) in the clip.
-        num_frames: the number of frames of the clip.
-        size: their height and width.
-        is_depth_time: whether depth is the frame index, and not the distance from the image plane.
-        item_frames: the frame of each item, if the segmentation is a sequence.
+    Attributes:
+        x_axis: the file's first axis within a slice.
+        y_axis: its second axis within a slice.
+        depth_axis: its axis that counts the slices.
+        num_slices: their number.
+        first_depth: the depth of the first slice in the clip.
+        depth_step: the change in depth from one slice to the next.
+        transform: the flip, rotation and shift that put a slice on a frame.
     """
+
+    x_axis: int
+    y_axis: int
+    depth_axis: int
+    num_slices: int
+    first_depth: float
+    depth_step: float
+    transform: InPlaneTransform
+
+
+def _find_slices(mask_header: NrrdHeader, to_clip: Array, size: tuple[int, int]) -> _Slices | None:
+    """Return the slices that ``to_clip`` [3,4] puts on frames of this height and width; None if they do not fit."""
     if not np.isfinite(to_clip).all():
         return None
-    depth_axis = int(np.argmax(np.abs(to_clip[2, :3])))
-    x, y = (axis for axis in range(3) if axis != depth_axis)
+    depth = int(np.argmax(np.abs(to_clip[2, :3])))
+    x, y = (axis for axis in range(3) if axis != depth)
     axes: Sequence[int] = mask_header.spatial_axes
     lengths = [mask_header.sizes[axis] for axis in axes]
     slice_size = (lengths[y], lengths[x])
-    num_slices = lengths[depth_axis]
-    turn = find_alignment(to_clip[:2, [x, y, 3]], slice_size, size, trust_header=True)
-    depth_step = to_clip[2, depth_axis]
-    first_depth = to_clip[2, 3]
-    tilt = abs(to_clip[2, x]) * lengths[x] + abs(to_clip[2, y]) * lengths[y]  # how much depth varies within a slice
-    if turn is None or turn.size(slice_size) != size or tilt > SAME_SLICE_MM or not depth_step:
+    transform = find_alignment(to_clip[:2, [x, y, 3]], slice_size, size, trust_header=True)
+    if transform is None or transform.size(slice_size) != size:
         return None
+    depth_step = to_clip[2, depth]
+    tilt = abs(to_clip[2, x]) * lengths[x] + abs(to_clip[2, y]) * lengths[y]  # how much depth varies within a slice
+    if tilt > SAME_SLICE_MM or not depth_step:
+        return None
+    return _Slices(
+        x_axis=axes[x],
+        y_axis=axes[y],
+        depth_axis=axes[depth],
+        num_slices=lengths[depth],
+        first_depth=to_clip[2, 3],
+        depth_step=depth_step,
+        transform=transform,
+    )
 
-    if is_depth_time:  # each slice must be one frame, in forward or reverse order
-        first_frame = round(first_depth)
-        direction = 1 if depth_step > 0 else -1
-        frames = range(first_frame, first_frame + direction * num_slices, direction)
-        largest_offset = abs(first_depth - first_frame) + abs(depth_step - direction) * (num_slices - 1)
-        is_inside_clip = min(frames[0], frames[-1]) >= 0 and max(frames[0], frames[-1]) < num_frames
-        if largest_offset >= _MAX_FRAME_OFFSET or not is_inside_clip:
-            return None
-        return Placement(axes[x], axes[y], axes[depth_axis], frames, None, turn)
 
-    # Depth is a distance, so only the slice in the clip's plane is used.
-    slice_index = min(max(round(-first_depth / depth_step), 0), num_slices - 1)
-    distance_mm = abs(first_depth + slice_index * depth_step)
+def _place_slices_as_frames(mask_header: NrrdHeader, to_clip: Array, clip: _Clip) -> Placement | None:
+    """Place a volume whose depth is the frame index. Each slice must be one frame, in forward or reverse order."""
+    slices = _find_slices(mask_header, to_clip, clip.size)
+    if slices is None:
+        return None
+    first_frame = round(slices.first_depth)
+    direction = 1 if slices.depth_step > 0 else -1
+    frames = range(first_frame, first_frame + direction * slices.num_slices, direction)
+    drift = abs(slices.depth_step - direction) * (slices.num_slices - 1)
+    largest_offset = abs(slices.first_depth - first_frame) + drift
+    is_inside_clip = min(frames[0], frames[-1]) >= 0 and max(frames[0], frames[-1]) < clip.num_frames
+    if largest_offset >= _MAX_FRAME_OFFSET or not is_inside_clip:
+        return None
+    return Placement(slices.x_axis, slices.y_axis, slices.depth_axis, frames, None, slices.transform)
+
+
+def _place_in_plane(mask_header: NrrdHeader, to_clip: Array, clip: _Clip) -> Placement | None:
+    """Place a segmentation whose depth is a distance in mm. Only its slice in the plane of the clip is used."""
+    slices = _find_slices(mask_header, to_clip, clip.size)
+    if slices is None:
+        return None
+    slice_index = min(max(round(-slices.first_depth / slices.depth_step), 0), slices.num_slices - 1)
+    distance_mm = abs(slices.first_depth + slice_index * slices.depth_step)
     time = time_axis(mask_header)
     num_items = 1 if time is None else mask_header.sizes[time]
-    if distance_mm > SAME_SLICE_MM or num_items != len(item_frames):
+    if distance_mm > SAME_SLICE_MM or num_items != len(clip.item_frames):
         return None
     if time is None:  # the clip has one frame, so number the slices such that this one is frame 0
-        return Placement(axes[x], axes[y], axes[depth_axis], range(-slice_index, num_slices - slice_index), None, turn)
-    return Placement(axes[x], axes[y], time, item_frames, (axes[depth_axis], slice_index), turn)
+        frames = range(-slice_index, slices.num_slices - slice_index)
+        return Placement(slices.x_axis, slices.y_axis, slices.depth_axis, frames, None, slices.transform)
+    fixed_slice = (slices.depth_axis, slice_index)
+    return Placement(slices.x_axis, slices.y_axis, time, clip.item_frames, fixed_slice, slices.transform)

@@ -150,6 +150,30 @@ def make_mask_plan(config: MaskConfig) -> MaskPlan:
     """
     values = tuple(config.mask_values)
     classes = tuple(config.classes) or make_default_classes(len(values) - 1, "foreground")
+    _validate_config(config, classes)
+    trained_model = NewData.get_current()  # None unless the data are read for a trained model
+    if trained_model and trained_model.outputs and not config.mask_sparse:
+        was_empty_absent = trained_model.run_settings.get("mask_empty") == "absent"
+        if was_empty_absent:
+            config = replace(config, **trained_model.inherit("mask_empty"))
+    if not values and not config.mask_nonzero:
+        binary_values = (0, 1) if config.mask_ignore == 255 else (0, 255)
+        values = binary_values if len(classes) == 1 else tuple(range(len(classes)))
+    return MaskPlan(
+        classes=classes,
+        values=values,
+        nonzero=config.mask_nonzero,
+        ignore=config.mask_ignore,
+        resize=config.mask_resize,
+        sparse=config.mask_sparse or trained_model is not None,  # when a model is applied, any frame may lack a mask
+        empty_meaning=config.mask_empty.replace("unlabeled", "unlabelled"),
+        first_frame_number=config.mask_first_frame,
+    )
+
+
+def _validate_config(config: MaskConfig, classes: tuple[str, ...]) -> None:
+    """Raise `ConfigError` if the settings are out of range, or contradict each other or these class names."""
+    values = tuple(config.mask_values)
     num_classes = max(2, len(classes))
     if config.mask_nonzero and (len(classes) > 1 or values):
         raise ConfigError(
@@ -176,24 +200,6 @@ def make_mask_plan(config: MaskConfig) -> MaskPlan:
         )
     if config.mask_empty not in ("", "absent", ABSENT_IN_IMAGES, "unlabelled", "unlabeled"):
         raise ConfigError(f"dataset.mask_empty={config.mask_empty} must be absent or unlabelled.")
-    trained_model = NewData.get_current()  # None unless the data are read for a trained model
-    if trained_model and trained_model.outputs and not config.mask_sparse:
-        was_empty_absent = trained_model.run_settings.get("mask_empty") == "absent"
-        if was_empty_absent:
-            config = replace(config, **trained_model.inherit("mask_empty"))
-    if not values and not config.mask_nonzero:
-        binary = (0, 1) if config.mask_ignore == 255 else (0, 255)
-        values = binary if len(classes) == 1 else tuple(range(len(classes)))
-    return MaskPlan(
-        classes=classes,
-        values=values,
-        nonzero=config.mask_nonzero,
-        ignore=config.mask_ignore,
-        resize=config.mask_resize,
-        sparse=config.mask_sparse or trained_model is not None,  # when a model is applied, any frame may lack a mask
-        empty_meaning=config.mask_empty.replace("unlabeled", "unlabelled"),
-        first_frame_number=config.mask_first_frame,
-    )
 
 
 def read_mask_chunks(case: Case, masks: Source) -> Iterator[tuple[Sequence[int], Array]]:
@@ -233,17 +239,24 @@ def _require_one_palette(sources: Sequence[Source]) -> None:
     if len({read_palette(path) for path in paths} - {b""}) < 2:
         return
     # Indices and colours must map one to one, so both directions are recorded, each with the first file that has it.
-    counterparts: dict[int | bytes, tuple[int | bytes, str]] = {}
+    first_use_by_index: dict[int, tuple[bytes, str]] = {}
+    first_use_by_colour: dict[bytes, tuple[int, str]] = {}
     for path in paths:
         for index, colour in read_class_colours(path).items():
-            for key, value in ((index, colour), (colour, index)):
-                first_value, first_path = counterparts.setdefault(key, (value, path))
-                if first_value != value:
-                    raise DataError(
-                        f"The masks {first_path} and {path} have palettes that number the same colours differently. "
-                        "Save all masks with one palette, or set dataset.mask_values=[…] if the numbers are right "
-                        "whatever their colours, or dataset.mask_nonzero=true if every colour is the one class."
-                    )
+            first_colour, first_path = first_use_by_index.setdefault(index, (colour, path))
+            if first_colour != colour:
+                raise _make_palette_error(first_path, path)
+            first_index, first_path = first_use_by_colour.setdefault(colour, (index, path))
+            if first_index != index:
+                raise _make_palette_error(first_path, path)
+
+
+def _make_palette_error(first_path: str, path: str) -> DataError:
+    return DataError(
+        f"The masks {first_path} and {path} have palettes that number the same colours differently. "
+        "Save all masks with one palette, or set dataset.mask_values=[…] if the numbers are right "
+        "whatever their colours, or dataset.mask_nonzero=true if every colour is the one class."
+    )
 
 
 class _InvertedMask(NamedTuple):
@@ -298,19 +311,19 @@ def _sample_masks(annotated: Sequence[Case]) -> Iterator[tuple[int, str, Array]]
         step = 1 + len(labelled) * len(sampled_cases) // _NUM_SAMPLED_MASKS
         middle_of_first_step = min(step, len(labelled)) // 2
         for frame in labelled[middle_of_first_step::step]:
-            for number, source in enumerate(_list_binary_sources(case.streams["mask"])):
+            for class_index, source in enumerate(_list_binary_sources(case.streams["mask"])):
                 with contextlib.suppress(DataError):
                     mask = read_masks(source, [frame])[0]
                     if (mask != UNLABELLED).any():
-                        yield number, f"case {case.case_id!r}, frame {frame}", mask == 1
+                        yield class_index, f"case {case.case_id!r}, frame {frame}", mask == 1
 
 
 def _list_binary_sources(source: Source) -> list[Source]:
     """Return the binary masks in a source: itself if it is binary, or one source per class with files of its own."""
     if source.reader == class_masks.READER:
-        count = len(source.values)
+        num_classes = len(source.values)  # the paths run frame by frame, and within a frame class by class
         return [
-            Source(reader="frames", paths=source.paths[class_index::count], nonzero=True)
-            for class_index in range(1, count)
+            Source(reader="frames", paths=source.paths[class_index::num_classes], nonzero=True)
+            for class_index in range(1, num_classes)
         ]
     return [source] if source.nonzero or len(source.values) == 2 else []

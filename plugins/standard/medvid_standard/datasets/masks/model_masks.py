@@ -1,8 +1,14 @@
 """Masks that ``predict`` wrote, used as pseudo-labels: find their classes, and which of them were corrected by hand.
 
-``predict`` marks each PNG file with a private chunk that lists the model's classes, and records checksums next to the
-folder (see `medvid.prediction.writing.write_masks`). A file is model-labelled if it still has its mark or, in its
-original folder, still matches its checksum. Any other file among them counts as a manual annotation.
+``predict`` leaves three traces (see `medvid.prediction.writing.write_masks`), which editing may remove:
+
+| trace | where | a file that has it |
+| --- | --- | --- |
+| the *mark* | a private PNG chunk that lists the model's classes | is model-labelled |
+| the *record* | ``masks.json`` beside the folder: classes and checksums | is model-labelled if its checksum matches |
+| the *palette* | the colours of the PNG file | may be corrected, and counts as a manual annotation |
+
+`apply_model_masks` applies these rules to a data set. `read_corrected` reads a clip with both kinds of masks.
 
 A model and a data set may order or name their classes differently. For a model with (background, atrium, ventricle)
 and data with (background, ventricle), the *class table* is (0, 0, 1): the data's class for each class of the model.
@@ -68,9 +74,11 @@ class Corrected:
 
 
 def _read_marked_classes(path: str | Path) -> Classes | None:
-    """Return the classes in the mark of a PNG file.
+    """Return the model's classes according to the first chunk of a PNG file.
 
-    The result is () if the file has only the palette of a prediction or the mark of ``annotate``, and None otherwise.
+    Returns:
+        The classes, if the file has the mark of ``predict``. An empty tuple if it comes from medvid but names no
+        classes: it has only the palette, or the mark of ``annotate``. None for any other file.
     """
     with suppress(OSError, ValueError, TypeError, struct.error), open(path, "rb") as file:
         file.seek(_FIRST_CHUNK_OFFSET)
@@ -109,17 +117,18 @@ def _find_origin(case: Case) -> _Origin | None:
     source = case.streams.get("mask")
     if source is None or source.reader != "frames" or not any(source.paths):
         return None
-    marks = {frame: _read_marked_classes(path) for frame, path in enumerate(source.paths) if path}
+    classes_by_frame = {frame: _read_marked_classes(path) for frame, path in enumerate(source.paths) if path}
     record = _read_record(next(filter(None, source.paths)))
     recorded_classes = record.get("classes")
-    class_lists = {classes for classes in marks.values() if classes}
+    class_lists = {classes for classes in classes_by_frame.values() if classes}
     if isinstance(recorded_classes, list):
         class_lists.add(tuple(recorded_classes))
     if not class_lists:
-        unnamed = [frame for frame, mark in marks.items() if mark == ()]
-        if not unnamed:
+        frames_from_medvid = [frame for frame, classes in classes_by_frame.items() if classes is not None]
+        if not frames_from_medvid:
             return None
-        return _Origin((), tuple(frame for frame in unnamed if is_propagated(source.paths[frame])))
+        propagated_frames = tuple(frame for frame in frames_from_medvid if is_propagated(source.paths[frame]))
+        return _Origin(classes=(), frames=propagated_frames)
     if len(class_lists) > 1:
         first, second, *_ = map(list, sorted(class_lists))
         raise DataError(
@@ -130,20 +139,25 @@ def _find_origin(case: Case) -> _Origin | None:
     recorded_checksums = record.get("crc32")
     checksums = recorded_checksums if isinstance(recorded_checksums, dict) else {}
     model_frames = tuple(
-        frame for frame, mark in marks.items() if mark or _is_unchanged(source.paths[frame], classes, checksums)
+        frame
+        for frame, marked_classes in classes_by_frame.items()
+        if marked_classes or _is_unchanged(source.paths[frame], classes, checksums)
     )
     return _Origin(classes, model_frames)
 
 
 def _is_unchanged(path: str, classes: Classes, checksums: dict[str, int]) -> bool:
     """Return whether a mask still matches its checksum. Read errors are ignored here, and reported at loading."""
+    name = Path(path).stem
+    if name not in checksums:
+        return False
     with suppress(DataError):
-        if (name := Path(path).stem) in checksums:
-            mask = _decode_colours(path, read_raw_mask(path), max(2, len(classes)))
-            if mask is None:
-                as_numbers = Source(reader="frames", paths=(path,), values=tuple(range(len(classes))))
-                mask = read_masks(replace(as_numbers, nonzero=len(classes) < 3), [0])[0]
-            return zlib.crc32(mask.tobytes()) == checksums[name]
+        mask = _decode_colours(path, read_raw_mask(path), max(2, len(classes)))
+        if mask is None:  # the file holds class indices, or is black and white
+            is_binary = len(classes) < 3
+            source = Source(reader="frames", paths=(path,), values=tuple(range(len(classes))), nonzero=is_binary)
+            mask = read_masks(source, [0])[0]
+        return zlib.crc32(mask.tobytes()) == checksums[name]
     return False
 
 
@@ -209,7 +223,8 @@ def _adopt_model_classes(
     classes = models[0] if len(set(models)) == 1 else ("background", *names)
     if are_all_predicted and not config.mask_values and not config.mask_nonzero:
         return make_mask_plan(replace(config, classes=classes))
-    return replace(mask_plan, classes=classes) if len(names) == len(_get_foreground(mask_plan.classes)) else mask_plan
+    has_same_number = len(names) == len(_get_foreground(mask_plan.classes))
+    return replace(mask_plan, classes=classes) if has_same_number else mask_plan
 
 
 def _map_model_classes(case: Case, classes: Classes, mask_plan: MaskPlan) -> tuple[int, ...]:
@@ -218,7 +233,8 @@ def _map_model_classes(case: Case, classes: Classes, mask_plan: MaskPlan) -> tup
     data_names = _get_foreground(mask_plan.classes)
     if mask_plan.nonzero:
         return (0, *(1 for _ in model_names))
-    if {*model_names} <= {*data_names} or {*data_names} <= {*model_names}:
+    is_one_a_subset = {*model_names} <= {*data_names} or {*data_names} <= {*model_names}
+    if is_one_a_subset:  # a class that the data lack becomes background
         return (0, *(data_names.index(name) + 1 if name in data_names else 0 for name in model_names))
     fit_in_order = len(model_names) == len(data_names) and all(
         model_name == data_name or model_name not in data_names
@@ -240,7 +256,8 @@ def _make_predicted_source(case: Case, origin: _Origin, mask_plan: MaskPlan, has
     num_classes = len(_get_foreground(mask_plan.classes)) + 1
     has_corrections = len(origin.frames) < case.mask_count
     is_every_class_foreground = num_classes == 2 and all(class_table[1:])
-    if is_every_class_foreground and not (has_values and has_corrections):
+    needs_mask_values = has_values and has_corrections  # the corrected files are read by dataset.mask_values
+    if is_every_class_foreground and not needs_mask_values:
         return replace(source, values=(), nonzero=True)
     index_source = replace(source, values=tuple(range(num_classes)), nonzero=False, ignore=UNLABELLED)
     has_same_indices = class_table == index_source.values
