@@ -112,6 +112,9 @@ def _lacks_preamble(start: bytes) -> bool:
     return start[_PREAMBLE_BYTES:] != _MAGIC and _FIRST_ELEMENT.match(start) is not None
 
 
+# Headers: what a file holds, without decoding its pixels.
+
+
 def probe(path: str) -> CineInfo:
     """Read the header and check that all frames are there; no frame is decoded.
 
@@ -293,6 +296,9 @@ def recording(path: str) -> bytes:
         return hash_sampled_blocks(file)
 
 
+# Pixels: frames, their grey window, and their burned-in annotations.
+
+
 def read(path: str, frames: Sequence[int]) -> Array:
     """Read frames as `read_as_recorded` does; in ultrasound, text outside the sector is blacked out.
 
@@ -448,6 +454,9 @@ def _decode_frames(path: str, frames: Sequence[int], convert: Callable[[Array, i
         (output_positions[index], convert(pixels, index)) for index, pixels in zip(indices, raw_frames, strict=True)
     )
     return stack_images(positioned_images, len(frames))
+
+
+# Opening files, with errors that name no patient.
 
 
 @contextmanager

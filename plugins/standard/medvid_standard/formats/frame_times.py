@@ -15,9 +15,7 @@ import statistics
 from collections.abc import Callable, Hashable, Iterator, Sequence
 
 from medvid_standard.formats.dicom_frames import Frame
-from medvid_standard.formats.frame_planes import (
-    group_by,
-)
+from medvid_standard.formats.frame_planes import group_by
 
 MIN_PHASES = 5  # the fewest frames for which different series or positions are merged into one cine
 # Limits on a time step, as multiples of the median step (of the mean step, for even spacing).

@@ -59,9 +59,7 @@ from medvid_standard.formats.nifti_header import (
     read_volume_shape,
 )
 from medvid_standard.formats.nifti_orientation import MaskOrientation, find_orientation
-from medvid_standard.formats.planes import (
-    describe_volume,
-)
+from medvid_standard.formats.planes import describe_volume
 
 __all__ = ["count_cines", "unpacked_bytes"]
 

@@ -19,12 +19,7 @@ from medvid_standard.formats.nifti_header import (
     read_lps_affines,
     read_valid_affines,
 )
-from medvid_standard.formats.planes import (
-    SAME_SLICE_MM,
-    InPlaneTransform,
-    find_alignment,
-    max_distance_from_plane,
-)
+from medvid_standard.formats.planes import SAME_SLICE_MM, InPlaneTransform, find_alignment, max_distance_from_plane
 
 
 class MaskOrientation(NamedTuple):

@@ -13,15 +13,9 @@ from medvid_core.data.cases import Case
 from medvid_core.remarks import as_remark, has_code
 from medvid_standard.datasets.folders import find_labelled_frames
 from medvid_standard.datasets.masks.mask_inspection import has_file_per_frame
-from medvid_standard.datasets.masks.mask_numbers import (
-    COUNTED_FROM_0,
-    infer_first_frame,
-    infer_frame_numbers,
-)
+from medvid_standard.datasets.masks.mask_numbers import COUNTED_FROM_0, infer_first_frame, infer_frame_numbers
 from medvid_standard.formats import series
-from medvid_standard.formats.placed_masks import (
-    DICOM_FILES,
-)
+from medvid_standard.formats.placed_masks import DICOM_FILES
 
 
 def unify_first_frame(cases: Sequence[Case]) -> list[Case]:

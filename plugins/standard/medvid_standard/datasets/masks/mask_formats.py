@@ -32,9 +32,7 @@ from medvid_standard.datasets.masks.mask_alignment import (
 )
 from medvid_standard.datasets.masks.mask_files import is_one_per_frame, pair_dicom, place_volumes
 from medvid_standard.datasets.masks.mask_nrrd import place_nrrd
-from medvid_standard.datasets.masks.mask_numbers import (
-    pair_by_frame_number,
-)
+from medvid_standard.datasets.masks.mask_numbers import pair_by_frame_number
 from medvid_standard.datasets.masks.mask_segments import make_segments_source
 from medvid_standard.datasets.masks.masks import MaskPlan
 from medvid_standard.datasets.masks.model_masks import are_predicted

@@ -13,11 +13,7 @@ from medvid_core.data.readers import image_size, read_masks
 from medvid_core.errors import DataError
 from medvid_standard.datasets.masks.masks import read_mask_chunks
 from medvid_standard.formats import class_masks
-from medvid_standard.formats.placed_masks import (
-    DICOM_FILES,
-    NIFTI_FILES,
-    SEGMENTS,
-)
+from medvid_standard.formats.placed_masks import DICOM_FILES, NIFTI_FILES, SEGMENTS
 
 _MAX_SPECK_PIXELS = 8  # a speck is a mark too small to be an outline
 _MIN_OUTLINE_TO_SPECK_RATIO = 30  # of their areas

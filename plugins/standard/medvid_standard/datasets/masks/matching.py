@@ -28,9 +28,7 @@ from medvid_core.errors import DataError
 from medvid_core.remarks import Remark
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.masks.joined_masks import is_declared_healthy, join_masks
-from medvid_standard.datasets.masks.mask_alignment import (
-    OtherSliceError,
-)
+from medvid_standard.datasets.masks.mask_alignment import OtherSliceError
 from medvid_standard.datasets.masks.mask_first_frame import unify_first_frame
 from medvid_standard.datasets.masks.mask_formats import are_segmentations, match_masks
 from medvid_standard.datasets.masks.mask_inspection import (
@@ -42,15 +40,13 @@ from medvid_standard.datasets.masks.mask_inspection import (
     measure_areas,
 )
 from medvid_standard.datasets.masks.mask_names import find_owners
-from medvid_standard.datasets.masks.mask_segments import assign_segment_classes
 from medvid_standard.datasets.masks.mask_values import adopt_only_value, fit_to_model
 from medvid_standard.datasets.masks.masks import ABSENT_IN_IMAGES, MaskConfig, MaskPlan, check_masks
 from medvid_standard.datasets.masks.masks import make_mask_plan as plan_masks
 from medvid_standard.datasets.masks.model_masks import apply_model_masks
+from medvid_standard.datasets.masks.segment_classes import assign_segment_classes
 from medvid_standard.formats import dicom_seg, nifti, nrrd_storage
-from medvid_standard.formats.placed_masks import (
-    SEGMENTS,
-)
+from medvid_standard.formats.placed_masks import SEGMENTS
 
 if TYPE_CHECKING:
     from medvid_standard.datasets.clips import Media
