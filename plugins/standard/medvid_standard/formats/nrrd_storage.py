@@ -8,8 +8,7 @@ An NRRD file is a text header, an empty line, and one array, raw or as a single 
     sizes: 640 480 200
     encoding: gzip
 
-`iter_slices` reads single frames of it. A gzip stream has no random access, so the first read decompresses all of it
-and saves the state of the decompressor at intervals (the *seek points*); later reads resume from the nearest one.
+`header` parses the header, `iter_slices` reads single frames, and `write` writes a file frame by frame.
 
 pynrrd parses the headers, but is not used for the values, since it holds all of them in memory. Reading 8 of 200
 compressed frames of 640 × 480 takes it 577 ms and 185 MB, and this module 40 ms and 9 MB. Writing all 200 takes it
@@ -19,11 +18,10 @@ compressed frames of 640 × 480 takes it 577 ms and 185 MB, and this module 40 m
 import functools
 import gzip
 import math
-import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import numpy as np
 
@@ -33,6 +31,7 @@ from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 from medvid_standard import limits
 from medvid_standard.formats.damage import report_damage
+from medvid_standard.formats.seekable_gzip import SeekableGzip
 
 _REQUIRED_FIELDS = ("dimension", "type", "encoding", "sizes")
 _SKIP_FIELDS = ("line skip", "lineskip", "byte skip", "byteskip")
@@ -41,11 +40,7 @@ _AXIS_SIGNS_TO_LPS = {
     **dict.fromkeys(("left-anterior-superior", "las"), (1, -1, 1)),
 }
 _MAX_COMPRESSION_RATIOS = {"raw": 1, "gzip": MAX_DEFLATE_RATIO, "gz": MAX_DEFLATE_RATIO}  # by supported encoding
-_CHUNK_BYTES = 2**16
-_MAX_DECOMPRESSED_CHUNK_BYTES = 16 * _CHUNK_BYTES
-_GZIP_WBITS = zlib.MAX_WBITS | 16  # selects the gzip format
-_NUM_SEEK_POINTS = 32
-"""The number of positions in a compressed file from which decompression can resume; each takes about 40 kB."""
+_SPATIAL_KIND_SYNONYMS = ("space", "???", "none")  # kinds of axes that are read as ``domain``
 
 
 @dataclass(frozen=True, eq=False)
@@ -67,6 +62,11 @@ class NrrdHeader:
     kinds: tuple[str, ...]
     dtype: np.dtype[Any]
     data_offset: int
+
+    @property
+    def num_bytes(self) -> int:
+        """The size of all values, uncompressed."""
+        return math.prod(self.sizes) * self.dtype.itemsize
 
     @property
     def spatial_axes(self) -> list[int]:
@@ -103,33 +103,48 @@ def header(path: str) -> NrrdHeader:
 def _cached_header(file: FileVersion) -> NrrdHeader:
     from nrrd import reader
 
-    path, size, _ = file
+    path, file_bytes, _ = file
     with report_damage("NRRD", path), open(path, "rb") as stream:
         # pynrrd drops all but ASCII from bytes, and Slicer writes names in UTF-8
         fields = reader.read_header(line.decode(errors="replace") for line in iter(stream.readline, b""))
-        if "data file" in fields or "datafile" in fields:
-            raise DataError(
-                f"The {name_file('NRRD file', path)} keeps its values in another file. Save it as one .nrrd file."
-            )
-        if missing := [name for name in _REQUIRED_FIELDS if name not in fields]:
-            raise ValueError(f"its header lacks the field {missing[0]}")
+        data_offset = stream.tell()
+        _check_fields(fields, path)
         sizes = tuple(map(int, fields["sizes"]))
         dtype = reader._determine_datatype(fields)
         kinds = fields.get("kinds") or _infer_kinds(fields, len(sizes))
         has_consistent_axes = len(sizes) == len(kinds) == fields["dimension"] and min(sizes) >= 1
-        if not has_consistent_axes or dtype.kind not in "iuf":
+        if not has_consistent_axes or not _is_numeric(dtype):
             raise ValueError("its header describes no array of numbers")
-        max_compression_ratio = _MAX_COMPRESSION_RATIOS.get(fields["encoding"])
-        skips_bytes = any(fields.get(name) for name in _SKIP_FIELDS)
-        if max_compression_ratio is None or skips_bytes:
-            raise DataError(
-                f"The {name_file('NRRD file', path)} has the encoding {fields['encoding']}, or skips bytes; only plain "
-                "raw and gzip are read. Open it in 3D Slicer and save it again."
-            )
-        if (size - stream.tell()) * max_compression_ratio < math.prod(sizes) * dtype.itemsize:
+        _check_encoding(fields, path)
+        max_value_bytes = (file_bytes - data_offset) * _MAX_COMPRESSION_RATIOS[fields["encoding"]]
+        if max_value_bytes < math.prod(sizes) * dtype.itemsize:
             raise ValueError("it ends before its values do")
-        normalised_kinds = tuple("domain" if kind in ("space", "???", "none") else kind.lower() for kind in kinds)
-        return NrrdHeader(file, fields, sizes, normalised_kinds, dtype, stream.tell())
+        normalised_kinds = tuple("domain" if kind in _SPATIAL_KIND_SYNONYMS else kind.lower() for kind in kinds)
+        return NrrdHeader(file, fields, sizes, normalised_kinds, dtype, data_offset)
+
+
+def _check_fields(fields: Mapping[str, Any], path: str) -> None:
+    """Raise if the header refers to another file for its values, or lacks a required field."""
+    if "data file" in fields or "datafile" in fields:
+        raise DataError(
+            f"The {name_file('NRRD file', path)} keeps its values in another file. Save it as one .nrrd file."
+        )
+    if missing := [name for name in _REQUIRED_FIELDS if name not in fields]:
+        raise ValueError(f"its header lacks the field {missing[0]}")
+
+
+def _check_encoding(fields: Mapping[str, Any], path: str) -> None:
+    """Raise unless the values are raw or gzip, and follow the header directly."""
+    skips_bytes = any(fields.get(name) for name in _SKIP_FIELDS)
+    if fields["encoding"] not in _MAX_COMPRESSION_RATIOS or skips_bytes:
+        raise DataError(
+            f"The {name_file('NRRD file', path)} has the encoding {fields['encoding']}, or skips bytes; only plain "
+            "raw and gzip are read. Open it in 3D Slicer and save it again."
+        )
+
+
+def _is_numeric(dtype: np.dtype[Any]) -> bool:
+    return dtype.kind in "iuf"  # signed, unsigned or floating point
 
 
 def _infer_kinds(fields: Mapping[str, Any], num_axes: int) -> list[str]:
@@ -148,7 +163,8 @@ def iter_slices(file_header: NrrdHeader, axis: int, indices: Iterable[int]) -> I
         DataError: the file is truncated or damaged.
     """
     with report_damage("NRRD", file_header.file.path):
-        if math.prod(file_header.sizes[axis + 1 :]) > 1:  # a slower axis follows, so a slice is not contiguous
+        is_interleaved = math.prod(file_header.sizes[axis + 1 :]) > 1  # an axis that varies more slowly follows
+        if is_interleaved:
             yield from (_read_all(file_header).take([index], axis) for index in indices)
             return
         shape = [1 if other_axis == axis else size for other_axis, size in enumerate(file_header.sizes)]
@@ -161,87 +177,34 @@ def iter_slices(file_header: NrrdHeader, axis: int, indices: Iterable[int]) -> I
 def release() -> None:
     """Forget the values that are held in memory."""
     _read_all.cache_clear()
-    _seek_points.cache_clear()
+    _index_gzip.cache_clear()
 
 
 @functools.lru_cache(maxsize=1)
 def _read_all(file_header: NrrdHeader) -> Array:
-    num_bytes = math.prod(file_header.sizes) * file_header.dtype.itemsize
     if file_header.fields["encoding"] != "raw":
         subject = f"The decompressed content of {file_header.file.path}"
-        limits.check_bytes(subject, num_bytes, limits.UNPACKED_BYTES, "Save it uncompressed.")
-    return np.frombuffer(_read_bytes(file_header, 0, num_bytes), file_header.dtype).reshape(
-        file_header.sizes, order="F"
-    )
+        limits.check_bytes(subject, file_header.num_bytes, limits.UNPACKED_BYTES, "Save it uncompressed.")
+    buffer = _read_bytes(file_header, 0, file_header.num_bytes)
+    return np.frombuffer(buffer, file_header.dtype).reshape(file_header.sizes, order="F")
 
 
-@dataclass
-class _Cursor:
-    """A position in a gzip stream: the compressed and the decompressed offset, and the decompressor's state there."""
-
-    compressed_offset: int
-    decompressed_offset: int
-    decompressor: Any
-
-    def copy(self) -> _Cursor:
-        return _Cursor(self.compressed_offset, self.decompressed_offset, self.decompressor.copy())
-
-    def advance(self, file: BinaryIO, count: int) -> Iterator[bytes]:
-        """Yield the next ``count`` bytes in chunks; fewer at the end of the stream."""
-        end = self.decompressed_offset + count
-        while self.decompressed_offset < end and not self.decompressor.eof:
-            file.seek(self.compressed_offset)
-            compressed = file.read(_CHUNK_BYTES)
-            chunk = self.decompressor.decompress(
-                compressed, min(end - self.decompressed_offset, _MAX_DECOMPRESSED_CHUNK_BYTES)
-            )
-            if not compressed and not chunk:
-                raise ValueError("it ends before its values do")
-            self.compressed_offset += len(compressed) - len(self.decompressor.unconsumed_tail)
-            self.decompressed_offset += len(chunk)
-            yield chunk
-
-    def skip(self, file: BinaryIO, count: int) -> None:
-        for _ in self.advance(file, count):
-            pass
-
-
-@functools.lru_cache(maxsize=8)
-def _seek_points(file_header: NrrdHeader) -> list[_Cursor]:
-    """Verify a compressed file's checksum, and return its seek points.
-
-    The list is cached, and `_read_bytes` overwrites its last entry with the position at which it stopped. So reading
-    consecutive frames decompresses nothing twice.
-    """
-    num_bytes = math.prod(file_header.sizes) * file_header.dtype.itemsize
-    subject = f"The decompressed content of {file_header.file.path}"
-    limits.check_bytes(subject, num_bytes, limits.STREAMED_BYTES, "Save it uncompressed.")
-    interval_bytes = max(_MAX_DECOMPRESSED_CHUNK_BYTES, num_bytes // _NUM_SEEK_POINTS)
-    cursor = _Cursor(file_header.data_offset, 0, zlib.decompressobj(_GZIP_WBITS))
-    seek_points = []
-    with open(file_header.file.path, "rb") as file:
-        while cursor.decompressed_offset <= num_bytes and not cursor.decompressor.eof:
-            seek_points.append(cursor.copy())
-            cursor.skip(file, interval_bytes)
-    if cursor.decompressed_offset != num_bytes:
-        raise ValueError("it holds another number of values than its header says")
-    last_read_position = seek_points[0]
-    return [*seek_points, last_read_position]
-
-
-def _read_bytes(file_header: NrrdHeader, offset: int, count: int) -> bytes:
-    """Return ``count`` bytes of the uncompressed values, from ``offset`` on."""
+def _read_bytes(file_header: NrrdHeader, offset: int, num_bytes: int) -> bytes:
+    """Return bytes of the uncompressed values, from ``offset`` on."""
     with open(file_header.file.path, "rb") as file:
         if file_header.fields["encoding"] == "raw":
             file.seek(file_header.data_offset + offset)
-            return file.read(count)
-        seek_points = _seek_points(file_header)
-        earlier_points = (point for point in seek_points if point.decompressed_offset <= offset)
-        cursor = max(earlier_points, key=lambda point: point.decompressed_offset).copy()
-        cursor.skip(file, offset - cursor.decompressed_offset)
-        stored = b"".join(cursor.advance(file, count))
-        seek_points[-1] = cursor
-        return stored
+            return file.read(num_bytes)
+        return _index_gzip(file_header).read(file, offset, num_bytes)
+
+
+@functools.lru_cache(maxsize=8)
+def _index_gzip(file_header: NrrdHeader) -> SeekableGzip:
+    """Decompress a file once, so that any of its frames can then be read quickly."""
+    subject = f"The decompressed content of {file_header.file.path}"
+    limits.check_bytes(subject, file_header.num_bytes, limits.STREAMED_BYTES, "Save it uncompressed.")
+    with open(file_header.file.path, "rb") as file:
+        return SeekableGzip(file, file_header.data_offset, file_header.num_bytes)
 
 
 def write(

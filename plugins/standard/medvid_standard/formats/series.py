@@ -3,16 +3,19 @@
 Data sets call `arrange` to find the cines in some files (by the rules of `medvid_standard.formats.cines`), and `probe`
 for the frame rate and spacing of one. `read_series` later reads its pixels.
 
-A source with the reader `READER` has one path for each frame, in order of time. If its files hold several frames,
-``options`` gives the index of each in its file. A file that is one cine in stored order has the reader ``dicom``.
-For both, `list_frames_metadata` returns the metadata of each frame.
+A source describes a cine in one of three ways. For all, `list_frames_metadata` returns the metadata of each frame.
+
+| the cine | reader | ``paths`` | ``options`` |
+| --- | --- | --- | --- |
+| one file per frame | `READER` | ``1.dcm, 2.dcm, 3.dcm``, in order of time | none |
+| some frames of a file | `READER` | ``a.dcm, a.dcm, a.dcm`` | their indices in it: ``0, 4, 8`` |
+| a whole file, in stored order | ``dicom`` | ``a.dcm`` | none |
 
 Reading raises a `DataError` if a file cannot be read, or differs in size from the others.
 """
 
 import itertools
 import math
-import statistics
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -22,24 +25,22 @@ import numpy as np
 
 from medvid.media.files import check_range
 from medvid_core.arrays import Array
-from medvid_core.data.cases import Source, TimeStamps, is_same_scale
+from medvid_core.data.cases import Source, is_same_scale
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError
 from medvid_standard.formats import cines, dicom, ultrasound
 from medvid_standard.formats.cines import Cine
 from medvid_standard.formats.dicom_frames import Frame
-from medvid_standard.formats.dicom_header import timing_from_intervals
+from medvid_standard.formats.series_timing import add_frame_timing
 
 __all__ = ["READER", "is_dicom", "list_frames_metadata"]
 
 READER = f"{__name__}:read_series"
 DICOM_READERS = ("dicom", READER)
 
-_ROUNDING_MS = 2.5  # scanners round trigger times to this
 _MOVING_PLANE_NOTE = (
     "the DICOM file states a frame rate, but each frame lies in another plane, like the slices of a volume"
 )
-_RATES_DISAGREE_NOTE = "the trigger times and the header's frame rate disagree: the trigger times are used"
 _SPACINGS_DIFFER_NOTE = "the frames differ in PixelSpacing or in the scale of their regions, so no spacing is used"
 
 
@@ -57,11 +58,9 @@ def is_dicom(source: Source) -> bool:
 
 def list_frames_metadata(source: Source) -> tuple[Frame, ...]:
     """Return file, SOP instance, stored number and plane of each frame of a source with one of `DICOM_READERS`."""
-    return (
-        _select_frames(source.paths, _stored_indices(source))
-        if source.reader == READER
-        else dicom.stored_frames(source.paths[0])
-    )
+    if source.reader == READER:
+        return _select_frames(source.paths, _stored_indices(source))
+    return dicom.stored_frames(source.paths[0])
 
 
 def _stored_indices(source: Source) -> Sequence[int]:
@@ -78,8 +77,8 @@ def arrange(paths: Sequence[Path], pool_all_files: bool = False) -> tuple[list[C
 
     Args:
         paths: the files.
-        pool_all_files: pool the frames of all files, and label the cines jointly. Otherwise a file that holds complete
-            cines is arranged alone, and only files with one frame, one volume or part of a concatenation are pooled.
+        pool_all_files: search the frames of all files together. By default, a file that holds complete cines is
+            searched alone, and only the frames of the remaining files are pooled.
 
     Returns:
         The cines, including groups of frames that form none (see `Cine.fault`); and the files that cannot be read, or
@@ -89,19 +88,24 @@ def arrange(paths: Sequence[Path], pool_all_files: bool = False) -> tuple[list[C
     pooled_frames: list[Frame] = []
     other_paths = []
     for path in paths:
-        try:
-            frames = dicom.read_frame_layout(str(path))
-        except DataError:
-            frames = ()
+        frames = _read_frames_if_possible(path)
         if not frames:
             other_paths.append(path)
-        elif pool_all_files or len(frames) == 1 or frames[0].continued:
-            pooled_frames += frames
-        elif cines_in_file := _cines_of_file(frames):
-            file_cines += cines_in_file
+            continue
+        is_fragment = len(frames) == 1 or frames[0].continued  # a single frame, or a part of a DICOM concatenation
+        complete_cines = [] if pool_all_files or is_fragment else _cines_of_file(frames)
+        if complete_cines:
+            file_cines += complete_cines
         else:
             pooled_frames += frames
     return [*file_cines, *cines.arrange(pooled_frames, _hash_pixels)], other_paths
+
+
+def _read_frames_if_possible(path: Path) -> tuple[Frame, ...]:
+    try:
+        return dicom.read_frame_layout(str(path))
+    except DataError:
+        return ()
 
 
 def arrange_across_folders(frames: Sequence[Frame]) -> list[Cine]:
@@ -111,7 +115,8 @@ def arrange_across_folders(frames: Sequence[Frame]) -> list[Cine]:
     """
     unique_frames: dict[Hashable, Frame] = {}
     for frame in frames:
-        unique_frames.setdefault(replace(frame, path=""), frame)
+        frame_without_path = replace(frame, path="")  # equal for copies of a frame in different folders
+        unique_frames.setdefault(frame_without_path, frame)
     arranged = cines.arrange(unique_frames.values(), _hash_pixels)
     spanning = [cine for cine in arranged if cine.fault != cines.VOLUME_FAULT and _spans_folders(cine)]
     return arranged if spanning and all(map(_has_certain_order, spanning)) else []
@@ -128,13 +133,15 @@ def _has_certain_order(cine: Cine) -> bool:
 
 
 def _cines_of_file(frames: tuple[Frame, ...]) -> list[Cine]:
-    """Return the cines of a file; none if it holds one frame of each slice, and no frame rate makes that a video."""
+    """Return the cines of one file. A volume has none, unless it states a frame rate, as a probe's sweep does."""
     arranged = cines.arrange(frames, _hash_pixels)
-    if any(cine.fault not in (cines.VOLUME_FAULT, cines.SINGLE_FRAME_FAULT) for cine in arranged):
+    is_volume = all(cine.fault in (cines.VOLUME_FAULT, cines.SINGLE_FRAME_FAULT) for cine in arranged)
+    if not is_volume:
         return arranged
     with suppress(DataError):
-        if dicom.probe(frames[0].path).fps:  # such as a sweep with a tracked probe
-            return [Cine(frames, notes=(_MOVING_PLANE_NOTE,) if len(cines.group_by_plane(frames)) > 1 else ())]
+        if dicom.probe(frames[0].path).fps:
+            has_moving_plane = len(cines.group_by_plane(frames)) > 1
+            return [Cine(frames, notes=(_MOVING_PLANE_NOTE,) if has_moving_plane else ())]
     return []
 
 
@@ -183,16 +190,7 @@ def add_frame_metadata(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
     """Update the info from a cine's first header with the times and spacing of all its frames."""
     if len(frames) < 2:
         return info
-    return _add_frame_spacing(_add_frame_timing(info, frames), frames)
-
-
-def _add_frame_timing(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
-    """Replace the header's timing by that of the frames, if they have one."""
-    timing = _timing_from_frames(frames, info.fps)
-    fps, times_s = timing or (info.fps, info.times_s)
-    warnings = (_RATES_DISAGREE_NOTE,) if fps and info.fps and not _rates_agree(fps, info.fps) else ()
-    is_playback = info.has_playback_rate and not timing
-    return replace(info, fps=fps, times_s=times_s, has_playback_rate=is_playback, notes=(*info.notes, *warnings))
+    return _add_frame_spacing(add_frame_timing(info, frames), frames)
 
 
 def _add_frame_spacing(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
@@ -203,53 +201,13 @@ def _add_frame_spacing(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
     for frame in frames:
         if not all(math.isclose(a, b, rel_tol=1e-3) for a, b in zip(spacing, frame.spacing, strict=True)):
             return _discard_spacing(info)
-    is_default = info.modality == "US" and tuple(spacing) == (1, 1)
+    is_placeholder = info.modality == "US" and tuple(spacing) == (1, 1)
     # The info's spacing may instead come from ultrasound regions, which take precedence.
     is_from_pixel_spacing = info.spacing == dicom.read_frame_layout(frames[0].path)[0].spacing
-    if is_from_pixel_spacing and not is_default:
+    if is_from_pixel_spacing and not is_placeholder:
         row_mm, column_mm = spacing
         return replace(info, spacing=(row_mm, column_mm), pixel_aspect=column_mm / row_mm)
     return info
-
-
-def _timing_from_frames(frames: Sequence[Frame], header_fps: float | None) -> tuple[float, tuple[float, ...]] | None:
-    """Return the frame rate and the frame times, from trigger times or else from acquisition times.
-
-    None means that the header's timing stays: neither kind of time rises from frame to frame, or a multi-frame file
-    states a frame rate that its trigger times do not contradict. Acquisition times never replace a stated rate.
-    """
-    spans_files = frames[0].path != frames[1].path
-    intervals_ms = _positive_intervals([frame.trigger_ms for frame in frames])
-    if header_fps and not spans_files:
-        contradicts_header = intervals_ms and not _rates_agree(1000 / statistics.mean(intervals_ms), header_fps)
-        if not contradicts_header:
-            return None
-    has_file_per_frame = spans_files and frames[0].stored == 0
-    if intervals_ms and has_file_per_frame:
-        # A plain tuple, not `TimeStamps`: the data fingerprints of stored runs include these times, and omit those.
-        return timing_from_intervals(intervals_ms)
-    if not intervals_ms and not header_fps:
-        intervals_ms = [1000 * step for step in _positive_intervals(cines.acquisition_times(frames))]
-    if not intervals_ms:
-        return None
-    # Intervals that differ only by the scanner's rounding mean a constant frame rate, which needs no time stamps.
-    mean_interval_ms = statistics.mean(intervals_ms)
-    rounding_tolerance_ms = min(_ROUNDING_MS + 1e-6, 0.15 * mean_interval_ms)
-    if max(intervals_ms) - min(intervals_ms) <= rounding_tolerance_ms:
-        return 1000 / mean_interval_ms, TimeStamps((), header_fps)
-    fps, times_s = timing_from_intervals(intervals_ms)
-    return fps, TimeStamps(times_s, header_fps)
-
-
-def _rates_agree(fps: float, other_fps: float) -> bool:
-    return math.isclose(fps, other_fps, rel_tol=0.1)
-
-
-def _positive_intervals(times: Sequence[float | None]) -> list[float]:
-    """Return the intervals between consecutive times; empty if a time is unknown or an interval is not positive."""
-    known_times = [time for time in times if time is not None]
-    steps = [later - earlier for earlier, later in itertools.pairwise(known_times)]
-    return steps if len(known_times) == len(times) and min(steps, default=0) > 0 else []
 
 
 def read_series(source: Source, frames: Sequence[int]) -> Array:
@@ -266,8 +224,10 @@ def read_series(source: Source, frames: Sequence[int]) -> Array:
         file_images = dicom.read_windowed(path, [stored_indices[frame] for frame in file_frames], window)
         images.update(zip(file_frames, file_images, strict=True))
     video = _stack([images[frame] for frame in frames])
-    marks = None if source.as_recorded else dicom.find_marks(list(dict.fromkeys(source.paths)))
-    return marks.black_out(video) if marks else video
+    if source.as_recorded:
+        return video
+    burned_in_marks = dicom.find_marks(list(dict.fromkeys(source.paths)))
+    return burned_in_marks.black_out(video) if burned_in_marks else video
 
 
 def read_values(source: Source, frames: Sequence[int]) -> Array:

@@ -5,10 +5,14 @@ For example, all of these keys load into ``layer1.0.conv1.weight`` of a ResNet::
     layer1.0.conv1.weight                   timm's own file
     module.backbone.layer1.0.conv1.weight   a larger model, saved from DistributedDataParallel
     encoder.4.0.conv1.weight                the network as nn.Sequential(*net.children())
+
+`match_backbone` searches in three steps. It removes a *prefix* (``module.backbone.``), applies a *translation* of the
+remaining keys (``4.`` to ``layer1.``), and counts the tensors that then do not fit. The match with the fewest wins.
+``net`` is always the timm network, and ``model`` the whole model that contains it.
 """
 
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -30,7 +34,10 @@ BATCH_COUNTER_KEY = "num_batches_tracked"
 """BatchNorm's count of batches: old files lack it, and nothing here reads it."""
 
 _WRAPPERS = ("module", "_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
-"""What PyTorch's own wrappers insert into keys, at any depth."""
+"""The components that PyTorch's wrappers insert into keys, at any depth."""
+
+_TRANSLATION_ERRORS = (LookupError, RuntimeError, ValueError, AttributeError, TypeError, AssertionError)
+"""The ways in which a translation fails on keys of another convention."""
 
 
 @dataclass(frozen=True)
@@ -103,13 +110,75 @@ def match_backbone(
     Raises:
         CheckpointError: several parts fit, and their values differ.
     """
-    translations = translations or (dict, _translate_published(net), _translate_sequential(net))
+    keep_keys: Translation = dict
+    translations = translations or (keep_keys, _make_published_translation(net), _make_sequential_translation(net))
     prefixes = list_prefixes(state, min_keys=len(net.state_dict()) // 3)
-    matches = [min(_try_translations(state, prefix, net, translations), key=_count_mismatches) for prefix in prefixes]
+    matches = [_match_prefix(state, prefix, net, translations) for prefix in prefixes]
     exact_matches = _list_distinct_exact_matches(matches)
     if len(exact_matches) > 1:
         raise CheckpointError(_describe_ambiguity(exact_matches, source))
     return exact_matches[0] if exact_matches else min(matches, key=_count_mismatches)
+
+
+def _match_prefix(
+    state: Mapping[str, Tensor], prefix: str, net: nn.Module, translations: Sequence[Translation]
+) -> BackboneMatch:
+    """Return the best match of the keys under one prefix. Translations are tried until one fits exactly."""
+    tensors = _select_prefix(state, prefix)
+    outside_prefix = {key: "not part of the encoder" for key in state if not key.startswith(prefix)}
+    best_match = BackboneMatch(prefix, tensors={}, dropped={}, num_mismatches=sys.maxsize)
+    for translate in translations:
+        try:
+            match = _assign_tensors(translate(dict(tensors)), net, prefix)
+        except _TRANSLATION_ERRORS:
+            continue
+        if match.num_mismatches < best_match.num_mismatches:
+            best_match = match
+        if match.num_mismatches == 0:
+            break
+    return replace(best_match, dropped=outside_prefix | best_match.dropped)
+
+
+def _select_prefix(state: Mapping[str, Tensor], prefix: str) -> State:
+    """Return the tensors under a prefix, with shortened keys: ``encoder.module.conv1.weight`` → ``conv1.weight``."""
+    tensors = {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
+    unwrapped = {_remove_wrappers(key): tensor for key, tensor in tensors.items()}
+    are_keys_still_unique = len(unwrapped) == len(tensors)  # not so if an averaged copy is kept under "module"
+    return unwrapped if are_keys_still_unique else tensors
+
+
+def _assign_tensors(tensors: State, net: nn.Module, prefix: str) -> BackboneMatch:
+    """Match each tensor to a key of the network, or record why it is dropped."""
+    net_state = net.state_dict()
+    net_key_by_normalised = {_normalise_key(key): key for key in net_state}
+    pruned_keys = {_normalise_key(key) for key in getattr(net, "pruned_keys", ())}
+    classifiers = _get_config(net).get("classifier") or ()
+    head_modules = {name.partition(".")[0] for name in _as_sequence(classifiers)}
+    stem_keys = list_stems(net)
+    assigned: State = {}
+    dropped = {}
+    for key, tensor in tensors.items():
+        top_module = key.partition(".")[0]
+        net_key = key if key in net_state else net_key_by_normalised.get(_normalise_key(key))
+        if net_key:
+            assigned[net_key] = _adapt_channels(tensor, net_state[net_key]) if net_key in stem_keys else tensor
+        elif _normalise_key(key) in pruned_keys:
+            dropped[prefix + key] = "beyond the encoder's last level"
+        elif top_module in head_modules:
+            dropped[prefix + key] = "timm's classifier"
+        elif hasattr(net, top_module):  # as layer3.22 of a ResNet-101 in a ResNet-50: it counts as a mismatch
+            assigned[key] = tensor
+        else:
+            dropped[prefix + key] = "not part of the encoder"
+    return BackboneMatch(prefix, assigned, dropped, num_mismatches=_count_differences(assigned, net_state))
+
+
+def _count_differences(tensors: State, net_state: Mapping[str, Tensor]) -> int:
+    """Return the number of tensors that are missing, unexpected or of another shape."""
+    missing = [key for key in net_state if key not in tensors and not key.endswith(BATCH_COUNTER_KEY)]
+    unexpected = [key for key in tensors if key not in net_state]
+    misshapen = [key for key in tensors if key in net_state and net_state[key].shape != tensors[key].shape]
+    return len(missing) + len(unexpected) + len(misshapen)
 
 
 def _list_distinct_exact_matches(matches: Sequence[BackboneMatch]) -> list[BackboneMatch]:
@@ -138,73 +207,13 @@ def _are_equal(first: State, second: State) -> bool:
     return all(torch.equal(first[key], second[key]) for key in first if not key.endswith(BATCH_COUNTER_KEY))
 
 
-def _get_config(net: nn.Module) -> dict[str, Any]:
-    return dict(getattr(net, "pretrained_cfg", {}))
-
-
 def _remove_wrappers(key: str) -> str:
     return ".".join(component for component in key.split(".") if component not in _WRAPPERS)
-
-
-def _as_sequence(names: str | Sequence[str]) -> Sequence[str]:
-    """Return an entry of timm's config, which may be one name or several, as a sequence."""
-    return [names] if isinstance(names, str) else names
-
-
-def _try_translations(
-    state: Mapping[str, Tensor], prefix: str, net: nn.Module, translations: Sequence[Translation]
-) -> Iterator[BackboneMatch]:
-    """Yield how the keys under a prefix fit with each translation, up to the first that fits."""
-    tensors = {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
-    unwrapped = {_remove_wrappers(key): tensor for key, tensor in tensors.items()}
-    are_keys_still_unique = len(unwrapped) == len(tensors)  # not so if an averaged copy is kept under "module"
-    if are_keys_still_unique:
-        tensors = unwrapped
-    dropped = {key: "not part of the encoder" for key in state if not key.startswith(prefix)}
-    for translate in translations:
-        try:
-            match = _assign_tensors(translate(dict(tensors)), net, prefix)
-        except LookupError, RuntimeError, ValueError, AttributeError, TypeError, AssertionError:
-            continue  # a translation fails in many ways on keys for which it is not made
-        yield replace(match, dropped=dropped | match.dropped)
-        if not match.num_mismatches:
-            return
-    yield BackboneMatch(prefix, {}, dropped, num_mismatches=sys.maxsize)
 
 
 def _normalise_key(key: str) -> str:
     """Return a key without the difference that timm's ``features_only`` makes: ``stages_0`` for ``stages.0``."""
     return key.replace("_", ".")
-
-
-def _assign_tensors(tensors: State, net: nn.Module, prefix: str) -> BackboneMatch:
-    """Match each tensor to a key of the network, or record why it is dropped."""
-    net_state = net.state_dict()
-    net_key_by_normalised = {_normalise_key(key): key for key in net_state}
-    pruned_keys = {_normalise_key(key) for key in getattr(net, "pruned_keys", ())}
-    classifiers = _get_config(net).get("classifier") or ()
-    head_modules = {name.partition(".")[0] for name in _as_sequence(classifiers)}
-    stem_keys = list_stems(net)
-    assigned: State = {}
-    dropped = {}
-    for key, tensor in tensors.items():
-        top_module = key.partition(".")[0]
-        net_key = key if key in net_state else net_key_by_normalised.get(_normalise_key(key))
-        if net_key:
-            assigned[net_key] = _adapt_channels(tensor, net_state[net_key]) if net_key in stem_keys else tensor
-        elif _normalise_key(key) in pruned_keys:
-            dropped[prefix + key] = "beyond the encoder's last level"
-        elif top_module in head_modules:
-            dropped[prefix + key] = "timm's classifier"
-        elif hasattr(net, top_module):  # further layers within the network, as those of a deeper one
-            assigned[key] = tensor
-        else:
-            dropped[prefix + key] = "not part of the encoder"
-    missing = [key for key in net_state if key not in assigned and not key.endswith(BATCH_COUNTER_KEY)]
-    mismatched = [
-        key for key, tensor in assigned.items() if key not in net_state or net_state[key].shape != tensor.shape
-    ]
-    return BackboneMatch(prefix, assigned, dropped, num_mismatches=len(missing) + len(mismatched))
 
 
 def list_stems(net: nn.Module) -> list[str]:
@@ -224,7 +233,7 @@ def _adapt_channels(weight: Tensor, target: Tensor) -> Tensor:
     return weight.float().sum(1, keepdim=True) if channels == 1 else weight
 
 
-def _translate_published(net: Any) -> Translation:
+def _make_published_translation(net: Any) -> Translation:
     """Return the function that renames the keys of a network's authors, and resamples the positions of a ViT."""
     architecture = _get_config(net).get("architecture", "")
 
@@ -233,10 +242,7 @@ def _translate_published(net: Any) -> Translation:
         if "dinov2" in architecture and "reg_token" not in state:
             state = dinov2_for_timm(state, net.patch_embed.grid_size)
             state.pop("mask_token", None)
-        unpruned_net = net
-        if getattr(net, "pruned_keys", ()):  # timm looks up the shapes of all layers
-            with torch.device("meta"):
-                unpruned_net = create_backbone(architecture)
+        unpruned_net = _restore_pruned_layers(net, architecture)  # timm looks up the shapes of all layers
         convert_checkpoint = sys.modules[type(unpruned_net).__module__].checkpoint_filter_fn  # one per family in timm
         converted: dict[str, Tensor] = convert_checkpoint(state, unpruned_net)
         was_stem_resized = any(converted[key].numel() not in original_sizes for key in list_stems(unpruned_net))
@@ -247,7 +253,15 @@ def _translate_published(net: Any) -> Translation:
     return translate
 
 
-def _translate_sequential(net: nn.Module) -> Translation:
+def _restore_pruned_layers(net: nn.Module, architecture: str) -> nn.Module:
+    """Return the network or, if its last layers were removed, a complete one without weights."""
+    if not getattr(net, "pruned_keys", ()):
+        return net
+    with torch.device("meta"):
+        return create_backbone(architecture)
+
+
+def _make_sequential_translation(net: nn.Module) -> Translation:
     """Return the function that renames the keys of ``nn.Sequential(*net.children())``."""
     name_by_index = {str(index): name for index, (name, _) in enumerate(net.named_children())}
 
@@ -259,3 +273,12 @@ def _translate_sequential(net: nn.Module) -> Translation:
         return {rename(key): tensor for key, tensor in state.items()}
 
     return translate
+
+
+def _get_config(net: nn.Module) -> dict[str, Any]:
+    return dict(getattr(net, "pretrained_cfg", {}))
+
+
+def _as_sequence(names: str | Sequence[str]) -> Sequence[str]:
+    """Return an entry of timm's config, which may be one name or several, as a sequence."""
+    return [names] if isinstance(names, str) else names

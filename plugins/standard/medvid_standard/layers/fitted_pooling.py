@@ -4,9 +4,15 @@ A study is a *bag* of videos. Both methods are fitted after training, on the pre
 model for the validation studies, as in stacking (Wolpert, Neural Networks 1992). A network memorises its training
 videos, even the uninformative ones, so these cannot show which videos to trust.
 
-Each method has a ``fit_…`` function, which returns its parameters as text for the model file, and a function of the
-method's name, which pools one study with them. Axes: S studies, N videos of a study, D features, K predicted values,
-and H weight heads (see `_count_heads`).
+| method | fits it, and returns its parameters as text | pools one study |
+| --- | --- | --- |
+| a weight for each view | `fit_views` | `views` |
+| gated attention | `fit_attention` | `attention` |
+
+Both give every video H *scores*, and the softmax of these over the videos weights their predictions. There is one score
+for each output, except that an output with several numbers or labels has one for each of them.
+
+Axes: S studies, N videos of a study, D features, K predicted values, H scores (the weight heads).
 """
 
 from __future__ import annotations
@@ -112,7 +118,8 @@ def _encode_target(study: Case, output: OutputSpec) -> Tensor:
     """Return a study's target as the prediction [K] of a perfect model."""
     indices = torch.arange(len(task_of(output).labels(output)))
     true = torch.tensor(study.targets.get(output.name, math.nan), dtype=torch.float32)
-    if task_of(output).several or true.isnan():
+    has_value_per_column = task_of(output).several  # numbers, or the labels of a multi-label output
+    if has_value_per_column or true.isnan():
         return true.expand(len(indices))
     if is_distribution(output):  # classes: one-hot
         return (indices == true).float()
@@ -164,6 +171,9 @@ def _pool_with_scores(model: nn.Module, bag: Bag, outputs: Sequence[OutputSpec],
     return pooled(bag, outputs, lambda output: weights[output.name])
 
 
+# Pooling by view
+
+
 def fit_views(session: Session) -> str:
     """Fit the weights of the views on the validation studies, and return them encoded as text."""
     state = fit_view_scores(_predict_validation_studies(session), session.info.outputs)
@@ -201,6 +211,9 @@ def views(model: nn.Module, outputs: Sequence[OutputSpec], study: Case, windows:
     return _pool_with_scores(model, bag, outputs, scores)
 
 
+# Pooling by gated attention
+
+
 def _make_attention_inputs(bag: Bag) -> Tensor:
     """Return each video's features, followed by its predictions, [N,D]."""
     return torch.cat([bag.features, *bag.answers.values()], 1)
@@ -230,6 +243,14 @@ def fit_attention_state(studies: Sequence[LabelledStudy], outputs: Sequence[Outp
     return next(itertools.islice(snapshots, best_snapshot, None))
 
 
+def attention(model: nn.Module, outputs: Sequence[OutputSpec], study: Case, windows: Windows) -> dict[str, Tensor]:
+    """Pool a study by attention: Σ a p, where a is the softmax of `compute_gated_attention` over its videos."""
+    info = get_model_info(model)
+    bag = read_bag(model, info.outputs, study, windows, info.pooling["features"])
+    scores = compute_gated_attention(_load_fitted_state(model), _make_attention_inputs(bag))
+    return _pool_with_scores(model, bag, outputs, scores)
+
+
 def _cross_validate_snapshots(studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec], seed: int) -> Tensor:
     """Return the held-out loss of each snapshot, summed over folds of patients; zeros if there is only one patient."""
     patients = dict.fromkeys(study.group_id for _, study in studies)
@@ -252,12 +273,14 @@ def _train_attention(studies: Sequence[LabelledStudy], outputs: Sequence[OutputS
     all_inputs = torch.cat([_make_attention_inputs(bag) for bag, _ in studies])
     num_features = all_inputs.shape[1]
     parameters = {
-        name: torch.randn(num_features, ATTENTION_WIDTH, generator=generator) / num_features**0.5 for name in "VU"
+        "V": torch.randn(num_features, ATTENTION_WIDTH, generator=generator) / num_features**0.5,
+        "U": torch.randn(num_features, ATTENTION_WIDTH, generator=generator) / num_features**0.5,
+        "w": torch.zeros(ATTENTION_WIDTH, sum(_count_heads(outputs))),
     }
-    parameters["w"] = torch.zeros(ATTENTION_WIDTH, sum(_count_heads(outputs)))
     optimizer = torch.optim.AdamW([value.requires_grad_() for value in parameters.values()], lr=3e-3, weight_decay=0.1)
     std = all_inputs.std(0, correction=0)
-    state = {**parameters, "mean": all_inputs.mean(0), "std": std.masked_fill(std < 1e-6, 1)}
+    is_constant = std < 1e-6
+    state = {**parameters, "mean": all_inputs.mean(0), "std": std.masked_fill(is_constant, 1)}
     for step in range(NUM_STEPS + 1):
         if step % SNAPSHOT_INTERVAL == 0:
             yield {key: value.detach().clone() for key, value in state.items()}
@@ -273,15 +296,8 @@ def _train_attention(studies: Sequence[LabelledStudy], outputs: Sequence[OutputS
 def _sample_videos(is_present: Tensor, generator: torch.Generator) -> Tensor:
     """Sample the videos of a step, bool [S,N]; at least one of each study."""
     # A random order in which the videos that are present come before the padding.
-    ranks = (torch.rand(is_present.shape, generator=generator) - is_present.float()).argsort(1).argsort(1)
+    sort_keys = torch.rand(is_present.shape, generator=generator) - is_present.float()
+    ranks = sort_keys.argsort(1).argsort(1)
     drops_one = torch.rand(len(is_present), generator=generator) < DROP_PROBABILITY
     num_sampled = is_present.sum(1).clamp(max=MAX_VIDEOS_PER_STUDY) - drops_one.long()
     return ranks < num_sampled.clamp(min=1)[:, None]
-
-
-def attention(model: nn.Module, outputs: Sequence[OutputSpec], study: Case, windows: Windows) -> dict[str, Tensor]:
-    """Pool a study by attention: Σ a p, where a is the softmax of `compute_gated_attention` over its videos."""
-    info = get_model_info(model)
-    bag = read_bag(model, info.outputs, study, windows, info.pooling["features"])
-    scores = compute_gated_attention(_load_fitted_state(model), _make_attention_inputs(bag))
-    return _pool_with_scores(model, bag, outputs, scores)

@@ -1,8 +1,10 @@
 """The usual loss of every task but segmentation, and their sum over the outputs of a model.
 
-Only known targets count: a missing one is skipped, never treated as zero. A loss returns the sum of each term, and its
-``counts`` gives the number of clips or frames by which the training loop divides that sum. Frames are *real* unless
-they are padding.
+`ByTask` is the default loss. `NormalOnly` trains anomaly detectors on normal videos alone.
+
+Calling a loss returns the *sum* of each term over the batch. Its method ``counts`` returns the number of clips or
+frames in each sum, and the training loop divides one by the other. Only known targets count: a missing one is skipped,
+never treated as zero. Frames are *real* unless they are padding.
 """
 
 from collections.abc import Mapping, Sequence
@@ -99,11 +101,12 @@ class ByTask:
     def _sum_visit_errors(self, output: OutputSpec, estimates: Tensor, batch: Batch) -> Tensor:
         """Return the summed error of the estimates [B,8]; a visit without an estimate gets its clip's mean error."""
         visit_values = _get_visit_values(batch, output.name)
-        is_valid = visit_values.isfinite() & estimates.isfinite()
+        is_visit = visit_values.isfinite()
+        is_valid = is_visit & estimates.isfinite()
         target = standardise(visit_values[..., None], output)[..., 0]
         errors = self._compute_regression_errors(torch.where(is_valid, estimates, 0), torch.where(is_valid, target, 0))
-        num_visits = visit_values.isfinite().sum(1)
-        return (mean_of_known(errors, is_valid) * num_visits).sum()
+        mean_error_per_clip = mean_of_known(errors, is_valid)
+        return (mean_error_per_clip * is_visit.sum(1)).sum()
 
     def _compute_terms(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> dict[str, Tensor]:
         """Return the summed loss terms of one output, for the prediction of one stage."""
@@ -228,9 +231,10 @@ class NormalOnly:
 
     def _may_be_normal(self, case: Case) -> bool:
         """Whether a case is known to be normal, or to contain normal frames without being labelled abnormal."""
-        frame_labels = case.frame_targets.get(self.name, ())
-        label = case.targets.get(self.name)
-        return label == 0 or (label is None and any(value == 0 for value in frame_labels))
+        video_label = case.targets.get(self.name)
+        if video_label is not None:
+            return video_label == 0
+        return any(frame_label == 0 for frame_label in case.frame_targets.get(self.name, ()))
 
     def _find_normal_frames(self, batch: Batch) -> Tensor:
         """Return the real frames of the clips that are not known to be abnormal, bool [B,T]."""

@@ -10,7 +10,7 @@ Conventions:
 - AUROC looks good if anomalies are rare. Read it together with average precision and ``prevalence``, the average
   precision of random scores.
 - Metrics that need both normal and abnormal items are NaN if either is missing.
-- A metric with values per case is their mean.
+- ``score`` returns a metric's main value under the key ``""``, and each sub-metric under its name.
 
 `Sensitivity` and `DetectionDelay` are measured at 95 % specificity, and not at the model's threshold. That operating
 point is fixed on held-out patients (`choose_alarm_thresholds`) or else, somewhat too optimistically, on the scored
@@ -29,6 +29,7 @@ from medvid.statistics.curves import auroc, average_precision, find_alarm_thresh
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.metrics import ScoredCase, mean
 from medvid_core.specs import OutputSpec
+from medvid_standard.metrics.alarm_delays import compute_delays, stack_fixed_thresholds
 from medvid_standard.metrics.base import MetricValues, OutputMetric
 
 ScoresAndLabels = tuple[Floats, Bools]
@@ -96,12 +97,16 @@ def _pool_resampled_frames(cases: ResampledCases, output: OutputSpec) -> ScoresA
         ("pooled frames", output.name), partial(pool_labelled_frames, output=output)
     )
     counts = cases.compute_for_pool(("frame counts", output.name), partial(_count_labelled_frames, output=output))
-    starts_in_pool = (counts.cumsum() - counts)[cases.indices]
-    resampled_counts = counts[cases.indices]
-    starts_in_resample = resampled_counts.cumsum() - resampled_counts
-    # Each case is a run of consecutive frames: shift the run from its position in the resample to that in the pool.
-    indices = np.arange(resampled_counts.sum()) + np.repeat(starts_in_pool - starts_in_resample, resampled_counts)
+    starts = counts.cumsum() - counts
+    indices = _concatenate_ranges(starts[cases.indices], counts[cases.indices])
     return scores[indices], is_abnormal[indices]
+
+
+def _concatenate_ranges(starts: Integers, lengths: Integers) -> Integers:
+    """Return consecutive indices from each start on: starts (7, 2) and lengths (2, 3) give 7, 8, 2, 3, 4."""
+    starts_in_result = lengths.cumsum() - lengths
+    indices: Integers = np.arange(lengths.sum()) + np.repeat(starts - starts_in_result, lengths)
+    return indices
 
 
 def _count_labelled_frames(cases: Sequence[ScoredCase], output: OutputSpec) -> Integers:
@@ -204,7 +209,10 @@ class AnomalyAUROC(OutputMetric):
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the area for frames, else for videos."""
         frame_auroc = auroc(*pool_labelled_frames(cases, output))
-        return {"": auroc(*_pool_scores(cases, output, "video")) if math.isnan(frame_auroc) else frame_auroc}
+        if not math.isnan(frame_auroc):
+            return {"": frame_auroc}
+        videos = list_labelled_videos(cases, output)
+        return {"": auroc(videos.top_k_scores, videos.is_abnormal)}
 
 
 def choose_alarm_thresholds(output: OutputSpec, cases: Sequence[ScoredCase]) -> dict[str, float]:
@@ -225,14 +233,17 @@ def _pool_scores(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> 
 
 
 def _choose_threshold(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> float:
+    """Return the score at or below which 95 % of the normal frames, or videos, of these cases lie."""
     scores, is_abnormal = _pool_scores(cases, output, kind)
     return find_alarm_threshold(scores[~is_abnormal])
 
 
 def _find_thresholds(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> Floats:
     """Return the score above which each case raises an alarm [N]: fixed beforehand, else chosen on these cases."""
-    fixed = _stack_fixed_thresholds(cases, output, kind)
-    return np.full(len(fixed), _choose_threshold(cases, output, kind)) if np.isnan(fixed).any() else fixed
+    fixed_thresholds = stack_fixed_thresholds(cases, output, kind)
+    if not np.isnan(fixed_thresholds).any():
+        return fixed_thresholds
+    return np.full(len(fixed_thresholds), _choose_threshold(cases, output, kind))
 
 
 class Sensitivity(OutputMetric):
@@ -283,67 +294,9 @@ class DetectionDelay(OutputMetric):
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean delay in frames and in seconds, and the fraction of onsets missed."""
-        thresholds = _find_thresholds(cases, output, "frame")
-        onsets = stack_case_values(cases, ("onset", output.name), partial(_find_onset, output=output))
-        is_scored = (onsets >= 0) & ~np.isnan(thresholds)
-        delays = _measure_delays(cases, output, thresholds, is_scored)
-        is_missed = np.isnan(delays)
-        lengths = stack_case_values(cases, ("length", output.name), lambda case: len(case.predicted[output.name]))
-        delays = np.where(is_missed, lengths - onsets, delays)
-        delays_s = _convert_delays_to_seconds(cases, onsets, delays, is_scored)
+        delays = compute_delays(cases, output, _find_thresholds(cases, output, "frame"))
         return {
-            "": mean(delays[is_scored]),
-            "seconds": mean(delays_s[is_scored]),
-            "missed": mean(is_missed[is_scored].astype(np.float64)),
+            "": mean(delays.frames),
+            "seconds": mean(delays.seconds),
+            "missed": mean(delays.is_missed.astype(np.float64)),
         }
-
-
-def _measure_delays(cases: Sequence[ScoredCase], output: OutputSpec, thresholds: Floats, is_scored: Bools) -> Floats:
-    """Return the delay of each case in frames, [N]; NaN without an onset or an alarm."""
-    are_thresholds_fixed = (_stack_fixed_thresholds(cases, output, "frame") == thresholds).all()
-    if are_thresholds_fixed:  # a delay is then the same in every bootstrap resample, and can be cached
-        return stack_case_values(
-            cases,
-            ("delay", output.name),
-            lambda case: _measure_delay(case, output, _get_fixed_threshold(case, output)),
-        )
-    delays = np.full(len(thresholds), math.nan)
-    for index in np.flatnonzero(is_scored).tolist():
-        delays[index] = _measure_delay(cases[index], output, thresholds[index])
-    return delays
-
-
-def _convert_delays_to_seconds(cases: Sequence[ScoredCase], onsets: Floats, delays: Floats, is_scored: Bools) -> Floats:
-    """Convert delays [N] from frames to seconds: by a video's timestamps if it has any, else by its frame rate."""
-    delays_s = delays / stack_case_values(cases, "fps", lambda case: case.fps)
-    has_timestamps = stack_case_values(cases, "uneven", lambda case: case.times_s is not None) > 0
-    for index in np.flatnonzero(has_timestamps & is_scored).tolist():
-        times_s = np.asarray(cases[index].times_s)
-        onset = int(onsets[index])
-        alarm_frame = min(onset + int(delays[index]), len(times_s) - 1)
-        delays_s[index] = times_s[alarm_frame] - times_s[onset]
-    return delays_s
-
-
-def _stack_fixed_thresholds(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> Floats:
-    """Return the thresholds that were fixed beforehand [N]; NaN if none was."""
-    return stack_case_values(
-        cases, ("alarm", kind, output.name), partial(_get_fixed_threshold, output=output, kind=kind)
-    ).astype(np.float64)
-
-
-def _get_fixed_threshold(case: ScoredCase, output: OutputSpec, kind: str = "frame") -> float:
-    return case.alarms.get(output.name, {}).get(kind, math.nan)
-
-
-def _find_onset(case: ScoredCase, output: OutputSpec) -> int:
-    """Return the first abnormal frame; -1 if there is none."""
-    abnormal_frames = np.flatnonzero(case.label_anomalies(output.name) > 0)
-    return int(abnormal_frames[0]) if len(abnormal_frames) else -1
-
-
-def _measure_delay(case: ScoredCase, output: OutputSpec, threshold: float) -> float:
-    """Return the frames from the onset to the first alarm at or after it; NaN if either is missing."""
-    onset = compute_cached(case, ("onset", output.name), partial(_find_onset, case, output))
-    is_alarm = case.predicted[output.name][onset:] > threshold
-    return float(is_alarm.argmax()) if onset >= 0 and is_alarm.any() else math.nan

@@ -1,26 +1,24 @@
-"""The ejection fraction computed from masks of the left ventricle, by two formulas.
+"""Metrics of the ejection fraction (EF) that is computed from masks of the left ventricle.
 
-For each case, the volumes at end diastole and end systole, in annotation and prediction, are measured in the same way
-(`medvid.measuring.ventricle`), in ml:
+EF = 100 (EDV - ESV) / EDV, in percent, from the volumes at end diastole (ED) and end systole (ES). The annotated and
+the predicted masks are measured in the same way (`medvid.measuring.ventricle`), and in the same two frames. EF needs no
+pixel spacing if pixels are square; volumes and the biplane value do.
 
-- summation of discs (modified Simpson's rule; Lang et al., JASE 2015; Folland et al., Circulation 1979): V = π/4 · L/20
-  · Σ a_i b_i over 20 discs; a and b are their diameters in two views at right angles, L is the longer of the two long
-  axes. A single view stands for both: V = π/4 · L/20 · Σ a_i²;
-- area and length (Dodge et al., American Heart Journal 1960): V = 8 A B / (3 π L), A and B the areas of the two views,
-  L the shorter axis; for one view, V = 8 A² / (3 π L).
+| step | what it does |
+| --- | --- |
+| `per_frame` | cuts each outline of the ventricle into 20 discs |
+| `per_case` | selects ED and ES (`select_ed_and_es`), and computes the volumes and the EF |
+| `across` | pairs the two- and the four-chamber view of a study for the biplane values |
+| `summarise` | computes the agreement over all cases |
 
-End diastole and end systole are the annotated frames named by the data (metadata ``ed_frame`` and ``es_frame``), else
-those with the largest and smallest annotated ventricle. The prediction is measured in the same two frames. EF is in
-percent, 100 (EDV - ESV) / EDV. EF needs no pixel spacing if pixels are square; volumes and the biplane value do.
+A value that fails the plausibility checks of `medvid.measuring.gate` is *withheld*: it is NaN, and the column
+``withheld/<metric>`` gives the reason. A *reason* is a text, which is empty if nothing is wrong.
 
-Annotation and prediction both pass the plausibility checks of `medvid.measuring.gate`. A value that fails them is
-*withheld*: it is NaN, and the column ``withheld/<metric>`` gives the reason.
+Axes of arrays:
 
-The metric runs in four steps: `per_frame` cuts each outline into discs, `per_case` computes the volumes and the EF,
-`across` pairs the two views of a study, and `summarise` computes the agreement over all cases.
-
-Axes of arrays: ``source`` is annotation, then prediction; ``phase`` is end diastole, then end systole; ``disc`` is the
-20 diameters, then the length of the long axis.
+- ``source``: the annotation (the true value), then the prediction.
+- ``phase``: ED, then ES.
+- ``disc``: the 20 diameters, then the length of the long axis.
 """
 
 import itertools
@@ -42,8 +40,7 @@ from medvid.measuring.beat import (
     measure_outline,
 )
 from medvid.measuring.reasons import SWAPPED, WITHHELD, Reason
-from medvid.measuring.shapes import keep_largest_component
-from medvid.measuring.surroundings import ImagingSector, find_frame_surroundings, find_sector
+from medvid.measuring.surroundings import find_frame_surroundings
 from medvid.measuring.ventricle import (
     NUM_DISCS,
     Surroundings,
@@ -51,13 +48,13 @@ from medvid.measuring.ventricle import (
     find_left_ventricle_class,
     measure_elongation,
 )
-from medvid.media.sizes import frame_size
 from medvid.statistics.agreement import compute_agreement, list_pairs
 from medvid_core.arrays import Array, Floats
 from medvid_core.box import Box
-from medvid_core.data.cases import UNLABELLED, Case, is_same_scale
+from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.metrics import Metric, ScoredFrames
 from medvid_core.specs import OutputSpec
+from medvid_standard.metrics.ultrasound_geometry import find_scored_sector, has_assumed_spacing
 
 QUANTITIES = ("", "edv", "esv")
 """The column suffixes of the ejection fraction (none), the end-diastolic volume and the end-systolic volume."""
@@ -92,6 +89,13 @@ class EdEsFrames(NamedTuple):
     predicted_reason: str
 
 
+class _TrueAndPredicted(NamedTuple):
+    """The EF and the volumes of the annotation and of the prediction."""
+
+    true: gate.VentricularFunction
+    predicted: gate.VentricularFunction
+
+
 class VentricleMetric(Metric):
     """Base class of the errors of measurements that depend on the left ventricle and may be withheld.
 
@@ -113,10 +117,10 @@ class VentricleMetric(Metric):
 
         Returns:
             ``discs`` [T,source,disc]: NaN for the other frames.
-            ``faults`` [T,source]: the code of the reason why an outline cannot be measured.
+            ``reason_codes`` [T,source]: why an outline cannot be measured.
             ``elongation`` [T]: of the annotated ventricle; measured only if the view is unknown.
             ``phase`` [T]: see `label_cardiac_phases`.
-            ``mm`` [T]: 1 if the discs are in mm, 0 if they are in pixels.
+            ``is_in_mm`` [T]: 1 if the discs are in mm, 0 if they are in pixels.
             ``clip`` [T,3]: `_describe_clip`, repeated for every frame.
         """
         phases = label_cardiac_phases(frames)
@@ -130,42 +134,36 @@ class VentricleMetric(Metric):
             for source, (label_map, surroundings) in enumerate(label_maps):
                 ventricle = label_map == self.lv_label
                 discs[index, source], reason = measure_outline(ventricle, pixel_size, surroundings)
-                if not reason and not _has_assumed_spacing(ventricle, frames):
+                if not reason and not has_assumed_spacing(ventricle, frames):
                     reason = Reason.REGIONS
                 reason_codes[index, source] = _REASONS.index(reason)
             if frames.case and not gate.get_view(frames.case):
                 elongations[index] = measure_elongation(frames.mask_array[index] == self.lv_label, pixel_size)
         return {
             "discs": discs,
-            "faults": reason_codes,
+            "reason_codes": reason_codes,
             "elongation": elongations,
             "phase": phases,
-            "mm": np.full(num_frames, float(frames.spacing is not None)),
+            "is_in_mm": np.full(num_frames, float(frames.spacing is not None)),
             "clip": np.tile(_describe_clip(frames.case), (num_frames, 1)),
         }
 
     def find_ed_and_es(self, values: Mapping[str, Floats]) -> EdEsFrames:
         """Select end diastole and end systole from the columns of `per_frame`, and check that they can be measured."""
         columns = _strip_metric_name(values)
-        view_reason_code, num_frames, duration_s = columns["clip"][0]
+        view_reason_code, _, _ = columns["clip"][0]
         true_volumes = np.array([compute_volume_ml(discs, discs) for discs in columns["discs"][:, _ANNOTATION]])
         indices = list(select_ed_and_es(columns["phase"], true_volumes) or ())
         if view_reason_code or not indices:
             reason = _REASONS[int(view_reason_code)] or Reason.ONE_FRAME
             return EdEsFrames([], true_reason=reason, predicted_reason=reason)
 
-        true_reason = _check_outlines(columns, indices, _ANNOTATION)
+        true_reason = (
+            _check_outlines(columns, indices, _ANNOTATION)
+            or gate.shape_obstacle(columns["elongation"][indices])
+            or _check_complete_beat(columns, true_volumes)
+        )
         predicted_reason = _check_outlines(columns, indices, _PREDICTION)
-        true_reason = true_reason or gate.shape_obstacle(columns["elongation"][indices])
-
-        # A person chose the frames if only some are annotated. If all are, nothing guarantees a complete beat.
-        has_named_phases = columns["phase"][0] != _UNKNOWN
-        is_partly_annotated = len(true_volumes) < num_frames or np.isnan(true_volumes).any()
-        is_hand_picked = has_named_phases or is_partly_annotated
-        is_timed = not math.isnan(duration_s)
-        is_clip = num_frames > 2 and (is_timed or num_frames >= _MIN_UNTIMED_CLIP_FRAMES)
-        if not true_reason and is_clip and not is_hand_picked:
-            true_reason = beat_obstacle(true_volumes, duration_s if is_timed else None)
         return EdEsFrames(indices, true_reason, predicted_reason=true_reason or predicted_reason)
 
     def criterion(self, summary: Mapping[str, float]) -> float:
@@ -176,6 +174,10 @@ class VentricleMetric(Metric):
 
 class EjectionFraction(VentricleMetric):
     """Absolute error of the EF by summation of discs, in percentage points.
+
+    This is the modified Simpson's rule (Lang et al., JASE 2015; Folland et al., Circulation 1979):
+    V = π/4 · L/20 · Σ a_i b_i. Here a and b are the diameters of the discs in two views at right angles, and L is the
+    longer of the two long axes. A single view stands for both.
 
     Columns of a case:
 
@@ -191,7 +193,7 @@ class EjectionFraction(VentricleMetric):
     """
 
     def compute_volume_ml(self, first_view: Floats, second_view: Floats) -> float:
-        """Return the volume from the discs [DISCS+1] of two views in mm; without a unit if measured in pixels."""
+        """Return the volume from the discs [disc] of two views in mm; without a unit if measured in pixels."""
         return compute_volume_ml(first_view, second_view)
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
@@ -209,36 +211,34 @@ class EjectionFraction(VentricleMetric):
         if not ed_es.indices:
             return self._make_columns_with_reasons(_withhold_both(ed_es.true_reason))
 
-        is_in_mm = bool(columns["mm"][0])
+        is_in_mm = bool(columns["is_in_mm"][0])
         discs = columns["discs"][ed_es.indices]
-        true, predicted = self._compute_ef_and_volumes(discs, discs, is_in_mm)
-        true_reason = ed_es.true_reason or true.ef.reason
+        results = self._compute_ef_and_volumes(discs, discs, is_in_mm)
+        elongation_column = {f"{self.name}/elongation": columns["elongation"][ed_es.indices]}
+        true_reason = ed_es.true_reason or results.true.ef.reason
         if true_reason:
-            true, predicted = _withhold_both(true_reason)
-        elif ed_es.predicted_reason:
-            predicted = gate.withhold_function(ed_es.predicted_reason)
-            discs[:, _PREDICTION] = math.nan
+            return {**self._make_columns_with_reasons(_withhold_both(true_reason)), **elongation_column}
 
-        row = self._make_columns_with_reasons([true, predicted])
-        if is_in_mm and not true_reason:
+        if ed_es.predicted_reason:
+            results = results._replace(predicted=gate.withhold_function(ed_es.predicted_reason))
+            discs[:, _PREDICTION] = math.nan
+        row = self._make_columns_with_reasons(results)
+        if is_in_mm:
             row[f"{self.name}/discs"] = discs
         are_phases_swapped = columns["phase"][ed_es.indices[0]] == _ES
-        if are_phases_swapped and not true_reason:
+        if are_phases_swapped:
             row[f"{self.name}/swapped"] = np.array(ed_es.indices, np.float64)
-        row[f"{self.name}/elongation"] = columns["elongation"][ed_es.indices]
-        return row
+        return {**row, **elongation_column}
 
-    def _compute_ef_and_volumes(
-        self, first_view: Floats, second_view: Floats, in_mm: bool
-    ) -> list[gate.VentricularFunction]:
+    def _compute_ef_and_volumes(self, first_view: Floats, second_view: Floats, in_mm: bool) -> _TrueAndPredicted:
         """Return the true and the predicted EF and volumes, from two views [phase,source,disc] or one given twice."""
         results = []
         for source in (_ANNOTATION, _PREDICTION):
             edv, esv = map(self.compute_volume_ml, first_view[:, source], second_view[:, source], strict=True)
             results.append(gate.validate_volumes(edv, esv, in_mm))
-        return results
+        return _TrueAndPredicted(*results)
 
-    def _make_columns_with_reasons(self, results: Sequence[gate.VentricularFunction]) -> dict[str, float | Floats]:
+    def _make_columns_with_reasons(self, results: _TrueAndPredicted) -> dict[str, float | Floats]:
         """Return the single-view columns of the true and the predicted result, and their reason codes [source,2]."""
         codes = [[_REASONS.index(result.ef.reason), _REASONS.index(result.edv.reason)] for result in results]
         return {**self._make_columns("", results), f"{self.name}/reasons": np.array(codes, np.float64)}
@@ -250,7 +250,10 @@ class EjectionFraction(VentricleMetric):
         self._add_biplane_columns(rows, cases)
 
     def _withhold_if_mostly_short_axis(self, rows: Sequence[dict[str, Any]]) -> None:
-        """Withhold every case of unknown view if most have a round ventricle: a short-axis slice can be oblong too."""
+        """Withhold every case of unknown view if most of them have a round ventricle.
+
+        The data set is then probably of short-axis views, in which a few ventricles look oblong by chance.
+        """
         column = f"{self.name}/elongation"
         unknown_view_rows = [row for row in rows if column in row and not np.isnan(row[column]).any()]
         oblong_rows = [row for row in unknown_view_rows if not gate.shape_obstacle(row[column])]
@@ -279,11 +282,12 @@ class EjectionFraction(VentricleMetric):
 
     def _measure_biplane(
         self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]
-    ) -> Iterator[tuple[int, list[gate.VentricularFunction]]]:
+    ) -> Iterator[tuple[int, _TrueAndPredicted]]:
         """Yield the index of a study's first row, with the biplane values of annotation and prediction."""
         row_indices_by_study: dict[tuple[str, str], list[int]] = {}
         for index, (row, case) in enumerate(zip(rows, cases, strict=True)):
-            if case.study_id and gate.get_view(case) in _BIPLANE_VIEWS and f"{self.name}/discs" in row:
+            is_biplane_view = case.study_id and gate.get_view(case) in _BIPLANE_VIEWS
+            if is_biplane_view and f"{self.name}/discs" in row:
                 row_indices_by_study.setdefault((case.group_id, case.study_id), []).append(index)
         for row_indices in row_indices_by_study.values():
             views = sorted(gate.get_view(cases[index]) for index in row_indices)
@@ -291,10 +295,12 @@ class EjectionFraction(VentricleMetric):
                 first_view, second_view = (rows[index][f"{self.name}/discs"] for index in row_indices)
                 yield row_indices[0], self._compute_ef_and_volumes(first_view, second_view, in_mm=True)
 
-    def _make_columns(self, views: str, results: Sequence[gate.VentricularFunction]) -> dict[str, float]:
+    def _make_columns(self, views: str, results: _TrueAndPredicted) -> dict[str, float]:
         """Return the columns of the true and the predicted result; ``views`` is ``biplane``, or empty for one view."""
         columns = {}
-        for quantity, true_measurement, predicted_measurement in zip(QUANTITIES, *results, strict=True):
+        for quantity, true_measurement, predicted_measurement in zip(
+            QUANTITIES, results.true, results.predicted, strict=True
+        ):
             true = true_measurement.value
             predicted = predicted_measurement.value
             column = _join_column_name(self.name, views, quantity)
@@ -313,10 +319,14 @@ class EjectionFraction(VentricleMetric):
 
 
 class AreaLengthEjectionFraction(EjectionFraction):
-    """Absolute error of the EF by the area-length method, in percentage points."""
+    """Absolute error of the EF by the area-length method, in percentage points.
+
+    V = 8 A B / (3 π L) (Dodge et al., American Heart Journal 1960). A and B are the areas in two views, and L is the
+    shorter of the two long axes. A single view stands for both.
+    """
 
     def compute_volume_ml(self, first_view: Floats, second_view: Floats) -> float:
-        """Return the volume from the discs [DISCS+1] of two views in mm; without a unit if measured in pixels."""
+        """Return the volume from the discs [disc] of two views in mm; without a unit if measured in pixels."""
         areas = [discs[:NUM_DISCS].sum() * discs[NUM_DISCS] / NUM_DISCS for discs in (first_view, second_view)]
         shorter_long_axis = min(first_view[NUM_DISCS], second_view[NUM_DISCS])
         volume_mm3 = float(8 * areas[0] * areas[1] / (3 * math.pi * shorter_long_axis))
@@ -329,9 +339,7 @@ class CamusEjectionFraction(EjectionFraction):
     If the data state an ejection fraction, the column ``stated`` has it.
     """
 
-    def _compute_ef_and_volumes(
-        self, first_view: Floats, second_view: Floats, in_mm: bool
-    ) -> list[gate.VentricularFunction]:
+    def _compute_ef_and_volumes(self, first_view: Floats, second_view: Floats, in_mm: bool) -> _TrueAndPredicted:
         views = np.array([first_view, second_view])  # [view,phase,source,disc]
         long_axes = views[..., NUM_DISCS]
         views[..., NUM_DISCS] = long_axes.max(axis=(0, 1))
@@ -346,14 +354,61 @@ class CamusEjectionFraction(EjectionFraction):
                 row[f"{self.name}/stated"] = stated
 
 
-def _strip_metric_name(values: Mapping[str, Floats]) -> dict[str, Floats]:
-    """Return columns under their last component: ``<metric>/discs`` becomes ``discs``."""
-    return {name.rpartition("/")[2]: column for name, column in values.items()}
+def label_cardiac_phases(frames: ScoredFrames) -> Floats:
+    """Return each frame's phase [T]: `_ED`, `_ES` or 0; all `_UNKNOWN` unless the data name and annotate both."""
+    case = frames.case
+    ed_es_frames = get_annotated_ed_es_frames(case) if case else ()
+    if case is None or not ed_es_frames or not all(map(case.is_labelled, ed_es_frames)):
+        return np.full(len(frames.mask), float(_UNKNOWN))
+    phase_by_frame = {ed_es_frames[0]: _ED, ed_es_frames[1]: _ES}
+    return np.array([phase_by_frame.get(index, 0) for index in frames.indices], np.float64)
 
 
-def _withhold_both(reason: str) -> list[gate.VentricularFunction]:
-    """Return a withheld result for both the annotation and the prediction."""
-    return [gate.withhold_function(reason)] * _NUM_SOURCES
+def select_ed_and_es(phases: Floats, true_volumes: Floats) -> tuple[int, int] | None:
+    """Return the indices of ED and ES, given each frame's phase [T] and annotated volume [T]; None if unknown.
+
+    They are the frames that the data name (metadata ``ed_frame`` and ``es_frame``), or else those with the largest and
+    the smallest annotated ventricle.
+    """
+    has_named_phases = not (phases == _UNKNOWN).any()
+    if has_named_phases:
+        return _select_named_frames(phases, true_volumes)
+    num_measured_frames = (~np.isnan(true_volumes)).sum()
+    if num_measured_frames < 2:
+        return None
+    return int(np.nanargmax(true_volumes)), int(np.nanargmin(true_volumes))
+
+
+def _select_named_frames(phases: Floats, true_volumes: Floats) -> tuple[int, int] | None:
+    """Return the two named frames, that with the larger annotated ventricle first: label tables often swap them."""
+    ed_indices = np.flatnonzero(phases == _ED)
+    es_indices = np.flatnonzero(phases == _ES)
+    if not len(ed_indices) or not len(es_indices):
+        return None
+    ed = int(ed_indices[0])
+    es = int(es_indices[0])
+    are_swapped = true_volumes[es] > true_volumes[ed]
+    return (es, ed) if are_swapped else (ed, es)
+
+
+def _check_outlines(columns: Mapping[str, Floats], indices: list[int], source: int) -> str:
+    """Return why the outlines of one source at end diastole and end systole cannot be measured; empty if they can."""
+    ed_code, es_code = columns["reason_codes"][indices, source]
+    return _REASONS[int(ed_code or es_code)] or explain_area_mismatch(columns["discs"][indices, source])
+
+
+def _check_complete_beat(columns: Mapping[str, Floats], true_volumes: Floats) -> str:
+    """Return why a fully annotated clip may not contain a complete beat. Frames that a person picked are trusted."""
+    _, num_frames, duration_s = columns["clip"][0]
+    has_named_phases = columns["phase"][0] != _UNKNOWN
+    is_partly_annotated = len(true_volumes) < num_frames or np.isnan(true_volumes).any()
+    if has_named_phases or is_partly_annotated:
+        return ""
+    is_timed = not math.isnan(duration_s)
+    is_clip = num_frames > 2 and (is_timed or num_frames >= _MIN_UNTIMED_CLIP_FRAMES)
+    if not is_clip:
+        return ""
+    return beat_obstacle(true_volumes, duration_s if is_timed else None)
 
 
 def _describe_clip(case: Case | None) -> Floats:
@@ -362,28 +417,6 @@ def _describe_clip(case: Case | None) -> Floats:
         return np.zeros(3)
     view_reason_code = _REASONS.index(gate.view_obstacle(case))
     return np.array([view_reason_code, case.frames, get_duration_s(case) or math.nan], np.float64)
-
-
-def _has_assumed_spacing(ventricle: Array, frames: ScoredFrames) -> bool:
-    """Whether ``frames.spacing`` holds where a mask [H,W] lies: the regions of an ultrasound image differ in scale."""
-    case = frames.case
-    if not case or not case.regions:
-        return True
-    height, width = frames.mask.shape[1:]
-    window = frames.window or Box(0, 0, height, width)
-    row_zoom = window.height / height
-    column_zoom = window.width / width
-    source_pixels = np.argwhere(keep_largest_component(ventricle)) * (row_zoom, column_zoom) + window[:2]
-    region_spacing = case.spacing_at(source_pixels)
-    if not region_spacing or not frames.spacing:
-        return False
-    return is_same_scale((region_spacing[0] * row_zoom, region_spacing[1] * column_zoom), frames.spacing)
-
-
-def _check_outlines(columns: Mapping[str, Floats], indices: list[int], source: int) -> str:
-    """Return why the outlines of one source at end diastole and end systole cannot be measured; empty if they can."""
-    ed_code, es_code = columns["faults"][indices, source]
-    return _REASONS[int(ed_code or es_code)] or explain_area_mismatch(columns["discs"][indices, source])
 
 
 def find_pixel_size(frames: ScoredFrames) -> tuple[float, float]:
@@ -406,21 +439,23 @@ def _describe_true_and_predicted(
 ) -> list[tuple[Array, Surroundings]]:
     annotated = frames.mask_array[index]
     predicted = frames.predicted_array[index] * (annotated != UNLABELLED)
-    sector = compute_cached(frames, "sector", lambda: _find_sector(frames))
-    height, width = find_pixel_size(frames)
+    sector = compute_cached(frames, "sector", lambda: find_scored_sector(frames))
+    pixel_height, pixel_width = find_pixel_size(frames)
     return [
-        (classes, find_frame_surroundings(classes, output, sector, width / height))
-        for classes in (annotated, predicted)
+        (label_map, find_frame_surroundings(label_map, output, sector, pixel_width / pixel_height))
+        for label_map in (annotated, predicted)
     ]
 
 
-def _find_sector(frames: ScoredFrames) -> ImagingSector | None:
-    """Return the ultrasound sector (the fan); None if the view is unsuitable or the frames are cropped."""
-    case = frames.case
-    if case is None or "video" not in case.streams or gate.view_obstacle(case):
-        return None
-    is_whole = frames.window in (None, Box(0, 0, *frame_size(case)))
-    return find_sector(case, frames.mask_array.shape[1:]) if is_whole else None
+def _strip_metric_name(values: Mapping[str, Floats]) -> dict[str, Floats]:
+    """Return columns under their last component: ``<metric>/discs`` becomes ``discs``."""
+    return {name.rpartition("/")[2]: column for name, column in values.items()}
+
+
+def _withhold_both(reason: str) -> _TrueAndPredicted:
+    """Return a withheld result for both the annotation and the prediction."""
+    withheld = gate.withhold_function(reason)
+    return _TrueAndPredicted(true=withheld, predicted=withheld)
 
 
 def _format_reasons(reason_codes: Floats) -> str:
@@ -435,32 +470,3 @@ def _format_reasons(reason_codes: Floats) -> str:
 def _join_column_name(*parts: str) -> str:
     """Join the non-empty components of a column's name with slashes."""
     return "/".join(part for part in parts if part)
-
-
-def label_cardiac_phases(frames: ScoredFrames) -> Floats:
-    """Return each frame's phase [T]: `_ED`, `_ES` or 0; all `_UNKNOWN` unless the data name and annotate both."""
-    case = frames.case
-    ed_es_frames = get_annotated_ed_es_frames(case) if case else ()
-    if case is None or not ed_es_frames or not all(map(case.is_labelled, ed_es_frames)):
-        return np.full(len(frames.mask), float(_UNKNOWN))
-    phase_by_frame = {ed_es_frames[0]: _ED, ed_es_frames[1]: _ES}
-    return np.array([phase_by_frame.get(index, 0) for index in frames.indices], np.float64)
-
-
-def select_ed_and_es(phases: Floats, true_volumes: Floats) -> tuple[int, int] | None:
-    """Return the indices of end diastole and end systole, by phase [T], else by volume [T]; None if unknown.
-
-    Of two named frames, end diastole is the one with the larger annotated ventricle: tables mix them up.
-    """
-    if not (phases == _UNKNOWN).any():
-        ed_indices = np.flatnonzero(phases == _ED)
-        es_indices = np.flatnonzero(phases == _ES)
-        if not len(ed_indices) or not len(es_indices):
-            return None
-        ed = int(ed_indices[0])
-        es = int(es_indices[0])
-        are_swapped = true_volumes[es] > true_volumes[ed]
-        return (es, ed) if are_swapped else (ed, es)
-    if (~np.isnan(true_volumes)).sum() < 2:
-        return None
-    return int(np.nanargmax(true_volumes)), int(np.nanargmin(true_volumes))

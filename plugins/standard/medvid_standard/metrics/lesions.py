@@ -6,14 +6,18 @@ A predicted one is a false alarm if it overlaps no annotated lesion enough in an
 
 A *candidate* is a component of the score map. It is *marked* if it also appears in the predicted mask.
 
-A metric's steps pass on only numbers, so each component is a row: three match fields, then its coarse outline. The
-outline is a bitmap of the ``GRID`` x ``GRID`` cells that it covers, by which it is linked to the next frame::
+| metric | count | divided by |
+| --- | --- | --- |
+| `LesionsFound` | detected lesions | annotated lesions |
+| `FalseLesions` | false alarms | minutes of video |
+| `EmptyFramesMarked` | lesion-free frames with a predicted lesion | lesion-free frames |
 
-    is marked (0 or 1) | score | overlaps an annotation (0 or 1) | cells 0-31 | cells 32-63 | ...
+A metric's ``per_frame`` matches the components, and its ``per_case`` links and counts them. In between, a component is
+a row of numbers (`medvid_standard.metrics.lesion_rows`) with three *match fields*: whether it is marked, its score, and
+whether it overlaps an annotated lesion.
 """
 
 import math
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -27,10 +31,11 @@ from medvid.evaluation.gather import compute_cached
 from medvid.measuring.reasons import SPECKS
 from medvid.media.subsampling import get_frame_times_s
 from medvid.prediction.lesions.classes import list_lesion_values
-from medvid.prediction.lesions.following import GRID, THRESHOLDS, LesionTrack, TrackLinker, find_components
+from medvid.prediction.lesions.following import THRESHOLDS, find_components
 from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.metrics import Metric, ScoredFrames
+from medvid_standard.metrics.lesion_rows import NUM_MATCH_FIELDS, link_tracks, make_rows, pack_columns
 
 _MIN_IOU = 0.1
 """The smallest intersection over union at which two components match."""
@@ -40,10 +45,6 @@ _MIN_IOU = 0.1
 _MAX_SPECK_PIXELS = 4
 _MAX_SPECK_FRACTION_OF_IMAGE = 1e-4
 _MAX_SPECK_FRACTION_OF_LARGEST = 0.01
-
-_NUM_MATCH_FIELDS = 3
-_CELLS_PER_NUMBER = 32
-_ROW_LENGTH = _NUM_MATCH_FIELDS + GRID**2 // _CELLS_PER_NUMBER
 
 
 class _FrameMatches(NamedTuple):
@@ -74,35 +75,6 @@ class _LesionRatio(Metric):
             frames, "lesions", lambda: [match_components(*self._read_maps(frames, index)) for index in indices]
         )
 
-    def _pack_components(self, frames: ScoredFrames, rows_by_frame: Sequence[Floats]) -> dict[str, Tensor]:
-        """Convert a variable number of components per frame to columns that have one entry per frame.
-
-        ``times`` is the time of each frame. ``piece/<n>`` holds the time and the row of each frame's n-th component, or
-        NaN. There are only as many columns as some frame has components, so that healthy video needs little memory.
-        """
-        num_frames = len(rows_by_frame)
-        times_s = get_frame_times_s(frames.case, np.array(frames.indices or range(num_frames)))
-        max_components = max(map(len, rows_by_frame))
-        columns = np.full((max_components, num_frames, 1 + _ROW_LENGTH), np.nan)
-        for index, rows in enumerate(rows_by_frame):
-            columns[: len(rows), index, 0] = times_s[index]
-            columns[: len(rows), index, 1:] = rows
-        component_columns = {
-            f"{self.name}/piece/{component_index}": torch.from_numpy(column)
-            for component_index, column in enumerate(columns)
-        }
-        return {f"{self.name}/times": torch.from_numpy(times_s), **component_columns}
-
-    def _unpack_components(self, values: Mapping[str, Floats]) -> dict[float, list[Floats]]:
-        """Invert `_pack_components`: return the rows of each frame that has components, by its time."""
-        rows_by_time = defaultdict(list)
-        for name, column in values.items():
-            if name.startswith(f"{self.name}/piece/"):
-                has_component = ~np.isnan(column[:, 0])
-                for time_and_row in column[has_component]:
-                    rows_by_time[time_and_row[0]].append(time_and_row[1:])
-        return rows_by_time
-
     def _read_maps(self, frames: ScoredFrames, index: int) -> tuple[Bools, Bools, Floats]:
         """Return the annotated lesion mask, the predicted one, and the score map of all candidates, [H,W] each."""
         lesion_labels = list_lesion_values(self.outputs[0])
@@ -116,18 +88,6 @@ class _LesionRatio(Metric):
             flags = cv2.WARP_INVERSE_MAP | cv2.INTER_NEAREST
             score = cv2.warpAffine(score, affine[:2], mask.shape[::-1], flags=flags)  # onto the pixels of the mask
         return np.isin(mask, lesion_labels), is_marked, score * is_labelled
-
-    def _link_tracks(self, values: Mapping[str, Floats]) -> Floats:
-        """Link the components into N tracks; return the maximum of each match field along each track, [3,N]."""
-        rows_by_time = self._unpack_components(values)
-        linker = TrackLinker()
-        fields_by_track: dict[LesionTrack, Floats] = {}
-        for time_s in values.get(f"{self.name}/times", ()):
-            rows = np.reshape(rows_by_time.pop(time_s, []), (-1, _ROW_LENGTH))
-            cells = _unpack_cells(rows[:, _NUM_MATCH_FIELDS:])
-            for track, row in zip(linker.link(cells, time_s), rows, strict=True):
-                fields_by_track[track] = np.maximum(row[:_NUM_MATCH_FIELDS], fields_by_track.get(track, 0))
-        return np.reshape(list(fields_by_track.values()), (-1, _NUM_MATCH_FIELDS)).T
 
     def _tabulate(self, is_marked: Array, scores: Floats, total: float) -> dict[str, float | Floats]:
         """Return the columns of a case: its marked items out of ``total``, and their count at each score threshold."""
@@ -171,13 +131,14 @@ class LesionsFound(_LesionRatio):
         """Return the annotated components, and the number of specks."""
         matches = self._match(frames)
         specks = torch.tensor([match.num_specks for match in matches])
-        return self._pack_components(frames, [match.annotated for match in matches]) | {f"{self.name}/specks": specks}
+        columns = pack_columns(self.name, frames, [match.annotated for match in matches])
+        return columns | {f"{self.name}/specks": specks}
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Count the annotated lesions."""
-        is_marked, scores, _ = self._link_tracks(values)
+        tracks = link_tracks(self.name, values)
         num_specks = float(np.sum(values.get(f"{self.name}/specks", 0)))
-        row = self._tabulate(is_marked, scores, total=len(is_marked))
+        row = self._tabulate(tracks.is_marked, tracks.scores, total=len(tracks.is_marked))
         if num_specks:
             row[SPECKS] = num_specks
         return row
@@ -187,26 +148,39 @@ class FalseLesions(_LesionRatio):
     """False alarms in a minute of annotated video. Without a frame rate, a case has a count but no rate."""
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        """Return the candidates, and the duration of each frame, which is 0 in a still and NaN without a frame rate."""
-        last_frame = frames.case.frames - 1 if frames.case else 1
-        duration_s = float(np.ptp(get_frame_times_s(frames.case, np.array([0, last_frame])))) / max(1, last_frame)
-        if frames.case and not frames.case.is_timed:
-            duration_s = math.nan
-        durations = {f"{self.name}/durations": torch.full(frames.labelled.shape, duration_s, dtype=torch.float64)}
-        return self._pack_components(frames, [match.candidates for match in self._match(frames)]) | durations
+        """Return the candidates, and the duration of each frame."""
+        durations_s = torch.full(frames.labelled.shape, _find_frame_duration_s(frames), dtype=torch.float64)
+        columns = pack_columns(self.name, frames, [match.candidates for match in self._match(frames)])
+        return columns | {f"{self.name}/durations": durations_s}
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Count the predicted lesions that overlap no annotated one."""
-        is_marked, scores, overlaps = self._link_tracks(values)
+        tracks = link_tracks(self.name, values)
         times_s = values.get(f"{self.name}/times", np.zeros(1))
         durations_s = values.get(f"{self.name}/durations", np.zeros(1))
         minutes = float(np.nan_to_num(np.ptp(times_s) + durations_s[0])) / 60
-        is_false_alarm = overlaps == 0
-        return self._tabulate(is_marked[is_false_alarm], scores[is_false_alarm], total=minutes)
+        is_false_alarm = tracks.overlaps_annotation == 0
+        return self._tabulate(tracks.is_marked[is_false_alarm], tracks.scores[is_false_alarm], total=minutes)
+
+
+def _find_frame_duration_s(frames: ScoredFrames) -> float:
+    """Return the mean duration of a frame: 0 in a still image, and NaN without a frame rate."""
+    case = frames.case
+    if case and not case.is_timed:
+        return math.nan
+    last_frame = case.frames - 1 if case else 1
+    first_and_last_s = get_frame_times_s(case, np.array([0, last_frame]))
+    return float(np.ptp(first_and_last_s)) / max(1, last_frame)
 
 
 def match_components(is_annotated: Bools, is_marked: Bools, score: Floats) -> _FrameMatches:
-    """Match a frame's annotated components with its candidates, given the three maps [H,W] of `_read_maps`."""
+    """Match a frame's annotated components with its candidates.
+
+    Args:
+        is_annotated: the annotated lesion mask, [H,W].
+        is_marked: the predicted lesion mask, [H,W].
+        score: the score map, [H,W]; 0 outside the candidates.
+    """
     true_labels, true_cells = find_components(is_annotated)
     candidate_labels, candidate_cells = find_components(score > 0, score < 0)
 
@@ -225,8 +199,8 @@ def match_components(is_annotated: Bools, is_marked: Bools, score: Floats) -> _F
     matched_fields = _assign_candidates(ious[~is_speck], candidate_fields, score_weight=shape[0])
     return _FrameMatches(
         maxima=[float(image.max()) for image in (is_annotated, is_marked, score)],
-        annotated=np.hstack([matched_fields, _pack_cells(true_cells[~is_speck])]),
-        candidates=np.hstack([candidate_fields, _pack_cells(candidate_cells)]),
+        annotated=make_rows(matched_fields, true_cells[~is_speck]),
+        candidates=make_rows(candidate_fields, candidate_cells),
         num_specks=int(is_speck.sum()),
     )
 
@@ -254,16 +228,6 @@ def _assign_candidates(ious: Floats, candidate_fields: Floats, score_weight: int
     weights = (ious >= _MIN_IOU) * (score_weight * (score_ranks + 1) + ious)
     true_indices, candidate_indices = optimize.linear_sum_assignment(weights, maximize=True)
     is_match = weights[true_indices, candidate_indices] > 0
-    matched_fields = np.zeros((len(weights), _NUM_MATCH_FIELDS))
+    matched_fields = np.zeros((len(weights), NUM_MATCH_FIELDS))
     matched_fields[true_indices] = candidate_fields[candidate_indices] * is_match[:, None]
     return matched_fields
-
-
-def _pack_cells(cells: Bools) -> Array:
-    """Pack the grid cells of N components [N,GRID²] into 32-bit numbers, which float64 holds exactly."""
-    return np.packbits(cells, axis=1).view(np.uint32)
-
-
-def _unpack_cells(numbers: Floats) -> Bools:
-    """Invert `_pack_cells`."""
-    return np.unpackbits(numbers.astype(np.uint32).view(np.uint8), axis=1).view(bool)

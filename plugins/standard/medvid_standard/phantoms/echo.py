@@ -3,6 +3,8 @@
 Every clip comes with exact masks of the left ventricle and its myocardium, the ejection fraction, and the wall that
 moves abnormally, so that a model can be trained and evaluated without any data.
 
+`sample_echo_case` samples the parameters of a patient (an `EchoCase`), and `render_case` turns them into images.
+
 Example:
     >>> config = EchoPhantomConfig(cases=4)
     >>> case = sample_echo_case(config, 0)
@@ -19,11 +21,11 @@ import numpy.typing as npt
 from medvid_standard.phantoms import heart, speckle
 from medvid_standard.phantoms.cache import cache_rendering
 from medvid_standard.phantoms.checks import SettingsChecker
+from medvid_standard.phantoms.echogenicity import compute_echogenicity
 from medvid_standard.phantoms.heart import (
     ISOVOLUMIC_RELAXATION_S,
     WALLS,
     LeftVentricle,
-    echogenicity,
     systole_s,
     valve_opening,
     volume_curve,
@@ -41,6 +43,7 @@ NO_CONTACT_AMPLITUDE = 0.02
 """The relative echo amplitude in frames in which the probe has lost contact with the skin."""
 
 _CHUNK_SAMPLES = 40_000  # beam samples processed at once: temporaries stay in the processor's cache
+_FILLED_FRACTION_OF_CYLINDER = 0.746  # the volume of the ventricle over that of its enclosing cylinder
 _GOLDEN_RATIO_FRACTION = 0.6180339887498949
 
 
@@ -82,8 +85,7 @@ class EchoPhantomConfig:
         dilation = min(max((50.0 - ejection_fraction) / 30.0, 0.0), 1.0)
         edv_ml = rng.uniform(80.0, 140.0) + 60.0 * dilation
         aspect_ratio = rng.uniform(1.7, 1.95) - 0.2 * dilation  # length over diameter
-        # The truncated ellipsoid fills 0.746 of its enclosing cylinder.
-        radius = (edv_ml * 1000.0 / (0.746 * math.pi * 2.0 * aspect_ratio)) ** (1 / 3)
+        radius = (edv_ml * 1000.0 / (_FILLED_FRACTION_OF_CYLINDER * math.pi * 2.0 * aspect_ratio)) ** (1 / 3)
         thickness = rng.uniform(8.0, 11.0)
         ventricle = LeftVentricle(
             length_mm=2.0 * aspect_ratio * radius,
@@ -172,9 +174,7 @@ def sample_echo_case(config: EchoPhantomConfig, index: int) -> EchoCase:
     if not 0 <= index < config.cases:
         raise IndexError(f"echo phantom: case {index} does not exist; there are {config.cases} cases.")
     rng = np.random.default_rng([config.seed, index])
-    # Steps of the golden ratio spread the abnormal cases evenly, so that even a few cases include both kinds.
-    start = np.random.default_rng(config.seed).random()
-    abnormal = bool((start + index * _GOLDEN_RATIO_FRACTION) % 1.0 < config.abnormal_fraction)
+    abnormal = _is_abnormal(config, index)
     ventricle = config.draw_ventricle(rng, abnormal)
     edv_ml, esv_ml = (float(volume) for volume in ventricle.volume_ml(np.array([0.0, 1.0], np.float32)))
     vendor = str(rng.choice(VENDORS)) if config.vendor == "mixed" else config.vendor
@@ -208,6 +208,13 @@ def sample_echo_case(config: EchoPhantomConfig, index: int) -> EchoCase:
         hidden=config.draw_hidden(rng),
     )
     return replace(case, spacing_mm=(case.sector.spacing_mm, case.sector.spacing_mm))
+
+
+def _is_abnormal(config: EchoPhantomConfig, index: int) -> bool:
+    """Whether a case is abnormal. Steps of the golden ratio spread these evenly, so a few cases include both kinds."""
+    start = np.random.default_rng(config.seed).random()
+    quantile = (start + index * _GOLDEN_RATIO_FRACTION) % 1.0
+    return bool(quantile < config.abnormal_fraction)
 
 
 def _fit_contraction(ventricle: LeftVentricle, ejection_fraction: float) -> LeftVentricle:
@@ -265,12 +272,8 @@ def render_masks(case: EchoCase) -> Bytes:
     """Render only the masks of a clip, which is much faster than the video."""
     scene = _Scene(case, _make_render_rng(case))
     chunk_frames = max(1, _CHUNK_SAMPLES // (case.size[0] * case.size[1]))
-    return np.concatenate(
-        [
-            scene.masks(slice(start, min(start + chunk_frames, case.frames)))
-            for start in range(0, case.frames, chunk_frames)
-        ]
-    )
+    starts = range(0, case.frames, chunk_frames)
+    return np.concatenate([scene.masks(slice(start, min(start + chunk_frames, case.frames))) for start in starts])
 
 
 def _make_render_rng(case: EchoCase) -> np.random.Generator:
@@ -289,8 +292,15 @@ class _ProbeMotion(NamedTuple):
 class _Scene:
     """The renderer of one clip. It holds what is sampled once: tissue texture, gain, clutter and probe motion.
 
-    Echoes are computed in beam space [R, B]: R depths along each of B beams. *Activation* is the state of contraction,
-    0 at end-diastole and 1 at end-systole.
+    Echoes are computed in beam space [R, B]: R depths along each of B beams. There are two coordinate systems, in mm.
+    That of the probe has x to the right and z in depth. That of the heart has y down the long axis from the apex.
+
+    Attributes:
+        beams, pixels: x and z of the beam samples [R, B], and of the pixels [H, W].
+        inside: which pixels lie in the sector, [H, W].
+        gain, noise, clutter: the factor on the echoes, the amplitude of the electronic noise, and the static echoes.
+        activation: the state of contraction in each frame, 0 at end-diastole and 1 at end-systole, [T, 1, 1].
+        opening: how far the mitral valve is open in each frame, 0 to 1, [T, 1, 1].
     """
 
     def __init__(self, case: EchoCase, rng: np.random.Generator) -> None:
@@ -298,7 +308,7 @@ class _Scene:
         self.style = STYLES[case.vendor]
         self.sector = case.sector
         depths, angles = self.sector.samples()
-        self.beams = (depths[:, None] * np.sin(angles), depths[:, None] * np.cos(angles))  # x and z in mm, each [R, B]
+        self.beams = (depths[:, None] * np.sin(angles), depths[:, None] * np.cos(angles))
         self.pixels = self.sector.pixels()
         self.inside = self.sector.inside()
 
@@ -336,15 +346,18 @@ class _Scene:
         opening = self.opening[frames]
         x, y = self.to_heart(*self.beams, frames)
         wall_coordinates = case.ventricle.walls(x, y, activation)
-        scatter, specular = echogenicity(case.ventricle, wall_coordinates, y, activation, opening, self.blood_amplitude)
+        scatter, specular = compute_echogenicity(
+            case.ventricle, wall_coordinates, y, activation, opening, self.blood_amplitude
+        )
         speckles = speckle.scatterers(self.texture, *case.ventricle.material(wall_coordinates))
         field = scatter * speckles + np.float32(0.35) * specular
         field = field * self.gain + self.clutter
         if case.hidden:
-            frame_indices = np.arange(case.frames)[frames, None, None]
-            field *= np.where(np.isin(frame_indices, case.hidden), np.float32(NO_CONTACT_AMPLITUDE), np.float32(1.0))
+            has_no_contact = np.isin(np.arange(case.frames)[frames, None, None], case.hidden)
+            field *= np.where(has_no_contact, np.float32(NO_CONTACT_AMPLITUDE), np.float32(1.0))
         field = field + self.noise * speckle.complex_noise(rng, field.shape)
-        grey = speckle.compress(np.abs(speckle.point_spread(field, self.sector, self.style)), self.style)
+        envelope = np.abs(speckle.point_spread(field, self.sector, self.style))
+        grey = speckle.compress(envelope, self.style)
         video: Bytes = np.rint(255.0 * self.sector.scan_convert(grey)).astype(np.uint8)
         return video
 
@@ -368,7 +381,10 @@ class _Scene:
         shift_x, shift_z, rotation = (component[:, 0] for component in self.motion)
         cos = np.cos(self.case.tilt_rad + rotation)
         sin = np.sin(self.case.tilt_rad + rotation)
-        return x * cos - y * sin + self.case.apex_mm[0] + shift_x, x * sin + y * cos + self.case.apex_mm[1] + shift_z
+        apex_x, apex_z = self.case.apex_mm
+        probe_x = x * cos - y * sin + apex_x + shift_x
+        probe_z = x * sin + y * cos + apex_z + shift_z
+        return probe_x, probe_z
 
 
 def find_activation(ventricle: LeftVentricle, volumes_ml: Doubles) -> Floats:
@@ -386,8 +402,9 @@ def _sample_gain(rng: np.random.Generator, depths: Floats, angles: Floats, style
         centre = rng.uniform(-0.9, 0.9) * half_angle
         width = rng.uniform(0.05, 0.16) * half_angle
         start_depth_mm = rng.uniform(15.0, 60.0)
-        dip = np.exp(-(((angles - centre) / width) ** 2))
-        loss_db = loss_db + rng.uniform(4.0, 12.0) * dip * np.clip((depths[:, None] - start_depth_mm) / 25.0, 0.0, 1.0)
+        angular_profile = np.exp(-(((angles - centre) / width) ** 2))
+        depth_profile = np.clip((depths[:, None] - start_depth_mm) / 25.0, 0.0, 1.0)
+        loss_db = loss_db + rng.uniform(4.0, 12.0) * angular_profile * depth_profile
     edge = np.clip((np.abs(angles) / half_angle - 0.8) / 0.2, 0.0, 1.0)
     return speckle.decibels(-(loss_db + 7.0 * edge))
 

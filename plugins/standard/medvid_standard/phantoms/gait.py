@@ -10,19 +10,23 @@ Two cues distinguish the classes, and either can be switched off.
 
 A cue that is switched off has the same distribution in both classes. `medvid_standard.phantoms.walker` defines how a
 body walks, `medvid_standard.phantoms.figure` and `medvid_standard.phantoms.room` what it looks like.
+
+`sample_patient_walks` samples the parameters of each video (a `Walk`), and `render` turns them into frames.
 """
 
 import functools
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
+from medvid_standard.phantoms.appearance import PersonAppearance, sample_appearance
 from medvid_standard.phantoms.cache import cache_rendering
 from medvid_standard.phantoms.checks import SettingsChecker
-from medvid_standard.phantoms.figure import Figure, Floats, PersonAppearance, project_joints, sample_appearance
+from medvid_standard.phantoms.figure import Figure, Floats, project_joints
+from medvid_standard.phantoms.gait_timing import GaitTiming, sample_gait_timing, sample_lag_s
 from medvid_standard.phantoms.room import draw_backdrop, draw_room
 from medvid_standard.phantoms.walker import Doubles, GaitStyle, Joints, compute_standing_joints, joints
 
@@ -37,12 +41,6 @@ FPS = 30.0
 _LEAN_DEG = 8.0
 _LEAN_GAP_DEG = 8.0
 _LEAN_SD_DEG = 2.4
-
-# Deviations from a steady walk, each as the range from which a patient's value is sampled.
-_DRIFT_PERIOD_S = (1.2, 1.6)  # period of the slow drift that everybody has
-_DRIFT_LAG_S = (0.03, 0.045)  # its amplitude
-_SURGE_PERIOD_S = (0.17, 0.23)  # period of the surges
-_SURGE_DEPTH = (0.6, 0.72)  # how much faster and slower than average; below 1 with the drift, so nobody steps back
 
 _MARGIN_M = 1.0  # room that the outline of a walker needs beyond the path of the hips
 _FLOOR_LINE = 0.80  # where wall and floor meet, as a fraction of the image height
@@ -157,37 +155,42 @@ class Walk:
         return self.patient.style.stride * self.patient.looks.height_m / self.cycle_s
 
 
-class _Timing(NamedTuple):
-    """How a patient's gait runs ahead of and behind a steady walk, in seconds: a slow drift, and fast surges."""
+class _PatientTraits(NamedTuple):
+    """What all videos of a patient share.
 
-    drift_period_s: float
-    drift_lag_s: float
-    surge_period_s: float
-    surge_lag_s: float
+    Attributes:
+        label: index of the class in `CLASSES`.
+        appearance: build and clothes.
+        style: posture and swing.
+        cycle_s: mean duration of a stride.
+        timing: the deviation from a steady pace.
+        height_fraction: the patient's height, as a fraction of that of the image.
+    """
+
+    label: int
+    appearance: PersonAppearance
+    style: GaitStyle
+    cycle_s: float
+    timing: GaitTiming
+    height_fraction: float
 
 
 def sample_patient_walks(config: GaitPhantomConfig, patient_index: int) -> tuple[Walk, ...]:
     """Sample the parameters of all videos of a patient; the result does not depend on the number of patients."""
     rng = np.random.default_rng([config.seed, patient_index])
     label = patient_index % 2
-    appearance = sample_appearance(rng)
-    style = _sample_gait_style(rng, config, label)
-    cycle_s = float(rng.uniform(1.0, 1.3))
-    timing = _sample_timing(rng)
-    height_fraction = float(rng.uniform(0.66, 0.76))  # of the image
+    traits = _PatientTraits(
+        label=label,
+        appearance=sample_appearance(rng),
+        style=_sample_gait_style(rng, config, label),
+        cycle_s=float(rng.uniform(1.0, 1.3)),
+        timing=sample_gait_timing(rng),
+        height_fraction=float(rng.uniform(0.66, 0.76)),
+    )
     min_videos, max_videos = config.videos_per_patient
     num_videos = int(rng.integers(min_videos, max_videos + 1))
-    walks = []
-    for video_number in range(1, num_videos + 1):
-        video_seed = (config.seed, patient_index, video_number)
-        video_rng = np.random.default_rng(video_seed)
-        steady_phase = float(video_rng.uniform()) + np.arange(config.frames) / (FPS * cycle_s)
-        phase = steady_phase + _sample_lag_s(video_rng, config, timing, label) / cycle_s
-        ground_row = config.size[0] * float(video_rng.uniform(0.90, 0.95))
-        patient = Person(looks=appearance, style=style, phase=tuple(phase.tolist()), place_m=0.0, ground=ground_row)
-        walk = _compose_walk(config, video_rng, patient, steady_phase, label, cycle_s, height_fraction, video_seed)
-        walks.append(walk)
-    return tuple(walks)
+    video_seeds = [(config.seed, patient_index, video_number) for video_number in range(1, num_videos + 1)]
+    return tuple(_sample_walk(config, traits, video_seed) for video_seed in video_seeds)
 
 
 def _sample_gait_style(rng: np.random.Generator, config: GaitPhantomConfig, label: int) -> GaitStyle:
@@ -207,82 +210,62 @@ def _sample_gait_style(rng: np.random.Generator, config: GaitPhantomConfig, labe
     )
 
 
-def _sample_timing(rng: np.random.Generator) -> _Timing:
-    drift_period_s = float(rng.uniform(*_DRIFT_PERIOD_S))
-    drift_lag_s = float(rng.uniform(*_DRIFT_LAG_S))
-    surge_period_s = float(rng.uniform(*_SURGE_PERIOD_S))
-    surge_depth = float(rng.uniform(*_SURGE_DEPTH))
-    return _Timing(drift_period_s, drift_lag_s, surge_period_s, surge_lag_s=surge_depth * surge_period_s / (2 * np.pi))
-
-
-def _sample_lag_s(rng: np.random.Generator, config: GaitPhantomConfig, timing: _Timing, label: int) -> Doubles:
-    """Sample the deviation from a steady walk in each frame [T], in seconds. The surges are the dynamic cue."""
-    drift = _sample_waves(rng, config.frames, timing.drift_period_s)
-    surges = _sample_waves(rng, config.frames, timing.surge_period_s) * (1.0 - 0.55 * config.difficulty)
-    has_surges = CLASSES[label] == "deformity" and config.cue != "static"
-    if has_surges:
-        return timing.drift_lag_s * drift + timing.surge_lag_s * surges
-    # Without surges the drift is larger, so that the overall deviation is the same in both classes.
-    return float(np.hypot(timing.drift_lag_s, timing.surge_lag_s)) * drift
-
-
-def _sample_waves(rng: np.random.Generator, frames: int, period_s: float) -> Doubles:
-    """Return waves between -1 and 1 [T], each of nearly that period, starting at a random phase."""
-    times = np.arange(frames) / FPS
-    num_waves = int(times[-1] / (0.9 * period_s)) + 3
-    starts = np.concatenate([[0.0], np.cumsum(period_s * rng.uniform(0.9, 1.1, num_waves))]) - period_s * rng.uniform()
-    return np.asarray(np.sin(2 * np.pi * np.interp(times, starts, np.arange(num_waves + 1))))
-
-
-def _compose_walk(
-    config: GaitPhantomConfig,
-    rng: np.random.Generator,
-    patient: Person,
-    steady_phase: Doubles,
-    label: int,
-    cycle_s: float,
-    height_fraction: float,
-    noise_seed: tuple[int, ...],
-) -> Walk:
-    """Position camera and assistant, so that the path of a steady walk is roughly centred in the image."""
+def _sample_walk(config: GaitPhantomConfig, traits: _PatientTraits, video_seed: tuple[int, ...]) -> Walk:
+    """Sample one video of a patient."""
+    rng = np.random.default_rng(video_seed)
     height, width = config.size
-    stride_m = patient.style.stride * patient.looks.height_m
-    distance_m = stride_m * float(steady_phase[-1] - steady_phase[0])
-    scale = min(height_fraction * height / patient.looks.height_m, width / (distance_m + _MARGIN_M))
-    spare_m = width / scale - distance_m - _MARGIN_M
-    middle_m = stride_m * float(steady_phase[0] + steady_phase[-1]) / 2
-    offset_m = float(rng.uniform(-0.5, 0.5)) * spare_m - middle_m
-    placed_patient = replace(patient, place_m=offset_m)
+    steady_phase = float(rng.uniform()) + np.arange(config.frames) / (FPS * traits.cycle_s)
+    phase = steady_phase + _sample_phase_deviation(rng, config, traits)
+    ground_row = height * float(rng.uniform(0.90, 0.95))
+    pixels_per_m, offset_m = _sample_framing(rng, config, traits, steady_phase)
+    patient = Person(
+        looks=traits.appearance, style=traits.style, phase=tuple(phase.tolist()), place_m=offset_m, ground=ground_row
+    )
     assistant = None
     if rng.random() < config.assistants:
         assistant = _sample_assistant(
-            rng,
-            placed_patient,
-            speed_m_s=stride_m / cycle_s,
-            steady_phase=steady_phase,
-            cycle_s=cycle_s,
-            width_m=width / scale,
-            image_height=height,
+            rng, patient, steady_phase, traits.cycle_s, width_m=width / pixels_per_m, image_height=height
         )
     return Walk(
         size=config.size,
-        label=label,
-        patient=placed_patient,
+        label=traits.label,
+        patient=patient,
         assistant=assistant,
         setting=config.setting,
         direction=int(rng.choice((-1, 1))),
-        scale=scale,
-        cycle_s=cycle_s,
-        room=noise_seed[:2],  # without the video's number: all videos of a patient show the same room
+        scale=pixels_per_m,
+        cycle_s=traits.cycle_s,
+        room=video_seed[:2],  # without the video's number: all videos of a patient show the same room
         noise=float(rng.uniform(1.5, 5.0)),
-        stream=noise_seed,
+        stream=video_seed,
     )
+
+
+def _sample_phase_deviation(rng: np.random.Generator, config: GaitPhantomConfig, traits: _PatientTraits) -> Doubles:
+    """Sample the deviation from a steady walk in each frame [T], in gait cycles. The surges are the dynamic cue."""
+    times_s = np.arange(config.frames) / FPS
+    has_surges = CLASSES[traits.label] == "deformity" and config.cue != "static"
+    surge_scale = 1.0 - 0.55 * config.difficulty
+    return sample_lag_s(rng, times_s, traits.timing, has_surges=has_surges, surge_scale=surge_scale) / traits.cycle_s
+
+
+def _sample_framing(
+    rng: np.random.Generator, config: GaitPhantomConfig, traits: _PatientTraits, steady_phase: Doubles
+) -> tuple[float, float]:
+    """Return the pixels per metre and the patient's offset in metres, such that the whole path lies in the image."""
+    height, width = config.size
+    body_height_m = traits.appearance.height_m
+    stride_m = traits.style.stride * body_height_m
+    distance_m = stride_m * float(steady_phase[-1] - steady_phase[0])
+    pixels_per_m = min(traits.height_fraction * height / body_height_m, width / (distance_m + _MARGIN_M))
+    spare_m = width / pixels_per_m - distance_m - _MARGIN_M
+    middle_m = stride_m * float(steady_phase[0] + steady_phase[-1]) / 2
+    return pixels_per_m, float(rng.uniform(-0.5, 0.5)) * spare_m - middle_m
 
 
 def _sample_assistant(
     rng: np.random.Generator,
     patient: Person,
-    speed_m_s: float,
     steady_phase: Doubles,
     cycle_s: float,
     width_m: float,
@@ -292,9 +275,12 @@ def _sample_assistant(
     height_m = patient.looks.height_m * float(rng.uniform(1.07, 1.16))
     appearance = sample_appearance(rng, (height_m, height_m))
     style = GaitStyle(reach=float(rng.uniform(0.85, 1.0)), arm_swing=0.8, lean_deg=float(rng.uniform(1.0, 6.0)))
-    phase = float(rng.uniform()) + (steady_phase - steady_phase[0]) * cycle_s * speed_m_s / (style.stride * height_m)
+    patient_stride_m = patient.style.stride * patient.looks.height_m
+    speed_m_s = patient_stride_m / cycle_s
+    walked_m = (steady_phase - steady_phase[0]) * cycle_s * speed_m_s
+    phase = float(rng.uniform()) + walked_m / (style.stride * height_m)
     behind_m = float(rng.choice((-1.0, 1.0))) * float(rng.uniform(0.55, 0.9))
-    start_m = patient.place_m + patient.style.stride * patient.looks.height_m * float(steady_phase[0])
+    start_m = patient.place_m + patient_stride_m * float(steady_phase[0])
     stands = bool(rng.random() < 0.4)
     if stands:
         offset_m = float(rng.uniform(-0.4, 0.4)) * width_m

@@ -1,9 +1,11 @@
 """An echo phantom for tasks that can only be solved from motion, such as frame order or ejection fraction.
 
-The images are those of the echo phantom (`medvid_standard.phantoms.echo`), but what a single frame shows is sampled
-independently of the label: the mean size of the heart, its wall, position, machine and rate do not depend on how much
-it ejects, and a clip starts anywhere in the beat. `medvid_standard.datasets.layouts.motion_phantom` builds the tasks,
-which the settings call questions.
+The images are those of the echo phantom (`medvid_standard.phantoms.echo`), but no single frame reveals the label. The
+mean size of the heart, its wall, position, scanner and rate do not depend on how much it ejects, and a clip starts
+anywhere in the beat.
+
+`sample_anatomy` samples a patient, `make_recording` adds an ejection fraction and a rhythm, and `render` returns the
+video. `medvid_standard.datasets.layouts.motion_phantom` builds the tasks, and the setting ``question`` selects one.
 """
 
 import math
@@ -34,6 +36,8 @@ DEFAULT_CLIP_LENGTHS = {
 """The questions, with the default frames and beats of a clip (for ``progression``: of a visit)."""
 
 _MIN_BEATS = {"arrhythmia": 3, "stall": 2}
+EJECTION_LIMITS = (15.0, 75.0)
+"""The lowest and the highest ejection fraction, in percent. One that drifts from visit to visit stays between them."""
 
 
 @dataclass(kw_only=True)
@@ -120,15 +124,21 @@ class MotionPhantomConfig:
         checker.check_number("measurement_noise", self.measurement_noise, 0.0, 50.0)
 
 
-EJECTION_LIMITS = (15.0, 75.0)
-"""Percent; a drifting ejection fraction stays between them."""
-
-
 @dataclass(frozen=True, kw_only=True)
 class Anatomy:
     """One patient as seen in a single frame: nothing here depends on how much the heart ejects.
 
     Lengths refer to the ventricle at its mean volume over the beat.
+
+    Attributes:
+        vendor: the style of the scanner.
+        heart_rate_bpm: the usual heart rate.
+        length_mm, radius_mm: the long axis of the cavity, and its largest half-width.
+        septum_mm, lateral_mm: the thickness of the two walls.
+        longitudinal: the shortening of the long axis, relative to that of the radius.
+        depth_mm: the imaging depth.
+        apex_mm: the position of the apex: x from the middle of the sector, and depth.
+        tilt_rad: the tilt of the long axis.
     """
 
     vendor: str
@@ -181,6 +191,7 @@ class Anatomy:
         return low
 
     def _mean_fullness(self) -> float:
+        """Return the fraction of the stroke volume that is in the ventricle, averaged over a beat."""
         times = np.linspace(0.0, 60.0 / self.heart_rate_bpm, 200, endpoint=False)
         return float(volume_curve(times, self.heart_rate_bpm).mean())
 
@@ -196,7 +207,8 @@ def sample_anatomy(rng: np.random.Generator, config: MotionPhantomConfig) -> Ana
     vendor = str(rng.choice(VENDORS)) if config.vendor == "mixed" else config.vendor
     aspect_ratio = rng.uniform(1.55, 1.95)  # length over diameter
     volume_ml = rng.uniform(55.0, 120.0)
-    radius = (volume_ml * 1000.0 / (0.746 * math.pi * 2.0 * aspect_ratio)) ** (1 / 3)  # as in the echo phantom
+    # The ventricle fills 0.746 of its enclosing cylinder.
+    radius = (volume_ml * 1000.0 / (0.746 * math.pi * 2.0 * aspect_ratio)) ** (1 / 3)
     wall_mm = rng.uniform(7.0, 14.0)
     apex_x_mm = float(rng.uniform(-2.0, 8.0))
     apex_depth_mm = float(rng.uniform(19.0, 27.0))
@@ -301,7 +313,7 @@ def _make_echo_case(
         ejection_fraction=100.0 * (edv - esv) / edv,
         ed_frame=int(np.argmax(fullness)),
         es_frame=int(np.argmin(fullness)),
-        spacing_mm=(0.0, 0.0),
+        spacing_mm=(0.0, 0.0),  # set below, from the case's sector
         depth_mm=anatomy.depth_mm,
         apex_mm=anatomy.apex_mm,
         tilt_rad=anatomy.tilt_rad,
@@ -316,6 +328,7 @@ def render(recording: Recording) -> Bytes:
     heart = recording.heart
     rng = np.random.default_rng(recording.stream)
     scene = _Scene(heart, rng)
+    # The scene assumes a regular beat that starts near the R peak. Replace its states by those of this recording.
     scene.noise = scene.noise * speckle.decibels(recording.noise_db)
     volumes_ml = heart.esv_ml + np.array(recording.fullness) * (heart.edv_ml - heart.esv_ml)
     scene.activation = find_activation(heart.ventricle, volumes_ml)

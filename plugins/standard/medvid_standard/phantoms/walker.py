@@ -7,9 +7,15 @@ curves of natural cadence (Winter, "The Biomechanics and Motor Control of Human 
 "Patterns of sagittal rotation of the upper limbs in walking"); they are approximate; the hip angle is measured from the
 vertical.
 
-With angles alone, the feet would slide. Here a foot on the ground stays in place and rolls over heel and ball; the
-weight-bearing leg carries the pelvis; hip and knee angles follow from both (inverse kinematics) and stay within a few
-degrees of the curves.
+With these angles alone, the feet would slide. So `joints` builds the body in four steps:
+
+1. `_compute_pelvis`: the leg that bears the weight carries the pelvis forward.
+2. `_compute_leg`: in *stance*, a foot stays on its *foothold* and rolls from heel to ball. In *swing*, it follows the
+   angle curves, corrected so that it lands on the next foothold.
+3. `_solve_knee`: the knee follows from hip and ankle (inverse kinematics), within a few degrees of the curves.
+4. Trunk, head and arms are placed on the pelvis.
+
+``reach`` is a factor on the swing of the hip, which sets the step length; 1 is the normative curve.
 """
 
 import functools
@@ -98,13 +104,55 @@ class GaitStyle:
         return _compute_pelvis(self.reach).stride
 
 
+def joints(phase: Doubles, style: GaitStyle) -> Joints:
+    """Where the joints are at phases [T]: name → [T, 2] in body heights.
+
+    Names: hips, waist, thorax, shoulders, neck, chin, crown; and prefixed with ``right_`` or ``left_``: shoulder,
+    elbow, wrist, fingers, hip, knee, ankle, heel, ball, toe.
+    """
+    hips = _compute_pelvis(style.reach).locate(phase)
+    trunk_angle = np.deg2rad(style.lean_deg + 1.2 * np.cos(4 * np.pi * (phase - 0.05)))
+    positions = _compute_trunk_and_head(hips, trunk_angle, style)
+    for side, phase_offset in (("right", 0.0), ("left", 0.5)):
+        side_phase = phase - phase_offset
+        hip = _locate_hip(hips, side_phase)
+        shoulder = _locate_shoulder(positions["shoulders"], trunk_angle, side_phase, style)
+        if style.arms_held:
+            arm_angles = _compute_held_arm_angles(trunk_angle)
+        else:
+            arm_angles = _compute_swinging_arm_angles(side_phase, style)
+        side_joints = {
+            "shoulder": shoulder,
+            "hip": hip,
+            **_compute_leg(side_phase, style.reach, hip, phase_offset),
+            **_compute_arm(shoulder, *arm_angles),
+        }
+        positions |= {f"{side}_{name}": position for name, position in side_joints.items()}
+    return positions
+
+
+def compute_standing_joints(frames: int, style: GaitStyle) -> Joints:
+    """Joints of a person standing still for this many frames, named as in `joints`; x = 0 is at the hips."""
+    mid_stance_phase = np.array([0.27])
+    positions = joints(mid_stance_phase, replace(style, arm_swing=0.15))
+    positions = {name: position - [positions["hips"][0, 0], 0.0] for name, position in positions.items()}
+    for side, ahead in (("right", 0.02), ("left", -0.03)):
+        ankle = np.array([[ahead, ANKLE]])
+        positions[f"{side}_hip"] = positions["hips"]
+        positions[f"{side}_ankle"] = ankle
+        positions[f"{side}_knee"] = _solve_knee(positions["hips"], ankle)
+        for name, along in (("heel", -HEEL_BACK), ("ball", BALL), ("toe", BALL + TOE)):
+            positions[f"{side}_{name}"] = ankle + np.array([along, -ANKLE])
+    return {name: np.repeat(position, frames, axis=0) for name, position in positions.items()}
+
+
 def leg_angles(phase: Doubles, reach: float = 1.0) -> tuple[Doubles, Doubles, Doubles]:
     """Hip flexion, knee flexion and ankle dorsiflexion in degrees, according to the curves."""
     knee = np.maximum(_KNEE.mean + _KNEE.deviation(phase), 0.0)
     return _HIP.mean + reach * _HIP.deviation(phase), knee, _ANKLE.mean + _ANKLE.deviation(phase)
 
 
-def _compute_free_leg(phase: Doubles, reach: float) -> tuple[Doubles, Doubles]:
+def _compute_foot_from_curves(phase: Doubles, reach: float) -> tuple[Doubles, Doubles]:
     """Ankle seen from the hip [..., 2], and the tilt of the foot in radians (toes up), according to the curves."""
     hip, knee, ankle = (np.deg2rad(angle) for angle in leg_angles(phase, reach))
     ankle_position = THIGH * _point_down(hip) + SHANK * _point_down(hip - knee)
@@ -147,18 +195,20 @@ class _Pelvis:
 
     def locate(self, phase: Doubles) -> Doubles:
         """Return the midpoint between the hip joints [..., 2]."""
-        waves = np.exp(4j * np.pi * phase[..., None] * np.arange(len(self.sway)))
-        x, y = ((waves * terms).real.sum(-1) for terms in (self.sway, self.height))
-        return np.stack([self.stride * phase + x, y], -1)
+        # A cycle has two steps, so the k-th harmonic of a step is exp(2πi · 2k · phase).
+        harmonics = np.exp(4j * np.pi * phase[..., None] * np.arange(len(self.sway)))
+        sway = (harmonics * self.sway).real.sum(-1)
+        height = (harmonics * self.height).real.sum(-1)
+        return np.stack([self.stride * phase + sway, height], -1)
 
 
 @functools.lru_cache(maxsize=1024)
 def _compute_pelvis(reach: float) -> _Pelvis:
     """Compute how the weight-bearing leg carries the hips; in double support the weight shifts between the legs."""
     phase = np.arange(_CYCLE_SAMPLES) / _CYCLE_SAMPLES
-    free_ankle, tilt = _compute_free_leg(phase, reach)
+    ankle_from_hip, tilt = _compute_foot_from_curves(phase, reach)
     stance_ankle = _compute_stance_ankle(tilt)
-    hip_positions = stance_ankle - free_ankle  # relative to the foothold
+    hip_positions = stance_ankle - ankle_from_hip  # relative to the foothold
 
     # During one step, the leading leg is in the first half of its cycle, and the trailing leg in the second.
     step_samples = _CYCLE_SAMPLES // 2
@@ -178,13 +228,20 @@ def _compute_pelvis(reach: float) -> _Pelvis:
     hip_x = _locate_hip(unconstrained.locate(phase), phase)[stance, 0]
     foothold = float((hip_x - hip_positions[stance, 0]).mean())
 
-    # Limit the height of the hips to what both legs can reach. The fitted curve may overshoot, so lower its mean too.
     max_height = _compute_max_hip_height(hip_x - foothold, stance_ankle[stance])
-    height_terms = _fit_harmonics(np.minimum(height, max_height))
-    pelvis = _Pelvis(stride, unconstrained.sway, height_terms, foothold)
-    overshoot = float((pelvis.locate(phase[:step_samples])[:, 1] - max_height).max())
-    height_terms[0] -= max(0.0, overshoot)
-    return pelvis
+    pelvis = replace(unconstrained, foothold=foothold)
+    return _limit_hip_height(pelvis, height, max_height)
+
+
+def _limit_hip_height(pelvis: _Pelvis, height: Doubles, max_height: Doubles) -> _Pelvis:
+    """Return the pelvis with its height over one step limited to what both legs can reach."""
+    clipped = replace(pelvis, height=_fit_harmonics(np.minimum(height, max_height)))
+    # The fitted curve may overshoot the limit, so lower its mean by that much.
+    step_phase = np.arange(len(height)) / _CYCLE_SAMPLES
+    overshoot = float((clipped.locate(step_phase)[:, 1] - max_height).max())
+    lowered_height = clipped.height.copy()
+    lowered_height[0] -= max(0.0, overshoot)
+    return replace(clipped, height=lowered_height)
 
 
 def _compute_max_hip_height(hip_x: Doubles, ankle: Doubles) -> Doubles:
@@ -216,7 +273,7 @@ def _compute_leg(phase: Doubles, reach: float, hips: Doubles, phase_offset: floa
     pelvis = _compute_pelvis(reach)
     cycle = np.floor(phase)
     cycle_phase = phase - cycle
-    free_ankle, tilt = _compute_free_leg(cycle_phase, reach)
+    ankle_from_hip, tilt = _compute_foot_from_curves(cycle_phase, reach)
     in_swing = cycle_phase >= STANCE
 
     # The foot, relative to the ankle. During stance, the toes stay on the ground while the heel rises.
@@ -227,7 +284,7 @@ def _compute_leg(phase: Doubles, reach: float, hips: Doubles, phase_offset: floa
 
     foothold = np.stack([pelvis.foothold + pelvis.stride * (cycle + phase_offset), np.zeros_like(cycle)], -1)
     stance_ankle = foothold + _compute_stance_ankle(tilt)
-    swing_ankle = _compute_swing_ankle(hips + free_ankle, cycle_phase, reach)
+    swing_ankle = _compute_swing_ankle(hips + ankle_from_hip, cycle_phase, reach)
     lowest_foot_y = np.minimum(np.minimum(heel[:, 1], ball[:, 1]), tip[:, 1])
     swing_ankle[:, 1] = np.maximum(swing_ankle[:, 1], -lowest_foot_y)  # keep the whole foot above the ground
     ankle = np.where(in_swing[:, None], swing_ankle, stance_ankle)
@@ -255,49 +312,21 @@ def _compute_ankle_correction(phase: float, reach: float, foothold_shift: float)
     """Return the vector [2] from the ankle according to the angle curves to that of the foot on its foothold."""
     pelvis = _compute_pelvis(reach)
     phases = np.array([phase])
-    free_ankle, tilt = _compute_free_leg(phases % 1.0, reach)
+    ankle_from_hip, tilt = _compute_foot_from_curves(phases % 1.0, reach)
     stance_ankle = _compute_stance_ankle(tilt)[0] + [pelvis.foothold + foothold_shift, 0.0]
-    return np.asarray(stance_ankle - _locate_hip(pelvis.locate(phases), phases)[0] - free_ankle[0])
+    return np.asarray(stance_ankle - _locate_hip(pelvis.locate(phases), phases)[0] - ankle_from_hip[0])
 
 
 def _solve_knee(hips: Doubles, ankle: Doubles) -> Doubles:
     """Where thigh and shank meet, in front of the line from hip to ankle."""
     hip_to_ankle = ankle - hips
     length = np.hypot(hip_to_ankle[:, 0], hip_to_ankle[:, 1])
-    stretch = np.maximum(length / (0.9999 * (THIGH + SHANK)), 1.0)
+    stretch = np.maximum(length / (0.9999 * (THIGH + SHANK)), 1.0)  # above 1 only if the ankle is out of reach
     thigh = THIGH * stretch
     shank = SHANK * stretch
-    hip_angle = np.arccos((thigh**2 + length**2 - shank**2) / (2 * thigh * length))
-    return np.asarray(
-        hips + thigh[:, None] * _point_down(np.arctan2(hip_to_ankle[:, 0], -hip_to_ankle[:, 1]) + hip_angle)
-    )
-
-
-def joints(phase: Doubles, style: GaitStyle) -> Joints:
-    """Where the joints are at phases [T]: name → [T, 2] in body heights.
-
-    Names: hips, waist, thorax, shoulders, neck, chin, crown; and prefixed with ``right_`` or ``left_``: shoulder,
-    elbow, wrist, fingers, hip, knee, ankle, heel, ball, toe.
-    """
-    hips = _compute_pelvis(style.reach).locate(phase)
-    trunk_angle = np.deg2rad(style.lean_deg + 1.2 * np.cos(4 * np.pi * (phase - 0.05)))
-    positions = _compute_trunk_and_head(hips, trunk_angle, style)
-    for side, phase_offset in (("right", 0.0), ("left", 0.5)):
-        side_phase = phase - phase_offset
-        hip = _locate_hip(hips, side_phase)
-        shoulder = _locate_shoulder(positions["shoulders"], trunk_angle, side_phase, style)
-        if style.arms_held:
-            arm_angles = _compute_held_arm_angles(trunk_angle)
-        else:
-            arm_angles = _compute_swinging_arm_angles(side_phase, style)
-        side_joints = {
-            "shoulder": shoulder,
-            "hip": hip,
-            **_compute_leg(side_phase, style.reach, hip, phase_offset),
-            **_compute_arm(shoulder, *arm_angles),
-        }
-        positions |= {f"{side}_{name}": position for name, position in side_joints.items()}
-    return positions
+    leg_angle = np.arctan2(hip_to_ankle[:, 0], -hip_to_ankle[:, 1])  # of that line, from the vertical
+    thigh_to_leg_angle = np.arccos((thigh**2 + length**2 - shank**2) / (2 * thigh * length))  # the law of cosines
+    return np.asarray(hips + thigh[:, None] * _point_down(leg_angle + thigh_to_leg_angle))
 
 
 def _point_up(angle: Doubles) -> Doubles:
@@ -350,17 +379,3 @@ def _compute_arm(shoulder: Doubles, upper_arm_angle: Doubles, forearm_angle: Dou
     elbow = shoulder + UPPER_ARM * _point_down(upper_arm_angle)
     wrist = elbow + FOREARM * _point_down(forearm_angle)
     return {"elbow": elbow, "wrist": wrist, "fingers": wrist + HAND * _point_down(forearm_angle + 0.15)}
-
-
-def compute_standing_joints(frames: int, style: GaitStyle) -> Joints:
-    """Joints of a person standing still for this many frames, named as in `joints`; x = 0 is at the hips."""
-    positions = joints(np.array([0.27]), replace(style, arm_swing=0.15))
-    positions = {name: position - [positions["hips"][0, 0], 0.0] for name, position in positions.items()}
-    for side, ahead in (("right", 0.02), ("left", -0.03)):
-        hip = positions[f"{side}_hip"] = positions["hips"]
-        ankle = np.array([[ahead, ANKLE]])
-        positions[f"{side}_ankle"] = ankle
-        positions[f"{side}_knee"] = _solve_knee(hip, ankle)
-        for name, along in (("heel", -HEEL_BACK), ("ball", BALL), ("toe", BALL + TOE)):
-            positions[f"{side}_{name}"] = ankle + np.array([along, -ANKLE])
-    return {name: np.repeat(position, frames, axis=0) for name, position in positions.items()}

@@ -85,8 +85,9 @@ class Cache:
         """
         version = FileVersion.of(str(path))
         record = self.root / "hashes" / (hashlib.sha256(os.path.abspath(path).encode()).hexdigest()[:32] + ".json")
-        cached = _read_json_object(record)
-        if cached is not None and cached.get("seen") == list(version.stamp):
+        cached = _read_json_object(record) or {}
+        is_unchanged = cached.get("seen") == list(version.stamp)
+        if is_unchanged:
             return str(cached["sha256"])
         try:
             digest = sha256(path)
@@ -106,13 +107,13 @@ class Cache:
     def get(self, key: str, make: Callable[[Path], Mapping[str, Any]]) -> Entry:
         """Return the result of a key; if there is none, ``make`` computes it and writes its files into a given folder.
 
-        A `DataError` of ``make`` is cached and raised again next time, for any input with the same key, unless it has a
-        cause (``__cause__``), such as a file that was temporarily unreadable.
+        A `DataError` of ``make`` is cached too, and raised again next time, unless it may be temporary (see
+        `_is_permanent`). Any other error of ``make`` is passed on, and nothing is cached.
 
         Raises:
-            DataError: this input gives no result. CacheError: the cache cannot be written to, or its disk is full.
-                BusyError: another process is computing it, and this one should not wait. Any other error of
-                ``make`` is passed on, and nothing is cached.
+            DataError: this input gives no result.
+            CacheError: the cache cannot be written to, or its disk is full.
+            EntryBusyError: another process is computing the result, and this one should not wait.
         """
         entry, _ = self._load(key)
         if entry is None:
@@ -145,6 +146,15 @@ class Cache:
                 if is_acquired:
                     shutil.rmtree(folder, ignore_errors=True)
 
+    def _unfinished_folder(self, key: str) -> Path:
+        return self.root / "unfinished" / key
+
+    def _clear_unfinished_folder(self, key: str) -> None:
+        """Provide an empty folder for the files of a result that is being written."""
+        shutil.rmtree(self._unfinished_folder(key), ignore_errors=True)
+        with self._wrap_disk_errors():
+            self._unfinished_folder(key).mkdir(parents=True)
+
     def _load(self, key: str) -> tuple[Entry | None, str]:
         """Return an intact result, or None and what is wrong with the existing one."""
         folder = self.folder(key)
@@ -164,34 +174,29 @@ class Cache:
 
     def _compute_entry(self, key: str, make: Callable[[Path], Mapping[str, Any]], damage: str) -> Entry:
         """Compute and cache a result, or the reason why there is none."""
-        unfinished = self.root / "unfinished" / key
         start_time = time.perf_counter()
-        shutil.rmtree(unfinished, ignore_errors=True)
         try:
-            with self._wrap_disk_errors():
-                unfinished.mkdir(parents=True)
-            try:
-                content = make(unfinished)
-            except OSError as error:
-                if error.errno in _DISK_FULL_ERRNOS:  # only a full disk is certainly the fault of the cache
-                    raise self._make_write_error(error) from error
-                raise
-            except DataError as error:
-                is_permanent = error.__cause__ is None and not isinstance(error, UnavailableError)
-                if is_permanent:
-                    self._commit_failure(key, str(error), start_time)
-                raise
+            self._clear_unfinished_folder(key)
+            content = self._make_or_cache_failure(key, make, start_time)
             return self._commit(key, content, start_time, damage=damage)
         finally:
-            shutil.rmtree(unfinished, ignore_errors=True)
+            shutil.rmtree(self._unfinished_folder(key), ignore_errors=True)
 
-    def _commit_failure(self, key: str, reason: str, start_time: float) -> None:
-        """Cache the reason why a key has no result, without any files that the computation left behind."""
-        unfinished = self.root / "unfinished" / key
-        shutil.rmtree(unfinished, ignore_errors=True)
-        with self._wrap_disk_errors():
-            unfinished.mkdir(parents=True)
-        self._commit(key, {}, start_time, failure=reason)
+    def _make_or_cache_failure(
+        self, key: str, make: Callable[[Path], Mapping[str, Any]], start_time: float
+    ) -> Mapping[str, Any]:
+        """Return the result of ``make``. If it fails permanently, cache the reason before its error is passed on."""
+        try:
+            return make(self._unfinished_folder(key))
+        except OSError as error:
+            if error.errno in _DISK_FULL_ERRNOS:  # only a full disk is certainly the fault of the cache
+                raise self._make_write_error(error) from error
+            raise
+        except DataError as error:
+            if _is_permanent(error):
+                self._clear_unfinished_folder(key)  # a failure is cached without files
+                self._commit(key, {}, start_time, failure=str(error))
+            raise
 
     def _commit(
         self, key: str, content: Mapping[str, Any], start_time: float, failure: str = "", damage: str = ""
@@ -206,7 +211,7 @@ class Cache:
             damage: what was wrong with the entry that this one replaces, if any.
         """
         entry_folder = self.folder(key)
-        unfinished = self.root / "unfinished" / key
+        unfinished = self._unfinished_folder(key)
         with self._wrap_disk_errors():
             files = {}
             for path in sorted(unfinished.iterdir()):
@@ -255,6 +260,11 @@ class Cache:
                 f"The disk of the cache {self.root} is full: {error}. Make room, or use another disk. {CACHE_ADVICE}"
             )
         return CacheError(f"The cache {self.root} cannot be written to: {error}. {CACHE_ADVICE}")
+
+
+def _is_permanent(error: DataError) -> bool:
+    """Whether an error will recur. One that another error caused, such as an unreadable file, may not."""
+    return error.__cause__ is None and not isinstance(error, UnavailableError)
 
 
 def _read_json_object(path: Path) -> dict[str, Any] | None:
