@@ -65,10 +65,13 @@ _PREDICTION = 1
 _NUM_SOURCES = 2
 
 _BIPLANE_VIEWS = ["a2c", "a4c"]
-# The cardiac phase of a frame; 0 is neither end diastole nor end systole.
-_UNKNOWN = -1
+
+# The cardiac phase of a frame.
+_UNKNOWN = -1  # the data name no ED and ES frames
+_OTHER_PHASE = 0
 _ED = 1
 _ES = 2
+
 _MIN_UNTIMED_CLIP_FRAMES = 5
 """Fewer frames without timestamps are treated as stills that a person picked, and not as a clip."""
 _REASONS: tuple[str, ...] = ("", *Reason)
@@ -129,7 +132,7 @@ class VentricleMetric(Metric):
         discs = np.full((num_frames, _NUM_SOURCES, NUM_DISCS + 1), math.nan)
         reason_codes = np.zeros((num_frames, _NUM_SOURCES))
         elongations = np.full(num_frames, math.nan)
-        for index in np.flatnonzero(phases).tolist():
+        for index in np.flatnonzero(phases != _OTHER_PHASE).tolist():
             label_maps = describe_true_and_predicted(frames, index, self.outputs[0])
             for source, (label_map, surroundings) in enumerate(label_maps):
                 ventricle = label_map == self.lv_label
@@ -232,11 +235,12 @@ class EjectionFraction(VentricleMetric):
 
     def _compute_ef_and_volumes(self, first_view: Floats, second_view: Floats, in_mm: bool) -> _TrueAndPredicted:
         """Return the true and the predicted EF and volumes, from two views [phase,source,disc] or one given twice."""
-        results = []
-        for source in (_ANNOTATION, _PREDICTION):
+
+        def measure(source: int) -> gate.VentricularFunction:
             edv, esv = map(self.compute_volume_ml, first_view[:, source], second_view[:, source], strict=True)
-            results.append(gate.validate_volumes(edv, esv, in_mm))
-        return _TrueAndPredicted(*results)
+            return gate.validate_volumes(edv, esv, in_mm)
+
+        return _TrueAndPredicted(true=measure(_ANNOTATION), predicted=measure(_PREDICTION))
 
     def _make_columns_with_reasons(self, results: _TrueAndPredicted) -> dict[str, float | Floats]:
         """Return the single-view columns of the true and the predicted result, and their reason codes [source,2]."""
@@ -355,13 +359,13 @@ class CamusEjectionFraction(EjectionFraction):
 
 
 def label_cardiac_phases(frames: ScoredFrames) -> Floats:
-    """Return each frame's phase [T]: `_ED`, `_ES` or 0; all `_UNKNOWN` unless the data name and annotate both."""
+    """Return each frame's phase [T]. All are `_UNKNOWN` unless the data name and annotate both ED and ES."""
     case = frames.case
     ed_es_frames = get_annotated_ed_es_frames(case) if case else ()
     if case is None or not ed_es_frames or not all(map(case.is_labelled, ed_es_frames)):
         return np.full(len(frames.mask), float(_UNKNOWN))
     phase_by_frame = {ed_es_frames[0]: _ED, ed_es_frames[1]: _ES}
-    return np.array([phase_by_frame.get(index, 0) for index in frames.indices], np.float64)
+    return np.array([phase_by_frame.get(index, _OTHER_PHASE) for index in frames.indices], np.float64)
 
 
 def select_ed_and_es(phases: Floats, true_volumes: Floats) -> tuple[int, int] | None:

@@ -39,7 +39,7 @@ class TrackMaxima(NamedTuple):
 def make_rows(match_fields: Floats, cells: Bools) -> Floats:
     """Return the rows of N components, given their match fields [N,3] and the cells that they cover [N,GRID²]."""
     packed_cells = np.packbits(cells, axis=1).view(np.uint32)
-    return np.hstack([match_fields, packed_cells])
+    return np.hstack([match_fields, packed_cells], dtype=np.float64)
 
 
 def pack_columns(metric_name: str, frames: ScoredFrames, rows_by_frame: Sequence[Floats]) -> dict[str, Tensor]:

@@ -349,7 +349,7 @@ class _Scene:
         scatter, specular = compute_echogenicity(
             case.ventricle, wall_coordinates, y, activation, opening, self.blood_amplitude
         )
-        speckles = speckle.scatterers(self.texture, *case.ventricle.material(wall_coordinates))
+        speckles = speckle.scatterers(self.texture, *case.ventricle.compute_rest_positions(wall_coordinates))
         field = scatter * speckles + np.float32(0.35) * specular
         field = field * self.gain + self.clutter
         if case.hidden:

@@ -27,9 +27,8 @@ def compute_echogenicity(
         blood: the amplitude of blood; that of the septum is 1.
     """
     epicardium_radius_mm = lv.radius_mm + lv.septum_mm
-    epicardium_distance_mm = (
-        points.epicardial_radius - 1.0
-    ) * epicardium_radius_mm  # approximate; positive outside the heart
+    # The approximate distance from the epicardium, positive outside the heart.
+    epicardium_distance_mm = (points.epicardial_radius - 1.0) * epicardium_radius_mm
     lateral_weight = smoothstep((points.x + 5.0) / 15.0)  # 0 at the septum, 1 at the lateral wall
     # Outside the heart: fat and lung, hazy near the epicardium, fading with distance.
     scatter = np.float32(0.05) + np.float32(0.3) * np.exp(-np.maximum(epicardium_distance_mm, 0.0) / np.float32(14.0))
@@ -100,7 +99,7 @@ def _paint_left_heart(
     scatter = _blend(scatter, _soft_step(atrium_distance) * below_valve, blood)
     # The lateral wall lies along the beams and returns less than the septum.
     above_valve = _soft_step(length + 1.5 - y, 3.0)
-    cavity = _soft_step((1.0 - points.inner) * lv.radius_mm)
+    cavity = _soft_step((1.0 - points.endocardial_radius) * lv.radius_mm)
     myocardium = _soft_step(-epicardium_distance_mm) * (1.0 - cavity)
     scatter = _blend(scatter, myocardium * above_valve, 1.0 - 0.42 * lateral_weight)
     return _blend(scatter, cavity * above_valve, blood)

@@ -78,8 +78,8 @@ class WallCoordinates:
 
     Attributes:
         x: distance from the long axis in mm, negative on the septal side.
-        up: height in mm above the level of the largest diameter.
-        inner: elliptical radius relative to the endocardium: below 1 in the cavity, 1 on its border.
+        above_widest_mm: height in mm above the level of the largest diameter.
+        endocardial_radius: elliptical radius relative to the endocardium: below 1 in the cavity, 1 on its border.
         epicardial_radius: elliptical radius relative to the epicardium: above 1 outside the heart.
         radius_mm: half-axis of the cavity at this level and side.
         length_mm: from apex to mitral plane, one value per frame.
@@ -87,8 +87,8 @@ class WallCoordinates:
     """
 
     x: Floats
-    up: Floats
-    inner: Floats
+    above_widest_mm: Floats
+    endocardial_radius: Floats
     epicardial_radius: Floats
     radius_mm: Floats
     length_mm: Floats
@@ -163,8 +163,9 @@ class LeftVentricle:
         activation = np.asarray(activation, dtype=np.float32)[..., None]
         level = ((np.arange(discs) + 0.5) / discs).astype(np.float32)
         profile = np.sqrt(1.0 - ((WIDEST_LEVEL - level) / WIDEST_LEVEL) ** 2)
-        left, right = (self.radius(level, np.full(discs, side), activation) for side in (False, True))
-        diameter = np.asarray((left + right) * profile, dtype=np.float64)
+        septal_radius = self.radius(level, np.full(discs, False), activation)
+        lateral_radius = self.radius(level, np.full(discs, True), activation)
+        diameter = np.asarray((septal_radius + lateral_radius) * profile, dtype=np.float64)
         return np.asarray(np.pi / 4 * (diameter**2).mean(-1) * self.length(activation)[..., 0] / 1000.0)
 
     def walls(self, x: Floats, y: Floats, activation: Floats) -> WallCoordinates:
@@ -184,21 +185,21 @@ class LeftVentricle:
         outer = np.sqrt((x / outer_radius) ** 2 + (up / (widest_y + apex)) ** 2) + np.float32(0.5e-4)
         return WallCoordinates(
             x=x,
-            up=up,
-            inner=inner,
+            above_widest_mm=up,
+            endocardial_radius=inner,
             epicardial_radius=outer,
             radius_mm=radius,
             length_mm=length,
             rest_thickness_mm=rest_thickness,
         )
 
-    def material(self, points: WallCoordinates) -> tuple[Floats, Floats]:
+    def compute_rest_positions(self, points: WallCoordinates) -> tuple[Floats, Floats]:
         """Return where the tissue at each point lies at end-diastole: x_mm and y_mm, each [T, ...].
 
         These are the material coordinates that make the speckle move with the tissue. A point keeps its direction from
         the centre, and its relative depth in the wall.
         """
-        inner = points.inner
+        inner = points.endocardial_radius
         outer = points.epicardial_radius
         widest_y = WIDEST_LEVEL * points.length_mm
         widest_y_rest = WIDEST_LEVEL * self.length_mm
@@ -209,14 +210,15 @@ class LeftVentricle:
         half_width_rest = self.radius_mm * cavity_fraction + wall_depth * points.rest_thickness_mm
         half_height_rest = widest_y_rest * cavity_fraction + wall_depth * self.apex_mm
         x_rest = half_width_rest * points.x / (points.radius_mm * inner)
-        up_rest = half_height_rest * points.up / (widest_y * inner)
-        # Outside the wall, the motion of the epicardium continues and fades with distance.
+        up_rest = half_height_rest * points.above_widest_mm / (widest_y * inner)
+
+        # Outside the wall, the motion of the epicardium continues and fades with distance: distant tissue is static.
         is_outside = outer > 1.0
         outer_distance = np.maximum(outer, 1.0)
         fade = np.where(is_outside, np.exp(2.0 - 2.0 * outer_distance), 1.0)
         static_weight = np.where(is_outside, 1.0 - fade / outer_distance, np.float32(0.0))
         x_rest = np.where(is_outside, points.x * static_weight + x_rest * fade, x_rest)
-        up_rest = np.where(is_outside, points.up * static_weight + up_rest * fade, up_rest)
+        up_rest = np.where(is_outside, points.above_widest_mm * static_weight + up_rest * fade, up_rest)
         y_rest = widest_y_rest * fade + widest_y * (1.0 - fade) - up_rest
         return x_rest, y_rest
 
@@ -224,7 +226,7 @@ class LeftVentricle:
         """Exact classes of points: 0 background, 1 cavity, 2 myocardium; both end at the mitral plane."""
         points = self.walls(x, y, activation)
         is_above_mitral_plane = y <= points.length_mm
-        classes = np.where(points.inner <= 1.0, 1, np.where(points.epicardial_radius <= 1.0, 2, 0))
+        classes = np.where(points.endocardial_radius <= 1.0, 1, np.where(points.epicardial_radius <= 1.0, 2, 0))
         return np.where(is_above_mitral_plane, classes, 0).astype(np.uint8)
 
 
