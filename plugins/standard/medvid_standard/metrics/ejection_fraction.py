@@ -54,6 +54,7 @@ from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.metrics import Metric, ScoredFrames
 from medvid_core.specs import OutputSpec
+from medvid_standard.metrics.reason_codes import decode_reason, encode_reason
 from medvid_standard.metrics.ultrasound_geometry import find_scored_sector, has_assumed_spacing
 
 QUANTITIES = ("", "edv", "esv")
@@ -74,8 +75,6 @@ _ES = 2
 
 _MIN_UNTIMED_CLIP_FRAMES = 5
 """Fewer frames without timestamps are treated as stills that a person picked, and not as a clip."""
-_REASONS: tuple[str, ...] = ("", *Reason)
-"""Why a value is withheld. A metric's steps pass on only numbers, so a reason is coded by its index here; 0 is none."""
 
 
 class EdEsFrames(NamedTuple):
@@ -90,6 +89,20 @@ class EdEsFrames(NamedTuple):
     indices: list[int]
     true_reason: str
     predicted_reason: str
+
+
+class _ClipInfo(NamedTuple):
+    """The facts about a whole video that decide whether it can be measured.
+
+    Attributes:
+        view_reason_code: why its view is unsuitable; 0 if it is suitable.
+        num_frames: its length.
+        duration_s: its duration; NaN if unknown.
+    """
+
+    view_reason_code: float
+    num_frames: float
+    duration_s: float
 
 
 class _TrueAndPredicted(NamedTuple):
@@ -124,7 +137,7 @@ class VentricleMetric(Metric):
             ``elongation`` [T]: of the annotated ventricle; measured only if the view is unknown.
             ``phase`` [T]: see `label_cardiac_phases`.
             ``is_in_mm`` [T]: 1 if the discs are in mm, 0 if they are in pixels.
-            ``clip`` [T,3]: `_describe_clip`, repeated for every frame.
+            ``clip`` [T,3]: the fields of `_ClipInfo`, repeated for every frame.
         """
         phases = label_cardiac_phases(frames)
         num_frames = len(frames.mask)
@@ -138,9 +151,10 @@ class VentricleMetric(Metric):
                 ventricle = label_map == self.lv_label
                 discs[index, source], reason = measure_outline(ventricle, pixel_size, surroundings)
                 if not reason and not has_assumed_spacing(ventricle, frames):
-                    reason = Reason.REGIONS
-                reason_codes[index, source] = _REASONS.index(reason)
-            if frames.case and not gate.get_view(frames.case):
+                    reason = Reason.REGIONS  # the ventricle lies in an ultrasound region of another scale
+                reason_codes[index, source] = encode_reason(reason)
+            is_view_unknown = frames.case and not gate.get_view(frames.case)
+            if is_view_unknown:
                 elongations[index] = measure_elongation(frames.mask_array[index] == self.lv_label, pixel_size)
         return {
             "discs": discs,
@@ -148,17 +162,17 @@ class VentricleMetric(Metric):
             "elongation": elongations,
             "phase": phases,
             "is_in_mm": np.full(num_frames, float(frames.spacing is not None)),
-            "clip": np.tile(_describe_clip(frames.case), (num_frames, 1)),
+            "clip": np.tile(np.array(_describe_clip(frames.case), np.float64), (num_frames, 1)),
         }
 
     def find_ed_and_es(self, values: Mapping[str, Floats]) -> EdEsFrames:
         """Select end diastole and end systole from the columns of `per_frame`, and check that they can be measured."""
         columns = _strip_metric_name(values)
-        view_reason_code, _, _ = columns["clip"][0]
+        view_reason = decode_reason(_ClipInfo(*columns["clip"][0]).view_reason_code)
         true_volumes = np.array([compute_volume_ml(discs, discs) for discs in columns["discs"][:, _ANNOTATION]])
         indices = list(select_ed_and_es(columns["phase"], true_volumes) or ())
-        if view_reason_code or not indices:
-            reason = _REASONS[int(view_reason_code)] or Reason.ONE_FRAME
+        if view_reason or not indices:
+            reason = view_reason or Reason.ONE_FRAME
             return EdEsFrames([], true_reason=reason, predicted_reason=reason)
 
         true_reason = (
@@ -244,7 +258,7 @@ class EjectionFraction(VentricleMetric):
 
     def _make_columns_with_reasons(self, results: _TrueAndPredicted) -> dict[str, float | Floats]:
         """Return the single-view columns of the true and the predicted result, and their reason codes [source,2]."""
-        codes = [[_REASONS.index(result.ef.reason), _REASONS.index(result.edv.reason)] for result in results]
+        codes = [[encode_reason(result.ef.reason), encode_reason(result.edv.reason)] for result in results]
         return {**self._make_columns("", results), f"{self.name}/reasons": np.array(codes, np.float64)}
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
@@ -280,9 +294,10 @@ class EjectionFraction(VentricleMetric):
         results_by_row = dict(self._measure_biplane(rows, cases))
         if not results_by_row:
             return
+        nan_results = _withhold_both(reason="")
         for index, row in enumerate(rows):
             if self.name in row:
-                row |= self._make_columns("biplane", results_by_row.get(index, _withhold_both(reason="")))
+                row |= self._make_columns("biplane", results_by_row.get(index, nan_results))
 
     def _measure_biplane(
         self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]
@@ -317,7 +332,8 @@ class EjectionFraction(VentricleMetric):
         summary: dict[str, float] = {}
         for views, quantity in itertools.product(("", "biplane"), QUANTITIES):
             column = _join_column_name(self.name, views, quantity)
-            if not views or any(f"{column}/true" in row for row in rows):
+            is_single_view = not views  # reported even if no case has a value
+            if is_single_view or any(f"{column}/true" in row for row in rows):
                 summary |= compute_agreement(column, list_pairs(column, rows))
         return summary
 
@@ -398,29 +414,28 @@ def _select_named_frames(phases: Floats, true_volumes: Floats) -> tuple[int, int
 def _check_outlines(columns: Mapping[str, Floats], indices: list[int], source: int) -> str:
     """Return why the outlines of one source at end diastole and end systole cannot be measured; empty if they can."""
     ed_code, es_code = columns["reason_codes"][indices, source]
-    return _REASONS[int(ed_code or es_code)] or explain_area_mismatch(columns["discs"][indices, source])
+    return decode_reason(ed_code or es_code) or explain_area_mismatch(columns["discs"][indices, source])
 
 
 def _check_complete_beat(columns: Mapping[str, Floats], true_volumes: Floats) -> str:
     """Return why a fully annotated clip may not contain a complete beat. Frames that a person picked are trusted."""
-    _, num_frames, duration_s = columns["clip"][0]
+    clip = _ClipInfo(*columns["clip"][0])
     has_named_phases = columns["phase"][0] != _UNKNOWN
-    is_partly_annotated = len(true_volumes) < num_frames or np.isnan(true_volumes).any()
+    is_partly_annotated = len(true_volumes) < clip.num_frames or np.isnan(true_volumes).any()
     if has_named_phases or is_partly_annotated:
         return ""
-    is_timed = not math.isnan(duration_s)
-    is_clip = num_frames > 2 and (is_timed or num_frames >= _MIN_UNTIMED_CLIP_FRAMES)
+    is_timed = not math.isnan(clip.duration_s)
+    is_clip = clip.num_frames > 2 and (is_timed or clip.num_frames >= _MIN_UNTIMED_CLIP_FRAMES)
     if not is_clip:
         return ""
-    return beat_obstacle(true_volumes, duration_s if is_timed else None)
+    return beat_obstacle(true_volumes, clip.duration_s if is_timed else None)
 
 
-def _describe_clip(case: Case | None) -> Floats:
-    """Return the reason code of an unsuitable view, the number of frames, and the duration in seconds or NaN."""
+def _describe_clip(case: Case | None) -> _ClipInfo:
     if not case:
-        return np.zeros(3)
-    view_reason_code = _REASONS.index(gate.view_obstacle(case))
-    return np.array([view_reason_code, case.frames, get_duration_s(case) or math.nan], np.float64)
+        return _ClipInfo(view_reason_code=0, num_frames=0, duration_s=0)
+    view_reason_code = encode_reason(gate.view_obstacle(case))
+    return _ClipInfo(view_reason_code, num_frames=case.frames, duration_s=get_duration_s(case) or math.nan)
 
 
 def find_pixel_size(frames: ScoredFrames) -> tuple[float, float]:
@@ -467,7 +482,7 @@ def _format_reasons(reason_codes: Floats) -> str:
     for column, quantity in enumerate(("EF", "volumes")):
         for source, source_name in enumerate(("true", "predicted")):
             if reason_codes[source, column]:
-                return f"{source_name} {quantity}: {_REASONS[int(reason_codes[source, column])]}"
+                return f"{source_name} {quantity}: {decode_reason(reason_codes[source, column])}"
     return ""
 
 
