@@ -1,5 +1,9 @@
 """Tracking by detection: the boxes of successive frames are linked into tracks, and the patient's track is chosen.
 
+```
+boxes of each frame → link_detections → tracks → choose_patient_track → interpolate_track → one box per frame
+```
+
 A box is (left, top, right, bottom) in pixels. A "merged" box is one detection that contains two people.
 """
 
@@ -9,11 +13,11 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
-import numpy.typing as npt
-from scipy.optimize import linear_sum_assignment
 
 from medvid_core.errors import DataError
-from medvid_two_stream.preprocess.boxes import Boxes, compute_areas, compute_centres, compute_containment, compute_iou
+from medvid_two_stream.preprocess.boxes import Boxes, compute_centres, compute_iou
+from medvid_two_stream.preprocess.matching import contains_two_people, match_boxes
+from medvid_two_stream.preprocess.stationary import fit_stationary_box
 
 MAX_GAP_S = 0.5
 """The longest gap, in seconds, that a track bridges with interpolated boxes. A longer gap ends a segment."""
@@ -22,23 +26,10 @@ MIN_TRACK_FRAMES = 4
 """Smallest number of frames in which a person must be tracked."""
 
 _NUM_RECENT_BOXES = 15  # number of recent boxes that determine a person's size
-_MAX_HEIGHT_RATIO = 1.5  # factor in height: a box taller or shorter than before by this much belongs to another person
-_MAX_CENTRE_DISTANCE = 0.5  # fraction of the height: largest distance of the next box from the predicted position
-_MIN_CONTAINMENT = 0.6  # fraction of a box that must lie inside another to count as contained in it
-_MERGED_WIDTH_RATIO = 1.3  # a box that is this many times as wide as either of two people contains both
-_MERGED_CENTRE_DISTANCE = 0.15  # fraction of the height: smallest distance between the centres of two people in one box
-_SPLIT_WIDTH_RATIO = 0.75  # largest width of each person's box, relative to a box that contained both
+_NUM_VELOCITY_BOXES = 6  # number of recent boxes from which the velocity is estimated
 _DUPLICATE_IOU = 0.5  # intersection over union above which two boxes show the same person
-_HEIGHT_CHANGE_WEIGHT = 2.0  # weight of a change in height, relative to the position, in the matching score
-_STATIONARY_FRACTION = 0.8  # a person is stationary if some image column is covered in this fraction of the frames
-_WHOLE_BODY_FRACTION = 0.7  # a track that contains this fraction of the nearby motion shows the whole person
 _COMPANION_RATIO = 0.6  # people with this fraction of the best score and height walk about as far and as long
 _FEET_TOLERANCE = 0.03  # fraction of the height: if feet differ by less, people are equally near to the camera
-_NUM_VELOCITY_BOXES = 6  # number of recent boxes from which the velocity is estimated
-_MIN_LINK_IOU = 0.1  # a box with more overlap may continue a track, however far its centre is
-_MAX_SPLIT_OVERLAP = 0.3  # fraction of the narrower box: two boxes that overlap less stand side by side
-_MIN_STACKED_OVERLAP = 0.2  # fraction of the narrower box by which two stacked boxes overlap horizontally
-_MAX_STACKED_GAP = 0.3  # fraction of the taller box: largest vertical gap between two stacked boxes
 
 
 class PatientCandidate(NamedTuple):
@@ -47,16 +38,6 @@ class PatientCandidate(NamedTuple):
     score: float
     height: float
     feet_y: float
-
-
-def _get_width(box: Boxes) -> float:
-    left, _, right, _ = box
-    return float(right - left)
-
-
-def _get_height(box: Boxes) -> float:
-    _, top, _, bottom = box
-    return float(bottom - top)
 
 
 @dataclass(eq=False)
@@ -81,7 +62,7 @@ class BoxTrack:
     @property
     def heights(self) -> Boxes:
         """The height of every box."""
-        return np.array([_get_height(box) for box in self.boxes])
+        return np.array([float(bottom - top) for _, top, _, bottom in self.boxes])
 
     @property
     def feet_y(self) -> float:
@@ -91,8 +72,8 @@ class BoxTrack:
     def estimate_size(self) -> tuple[float, float]:
         """Return the median width and height of the recent boxes."""
         recent_boxes = self.boxes[-_NUM_RECENT_BOXES:]  # for so few, NumPy's median takes many times as long
-        width = statistics.median(box[2] - box[0] for box in recent_boxes)
-        height = statistics.median(box[3] - box[1] for box in recent_boxes)
+        width = statistics.median(right - left for left, _, right, _ in recent_boxes)
+        height = statistics.median(bottom - top for _, top, _, bottom in recent_boxes)
         return float(width), float(height)
 
     def predict_box(self, frame: int) -> Boxes:
@@ -109,9 +90,8 @@ class BoxTrack:
 def link_detections(detections: Sequence[Boxes], max_missing: int) -> list[BoxTrack]:
     """Join the boxes of neighbouring frames into tracks.
 
-    A box continues the track that predicts it best, by overlap, distance of the centres and equal height. It must lie
-    within half the height of the expected position, and not be far taller or shorter. Each box goes to one track only
-    (Hungarian algorithm).
+    In each frame, the tracks that have ended are set aside, the others are extended (see `match_boxes`), and each
+    remaining box starts a new track.
 
     People who pass one another or walk together are sometimes detected as one. A box that contains two tracked people
     and is too wide for either is given to neither: both tracks continue by prediction. A track that starts with such a
@@ -124,101 +104,42 @@ def link_detections(detections: Sequence[Boxes], max_missing: int) -> list[BoxTr
     active_tracks: list[BoxTrack] = []
     ended_tracks: list[BoxTrack] = []
     for frame, boxes in enumerate(detections):
-        continuing_tracks = []
-        for track in active_tracks:
-            is_lost = frame - track.last_frame > max_missing + 1
-            if is_lost or _has_split(track, boxes, frame):
-                ended_tracks.append(track)
-            else:
-                continuing_tracks.append(track)
-        active_tracks = continuing_tracks
-        is_new_person = np.ones(len(boxes), bool)
-        if len(boxes) and active_tracks:
-            used_indices = _extend_tracks(active_tracks, boxes, frame)
-            if used_indices:  # a second box of a tracked person, e.g. without a foot, is not another person
-                is_new_person = compute_iou(boxes, boxes[used_indices]).max(1) <= _DUPLICATE_IOU
-        active_tracks += [BoxTrack([frame], [box]) for box in boxes[is_new_person]]
+        has_ended = [_has_ended(track, boxes, frame, max_missing) for track in active_tracks]
+        ended_tracks += [track for track, is_over in zip(active_tracks, has_ended, strict=True) if is_over]
+        active_tracks = [track for track, is_over in zip(active_tracks, has_ended, strict=True) if not is_over]
+        used_indices = _extend_tracks(active_tracks, boxes, frame)
+        active_tracks += [BoxTrack([frame], [box]) for box in _select_new_people(boxes, used_indices)]
     return ended_tracks + active_tracks
 
 
-def _has_split(track: BoxTrack, boxes: Boxes, frame: int) -> bool:
-    """Return whether a track's predicted box now contains two narrower, equally tall people side by side."""
-    predicted = track.predict_box(frame)
-    is_narrow = boxes[:, 2] - boxes[:, 0] < _SPLIT_WIDTH_RATIO * _get_width(predicted)
-    is_contained = compute_containment(boxes, predicted[None])[:, 0] > _MIN_CONTAINMENT
-    inner_boxes = boxes[is_narrow & is_contained & _match_heights([track], boxes)[0]]
-    inner_boxes = inner_boxes[np.argsort(inner_boxes[:, 0])]
-    widths = inner_boxes[:, 2] - inner_boxes[:, 0]
-    for right in range(len(inner_boxes)):
-        for left in range(right):
-            overlap = inner_boxes[left, 2] - inner_boxes[right, 0]
-            if overlap < _MAX_SPLIT_OVERLAP * min(widths[left], widths[right]):
-                return True
-    return False
+def _has_ended(track: BoxTrack, boxes: Boxes, frame: int, max_missing: int) -> bool:
+    """Return whether a track has been lost for too long, or turns out to have followed two people."""
+    is_lost = frame - track.last_frame > max_missing + 1
+    return is_lost or contains_two_people(track.predict_box(frame), track.estimate_size()[1], boxes)
 
 
 def _extend_tracks(tracks: Sequence[BoxTrack], boxes: Boxes, frame: int) -> list[int]:
-    """Assign one frame's boxes to the tracks, and return the indices of the boxes that were used.
-
-    The matrices below are [tracks, boxes].
-    """
+    """Add one frame's boxes to the tracks that they match, and return the indices of the boxes that were used."""
+    if not len(boxes) or not tracks:
+        return []
     predicted = np.array([track.predict_box(frame) for track in tracks])
-    has_similar_height = _match_heights(tracks, boxes)
-    is_contained = has_similar_height & (compute_containment(predicted, boxes) > _MIN_CONTAINMENT)
-    is_merged = np.array(
-        [_is_merged_box(box, tracks, predicted, is_contained[:, index]) for index, box in enumerate(boxes)]
-    )
-    scores, is_near = _score_matches(tracks, predicted, boxes)
-    is_feasible = is_near & has_similar_height & ~is_merged
-    scores = np.where(is_feasible, scores, 0.0)
-    used_indices = np.flatnonzero(is_merged).tolist()
-    for track_index, box_index in zip(*linear_sum_assignment(-scores), strict=True):
-        if is_feasible[track_index, box_index]:
-            tracks[track_index].frames.append(frame)
-            tracks[track_index].boxes.append(boxes[box_index])
-            used_indices.append(int(box_index))
-    for track, is_inside_box in zip(tracks, is_contained, strict=True):
-        if track.frames[-1] != frame and (is_inside_box & is_merged).any():
+    sizes = np.array([track.estimate_size() for track in tracks])
+    matches = match_boxes(predicted, sizes, boxes)
+    for track_index, track in enumerate(tracks):
+        if track_index in matches.box_by_track:
+            track.frames.append(frame)
+            track.boxes.append(boxes[matches.box_by_track[track_index]])
+        elif matches.is_in_merged_box[track_index]:
             track.merged_frames.append(frame)
-    return used_indices
+    return [*matches.merged_boxes, *matches.box_by_track.values()]
 
 
-def _score_matches(tracks: Sequence[BoxTrack], predicted: Boxes, boxes: Boxes) -> tuple[Boxes, npt.NDArray[np.bool_]]:
-    """Return how well each box matches each track's predicted box, and whether it is near enough; [tracks, boxes]."""
-    ious = compute_iou(predicted, boxes)
-    max_distances = _MAX_CENTRE_DISTANCE * np.array([track.estimate_size()[1] for track in tracks])[:, None]
-    distances = np.linalg.norm(compute_centres(predicted)[:, None] - compute_centres(boxes)[None], axis=-1)
-    relative_distances = distances / np.maximum(max_distances, 1e-9)
-    is_near = (ious > _MIN_LINK_IOU) | (relative_distances < 1)
-    distance_penalty = 0.5 * np.minimum(relative_distances, 1)
-    height_penalty = _HEIGHT_CHANGE_WEIGHT * np.abs(np.log(_compute_height_ratios(tracks, boxes)))
-    # The offset of 3 keeps the score of every feasible pair above 0, which is the score of an infeasible one.
-    return 3 + ious - distance_penalty - height_penalty, is_near
-
-
-def _compute_height_ratios(tracks: Sequence[BoxTrack], boxes: Boxes) -> Boxes:
-    """Return the height of each box relative to the recent height of each track, [tracks, boxes]."""
-    track_heights = np.array([track.estimate_size()[1] for track in tracks])[:, None]
-    ratios: Boxes = np.maximum(boxes[:, 3] - boxes[:, 1], 1e-3)[None] / np.maximum(track_heights, 1e-3)
-    return ratios
-
-
-def _match_heights(tracks: Sequence[BoxTrack], boxes: Boxes) -> npt.NDArray[np.bool_]:
-    """Return whether each box is about as tall as each track, [tracks, boxes]."""
-    ratios = _compute_height_ratios(tracks, boxes)
-    return (ratios > 1 / _MAX_HEIGHT_RATIO) & (ratios < _MAX_HEIGHT_RATIO)
-
-
-def _is_merged_box(
-    box: Boxes, tracks: Sequence[BoxTrack], predicted: Boxes, is_contained: npt.NDArray[np.bool_]
-) -> bool:
-    """Return whether a box shows two people detected as one. ``is_contained`` marks the tracks that lie in it."""
-    if is_contained.sum() < 2:
-        return False
-    sizes = [track.estimate_size() for track, is_inside in zip(tracks, is_contained, strict=True) if is_inside]
-    person_width, person_height = np.median(sizes, axis=0)
-    are_side_by_side = np.ptp(compute_centres(predicted[is_contained])[:, 0]) > _MERGED_CENTRE_DISTANCE * person_height
-    return bool(are_side_by_side and _get_width(box) > _MERGED_WIDTH_RATIO * person_width)
+def _select_new_people(boxes: Boxes, used_indices: list[int]) -> Boxes:
+    """Return the boxes of untracked people. A second box of a tracked person, such as one without a foot, is none."""
+    is_new_person = np.ones(len(boxes), bool)
+    if used_indices:
+        is_new_person = compute_iou(boxes, boxes[used_indices]).max(1) <= _DUPLICATE_IOU
+    return boxes[is_new_person]
 
 
 def choose_patient_track(tracks: Sequence[BoxTrack], who: str, num_frames: int, width: int) -> BoxTrack:
@@ -232,9 +153,8 @@ def choose_patient_track(tracks: Sequence[BoxTrack], who: str, num_frames: int, 
 
     Args:
         tracks: all tracks.
-        who: among those that walk along, ``walker`` is the one nearest to the camera, whose feet are lowest in the
-            frame (an assistant keeps out of the view), or the shorter one if feet are equally low; ``shorter`` is the
-            one with the least tall boxes (Walk_Video_PyTorch takes the shorter of two people for the patient).
+        who: ``shorter`` chooses the shortest of them, as Walk_Video_PyTorch does. ``walker`` chooses the one nearest to
+            the camera, whose feet are lowest in the frame; if several are equally near, the shortest of those.
         num_frames: length of the video.
         width: width of the frame in pixels.
 
@@ -263,9 +183,9 @@ def pick_patient(people: Sequence[PatientCandidate], who: str) -> int:
     """
     scores, heights, feet = np.transpose(people)
     best = int(np.argmax(scores * heights))
-    companions = np.flatnonzero(
-        (scores >= _COMPANION_RATIO * scores[best]) & (heights >= _COMPANION_RATIO * heights[best])
-    )
+    walks_as_much = scores >= _COMPANION_RATIO * scores[best]
+    is_about_as_tall = heights >= _COMPANION_RATIO * heights[best]
+    companions = np.flatnonzero(walks_as_much & is_about_as_tall)  # the best one is among them
     if who == "walker":
         lowest_feet = feet[companions].max()
         is_nearest_to_camera = feet[companions] >= lowest_feet - _FEET_TOLERANCE * heights[best]
@@ -286,9 +206,10 @@ def _score_track(track: BoxTrack, num_frames: int, width: int) -> float:
 
 
 def _measure_approach(track: BoxTrack) -> float:
-    """Return the logarithm of the factor by which a person's height changes from the first third to the last."""
+    """Return how much a person comes nearer or moves away: the absolute log ratio of the final to the initial height."""
     first, _, last = (np.median(third) for third in np.array_split(track.heights, 3))
-    return 1.5 * abs(float(np.log(max(last, 1) / max(first, 1))))  # their middles span two thirds of the way
+    log_ratio = abs(float(np.log(max(last, 1) / max(first, 1))))
+    return 1.5 * log_ratio  # the middles of the first and the last third span only two thirds of the track
 
 
 def measure_distance_walked(track: BoxTrack) -> float:
@@ -300,44 +221,16 @@ def measure_distance_walked(track: BoxTrack) -> float:
 def stabilise_stationary_track(track: BoxTrack, detections: Sequence[Boxes]) -> BoxTrack:
     """Give a person who stays in one place a single box for all frames, which contains all motion there.
 
-    Somebody who walks on a treadmill, or balances, becomes part of the background: only the limbs differ from it, and
-    not always the same ones. The track of somebody who moves on, or is seen as a whole, is returned unchanged.
+    The track of somebody who moves on, or is seen as a whole, is returned unchanged; see `fit_stationary_box`.
 
     Args:
         track: of the person, or of a part of the body.
         detections: all boxes [N,4] of each frame.
     """
-    unions = np.array(
-        [_join_stacked(box, detections[frame]) for frame, box in zip(track.frames, track.boxes, strict=True)]
-    )
-    positions_x = np.linspace(unions[:, 0].min(), unions[:, 2].max(), 200)
-    is_covered = (unions[:, 0] <= positions_x[:, None]) & (positions_x[:, None] <= unions[:, 2])
-    tracked_fraction = float(np.median(compute_areas(np.array(track.boxes)) / compute_areas(unions)))
-    moves_on = is_covered.mean(1).max() < _STATIONARY_FRACTION
-    shows_whole_body = tracked_fraction > _WHOLE_BODY_FRACTION
-    if moves_on or shows_whole_body:
+    fixed_box = fit_stationary_box(track.boxes, [detections[frame] for frame in track.frames])
+    if fixed_box is None:
         return track
-    top_left = np.percentile(unions, 30, axis=0)[:2]
-    bottom_right = np.percentile(unions, 70, axis=0)[2:]
-    fixed_box = np.concatenate([top_left, bottom_right])
     return BoxTrack(track.frames, [fixed_box] * len(track.frames))
-
-
-def _join_stacked(box: Boxes, others: Boxes) -> Boxes:
-    """Join a box with all boxes that stand on it, the nearest first."""
-    for other in sorted(others, key=lambda other: float(np.abs(other - box).sum())):
-        if _are_stacked(box, other):
-            box = np.concatenate([np.minimum(box[:2], other[:2]), np.maximum(box[2:], other[2:])])
-    return box
-
-
-def _are_stacked(a: Boxes, b: Boxes) -> bool:
-    """Whether one box stands on, or within, the other."""
-    horizontal_overlap = min(a[2], b[2]) - max(a[0], b[0])
-    if horizontal_overlap < _MIN_STACKED_OVERLAP * min(_get_width(a), _get_width(b)):
-        return False
-    vertical_gap = max(a[1], b[1]) - min(a[3], b[3])
-    return bool(vertical_gap < _MAX_STACKED_GAP * max(_get_height(a), _get_height(b)))
 
 
 def interpolate_track(track: BoxTrack, max_missing: int) -> tuple[list[int], Boxes]:
@@ -346,7 +239,9 @@ def interpolate_track(track: BoxTrack, max_missing: int) -> tuple[list[int], Box
     Frames that show the person in a merged box do not count as a gap; there the box is interpolated too.
     """
     visible_frames = np.array(sorted({*track.frames, *track.merged_frames}))
-    segments = np.split(visible_frames, np.flatnonzero(np.diff(visible_frames) > max_missing + 1) + 1)
+    segment_starts = np.flatnonzero(np.diff(visible_frames) > max_missing + 1) + 1
+    segments = np.split(visible_frames, segment_starts)
+    # Only the frames with a box of this person alone can be interpolated between.
     boxed_frames = [np.intersect1d(segment, track.frames) for segment in segments]
     longest_segment = max(filter(len, boxed_frames), key=np.ptp)
     boxes = np.array([box for frame, box in zip(track.frames, track.boxes, strict=True) if frame in longest_segment])
