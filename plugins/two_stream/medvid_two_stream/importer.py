@@ -48,8 +48,12 @@ _RESNET_LAYOUT = CheckpointLayout("conv1.weight", "fc", "", *IMAGENET_NORMALISAT
 _UPSTREAM_STREAMS = ("model_rgb.", "model_flow.")
 _SLOW_STEM_NAMES = {"conv1": "blocks.0.conv", "bn1": "blocks.0.norm"}
 _SLOW_BLOCK_NAMES = {
-    **{f"conv{number}": f"branch2.conv_{letter}" for number, letter in enumerate("abc", 1)},
-    **{f"bn{number}": f"branch2.norm_{letter}" for number, letter in enumerate("abc", 1)},
+    "conv1": "branch2.conv_a",
+    "conv2": "branch2.conv_b",
+    "conv3": "branch2.conv_c",
+    "bn1": "branch2.norm_a",
+    "bn2": "branch2.norm_b",
+    "bn3": "branch2.norm_c",
     "downsample.0": "branch1_conv",
     "downsample.1": "branch1_norm",
 }
@@ -186,11 +190,10 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
     if not targets:
         raise CheckpointError(f"No network of the model fits this file. {hint}")
     matches = {target.trunk: match_backbone(state, _build_reference(target, model)) for target in targets}
-    num_mismatches = {trunk: match.num_mismatches for trunk, match in matches.items()}
-    closest = min(targets, key=lambda target: num_mismatches[target.trunk])
+    closest = min(targets, key=lambda target: matches[target.trunk].num_mismatches)
     match = matches[closest.trunk]
     # The closest trunk is kept even if it does not fit, so that loading reports what differs.
-    targets = [target for target in targets if target is closest or not num_mismatches[target.trunk]]
+    targets = [target for target in targets if target is closest or matches[target.trunk].num_mismatches == 0]
     is_resnet = closest.is_slow or closest.trunk in TORCHVISION_IMAGE
     file_layout = _RESNET_LAYOUT if is_resnet else closest.layout
     report = _load_trunks(match.tensors, model, targets, source="timm", hint=hint, file_layout=file_layout)
@@ -210,7 +213,10 @@ def _build_reference(target: _TrunkInfo, model: nn.Module) -> nn.Module:
 
 
 def _inflate_entry(key: str, value: Tensor, model_state: Mapping[str, Tensor], prefix: str) -> tuple[str, Tensor]:
-    """Convert one entry of a 2D ResNet's state dict to its key and value in the slow network under ``prefix``."""
+    """Convert one entry of a 2D ResNet's state dict to its key and value in the slow network under ``prefix``.
+
+    ``layer1.0.conv1.weight`` [O,I,h,w] becomes ``blocks.1.res_blocks.0.branch2.conv_a.weight`` [O,I,t,h,w].
+    """
     module, _, entry = key.rpartition(".")
     if block_match := re.fullmatch(r"layer(\d)\.(\d+)\.(.+)", module):
         stage, block, layer = block_match.groups()

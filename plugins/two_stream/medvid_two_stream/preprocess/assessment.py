@@ -1,10 +1,15 @@
 """The pipeline steps ``poses`` and ``walk``: track everybody's pose, choose the patient, and measure the gait.
 
-A "walk" is the analysed movement of one person. Distances "in heights" are fractions of that person's body height.
+```
+poses:  find_poses → describe_people → everybody's joints in each frame, which are stored
+walk:   assess_walk → analyse_people → pick_patient → measurements, warnings and the overlay of the result page
+```
+
+A "walk" is the analysed movement of one person.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,9 +24,11 @@ from medvid_two_stream.config import JOINTS
 from medvid_two_stream.preprocess.config import GaitConfig
 from medvid_two_stream.preprocess.landmarker import Landmarker
 from medvid_two_stream.preprocess.pose_tracking import PoseTrack, track_poses
+from medvid_two_stream.preprocess.prefetching import PrefetchingReader
+from medvid_two_stream.preprocess.reliable_joints import read_reliable_joints
 from medvid_two_stream.preprocess.timing import read_times, subsample_frames
 from medvid_two_stream.preprocess.tracks import PatientCandidate, pick_patient
-from medvid_two_stream.walk.body import ANKLES, SIDES, measure_height
+from medvid_two_stream.walk.body import SIDES, measure_height
 from medvid_two_stream.walk.measures import (
     COLUMNS,
     MIN_WALK_STEPS,
@@ -35,13 +42,9 @@ from medvid_two_stream.walk.steps import Activity, GaitAnalysis, find_steps
 POSE_RATE = 30
 """The approximate rate of pose estimation, in frames per second, if the video has that many frames."""
 
-_CHUNK_FRAMES = 10  # frames that are read together
-_EDGE_MARGIN = 0.15  # in heights: nearer to the side of the frame, a leg or the trunk may be cut off
-_FOOT_LENGTH = 0.15  # in heights
 _MAX_UNREPORTED_S = 0.2  # if the patient's track is shorter than the video by more, a finding says so
-_MIN_RIVAL_FRACTION = (
-    0.3  # somebody with more than this fraction of the patient's score times height may be the patient
-)
+# Somebody with more than this fraction of the patient's score times height may be the real patient.
+_MIN_RIVAL_FRACTION = 0.3
 _OTHERS_LABEL = "not measured"
 _SKELETON_JOINTS = ("wrist", "elbow", "shoulder", "hip", "knee", "ankle", "heel", "toe")
 _SKELETON_INDICES = [[JOINTS.index(f"{side} {name}") for name in _SKELETON_JOINTS] for side in SIDES]
@@ -67,7 +70,7 @@ def describe_people(
     ``places`` holds indices into ``frames``. A person's other lists have one entry for each of these indices.
     """
     with ThreadPoolExecutor(1, "medvid-poses") as executor:
-        reader = _PrefetchingReader(read, frames, executor)
+        reader = PrefetchingReader(read, frames, executor)
         height, width = reader.read_frame(0).shape[:2]
         tracks = track_poses(landmarker.detect, reader.read_frame, times_s)
     people = [_serialise_track(track, times_s) for track in tracks]
@@ -84,31 +87,6 @@ def _serialise_track(track: PoseTrack, times_s: list[float]) -> dict[str, Any]:
         "boxes": [pose.box.round(2).tolist() for pose in poses],
         "outlines": [[outline.round(1).ravel().tolist() for outline in pose.outlines] for pose in poses],
     }
-
-
-class _PrefetchingReader:
-    """Reads frames in chunks. While the caller moves forward, a thread prefetches the next chunk."""
-
-    def __init__(self, read: Callable[[Sequence[int]], Array], frames: list[int], executor: ThreadPoolExecutor) -> None:
-        self._read = read
-        self._frames = frames
-        self._executor = executor
-        self._chunks: dict[int, Future[Array]] = {}
-        self._previous_index = -1
-
-    def read_frame(self, index: int) -> Array:
-        """Return the frame ``frames[index]``, and release the chunks that are no longer needed."""
-        chunk_index, index_in_chunk = divmod(index, _CHUNK_FRAMES)
-        is_forward = index > self._previous_index
-        has_next_chunk = (chunk_index + 1) * _CHUNK_FRAMES < len(self._frames)
-        needed_chunks = [chunk_index, chunk_index + 1] if is_forward and has_next_chunk else [chunk_index]
-        self._chunks = {needed: self._chunks.get(needed) or self._submit_chunk(needed) for needed in needed_chunks}
-        self._previous_index = index
-        return np.asarray(self._chunks[chunk_index].result()[index_in_chunk])
-
-    def _submit_chunk(self, chunk_index: int) -> Future[Array]:
-        start = chunk_index * _CHUNK_FRAMES
-        return self._executor.submit(self._read, self._frames[start : start + _CHUNK_FRAMES])
 
 
 @dataclass(frozen=True)
@@ -154,41 +132,11 @@ def analyse_people(poses: Mapping[str, Any], aspect: float = 1.0) -> list[_Perso
     for record in poses["people"]:
         frame_indices = record["places"]
         joints = np.full((len(times_s), len(JOINTS), 2), np.nan)
-        joints[frame_indices] = _read_reliable_joints(record, width, height) * (aspect, 1)
+        joints[frame_indices] = read_reliable_joints(record, width, height) * (aspect, 1)
         visibility = np.full(joints.shape[:2], np.nan)
         visibility[frame_indices] = record["visibility"]
         people.append(_Person(record, find_steps(times_s, joints, visibility)))
     return people
-
-
-def _read_reliable_joints(record: Mapping[str, Any], frame_width: int, frame_height: int) -> Array:
-    """Return a person's joints [N,17,2], with NaN for merged legs, near the frame's sides, and below the frame."""
-    joints = np.array(record["joints"])
-    centres_x = np.median(joints[..., 0], axis=1)
-    margin = _EDGE_MARGIN * np.median(measure_height(joints))
-    joints[_find_merged_legs(joints, record["outlines"])] = np.nan
-    if frame_width > 6 * margin:  # in a narrower frame, people are near its sides all the time
-        is_near_side = np.minimum(centres_x, frame_width - centres_x) < margin
-        joints[is_near_side] = np.nan
-    is_below_frame = joints[..., 1] > frame_height
-    joints[is_below_frame] = np.nan
-    return joints
-
-
-def _find_merged_legs(joints: Array, outlines: Sequence[Any]) -> Array:
-    """Return a mask of the poses whose two legs both lie on one real leg, as happens when the network confuses sides.
-
-    The person's mask then still shows both feet, and so exceeds the span of the foot joints by more than usual.
-    """
-    height = np.median(measure_height(joints))
-    excess_widths = []
-    for foot_joints, polygons in zip(joints[:, ANKLES.start :], outlines, strict=True):
-        foot_x, foot_y = foot_joints.T
-        outline_x, outline_y = np.concatenate(polygons).reshape(-1, 2).T
-        is_at_foot_level = abs(outline_y - foot_y.mean()) < _FOOT_LENGTH * height
-        mask_width = np.ptp([*outline_x[is_at_foot_level], *foot_x])
-        excess_widths.append(mask_width - np.ptp(foot_x))
-    return np.asarray(excess_widths > np.median(excess_widths) + _FOOT_LENGTH * height)
 
 
 def assess_walk(config: GaitConfig, work: Work) -> Made:
@@ -200,11 +148,11 @@ def assess_walk(config: GaitConfig, work: Work) -> Made:
         return Made(measurements=dict.fromkeys(COLUMNS), refusal="No walk is shown: nobody is in view.")
     candidates = [PatientCandidate(person.score, person.height, person.feet_y) for person in people]
     patient = people[pick_patient(candidates, config.who)]
-    bystanders = [person for person in people if person is not patient]
+    others = [person for person in people if person is not patient]
     gait_parameters = measure_walk(patient.walk, poses["frames"], work.case.is_timed)
     frame_times = FrameTimes(patient.walk.times_s, poses["frames"], work.case.is_timed)
     no_walk_reason = explain_no_walk(patient.walk)
-    warnings = list(_warn_of_others(patient, bystanders, frame_times))
+    warnings = list(_warn_of_others(patient, others, frame_times))
     if no_walk_reason and not config.needs_walk:
         warnings.insert(0, no_walk_reason)
     patient_frames = np.take(poses["frames"], patient.frame_indices).tolist()
@@ -212,42 +160,11 @@ def assess_walk(config: GaitConfig, work: Work) -> Made:
         details={**patient.record, "frames": patient_frames},
         measurements=dict.fromkeys(COLUMNS),
         measured=gait_parameters,
-        findings=[*_describe_tracking(patient, bystanders, frame_times), *_describe_timing(work)],
+        findings=[*_describe_tracking(patient, others, frame_times), *_describe_timing(work)],
         cautions=warnings,
         refusal=no_walk_reason if config.needs_walk else "",
-        display=_build_display(patient, bystanders, poses["frames"], aspect),
+        display=_build_display(patient, others, poses["frames"], aspect),
     )
-
-
-def _build_display(patient: _Person, bystanders: Sequence[_Person], frames: list[int], aspect: float) -> Display:
-    """Return what the result page shows: skeleton overlays, activities, heel strikes and angle curves."""
-    return {
-        "frames": frames,
-        "numbers": [],
-        # later colours are less distinct, so the common activities come first
-        "colours": [*SIDES, _OTHERS_LABEL, Activity.WALKING, Activity.UNSEEN, Activity.STANDING, *Activity],
-        "lines": _list_overlay_lines(patient, bystanders, aspect),
-        "classes": list(Activity),
-        "activities": patient.walk.activities,
-        "events": list(_list_strikes(patient.walk, frames)),
-        "curves": {
-            axis: {name: curve.round(1).tolist() for name, curve in curves.items()}
-            for axis, curves in trace_angles(patient.walk).items()
-        },
-    }
-
-
-def _describe_tracking(patient: _Person, others: Sequence[_Person], frame_times: FrameTimes) -> Iterator[str]:
-    """Yield a sentence each on the time and on the people that are excluded from the measurement."""
-    if np.ptp(patient.span_s) < np.ptp(frame_times.times_s) - _MAX_UNREPORTED_S:
-        yield f"The person is followed {frame_times.describe(patient.span_s)}, and the rest of the video is excluded."
-    if others:
-        yield f"The measurement excludes {counted(len(others), 'sighting')} of other people."
-
-
-def _describe_timing(work: Work) -> Iterator[str]:
-    if any(isinstance(note, Remark) and note.code == "slow_motion" for note in work.case.notes):
-        yield f"The file is tagged as slow motion or time lapse. Times count {work.case.fps:.4g} frames a second."
 
 
 def _warn_of_others(patient: _Person, others: Sequence[_Person], frame_times: FrameTimes) -> Iterator[str]:
@@ -264,6 +181,37 @@ def _warn_of_others(patient: _Person, others: Sequence[_Person], frame_times: Fr
             yield f"The walk {span_text} may be another person's, and is excluded. {advice}"
         elif other.score * other.height > _MIN_RIVAL_FRACTION * patient.score * patient.height:
             yield f"Another person {span_text} may be the patient. {advice}"
+
+
+def _describe_tracking(patient: _Person, others: Sequence[_Person], frame_times: FrameTimes) -> Iterator[str]:
+    """Yield a sentence each on the time and on the people that are excluded from the measurement."""
+    if np.ptp(patient.span_s) < np.ptp(frame_times.times_s) - _MAX_UNREPORTED_S:
+        yield f"The person is followed {frame_times.describe(patient.span_s)}, and the rest of the video is excluded."
+    if others:
+        yield f"The measurement excludes {counted(len(others), 'sighting')} of other people."
+
+
+def _describe_timing(work: Work) -> Iterator[str]:
+    if any(isinstance(note, Remark) and note.code == "slow_motion" for note in work.case.notes):
+        yield f"The file is tagged as slow motion or time lapse. Times count {work.case.fps:.4g} frames a second."
+
+
+def _build_display(patient: _Person, others: Sequence[_Person], frames: list[int], aspect: float) -> Display:
+    """Return what the result page shows: skeleton overlays, activities, heel strikes and angle curves."""
+    return {
+        "frames": frames,
+        "numbers": [],
+        # later colours are less distinct, so the common activities come first
+        "colours": [*SIDES, _OTHERS_LABEL, Activity.WALKING, Activity.UNSEEN, Activity.STANDING, *Activity],
+        "lines": _list_overlay_lines(patient, others, aspect),
+        "classes": list(Activity),
+        "activities": patient.walk.activities,
+        "events": list(_list_strikes(patient.walk, frames)),
+        "curves": {
+            axis: {name: curve.round(1).tolist() for name, curve in curves.items()}
+            for axis, curves in trace_angles(patient.walk).items()
+        },
+    }
 
 
 def _list_strikes(walk: GaitAnalysis, frames: Sequence[int]) -> Iterator[tuple[str, int, float]]:

@@ -45,6 +45,8 @@ _CHUNK_FRAMES = 16
 class BackgroundModel:
     """The median background of a video, with a noise threshold for each pixel.
 
+    Read frames with `read_downscaled`, and pass each to `detect_people` or `segment_foreground`.
+
     Args:
         read: returns frames of the video.
         num_frames: number of frames in the video.
@@ -75,7 +77,7 @@ class BackgroundModel:
                 "preprocess.mask=pose_landmarker_full."
             )
         num_with_shadow = sum(_shows_long_shadow(self.segment_foreground(sample)) for sample in samples[::4])
-        self._has_shadows = num_with_shadow >= 2
+        self._has_shadows = num_with_shadow >= 2  # if so, shadows are cut off the blobs of every frame
 
     def _read_samples(self, num_frames: int) -> Array:
         """Return downscaled frames that are spread evenly over the video."""
@@ -88,7 +90,10 @@ class BackgroundModel:
         return np.concatenate(chunks)
 
     def _fit_noise_thresholds(self, samples: Array) -> float:
-        """Set each pixel's threshold, and return the fraction of a frame that usually differs from the background."""
+        """Set each pixel's threshold, and return the fraction of the frame that keeps changing.
+
+        That is the larger of two fractions: the foreground of the median sample, and the pixels with strong noise.
+        """
         differences = np.stack([_max_over_channels(self._subtract_background(sample)) for sample in samples])
         # Changes that a pixel shows most of the time, such as leaves in the wind or a screen, are noise.
         noise = cv2.GaussianBlur(np.median(differences, axis=0), (9, 9), 0)

@@ -1,7 +1,8 @@
 """The pipeline step ``person``: detect and track the walker, and crop a smoothly moving square from every n-th frame.
 
-A pause in the recording divides the video, and only the longest part is kept. Without MediaPipe, so does a gap of half
-a second in the track. The selected frames may be at most a quarter of a second apart.
+1. `sample_even_frames` selects frames ``step_s`` seconds apart, from the longest part of the video without a pause.
+2. `_locate_walker` finds the walker's box in each: from poses, with a detector network, or by background subtraction.
+3. `crop_person` turns the boxes into smoothly moving squares, and writes the crops.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -41,7 +42,7 @@ _MAX_INTERVAL_S = 0.25  # longest time between sampled frames: half a walking st
 
 
 class _Tracking(NamedTuple):
-    """The frames that show the walker, a box [N,4] for each, and any note, warnings or rejection of the video."""
+    """The frames that show the walker, a box [N,4] for each, and the step's result: its note, warnings or refusal."""
 
     frames: list[int]
     boxes: Boxes
@@ -71,8 +72,13 @@ def crop_person(config: GaitConfig, detector: TorchvisionModel | Landmarker, wor
         notes.append(f"shows frames {frames[0]} to {frames[-1]} of {work.case.frames}, where the walker is seen")
 
     work.write("video", "image", _read_crops(work, frames, squares, config.size))
-    details = {"frames": frames, "boxes": boxes.tolist(), "squares": squares.tolist(), "step_s": step_s}
-    details["gaps"] = (np.diff(np.take(times_s, frames)) / step_s).tolist()
+    details = {
+        "frames": frames,
+        "boxes": boxes.tolist(),
+        "squares": squares.tolist(),
+        "step_s": step_s,
+        "gaps": (np.diff(np.take(times_s, frames)) / step_s).tolist(),  # between successive frames, in units of step_s
+    }
     note = "; ".join(filter(None, [*notes, result.note]))
     warnings = [*_describe_rate_problems(config, work, sampled_frames), *result.cautions]
     return replace(result, frames=tuple(frames), details=details, note=note, cautions=warnings)
@@ -129,32 +135,46 @@ def _track_walker(
     """Detect people with a network or by background subtraction, link them into tracks, and choose the patient's."""
     width = work.read([0]).shape[2]
     max_missing = round(MAX_GAP_S / step_s)
-    if detector.needs_weights:
-        detections = _detect_by_network(config, detector, work, sampled_frames)
-    else:
+    uses_background = not detector.needs_weights
+    if uses_background:
         detections = _detect_by_background(work, sampled_frames)
+    else:
+        detections = _detect_by_network(config, detector, work, sampled_frames)
     tracks = link_detections(detections, max_missing)
     if config.needs_walk and all(len(track.frames) < MIN_TRACK_FRAMES for track in tracks):
         return _Tracking(frames=[], boxes=np.zeros((0, 4)), result=Made(refusal="No walk is shown: nobody is in view."))
     track = choose_patient_track(tracks, config.who, len(sampled_frames), width)
-    cautions = []
-    note = ""
-    no_walk_reason = ""
-    if any(_is_other_walker(other, track, step_s) for other in tracks):
-        cautions.append("Several people walk. Check on the page that the patient is shown.")
-    if not detector.needs_weights:
-        if not is_walk(track, step_s):
-            no_walk_reason = "No walk is shown: nobody stays in view for a second and covers half a body height."
-        stationary_track = stabilise_stationary_track(track, detections)
-        if stationary_track is not track:
-            track = stationary_track
-            note = "the walker stays in place, so background subtraction misses body parts that hardly move"
-    if no_walk_reason and not config.needs_walk:
-        cautions.append(f"{no_walk_reason} On a treadmill, that is to be expected.")
-    indices, boxes = interpolate_track(track, max_missing)
+    has_other_walkers = any(_is_other_walker(other, track, step_s) for other in tracks)
+    # Distance counts only with background subtraction, since only then is the camera known to be static.
+    covers_no_distance = uses_background and not is_walk(track, step_s)
+    final_track = stabilise_stationary_track(track, detections) if uses_background else track
+    result = _report_tracking(
+        config,
+        has_other_walkers=has_other_walkers,
+        covers_no_distance=covers_no_distance,
+        is_stabilised=final_track is not track,
+    )
+    indices, boxes = interpolate_track(final_track, max_missing)
     indices, boxes = trim_truncated_frames(indices, boxes, width)
-    result = Made(note=note, cautions=cautions, refusal=no_walk_reason if config.needs_walk else "")
     return _Tracking([sampled_frames[index] for index in indices], boxes, result)
+
+
+def _report_tracking(
+    config: GaitConfig, *, has_other_walkers: bool, covers_no_distance: bool, is_stabilised: bool
+) -> Made:
+    """Put the outcome of tracking into words: a note, warnings and, if a required walk is missing, a refusal."""
+    note = ""
+    if is_stabilised:
+        note = "the walker stays in place, so background subtraction misses body parts that hardly move"
+    cautions = []
+    if has_other_walkers:
+        cautions.append("Several people walk. Check on the page that the patient is shown.")
+    no_walk_reason = "No walk is shown: nobody stays in view for a second and covers half a body height."
+    if covers_no_distance and config.needs_walk:
+        return Made(note=note, cautions=cautions, refusal=no_walk_reason)
+    if covers_no_distance:
+        cautions.append(f"{no_walk_reason} On a treadmill, that is to be expected.")
+    return Made(note=note, cautions=cautions, refusal="")
 
 
 def is_walk(track: BoxTrack, step_s: float) -> bool:

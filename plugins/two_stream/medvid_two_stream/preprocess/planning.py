@@ -1,4 +1,14 @@
-"""The choice of gait preprocessing under ``preset=auto``, based on whether a sample of the videos shows walks."""
+"""The choice of gait preprocessing under ``preset=auto``, based on whether a sample of the videos shows walks.
+
+Unless the user has set ``preprocess.person``, the first row that applies decides how the patient is tracked:
+
+| most of the sampled videos show | tracking method |
+| --- | --- |
+| large people, according to the pose network | the pose network |
+| an upright figure that crosses a still scene | background subtraction |
+| small people, according to the pose network | the pose network |
+| none of these | none: whole frames are used |
+"""
 
 import importlib.util
 import math
@@ -6,9 +16,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Literal, NamedTuple
-
-import numpy as np
+from typing import Any, NamedTuple
 
 from medvid_core import read_images
 from medvid_core.data.cases import Case
@@ -17,23 +25,14 @@ from medvid_core.plan import Choice
 from medvid_core.specs import Settings, Weights
 from medvid_core.weights import get_download_folder
 from medvid_two_stream.preprocess.assessment import analyse_people, describe_people
-from medvid_two_stream.preprocess.background import BackgroundModel
-from medvid_two_stream.preprocess.boxes import Boxes, compute_centres
 from medvid_two_stream.preprocess.config import BACKGROUND, POSE_MODELS, WHOLE_FRAME, GaitConfig
 from medvid_two_stream.preprocess.landmarker import Landmarker
-from medvid_two_stream.preprocess.person import is_walk
+from medvid_two_stream.preprocess.motion import INSPECTION_FPS, classify_motion
 from medvid_two_stream.preprocess.timing import DEFAULT_FPS
-from medvid_two_stream.preprocess.tracks import MAX_GAP_S, choose_patient_track, interpolate_track, link_detections
 from medvid_two_stream.pretrained import POSE
 from medvid_two_stream.walk.measures import MIN_WALK_STEPS
 
-# Background subtraction inspects this many videos, at about this frame rate and for at most this long.
-_NUM_VIDEOS = 12
-_INSPECTION_FPS = 12
-_MAX_DURATION_S = 10
-
-MIN_ASPECT_RATIO = 1.2
-"""A walker's box is at least this many times as tall as it is wide."""
+_NUM_VIDEOS = 12  # the number of videos that background subtraction inspects
 
 # The pose network is slower, so it inspects less.
 _NUM_POSE_VIDEOS = 6
@@ -45,10 +44,6 @@ _MIN_POSE_HEIGHT = 100
 _WALK_FPS = 15
 """The frame rate that a network needs to classify a walk."""
 
-# Legs that walk in place cover more than this fraction of their path again and again within one swing.
-_MIN_REVISITED_FRACTION = 0.9
-_SWING_S = 1.0
-
 
 class _TrackingChoice(NamedTuple):
     """A value for ``preprocess.person``, whether the videos show walks, and the evidence as sentences."""
@@ -59,7 +54,13 @@ class _TrackingChoice(NamedTuple):
 
 
 class _PoseSurvey(NamedTuple):
-    """What the pose network finds in some videos. ``heights`` has the tallest person of each that shows any."""
+    """What the pose network finds in some videos.
+
+    Attributes:
+        num_videos: the number of videos that could be read.
+        num_walks: how many of them show a walk.
+        heights: the height in pixels of the tallest person, for each video that shows people.
+    """
 
     num_videos: int
     num_walks: int
@@ -127,14 +128,14 @@ def _inspect_requested_method(
     """Keep the user's method. If it is a pose network that can run, find out whether the videos show walks."""
     if unavailable_reason or landmarker.name not in POSE_MODELS:
         return _TrackingChoice(landmarker.name, shows_walks=False, reasons=[])
-    return _make_pose_choice(landmarker, _count_people(landmarker, sample))
+    return _make_pose_choice(landmarker, _survey_poses(landmarker, sample))
 
 
 def _choose_method(sample: Sequence[Case], landmarker: Landmarker, unavailable_reason: str) -> _TrackingChoice:
     """Choose the pose network if it finds large people in most videos. Otherwise, try background subtraction."""
     if unavailable_reason:
         return _choose_by_motion(sample, pose_reason=f"No walk is measured: {unavailable_reason}")
-    survey = _count_people(landmarker, sample)
+    survey = _survey_poses(landmarker, sample)
     finds_people_in_most = 2 * len(survey.heights) > survey.num_videos
     if not finds_people_in_most:
         return _choose_by_motion(sample, pose_reason=_describe_survey(survey))
@@ -164,7 +165,10 @@ def _choose_by_motion(sample: Sequence[Case], pose_reason: str) -> _TrackingChoi
 
     ``pose_reason`` is the sentence that says why the pose network is not preferred.
     """
-    motions = [_classify_motion(case) for case in sample]
+    motions = [
+        classify_motion(partial(read_images, case.streams["video"]), case.frames, case.fps or DEFAULT_FPS)
+        for case in sample
+    ]
     num_crossing = motions.count("crosses")
     evidence = f"In {num_crossing} of {len(sample)} videos, an upright figure crosses a still scene"
     if 2 * num_crossing > len(sample):
@@ -200,7 +204,7 @@ def _explain_unavailability(landmarker: Landmarker, download_error: CheckpointEr
     return ""
 
 
-def _count_people(landmarker: Landmarker, sample: Sequence[Case]) -> _PoseSurvey:
+def _survey_poses(landmarker: Landmarker, sample: Sequence[Case]) -> _PoseSurvey:
     """Run the pose network on the middle of a few videos, and count those with people and those with a walk."""
     num_videos = 0
     num_walks = 0
@@ -208,7 +212,7 @@ def _count_people(landmarker: Landmarker, sample: Sequence[Case]) -> _PoseSurvey
     for case in _sample_evenly(sample, _NUM_POSE_VIDEOS):
         fps = case.fps or DEFAULT_FPS
         first = max(0, math.floor(case.frames - _MAX_POSE_DURATION_S * fps) // 2)
-        frames = list(range(first, case.frames - first, max(1, round(fps / _INSPECTION_FPS))))
+        frames = list(range(first, case.frames - first, max(1, round(fps / INSPECTION_FPS))))
         with suppress(DataError):  # preprocessing later reports why the video cannot be read
             read = partial(read_images, case.streams["video"])
             people = analyse_people(describe_people(landmarker, read, frames, [frame / fps for frame in frames]))
@@ -221,51 +225,13 @@ def _count_people(landmarker: Landmarker, sample: Sequence[Case]) -> _PoseSurvey
 
 
 def _choose_rate(cases: Sequence[Case], keeps_whole_frame: bool) -> float:
-    """Return a rate that takes every n-th frame of the median video; 0 unless most have a known rate of 1 or more."""
+    """Return the frame rate to resample to: that of the median video, divided by a whole stride.
+
+    The result is 0, for no resampling, unless most videos have a known rate of at least 1 frame per second.
+    """
     rates = [case.fps for case in cases if case.fps and case.fps >= 1]
     if 2 * len(rates) <= len(cases):
         return 0.0
     median_fps = statistics.median_low(rates)
     stride = GaitConfig.stride if keeps_whole_frame else max(1, round(median_fps / _WALK_FPS))
     return round(median_fps / stride, 3)
-
-
-def _classify_motion(case: Case) -> Literal["crosses", "stays", "other"]:
-    """Classify a video's motion: an upright figure crosses the scene, the motion stays in place, or anything else."""
-    fps = case.fps or DEFAULT_FPS
-    read = partial(read_images, case.streams["video"])
-    stride = max(1, round(fps / _INSPECTION_FPS))
-    first = max(0, round(case.frames - _MAX_DURATION_S * fps) // 2)
-    frames = range(first, case.frames - first, stride)
-    max_missing = round(MAX_GAP_S * fps / stride)
-    try:
-        background = BackgroundModel(read, case.frames)
-        detections = [background.detect_people(background.read_downscaled([frame])[0]) for frame in frames]
-        tracks = link_detections(detections, max_missing)
-        track = choose_patient_track(tracks, who="walker", num_frames=len(frames), width=read([0]).shape[2])
-    except DataError:  # the camera moves, nothing is tracked, or the file is damaged
-        return "other"
-    _, boxes = interpolate_track(track, max_missing)
-    if _measure_revisits(detections, boxes, round(_SWING_S * fps / stride)) > _MIN_REVISITED_FRACTION:
-        return "stays"
-    width, height = np.median(boxes[:, 2:] - boxes[:, :2], axis=0)
-    crosses = height >= MIN_ASPECT_RATIO * width and is_walk(track, stride / fps)
-    return "crosses" if crosses else "other"
-
-
-def _measure_revisits(detections: Sequence[Boxes], track: Boxes, swing_frames: int) -> float:
-    """Return the fraction of a track's path on which something moves during a typical swing of a leg.
-
-    A body that stays in place becomes part of the background, and each leg then looks like an upright figure. But
-    legs keep coming back, whereas a walker who crosses leaves the path empty.
-    """
-    path = np.arange(track[:, 0].min(), track[:, 2].max())
-    centre_y = np.median(compute_centres(track)[:, 1])
-    is_covered = np.zeros((len(detections), len(path)), bool)
-    for frame, boxes in enumerate(detections):
-        for left, top, right, bottom in boxes:
-            if top <= centre_y <= bottom:
-                is_covered[frame] |= (left <= path) & (path < right)
-    window = max(1, min(swing_frames, len(detections) // 2))
-    is_swept = np.lib.stride_tricks.sliding_window_view(is_covered, window, axis=0).any(-1)
-    return float(is_swept.sum(1).mean() / max(1, int(is_covered.any(0).sum())))

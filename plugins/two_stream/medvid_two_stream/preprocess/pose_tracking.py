@@ -25,21 +25,26 @@ Detector = Callable[[Array, int | None], Sequence[tuple[Any, Array]]]
 MAX_OCCLUSION_S = 1.0
 """A person may be hidden for so many seconds, and still be recognised."""
 
+# Following a person
 _MAX_PEOPLE = 5
 _WINDOW_SIDE = 1.8  # the side of a person's window, in heights of the person
 _WINDOW_UPDATE_RATE = 0.3  # the fraction of the way to its target that a window moves per frame; more causes jitter
+_NUM_RECENT_POSES = 10  # the number of poses from which the next one is predicted
+_GRACE_S = 0.1  # a lost person is searched for this long, plus the duration of the track so far
+_MIN_TRACK_S = 0.4  # shorter tracks are discarded
+
+# Searching for new people
 _SEARCH_PERIOD_S = 1.0  # between two searches of the whole frame; it doubles for each smaller size of window
 _IDLE_SEARCH_SPEEDUP = 4  # while nobody is tracked, searches are this many times as frequent
 _MIN_WINDOW_SIDE = 80  # pixels of the recording
+_MIN_PERSON_HEIGHT = 0.15  # as a fraction of a window's side: smaller people are left to the smaller windows
+
+# Matching a pose to a track
 _POSITION_TOLERANCE = 0.2  # in heights: how far a person may be from the predicted position
 _TOLERANCE_GROWTH_PER_S = 0.6  # in heights per second since the last pose
 _MAX_HEIGHT_RATIO = 1.4  # the largest factor between a person's height and the recent ones
 _MAX_COLOUR_DISTANCE = 30.0  # in CIELAB
 _DUPLICATE_POSE_DISTANCE = 0.12  # in heights: poses that lie this close are those of one person
-_MIN_PERSON_HEIGHT = 0.15  # as a fraction of a window's side: smaller people are left to the smaller windows
-_NUM_RECENT_POSES = 10
-_GRACE_S = 0.1  # a lost person is searched for this long, plus the duration of the track so far
-_MIN_TRACK_S = 0.4
 
 
 class _SearchWindow(NamedTuple):
@@ -51,7 +56,9 @@ class _SearchWindow(NamedTuple):
 
     def is_due(self, previous_clock_s: float, clock_s: float) -> bool:
         """Return whether a new period has begun between two readings of the search clock."""
-        return (clock_s / self.period_s + self.phase) // 1 > (previous_clock_s / self.period_s + self.phase) // 1
+        previous_period = (previous_clock_s / self.period_s + self.phase) // 1
+        period = (clock_s / self.period_s + self.phase) // 1
+        return period > previous_period
 
 
 @dataclass(eq=False)
@@ -80,10 +87,19 @@ class PoseTrack:
         """Predict the person's centre (at constant velocity), height and colours from the recent poses."""
         times_s = list(itertools.islice(reversed(self.poses), _NUM_RECENT_POSES))
         recent = [self.poses[recent_s] for recent_s in times_s]
-        velocity = (recent[0].centre - recent[-1].centre) / (times_s[0] - times_s[-1] or math.inf)
+        elapsed_s = times_s[0] - times_s[-1]
+        velocity = (recent[0].centre - recent[-1].centre) / (elapsed_s or math.inf)  # 0 if there is only one pose
         height = float(np.median([pose.height for pose in recent]))
         colours = np.median([pose.colours for pose in recent], axis=0)
         return recent[0].centre + velocity * (time_s - times_s[0]), height, colours
+
+    def predict_window(self, time_s: float) -> Boxes:
+        """Return the next window: part of the way to the predicted position or, without a current window, right there."""
+        centre, height, _ = self.predict(time_s)
+        target: Boxes = np.tile(centre, 2) + _WINDOW_SIDE / 2 * height * np.array([-1, -1, 1, 1])
+        if self.window is None:
+            return target
+        return self.window + _WINDOW_UPDATE_RATE * (target - self.window)
 
     def matches(self, pose: BodyPose, time_s: float) -> bool:
         """Return whether a pose matches this person's predicted position, height and colours."""
@@ -158,19 +174,24 @@ def _list_window_starts(length: int, side: float) -> list[float]:
 
 
 class _PoseTracker:
-    """The state of tracking: all tracks, and the active ones by the index of their MediaPipe tracker."""
+    """The state of tracking. MediaPipe follows one person in each of `_MAX_PEOPLE` numbered slots.
+
+    Attributes:
+        tracks: all tracks so far.
+        active_tracks: those that are being followed, by their slot. An active track is "lost" while it finds no pose.
+    """
 
     def __init__(self, detect: Detector) -> None:
         self.tracks: list[PoseTrack] = []
         self.active_tracks: dict[int, PoseTrack] = {}
         self._detect = detect
-        self._idle_trackers: set[int] = set()  # the trackers that have found nobody in their last frame
+        self._idle_slots: set[int] = set()  # the slots that have found nobody in their last frame
 
     def start(self, track: PoseTrack) -> None:
-        """Activate a track, if a MediaPipe tracker is free for it."""
-        free_trackers = set(range(_MAX_PEOPLE)) - self.active_tracks.keys()
-        if free_trackers:
-            self.active_tracks[min(free_trackers)] = track
+        """Activate a track, if a slot is free for it."""
+        free_slots = set(range(_MAX_PEOPLE)) - self.active_tracks.keys()
+        if free_slots:
+            self.active_tracks[min(free_slots)] = track
             track.window = None
 
     def reverse_time(self) -> None:
@@ -208,41 +229,44 @@ class _PoseTracker:
 
     def advance(self, image: Array, time_s: float) -> None:
         """Find each active track's pose in the next frame. A track that meets an inactive one is merged into it."""
-        for tracker_index, track in list(self.active_tracks.items()):
-            pose = self._track(tracker_index, image, time_s)
+        for slot, track in list(self.active_tracks.items()):
+            pose = self._follow(slot, image, time_s)
             owner = self._find_owner(pose, time_s) if pose else None
             if pose and not owner:
                 track.poses[time_s] = pose
                 continue
             track.window = None
+            meets_inactive_track = owner not in self.active_tracks.values()
             max_lost_s = min(MAX_OCCLUSION_S, _GRACE_S + max(track.poses) - min(track.poses))
-            if owner and owner not in self.active_tracks.values():
-                new_poses = {pose_s: track.poses[pose_s] for pose_s in track.poses if pose_s not in owner.poses}
-                owner.poses = new_poses | owner.poses
-                self.tracks.remove(self.active_tracks.pop(tracker_index))
+            if owner and meets_inactive_track:
+                self._merge(slot, into=owner)
             elif abs(time_s - track.latest_s) > max_lost_s:
-                del self.active_tracks[tracker_index]
+                del self.active_tracks[slot]
 
-    def _track(self, tracker_index: int, image: Array, time_s: float) -> BodyPose | None:
+    def _merge(self, slot: int, into: PoseTrack) -> None:
+        """Dissolve an active track, and give its poses to another track of the same person."""
+        track = self.active_tracks.pop(slot)
+        new_poses = {time_s: pose for time_s, pose in track.poses.items() if time_s not in into.poses}
+        into.poses = new_poses | into.poses
+        self.tracks.remove(track)
+
+    def _follow(self, slot: int, image: Array, time_s: float) -> BodyPose | None:
         """Move a track's window towards the predicted position, and return the matching pose in it, if any."""
-        track = self.active_tracks[tracker_index]
-        centre, height, _ = track.predict(time_s)
-        window = np.tile(centre, 2) + _WINDOW_SIDE / 2 * height * np.array([-1, -1, 1, 1])
+        track = self.active_tracks[slot]
         is_lost = track.window is None
-        if track.window is not None:
-            window = track.window + _WINDOW_UPDATE_RATE * (window - track.window)
+        window = track.predict_window(time_s)
         track.window = window
         view = cut_view(image, window)
         if is_lost:
-            view[:, : VIEW_SIDE // 4] = view[:, -VIEW_SIDE // 4 :] = cv2.mean(view)[:3]  # this hides any neighbour
-            if tracker_index not in self._idle_trackers:
-                self._detect(np.zeros_like(view), tracker_index)  # a black frame resets MediaPipe's tracker
-        detections = self._detect(view, tracker_index)
+            _hide_neighbours(view)
+            if slot not in self._idle_slots:
+                self._detect(np.zeros_like(view), slot)  # a black frame makes MediaPipe forget its last person
+        detections = self._detect(view, slot)
         poses = read_poses(detections, view, window)
         if detections:
-            self._idle_trackers.discard(tracker_index)
+            self._idle_slots.discard(slot)
         else:
-            self._idle_trackers.add(tracker_index)
+            self._idle_slots.add(slot)
         return next((pose for pose in poses if track.matches(pose, time_s)), None)
 
     def _find_owner(self, pose: BodyPose, time_s: float) -> PoseTrack | None:
@@ -255,6 +279,13 @@ class _PoseTracker:
             if joint_distance < _DUPLICATE_POSE_DISTANCE * known_pose.height:
                 return track
         return None
+
+
+def _hide_neighbours(view: Array) -> None:
+    """Paint the left and the right quarter of a view in its mean colour, in place."""
+    mean_colour = cv2.mean(view)[:3]
+    view[:, : VIEW_SIDE // 4] = mean_colour
+    view[:, -VIEW_SIDE // 4 :] = mean_colour
 
 
 def _locate(box: Boxes, window: Boxes) -> tuple[slice, slice]:

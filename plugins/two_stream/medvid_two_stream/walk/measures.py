@@ -116,7 +116,8 @@ def measure_walk(walk: GaitAnalysis, frames: Sequence[int], is_timed: bool = Tru
     values += [*_measure_trunk(walk), *_measure_knees(walk), Value("stops", len(walk.stops_s))]
     frame_times = FrameTimes(walk.times_s, frames, is_timed)
     findings = _describe_interruptions(walk, frame_times)
-    if not all(bout.has_known_sides or bout.is_merged.any() for bout in walk.bouts):
+    has_confused_legs = any(not bout.has_known_sides and not bout.is_merged.any() for bout in walk.bouts)
+    if has_confused_legs:
         findings.append("Where the legs cannot be told apart, no step counts for a side.")
     return Measurements(values, list(_list_steps(walk, frame_times)), findings)
 
@@ -158,7 +159,10 @@ def _withhold(name: str, reason: str) -> Value:
 
 
 def _add_spread(mean: Value, samples: Sequence[float], noun: str) -> list[Value]:
-    """Return a mean with the standard deviation and the number of its samples, which also get columns."""
+    """Return a mean, followed by the count and the standard deviation of its samples as values of their own.
+
+    The mean's remark repeats both, as in ``(forward, SD 1.2, 6 steps)``. ``noun`` is what one sample is called.
+    """
     annotations = [mean.remark, counted(len(samples), noun)]
     extra_values = [Value(f"{mean.name}_count", len(samples))]
     if len(samples) > 1:
@@ -174,23 +178,36 @@ def _measure_times(walk: GaitAnalysis) -> Iterator[Value]:
     bouts = [bout for bout in walk.bouts if bout.has_known_sides]
     times_s = {side: _list_step_times(bouts, side_index) for side_index, side in enumerate(SIDES)}
     missing_reason = "not both sides show a whole step" if bouts else _NO_SIDES
-    for side, side_times_s in times_s.items():
-        name = f"step_time_{side}"
-        if side_times_s:
-            yield from _add_spread(_make_value(name, np.mean(side_times_s)), side_times_s, "step")
-        else:
-            yield _withhold(name, missing_reason)
-    if all(times_s.values()):
-        means = [np.mean(side_times_s) for side_times_s in times_s.values()]
-        yield _make_value("step_time_asymmetry", 100 * np.ptp(means) / np.mean(means))
-    else:
-        yield _withhold("step_time_asymmetry", missing_reason)
-    for side, side_times_s in times_s.items():
-        if len(side_times_s) >= _MIN_STEPS_FOR_VARIATION:
-            yield _make_value(f"step_time_variation_{side}", 100 * np.std(side_times_s, ddof=1) / np.mean(side_times_s))
-        else:
-            too_few = f"it needs {_MIN_STEPS_FOR_VARIATION} steps of a side"
-            yield _withhold(f"step_time_variation_{side}", too_few if bouts else _NO_SIDES)
+    too_few_reason = f"it needs {_MIN_STEPS_FOR_VARIATION} steps of a side" if bouts else _NO_SIDES
+    for side in SIDES:
+        yield from _measure_step_time(side, times_s[side], missing_reason)
+    yield _measure_asymmetry(list(times_s.values()), missing_reason)
+    for side in SIDES:
+        yield _measure_variation(side, times_s[side], too_few_reason)
+
+
+def _measure_step_time(side: str, times_s: list[float], missing_reason: str) -> list[Value]:
+    """Return the mean step time of one side, with its spread."""
+    name = f"step_time_{side}"
+    if not times_s:
+        return [_withhold(name, missing_reason)]
+    return _add_spread(_make_value(name, np.mean(times_s)), times_s, "step")
+
+
+def _measure_asymmetry(times_by_side_s: list[list[float]], missing_reason: str) -> Value:
+    """Return the difference between the two sides' mean step times, in percent of their mean."""
+    if not all(times_by_side_s):
+        return _withhold("step_time_asymmetry", missing_reason)
+    means_s = [np.mean(times_s) for times_s in times_by_side_s]
+    return _make_value("step_time_asymmetry", 100 * np.ptp(means_s) / np.mean(means_s))
+
+
+def _measure_variation(side: str, times_s: list[float], too_few_reason: str) -> Value:
+    """Return the coefficient of variation of one side's step times, in percent."""
+    name = f"step_time_variation_{side}"
+    if len(times_s) < _MIN_STEPS_FOR_VARIATION:
+        return _withhold(name, too_few_reason)
+    return _make_value(name, 100 * np.std(times_s, ddof=1) / np.mean(times_s))
 
 
 def _list_step_times(bouts: Sequence[Bout], side_index: int) -> list[float]:

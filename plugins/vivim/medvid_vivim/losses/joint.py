@@ -96,7 +96,8 @@ class EdgeLoss:
         terms["edge"] = EDGE_WEIGHT * cross_entropy
         if self.regressor is not None:
             frame_losses = self.compute_affine_term(self.regressor, logits, edges, is_known, batch, frames)
-            terms["affine"] = AFFINE_WEIGHT * (frame_losses * is_known.flatten(1).any(1)).sum()
+            has_known_pixels = is_known.flatten(1).any(1)
+            terms["affine"] = AFFINE_WEIGHT * (frame_losses * has_known_pixels).sum()
         return terms
 
     def find_edges(self, mask: Tensor) -> tuple[Tensor, Tensor]:
@@ -123,9 +124,12 @@ class EdgeLoss:
 class ReleasedEdgeLoss(EdgeLoss):
     """Structure + 0.3 edges + 0.1 attention + 0.3 affine, as the released code computes them, for one class.
 
-    Attention: the structure loss against a mask that keeps its labels where the edge branch's logit is above 0.8 and is
-    **foreground everywhere else**; it has no gradient into the edge branch. Affine: `Regressor.compute_distance` of the
-    log-softmax of the edge logits, which over a single channel is 0 everywhere: a constant **without gradient**.
+    Two terms reproduce oddities of the released code:
+
+    - The attention term is the structure loss against an altered mask. That mask keeps its labels where the edge
+      branch's logit is above 0.8, and is **foreground everywhere else**. No gradient reaches the edge branch.
+    - The affine term is a constant **without gradient**. It takes the log-softmax of the edge logits, and over a single
+      channel that is 0 everywhere.
     """
 
     form = "released"
@@ -162,8 +166,10 @@ class ReleasedEdgeLoss(EdgeLoss):
         mask = frames.take_masks(batch["mask"])
         logits = frames.take(outputs[self.structure.output_name]).float()
         edge_logits = frames.take(outputs[EDGE_OUTPUT]).float()
-        target = torch.where(edge_logits.detach() > ATTENTION_LOGIT_THRESHOLD, self.structure.make_targets(mask), 1.0)
-        attention = self.structure.compute_terms(logits, target, (mask != UNLABELLED)[:, None].float())
+        is_predicted_edge = edge_logits.detach() > ATTENTION_LOGIT_THRESHOLD
+        target = torch.where(is_predicted_edge, self.structure.make_targets(mask), 1.0)
+        is_labelled = (mask != UNLABELLED)[:, None].float()
+        attention = self.structure.compute_terms(logits, target, is_labelled)
         weighted = {f"attention/{name}": ATTENTION_WEIGHT * total for name, total in attention.items()}
         return super().__call__(outputs, batch) | weighted
 
@@ -224,9 +230,10 @@ class PaperEdgeLoss(EdgeLoss):
         """Return the distance to the frame's own outlines, minus a small fraction of that to the first frame's."""
         predicted = logits.log_softmax(1)
         own_frame_distance = _compute_edge_distance(regressor, predicted, edges, is_known)
-        is_annotated = batch["frame_real"] & batch["mask_labelled"]
-        first_index = is_annotated.int().argmax(1)[frames.clips]
-        is_later = frames.indices % frames.clip_length != first_index
+        is_annotated = batch["frame_real"] & batch["mask_labelled"]  # [B,T]; padding frames are not real
+        first_index = is_annotated.int().argmax(1)[frames.clips]  # [M]: the first annotated frame of each frame's clip
+        index_in_clip = frames.indices % frames.clip_length
+        is_later = index_in_clip != first_index
         first_edges, is_known_in_first = self.find_edges(batch["mask"][frames.clips, first_index])
         first_frame_distance = _compute_edge_distance(regressor, predicted, first_edges, is_known_in_first & is_known)
         return own_frame_distance - FIRST_FRAME_WEIGHT * first_frame_distance * is_later

@@ -81,7 +81,10 @@ def open_cine(path: Path, black_out: bool) -> Case | None:
     With ``black_out``, burned-in text is hidden. DataError: it cannot be read.
     """
     is_complete = path.is_file() or (path.is_dir() and holds_dicom_cines(path))
-    if not is_complete or (media := locate(path.parent, path.name)).reader == "video":
+    if not is_complete:
+        return None
+    media = locate(path.parent, path.name)
+    if media.reader == "video":
         return None
     return media.read_header().case(
         case_id="stream", streams={"video": replace(media.source(), as_recorded=not black_out)}
@@ -216,10 +219,11 @@ def _list_new_images(folder: Path, last_name: str, num_read: int) -> _NewImages:
     """
     names = _list_frame_names(folder, last_name)
     numbered_paths = [folder / name for name in names if any(map(str.isdigit, name))]
-    if not last_name:
+    is_first_listing = not last_name
+    if is_first_listing:
         _require_one_recording(numbered_paths)
         check_frame_order(list(map(str, numbered_paths)))
-    elif names[-1] != last_name:
+    elif names[-1] != last_name:  # new files have arrived
         with suppress(UnclearTimesError):  # timestamps in the names are ambiguous just after a new minute begins
             _require_one_recording(numbered_paths)
     num_earlier = names.index(last_name) + 1 if last_name else 0
