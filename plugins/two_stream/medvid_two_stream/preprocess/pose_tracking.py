@@ -94,7 +94,7 @@ class PoseTrack:
         return recent[0].centre + velocity * (time_s - times_s[0]), height, colours
 
     def predict_window(self, time_s: float) -> Boxes:
-        """Return the next window: part of the way to the predicted position or, without a current window, right there."""
+        """Return the next window: part of the way to the predicted position or, if there is none yet, right there."""
         centre, height, _ = self.predict(time_s)
         target: Boxes = np.tile(centre, 2) + _WINDOW_SIDE / 2 * height * np.array([-1, -1, 1, 1])
         if self.window is None:
@@ -208,7 +208,7 @@ class _PoseTracker:
         side = window[2] - window[0]
         for track in self.active_tracks.values():
             if time_s in track.poses:
-                view[_locate(track.poses[time_s].box, window)] = cv2.mean(view)[:3]
+                view[_locate_in_view(track.poses[time_s].box, window)] = cv2.mean(view)[:3]
         bodies = [detection for detection in self._detect(view, None) if shows_body(*detection)]
         for pose in read_poses(bodies, view, window):
             is_plausible = pose.is_upright or side >= max(image.shape[:2])  # close up, furniture can look like a body
@@ -288,7 +288,7 @@ def _hide_neighbours(view: Array) -> None:
     view[:, -VIEW_SIDE // 4 :] = mean_colour
 
 
-def _locate(box: Boxes, window: Boxes) -> tuple[slice, slice]:
+def _locate_in_view(box: Boxes, window: Boxes) -> tuple[slice, slice]:
     """Return the rows and the columns of a box in the view of a window."""
     scale = VIEW_SIDE / (window[2] - window[0])
     left, top, right, bottom = ((box - np.tile(window[:2], 2)) * scale).clip(0).astype(int)

@@ -206,7 +206,7 @@ def _score_track(track: BoxTrack, num_frames: int, width: int) -> float:
 
 
 def _measure_approach(track: BoxTrack) -> float:
-    """Return how much a person comes nearer or moves away: the absolute log ratio of the final to the initial height."""
+    """Return how much a person comes nearer or moves away: the absolute log ratio of final to initial height."""
     first, _, last = (np.median(third) for third in np.array_split(track.heights, 3))
     log_ratio = abs(float(np.log(max(last, 1) / max(first, 1))))
     return 1.5 * log_ratio  # the middles of the first and the last third span only two thirds of the track

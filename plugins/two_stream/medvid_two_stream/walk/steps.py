@@ -11,6 +11,7 @@ The "lead" is the signed distance by which the left ankle is ahead of the right 
 step, even if the legs are confused. Distances "in heights" are fractions of the person's body height.
 
 The method cannot see a step of less than 0.25 s, or one in which the ankles part by less than 6 % of the height.
+A bout ends at a stop, a turn or a missed heel strike. A pause at the moment of a strike may be given to either step.
 """
 
 from collections.abc import Iterator

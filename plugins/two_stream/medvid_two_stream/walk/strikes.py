@@ -28,7 +28,7 @@ def locate_strikes(peaks: Array, heel_reach: Array, ankle_distance: Array) -> Ar
     return np.array(strikes, int)
 
 
-def _find_troughs(peaks: Array, ankle_distance: Array) -> list[int]:
+def _find_troughs(peaks: Array, ankle_distance: Array) -> list[np.intp]:
     """Return the minimum before, between and after the peaks. The outer two are sought within one step."""
     one_step_before = max(0, 2 * peaks[0] - peaks[1])
     one_step_after = min(len(ankle_distance), 2 * peaks[-1] - peaks[-2])

@@ -5,7 +5,7 @@ source, either the source waits (``queue``) or the oldest waiting frame is dropp
 
 ```
 source → Streamer.admit → queue → Streamer.analyse → a row of stream.csv, and any mask
-        (`FrameReader`)          (the calling thread, in `stream`)
+        (`FrameProducer`)          (the calling thread, in `stream`)
 ```
 
 `predict_stream` implements ``medvid-run stream``: it loads the model, opens the source and calls `stream`. A frame is
@@ -35,7 +35,7 @@ from medvid_core.io.json import write_json
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import find_mask_output
-from medvid_standard.tools.stream.frame_reader import FrameReader
+from medvid_standard.tools.stream.frame_producer import FrameProducer
 from medvid_standard.tools.stream.latency import StreamResult
 from medvid_standard.tools.stream.live import iterate_live_frames, open_cine, play_cine
 from medvid_standard.tools.stream.masks import MASK_FOLDER, OVERLAY_FILE
@@ -177,13 +177,13 @@ def stream(
     require_unused_paths(path, writes_masks=mask_output is not None)
     result = result or StreamResult()
     arrivals = (replace(frame, arrived_s=time.perf_counter()) for frame in frames)
-    reader = FrameReader(streamer.admit(arrivals), queue_size, drop)
-    reader.start()
+    producer = FrameProducer(streamer.admit(arrivals), queue_size, drop)
+    producer.start()
     started_s = time.perf_counter()
     with ExitStack() as files:
         write = None  # the files are opened at the first prediction, whose row gives the columns
         try:
-            for admitted in itertools.islice(reader, max_frames):
+            for admitted in itertools.islice(producer, max_frames):
                 frame, row, timing = _predict_timed(streamer, admitted)
                 write = write or open_output_files(files, path, list(row), mask_output)
                 write(frame, row)
@@ -194,13 +194,13 @@ def stream(
         except KeyboardInterrupt:
             pass
         finally:
-            reader.waiting.shutdown(immediate=True)
+            producer.waiting.shutdown(immediate=True)
             result.seconds = time.perf_counter() - started_s
-            result.dropped = reader.dropped
+            result.dropped = producer.dropped
             result.skipped = streamer.pacer.skipped
-            result.frames = reader.num_received + result.skipped
-    if reader.error is not None:
-        raise reader.error
+            result.frames = producer.num_received + result.skipped
+    if producer.error is not None:
+        raise producer.error
     return result
 
 

@@ -9,7 +9,7 @@ from medvid.prediction.stages.base import LiveFrame
 from medvid_standard.tools.stream.streamer import Streamer as Streamer
 
 
-class FrameReader(threading.Thread):
+class FrameProducer(threading.Thread):
     """A producer thread that reads frames into a bounded queue. Iterating yields them until the source ends.
 
     If the queue is full, the source waits; with ``drop``, the oldest waiting frame is discarded instead.
