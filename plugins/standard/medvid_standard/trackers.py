@@ -55,6 +55,7 @@ def select_hyperparameters(config: RunConfig) -> dict[str, Setting]:
 
 
 def _may_be_sent(key: str, value: Any) -> bool:
+    """Whether a setting cannot reveal a patient or a path: ``optimizer.lr=0.001`` may be sent, a folder may not."""
     if isinstance(value, bool | int | float):
         return True
     if key.startswith(_DATA_SETTING_PREFIXES) or key == "cache":
@@ -92,7 +93,10 @@ class Tracker:
         self._result: tuple[int, Mapping[str, float]] | None = None
 
     def list_settings(self, run: Run) -> dict[str, Setting]:
-        """Return the hyperparameters, and the run's experiment and row. A pooled result has no seed and no fold."""
+        """Return the hyperparameters, the name of the run's experiment, and its row in the experiment's table.
+
+        A result that is pooled over several runs has no seed and no fold.
+        """
         experiment = run.record.get("experiment", {})
         names = {"experiment": experiment.get("name"), "row": experiment.get("row")}
         excluded_keys = ("seed", "split.fold") if run.record.get("pooled") else ()

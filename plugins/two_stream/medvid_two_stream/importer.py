@@ -237,7 +237,16 @@ def _load_trunks(
     hint: str,
     file_layout: CheckpointLayout | None = None,
 ) -> ImportReport:
-    """Load one state dict into several trunks. ``file_layout`` is its layout, if that is not the trunks' own."""
+    """Load one pretrained state dict into several trunks. The rest of the model keeps its initial weights.
+
+    Args:
+        state: the file's tensors.
+        model: receives them.
+        targets: the trunks of the model to load.
+        source: the name of the file's format, for the report.
+        hint: the advice to give if the keys do not match.
+        file_layout: how the file names its stem and classifier; None: as the trunks' own checkpoints do.
+    """
     file_layout = file_layout or targets[0].layout
     keeps_stem = targets[0].keeps_stem
     model_state = model.state_dict()

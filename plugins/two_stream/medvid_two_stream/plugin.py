@@ -1,4 +1,9 @@
-"""The plugin's entry point: it registers the gait models, their loss and their preprocessor. Imports no torch."""
+"""The plugin's entry point: it registers the gait models, their loss and their preprocessor. Imports no torch.
+
+The models are ``two-stream`` and its three baselines: ``cnn-lstm``, ``attention-branch`` and ``cross-attention``.
+A *preset* is a fixed set of settings, such as ``tiny``. With ``preset=auto``, the planner instead chooses one of the
+model's *candidates* to suit the data and the machine. Strings such as ``module:name`` are imported only when needed.
+"""
 
 from dataclasses import replace
 

@@ -1,4 +1,15 @@
-"""Vivim's settings. Nothing here imports torch."""
+"""Vivim's settings. Nothing here imports torch.
+
+`VivimConfig` describes one of two networks, depending on ``model.encoder``:
+
+| ``model.encoder`` | network | examples of settings that only it has |
+| --- | --- | --- |
+| empty | the published Vivim, on SegFormer | ``variant``, ``depths``, ``widths``, ``details`` |
+| a timm name | medvid's variant, with a U-Net decoder | ``coarsest``, ``standardise``, ``full_resolution`` |
+
+A *level* is one of the encoder's four resolutions. "The original" is Vivim's released code, and "the ovarian extension"
+is a version of that code for several classes.
+"""
 
 import warnings
 from collections.abc import Mapping

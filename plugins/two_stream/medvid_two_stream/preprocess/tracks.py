@@ -115,7 +115,10 @@ def link_detections(detections: Sequence[Boxes], max_missing: int) -> list[BoxTr
 def _has_ended(track: BoxTrack, boxes: Boxes, frame: int, max_missing: int) -> bool:
     """Return whether a track has been lost for too long, or turns out to have followed two people."""
     is_lost = frame - track.last_frame > max_missing + 1
-    return is_lost or contains_two_people(track.predict_box(frame), track.estimate_size()[1], boxes)
+    if is_lost:
+        return True
+    _, track_height = track.estimate_size()
+    return contains_two_people(track.predict_box(frame), track_height, boxes)
 
 
 def _extend_tracks(tracks: Sequence[BoxTrack], boxes: Boxes, frame: int) -> list[int]:

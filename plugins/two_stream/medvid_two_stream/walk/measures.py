@@ -264,18 +264,23 @@ def _measure_trunk_lean(walk: GaitAnalysis, bouts: Sequence[Bout]) -> list[Value
 
 def _measure_knees(walk: GaitAnalysis) -> Iterator[Value]:
     """Yield each knee's range of motion, from lateral views."""
-    lateral = [bout for bout in walk.bouts if bout.is_lateral]
+    lateral_bouts = [bout for bout in walk.bouts if bout.is_lateral]
     for side_index, side in enumerate(SIDES):
         visible_bouts = _list_visible_knee_bouts(walk, side_index)
-        if visible_bouts:
-            reason = f"the {side} knee is not seen for a whole stride"
-        elif any(bout.has_known_sides for bout in lateral):
-            reason = f"the {side} knee is too often hidden"
-        else:
-            reason = _NO_SIDES if lateral else _NO_SIDE_VIEW
-        yield from _measure_range_value(
-            f"knee_range_{side}", walk, measure_bend(walk)[:, side_index], visible_bouts, reason
-        )
+        missing_reason = _explain_missing_knee(side, lateral_bouts, visible_bouts)
+        bend_deg = measure_bend(walk)[:, side_index]
+        yield from _measure_range_value(f"knee_range_{side}", walk, bend_deg, visible_bouts, missing_reason)
+
+
+def _explain_missing_knee(side: str, lateral_bouts: Sequence[Bout], visible_bouts: Sequence[Bout]) -> str:
+    """Return the reason to give if a knee's range cannot be measured: the first requirement that is not met."""
+    if not lateral_bouts:
+        return _NO_SIDE_VIEW
+    if not any(bout.has_known_sides for bout in lateral_bouts):
+        return _NO_SIDES
+    if not visible_bouts:
+        return f"the {side} knee is too often hidden"
+    return f"the {side} knee is not seen for a whole stride"
 
 
 def _measure_range_value(

@@ -287,7 +287,10 @@ def _find_strikes(signals: _GaitSignals, peaks: Array, lead: Array, heading_deg:
 
 
 def _split_into_bouts(signals: _GaitSignals, strikes: Array, lead: Array) -> list[Array]:
-    """Split heel strikes at every rest and at every missed strike. A step that is merely long splits nothing."""
+    """Split heel strikes at every rest and at every missed strike. A step that is merely long splits nothing.
+
+    Rare merged steps count as missed strikes. Frequent ones are the person's gait, and split nothing.
+    """
     rest_middles = [(rest.start + rest.stop) // 2 for rest in signals.rests]
     split_indices = np.searchsorted(strikes, rest_middles).tolist()
     is_merged = _find_merged_steps(signals, strikes, lead)

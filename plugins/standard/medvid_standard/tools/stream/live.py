@@ -1,6 +1,13 @@
 """Frames as they arrive: from a file, a folder that is being written, or a capture device.
 
-The number of frames is not known in advance, and no frame is kept.
+The number of frames is not known in advance, and no frame is kept. `iterate_live_frames` chooses the reader:
+
+| source | read by |
+| --- | --- |
+| a capture device, a pipe or a network address | `_decode_live_source` |
+| a cine: a complete DICOM, NIfTI or NRRD recording | `play_cine` |
+| a folder of images, which may still be growing | `_watch_folder` |
+| a video file | ``video.iterate`` |
 """
 
 import os
@@ -143,10 +150,11 @@ def _watch_folder(folder: Path, idle_s: float) -> Iterator[LiveFrame]:
             continue
         num_read_before = watcher.num_read
         yield from watcher.read(new_images)
-        if watcher.num_read == num_read_before:
-            if watcher.has_timed_out(poll_time):
-                break
-            time.sleep(POLL_INTERVAL_S)
+        if watcher.num_read > num_read_before:
+            continue
+        if watcher.has_timed_out(poll_time):
+            break
+        time.sleep(POLL_INTERVAL_S)
     if not watcher.num_read:
         raise DataError(f"{folder} holds no image ({', '.join(SUFFIXES)}), and none came for {idle_s:g} seconds.")
 
@@ -228,7 +236,8 @@ def _list_new_images(folder: Path, last_name: str, num_read: int) -> _NewImages:
             _require_one_recording(numbered_paths)
     num_earlier = names.index(last_name) + 1 if last_name else 0
     new_names = names[num_earlier:]
-    if num_earlier > num_read:
+    has_late_arrival = num_earlier > num_read  # more files precede the last frame than were read
+    if has_late_arrival:
         raise DataError(
             f"A file was added to {folder} after {last_name} was taken, but comes before it by name. A stream only "
             "goes forward: number the files in the order in which they are written."

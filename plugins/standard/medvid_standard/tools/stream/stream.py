@@ -5,7 +5,7 @@ source, either the source waits (``queue``) or the oldest waiting frame is dropp
 
 ```
 source → Streamer.admit → queue → Streamer.analyse → a row of stream.csv, and any mask
-        (`FrameProducer`)          (the calling thread, in `stream`)
+        (`FrameProducer`)         (the calling thread, in `stream`)
 ```
 
 `predict_stream` implements ``medvid-run stream``: it loads the model, opens the source and calls `stream`. A frame is
