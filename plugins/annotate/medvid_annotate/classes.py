@@ -71,7 +71,7 @@ def mark_new_classes_unknown(project: Project, num_old_classes: int, num_classes
                 continue
             drawing, source_digest = stored
             if drawing.mask is not None:
-                store.write_drawing(frame, drawing.limit_to(range(1, num_old_classes + 1)), source_digest)
+                store.write_drawing(frame, drawing.convert_to_marks(range(1, num_old_classes + 1)), source_digest)
         if store.record_file.exists():
             record = store.record()
             manual_frames = {*record.drawn, *record.unknown_on}

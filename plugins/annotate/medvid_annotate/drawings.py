@@ -150,7 +150,7 @@ class Drawing:
         annotated_labels = {mark.label for mark in self.marks}
         return [label for label in labels if label not in annotated_labels]
 
-    def find_outlined(self, num_classes: int) -> set[int]:
+    def find_outlined_or_absent(self, num_classes: int) -> set[int]:
         """Return the classes that it outlines or marks absent, without boxes or clicks that need the model."""
         labels = set(range(1, num_classes + 1))
         prompted_labels = {mark.label for mark in self.marks if mark.is_prompt}
@@ -195,7 +195,7 @@ class Drawing:
         labels = [label for label in list_labels(self.mask) if label not in (0, UNLABELLED, *labels_with_outline)]
         return (*(Mark(label, mask=self.mask == label) for label in labels), *self.marks)
 
-    def limit_to(self, labels: Iterable[int]) -> Drawing:
+    def convert_to_marks(self, labels: Iterable[int]) -> Drawing:
         """Convert a drawing with a ``mask`` to marks for the given classes, so that any other class is unknown.
 
         With the labels 1 and 2, a label map that shows only class 1 becomes ``Mark(1, mask=…), Mark(2)``.
@@ -215,7 +215,7 @@ class Drawing:
             return self
         if any(mark.is_prompt for mark in self.marks):
             return self
-        top, *covered = self.list_stack(size)
+        top, *covered = self.build_layer_stack(size)
         return Drawing(self.list_instance_marks(), top, covered=tuple(covered))
 
     def list_instance_marks(self) -> tuple[Mark, ...]:
@@ -225,7 +225,7 @@ class Drawing:
 
     # -- Conversion to and from layers, which include the hidden pixels ------------------------------------------------
 
-    def list_stack(self, size: Size) -> list[Array]:
+    def build_layer_stack(self, size: Size) -> list[Array]:
         """Return label maps [H,W] from top to bottom: first the visible class of each pixel, then the hidden ones."""
         outlines = [mark.mask * np.uint8(mark.label) for mark in reversed(self.marks) if mark.mask is not None]
         if self.mask is not None:
@@ -238,7 +238,7 @@ class Drawing:
     def to_layers(self, size: Size, settled: Collection[int]) -> Layers:
         """Return its outlines as `Layers`. The ``settled`` classes count as annotated there even without an outline."""
         with_outline = {mark.label for mark in self.all_marks() if mark.mask is not None}
-        return Layers(frozenset(with_outline.union(settled)), tuple(self.list_stack(size)))
+        return Layers(frozenset(with_outline.union(settled)), tuple(self.build_layer_stack(size)))
 
     def with_layers(self, layers: Layers, labels: Collection[int]) -> Drawing:
         """Return a drawing whose outlines of ``labels`` come from ``layers``. The marks of other classes are kept."""
@@ -260,7 +260,7 @@ class Drawing:
             return marks
         layers = Layers.from_stack((), self.covered)
         hidden_labels = {label for layer in self.covered for label in list_labels(layer)}
-        for label in sorted(hidden_labels & self.find_outlined(_MAX_LABEL)):
+        for label in sorted(hidden_labels & self.find_outlined_or_absent(_MAX_LABEL)):
             masks = [mark.mask for mark in marks if mark.label == label and mark.mask is not None]
             hidden_pixels = layers.find_full_mask(label) & ~np.any(masks, axis=0)
             if hidden_pixels.any():
@@ -279,9 +279,9 @@ class Drawing:
         drawing = Drawing(marks, None if self.mask is None else label_mapping[self.mask], self.ignored)
         if not self.covered:
             return drawing
-        layers = Layers.from_stack((), self.list_stack(self.covered[0].shape)).renumber(label_mapping)
+        layers = Layers.from_stack((), self.build_layer_stack(self.covered[0].shape)).renumber(label_mapping)
         if self.mask is None:
-            return drawing.with_layers(layers, drawing.find_outlined(_MAX_LABEL))
+            return drawing.with_layers(layers, drawing.find_outlined_or_absent(_MAX_LABEL))
         return replace(drawing, mask=layers.label_map, covered=layers.stack[1:])
 
     def without(self, label: int) -> Drawing | None:

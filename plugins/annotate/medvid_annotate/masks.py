@@ -109,8 +109,8 @@ class ClassCoverage:
         if visible_labels == self.labels:
             return Drawing(mask=edited_map, covered=layers.stack[1:])
         # The file did not show the classes that are unknown in the video, so their outlines are taken from the layers.
-        old_drawing = (old_drawing or Drawing()).limit_to(self.labels)
-        hidden_labels = old_drawing.find_outlined(len(self.labels)) - visible_labels
+        old_drawing = (old_drawing or Drawing()).convert_to_marks(self.labels)
+        hidden_labels = old_drawing.find_outlined_or_absent(len(self.labels)) - visible_labels
         hidden_masks = {label: old_layers.find_full_mask(label) for label in hidden_labels}
         layers = Layers.from_masks(hidden_masks, edited_map.shape).merge_over(layers)
         return old_drawing.with_layers(layers, layers.labels)

@@ -19,7 +19,7 @@ def merge_with_source(stored: StoredDrawing | None, source: Drawing, folder: Ann
     # A source label map says nothing about classes that were added in the project, so it must not mark them as absent.
     added_classes = set(folder.added_classes) - folder.source_class_names
     source_labels = [label for label, name in enumerate(folder.classes, 1) if name not in added_classes]
-    source_as_marks = source.limit_to(source_labels)
+    source_as_marks = source.convert_to_marks(source_labels)
     source_alone = source_as_marks if added_classes else source
     if stored is None:
         return source_alone

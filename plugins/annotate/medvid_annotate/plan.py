@@ -103,7 +103,7 @@ def _find_occlusions(drawing: Drawing, marks: Sequence[Mark]) -> frozenset[tuple
         return frozenset()
     # counts[a, b] is the number of pixels in which class a lies above class b.
     counts = np.zeros((UNLABELLED + 1, UNLABELLED + 1), int)
-    for upper, lower in combinations(drawing.list_stack((*masks, *drawing.covered)[0].shape), 2):
+    for upper, lower in combinations(drawing.build_layer_stack((*masks, *drawing.covered)[0].shape), 2):
         np.add.at(counts, (upper[lower > 0], lower[lower > 0]), 1)
     pairs = np.argwhere((counts > 0) & (counts >= counts.T)).tolist()
     return frozenset((upper, lower) for upper, lower in pairs if UNLABELLED not in (upper, lower))

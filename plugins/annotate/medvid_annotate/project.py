@@ -260,13 +260,13 @@ class Project:
         drawing = self.drawing(video, frame)
         if drawing is None:
             return None
-        settled = drawing.find_outlined(len(self.classes))
+        settled = drawing.find_outlined_or_absent(len(self.classes))
         source = None if drawing.is_complete else self.read_source_drawing(video, frame)
         # The outlines of an incomplete source annotation may lack an object. In that case, only the classes that were
         # outlined in this project are settled.
         if source and not source.is_complete:
             stored = self.store(video).read_drawing(frame)
-            settled &= stored.drawing.find_outlined(len(self.classes)) if stored else set()
+            settled &= stored.drawing.find_outlined_or_absent(len(self.classes)) if stored else set()
         return Keyframe.from_drawing(frame, drawing, settled)
 
     def find_coverage(self, video: str, plan: PropagationPlan, record: MaskRecord | None = None) -> ClassCoverage:

@@ -245,7 +245,7 @@ class Editor:
             old_labels = range(1, len(self.project.classes) + 1)
             label = add_class(self.project, name)
             if label not in old_labels:
-                self._convert_history(lambda drawing, _: drawing.limit_to(old_labels))
+                self._convert_history(lambda drawing, _: drawing.convert_to_marks(old_labels))
             return {"label": label}
 
     def rename_class(self, name: str, label: int, revision: int | None = None) -> None:

@@ -102,7 +102,7 @@ class Canvas:
         if edit.tool == "clear":
             if self.project_drawing is None:
                 return None
-            return self.project_drawing.limit_to(range(1, self.num_classes + 1)).without(edit.label)
+            return self.project_drawing.convert_to_marks(range(1, self.num_classes + 1)).without(edit.label)
         if edit.tool in ("inside", "outside", "box"):
             return self._add_prompt(edit)
         return self._paint(edit)
@@ -151,8 +151,8 @@ class Canvas:
             objects = (self.merged_drawing or Drawing()).list_instance_marks()
             untouched = tuple(mark for mark in objects if mark.label not in labels)
             return Drawing(untouched, layers.label_map, covered=layers.stack[1:])
-        drawing = (self.project_drawing or Drawing()).limit_to(range(1, self.num_classes + 1))
-        return drawing.with_layers(layers, labels | drawing.find_outlined(self.num_classes))
+        drawing = (self.project_drawing or Drawing()).convert_to_marks(range(1, self.num_classes + 1))
+        return drawing.with_layers(layers, labels | drawing.find_outlined_or_absent(self.num_classes))
 
     def _add_prompt(self, edit: Edit) -> Drawing:
         """Add a click to the nearest object of the class, or else let it correct the model's mask.

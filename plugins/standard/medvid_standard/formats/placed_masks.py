@@ -1,9 +1,9 @@
 """Mask readers for NIfTI and NRRD volumes, TIFF stacks, DICOM images and DICOM Segmentations.
 
 In these formats, the n-th stored image need not be the mask of frame n: it may be one slice of a 4D volume, flipped or
-cropped. When a data set is listed, `medvid_standard.datasets.masks.matching` works out which stored image belongs to
-which frame, and saves that in `Source.options` as a `MaskStack`, `NrrdMaskVolume` or `SegmentationMasks`. The readers
-here look up that image, align it with its frame, and convert its values to class indices.
+cropped. When a data set is listed, `medvid_standard.datasets.masks.mask_formats` works out which stored image belongs
+to which frame, and saves that in `Source.options` as a `MaskStack`, `NrrdMaskVolume` or `SegmentationMasks`. The
+readers here look up that image, align it with its frame, and convert its values to class indices.
 
 They raise a `DataError` if a file cannot be read, or holds a value that is no class or segment.
 """

@@ -345,7 +345,7 @@ class _Scene:
         activation = self.activation[frames]
         opening = self.opening[frames]
         x, y = self.to_heart(*self.beams, frames)
-        wall_coordinates = case.ventricle.walls(x, y, activation)
+        wall_coordinates = case.ventricle.locate_points(x, y, activation)
         scatter, specular = compute_echogenicity(
             case.ventricle, wall_coordinates, y, activation, opening, self.blood_amplitude
         )

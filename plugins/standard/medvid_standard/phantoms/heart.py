@@ -168,7 +168,7 @@ class LeftVentricle:
         diameter = np.asarray((septal_radius + lateral_radius) * profile, dtype=np.float64)
         return np.asarray(np.pi / 4 * (diameter**2).mean(-1) * self.length(activation)[..., 0] / 1000.0)
 
-    def walls(self, x: Floats, y: Floats, activation: Floats) -> WallCoordinates:
+    def locate_points(self, x: Floats, y: Floats, activation: Floats) -> WallCoordinates:
         """Locate points x, y [T, ...] relative to the wall. ``activation`` is [T, 1, 1], or has the shape of x."""
         right = x > 0
         length = self.length(activation)
@@ -224,7 +224,7 @@ class LeftVentricle:
 
     def mask(self, x: Floats, y: Floats, activation: Floats) -> npt.NDArray[np.uint8]:
         """Exact classes of points: 0 background, 1 cavity, 2 myocardium; both end at the mitral plane."""
-        points = self.walls(x, y, activation)
+        points = self.locate_points(x, y, activation)
         is_above_mitral_plane = y <= points.length_mm
         classes = np.where(points.endocardial_radius <= 1.0, 1, np.where(points.epicardial_radius <= 1.0, 2, 0))
         return np.where(is_above_mitral_plane, classes, 0).astype(np.uint8)

@@ -165,7 +165,7 @@ def sample_segmented_ventricle(
     activation = (1.0 - volume_curve(beat, 75.0)).astype(np.float32)[:, None]
     radii = ventricle.radius(level, right, activation)
     rest_radius, rest_thickness = ventricle.rest(level, right)
-    # The wall keeps its volume, as in `LeftVentricle.walls`.
+    # The wall keeps its volume, as in `LeftVentricle.locate_points`.
     ring = (2 * rest_radius + rest_thickness) * rest_thickness * (ventricle.length_mm / ventricle.length(activation))
     wall_thicknesses = np.sqrt(radii * radii + ring) - radii
     widths[still] *= float(np.exp(np.log(radii / rest_radius).mean()))
