@@ -10,7 +10,7 @@ A "walk" is the analysed movement of one person.
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -19,7 +19,6 @@ from medvid.formatting import counted
 from medvid_core import Remark
 from medvid_core.arrays import Array
 from medvid_standard.prepare import Made, Work
-from medvid_standard.prepare.stages import Display
 from medvid_two_stream.config import JOINTS
 from medvid_two_stream.preprocess.config import GaitConfig
 from medvid_two_stream.preprocess.landmarker import Landmarker
@@ -156,15 +155,15 @@ def assess_walk(config: GaitConfig, work: Work) -> Made:
     if no_walk_reason and not config.needs_walk:
         warnings.insert(0, no_walk_reason)
     patient_frames = np.take(poses["frames"], patient.frame_indices).tolist()
-    return Made(
+    made = Made(
         details={**patient.record, "frames": patient_frames},
         measurements=dict.fromkeys(COLUMNS),
         measured=gait_parameters,
         findings=[*_describe_tracking(patient, others, frame_times), *_describe_timing(work)],
         cautions=warnings,
         refusal=no_walk_reason if config.needs_walk else "",
-        display=_build_display(patient, others, poses["frames"], aspect),
     )
+    return _add_display(made, patient, others, poses["frames"], aspect)
 
 
 def _warn_of_others(patient: _Person, others: Sequence[_Person], frame_times: FrameTimes) -> Iterator[str]:
@@ -196,22 +195,25 @@ def _describe_timing(work: Work) -> Iterator[str]:
         yield f"The file is tagged as slow motion or time lapse. Times count {work.case.fps:.4g} frames a second."
 
 
-def _build_display(patient: _Person, others: Sequence[_Person], frames: list[int], aspect: float) -> Display:
-    """Return what the result page shows: skeleton overlays, activities, heel strikes and angle curves."""
-    return {
-        "frames": frames,
-        "numbers": [],
-        # later colours are less distinct, so the common activities come first
-        "colours": [*SIDES, _OTHERS_LABEL, Activity.WALKING, Activity.UNSEEN, Activity.STANDING, *Activity],
-        "lines": _list_overlay_lines(patient, others, aspect),
-        "classes": list(Activity),
-        "activities": patient.walk.activities,
-        "events": list(_list_strikes(patient.walk, frames)),
-        "curves": {
-            axis: {name: curve.round(1).tolist() for name, curve in curves.items()}
-            for axis, curves in trace_angles(patient.walk).items()
+def _add_display(made: Made, patient: _Person, others: Sequence[_Person], frames: list[int], aspect: float) -> Made:
+    """Return ``made`` with what its page shows: skeleton overlays, activities, heel strikes and angle curves."""
+    return replace(
+        made,
+        display={
+            "frames": frames,
+            "numbers": [],
+            # later colours are less distinct, so the common activities come first
+            "colours": [*SIDES, _OTHERS_LABEL, Activity.WALKING, Activity.UNSEEN, Activity.STANDING, *Activity],
+            "lines": _list_overlay_lines(patient, others, aspect),
+            "classes": list(Activity),
+            "activities": patient.walk.activities,
+            "events": list(_list_strikes(patient.walk, frames)),
+            "curves": {
+                axis: {name: curve.round(1).tolist() for name, curve in curves.items()}
+                for axis, curves in trace_angles(patient.walk).items()
+            },
         },
-    }
+    )
 
 
 def _list_strikes(walk: GaitAnalysis, frames: Sequence[int]) -> Iterator[tuple[str, int, float]]:
