@@ -16,7 +16,7 @@ def resume(tmp_path, monkeypatch):
 
     def take_steps(steps, fitting_clips, room, is_other_short=False):
         session = SimpleNamespace(
-            run=SimpleNamespace(checkpoints=tmp_path, main=True, stored=SimpleNamespace(resume_command="")),
+            run=SimpleNamespace(checkpoints=tmp_path, main=True, stored=SimpleNamespace(resume_hint="")),
             accelerator=SimpleNamespace(
                 num_processes=2,
                 process_index=0,

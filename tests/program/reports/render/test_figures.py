@@ -23,8 +23,8 @@ def test_every_cell_of_a_confusion_matrix_says_its_count(monkeypatch):
         def text(self, x, y, text, **_):
             texts.append(text)
 
-        def set_xlabel(self, text):
-            labels.append(text)
+        def set(self, xlabel, **_):
+            labels.append(xlabel)
 
         def __getattr__(self, name):
             return lambda *args, **more: None
