@@ -23,8 +23,9 @@ def test_every_cell_of_a_confusion_matrix_says_its_count(monkeypatch):
         def text(self, x, y, text, **_):
             texts.append(text)
 
-        def set(self, xlabel, **_):
-            labels.append(xlabel)
+        def set(self, **properties):
+            if "xlabel" in properties:
+                labels.append(properties["xlabel"])
 
         def __getattr__(self, name):
             return lambda *args, **more: None
