@@ -230,7 +230,7 @@ class Case:
         frames: the number of frames.
         streams: the source of each stream, under ``video``, ``mask`` and any further names.
 
-    Attributes for the labels:
+    Attributes: for the labels
         labelled: the indices of the frames that have a mask; None if all have one.
         model_labelled: those of them whose mask a model made. They are trained on, but by default not scored.
         targets: the labels of the whole video by name, such as ``{"ejection_fraction": 57.2}``. A class or a grade is
@@ -244,34 +244,34 @@ class Case:
             itself is then the value at ``visit_time``. All these times are seconds from the same start as ``times_s``.
         visit_time: when the patient's visit took place, as text. With a ``history``, it is a number of seconds.
 
-    Attributes for splitting and grouping:
+    Attributes: for splitting and grouping
         split: ``train``, ``val`` or ``test`` if the data set fixes it; None to let medvid split the patients.
         stratum: a category, such as the histological type, that stratified splits balance.
         study_id: the examination that the video belongs to. The videos of a study can be pooled into one prediction.
         clips: if the case stands for a whole study, the cases of its videos. Its own streams are those of the first.
         metadata: further columns that describe the case, such as the hospital. Results can be broken down by them.
 
-    Attributes for time:
+    Attributes: for time
         fps: frames per second; None if unknown.
         has_playback_rate: whether ``fps`` is only a rate for playback, which may not be that of the recording.
         times_s: when each frame was taken, in seconds. It is needed only if the frames are not evenly spaced.
         header_timing: for a copy of a video, or several joined, the `stated_timing` of the original.
         source_frames: if frames were left out, the index of each remaining one in the original recording.
 
-    Attributes for the size of pixels:
+    Attributes: for the size of pixels
         spacing: mm per pixel (row, column); None if unknown.
         pixel_aspect: the width of a pixel over its height, if the file declares it, even without ``spacing``.
         regions: the rectangles of the frame for which a scale is known, if it does not hold everywhere. If their scales
             differ, ``spacing`` is None. To measure something, use `spacing_at`.
         has_changing_scale: whether the files state different scales for its frames, so that no spacing holds for all.
 
-    Attributes for what the video shows:
+    Attributes: for what the video shows
         modality: DICOM's code, such as ``US`` or ``MR``; empty if unknown.
         view: the view that the data set names, such as ``A4C``. The setting ``study.views`` selects videos by it.
         shows: the view that the file itself names, or an ultrasound mode such as ``M-mode``; empty if unknown.
         is_still: whether it is a single image from a collection of images, rather than a video.
 
-    Attributes by which duplicate videos and patients are recognised:
+    Attributes: by which duplicate videos and patients are recognised
         recording: a hash of the video's content. medvid computes it; only a data set of copies sets it.
         sketch: thumbnails of the video, by which near copies are recognised. medvid computes it.
         public_name: a name that is the same in all public data sets that hold this recording, in whatever files.
@@ -280,7 +280,7 @@ class Case:
             belong to one patient.
         listed_group: the ``group_id`` before aliases or near copies joined it to another; empty if they did not.
 
-    Attributes that are added while the data are read:
+    Attributes: that are added while the data are read
         notes: warnings about missing or contradictory data in its files, each a `Remark` or a plain text. Equal notes
             of several cases are merged, so a text must not contain a file name or a number that differs between cases.
         unknown_classes: the values of the classes that its masks do not annotate, although the video may show them.

@@ -115,14 +115,14 @@ class ClipPlan:
         spec: the channels, normalisation and streams that the model expects.
         steps: preprocessors that add entries to each finished sample, such as optical flow.
 
-    Attributes for reading frames:
+    Attributes: for reading frames
         framing: the model's own way to crop and resize frames; None for the usual one.
         find_crop: returns the rectangle to which all frames of a video are cropped; needed for ``clip.fan_crop``.
         adaptation: the test-time normalisation of the one video for which this plan is made; None if not chosen yet.
         frame_cache: a cache of decoded frames; None if they are decoded whenever they are read.
         map_images: the ``map`` function with which frames are resized, such as that of a thread pool.
 
-    Attributes for the cached features of a frozen encoder:
+    Attributes: for the cached features of a frozen encoder
         features: returns a clip's cached features as entries of its sample, given ``(case, indices, real)``. Its
             ``str`` says where they are cached. None unless `adapt_to` has set it.
         augmented_features: with ``augment.variants``, returns the cached features of a sample's augmented ``video``.
