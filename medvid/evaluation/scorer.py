@@ -99,7 +99,7 @@ class Scorer(BaseScorer):
         adaptation = None  # the test-time normalisation, which is chosen once for all outputs
         if self.masks is not None and not isinstance(model, Answers):
             blocks = TrackedBlocks(self.segment(model, case))
-            self._add_mask_scores(row, self._score_masks(case, blocks, len(self.masks.mask_classes)))
+            self._add_mask_scores(row, self._score_mask_blocks(case, blocks, len(self.masks.mask_classes)))
             adaptation = blocks.adaptation
             if blocks.quality:
                 row |= blocks.quality.columns
@@ -177,7 +177,7 @@ class Scorer(BaseScorer):
             return cached
         return detect_capabilities(model)
 
-    def _score_masks(self, case: Case, blocks: Iterable[FrameBlock], num_classes: int) -> MaskScores:
+    def _score_mask_blocks(self, case: Case, blocks: Iterable[FrameBlock], num_classes: int) -> MaskScores:
         """Accumulate the mask metrics of all blocks. If it is thread-safe, scoring overlaps with prediction."""
         prompts = self.prompts(case)
         is_thread_safe = all(map(thread_safe, self._mask_metrics))

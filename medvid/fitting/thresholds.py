@@ -156,7 +156,8 @@ def _choose_threshold_ranks(descending_scores: Floats, peaks: Sequence[float]) -
     highest_threshold = sorted(peaks, reverse=True)[num_outliers]
     first_rank = int(np.count_nonzero(descending_scores > highest_threshold)) + 1
     last_rank = max(first_rank, len(descending_scores) // 2)
-    return np.unique(np.geomspace(first_rank, last_rank, _NUM_CURVE_POINTS).round().astype(int)) - 1
+    ranks: Integers = np.unique(np.geomspace(first_rank, last_rank, _NUM_CURVE_POINTS).round().astype(int))
+    return ranks - 1
 
 
 def _count_held_out_alarms(patient_scores: list[Floats], fractions: Floats) -> Floats:

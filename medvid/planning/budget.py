@@ -277,7 +277,7 @@ class Schedule(Workload):
             parallel_speedup = min(machine.cores, _MAX_PREPROCESSING_CORES) ** CORE_SCALING_EXPONENT
         else:
             parallel_speedup = machine.processes
-        preparing_s = self._costs["preparing_s"] * frames / parallel_speedup
+        preparing_s: float = self._costs["preparing_s"] * frames / parallel_speedup
         return preparing_s + self._estimate_encoding_s(split) + self._estimate_scoring_s(split)
 
     @property

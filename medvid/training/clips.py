@@ -168,7 +168,7 @@ class Clips(Dataset[Sample]):
             if shuffled_epoch == epoch:
                 return order
         seed = self._samples.seed
-        order = shuffle_epoch(seed, epoch, len(self), len(self))[0]  # the whole epoch as a single batch
+        order: Integers = shuffle_epoch(seed, epoch, len(self), len(self))[0]  # the whole epoch as a single batch
         if self._clip_limiter is not None:
             order = self._clip_limiter.items(seed, epoch)[order]
         self._order = (epoch, order)

@@ -32,6 +32,7 @@ MODULES = (
     "medvid.prediction.adapting.choosing",
     "medvid.prediction.adapting.flicker",
     "medvid.prediction.adapting.form",
+    "medvid.prediction.adapting.framing",
     "medvid.prediction.adapting.judging",
     "medvid.prediction.adapting.levels",
     "medvid.prediction.adapting.matching",

@@ -258,7 +258,8 @@ def _restore_pruned_layers(net: nn.Module, architecture: str) -> nn.Module:
     if not getattr(net, "pruned_keys", ()):
         return net
     with torch.device("meta"):
-        return create_backbone(architecture)
+        complete_network: nn.Module = create_backbone(architecture)
+    return complete_network
 
 
 def _make_sequential_translation(net: nn.Module) -> Translation:

@@ -39,7 +39,7 @@ def compute_delays(cases: Sequence[ScoredCase], output: OutputSpec, thresholds: 
     is_missed = np.isnan(delays)
     lengths = stack_case_values(cases, ("length", output.name), lambda case: len(case.predicted[output.name]))
     delays = np.where(is_missed, lengths - onsets, delays)
-    delays_s = _convert_delays_to_seconds(cases, onsets, delays, is_scored)
+    delays_s: Floats = _convert_delays_to_seconds(cases, onsets, delays, is_scored)
     return Delays(frames=delays[is_scored], seconds=delays_s[is_scored], is_missed=is_missed[is_scored])
 
 

@@ -98,7 +98,7 @@ def _fill_holes(mask: npt.NDArray[np.uint8], max_area: float) -> npt.NDArray[np.
     """Return a binary mask [h,w] in which the holes of fewer than ``max_area`` pixels are filled."""
     num_labels, hole_labels, stats, _ = cv2.connectedComponentsWithStats(1 - mask, connectivity=4)
     is_small = stats[:, cv2.CC_STAT_AREA] < max_area
-    return np.where(is_small[hole_labels] & (num_labels > 1), 1, mask).astype(np.uint8)
+    return np.where(is_small[np.asarray(hole_labels, np.int32)] & (num_labels > 1), 1, mask).astype(np.uint8)
 
 
 def _mask_around_box(box: Boxes, shape: tuple[int, ...]) -> npt.NDArray[np.uint8]:
