@@ -164,9 +164,9 @@ class Clips(Dataset[Sample]):
     def _get_epoch_items(self, epoch: int) -> Integers:
         """Return the item indices of an epoch, in an order that does not depend on the batch size."""
         if self._order is not None:
-            shuffled_epoch, order = self._order
+            shuffled_epoch, cached_order = self._order
             if shuffled_epoch == epoch:
-                return order
+                return cached_order
         seed = self._samples.seed
         order: Integers = shuffle_epoch(seed, epoch, len(self), len(self))[0]  # the whole epoch as a single batch
         if self._clip_limiter is not None:

@@ -39,7 +39,7 @@ def compute_delays(cases: Sequence[ScoredCase], output: OutputSpec, thresholds: 
     is_missed = np.isnan(delays)
     lengths = stack_case_values(cases, ("length", output.name), lambda case: len(case.predicted[output.name]))
     delays = np.where(is_missed, lengths - onsets, delays)
-    delays_s: Floats = _convert_delays_to_seconds(cases, onsets, delays, is_scored)
+    delays_s = _convert_delays_to_seconds(cases, onsets, delays, is_scored)
     return Delays(frames=delays[is_scored], seconds=delays_s[is_scored], is_missed=is_missed[is_scored])
 
 
@@ -60,7 +60,7 @@ def _measure_delays(cases: Sequence[ScoredCase], output: OutputSpec, thresholds:
 
 def _convert_delays_to_seconds(cases: Sequence[ScoredCase], onsets: Floats, delays: Floats, is_scored: Bools) -> Floats:
     """Convert delays [N] from frames to seconds: by a video's timestamps if it has any, else by its frame rate."""
-    delays_s = delays / stack_case_values(cases, "fps", lambda case: case.fps)
+    delays_s: Floats = delays / stack_case_values(cases, "fps", lambda case: case.fps)
     has_timestamps = stack_case_values(cases, "uneven", lambda case: case.times_s is not None) > 0
     for index in np.flatnonzero(has_timestamps & is_scored).tolist():
         times_s = np.asarray(cases[index].times_s)
