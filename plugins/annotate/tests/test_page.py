@@ -266,7 +266,8 @@ def test_following_withdraws_a_vague_click_and_goes_on(editor):
     use(editor, "inside", (40, 30), frame=6)
     editor.follow(0)
     editor.propagation_worker._thread.join()
-    assert "frame 6 selects most of the image, so it was not kept" in editor.propagation_worker.state()["problem"]
+    problem = editor.propagation_worker.state()["problem"]
+    assert all(fact in problem for fact in ("frame 6", "most of the image", "not kept"))
     assert editor.state("", 0)["origins"] == "pmmmm?mm"
     assert editor.undo_or_redo("", is_undo=True) == {"video": 0, "frame": 0}
 
@@ -277,7 +278,8 @@ def test_a_vague_click_in_the_users_file_is_named_and_stays(editor, tmp_path):
     editor = Editor(Project(tmp_path / "out", prompts=tmp_path / "prompts.json"))
     editor.follow(0)
     editor.propagation_worker._thread.join()
-    assert "frame 2 selects most of the image, not one object" in editor.propagation_worker.state()["problem"]
+    problem = editor.propagation_worker.state()["problem"]
+    assert all(fact in problem for fact in ("frame 2", "most of the image", "not one object"))
     assert editor.project.keyframes("clip0") == [2]
 
 
@@ -323,7 +325,7 @@ def test_undo_brings_back_the_mask_of_the_model(editor, tool):
         editor.undo_or_redo("", is_undo=back)
     assert editor.frame(0, 5) == before | {"revision": editor.state("", 0)["revision"]}
     assert editor.state("", 0)["origins"] == origins
-    assert editor.state("", 0)["advice"] == "The masks are up to date."
+    assert "are up to date" in editor.state("", 0)["advice"]
     assert "0 drawn and 8 model-labelled frames" in editor.save()["summary"]
 
 

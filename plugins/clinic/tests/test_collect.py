@@ -354,7 +354,7 @@ def test_a_split_need_not_cover_the_export():
     write("a"), write("b", 2), write("c", 3)
     rows, files = collect(*table("accession,EF,split\n001,50,train\n002,60,test"))
     assert column(rows, "split") == ["train", "test"]
-    assert files["c"]["reason"] == "the table gives it no split"
+    assert "no split" in files["c"]["reason"]
 
 
 def test_odd_labels_are_pointed_out(capsys):

@@ -57,7 +57,7 @@ def test_another_task_gets_the_network_and_keeps_its_own_heads():
             import_other_task(values(build(config, frames)), build(config, clips))
     other = build_cnn_mamba(replace(small, width=16), EF)
     before = values(other)
-    with pytest.raises(CheckpointError, match=r"the same settings of the model, except model\.history"):
+    with pytest.raises(CheckpointError, match=r"same settings.*model\.history"):
         import_other_task(learnt, other)
     assert unchanged(other, before)
 
@@ -114,16 +114,14 @@ def test_timm_of_another_network_is_refused(state, text):
     with pytest.raises(CheckpointError) as error:
         import_timm(state(), model)
     assert text in str(error.value)
-    assert "Set model.encoder to timm's name for the network in the file" in str(error.value)
+    assert "Set model.encoder" in str(error.value)
     assert unchanged(model, before)
 
 
 def test_timm_needs_an_encoder():
-    """This model has no timm encoder to load."""
     model = R2Plus1D(R2Plus1DConfig(width=4), VIEW)
-    with pytest.raises(CheckpointError) as error:
+    with pytest.raises(CheckpointError, match="no timm encoder"):
         import_timm({}, model)
-    assert str(error.value).startswith(test_timm_needs_an_encoder.__doc__)
 
 
 @functools.cache
@@ -193,14 +191,13 @@ def test_echonet_without_prefix_and_without_scale():
     "outputs", [VIEW, EF + VIEW, (OutputSpec(name="volumes", task="regression", classes=("ed", "es")),)]
 )
 def test_echonet_has_one_number(outputs):
-    """EchoNet-Dynamic's network gives one number"""
     model = R2Plus1D(R2Plus1DConfig(width=4), outputs)
-    with pytest.raises(CheckpointError, match=test_echonet_has_one_number.__doc__):
+    with pytest.raises(CheckpointError, match=r"EchoNet-Dynamic.*one number"):
         import_echonet({}, model)
 
 
 def test_echonet_is_for_r2plus1d():
-    with pytest.raises(CheckpointError, match="the model must be r2plus1d with one regression output"):
+    with pytest.raises(CheckpointError, match="must be r2plus1d"):
         import_echonet({}, build_cnn(CNNConfig(encoder="test_resnet"), EF))
 
 

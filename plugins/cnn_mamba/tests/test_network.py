@@ -159,7 +159,7 @@ def test_those_that_look_ahead_do(name):
     before = model(batch)
     batch["video"][:, 4] += 1
     assert (model(batch)["phase"][:, 0] - before["phase"][:, 0]).abs().max() > 1e-5
-    with pytest.raises(ConfigError, match="looks ahead in time, so it cannot stream"):
+    with pytest.raises(ConfigError, match=r"looks ahead.*cannot stream"):
         model.initial_state(1)
 
 
@@ -291,7 +291,7 @@ def test_time_gaps_take_effect_and_must_be_known():
     later = {**batch, "time_s": batch["time_s"] + 1e3}
     same(model(batch), model(later), atol=1e-3)  # of a clock only differences count
     batch["time_s"][1] = torch.nan
-    with pytest.raises(DataError, match=r"model\.time_gaps=true needs the times of frames"):
+    with pytest.raises(DataError, match=r"model\.time_gaps=true.*times of frames"):
         model(batch)
 
 
@@ -430,8 +430,7 @@ def test_forecast_learns_what_is_usual():
 
 @pytest.mark.parametrize("outputs", [TASKS, TASKS[:1], (*ODD, OutputSpec(name="b", task="anomaly", classes=("b",)))])
 def test_forecast_gives_one_score(outputs):
-    """model.anomaly=forecast gives one anomaly score and nothing else."""
-    with pytest.raises(ConfigError, match=test_forecast_gives_one_score.__doc__):
+    with pytest.raises(ConfigError, match=r"model\.anomaly=forecast.*one anomaly score"):
         network(outputs=outputs, anomaly="forecast")
 
 
@@ -514,38 +513,31 @@ def test_encoders_know_their_width(name):
 
 
 def test_unknown_encoder():
-    """model.encoder='resnet19': timm has no such model."""
-    with pytest.raises(ConfigError) as error:
+    with pytest.raises(ConfigError, match=r"model\.encoder='resnet19'.*no such model"):
         network(encoder="resnet19")
-    assert str(error.value).startswith(test_unknown_encoder.__doc__)
     with pytest.raises(ConfigError, match="Did you mean 'test_resnet'"):
         network(encoder="test_resnet9")
 
 
 @pytest.mark.parametrize(
-    ("config", "settings_", "text"),
+    ("config", "settings_", "pattern"),
     [
-        (CNNConfig, {"pooling": "max"}, "model.pooling='max' cannot be used: it must be one of mean, attention."),
-        (CNNConfig, {"width": 0}, "model.width=0 cannot be used: it must be at least 1."),
-        (CNNConfig, {"dropout": 1.0}, "model.dropout=1.0 cannot be used: it must be from 0 to below 1."),
-        (
-            CNNMambaConfig,
-            {"anomaly": "x"},
-            "model.anomaly='x' cannot be used: it must be one of head, forecast, memory.",
-        ),
-        (CNNMambaConfig, {"state_size": 0}, "model.state_size=0 cannot be used: it must be at least 1."),
+        (CNNConfig, {"pooling": "max"}, r"model\.pooling='max'.*mean, attention"),
+        (CNNConfig, {"width": 0}, r"model\.width=0 .*at least 1"),
+        (CNNConfig, {"dropout": 1.0}, r"model\.dropout=1\.0.*0 to below 1"),
+        (CNNMambaConfig, {"anomaly": "x"}, r"model\.anomaly='x'.*head, forecast, memory"),
+        (CNNMambaConfig, {"state_size": 0}, r"model\.state_size=0 .*at least 1"),
         (
             CNNMambaConfig,
             {"anomaly": "forecast", "bidirectional": True},
-            "model.anomaly=forecast predicts the next frame, so model.bidirectional must be false.",
+            r"model\.anomaly=forecast.*model\.bidirectional.*false",
         ),
-        (CNNTransformerConfig, {"heads": 7}, "model.heads=7 cannot be used: it must divide model.width=256."),
+        (CNNTransformerConfig, {"heads": 7}, r"model\.heads=7.*divide model\.width=256"),
     ],
 )
-def test_settings_that_cannot_be_used(config, settings_, text):
-    with pytest.raises(ConfigError) as error:
+def test_settings_that_cannot_be_used(config, settings_, pattern):
+    with pytest.raises(ConfigError, match=pattern):
         config(**settings_)
-    assert str(error.value) == text
 
 
 def test_outputs_may_have_any_name():

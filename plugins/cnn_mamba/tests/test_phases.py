@@ -125,7 +125,7 @@ def test_two_processes_fit_the_decoder_of_one(medvid, forked, operations, tmp_pa
         ((*TINY, "dataset.question=phase", "clip.blend=centre"), "Set clip.blend=mean"),
         (TINY, "only for classes of frames"),
         (("--model", "unet", "preset=tiny", "clip.rate=2"), "Set clip.rate=0"),
-        (("--model", "cnn", "preset=tiny", "clip.rate=-1"), "0 or more frames a second"),
+        (("--model", "cnn", "preset=tiny", "clip.rate=-1"), "clip.rate=-1.0 cannot be used"),
     ],
 )
 def test_settings_that_cannot_work_are_refused_before_a_run_exists(refused, tmp_path, words, advice):

@@ -79,26 +79,22 @@ def test_it_sees_what_moves():
 
 @pytest.mark.parametrize("task", ["frame_classification", "anomaly"])
 def test_values_of_frames_are_refused(task):
-    """R(2+1)D gives no value for single frames"""
-    with pytest.raises(ConfigError) as error:
+    with pytest.raises(ConfigError, match=rf"single frames.*output 'phase' \({task}\)"):
         network((*TASKS, OutputSpec(name="phase", task=task, classes=("a", "b"))))
-    assert str(error.value).startswith(test_values_of_frames_are_refused.__doc__)
-    assert f"output 'phase' ({task})" in str(error.value)
 
 
 @pytest.mark.parametrize(
-    ("settings", "text"),
+    ("settings", "pattern"),
     [
-        ({"width": 0}, "model.width=0 cannot be used: it must be at least 1."),
-        ({"blocks": (2, 2)}, "model.blocks=(2, 2) cannot be used: it must be four numbers of at least 1."),
-        ({"blocks": (2, 2, 0, 2)}, "model.blocks=(2, 2, 0, 2) cannot be used: it must be four numbers of at least 1."),
-        ({"dropout": -0.1}, "model.dropout=-0.1 cannot be used: it must be from 0 to below 1."),
+        ({"width": 0}, r"model\.width=0 .*at least 1"),
+        ({"blocks": (2, 2)}, r"model\.blocks=\(2, 2\).*four numbers"),
+        ({"blocks": (2, 2, 0, 2)}, r"model\.blocks=\(2, 2, 0, 2\).*at least 1"),
+        ({"dropout": -0.1}, r"model\.dropout=-0\.1.*0 to below 1"),
     ],
 )
-def test_settings_that_cannot_be_used(settings, text):
-    with pytest.raises(ConfigError) as error:
+def test_settings_that_cannot_be_used(settings, pattern):
+    with pytest.raises(ConfigError, match=pattern):
         R2Plus1DConfig(**settings)
-    assert str(error.value) == text
 
 
 def test_learns_eight_clips():

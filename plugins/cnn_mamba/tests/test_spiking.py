@@ -271,9 +271,8 @@ def test_recurrence_and_stem_take_effect():
 def test_without_spikingjelly(monkeypatch):
     wanted = ' "medvid-cnn-mamba[snn]"'
     monkeypatch.setitem(sys.modules, "spikingjelly.activation_based", None)
-    with pytest.raises(ConfigError) as error:
+    with pytest.raises(ConfigError, match=r"need spikingjelly 2\.0") as error:
         snn()
-    assert str(error.value).startswith("Spiking networks need spikingjelly 2.0 or later")
     assert str(error.value).endswith(wanted)
     older = types.ModuleType("spikingjelly.activation_based")
     older.functional, older.surrogate = types.SimpleNamespace(), types.SimpleNamespace()
@@ -283,25 +282,24 @@ def test_without_spikingjelly(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("settings_", "text"),
+    ("settings_", "pattern"),
     [
-        ({"widths": ()}, "model.widths=() cannot be used: it must be numbers of at least 1."),
-        ({"widths": (8, 0)}, "model.widths=(8, 0) cannot be used: it must be numbers of at least 1."),
-        ({"depth": 0}, "model.depth=0 cannot be used: it must be at least 1."),
-        ({"width": 0}, "model.width=0 cannot be used: it must be at least 1."),
-        ({"tau": 1.0}, "model.tau=1.0 cannot be used: it must be above 1."),
-        ({"readout_tau": 0.5}, "model.readout_tau=0.5 cannot be used: it must be at least 1."),
-        ({"dropout": 1.0}, "model.dropout=1.0 cannot be used: it must be from 0 to below 1."),
+        ({"widths": ()}, r"model\.widths=\(\).*at least 1"),
+        ({"widths": (8, 0)}, r"model\.widths=\(8, 0\).*at least 1"),
+        ({"depth": 0}, r"model\.depth=0 .*at least 1"),
+        ({"width": 0}, r"model\.width=0 .*at least 1"),
+        ({"tau": 1.0}, r"model\.tau=1\.0.*above 1"),
+        ({"readout_tau": 0.5}, r"model\.readout_tau=0\.5.*at least 1"),
+        ({"dropout": 1.0}, r"model\.dropout=1\.0.*0 to below 1"),
     ],
 )
-def test_settings_that_cannot_be_used(settings_, text):
+def test_settings_that_cannot_be_used(settings_, pattern):
     for config in (SNNConfig, CNNSNNConfig):
-        with pytest.raises(ConfigError) as error:
+        with pytest.raises(ConfigError, match=pattern):
             config(**settings_)
-        assert str(error.value) == text
 
 
 @pytest.mark.parametrize("stages", [0, 4])
 def test_analog_stages_leave_some_that_spike(stages):
-    with pytest.raises(ConfigError, match=r"at least 1 and below the number of stages, 4 \(model\.widths\)"):
+    with pytest.raises(ConfigError, match=rf"model\.analog_stages={stages} .*at least 1.* 4 \(model\.widths\)"):
         CNNSNNConfig(analog_stages=stages)

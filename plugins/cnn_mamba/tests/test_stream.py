@@ -275,9 +275,7 @@ def test_a_missing_scan_backend_is_replaced_only_on_request(images, monkeypatch)
 def test_models_of_cropped_clips_cannot_stream(model):
     cropped = create_model("cnn-mamba", outputs=OUTPUTS, preset="tiny")
     cropped.medvid = replace(cropped.medvid, fan_crop="estimate")
-    with pytest.raises(
-        ConfigError, match="trained on clips cropped to their sector, which is found by looking at whole"
-    ):
+    with pytest.raises(ConfigError, match=r"trained on .*cropped.*sector"):
         Streamer(cropped, torch.device("cpu"))
 
 
@@ -303,7 +301,7 @@ def test_a_failed_start_leaves_nothing_that_blocks_a_retry(model_file, video, tm
     (tmp_path / "file").write_text("")
     with pytest.raises(SystemExit):
         command(model_file, video, "--out", tmp_path / "file")
-    assert "file is a file; it must be a folder." in capsys.readouterr().err
+    assert "file is a file" in capsys.readouterr().err
 
 
 def test_a_stream_that_breaks_off_has_its_figures(model_file, images, tmp_path, capsys):

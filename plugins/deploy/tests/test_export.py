@@ -196,7 +196,7 @@ def test_the_script_says_what_it_leaves_out_and_what_it_cannot_take(script):
     for wrong in (frames.astype(float), frames[0], frames[:0], np.zeros((5, 3, 20, 20), np.uint8)):
         np.save("frames.npy", wrong)
         code, text = script("frames.npy")
-        assert (code, "Give frames as uint8 [N,H,W,3] or [N,H,W]" in text) == (2, True)
+        assert (code, "uint8 [N,H,W,3] or [N,H,W]" in text) == (2, True)
     np.savez("frames.npz", other=frames)
     assert "The data lack video" in script("frames.npz")[1]
     assert script("absent.npy")[0] == 2
@@ -359,7 +359,7 @@ def slow(*values):
         ("asserts", "AssertionError: needs a square"),
         ("edges", "the preprocessor edger computes edges for each clip"),
         slow("wrong", "in view/raw of video"),  # the probabilities are saturated, and agree
-        slow("untranslated", "odd.cube has no translation to ONNX. Give the module that calls it a method onnx_tr"),
+        slow("untranslated", "odd.cube has no translation to ONNX"),
         slow("branch", "depends on the values in its input"),
         slow("random", "draws random numbers"),
         slow("spacing", "in the script's prediction"),

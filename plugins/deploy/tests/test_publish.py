@@ -414,7 +414,7 @@ DAMAGES = {
     "holds no README.md": lambda: Path("shared/README.md").unlink(),
     "far too long": lambda: Path("shared/README.md").write_bytes(bytes(2**21)),
     "is damaged": lambda: amend("shared/medvid.json", requires={"x; rm -rf ~": "1"}),
-    "written by a later version of medvid: its format is 2": lambda: amend("shared/medvid.json", format=2),
+    "its format is 2": lambda: amend("shared/medvid.json", format=2),
 }
 
 

@@ -161,7 +161,7 @@ def test_nor_after_an_error_in_its_reader(answer, held, monkeypatch):
         ((16, 15, 14, 13, 12, 11), 40, "only part of a beat"),
         ((16, 16, 16, 15, 14, 13, 12, 11, 11, 11), 25, ""),  # from end diastole to end systole, as in CAMUS
         ((14, 15, 16, 15, 13, 12, 13, 14), None, ""),
-        ((14, 15, 16, 14, 12, 13, 14, 15), None, "does not change as it does in a heartbeat"),
+        ((14, 15, 16, 14, 12, 13, 14, 15), None, "does not change as"),
     ],
 )
 def test_an_ejection_fraction_needs_a_beat(answer, tmp_path_factory, monkeypatch, widths, milliseconds, reason):

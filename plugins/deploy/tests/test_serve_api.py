@@ -349,7 +349,9 @@ def test_a_full_disk_gets_a_sentence_too(served, monkeypatch):
 
     monkeypatch.setattr(shutil, "copyfileobj", fill_disk)
     answer = served(made.finder())(form(("clip", VIDEO)), **FORM)
-    assert (answer.status, answer.json["error"]) == (500, "The server cannot keep the clip. See its terminal.")
+    assert answer.status == 500
+    assert "cannot keep the clip" in answer.json["error"]
+    assert "/" not in answer.json["error"]  # the server's paths stay private
 
 
 def test_every_described_route_exists_and_needs_the_password(served):
@@ -446,7 +448,7 @@ def test_an_adapted_clip_gets_the_masks_of_predict_with_a_note_and_an_estimate(s
     answer = served(made.finder(), adapt=adapt)().json
     found = Predictor.load(made.finder())(clip, settings={"clip.adapt": adapt})
     assert np.array_equal(painted(answer), found.masks)
-    assert answer["adapted"] == ["cut to its ultrasound sector"] * adapt
+    assert ["sector" in step for step in answer["adapted"]] == [True] * adapt
     assert answer["notes"] == list(found.notes)
     assert answer["quality"] == ({"estimated_dice": found.row["estimated_dice"], "doubt": None} if adapt else None)
 

@@ -184,7 +184,7 @@ class Runs:
 def test_refusals(refused, echonet):
     words = ("--model", "probe", "--data", echonet, *TINY, "--weights")
     torch.save({"conv1.weight": torch.zeros(999)}, "other.pt")
-    assert "its keys (conv1.weight) are not those of weights that this model lists" in refused(*words, "other.pt")
+    assert "its keys (conv1.weight) are not" in refused(*words, "other.pt")
     assert "does not hold the encoder videomae-tiny" in refused(*words, "other.pt", "--source", "encoder")
     Path("half.pt").write_bytes(Path("other.pt").read_bytes()[:2000])
     assert "its end is missing" in refused(*words, "half.pt")

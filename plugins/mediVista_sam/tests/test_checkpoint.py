@@ -94,7 +94,7 @@ def test_a_name_is_found_once_it_is_there(tmp_path):
 
 def test_another_file_is_refused(tmp_path):
     torch.save({"w": torch.ones(1)}, tmp_path / "other.pth")
-    with pytest.raises(medvid.CheckpointError, match=r"are not those of weights that this model lists.*source=KIND"):
+    with pytest.raises(medvid.CheckpointError, match=r"other\.pth.*its keys \(w\).*source=KIND"):
         medvid.create_model("medivista-sam", outputs=[MASK], weights=tmp_path / "other.pth")
     with pytest.raises(medvid.CheckpointError, match="does not exist"):
         medvid.create_model("medivista-sam", outputs=[MASK], weights=tmp_path / "absent.pth")

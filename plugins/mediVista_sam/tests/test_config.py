@@ -10,25 +10,24 @@ from medvid_medivista_sam.config import VARIANTS, WIRINGS, WIRINGS_BY_SWITCH, Me
 
 
 @pytest.mark.parametrize(
-    ("settings", "text"),
+    ("settings", "pattern"),
     [
-        ({"wiring": "relased"}, "it must be one of released, paper, fusion, sam. Did you mean 'released'?"),
-        ({"variant": "vit_g"}, "model.variant='vit_g' cannot be used"),
-        ({"up_path": "unet"}, "model.up_path='unet' cannot be used: it must be one of mhca, sam."),
-        ({"grid": 0}, "model.grid=0 cannot be used: it must be at least 1."),
-        ({"wiring": "fusion", "low_rank": -1}, "model.low_rank=-1 cannot be used: it must be 0 (none) or more."),
-        ({"prompt_rate": 1.5}, "model.prompt_rate=1.5 cannot be used"),
-        ({"wiring": "released", "temporal": False}, "model.temporal=False has no effect with model.wiring=released"),
-        ({"wiring": "fusion", "up_path": "sam"}, "has no effect with model.wiring=fusion: it belongs to paper."),
-        ({"low_rank": 0}, "model.low_rank=0 has no effect with model.wiring=paper: it belongs to fusion and sam."),
-        ({"wiring": "sam", "jitter": 3.0}, "model.jitter=3.0 cannot be used: it must be from 0 (none) to 2."),
-        ({"wiring": "sam", "frozen": True, "low_rank": 4}, "model.low_rank=4 has no effect with model.frozen=true"),
+        ({"wiring": "relased"}, r"model\.wiring='relased'.*released, paper, fusion, sam.*mean 'released'"),
+        ({"variant": "vit_g"}, r"model\.variant='vit_g' cannot be used"),
+        ({"up_path": "unet"}, r"model\.up_path='unet'.*mhca, sam"),
+        ({"grid": 0}, r"model\.grid=0 .*at least 1"),
+        ({"wiring": "fusion", "low_rank": -1}, r"model\.low_rank=-1 .*0 \(none\) or more"),
+        ({"prompt_rate": 1.5}, r"model\.prompt_rate=1\.5 cannot be used"),
+        ({"wiring": "released", "temporal": False}, r"model\.temporal=False.*no effect.*model\.wiring=released"),
+        ({"wiring": "fusion", "up_path": "sam"}, r"model\.up_path=.*no effect.*model\.wiring=fusion.*paper"),
+        ({"low_rank": 0}, r"model\.low_rank=0.*no effect.*model\.wiring=paper.*fusion and sam"),
+        ({"wiring": "sam", "jitter": 3.0}, r"model\.jitter=3\.0.*0 \(none\) to 2"),
+        ({"wiring": "sam", "frozen": True, "low_rank": 4}, r"model\.low_rank=4.*no effect.*model\.frozen=true"),
     ],
 )
-def test_refused(settings, text):
-    with pytest.raises(ConfigError) as error:
+def test_refused(settings, pattern):
+    with pytest.raises(ConfigError, match=pattern):
         MediViSTAConfig(**settings)
-    assert text in str(error.value)
 
 
 @pytest.mark.parametrize("wiring", WIRINGS)

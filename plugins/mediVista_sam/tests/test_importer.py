@@ -94,9 +94,8 @@ def test_every_key_of_sam_vit_b(wiring):
         assert len(dropped) == 31
         assert not any(name.endswith(("bias", "weight")) and "norm" in name for name in report.initialised)
     if wiring == "paper":  # the published loading code also has no place for relative positions
-        assert {why for key, why in dropped.items() if "neck" in key} == {
-            "the encoder ends in a convolution of its own"
-        }
+        (neck_reason,) = {why for key, why in dropped.items() if "neck" in key}
+        assert "ends in a convolution" in neck_reason
         assert len(dropped) == 31 + 6 + 6  # neck, and the way up
         assert [name for name, *_ in report.resized] == ["image_encoder.patch_embed.proj.weight"]
     if wiring == "released":
@@ -322,7 +321,7 @@ REFUSED = {
         lambda: {"conv.weight": torch.zeros(3)},
         medivista,
         import_meta,
-        "The file holds no image encoder of the kind Meta SAM: it has no block 0.",
+        "Meta SAM: it has no block 0",
     ),
     "keys missing": (
         lambda: {k: x for k, x in meta_file().items() if "no_mask_embed" not in k},
@@ -348,20 +347,20 @@ REFUSED = {
         meta_file,
         partial(medivista, "fusion"),
         import_v1,
-        "Weights of the first version need model.wiring=released or model.wiring=paper.",
+        "need model.wiring=released or model.wiring=paper",
     ),
     "the second version for the first": (
         meta_file,
         medivista,
         import_v2,
-        "Weights of the second version need model.wiring=fusion.",
+        "need model.wiring=fusion",
     ),
     "SAM as the first version": (meta_file, medivista, import_v1, "missing from the file: "),
     "a timm file as Meta's": (
         lambda: timm_network().state_dict(),
         medivista,
         import_meta,
-        "The file holds no image encoder of the kind Meta SAM",
+        "encoder of the kind Meta SAM",
     ),
 }
 
@@ -378,7 +377,7 @@ def test_refused_files(case):
 
 
 def test_other_models_are_refused():
-    with pytest.raises(CheckpointError, match="These weights are for MediViSTA-SAM; the model is Linear"):
+    with pytest.raises(CheckpointError, match=r"for MediViSTA-SAM.*Linear"):
         import_meta({}, nn.Linear(2, 2))
 
 

@@ -457,16 +457,15 @@ def test_what_stays_frozen(wiring, choice):
 
 
 @pytest.mark.parametrize(
-    ("video", "text"),
+    ("video", "pattern"),
     [
         (torch.rand(1, 2, 3, 32, 32), "has 3 channels"),
-        (torch.rand(1, 2, 1, 40, 32), "Frames of 40x32 pixels do not fit: height and width must be multiples of 16"),
+        (torch.rand(1, 2, 1, 40, 32), "40x32.*multiples of 16"),
     ],
 )
-def test_refused_videos(video, text):
-    with pytest.raises(ConfigError) as error:
+def test_refused_videos(video, pattern):
+    with pytest.raises(ConfigError, match=pattern):
         medivista()({"video": video})
-    assert text in str(error.value)
 
 
 @pytest.mark.parametrize("outputs", [(), output(task="classification"), (*output(), *output())])

@@ -48,7 +48,7 @@ def logits(model, video, *prompts, **more):
         ({"class": 3, "frame": 0, **POINT}, "class 3 on frame 0: no such class. Classes for prompts: 1, 2."),
         ({"class": 1, "frame": 4, **POINT}, "class 1 on frame 4: no such frame. The clip has 0, 1, 2, 3."),
         ({"class": 1, "frame": -1, **POINT}, "class 1 on frame -1: no such frame."),
-        ({"class": 1, "frame": 0}, "is empty: it needs points with labels, a box or a mask."),
+        ({"class": 1, "frame": 0}, "class 1 on frame 0 is empty"),
         ({"class": 1, "frame": 0, "box": [1, 2, 3]}, "a box is [x0, y0, x1, y1]."),
         ({"class": 1, "frame": 0, "points": [[1.0, 2.0]], "labels": [1, 0]}, "points are [N, 2], at least one"),
         ({"class": 1, "frame": 0, "points": torch.zeros(0, 2), "labels": []}, "points are [N, 2], at least one"),

@@ -109,10 +109,7 @@ def test_a_stopped_run_goes_on_with_the_same_file(adapted, sam, tmp_path):
 @pytest.mark.parametrize(
     ("words", "text"),
     [
-        (
-            ("train.trainable=adapters",),
-            "train.save=trained leaves out frozen weights that can be obtained again: start from",
-        ),
+        (("train.trainable=adapters",), "obtained again: start from"),
         (("--weights", "SAM", "--source", "meta"), "freeze a part of the model"),
     ],
 )

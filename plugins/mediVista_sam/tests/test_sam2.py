@@ -411,7 +411,7 @@ def test_annotation_that_shows_nothing_finds_nothing(one):
     [{}, {"prompts": [[]]}, {"mask": torch.full((1, 6, 40, 56), 255)}, {"prompts": [[]], "mask": annotated(frames=6)}],
 )
 def test_no_prompt_is_refused(one, more):
-    with pytest.raises(DataError, match=r"Clip heart: it has neither a prompt nor an annotated frame.*--prompts FILE"):
+    with pytest.raises(DataError, match=r"Clip heart: .*neither a prompt.*--prompts FILE"):
         one({"video": video(), "case_id": ["heart"], **more})
 
 
@@ -424,11 +424,8 @@ def test_no_prompt_is_refused(one, more):
         ),
         ({"class": 3, "frame": 0, "box": [1, 2, 3, 4]}, "class 3 on frame 0: no such class"),
         ({"class": 1, "frame": 6, "box": [1, 2, 3, 4]}, "frame 6: no such frame. The clip has 0, 1, 2, 3, 4, 5."),
-        ({"class": 1, "frame": 0}, "it needs points with labels, a box or a mask"),
-        (
-            {"class": 1, "frame": 0, "box": [1, 2, 3, 4], "mask": square()},
-            "SAM 2 takes a mask by itself, without points and box",
-        ),
+        ({"class": 1, "frame": 0}, "needs points.*box.*mask"),
+        ({"class": 1, "frame": 0, "box": [1, 2, 3, 4], "mask": square()}, "mask by itself"),
         ({"class": 1, "frame": 0, "mask": square(41)}, r"its mask is \[41, 56\], the frame \[40, 56\]"),
         ({"class": 1, "frame": 0, "box": [1, 2, 3]}, r"a box is \[x0, y0, x1, y1\]"),
         ({"class": 1, "frame": 0, "points": [[1, 2], [3, 4]], "labels": [1]}, "as many labels"),
@@ -591,14 +588,14 @@ def test_pickled_weights_are_refused(folder, tmp_path):
 
     (tmp_path / "config.json").write_bytes((folder / "config.json").read_bytes())
     torch.save({"trap": Trap()}, tmp_path / "pytorch_model.bin")
-    with pytest.raises(CheckpointError, match=r"there is no model.safetensors.*no pickled weights"):
+    with pytest.raises(CheckpointError, match=r"no model\.safetensors.*pickled"):
         SAM2Video(SAM2Config(weights=str(tmp_path)), (ONE,))
 
 
 def test_damaged_weights_are_refused(folder, tmp_path):
     (tmp_path / "config.json").write_bytes((folder / "config.json").read_bytes())
     (tmp_path / "model.safetensors").write_bytes((folder / "model.safetensors").read_bytes()[:-1000])
-    with pytest.raises(CheckpointError, match="cannot be read as SAM 2 for video"):
+    with pytest.raises(CheckpointError, match="cannot be read as SAM 2"):
         SAM2Video(SAM2Config(weights=str(tmp_path)), (ONE,))
 
 

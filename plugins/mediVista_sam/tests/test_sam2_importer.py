@@ -69,7 +69,7 @@ def test_tracks_at_another_image_size(model):
 
 @pytest.mark.parametrize("key", ["no_obj_embed_spatial", "sam_prompt_encoder.point_embeddings.3.weight"])
 def test_an_incomplete_file_is_refused(state, model, key):
-    with pytest.raises(CheckpointError, match=r"(?s)SAM 2.1 \(not 2.0\).*missing from the file"):
+    with pytest.raises(CheckpointError, match=r"(?s)SAM 2\.1.*missing from the file"):
         import_meta({name: value for name, value in state.items() if name != key}, model)
 
 

@@ -200,10 +200,8 @@ def test_fixed_chunks_differ_from_following_the_clip() -> None:
 
 
 def test_unequal_chunks() -> None:
-    """The spatial-first scan cuts 12 tokens in 5 equal chunks, which is impossible."""
-    with pytest.raises(ScanError, match=test_unequal_chunks.__doc__) as error:
+    with pytest.raises(ScanError, match=r"12 tokens.*5 equal chunks.*number of frames"):
         SpatioTemporalMixer(4, frames=5)(torch.randn(1, 12, 4), 3)
-    assert str(error.value).endswith("Choose a number of frames that divides them, or none to follow the clip.")
 
 
 def test_parameter_names_are_upstream_s() -> None:

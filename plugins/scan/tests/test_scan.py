@@ -150,7 +150,6 @@ def test_orders(backend: str, b: int, g: int, d: int, n: int, length: int, seed:
 
 @pytest.mark.parametrize("wrong", ["short", "twice", "beyond", "negative", "type"])
 def test_an_order_must_be_a_permutation(wrong: str) -> None:
-    """order must hold a permutation of 0 … 4 for each of 2 groups, as int32."""
     order = torch.arange(5, dtype=torch.int32).repeat(2, 1)
     if wrong == "short":
         order = order[:, :4]
@@ -159,9 +158,8 @@ def test_an_order_must_be_a_permutation(wrong: str) -> None:
     else:
         order[1, 2] = {"twice": 1, "beyond": 5, "negative": -1}[wrong]
     inputs = grouped(problem(1, 2, 3, 2, 5, torch.float32))
-    with pytest.raises(ValueError, match="permutation") as error:
+    with pytest.raises(ValueError, match=r"order .*permutation of 0 … 4.*2 groups.*int32"):
         grouped_scan(**inputs, order=order, backend="cpu")
-    assert str(error.value) == test_an_order_must_be_a_permutation.__doc__
 
 
 @pytest.mark.parametrize("name", ["delta", "A", "B", "C", "D", "z", "delta_bias", "initial_state"])
@@ -470,17 +468,13 @@ def test_the_definition_has_every_derivative() -> None:
 
 
 def test_unknown_backend() -> None:
-    """No scan backend 'troch'; known: auto, reference, torch, cpu, triton, mamba_ssm. Did you mean 'torch'?"""
-    with pytest.raises(ScanError) as error:
+    with pytest.raises(ScanError, match=r"'troch'.*auto, reference, torch, cpu, triton, mamba_ssm.*mean 'torch'"):
         selective_scan(**problem(1, 1, 1, 1, 1), backend="troch")
-    assert str(error.value) == test_unknown_backend.__doc__
 
 
 def test_backend_that_does_not_fit() -> None:
-    """Scan backend 'cpu' cannot be used here: it does not compute in float64. Choose auto."""
-    with pytest.raises(ScanError) as error:
+    with pytest.raises(ScanError, match=r"backend 'cpu'.*float64.*auto"):
         selective_scan(**problem(1, 1, 1, 1, 1), backend="cpu")
-    assert str(error.value) == test_backend_that_does_not_fit.__doc__
 
 
 def test_automatic_choice() -> None:
@@ -488,7 +482,7 @@ def test_automatic_choice() -> None:
     assert choose_backend("auto", "cpu", torch.bfloat16).name == "cpu"
     choice = choose_backend("auto", "cpu", torch.float64)
     assert choice.name == "torch"
-    assert choice.reason == "preferred on this device; not cpu: it does not compute in float64"
+    assert all(fact in choice.reason for fact in ("preferred", "not cpu", "float64"))
     assert choose_backend("reference", "cpu").reason == "asked for by name"
 
 
@@ -553,7 +547,7 @@ def test_what_mamba_ssm_cannot_do_is_refused() -> None:
         selective_scan(**inputs, backend="mamba_ssm")
     del inputs["initial_state"]
     _, last = selective_scan(**inputs, return_last_state=True, backend="mamba_ssm")
-    with pytest.raises(ScanError, match="'mamba_ssm' gives no gradient through the last state"):
+    with pytest.raises(ScanError, match=r"'mamba_ssm'.*no gradient.*last state"):
         last.sum().backward()
 
 

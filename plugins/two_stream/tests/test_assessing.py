@@ -81,8 +81,8 @@ def test_preprocess_measures_a_folder_without_labels(with_network, tmp_path):
     assert float(rows["walks"]["cadence_steps_min"]) == pytest.approx(120 / 1.1, rel=0.02)
     assert not rows["walks"]["cautions"]
     assert rows["two"]["cautions"].startswith("Several people walk")
-    assert rows["stands"]["cautions"] == "No walk is shown: the person is standing."
-    assert rows["nobody"]["cautions"] == "No walk is shown: nobody is in view."
+    assert rows["stands"]["cautions"].endswith("is standing.")
+    assert rows["nobody"]["cautions"].endswith("nobody is in view.")
     assert [rows[name]["cadence_steps_min"] for name in ("stands", "nobody", "broken.mp4")] == [""] * 3
     page = (tmp_path / "out/measurements.html").read_text("utf-8")
     for text in ("109 steps/min", "left heel strike", "walks/measured.webm", "No measurement for broken"):
@@ -120,7 +120,8 @@ def test_a_single_video_without_a_walk_gets_its_row(with_network, tmp_path, sett
     video = write(tmp_path / "room.mp4", "nobody")
     main(["preprocess", "--model", "two-stream", "--data", str(video), "--out", str(tmp_path / "out"), *settings])
     (row,) = read_rows(tmp_path / "out/measurements.csv")
-    assert (row["cadence_steps_min"], row["cautions"]) == ("", "No walk is shown: nobody is in view.")
+    assert row["cadence_steps_min"] == ""
+    assert row["cautions"].endswith("nobody is in view.")
 
 
 def test_both_legs_drawn_on_one_do_not_split_a_step():

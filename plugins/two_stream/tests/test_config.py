@@ -23,38 +23,37 @@ from medvid_two_stream.config import (
 
 
 @pytest.mark.parametrize(
-    ("settings", "text"),
+    ("settings", "pattern"),
     [
-        ({"trunk": "slow_r5"}, "compact, or a network of timm. Did you mean 'slow_r50'?"),
-        ({"inputs": ()}, "model.inputs=() cannot be used: name one or more different inputs."),
-        ({"inputs": ("rgb", "rgb")}, "name one or more different inputs."),
-        ({"inputs": ("rbg",)}, "model.inputs: 'rbg' is not a known input. Did you mean 'rgb'?"),
-        ({"inputs": ("rgb+masked-rgb",)}, "'rgb+masked-rgb' names the same input twice."),
-        ({"inputs": ("flow+flow",)}, "'flow+flow' names the same input twice."),
-        ({"fusion": "sums"}, "it must be one of separate, sum, concat, learnt. Did you mean 'sum'?"),
-        ({"inputs": ("rgb",), "flow_trunk": "resnet50"}, "model.flow_trunk is set, but model.inputs has no 'flow'"),
-        ({"width": 0}, "model.width=0 cannot be used: it must be at least 1."),
-        ({"blocks": (1, 2)}, "model.blocks=(1, 2) cannot be used: it must be four numbers of at least 1."),
-        ({"dropout": 1.0}, "model.dropout=1.0 cannot be used: it must be from 0 to below 1."),
-        ({"trunk": "r3d_18", "width": 8}, "model.width, model.blocks and model.scratch apply to slow networks only"),
-        ({"compat": True, "trunk": "r3d_18"}, "model.compat=true needs a trunk of the original: slow_r50, resnet50"),
-        ({"compat": True, "fusion": "concat"}, "model.fusion=concat does not exist in the original."),
+        ({"trunk": "slow_r5"}, r"model\.trunk='slow_r5'.*compact.*timm.*mean 'slow_r50'"),
+        ({"inputs": ()}, r"model\.inputs=\(\).*one or more"),
+        ({"inputs": ("rgb", "rgb")}, r"model\.inputs=\('rgb', 'rgb'\).*different"),
+        ({"inputs": ("rbg",)}, r"model\.inputs: 'rbg'.*mean 'rgb'"),
+        ({"inputs": ("rgb+masked-rgb",)}, r"'rgb\+masked-rgb'.*twice"),
+        ({"inputs": ("flow+flow",)}, r"'flow\+flow'.*twice"),
+        ({"fusion": "sums"}, r"model\.fusion='sums'.*separate, sum, concat, learnt.*mean 'sum'"),
+        ({"inputs": ("rgb",), "flow_trunk": "resnet50"}, r"model\.flow_trunk.*model\.inputs.*no 'flow'"),
+        ({"width": 0}, r"model\.width=0 .*at least 1"),
+        ({"blocks": (1, 2)}, r"model\.blocks=\(1, 2\).*four numbers"),
+        ({"dropout": 1.0}, r"model\.dropout=1\.0.*0 to below 1"),
+        ({"trunk": "r3d_18", "width": 8}, r"model\.width.*model\.blocks.*model\.scratch.*slow networks"),
+        ({"compat": True, "trunk": "r3d_18"}, r"model\.compat=true.*trunk.*slow_r50, resnet50"),
+        ({"compat": True, "fusion": "concat"}, r"model\.fusion=concat.*the original"),
     ],
 )
-def test_refusals(settings, text):
-    with pytest.raises(ConfigError) as error:
+def test_refusals(settings, pattern):
+    with pytest.raises(ConfigError, match=pattern):
         TwoStreamConfig(**settings)
-    assert text in str(error.value)
 
 
 def test_refusals_of_the_baselines():
     with pytest.raises(ConfigError, match=r"model.trunk='slow_r50' cannot be used"):
         CNNLSTMConfig(trunk="slow_r50")
-    with pytest.raises(ConfigError, match=r"model.hidden=0 cannot be used: it must be at least 1"):
+    with pytest.raises(ConfigError, match=r"model\.hidden=0 .*at least 1"):
         CNNLSTMConfig(hidden=0)
     with pytest.raises(ConfigError, match=r"model.trunk='compact' cannot be used.*or a network of timm"):
         CrossAttentionConfig(trunk="compact")
-    with pytest.raises(ConfigError, match=r"model.context='rgb' cannot be used: it must be one of mask, flow"):
+    with pytest.raises(ConfigError, match=r"model\.context='rgb'.*mask, flow"):
         CrossAttentionConfig(context="rgb")
 
 

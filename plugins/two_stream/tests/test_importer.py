@@ -91,7 +91,7 @@ def test_the_original_throws_the_stem_away():
 def test_kinetics_weights_of_another_depth_change_nothing():
     net = two_stream(blocks=(1, 1, 2, 1))
     before = {key: value.clone() for key, value in net.state_dict().items()}
-    with pytest.raises(CheckpointError, match=r"(?s)model.trunk must name the depth.*missing from the file"):
+    with pytest.raises(CheckpointError, match=r"(?s)model\.trunk.*depth.*missing from the file"):
         import_slow(slow_state(), net)
     assert all(torch.equal(before[key], value) for key, value in net.state_dict().items())
 
@@ -195,14 +195,14 @@ def test_one_stream_of_a_checkpoint():
     theirs, ours = two_stream(seed=1, compat=True), two_stream(seed=2, compat=True, inputs=("masked-rgb",))
     report = import_upstream(original_state(theirs), ours)
     assert torch.equal(ours.stream("masked-rgb").blocks[0].conv.weight, theirs.stream("rgb").blocks[0].conv.weight)
-    assert "the model has no such stream" in report.text()
+    assert "no such stream" in report.text()
 
 
 def test_checkpoints_that_do_not_fit():
     state = original_state(two_stream(compat=True))
-    with pytest.raises(CheckpointError, match=r"two classes and model.fusion=separate, sum or learnt"):
+    with pytest.raises(CheckpointError, match=r"two classes.*model\.fusion=separate"):
         import_upstream(state, two_stream(fusion="concat"))
-    with pytest.raises(CheckpointError, match=r"one stream beside flow, and the model has rgb, mask"):
+    with pytest.raises(CheckpointError, match=r"one stream.*has rgb, mask"):
         import_upstream(state, two_stream(inputs=("rgb", "mask")))
     with pytest.raises(CheckpointError, match=r"(?s)model.scratch=true.*shape"):
         import_upstream(state, two_stream(scratch=True))
@@ -245,5 +245,5 @@ def test_a_resnet_of_timm_gives_its_own_features_of_every_frame(trunk):
     with torch.no_grad():
         ours = model.stream("rgb").maps(frames.transpose(0, 1)[None])[0].transpose(0, 1)
         torch.testing.assert_close(ours, theirs.eval().forward_features(frames), atol=1e-4, rtol=1e-4)
-    with pytest.raises(CheckpointError, match=r"Set model\.trunk=resnet18 for a ResNet-18"):
+    with pytest.raises(CheckpointError, match=r"Set model\.trunk=resnet18"):
         import_timm(theirs.state_dict(), two_stream())

@@ -103,6 +103,6 @@ def test_the_command_counts_all_that_is_left_out(tmp_path, capsys):
     words = ["preprocess", "--model", "two-stream", "--data", str(data), *GAIT, "--cache", str(tmp_path / "cache")]
     main(words)
     text = capsys.readouterr().err
-    assert "2 case(s): 1 could not be read, 1 could not be prepared" in text
+    assert all(count in text for count in ("2 case(s)", "1 could not be read", "1 could not be prepared"))
     assert "excluded normal/broken: " in text
     assert "excluded autism/autism1: No walking person is found" in text

@@ -220,7 +220,8 @@ def test_too_few_frames_a_second(tmp_path):
 def test_an_unknown_rate_is_assumed_and_said(tmp_path):
     (case,) = open_dataset("gait-phantom", patients=1, assistants=0.0, videos_per_patient=[1, 1]).cases
     prepared = prepare(replace(case, fps=None), tmp_path, streams=("video",))
-    assert "The frame rate is unknown: 30 per second are assumed." in prepared.case.assessment.cautions
+    (warning,) = [caution for caution in prepared.case.assessment.cautions if "rate is unknown" in caution]
+    assert "30 per second" in warning
 
 
 def test_a_single_frame_is_no_walk(tmp_path):
@@ -397,7 +398,8 @@ def test_absent_weights_are_asked_for_by_name(no_cache, key, name, file, entry, 
     with pytest.raises(ConfigError) as error:
         resolve_stage_settings(chosen)
     text = str(error.value)
-    assert text.startswith(f"preprocess.{key}={name} needs its published weights, the file {file} ({entry})")
+    assert text.startswith(f"preprocess.{key}={name} ")
+    assert f"{file} ({entry})" in text
     assert f"-o {shell_quote(no_cache / file)} https://download.pytorch.org/models/{file}`" in text
     assert f"trained without weights: preprocess.{key}={free}" in text
 

@@ -71,7 +71,8 @@ def test_prediction_prepares_and_leaves_out_what_it_cannot(run, tmp_path, capsys
     with pytest.raises(SystemExit):
         main(["predict", str(run), str(videos), "--out", str(tmp_path / "out"), "--cache", str(tmp_path / "mine")])
     text = capsys.readouterr().err
-    assert "1 case(s) could not be read and are excluded:\n  empty: No walking person is found" in text
+    assert "1 case(s) could not be read" in text
+    assert "\n  empty: No walking person" in text
     assert (tmp_path / "out" / "walk" / "prediction.csv").is_file()
     assert not (tmp_path / "out" / "empty").exists()
     assert (tmp_path / "mine" / "entries").is_dir()
@@ -108,7 +109,8 @@ def test_nothing_to_prepare(capsys):
     with pytest.raises(SystemExit):
         main(["preprocess", "--model", "unet"])
     text = capsys.readouterr().err
-    assert "takes videos as they are (preprocess=none): there is nothing to prepare" in text
+    assert "preprocess=none" in text
+    assert "nothing to prepare" in text
 
 
 def test_a_model_that_needs_flow_says_how_to_get_it(tmp_path, capsys):

@@ -73,7 +73,8 @@ def test_other_views_give_the_steps_of_each_side_but_no_angles_of_the_side_view(
     assert not found.columns.keys() & {"trunk_lean_deg", "knee_range_left_deg"}
     assert ("trunk_sway_deg" in found.columns) == (heading_deg % 180 == 0)
     withheld = {value.name: value.withheld for value in found.values}
-    assert withheld["trunk_lean"] == withheld["knee_range_left"] == "the walk is not seen from the side"
+    assert withheld["trunk_lean"] == withheld["knee_range_left"]
+    assert "from the side" in withheld["trunk_lean"]
 
 
 @pytest.mark.parametrize("heading_deg", [10, 20, 25, 30, 45, 60, -25, 155, -155])

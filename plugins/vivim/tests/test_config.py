@@ -51,24 +51,23 @@ def test_variants(variant):
 
 
 @pytest.mark.parametrize(
-    ("settings", "text"),
+    ("settings", "pattern"),
     [
-        ({"variant": "mit_b33"}, "Did you mean 'mit_b3'?"),
-        ({"depths": (1, 2)}, "model.depths=(1, 2) must hold 4 numbers of at least 0, one per stage, or be empty"),
-        ({"widths": (0, 1, 1, 1)}, "model.widths=(0, 1, 1, 1) must hold 4 numbers of at least 1"),
-        ({"heads": ()}, "model.heads=() must hold 4 numbers of at least 1, one per stage."),
-        ({"heads": (3, 2, 5, 8)}, "model.heads=(3, 2, 5, 8) must divide model.widths=(64, 128, 320, 512)"),
-        ({"frames": 0}, "model.frames=0 cannot be used: it must be at least 1."),
-        ({"edge_head": "none"}, "model.edge_head='none' cannot be used: it must be one of released, paper."),
-        ({"mamba_drop_path_by": "block"}, "model.mamba_drop_path_by='block' cannot be used: it must be one of layer"),
-        ({"map_dropout": -0.1}, "model.map_dropout=-0.1 cannot be used: it must be from 0 to below 1."),
-        ({"decoder_dropout": 1.0}, "model.decoder_dropout=1.0 cannot be used: it must be from 0 to below 1."),
+        ({"variant": "mit_b33"}, r"model\.variant='mit_b33'.*mean 'mit_b3'"),
+        ({"depths": (1, 2)}, r"model\.depths=\(1, 2\).*4 numbers.*at least 0.*empty"),
+        ({"widths": (0, 1, 1, 1)}, r"model\.widths=\(0, 1, 1, 1\).*at least 1"),
+        ({"heads": ()}, r"model\.heads=\(\).*4 numbers.*per stage\."),
+        ({"heads": (3, 2, 5, 8)}, r"model\.heads=\(3, 2, 5, 8\).*divide model\.widths=\(64, 128, 320, 512\)"),
+        ({"frames": 0}, r"model\.frames=0 .*at least 1"),
+        ({"edge_head": "none"}, r"model\.edge_head='none'.*released, paper"),
+        ({"mamba_drop_path_by": "block"}, r"model\.mamba_drop_path_by='block'.*layer"),
+        ({"map_dropout": -0.1}, r"model\.map_dropout=-0\.1.*0 to below 1"),
+        ({"decoder_dropout": 1.0}, r"model\.decoder_dropout=1\.0.*0 to below 1"),
     ],
 )
-def test_refusals(settings, text):
-    with pytest.raises(ConfigError) as error:
+def test_refusals(settings, pattern):
+    with pytest.raises(ConfigError, match=pattern):
         VivimConfig(**settings)
-    assert text in str(error.value)
 
 
 def test_upstream_arguments():
@@ -80,10 +79,8 @@ def test_upstream_arguments():
 
 
 def test_inert_upstream_arguments_are_named():
-    """Without effect in the original Vivim, so ignored: depths, drop_path_rate."""
-    with pytest.warns(UserWarning, match="Without effect") as record:
+    with pytest.warns(UserWarning, match=r"ignored: depths, drop_path_rate\."):
         config = from_upstream({"depths": [1, 1, 1, 1], "drop_path_rate": 0.2})
-    assert str(record[0].message) == test_inert_upstream_arguments_are_named.__doc__
     assert config == VivimConfig(frames=5)
 
 

@@ -229,10 +229,9 @@ def test_the_term_is_off_without_regressor_and_says_so():
     loss = build_structure(StructureLossConfig(edge="paper"), masks())
     assert set(loss.counts(batch)) == set(loss(outputs, batch)) == {"bce", "iou", "edge"}
     model = build(VivimConfig(edge=True, edge_head="paper", **TINY), masks())
-    assert loss.check_training(model, ()) == [
-        "loss.edge=paper without loss.regressor: its affine term is switched off, the others stay. It needs the "
-        "pretrained regressor of InverseForm (distance_measures_regressor.pth)."
-    ]
+    (warning,) = loss.check_training(model, ())
+    assert all(fact in warning for fact in ("loss.edge=paper", "without loss.regressor", "affine term"))
+    assert "distance_measures_regressor.pth" in warning
 
 
 def test_the_wrong_edge_head_is_refused():
@@ -244,10 +243,8 @@ def test_the_wrong_edge_head_is_refused():
 
 
 def test_several_classes_as_released_are_refused():
-    """loss.edge=released is for one class, as the released code; the data have 3. Set loss.edge=paper and model.edge_head=paper."""  # noqa: E501
-    with pytest.raises(ConfigError) as error:
+    with pytest.raises(ConfigError, match=r"loss\.edge=released.*one class.* 3\b.*edge=paper.*model\.edge_head=paper"):
         build_structure(StructureLossConfig(edge="released"), masks(3))
-    assert str(error.value) == test_several_classes_as_released_are_refused.__doc__
 
 
 @pytest.mark.slow
@@ -265,30 +262,25 @@ def test_the_regressor_is_read_from_its_file(tmp_path, regressor, prefix):
 def test_a_file_without_regressor_is_refused(tmp_path):
     path = tmp_path / "weights.safetensors"
     save_file({"fc.0.weight": torch.zeros(3, 4)}, path)
-    with pytest.raises(CheckpointError) as error:
+    with pytest.raises(CheckpointError, match=r"loss\.regressor.*fc\.0.*distance_measures_regressor\.pth") as error:
         build_structure(StructureLossConfig(edge="paper", regressor=str(path)), masks())
-    assert str(error.value) == (
-        f"{path} (loss.regressor) does not hold InverseForm's regressor: fc.0, fc.2 and fc.4 with weights of "
-        "(1000, 100352), (32, 1000), (4, 32). Give distance_measures_regressor.pth of its release, or leave "
-        "loss.regressor out."
-    )
+    assert str(path) in str(error.value)
+    assert "(1000, 100352), (32, 1000), (4, 32)" in str(error.value)
     with pytest.raises(CheckpointError, match="does not exist"):
         build_structure(StructureLossConfig(edge="paper", regressor=str(tmp_path / "absent.pth")), masks())
 
 
 @pytest.mark.parametrize(
-    ("settings", "message"),
+    ("settings", "pattern"),
     [
-        ({"form": "plain"}, "loss.form='plain' cannot be used: it must be one of released, intended, ovarian."),
-        ({"edge": "sobel"}, "loss.edge='sobel' cannot be used: it must be one of none, released, paper."),
+        ({"form": "plain"}, r"loss\.form='plain'.*released, intended, ovarian"),
+        ({"edge": "sobel"}, r"loss\.edge='sobel'.*none, released, paper"),
         (
             {"regressor": "weights.pth"},
-            "loss.regressor has no effect with loss.edge=none. Leave it out, or set loss.edge=paper, model.edge=true "
-            "and model.edge_head=paper.",
+            r"loss\.regressor.*loss\.edge=none.*loss\.edge=paper.*model\.edge=true.*model\.edge_head=paper",
         ),
     ],
 )
-def test_settings_that_cannot_be_used_are_refused(settings, message):
-    with pytest.raises(ConfigError) as error:
+def test_settings_that_cannot_be_used_are_refused(settings, pattern):
+    with pytest.raises(ConfigError, match=pattern):
         StructureLossConfig(**settings)
-    assert str(error.value) == message

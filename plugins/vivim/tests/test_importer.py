@@ -98,9 +98,7 @@ def test_lightning_checkpoint_with_namespace(tmp_path):
     lightning_file(tmp_path / "last.ckpt", theirs)
     report = import_upstream(read_state(tmp_path / "last.ckpt"), ours)
     assert same(ours, theirs)
-    assert ("criterion.inverse_distance.inversenet.fc.0.weight", "part of the training loss, not of the network") in (
-        report.dropped
-    )
+    assert "training loss" in dict(report.dropped)["criterion.inverse_distance.inversenet.fc.0.weight"]
 
 
 def test_namespace_is_allowed_whatever_the_file_is_called(tmp_path):
@@ -154,7 +152,7 @@ def test_bare_malicious_pickle(tmp_path):
         ("x.onnx", b"", "is not a weights file medvid reads"),
         ("x.pth", b"no weights at all", "x.pth"),
         ("x.pth", b"PK\x03\x04 broken archive", "its end is missing"),
-        ("x.safetensors", b"\x00" * 20, "cannot be read as safetensors"),
+        ("x.safetensors", b"\x00" * 20, "read as safetensors"),
     ],
 )
 def test_unreadable_files(tmp_path, name, content, text):

@@ -239,14 +239,10 @@ def test_half_precision_logits():
 
 
 def test_frames_setting():
-    """loss.frames='middle' cannot be used: it must be one of centre, all."""
-    with pytest.raises(ConfigError) as error:
+    with pytest.raises(ConfigError, match=r"loss\.frames='middle'.*centre, all"):
         StructureLossConfig(frames="middle")
-    assert str(error.value) == test_frames_setting.__doc__
 
 
 def test_needs_one_segmentation():
-    """This loss needs one segmentation output; the data set has 0."""
-    with pytest.raises(ConfigError) as error:
+    with pytest.raises(ConfigError, match=r"one segmentation output.*has 0"):
         build_structure(StructureLossConfig(), (OutputSpec(name="ef", task="regression", classes=("EF",)),))
-    assert str(error.value) == test_needs_one_segmentation.__doc__

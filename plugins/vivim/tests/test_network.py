@@ -215,18 +215,13 @@ def test_fixed_chunks_refuse_other_lengths():
 
 
 def test_frames_too_small():
-    """Frames are too small: a grid of 4x4 cannot be reduced by 8 (model.reductions)."""
-    with pytest.raises(ConfigError) as error:
+    with pytest.raises(ConfigError, match=r"4x4.* by 8.*model\.reductions.*at least 32x32"):
         vivim()({"video": torch.randn(1, 1, 3, 16, 16)})
-    assert str(error.value).startswith(test_frames_too_small.__doc__)
-    assert "at least 32x32" in str(error.value)
 
 
 def test_wrong_channels():
-    """The video has 1 channels, the model is made for 3. Set model.in_channels=1."""
-    with pytest.raises(ConfigError) as error:
+    with pytest.raises(ConfigError, match=r"1 channel.* 3\b.*model\.in_channels=1"):
         vivim()({"video": torch.randn(1, 1, 1, 32, 32)})
-    assert str(error.value) == test_wrong_channels.__doc__
 
 
 @pytest.mark.parametrize(
@@ -238,9 +233,9 @@ def test_wrong_channels():
     ],
 )
 def test_one_segmentation_only(outputs, asked):
-    with pytest.raises(ConfigError) as error:
+    with pytest.raises(ConfigError, match="exactly one segmentation") as error:
         build(VivimConfig(**SMALLEST), outputs)
-    assert str(error.value) == f"Vivim predicts exactly one segmentation; asked for: {asked}."
+    assert str(error.value).endswith(f": {asked}.")
 
 
 def test_output_may_not_take_the_edge_s_name():

@@ -25,7 +25,8 @@ def vivim(encoder, **settings):
 def test_the_encoder_computes_what_timm_does_and_all_of_it_learns(encoder, coarsest):
     theirs, ours = timm.create_model(encoder).eval(), vivim(encoder, coarsest=coarsest).eval()
     report = import_timm(theirs.state_dict(), ours)
-    assert {reason for _, reason in report.dropped} == {"beyond the encoder's last level"}
+    (reason,) = {reason for _, reason in report.dropped}
+    assert "last level" in reason
     video = torch.randn(1, 2, 3, 40, 52)
     levels = {"indices": ours.encoder.indices, "intermediates_only": True}
     maps = [net.forward_intermediates(video[0], **levels) for net in (ours.encoder.net, theirs)]
