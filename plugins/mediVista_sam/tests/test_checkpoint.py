@@ -29,7 +29,7 @@ def tiny_card(monkeypatch, tmp_path):
     """List the three layouts for the variant ``tiny``, on a machine that has downloaded nothing."""
     tiny = (
         plugin._describe_meta_sam("tiny", "sam_tiny.pth", width=32, megabytes=1),
-        plugin._describe_hub_sam("tiny", "mini", width=32, megabytes=1, pinned=("", "")),
+        plugin._describe_hub_sam("tiny", "mini", width=32, megabytes=1, pinned=plugin._PinnedFile("", "")),
         plugin._describe_timm_encoder("tiny", "tiny", width=32),
     )
     monkeypatch.setattr(TrainingRequest, "model_spec", replace(SAM, card=replace(SAM.card, weights=tiny)))
