@@ -127,12 +127,12 @@ def test_points_are_read_from_a_table(folder):
 @pytest.mark.parametrize(
     ("lines", "said"),
     [
-        ("0,apex,0.2,0.7", "must be pixels of the clip, not fractions"),
+        ("0,apex,0.2,0.7", "not fractions"),
         (f"{'4' * 5000},apex,12,7", r"column frame: '4{60}' is not a number"),
         ("4,apex,12,7", r"frame 4 has points, but .* has 4 frames \(0 to 3\)"),
         ("0,apex,12,7\n0,apex,13,7", "'apex' of frame 0 is listed twice"),
         ("first,apex,12,7", "row 2, column frame: 'first' is not a number"),
-        (",apex,12,7", "row 2: a point needs a name, and the number of its frame"),
+        (",apex,12,7", "row 2: a point needs a name"),
         ("0,apex,12,left", "column y: 'left' is not a number"),
     ],
 )

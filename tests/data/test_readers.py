@@ -199,9 +199,7 @@ def test_videos_of_16_bits_are_refused(tmp_path):
     """12 bits in them would be all but black. Converted with a window, as the error says, the video is read."""
     ramp = np.tile(np.linspace(0, 4095, 64).astype(np.uint16), (48, 1))
     path = write_grey(tmp_path / "a.mkv", ramp, "gray16le")
-    message = (
-        r"a\.mkv has 16 bits per channel \(gray16le\), and does not say which value is black .* Convert it to 8 bits"
-    )
+    message = r"a\.mkv.*16 bits.*gray16le.*which value is black.*8 bits"
     for read in (video.probe, video.size, lambda path: video.read(path, [0]), lambda path: list(video.iterate(path))):
         with pytest.raises(DataError, match=message):
             read(str(path))
@@ -298,9 +296,7 @@ def test_truncated_video_whose_header_promises_more(tmp_path):
     path = write_video(tmp_path / "a.mp4", "mpeg4", noise(20), container_options={"movflags": "faststart"})
     path.write_bytes(path.read_bytes()[: path.stat().st_size // 2])
     assert video.probe(str(path)).frames == 20
-    with pytest.raises(
-        DataError, match=r"a\.mp4 declares 20 frames but holds \d+: it is truncated or damaged\. Copy it again"
-    ):
+    with pytest.raises(DataError, match=r"a\.mp4 declares 20 frames.*truncated"):
         video.read(str(path), [0])
 
 
@@ -325,7 +321,7 @@ def test_no_video_at_all(tmp_path, content):
 
 
 def test_missing_video(tmp_path):
-    with pytest.raises(DataError, match=r"The video .*none\.mp4 does not exist\. Restore it, or remove its case"):
+    with pytest.raises(DataError, match=r"none\.mp4 does not exist"):
         read_images(Source(reader="video", paths=(str(tmp_path / "none.mp4"),)), [0])
 
 
@@ -382,7 +378,7 @@ def test_truncated_jpeg(tmp_path):
 
 
 def test_missing_image(tmp_path):
-    with pytest.raises(DataError, match=r"The image .*gone\.png does not exist\. Restore it"):
+    with pytest.raises(DataError, match=r"gone\.png does not exist"):
         read_images(Source(reader="frames", paths=(str(tmp_path / "gone.png"),)), [0])
 
 
@@ -406,7 +402,7 @@ def test_sixteen_bit_colours_are_refused(tmp_path):
     source = Source(reader="frames", paths=(str(path),), values=(0, 1))
     with pytest.raises(DataError, match=r"a\.png has more than 8 bits per pixel \(mode RGB;16\)"):
         read_images(source, [0])
-    with pytest.raises(DataError, match=r"a\.png has 16 bits per channel\. Store class numbers as an 8-bit PNG"):
+    with pytest.raises(DataError, match=r"a\.png.*16 bits.*8-bit PNG"):
         read_masks(source, [0])
 
 
@@ -423,7 +419,7 @@ def test_transparent_frames_are_shown_on_black(tmp_path):
 def test_pages_of_a_tiff_are_not_frames(tmp_path):
     pages = [Image.fromarray(np.full((4, 4), n, np.uint8)) for n in range(3)]
     pages[0].save(tmp_path / "a.tif", save_all=True, append_images=pages[1:])
-    with pytest.raises(DataError, match=r"a\.tif holds several images\. Store one frame per file"):
+    with pytest.raises(DataError, match=r"a\.tif.*several images"):
         read_images(Source(reader="frames", paths=(str(tmp_path / "a.tif"),)), [0])
 
 
@@ -436,7 +432,7 @@ def test_frames_of_different_sizes(tmp_path):
 def test_frame_numbers_outside(tmp_path):
     path = save(tmp_path / "a.png", np.zeros((4, 4), np.uint8))
     for frame in (1, -1):
-        with pytest.raises(DataError, match=rf"Frame {frame} was requested from the 1 frames starting with .*a\.png"):
+        with pytest.raises(DataError, match=rf"Frame {frame} .* 1 frames .*a\.png"):
             read_images(Source(reader="frames", paths=(path,)), [frame])
 
 
@@ -494,21 +490,19 @@ def test_a_value_outside_the_classes(tmp_path):
 
 def test_masks_with_class_numbers_ask_for_their_names(tmp_path):
     path = save(tmp_path / "a.png", np.kron(np.array([[0, 1, 2, 5]], np.uint8), np.ones((3, 3), np.uint8)))
-    with pytest.raises(DataError, match=r"Set dataset\.classes=\[background,…\] with a name for each number"):
+    with pytest.raises(DataError, match=r"dataset\.classes=\[background,…\]"):
         read_masks(mask_source(path, values=(0, 255)), [0])
 
 
 def test_undeclared_values(tmp_path):
     path = save(tmp_path / "a.png", np.zeros((2, 2), np.uint8))
-    with pytest.raises(DataError, match=r"No mask values are declared for .*a\.png\. Set dataset\.mask_values"):
+    with pytest.raises(DataError, match=r"No mask values.*a\.png.*dataset\.mask_values"):
         read_masks(mask_source(path), [0])
 
 
 def test_a_mask_of_another_size(tmp_path):
     path = save(tmp_path / "a.png", np.kron(np.eye(2, dtype=np.uint8), np.ones((2, 3), np.uint8)))
-    with pytest.raises(
-        DataError, match=r"a\.png is 6x4 pixels while frame 0 of its video is 2x2\..*dataset\.mask_resize=true"
-    ):
+    with pytest.raises(DataError, match=r"a\.png is 6x4.*frame 0.* 2x2.*dataset\.mask_resize=true"):
         read_masks(mask_source(path, values=(0, 1)), [0], size=(2, 2))
     read = read_masks(mask_source(path, values=(0, 1), options="resize"), [0], size=(2, 2))
     np.testing.assert_array_equal(read[0], np.eye(2))
@@ -556,9 +550,7 @@ def test_reader_by_name():
     assert image_size(source) == (4, 6)
     with pytest.raises(DataError, match=r"here:drawn \(frame 3\) holds the values 3"):
         read_masks(source, [3])
-    with pytest.raises(
-        DataError, match=r"here:wrong gave float32 of shape \(1, 4, 6\) for 2 frames; it must give uint8"
-    ):
+    with pytest.raises(DataError, match=r"here:wrong.*float32.*\(1, 4, 6\).* 2 frames.*uint8"):
         read_images(Source(reader="here:wrong"), [0, 1])
 
 

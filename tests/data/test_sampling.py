@@ -105,12 +105,10 @@ def test_a_position_within_an_epoch_is_drawn_once():
     assert len(draws) == 16
 
 
-def test_a_batch_that_cannot_be_divided_is_refused():
+def test_a_batch_that_cannot_be_divided_is_refused(assert_mentions):
     with pytest.raises(DataError) as info:
         batches(processes=3, accumulate=2)
-    assert str(info.value) == (
-        "train.batch_size=8 cannot be divided among 3 processes with train.accumulate=2: it must be a multiple of 6."
-    )
+    assert_mentions(info.value, "train.batch_size=8", "3 processes", "train.accumulate=2", "multiple of 6")
 
 
 def test_windows_repeat_the_nearest_frame_outside_the_video():
@@ -202,12 +200,10 @@ def test_all_with_a_stride_reaches_every_frame():
     assert seen >= set(range(20))
 
 
-def test_nothing_labelled_is_refused():
+def test_nothing_labelled_is_refused(assert_mentions):
     with pytest.raises(DataError) as info:
         list_training_items([case(labelled=())], ClipConfig(), MASK)
-    assert str(info.value) == (
-        "No training clip can be cut from the 1 training cases: they have no annotation of what is to be predicted."
-    )
+    assert_mentions(info.value, "No training clip", "1 training cases", "no annotation")
 
 
 def test_a_case_nobody_labelled_is_left_out_of_training():

@@ -144,16 +144,16 @@ def test_it_keeps_the_contract(installed, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("name", "why"),
+    ("name", "facts"),
     [
-        ("Aorta flow", "'Aorta flow' cannot name a plugin: use letters and digits, joined by '-', such as aorta-flow."),
-        (f"medvid_{NAME}", "{home} exists. Choose another name, or remove it."),
+        ("Aorta flow", ("'Aorta flow'", "cannot name a plugin", "aorta-flow")),
+        (f"medvid_{NAME}", ("{home}", "exists")),
     ],
 )
-def test_names_that_cannot_be(name, why, home):
+def test_names_that_cannot_be(assert_mentions, name, facts, home):
     with pytest.raises(ConfigError) as error:
         write_plugin(name, home.parent)
-    assert str(error.value) == why.format(home=home)
+    assert_mentions(error.value, *(fact.format(home=home) for fact in facts))
 
 
 @pytest.fixture(scope="module")

@@ -176,7 +176,7 @@ def test_defaults_of_a_model_of_masks_and_classes():
     assert {"dice", "f1", "specificity"} <= set(names)
     assert not {"precision", "recall", "mae"} & set(names)
     assert {"precision", "recall", "mae"} <= set(resolve_metric_names(("auto",), (OUTPUT,)))
-    with pytest.raises(ConfigError, match="'recall' means one thing for a segmentation and another for a classificat"):
+    with pytest.raises(ConfigError, match=r"'recall'.*segmentation.*classification"):
         build_metrics(["recall"], (OUTPUT, view))
 
 

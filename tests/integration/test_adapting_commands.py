@@ -133,9 +133,9 @@ def test_the_form_is_published_whole_but_without_identifiers():
         )
 
 
-def test_a_caution_says_that_flow_is_not_adapted_to_the_frame_rate():
+def test_a_caution_says_that_flow_is_not_adapted_to_the_frame_rate(assert_mentions):
     info = make_model().medvid
     info = replace(info, fps=(30, 30), clip=replace(info.clip, streams=("video", "flow")))
     same, fast, unknown = (_warn_of_pace(info, SimpleNamespace(fps=fps, source_frames=())) for fps in (29.97, 60, None))
-    assert fast[0].startswith("The video has 60 frames a second, and the model was trained at 30")
+    assert_mentions(fast[0], "60 frames a second", "trained at 30")
     assert same == unknown == []

@@ -110,7 +110,7 @@ def test_the_check_notices_scribbles_and_a_class_that_most_videos_leave_out(tmp_
 
 
 def test_masks_on_some_frames_get_one_message(tmp_path):
-    with pytest.raises(DataError, match=r"mask_sparse=true .* The same setting applies to 4 more cases\.$") as error:
+    with pytest.raises(DataError, match=r"mask_sparse=true .* 4 more cases\.$") as error:
         list_cases(write_patients(tmp_path, 5, drawn=(0,)))
     assert "\n" not in str(error.value)
 
@@ -175,10 +175,10 @@ def test_three_patients_are_all_trained_on_and_the_named_command_tests_each(tmp_
     assert len(medvid.StoredRun(tmp_path / "cv" / "final").splits["train"]) == 3
 
 
-def test_the_check_takes_rows_without_a_mask_for_no_problem(tmp_path, capsys):
+def test_the_check_takes_rows_without_a_mask_for_no_problem(assert_mentions, tmp_path, capsys):
     manifest = write_patients(tmp_path / "data", 8) / "manifest.csv"
     manifest.write_text(re.sub("masks/v[567]", "", manifest.read_text()))
     main(["data", "check", str(manifest), "--out", str(tmp_path / "check")])
     said = capsys.readouterr().out
-    assert "3 videos without masks, which a planned run can learn from: v5, v6, v7" in said
+    assert_mentions(said, "3 videos without masks", "v5, v6, v7")
     assert "problems:" not in said

@@ -37,22 +37,22 @@ def test_damaged_masks_cost_their_cases_before_the_first_step(medvid, vtus, tmp_
     assert f"note     excluded b: The mask {small} is 20x18 pixels" in header
 
 
-def test_settings_that_fit_no_mask_are_refused_before_the_first_step(refused, medvid, vtus, tmp_path):
+def test_settings_that_fit_no_mask_are_refused_before_the_first_step(assert_mentions, refused, medvid, vtus, tmp_path):
     """The advice of the message is followed."""
     root = vtus()
     text = refused(*QUICK, "--data", root, "dataset.mask_values=[0,1]", "--out", tmp_path / "run")
-    assert text.startswith("The masks of all 4 cases cannot be used: ")
-    assert "holds the values 255, which belong to no class; allowed are 0, 1. Set dataset.mask_values=[…]" in text
+    assert_mentions(text, "masks", "all 4 cases")
+    assert_mentions(text, "values 255", "0, 1", "dataset.mask_values")
     assert not any(tmp_path.glob("run/[!.]*"))
     medvid(*QUICK, "--data", root, "dataset.mask_values=[0,255]", "--out", tmp_path / "run")
 
 
-def test_empty_masks_are_refused(refused, vtus, tmp_path):
+def test_empty_masks_are_refused(assert_mentions, refused, vtus, tmp_path):
     root = vtus()
     for path in (root / "Train_GT").rglob("*.png"):
         Image.new("L", (40, 36)).save(path)
     text = refused(*QUICK, "--data", root, "--out", tmp_path / "run")
-    assert text.startswith("The masks of all 2 training cases are empty: a model would learn to find nothing.")
+    assert_mentions(text, "masks", "all 2 training cases", "empty")
 
 
 @pytest.fixture

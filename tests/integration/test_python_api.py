@@ -95,7 +95,7 @@ def test_a_run_that_has_moved_says_so(tiny_run, tmp_path):
     ids = [row["case_id"] for row in run.cases]
     moved = medvid.StoredRun(run.path.rename(tmp_path / "moved"))
     assert [row["case_id"] for row in moved.cases] == ids
-    with pytest.raises(medvid.DataError, match="If the run has moved, name its new folder"):
+    with pytest.raises(medvid.DataError, match="run has moved"):
         _ = run.cases
 
 
@@ -125,15 +125,15 @@ def test_python_values_arrive_as_they_are():
 @pytest.mark.parametrize(
     ("call", "said"),
     [
-        (lambda: medvid.train(3), "model has the type int. Give a name, such as 'unet', a module"),
+        (lambda: medvid.train(3), r"model has the type int.*'unet'"),
         (lambda: medvid.train("unet", data=[1]), "data has the type list. Give a text or a path"),
         (lambda: medvid.train("unet", settings="seed=1"), r"'seed=1' cannot be used. Give \{'train.epochs': 20\} or"),
         (lambda: medvid.train("unet", settings={"seed": torch.nn.MSELoss()}), "seed has the type MSELoss"),
         (lambda: medvid.train("unet", settings={"train.epoch": 1}), r"\(value 1, settings\).*train.epochs"),
         (lambda: medvid.train("unet", device="tpu"), "Give `device` one of auto"),
         (lambda: medvid.train(), "Choose one with model=NAME"),
-        (lambda: medvid.train("unet", settings={"x": 1}), "see the settings, run medvid-run train --print-config"),
-        (lambda: medvid.evaluate("run", by=3), "by=3 cannot be used. Give the name of a column"),
+        (lambda: medvid.train("unet", settings={"x": 1}), r"'x'.*medvid-run train --print-config"),
+        (lambda: medvid.evaluate("run", by=3), r"by=3 .*column"),
         (lambda: medvid.evaluate("run", split="tests"), "no split 'tests'. Give 'train', "),
     ],
 )

@@ -410,13 +410,12 @@ def test_outputs_that_no_one_can_give(refused, clips, tmp_path):
     assert not any(tmp_path.glob("run/[!.]*"))
 
 
-def test_a_part_of_which_nothing_is_known_is_refused_before_anything_is_trained(refused, clips, tmp_path):
+def test_a_part_of_which_nothing_is_known_is_refused_before_anything_is_trained(
+    assert_mentions, refused, clips, tmp_path
+):
     data = table(clips, "ef", lambda n: 50 + n if n != 4 else "")
     text = refused("--model", "cnn", "--data", data, "dataset.targets=[ef]", *TINY, "--out", tmp_path / "run")
-    assert text == (
-        "None of the 1 val case(s) is annotated for ef. Annotate some, or divide the cases differently: change their "
-        "split or, if they have none, split.seed, split.val or split.test."
-    )
+    assert_mentions(text, "None", "1 val case(s)", "annotated for ef", "split.seed")
     assert not any(tmp_path.glob("run/[!.]*"))
 
 

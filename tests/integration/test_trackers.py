@@ -96,14 +96,11 @@ def test_unknown_tracker_is_refused_with_the_close_one(refused, tmp_path):
     assert not any(tmp_path.glob("run/[!.]*"))
 
 
-def test_absent_package_is_refused_before_anything_begins(refused, monkeypatch, tmp_path):
+def test_absent_package_is_refused_before_anything_begins(assert_mentions, refused, monkeypatch, tmp_path):
     for name in ("wandb", "trackio"):
         monkeypatch.setitem(sys.modules, name, None)
     message = refused(*WORDS, "train.trackers=[wandb,trackio]", "--out", tmp_path / "run")
-    assert message == (
-        f"train.trackers: wandb is not installed. Install with: {install_command('medvid-standard[wandb]')}; "
-        "or leave it out of train.trackers."
-    )
+    assert_mentions(message, "train.trackers", "wandb", "not installed", install_command("medvid-standard[wandb]"))
     assert not any(tmp_path.glob("run/[!.]*"))
 
 

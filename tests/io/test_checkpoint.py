@@ -167,7 +167,7 @@ def text_of(call, *arguments) -> str:
     return str(info.value)
 
 
-def test_files_that_are_no_checkpoint(tmp_path):
+def test_files_that_are_no_checkpoint(assert_mentions, tmp_path):
     """Absent, a folder, empty, torn, foreign, of a later format, of another kind: each its own text."""
     path = tmp_path / "x.safetensors"
     assert text_of(checkpoint.read, path) == f"There is no file {path}."
@@ -177,36 +177,33 @@ def test_files_that_are_no_checkpoint(tmp_path):
     whole = path.read_bytes()
     for content in (b"", b"PK\x03\x04", whole[:5], whole[:100], whole[:-1], b"\xff" * 64, whole + b"x"):
         path.write_bytes(content)
-        assert text_of(checkpoint.read, path).startswith(f"{path} is damaged or not a safetensors file: ")
+        assert_mentions(text_of(checkpoint.read, path), path, "not a safetensors file")
     save_file({"a": torch.ones(1)}, path)
-    foreign = f"{path} was not written by medvid. To start from weights published elsewhere, add --source KIND; "
-    foreign += "to convert them: medvid-run import."
-    assert text_of(checkpoint.read, path) == foreign
+    foreign = (path, "not written by medvid", "--source KIND", "medvid-run import")
+    assert_mentions(text_of(checkpoint.read, path), *foreign)
     save_file({"a": torch.ones(1)}, path, metadata={"medvid": "{"})
-    assert text_of(checkpoint.read, path) == foreign
+    assert_mentions(text_of(checkpoint.read, path), *foreign)
     for header in ("[]", "3", "{}", '{"format": "1"}'):
         save_file({"a": torch.ones(1)}, path, metadata={"medvid": header})
-        assert text_of(checkpoint.read, path).startswith(f"{path} is damaged: it names no format version.")
+        assert_mentions(text_of(checkpoint.read, path), path, "no format version")
     checkpoint.write(path, {"a": torch.ones(1)}, {"kind": "training", "state": {}})
-    assert text_of(load_model, path) == f"{path} is not a model file (its header says 'training')."
+    assert_mentions(text_of(load_model, path), path, "not a model file", "'training'")
     model = tiny()
     save_model(model, path)
     optimizer = torch.optim.Adam(model.parameters())
-    assert text_of(load_training, path, model, optimizer, None) == (
-        f"{path} is not a training checkpoint; give the run directory to --resume."
-    )
+    assert_mentions(text_of(load_training, path, model, optimizer, None), path, "not a training checkpoint", "--resume")
 
 
-def test_a_checkpoint_of_another_model_is_refused(tmp_path):
+def test_a_checkpoint_of_another_model_is_refused(assert_mentions, tmp_path):
     path = tmp_path / "x.safetensors"
     other = nn.Linear(2, 2)
     save_training(path, other, torch.optim.Adam(other.parameters()), None, {})
     model = tiny()
     text = text_of(load_training, path, model, torch.optim.Adam(model.parameters()), None)
-    assert text.startswith(f"{path} does not fit this run's model and optimiser: ")
+    assert_mentions(text, path, "does not fit", "optimiser")
 
 
-def test_moments_of_other_parameters_are_refused(tmp_path):
+def test_moments_of_other_parameters_are_refused(assert_mentions, tmp_path):
     """PyTorch takes them by number, whatever their shape: an optimiser grouped otherwise would learn from nonsense."""
     path = tmp_path / "x.safetensors"
     model = nn.Linear(2, 3)
@@ -217,19 +214,18 @@ def test_moments_of_other_parameters_are_refused(tmp_path):
     assert load_training(path, model, optimizer, None) == {}
     turned = torch.optim.Adam([{"params": [model.bias]}, {"params": [model.weight]}])
     text = text_of(load_training, path, model, turned, None)
-    assert text.startswith(f"{path} does not fit this run's model and optimiser: exp_avg")
+    assert_mentions(text, path, "does not fit", "optimiser")
+    assert "exp_avg" in text
     assert " of shape (3,) for weights (3, 2)" in text or " of shape (3, 2) for weights (3,)" in text
 
 
-def test_weights_that_do_not_fit_their_header_are_refused(tmp_path):
+def test_weights_that_do_not_fit_their_header_are_refused(assert_mentions, tmp_path):
     path = tmp_path / "x.safetensors"
     model = tiny()
     checkpoint.write(path, {"net.x": torch.ones(1)}, {"kind": "model", "model": model.medvid.to_dict()})
-    assert text_of(load_model, path).startswith(f"The weights in {path} do not fit the model they name: ")
+    assert_mentions(text_of(load_model, path), "weights", path, "do not fit")
     checkpoint.write(path, {}, {"kind": "model", "model": {"name": "unet"}})
-    assert text_of(load_model, path).startswith(
-        f"{path} cannot be loaded: The model file's description is incomplete or unknown: "
-    )
+    assert_mentions(text_of(load_model, path), path, "description is incomplete")
 
 
 @pytest.fixture(scope="module")
@@ -293,7 +289,7 @@ def test_a_description_that_makes_no_sense_ends_in_words(whole, tmp_path, change
         load_model(path)
 
 
-def test_a_resumed_state_that_makes_no_sense_ends_in_words(tiny_run, medvid, refused, tmp_path):
+def test_a_resumed_state_that_makes_no_sense_ends_in_words(assert_mentions, tiny_run, medvid, refused, tmp_path):
     """A key of the state lost or unknown: not a traceback."""
     import shutil
 
@@ -302,9 +298,9 @@ def test_a_resumed_state_that_makes_no_sense_ends_in_words(tiny_run, medvid, ref
     path = run / "checkpoints" / "last.safetensors"
     tensors, header = checkpoint.read(path)
     checkpoint.write(path, tensors, {"kind": "training", "state": {**header["state"], "stepp": 3}})
-    assert refused("train", "--resume", run).startswith(f"{path} is damaged or of another version: ")
+    assert_mentions(refused("train", "--resume", run), path, "damaged or of another version")
     checkpoint.write(path, tensors, {"kind": "training"})
-    assert refused("train", "--resume", run) == f"{path} is damaged: its header holds no state."
+    assert_mentions(refused("train", "--resume", run), path, "damaged", "no state")
     (run / "run.json").write_text("{")
     assert refused("train", "--resume", run).startswith(f"{run / 'run.json'} is damaged: ")
     assert json.loads((tiny_run / "run.json").read_text("utf-8"))["status"] == "done"

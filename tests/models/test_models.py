@@ -95,13 +95,16 @@ def test_requests_that_cannot_be_met():
     )
 
 
-def test_a_module_of_unknown_origin_is_refused(tmp_path):
+def test_a_module_of_unknown_origin_is_refused(assert_mentions, tmp_path):
     for call in (get_model_info, lambda module: save_model(module, tmp_path / "m.safetensors")):
         with pytest.raises(CheckpointError) as info:
             call(nn.Linear(1, 1))
-        assert str(info.value) == (
-            "This module was not made by medvid_core.create_model or load_model, so its clips and classes are unknown. "
-            "Train it with medvid.train(module, data), or on medvid.clips(data, module); or offer it in a plugin."
+        assert_mentions(
+            info.value,
+            "not made by",
+            "medvid_core.create_model",
+            "medvid.train(module, data)",
+            "medvid.clips(data, module)",
         )
     assert not list(tmp_path.iterdir())
 

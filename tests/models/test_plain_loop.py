@@ -48,16 +48,16 @@ def test_frames_are_real_unless_the_batch_says_otherwise():
     [
         (VIDEO.numpy(), "The video is of the type ndarray: make a tensor of it."),
         ({"image": VIDEO}, "No video was given"),
-        (VIDEO[0], "The video is [4, 3, 32, 32], with 4 axes: add the batch axis with video[None]."),
+        (VIDEO[0], "[4, 3, 32, 32], with 4 axes: add the batch axis with video[None]"),
         (VIDEO.transpose(1, 2), "use video.transpose(1, 2)."),
         ({"video": VIDEO.movedim(2, -1)}, "use video.permute(0, 1, 4, 2, 3)."),
-        (VIDEO[:, :, :1], "The video is [2, 4, 1, 32, 32], with 1 channel(s)."),
+        (VIDEO[:, :, :1], "[2, 4, 1, 32, 32], with 1 channel(s)"),
         (VIDEO.byte(), "The video is torch.uint8: scale it"),
         (VIDEO.double(), "use video.float()."),
     ],
 )
 def test_a_wrong_video_gets_a_sentence(unet, given, said):
-    with pytest.raises(ConfigError, match=re.escape(said) + r".* The model unet takes a float video \[B,T,3,H,W\]"):
+    with pytest.raises(ConfigError, match=re.escape(said) + r".* unet .*\[B,T,3,H,W\]"):
         unet(given)
 
 

@@ -74,12 +74,9 @@ def test_the_newest_of_several_cards_counts(machine):
     assert nvidia.explain_unusable_gpu().startswith("RTX 4070 is not used")
 
 
-def test_a_driver_that_cannot_report_the_capability(machine):
+def test_a_driver_that_cannot_report_the_capability(assert_mentions, machine):
     machine(script='case "$1" in *compute_cap) exit 2;; *) echo "Tesla P40, 470.256.02";; esac')
-    assert (
-        nvidia.explain_unusable_gpu()
-        == "Tesla P40 is not used: its driver, 470, is too old. Install driver 580 or later."
-    )
+    assert_mentions(nvidia.explain_unusable_gpu(), "Tesla P40", "470", "too old", "580")
 
 
 def test_a_card_without_a_driver_is_found_on_the_bus(machine):

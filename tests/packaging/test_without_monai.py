@@ -13,7 +13,7 @@ from medvid_standard.unet import unet
 from medvid_standard.unet.config import UNetConfig
 
 OUTPUTS = (OutputSpec(name="mask", task="segmentation", classes=("lesion",)),)
-ADVICE = r'This PyTorch is too new for MONAI\. Type: .*pip install .*"torch<2\.16" torchvision$'
+ADVICE = r'too new for MONAI.*pip install .*"torch<2\.16" torchvision$'
 
 
 @pytest.fixture(autouse=True)

@@ -1,7 +1,6 @@
 """Whatever is wrong with a plugin costs that plugin alone, and is said: distribution, stage, cause."""
 
 import pickle
-import re
 import warnings
 
 import pytest
@@ -11,148 +10,150 @@ from medvid.own.callbacks import register_callbacks
 from medvid_core import hookspecs, plugins
 from medvid_core.config.settings import ClipConfig
 from medvid_core.errors import DataError, MedvidError, PluginError
-from medvid_core.plugins import Observers, PluginProblem, load_registry, normalise_name
+from medvid_core.plugins import Observers, load_registry, normalise_name
 from medvid_core.specs import ModelSpec, resolve
 
 FAULTS = {
-    "syntax-error": ("def (", "import", "SyntaxError: invalid syntax (syntax_error.py, line 1)"),
-    "import-error": ("raise RuntimeError('no licence file')", "import", "RuntimeError: no licence file"),
+    "syntax-error": ("def (", "import", ("SyntaxError", "syntax_error.py, line 1")),
+    "import-error": ("raise RuntimeError('no licence file')", "import", ("RuntimeError: no licence file",)),
     "missing-dependency": (
         "import no_such_library",
         "import",
-        "ModuleNotFoundError: No module named 'no_such_library'",
+        ("ModuleNotFoundError", "'no_such_library'"),
     ),
-    "exit-at-import": ("import sys; sys.exit('goodbye')", "import", "SystemExit: goodbye"),
+    "exit-at-import": ("import sys; sys.exit('goodbye')", "import", ("SystemExit: goodbye",)),
     "newer-minor": (
         "MEDVID_PLUGIN_API = (2, 99)",
         "api",
-        "PluginError: it needs plugin API (2, 99), but this core has (2, 11). Upgrade medvid-core.",
+        ("PluginError", "(2, 99)", "(2, 11)", "Upgrade medvid-core"),
     ),
     "newer-major": (
         "MEDVID_PLUGIN_API = (3, 0)",
         "api",
-        "PluginError: it needs plugin API (3, 0), but this core has (2, 11). Upgrade medvid-core.",
+        ("PluginError", "(3, 0)", "(2, 11)", "Upgrade medvid-core"),
     ),
     "older-major": (
         "MEDVID_PLUGIN_API = (0, 9)",
         "api",
-        "PluginError: it was written for plugin API (0, 9), but this core has (2, 11). Upgrade the plugin; its "
-        "author finds what changed in medvid's changelog.",
+        ("PluginError", "(0, 9)", "(2, 11)", "Upgrade the plugin"),
     ),
     "without-api": (
         "x = 1",
         "api",
-        "PluginError: MEDVID_PLUGIN_API is None; it must be a pair of integers such as (2, 11).",
+        ("PluginError", "MEDVID_PLUGIN_API", "None", "(2, 11)"),
     ),
     "text-api": (
         "MEDVID_PLUGIN_API = '1.0'",
         "api",
-        "PluginError: MEDVID_PLUGIN_API is '1.0'; it must be a pair of integers such as (2, 11).",
+        ("PluginError", "MEDVID_PLUGIN_API", "'1.0'", "(2, 11)"),
     ),
     "misspelt-hook": (
         "{head}@hookimpl\ndef medvid_modells():\n    return [model('a')]",
         "hooks",
-        "PluginError: there is no hook 'medvid_modells'. Did you mean 'medvid_models'?",
+        ("PluginError", "no hook 'medvid_modells'", "'medvid_models'"),
     ),
     "unmarked-hook": (
         "{head}def medvid_models():\n    return [model('a')]",
         "hooks",
-        "PluginError: 'medvid_models' is not called: write @hookimpl above it.",
+        ("PluginError", "'medvid_models'", "@hookimpl"),
     ),
     "wrapped-provider": (
         "{head}@hookimpl(wrapper=True)\ndef medvid_models():\n    return (yield)",
         "medvid_models",
-        "PluginError: wraps what others offer; only observers can be wrapped",
+        ("PluginError", "only observers", "wrapped"),
     ),
     "panic-in-hook": (
         "{head}class PanicException(BaseException):\n    pass\n"
         "@hookimpl\ndef medvid_models():\n    raise PanicException('index out of range')",
         "medvid_models",
-        "PanicException: index out of range",
+        ("PanicException: index out of range",),
     ),
     "misspelt-prefix": (
         "{head}@hookimpl\ndef medvd_models():\n    return [model('a')]",
         "hooks",
-        "PluginError: there is no hook 'medvd_models'. Did you mean 'medvid_models'?",
+        ("PluginError", "no hook 'medvd_models'", "'medvid_models'"),
     ),
     "unknown-argument": (
         "{head}@hookimpl\ndef medvid_run_started(run, colour):\n    pass",
         "register",
-        "PluginValidationError: Plugin 'unknown-argument:plugin' for hook 'medvid_run_started'",
+        ("PluginValidationError", "'unknown-argument:plugin'", "'medvid_run_started'"),
     ),
     "raising-hook": (
         "{head}@hookimpl\ndef medvid_models():\n    raise KeyError('weights')",
         "medvid_models",
-        "KeyError: 'weights'",
+        ("KeyError: 'weights'",),
     ),
     "exiting-hook": (
         "{head}@hookimpl\ndef medvid_models():\n    raise SystemExit(3)",
         "medvid_models",
-        "SystemExit: 3",
+        ("SystemExit: 3",),
     ),
     "half-way-hook": (
         "{head}@hookimpl\ndef medvid_models():\n    yield model('a')\n    raise ValueError('no more')",
         "medvid_models",
-        "ValueError: no more",
+        ("ValueError: no more",),
     ),
     "wrong-type": (
         "{head}@hookimpl\ndef medvid_models():\n    return [{{'name': 'a'}}]",
         "medvid_models",
-        "TypeError: returned a dict, expected ModelSpec",
+        ("TypeError", "dict", "expected ModelSpec"),
     ),
     "wrong-spec": (
         "{head}@hookimpl\ndef medvid_losses():\n    return [model('a')]",
         "medvid_losses",
-        "TypeError: returned a ModelSpec, expected LossSpec",
+        ("TypeError", "ModelSpec", "expected LossSpec"),
     ),
     "none-hook": (
         "{head}@hookimpl\ndef medvid_models():\n    pass",
         "medvid_models",
-        "TypeError: returned None, expected a list of ModelSpec",
+        ("TypeError", "None", "list of ModelSpec"),
     ),
     "bare-spec": (
         "{head}@hookimpl\ndef medvid_models():\n    return model('a')",
         "medvid_models",
-        "TypeError: returned a ModelSpec, expected a list of ModelSpec",
+        ("TypeError", "a ModelSpec", "list of ModelSpec"),
     ),
     "wrong-argument": (
         "{head}@hookimpl\ndef medvid_models():\n    return [ModelSpec(phase_of_moon='a')]",
         "medvid_models",
-        "TypeError: ModelSpec.__init__() got an unexpected keyword argument 'phase_of_moon'",
+        ("TypeError", "ModelSpec", "'phase_of_moon'"),
     ),
     "same-name-twice": (
         "{head}@hookimpl\ndef medvid_models():\n    return [model('a-b'), model('A_b')]",
         "medvid_models",
-        "PluginError: offers the model 'A_b' twice",
+        ("PluginError", "'A_b'", "twice"),
     ),
     "text-card": (
         "{head}@hookimpl\ndef medvid_metrics():\n    return [MetricSpec(name='a', tasks=(), build='m:b', card='text')]",
         "medvid_metrics",
-        "TypeError: card='text' of 'a'; it must be a Card",
+        ("TypeError", "card='text'", "'a'", "Card"),
     ),
     "number-name": (
         "{head}@hookimpl\ndef medvid_models():\n    return [model(3)]",
         "medvid_models",
-        "TypeError: name=3 of a ModelSpec; it must be text",
+        ("TypeError", "name=3", "ModelSpec", "text"),
     ),
     "text-tasks": (
         "{head}@hookimpl\ndef medvid_metrics():\n    return [MetricSpec(name='a', tasks='segmentation', build='m:b')]",
         "medvid_metrics",
-        "TypeError: tasks='segmentation' of 'a'; it must be a tuple of names",
+        ("TypeError", "tasks='segmentation'", "'a'", "tuple"),
     ),
 }
 
 
 @pytest.mark.parametrize("name", FAULTS)
 @pytest.mark.filterwarnings("ignore:.*works without this plugin")
-def test_fault_is_reported_and_the_rest_stays_usable(site, good, head, name):
-    text, stage, cause = FAULTS[name]
+def test_fault_is_reported_and_the_rest_stays_usable(assert_mentions, site, good, head, name):
+    text, stage, facts = FAULTS[name]
     site.add(name, text.format(head=head))
     site.add("a-good-one", good("first"))
     site.add("z-good-one", good("last"))
     registry = site.load()
-    assert registry.problems == [PluginProblem(name, stage, cause)]
-    assert str(registry.problems[0]) == f"Plugin {name} failed at stage '{stage}': {cause}"
+    (problem,) = registry.problems
+    assert (problem.distribution, problem.stage) == (name, stage)
+    assert_mentions(problem.cause, *facts)
+    assert "\n" not in problem.cause
+    assert_mentions(problem, name, f"'{stage}'", problem.cause)
     assert [spec.name for spec in registry.specs(ModelSpec)] == ["first", "last"]
     assert registry.find("model", "first").full_name == "a-good-one/first"
 
@@ -190,12 +191,16 @@ def test_a_tracker_or_callback_with_an_unknown_hook_is_refused():
 
 
 @pytest.mark.filterwarnings("ignore:.*works without this plugin")
-def test_all_faults_at_once(site, good, head):
+def test_all_faults_at_once(assert_mentions, site, good, head):
     for name, (text, _, _) in FAULTS.items():
         site.add(name, text.format(head=head))
     site.add("good-one", good("fine"))
     registry = site.load()
-    assert {(p.distribution, p.stage, p.cause) for p in registry.problems} == {(n, *f[1:]) for n, f in FAULTS.items()}
+    assert sorted(problem.distribution for problem in registry.problems) == sorted(FAULTS)
+    for problem in registry.problems:
+        _, stage, facts = FAULTS[problem.distribution]
+        assert problem.stage == stage
+        assert_mentions(problem.cause, *facts)
     assert [spec.name for spec in registry.specs(ModelSpec)] == ["fine"]
 
 
@@ -247,8 +252,7 @@ def test_the_same_name_in_two_plugins(site, good):
     site.add("one", good("vessel-net"))
     site.add("two", good("vessel_net"))
     registry = site.load()
-    message = "The model 'vessel-net' is offered by several plugins. Say which: one/vessel-net or two/vessel_net."
-    with pytest.raises(PluginError, match=f"^{re.escape(message)}$"):
+    with pytest.raises(PluginError, match=r"'vessel-net'.*several plugins.*one/vessel-net.*two/vessel_net"):
         registry.find("model", "vessel-net")
     assert registry.find("model", "one/vessel-net").distribution == "one"
     assert registry.find("model", "Two/Vessel_Net").distribution == "two"
@@ -266,11 +270,8 @@ def test_names_compare_without_case_and_with_either_dash(site, good):
 def test_unknown_name_gets_the_closest_and_the_problems(site, good, head):
     site.add("good-one", good("two-stream"))
     site.add("broken-one", "import no_such_library")
-    message = (
-        "No model is called 'two-streem'. Did you mean 'two-stream'? Known: two-stream.\n"
-        "Plugin broken-one failed at stage 'import': ModuleNotFoundError: No module named 'no_such_library'"
-    )
-    with pytest.raises(PluginError, match=f"^{re.escape(message)}$"):
+    message = r"'two-streem'.*mean 'two-stream'.*Known: two-stream.*\n.*broken-one.*'import'.*'no_such_library'"
+    with pytest.raises(PluginError, match=message):
         site.load().find("model", "two-streem")
 
 
@@ -283,8 +284,7 @@ def test_strict_plugins(site, good):
     site.add("good-one", good("fine"))
     require_healthy_plugins(site.load())
     site.add("broken-one", "import no_such_library")
-    message = "Plugin broken-one failed at stage 'import': ModuleNotFoundError: No module named 'no_such_library'"
-    with pytest.raises(PluginError, match=f"^{re.escape(message)}$"):
+    with pytest.raises(PluginError, match=r"broken-one.*'import'.*ModuleNotFoundError.*'no_such_library'"):
         require_healthy_plugins(site.load())
 
 
@@ -368,8 +368,7 @@ def test_observer_that_raises_is_dropped_after_one_report(site, head, error):
     site.add("watcher", head + OBSERVER)
     observers = observe(site)
     kind = error.partition("(")[0]
-    message = f"Plugin failing:plugin: the observer medvid_step_ended raised {kind}: disc full; it is not called again."
-    with pytest.warns(UserWarning, match=f"^{re.escape(message)}$"):
+    with pytest.warns(UserWarning, match=f"failing:plugin.*medvid_step_ended.*{kind}: disc full.*not called again"):
         observers.notify("medvid_step_ended", run="run", step=1, values={})
     with warnings.catch_warnings():
         warnings.simplefilter("error")

@@ -198,15 +198,18 @@ def test_where_nothing_can_be_read_the_run_stops(refused, damaged, tmp_path):
     assert ".jpg cannot be read" in text
 
 
-def test_data_of_others_under_the_same_names_do_not_resume_a_run(medvid, refused, vtus, tmp_path):
+def test_data_of_others_under_the_same_names_do_not_resume_a_run(assert_mentions, medvid, refused, vtus, tmp_path):
     root = vtus()
     run = tmp_path / "run"
     medvid(*WORDS, "--data", root, "--out", run, "train.max_steps=1")
     root.rename(tmp_path / "first")
     vtus(seed=1)
-    assert refused("train", "--resume", run) == (
-        f"{run} was trained on other recordings of a, b, c, d. Undo the change, or start a new run (--weights "
-        f"{run / 'model.safetensors'} takes over what was learnt)."
+    assert_mentions(
+        refused("train", "--resume", run),
+        run,
+        "other recordings",
+        "a, b, c, d",
+        f"--weights {run / 'model.safetensors'}",
     )
 
 

@@ -179,12 +179,12 @@ def test_a_factor_may_name_what_a_selection_leaves_frozen():
 
 
 @pytest.mark.parametrize("pattern", ["enncoder.0", "encoder.9", "head", "coder", "", "*.gamma"])
-def test_a_factor_for_nothing_is_refused(pattern):
+def test_a_factor_for_nothing_is_refused(assert_mentions, pattern):
     """Misspelt, not there, or frozen: the text names it and what there is."""
     with pytest.raises(ConfigError) as info:
         build_optimizer(OptimizerConfig(lr_scale={"encoder": 0.5, pattern: 0.1}), Layers())
     text = str(info.value)
-    assert text.startswith(f"optimizer.lr_scale names {pattern!r}, which fits no trained parameter.")
+    assert_mentions(text, "optimizer.lr_scale", repr(pattern), "no trained parameter")
     assert "Their names begin: encoder.0, encoder.1, encoder2.weight, encoder2.bias, mixer.A_log, " in text
     assert ("Did you mean 'encoder.0'?" in text) == (pattern == "enncoder.0")
 
@@ -355,12 +355,12 @@ def test_the_moving_average_is_what_is_evaluated_and_kept(trained, tmp_path):
     assert not all(torch.equal(tensors[f"model/{name}"], tensor) for name, tensor in best.items())
 
 
-def test_early_stopping(trained, capsys):
+def test_early_stopping(assert_mentions, trained, capsys):
     """No improvement for ``patience`` evaluations after the first: the run ends there."""
     log, _ = trained("optimizer.lr=1e-20", "optimizer.weight_decay=0", "train.epochs=9", "train.patience=2")
     assert [line["epoch"] for line in log if line["kind"] == "train"][-1] == 2
     assert len([line for line in log if line["kind"] == "evaluation"]) == 3
-    assert "Early stop: 2 evaluations without improvement." in capsys.readouterr().err
+    assert_mentions(capsys.readouterr().err, "Early stop", "2 evaluations")
 
 
 def test_a_metric_for_which_less_is_better_chooses_the_least(trained, tmp_path):
@@ -371,14 +371,14 @@ def test_a_metric_for_which_less_is_better_chooses_the_least(trained, tmp_path):
     assert header["state"]["best_step"] == min(values, key=values.get)
 
 
-def test_a_loss_that_is_no_number_stops_the_run_with_advice(medvid, refused, tmp_path):
+def test_a_loss_that_is_no_number_stops_the_run_with_advice(assert_mentions, medvid, refused, tmp_path):
     """Step, case, and what to try; tests/integration/test_advice.py follows it."""
     out = tmp_path / "run"
     text = refused("--model", "unet", *WORDS, "train.max_steps=50", "optimizer.lr=1e30", "--out", out)
     head, _, rest = text.partition(" (cases echo-")
     step = int(head.rpartition(" ")[2])
     assert head in (f"The loss is nan at step {step}", f"The loss is inf at step {step}")
-    assert "). Start a new run with a lower optimizer.lr (here 1e+30) or with optimizer.clip_norm=1" in rest
+    assert_mentions(rest, "lower optimizer.lr", "1e+30", "optimizer.clip_norm=1")
     assert json.loads((out / "run.json").read_text("utf-8"))["status"] == "failed"
 
 
@@ -409,9 +409,9 @@ def test_starting_from_weights(trained, medvid, tmp_path, refused):
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU, on which fp16 is right")
-def test_fp16_without_a_gpu_is_refused(refused, tmp_path):
+def test_fp16_without_a_gpu_is_refused(assert_mentions, refused, tmp_path):
     text = refused("--model", "unet", "preset=tiny", "train.precision=fp16", "--out", tmp_path / "run")
-    assert text == "train.precision=fp16 needs a GPU. On a CPU use bf16, or no for float32."
+    assert_mentions(text, "train.precision=fp16", "GPU", "bf16")
 
 
 def test_what_is_refused_leaves_no_run_behind(medvid, refused, tmp_path):

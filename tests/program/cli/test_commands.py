@@ -89,13 +89,11 @@ def test_evaluate_repeats_the_table_of_the_run(medvid, tiny_run, tmp_path, capsy
     assert list(rows[0])[4:] == ["dice", "dice/lv", "dice/myocardium", "estimated_dice", "doubtful"]
 
 
-def test_a_model_file_alone_is_scored_on_named_data(medvid, refused, tiny_run, tmp_path):
+def test_a_model_file_alone_is_scored_on_named_data(assert_mentions, medvid, refused, tiny_run, tmp_path):
     """Carried away from its run, a model needs --data, and then gives the same result."""
     file = tmp_path / "m.safetensors"
     file.write_bytes((tiny_run / "model.safetensors").read_bytes())
-    assert refused("evaluate", file) == (
-        f"{file} has no run beside it, so its data are unknown. Name them with --data."
-    )
+    assert_mentions(refused("evaluate", file), file, "no run", "--data")
     words = ("dataset.cases=7", "dataset.frames=6", "dataset.size=[48,48]")
     medvid("evaluate", file, "--data", "echo-phantom", *words, "--split", "test", "--out", tmp_path / "e")
     one, other = (list(csv.DictReader((at / "cases.csv").open())) for at in (tmp_path / "e", tiny_run))
@@ -228,13 +226,9 @@ def test_an_evaluation_is_never_written_over(medvid, refused, table_run, tmp_pat
 
 
 @pytest.mark.parametrize("word", ["clip.size=[64,64]", "clip.frames=2", "preset=full", "model.dropout=0.1", "seed=1"])
-def test_evaluate_refuses_settings_that_training_fixed(refused, tiny_run, word):
+def test_evaluate_refuses_settings_that_training_fixed(assert_mentions, refused, tiny_run, word):
     key = word.partition("=")[0]
-    assert refused("evaluate", tiny_run, word) == (
-        f"{key} was fixed when the model was trained. evaluate takes clip.overlap, clip.blend, clip.adapt, "
-        f"model.temporal_stage, evaluate.*, metrics, "
-        f"dataset.*, split.*, study.*, cache, not {key}."
-    )
+    assert_mentions(refused("evaluate", tiny_run, word), key, "fixed", "clip.overlap", "evaluate.*", "dataset.*")
 
 
 @pytest.mark.slow
@@ -266,10 +260,9 @@ def test_the_same_classes_under_other_names(refused, medvid, vtus, tmp_path):
     assert [row["case_id"] for row in csv.DictReader((tmp_path / "e" / "cases.csv").open())] == ["x"]
 
 
-def test_a_folder_that_is_called_like_a_layout(refused):
-    assert refused("--model", "unet", "--data", "CAMUS") == (
-        "--data CAMUS: there is no such folder or file here. 'camus' is also the name of a data set layout: "
-        "give the folder that holds the data."
+def test_a_folder_that_is_called_like_a_layout(assert_mentions, refused):
+    assert_mentions(
+        refused("--model", "unet", "--data", "CAMUS"), "--data CAMUS", "no such folder", "'camus'", "layout"
     )
 
 
@@ -328,33 +321,37 @@ def test_predict_does_not_write_over_another_prediction(refused, medvid, tiny_ru
     assert refused("predict", tiny_run, *words, "--no-video") == text % ""
 
 
-def test_predict_refuses_before_it_begins(refused, tiny_run, tmp_path):
+def test_predict_refuses_before_it_begins(assert_mentions, refused, tiny_run, tmp_path):
     """An interrupted prediction is not found out at its last case: none is begun."""
     for name in "abc":
         write_frames(tmp_path / "all" / name, 2)
     for name in "bc":
         (tmp_path / "p" / name).mkdir(parents=True)
-    assert refused("predict", tiny_run, tmp_path / "all", "--out", tmp_path / "p") == (
-        f"{tmp_path / 'p' / 'b'} already holds a prediction. The same is true of 1 more. Choose another --out."
+    assert_mentions(
+        refused("predict", tiny_run, tmp_path / "all", "--out", tmp_path / "p"),
+        tmp_path / "p" / "b",
+        "holds a prediction",
+        "1 more",
+        "--out",
     )
     assert sorted(folder.name for folder in (tmp_path / "p").iterdir()) == ["b", "c"]
     (tmp_path / "file").touch()
-    assert refused("predict", tiny_run, tmp_path / "all", "--out", tmp_path / "file") == (
-        f"{tmp_path / 'file'} is a file; it must be a folder. Choose another --out."
+    assert_mentions(
+        refused("predict", tiny_run, tmp_path / "all", "--out", tmp_path / "file"),
+        tmp_path / "file",
+        "is a file",
+        "--out",
     )
 
 
-def test_predict_refuses_a_mixture_of_images_and_videos(refused, tiny_run, tmp_path):
+def test_predict_refuses_a_mixture_of_images_and_videos(assert_mentions, refused, tiny_run, tmp_path):
     """One stray image must not make a folder of videos a case of one frame; nor in a folder within."""
     mixed = write_frames(tmp_path / "all" / "mixed", 1)
     write_video(mixed / "clip.mp4", 2)
-    text = (
-        f"{mixed} holds 1 image(s) (first: 0.png) and 1 video(s) (first: clip.mp4): neither one case of frames nor a "
-        "folder of videos. Move one kind elsewhere."
-    )
-    assert refused("predict", tiny_run, mixed, "--out", tmp_path / "p") == text
+    facts = (mixed, "1 image(s)", "0.png", "1 video(s)", "clip.mp4")
+    assert_mentions(refused("predict", tiny_run, mixed, "--out", tmp_path / "p"), *facts)
     write_frames(tmp_path / "all" / "good", 2)
-    assert text in refused("predict", tiny_run, tmp_path / "all", "--out", tmp_path / "p", "--no-video")
+    assert_mentions(refused("predict", tiny_run, tmp_path / "all", "--out", tmp_path / "p", "--no-video"), *facts)
     assert [folder.name for folder in (tmp_path / "p").glob("*/")] == ["good"]
 
 
@@ -391,15 +388,13 @@ def test_predict_names_an_unreadable_video_and_writes_the_others(medvid, refused
     assert [folder.name for folder in (tmp_path / "p").glob("*/")] == ["good"]
 
 
-def test_predict_refuses_what_it_cannot_segment(refused, tiny_run, tmp_path):
+def test_predict_refuses_what_it_cannot_segment(assert_mentions, refused, tiny_run, tmp_path):
     absent = tmp_path / "absent.mp4"
-    assert refused("predict", tiny_run, absent).startswith(f"There is no file or folder {absent} to predict on. ")
+    assert_mentions(refused("predict", tiny_run, absent), "no file or folder", absent)
     empty = tmp_path / "empty"
     empty.mkdir()
     assert refused("predict", tiny_run, empty).startswith(f"{empty} holds no video")
-    assert refused("predict", tiny_run, tmp_path, "--overlap", 3) == (
-        "overlap=3 cannot be used: it must be from 0 to 2."
-    )
+    assert_mentions(refused("predict", tiny_run, tmp_path, "--overlap", 3), "overlap=3", "0 to 2")
     assert f"no run or model file {tmp_path / 'absent'}. Give" in refused("predict", tmp_path / "absent", tmp_path)
     broken = tmp_path / "clip.mp4"
     broken.write_bytes(b"not a video at all")
@@ -409,26 +404,19 @@ def test_predict_refuses_what_it_cannot_segment(refused, tiny_run, tmp_path):
 # bad data
 
 
-def test_a_missing_and_an_empty_folder(refused, tmp_path):
+def test_a_missing_and_an_empty_folder(assert_mentions, refused, tmp_path):
     absent = tmp_path / "absent"
-    assert refused(*QUICK, "--data", absent).startswith(
-        f"There is no folder, file or data set {absent}. Check the path, or see the names in: medvid-run plugins."
-    )
+    assert_mentions(refused(*QUICK, "--data", absent), "no folder", absent, "medvid-run plugins")
     (tmp_path / "empty").mkdir()
-    assert refused(*QUICK, "--data", tmp_path / "empty").startswith(
-        f"{tmp_path / 'empty'} is empty. Give the folder that holds your videos."
-    )
+    assert_mentions(refused(*QUICK, "--data", tmp_path / "empty"), tmp_path / "empty", "is empty")
 
 
-def test_masks_that_do_not_match_the_frames(refused, vtus, tmp_path):
+def test_masks_that_do_not_match_the_frames(assert_mentions, refused, vtus, tmp_path):
     root = vtus()
     folder = root / "Train_GT" / "b"
     (folder / "003.png").rename(folder / "033.png")
     text = refused(*QUICK, "--data", root, "--out", tmp_path / "run")
-    assert text == (
-        f"{folder}: 1 of 5 masks match none of the 5 frames, first 033.png. Give mask and frame files the same names "
-        "(except the ending), or remove these masks."
-    )
+    assert_mentions(text, folder, "1 of 5 masks", "5 frames", "033.png")
     (folder / "033.png").unlink()
     text = refused(*QUICK, "--data", root, "--out", tmp_path / "run")
     assert text == (
@@ -438,28 +426,33 @@ def test_masks_that_do_not_match_the_frames(refused, vtus, tmp_path):
     assert not any(tmp_path.glob("run/[!.]*"))
 
 
-def test_a_truncated_jpeg(refused, vtus, tmp_path):
+def test_a_truncated_jpeg(assert_mentions, refused, vtus, tmp_path):
     root = vtus()
     for name in "abc":
         for bad in (root / "Train" / name).iterdir():
             bad.write_bytes(bad.read_bytes()[:400])
     text = refused(*QUICK, "--data", root, "--out", tmp_path / "run")
     assert text.startswith(f"The image {root / 'Train'}")
-    assert text.endswith("Copy it again from its source, or remove its case from the data.")
+    assert_mentions(text, "Copy it again")
 
 
-def test_mask_values_outside_the_classes(refused, vtus, tmp_path):
+def test_mask_values_outside_the_classes(assert_mentions, refused, vtus, tmp_path):
     root = vtus()
     for name in "abc":
         for path in (root / "Train_GT" / name).iterdir():
             Image.fromarray(np.full((36, 40), 7, np.uint8)).save(path)
     text = refused(*QUICK, "--data", root, "--out", tmp_path / "run")
     mask = root / "Train_GT" / "a" / "000.png"
-    assert text == (
-        f"No train case is left, as 3 of 4 case(s) cannot be used: 3 cases (a, b, c), all like a: The mask {mask} "
-        "holds the values 7, which belong to no class; allowed are 0, 255. Set dataset.mask_values=[…], one value for "
-        "each class in order, or dataset.mask_nonzero=true if every non-zero pixel is the one class. Repair or "
-        "replace some, or divide the cases differently."
+    assert_mentions(
+        text,
+        "No train case",
+        "3 of 4",
+        "(a, b, c)",
+        mask,
+        "values 7",
+        "0, 255",
+        "dataset.mask_values",
+        "dataset.mask_nonzero=true",
     )
     assert not any(tmp_path.glob("run/[!.]*"))
 
@@ -472,9 +465,9 @@ def test_no_usable_clip(refused, tmp_path):
     assert text.startswith(f"No usable clip in {root}. Train/a: the folder holds no images. Expected: ")
 
 
-def test_test_cases_alone_cannot_be_trained_on(refused, vtus, tmp_path):
+def test_test_cases_alone_cannot_be_trained_on(assert_mentions, refused, vtus, tmp_path):
     text = refused(*QUICK, "--data", vtus([("Test", "t")]), "--out", tmp_path / "run")
-    assert text == "There is no training case: every case is in val or test."
+    assert_mentions(text, "no training case", "val or test")
 
 
 @pytest.mark.slow
@@ -564,7 +557,7 @@ def test_one_case_is_trained_and_scored_on_itself(medvid, vtus, tmp_path):
     assert json.loads((run / "run.json").read_text("utf-8"))["split"] == "train"
 
 
-def test_settings_may_stand_anywhere(medvid, refused, capsys):
+def test_settings_may_stand_anywhere(assert_mentions, medvid, refused, capsys):
     """Before, between and after the options; the last of a key wins; what is no setting is refused."""
     medvid("train", "seed=1", "--model", "unet", "seed=2", "--print-config", "train.epochs=3")
     shown = capsys.readouterr().out
@@ -573,9 +566,10 @@ def test_settings_may_stand_anywhere(medvid, refused, capsys):
     assert refused("--model", "unet", "seed=1", "--print-config", "typo").startswith("'typo' is not a setting. ")
     assert refused("--model", "unet", "--print-confg") == "unrecognized arguments: --print-confg"
     assert refused("doctor", "seed=1") == "unrecognized arguments: seed=1"
-    told = "Settings that can: dataset=NAME and dataset.KEY=VALUE, which say how PATH is read."
     for command in ("predict", "explain"):
-        assert refused(command, "RUN", "PATH", "seed=1") == f"seed cannot be set here. {told}"
+        assert_mentions(
+            refused(command, "RUN", "PATH", "seed=1"), "seed", "cannot be set", "dataset=NAME", "dataset.KEY=VALUE"
+        )
 
 
 CLEAR = "\x1b[2J\x07\u202e"

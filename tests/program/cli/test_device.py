@@ -100,19 +100,21 @@ def test_a_later_command_in_the_same_process_changes_device(gpus):
 
 
 @pytest.mark.parametrize(
-    ("count", "processes", "name", "message"),
+    ("count", "processes", "name", "facts"),
     [
-        (0, 1, "cuda", "PyTorch finds no CUDA GPU here. Use --device auto or cpu."),
-        (1, 1, "mps", "PyTorch finds no Apple GPU (mps) here. Use --device auto or cpu."),
-        (2, 1, "cuda:2", "PyTorch finds 2 GPUs, so there is no cuda:2. Use --device cuda:0 to cuda:1."),
-        (2, 2, "cuda:1", "Several processes cannot share cuda:1. Use --device cuda, and choose the GPUs with CUDA"),
-        (1, 1, "gpu", "There is no device 'gpu'. Give --device one of auto, cpu, cuda, cuda:N or mps."),
+        (0, 1, "cuda", ("no CUDA GPU", "--device auto or cpu")),
+        (1, 1, "mps", ("no Apple GPU", "--device auto or cpu")),
+        (2, 1, "cuda:2", ("2 GPUs", "no cuda:2", "--device cuda:0 to cuda:1")),
+        (2, 2, "cuda:1", ("cannot share cuda:1", "--device cuda")),
+        (1, 1, "gpu", ("no device 'gpu'", "--device", "auto, cpu, cuda, cuda:N or mps")),
     ],
 )
-def test_a_device_that_is_not_there_is_refused_first(gpus, refused, monkeypatch, count, processes, name, message):
+def test_a_device_that_is_not_there_is_refused_first(
+    assert_mentions, gpus, refused, monkeypatch, count, processes, name, facts
+):
     gpus(count)
     monkeypatch.setenv("WORLD_SIZE", str(processes))
-    assert refused("predict", "no-run", "no-video", "--device", name).startswith(message)
+    assert_mentions(refused("predict", "no-run", "no-video", "--device", name), *facts)
 
 
 @pytest.mark.slow

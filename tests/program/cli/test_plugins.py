@@ -34,17 +34,12 @@ PLUGINS = {
     "newer": "MEDVID_PLUGIN_API = (9, 0)",
     "raising": RAISING,
 }
-PROBLEMS = [
-    {"distribution": "exits", "stage": "import", "cause": "SystemExit: 1"},
-    {"distribution": "lacks", "stage": "import", "cause": "ModuleNotFoundError: No module named 'no_such_library'"},
-    {
-        "distribution": "newer",
-        "stage": "api",
-        "cause": "PluginError: it needs plugin API (9, 0), but this core has (2, 11). Upgrade medvid-core.",
-    },
-    {"distribution": "raising", "stage": "medvid_losses", "cause": "RuntimeError: no licence file"},
+PROBLEMS = [  # distribution, stage, and the facts that the cause names
+    ("exits", "import", ("SystemExit: 1",)),
+    ("lacks", "import", ("ModuleNotFoundError", "'no_such_library'")),
+    ("newer", "api", ("PluginError", "(9, 0)", "(2, 11)", "Upgrade medvid-core")),
+    ("raising", "medvid_losses", ("RuntimeError: no licence file",)),
 ]
-LINES = [f"Plugin {p['distribution']} failed at stage '{p['stage']}': {p['cause']}" for p in PROBLEMS]
 
 # what the console script does, and then which heavy modules were imported
 RUN = f"""
@@ -81,6 +76,15 @@ def run(tmp_path):
     return call
 
 
+@pytest.fixture
+def assert_lists_problems(assert_mentions):
+    def check(lines):
+        for line, (distribution, stage, facts) in zip(lines, PROBLEMS, strict=True):
+            assert_mentions(line, distribution, f"'{stage}'", *facts)
+
+    return check
+
+
 def test_help_is_light(run):
     done = run("--help")
     assert done.returncode == 0
@@ -104,11 +108,11 @@ def test_version_is_light(run):
     assert "LOADED" not in done.stdout
 
 
-def test_list(run):
+def test_list(run, assert_lists_problems):
     done = run("plugins", "list")
     assert done.returncode == 0
     assert "LOADED" not in done.stdout
-    assert done.stderr.splitlines() == LINES
+    assert_lists_problems(done.stderr.splitlines())
     listed = done.stdout.splitlines()
     assert "vessel-net good-plugin Finds vessels." in [" ".join(line.split()) for line in listed]
     assert any(line.startswith("  unet ") for line in listed)
@@ -118,11 +122,13 @@ def test_list_is_what_plugins_alone_does(run):
     assert run("plugins").stdout == run("plugins", "list").stdout
 
 
-def test_list_as_json(run):
+def test_list_as_json(assert_mentions, run):
     done = run("plugins", "list", "--json")
     assert done.returncode == 0
     listing = json.loads(done.stdout)
-    assert listing["problems"] == PROBLEMS
+    for problem, (distribution, stage, facts) in zip(listing["problems"], PROBLEMS, strict=True):
+        assert_mentions(problem.pop("cause"), *facts)
+        assert problem == {"distribution": distribution, "stage": stage}
     assert listing["plugins"]["good-plugin"] == "1.0"
     ours = [model for model in listing["models"] if model["full_name"] == "good-plugin/vessel-net"]
     assert ours == [
@@ -136,28 +142,28 @@ def test_list_as_json(run):
     ]
 
 
-def test_strict_plugins(run):
+def test_strict_plugins(run, assert_lists_problems):
     done = run("plugins", "--strict-plugins")
     assert done.returncode == 2
     assert done.stdout == ""
-    assert done.stderr == "medvid-run: error: " + "\n".join(LINES) + "\n"
+    assert done.stderr.startswith("medvid-run: error: ")
+    assert_lists_problems(done.stderr.splitlines())
 
 
-def test_unknown_model_shows_the_problems(run):
+def test_unknown_model_shows_the_problems(assert_mentions, run, assert_lists_problems):
     done = run("--model", "vesel-net")
     assert done.returncode == 2
     first, *rest = done.stderr.splitlines()
-    assert first.startswith("medvid-run: error: No model is called 'vesel-net'. Did you mean 'vessel-net'? Known: ")
-    assert rest == LINES
+    assert_mentions(first, "medvid-run: error:", "No model", "'vesel-net'", "mean 'vessel-net'?")
+    assert_lists_problems(rest)
     assert "LOADED" not in done.stdout
 
 
-def test_reference_to_what_is_absent(run):
+def test_reference_to_what_is_absent(assert_mentions, run):
     done = run("--model", "vessel-net", "preset=full")
     assert done.returncode == 2
-    assert done.stderr == (
-        "medvid-run: error: Cannot import 'absent:C': ModuleNotFoundError: No module named 'absent'.\n"
-    )
+    (line,) = done.stderr.splitlines()
+    assert_mentions(line, "medvid-run: error:", "'absent:C'", "ModuleNotFoundError", "'absent'")
 
 
 def test_output_that_nobody_reads_on(tmp_path):

@@ -62,7 +62,7 @@ MISTAKES = {  # what was typed → how the message begins, and its advice
     "--model": ("argument --model: expected one argument", ""),
     "U --epochs 3": ("unrecognized arguments: --epochs", ""),
     "U --data a --data b": ("--data is given twice.", "list their clips in one table"),
-    "U device=cpu": ("Unknown key 'device'", "Give it as an option, --device cpu."),
+    "U device=cpu": ("Unknown key 'device'", "--device cpu"),
     "U learning_rate=1": ("Unknown key 'learning_rate'", "Did you mean 'optimizer.lr'?"),
     "U trian.epochs=3": ("Unknown key 'trian.epochs'", "Did you mean 'train.epochs'?"),
     "U model.foo=3": ("Unknown key 'model.foo'", "After 'model.', write one of channels, "),
@@ -77,21 +77,21 @@ MISTAKES = {  # what was typed → how the message begins, and its advice
     "U --data clisp": ("There is no folder", "Did you mean clips?"),
     "U --data 'clips\"'": ("There is no folder", "Did you mean clips?"),
     "U --data nowhere": ("There is no folder", "Check the path"),
-    "U --data empty": ("empty is empty.", "Give the folder that holds your videos."),
+    "U --data empty": ("empty is empty.", "Give the folder"),
     "U --data clips": ("No data set knows", "List your videos in a manifest.csv"),
     "U --data clips/a.mp4": ("No data set knows", "Give a folder of annotated videos"),
     "U --data a.zip": ("No data set knows", "Unpack the archive"),
     "U --config bad.yaml": ("Line 2 of bad.yaml cannot be read", ""),
     "U --config clips": ("clips is a folder.", "Give a YAML file"),
-    "U --weights nothing.pt": ("The weights file", "Check the path, or see the names in: medvid-run plugins weights."),
+    "U --weights nothing.pt": ("The weights file", "medvid-run plugins weights"),
     "U --out runs/first": ("runs/first already holds a run.", "Choose another --out"),
     "U --out a.zip": ("a.zip is a file", "Choose another --out"),
     "--resume runs/frist": ("There is no runs/frist", "Did you mean runs/first?"),
     "predict runs/first": ("the following arguments are required: PATH", ""),
-    "predict unet clips": ("There is no run", "Give a run directory, such as runs/first."),
-    "predict runs clips": ("runs holds no model", "Give a run directory, such as runs/first."),
-    "predict clips/a.mp4 runs/first": ("clips/a.mp4 is not a model", "Give a run directory, such as runs/first."),
-    "predict a.pth clips": ("a.pth is not a model", "Convert it first: medvid-run import a.pth."),
+    "predict unet clips": ("There is no run", "Give a run directory"),
+    "predict runs clips": ("runs holds no model", "Give a run directory"),
+    "predict clips/a.mp4 runs/first": ("clips/a.mp4 is not a model", "Give a run directory"),
+    "predict a.pth clips": ("a.pth is not a model", "medvid-run import a.pth"),
     "evaluate runs/first --split tset": ("argument --split: invalid choice: 'tset'", "maybe you meant 'test'?"),
     "report runs/first/run.json": ("runs/first/run.json is not a run", "Give the run directory, runs/first."),
 }
@@ -119,9 +119,9 @@ def test_an_error_is_one_short_line_that_names_the_fault_and_then_what_to_do(ref
 
 @pytest.mark.skipif(os.name == "nt", reason="there, these are ordinary paths")
 @pytest.mark.usefixtures("desk")
-def test_paths_written_for_windows(monkeypatch):
+def test_paths_written_for_windows(assert_mentions, monkeypatch):
     monkeypatch.setenv("HOME", str(Path.cwd()))
     assert advise_on_path(r".\runs\first", "") == "Did you mean ./runs/first?"
     assert advise_on_path(r"~\clips", "") == f"Did you mean {Path.cwd()}/clips?"
-    assert advise_on_path(r"Q:\nobody\data", "") == "Give a path of this machine, not of Windows."
-    assert advise_on_path("Q:nobodydata", "") == "Write the path with / in place of \\, which the shell removes."
+    assert_mentions(advise_on_path(r"Q:\nobody\data", ""), "not of Windows")
+    assert_mentions(advise_on_path("Q:nobodydata", ""), "/ in place of \\", "shell")

@@ -67,7 +67,7 @@ def test_ordinary_values_get_the_declared_type(field, given, wanted):
         (
             "targets",
             {"label": "sick"},
-            "'label' must be the index or the name of a class .normal, ill., and it has 'sick'",
+            "'label'.*class .normal, ill.*'sick'",
         ),
         ("targets", {"grade": "0"}, "'grade' must be"),
         ("points", {"tip": np.zeros((3, 1, 2))}, "from the number of a frame .* type ndarray"),

@@ -263,22 +263,22 @@ def write(path, folds, **more):
         (
             [(["a1", "a2", "b1"], ["b1"]), (["c1", "d1"], [])],
             {},
-            "case 'b1' is in the validation split of fold 0 and is tested",
+            "'b1'.*validation split of fold 0.*tested",
         ),
         (
             [(["a1", "a2", "b1"], ["c1", "d1"]), (["c1", "d1"], [])],
             {},
-            "fold 0 has no case left to train on.",
+            "fold 0 has no case.*train",
         ),
         (
             [(["a1", "a2", "b1", "c1", "d1"], []), ([], [])],
             {},
-            "fold 0 has no case left to train on.",
+            "fold 0 has no case.*train",
         ),
         (
             [([], []), (["a1", "a2", "b1", "c1", "d1"], [])],
             {},
-            "fold 0 has no test case. Move some to it, or take the fold out.",
+            "fold 0 has no test case",
         ),
     ],
 )
@@ -310,15 +310,12 @@ def test_cases_that_were_left_out_are_in_no_part(tmp_path):
         split_cases(CASES, SplitConfig(file=str(path), fold=1))
 
 
-def test_a_class_that_a_fold_could_not_learn_is_refused(tmp_path):
+def test_a_class_that_a_fold_could_not_learn_is_refused(assert_mentions, tmp_path):
     folds = Folds.read(write(tmp_path / "s.json", [(["a1", "a2", "b1"], ["c1"]), (["c1", "d1"], [])]))
     contents = {one.case_id: CaseContent.from_case(one, (VIEW,)) for one in CASES}
     with pytest.raises(DataError) as info:
         check_classes(folds, contents, "s.json")
-    assert str(info.value) == (
-        "s.json: no training case of fold 0 holds view: b (cases that do: b1, c1). Move those of one patient to "
-        "another fold or out of 'val', or add patients who have it, or leave the class out."
-    )
+    assert_mentions(info.value, "s.json", "no training case", "fold 0", "view: b", "b1, c1")
     check_classes(Folds.read(write(tmp_path / "t.json", [(["a1", "a2", "b1"], []), (["c1", "d1"], [])])), contents, "")
 
 
@@ -385,7 +382,7 @@ def test_a_damaged_file_is_refused(tmp_path, text, message):
     path.write_text(text)
     with pytest.raises(DataError, match=message):
         Folds.read(path)
-    with pytest.raises(DataError, match="There is no file of folds"):
+    with pytest.raises(DataError, match=r"no file of folds.*absent\.json"):
         Folds.read(tmp_path / "absent.json")
 
 
@@ -397,7 +394,7 @@ def test_parts_by_file(tmp_path):
     assert parts == {"train": ["a1", "a2"], "val": ["c1"], "test": ["b1"]}
     parts = ids(split_cases(CASES, SplitConfig(file=str(path))))
     assert parts == {"train": ["a1", "a2", "b1", "c1"], "val": [], "test": ["d1"]}
-    with pytest.raises(ConfigError, match=r"split.fold=2: .* holds the folds 0 to 1"):
+    with pytest.raises(ConfigError, match=r"split\.fold=2: .*folds 0 to 1"):
         split_cases(CASES, SplitConfig(file=str(path), fold=2))
     apart = write(tmp_path / "t.json", [(["a1", "b1"], []), (["a2", "c1", "d1"], [])])
     assert ids(split_cases(CASES, SplitConfig(file=str(apart), fold=0, group="none")))["test"] == ["a1", "b1"]

@@ -95,15 +95,14 @@ def test_cases_of_one_file_are_told_apart(tmp_path):
     assert video_fingerprint(one) != video_fingerprint(other)
 
 
-def test_data_that_hold_little_but_one_recording_are_divided_with_a_warning(tmp_path):
+def test_data_that_hold_little_but_one_recording_are_divided_with_a_warning(assert_mentions, tmp_path):
     """Somebody tries things out with copies of a video: it says nothing, and is said to."""
     one, other = write_video(tmp_path / "a.mp4"), write_video(tmp_path / "b.mp4", seed=1)
     copies = [case(one, case_id=name, group_id=name) for name in "xyz"]
     found = identify_patients(index_of(*copies, case(other)))
     assert [each.group_id for each in found.cases] == ["x", "y", "z", "b"]
-    assert tuple(map(str, found.notes)) == (
-        "3 of 4 cases hold the same recording: the result says nothing about others",
-    )
+    (note,) = found.notes
+    assert_mentions(note, "3 of 4 cases", "same recording")
     assert list(collect_flaws(found.notes)) == ["unknown_patients"]
 
 

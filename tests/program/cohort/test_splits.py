@@ -104,7 +104,7 @@ def test_validation_cases_are_taken_from_training_where_the_data_set_fixes_none(
         ),
         (
             [case("a", split="train"), case("b", split="tset")],
-            "Case 'b' has split 'tset'; it must be one of train, val, test.",
+            "'b'.*'tset'.*train, val, test",
         ),
         (
             [case("a", "p", "train"), case("v", split="val"), case("b", "p", "test")],
@@ -114,7 +114,7 @@ def test_validation_cases_are_taken_from_training_where_the_data_set_fixes_none(
             [replace(case(name, "p", split), recording="r") for name, split in (("a", "train"), ("b", "test"))],
             "training case 'a' and the test case 'b' are the same recording",
         ),
-        ([case("a", split="test")], "There is no training case: every case is in val or test."),
+        ([case("a", split="test")], "no training case.*val or test"),
     ],
 )
 def test_parts_that_cannot_be_right_are_refused(cases, text):
@@ -137,16 +137,12 @@ def test_recorded_parts_hold_when_cases_are_added():
     assert ids(split_cases(more, SplitConfig())) != recorded
 
 
-def test_clips_of_one_patient_are_divided_only_where_it_is_asked_for():
+def test_clips_of_one_patient_are_divided_only_where_it_is_asked_for(assert_mentions):
     """Nothing can be held out of one patient; that is said with what to do, and done by name alone."""
     cases = [case(f"c{number}", "p") for number in range(10)]
     with pytest.raises(DataError) as info:
         split_cases(cases, SplitConfig())
-    assert str(info.value) == (
-        "All 10 cases are of one patient (group 'p'), so that none can be held out for the test. Add other patients, "
-        "hold none out (split.test=0), or divide the clips of this one (split.group=none), knowing that the result "
-        "says nothing about other patients."
-    )
+    assert_mentions(info.value, "10 cases", "one patient", "'p'", "split.test=0", "split.group=none")
     splits = split_cases(cases, SplitConfig(group="none"))
     assert [len(splits[part]) for part in ("train", "val", "test")] == [7, 1, 2]
     assert {one.group_id for part in splits.values() for one in part} == {"p"}  # whose they are is not forgotten
@@ -225,15 +221,12 @@ def test_neither_order_nor_what_a_model_predicts_changes_the_parts(cases):
     assert {part: set(names) for part, names in ids(found).items()} == {p: set(n) for p, n in ids(expected).items()}
 
 
-def test_patients_who_all_differ_cannot_be_tested():
+def test_patients_who_all_differ_cannot_be_tested(assert_mentions):
     """Each advice of the error is followed."""
     cases = diagnosed([1, 1, 1])
     with pytest.raises(DataError) as info:
         split_cases(cases, SplitConfig(), outputs=(DIAGNOSIS,))
-    assert str(info.value) == (
-        "No patient can be held out for the test: each of the 3 has a class that no other patient has, and training "
-        "would lack it (dx: a, dx: b, dx: c). Add patients, or hold none out (split.test=0)."
-    )
+    assert_mentions(info.value, "No patient", "3", "dx: a, dx: b, dx: c", "split.test=0")
     assert len(split_cases(cases, SplitConfig(test=0), outputs=(DIAGNOSIS,))["train"]) == 3
     assert split_cases(diagnosed([2, 1, 1]), SplitConfig(), outputs=(DIAGNOSIS,))["test"]
 

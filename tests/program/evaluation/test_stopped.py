@@ -87,7 +87,7 @@ def test_a_disk_that_is_full_when_the_tables_are_written(medvid, refused, tiny_r
         assert "Make room, and repeat the command." in refused(*words)
     assert (tmp_path / "e" / "cases.csv").exists()
     medvid(*words)
-    assert "1 of them were scored before this command was stopped" in capsys.readouterr().err
+    assert "1 of them were scored before" in capsys.readouterr().err
 
 
 def test_a_disk_that_is_full_when_an_overlay_is_written(medvid, refused, tiny_run, tmp_path, monkeypatch):

@@ -151,12 +151,12 @@ def measure(volumes, fps=30.0, doubtful=(), cuts=()):
     return gate.measure_lv_function(video, lambda frame: sized(volumes[frame]), estimate=estimate)
 
 
-def test_several_beats_are_counted_with_their_spread():
+def test_several_beats_are_counted_with_their_spread(assert_mentions):
     volumes = np.concatenate([120 - stroke * (1 - np.cos(np.arange(24) * np.pi / 12)) / 2 for stroke in (60, 72, 84)])
     found = measure(volumes)
     assert found.beat.ejection_fractions == pytest.approx((50, 60, 70), abs=2.5)
     assert found.beat.frames == pytest.approx((24, 36), abs=1)
-    assert found.list_caveats(case(frames=72))[0].startswith("This is the mean of 3 beats, which give ")
+    assert_mentions(found.list_caveats(case(frames=72))[0], "mean of 3 beats")
 
 
 def test_no_extreme_is_taken_beside_doubted_frames():

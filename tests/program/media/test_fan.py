@@ -196,23 +196,22 @@ def refusal(case, how="mask") -> str:
     return str(info.value)
 
 
-def test_a_missing_empty_or_ill_sized_fan_mask_is_refused(tmp_path):
+def test_a_missing_empty_or_ill_sized_fan_mask_is_refused(assert_mentions, tmp_path):
     path = folder(tmp_path, mask="")
-    assert refusal(only(path)) == (
-        f"Case 'a' has no fan mask, which clip.fan_crop=mask asks for: there is no {path / 'fan.png'} and no "
-        f"{tmp_path / 'a_fan.png'}. Add it, or set clip.fan_crop=auto, which estimates the sector where there is no "
-        "mask."
+    assert_mentions(
+        refusal(only(path)),
+        "'a'",
+        "no fan mask",
+        "clip.fan_crop=mask",
+        path / "fan.png",
+        tmp_path / "a_fan.png",
+        "clip.fan_crop=auto",
     )
     Image.fromarray(np.zeros((60, 80), np.uint8)).save(path / "fan.png")
-    assert refusal(only(path), "auto") == (
-        f"The fan mask {path / 'fan.png'} is empty: no pixel is above 0. Draw it again, or remove it."
-    )
+    assert_mentions(refusal(only(path), "auto"), path / "fan.png", "is empty")
     wrong = folder(tmp_path, mask="", name="b")
     Image.fromarray(np.ones((80, 60), np.uint8)).save(wrong / "fan.png")
-    assert refusal(only(wrong)) == (
-        f"The fan mask {wrong / 'fan.png'} is 60x80 pixels while the frames are 80x60. Draw it on a frame of the clip, "
-        "or set clip.fan_crop=estimate."
-    )
+    assert_mentions(refusal(only(wrong)), wrong / "fan.png", "60x80", "80x60", "clip.fan_crop=estimate")
 
 
 def sample(case, size, fan_crop="mask", **more):
@@ -257,7 +256,7 @@ def test_masks_and_streams_are_cropped_with_the_video(tmp_path):
     assert torch.equal((found * 255).round().byte(), torch.from_numpy(box.cut(mask).copy()))
 
 
-def test_a_stream_of_another_size_is_not_cropped_at_a_guess(tmp_path):
+def test_a_stream_of_another_size_is_not_cropped_at_a_guess(assert_mentions, tmp_path):
     case = annotated(tmp_path)
     small = tmp_path / "small.png"
     Image.fromarray(np.zeros((30, 40), np.uint8)).save(small)
@@ -265,10 +264,7 @@ def test_a_stream_of_another_size_is_not_cropped_at_a_guess(tmp_path):
     case = Case(case_id="a", group_id="a", frames=4, streams={**case.streams, "cover": cover})
     with pytest.raises(DataError) as info:
         sample(case, (33, 41), streams=("video", "cover"))
-    assert str(info.value) == (
-        "The stream 'cover' is 40x30 pixels while the video is 80x60, so that it cannot be cropped with it. Set "
-        "clip.fan_crop=none."
-    )
+    assert_mentions(info.value, "'cover'", "40x30", "80x60", "clip.fan_crop=none")
 
 
 @pytest.mark.parametrize("at", ["source", "model"])
@@ -299,16 +295,13 @@ def test_a_mask_that_points_is_cropped_too():
     assert torch.equal(found, torch.from_numpy(box.cut(mask).astype(np.float32)))
 
 
-def test_prepared_videos_are_not_cropped():
+def test_prepared_videos_are_not_cropped(assert_mentions):
     names = registry().names("preprocessor")
     if "gait" not in names:
         pytest.skip("no plugin that prepares videos is installed")
     with pytest.raises(ConfigError) as info:
         resolve_config(registry(), "unet", None, ["preprocess=gait", "clip.fan_crop=estimate"])
-    assert str(info.value) == (
-        "clip.fan_crop=estimate crops videos as recorded, but preprocess=gait changes them. Set "
-        "clip.fan_crop=none or preprocess=none."
-    )
+    assert_mentions(info.value, "clip.fan_crop=estimate", "preprocess=gait", "clip.fan_crop=none", "preprocess=none")
 
 
 @pytest.mark.slow

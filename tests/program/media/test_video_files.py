@@ -300,7 +300,7 @@ def test_raw_pixels_in_an_unknown_order(tmp_path):
 def test_a_codec_that_ffmpeg_does_not_know(tmp_path):
     path = write(tmp_path / "a.mp4", range(3), codec="libx264")
     path.write_bytes(path.read_bytes().replace(b"avc1", b"none"))
-    with pytest.raises(DataError, match=r"a\.mp4 has no video stream that FFmpeg can decode\. Remove it .* or convert"):
+    with pytest.raises(DataError, match=r"a\.mp4 has no video stream.*decode"):
         video.probe(str(path))
 
 

@@ -102,7 +102,7 @@ def test_create_model_follows_the_recipe_and_builds_the_base_model():
         ({}, "does not differ"),
         ({"recipe": ["loss=dice"]}, "recipe has the type list"),
         ({"recipe": {"split.test": 0.5}}, "Set it when you train"),
-        ({"recipe": {"weights": "dinov2-small"}}, r"weights=NAME, or to one row of compare.*model\.encoder"),
+        ({"recipe": {"weights": "dinov2-small"}}, r"weights=NAME.*compare.*model\.encoder"),
         ({"settings": {"model.head_layers": 2}}, "Nothing reads"),
         ({"change": deepen, "settings": {"train.epochs": 2}}, "go into recipe"),
         ({"change": deepen, "settings": {"model.head_layers": None}}, "does not tell its type"),

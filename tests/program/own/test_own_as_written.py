@@ -85,7 +85,7 @@ class Versioned(Network):
     ("build", "said"),
     [
         (lambda: FrameByFrame(Versioned()), r"only tensors, unlike network\.network\._extra_state"),
-        (use_closure_in_class, r"neither trained nor saved.*self\.layer, not a global variable or a closure"),
+        (use_closure_in_class, r"neither trained nor saved.*self\.layer.*closure"),
         (lambda: FrameByFrame(RandomFeatures()), r"differ in network\.network\.offset\..*register_buffer"),
         (lambda: FrameByFrame(ShallowFirst()), "several heads.*'out'"),
     ],

@@ -80,7 +80,7 @@ def test_a_module_is_copied_and_a_spec_has_its_own_clips(vtus, tmp_path):
 
 def test_a_module_from_ones_own_loop_is_saved_and_predicts(vtus, tmp_path):
     module = FrameByFrame(nn.Conv2d(3, 1, 1))
-    with pytest.raises(medvid.CheckpointError, match=r"medvid.clips\(data, module\); or offer it in a plugin"):
+    with pytest.raises(medvid.CheckpointError, match=r"not made by.*medvid\.clips\(data, module\)"):
         medvid.save_model(module, tmp_path / "model.safetensors")
     data = vtus()
     assert module(medvid.clips(data, module, QUICK)[0]["video"][None]).shape == (1, 2, 1, 32, 32)

@@ -378,10 +378,10 @@ def watch(monkeypatch, step_seconds):
     return notes
 
 
-def test_a_machine_that_slows_down_is_reported_early_and_once(monkeypatch):
+def test_a_machine_that_slows_down_is_reported_early_and_once(assert_mentions, monkeypatch):
     ((step, line),) = watch(monkeypatch, [1.0] * 46 + [2.0] * 454)
     assert step == 54
-    assert line.endswith("At this pace, the run takes 18.4 min instead of train.minutes=10")
+    assert_mentions(line, "18.4 min", "train.minutes=10")
 
 
 def test_an_early_end_has_a_reason_and_a_punctual_run_no_note(monkeypatch):

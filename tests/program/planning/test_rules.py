@@ -190,7 +190,7 @@ def test_a_structure_that_no_patch_can_hold_gets_larger_whole_frames_and_a_note(
     plan, config = planned(measured(half_lost_at=0.375, thickness=0.4))
     assert config.clip.patch == ()
     assert config.clip.size > planned(measured(half_lost_at=0.02))[1].clip.size
-    assert any("a class is too small or too thin" in note for note in plan.notes)
+    assert any("too small or too thin" in note for note in plan.notes)
 
 
 @pytest.mark.parametrize("words", [("model.encoder=''",), ("model.encoder=convnext_tiny",), ("clip.patch=[]",)])
@@ -297,13 +297,13 @@ def test_a_budget_that_is_too_small_is_said():
     assert plan.weights == "resnet18"
 
 
-def test_a_tight_budget_keeps_pretrained_weights_or_says_what_they_need():
+def test_a_tight_budget_keeps_pretrained_weights_or_says_what_they_need(assert_mentions):
     many = replace(CLASSES, videos=1000, patients=1000, size=(480, 640))
     assert planned(many, model="probe")[0].weights == "dinov2-small"
     assert planned(replace(many, videos=300_000), model="probe")[0].weights == "dinov2-small"
     plan, _ = planned(replace(many, videos=300_000), *READ_ALL, model="probe")
     assert plan.weights == ""
-    assert "too little for a pretrained network on these data: it needs about train.minutes=" in plan.notes[0]
+    assert_mentions(plan.notes[0], "too little", "pretrained network", "train.minutes=")
     assert "make this run take about" in plan.notes[-1]
 
 

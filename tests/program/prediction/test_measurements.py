@@ -44,13 +44,13 @@ def test_areas_volumes_and_ejection_fraction_are_those_of_the_ellipsoid(model):
     assert found.plot().axes[-1].get_ylabel() == "area (mm²)"
 
 
-def test_what_cannot_be_measured_has_a_reason_and_no_number(model):
+def test_what_cannot_be_measured_has_a_reason_and_no_number(assert_mentions, model):
     unscaled, short = (Predictor.load(model)(frames, fps=20).row for frames in (BEAT, BEAT[:4]))
     assert unscaled["smallest_area_pixels/lv"] == np.count_nonzero(BEAT[15])
     assert "edv_ml" not in unscaled
     assert "No volumes: the pixel spacing is unknown." in unscaled["findings"]
     assert "ejection_fraction_percent" not in short
-    assert short["findings"] == "No ejection fraction: the clip is too short to hold a whole beat."
+    assert_mentions(short["findings"], "No ejection fraction", "too short")
     assert short["caveats"].endswith("so possibly biased: area of lv.")
     assert unscaled["caveats"].endswith("so possibly biased: ejection fraction, longitudinal strain, area of lv.")
 

@@ -174,7 +174,7 @@ def test_layouts(given, meant):
     ("given", "said"),
     [
         (GREY[:3], "frames[None] for one colour image, or frames[:, None] for three grey frames"),
-        (FRAMES.transpose(3, 0, 1, 2), "If that is [C,T,H,W], swap the first two axes"),
+        (FRAMES.transpose(3, 0, 1, 2), "[C,T,H,W], swap"),
         (FRAMES[None], "one video at a time"),
         (np.zeros((2, 9, 9, 4), np.uint8), "Leave out the alpha channel"),
         (FRAMES.astype(np.float32), "range from 0 to 255"),

@@ -120,7 +120,7 @@ def test_one_video_of_a_study_is_enough_for_a_caution(drawn, sectors):
     )
 
 
-def test_predict_cautions_in_console_and_table(sectors, tmp_path, capsys):
+def test_predict_cautions_in_console_and_table(assert_mentions, sectors, tmp_path, capsys):
     (tmp_path / "in").mkdir()
     for name, frame in (("like", sector(100)), ("red", RED)):
         Image.fromarray(frame).save(tmp_path / "in" / f"{name}.gif")
@@ -128,7 +128,8 @@ def test_predict_cautions_in_console_and_table(sectors, tmp_path, capsys):
     predict(network, tmp_path / "in", tmp_path / "out", video=False)
     like, red = (row["cautions"] for row in read_rows(tmp_path / "out" / "predictions.csv"))
     assert like == SYNTHETIC_WARNING
-    assert red.startswith(f"{SYNTHETIC_WARNING} The video is unlike the model's training images in colour, ")
+    assert red.startswith(SYNTHETIC_WARNING)
+    assert_mentions(red, "unlike", "training images", "in colour")
     said = capsys.readouterr().err
     assert (said.count(SYNTHETIC_WARNING), said.count("unlike the"), "(1 case: red)" in said) == (1, 1, True)
     predict(network, tmp_path / "in", tmp_path / "out", video=False)

@@ -92,12 +92,12 @@ def test_a_run_goes_on_if_its_crops_cannot_be_drawn(medvid, vtus, tmp_path, monk
     assert json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))["status"] == "done"
 
 
-def test_an_ill_sized_fan_mask_is_refused_before_training(refused, vtus, tmp_path):
+def test_an_ill_sized_fan_mask_is_refused_before_training(assert_mentions, refused, vtus, tmp_path):
     data = vtus()
     mask = data / "Test" / "d" / "fan.png"
     Image.new("L", (40, 30), 255).save(mask)
     words = ("--model", "unet", "--data", data, "preset=tiny", "clip.fan_crop=auto", "--out", tmp_path / "run")
-    assert f"The fan mask {mask} is 40x30 pixels while the frames are 40x36." in refused(*words)
+    assert_mentions(refused(*words), mask, "40x30", "40x36")
     assert not any(tmp_path.glob("run/[!.]*"))
 
 

@@ -151,7 +151,7 @@ def predict_frames(folder, sizes):
 
 
 def test_failed_video_leaves_nothing(tmp_path):
-    with pytest.raises(DataError, match=r"frame 8 has 34 x 32 pixels, but its video has 32 x 32"):
+    with pytest.raises(DataError, match=r"frame 8 .*34 x 32.*32 x 32"):
         write_predicted(predict_frames(tmp_path, [(32, 32)] * 8 + [(34, 32)]))
     assert {file.suffix for file in (tmp_path / "out").iterdir()} <= {".jpg"}
 

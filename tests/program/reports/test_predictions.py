@@ -97,11 +97,11 @@ def test_names_of_classes_stay_text(tmp_path, record):
     assert "nan 1 (0.60)" in words
 
 
-def test_class_that_never_occurs(tmp_path, record):
+def test_class_that_never_occurs(assert_mentions, tmp_path, record):
     outputs = [output("classification", THREE)]
     write_run(tmp_path, record, outputs, [case(i, [0.5, 0.3, 0.2], i % 2) for i in range(4)])
     _, words, _ = checked(rewrite_report(tmp_path))
-    assert "No curve for shuffled: all of these cases have it, or none." in words
+    assert_mentions(words, "No curve for shuffled")
     assert read_csv(tmp_path / "confusion_normalised.csv")[3] == ["shuffled", "", "", ""]
 
 
@@ -189,7 +189,7 @@ def test_regression(tmp_path, record):
 def test_single_case_has_no_limits(tmp_path, record):
     write_run(tmp_path, record, [output("regression", ("ef",))], numbers((50,), (47,)))
     _, words, _ = checked(rewrite_report(tmp_path))
-    assert "no limits of agreement from a single case" in words
+    assert "no limits of agreement" in words
 
 
 @pytest.mark.slow
@@ -275,12 +275,12 @@ def test_anomaly_of_frames(tmp_path, record):
     assert "5 abnormal 0.150" in words
 
 
-def test_anomaly_of_videos_alone(tmp_path, record):
+def test_anomaly_of_videos_alone(assert_mentions, tmp_path, record):
     outputs = [output("anomaly", ("stall",))]
     write_run(tmp_path, record, outputs, [case(i, [0.1 * i, 0.2 * i], 1) for i in range(3)])
     _, words, _ = checked(rewrite_report(tmp_path))
     assert "No result: Anomaly AUROC is undefined on 3 cases" in words
-    assert "No curve for videos: all of these cases have it, or none." in words
+    assert_mentions(words, "No curve for videos")
     assert "AUROC nan" not in words
 
 

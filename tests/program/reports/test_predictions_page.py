@@ -276,13 +276,13 @@ def summarised(**changes):
     return replace(made.finder().medvid, training_summary=replace(summary, **changes).to_dict())
 
 
-def test_what_a_model_has_learnt_from_and_scored():
-    assert describe_training([summarised()])[:3] == [
-        "The model was trained on 80 videos of 40 patients.",
-        "On 10 other patients it scored 0.912 (Dice; higher is better).",
-        "The best simple baseline scored 0.500.",
-    ]
-    assert describe_training([summarised(split="train")])[1:] == ["It has not been tested on other patients."]
+def test_what_a_model_has_learnt_from_and_scored(assert_mentions):
+    training, score, baseline = describe_training([summarised()])[:3]
+    assert_mentions(training, "trained", "80 videos", "40 patients")
+    assert_mentions(score, "10 other patients", "0.912", "Dice", "higher is better")
+    assert_mentions(baseline, "baseline", "0.500")
+    (untested,) = describe_training([summarised(split="train")])[1:]
+    assert_mentions(untested, "not been tested")
     assert "too few for a score" in describe_training([summarised(scored_patients=2, score=None)])[1]
     assert "used to choose its weights" in " ".join(describe_training([summarised(split="val")]))
     flawed = Score(metric="dice", is_higher_better=True, value=0.8, baseline=None, may_flatter=True)

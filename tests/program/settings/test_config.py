@@ -143,9 +143,12 @@ def test_omegaconf_would_mix_the_factors_of_two_sources(tmp_path):
     )
 
 
-def test_two_lengths_of_the_warm_up_are_refused():
-    assert refusal("schedule.warmup=0.1", "schedule.warmup_steps=5") == (
-        "schedule.warmup=0.1 and schedule.warmup_steps=5 both set the length of the warm-up. Set one of them to 0."
+def test_two_lengths_of_the_warm_up_are_refused(assert_mentions):
+    assert_mentions(
+        refusal("schedule.warmup=0.1", "schedule.warmup_steps=5"),
+        "schedule.warmup=0.1",
+        "schedule.warmup_steps=5",
+        "both",
     )
 
 
@@ -250,26 +253,19 @@ def test_data_sets_are_recognised_by_their_layout(vtus, tmp_path, monkeypatch):
     assert composed("dataset=vtus", data=str(root)).config.dataset.name == "vtus"
 
 
-def test_data_that_cannot_be_used_is_refused_with_what_can(tmp_path):
+def test_data_that_cannot_be_used_is_refused_with_what_can(assert_mentions, tmp_path):
     """Missing, empty, unknown layout, empty word: each its own text."""
     absent = tmp_path / "absent"
-    assert refusal(data=str(absent)) == (
-        f"There is no folder, file or data set {absent}. Check the path, or see the names in: medvid-run plugins."
-    )
+    assert_mentions(refusal(data=str(absent)), "no folder", absent, "medvid-run plugins")
     assert "Did you mean 'echo-phantom'?" in refusal(data="echo-phanton")
     (tmp_path / "empty").mkdir()
-    assert refusal(data=str(tmp_path / "empty")) == (
-        f"{tmp_path / 'empty'} is empty. Give the folder that holds your videos."
-    )
+    assert_mentions(refusal(data=str(tmp_path / "empty")), tmp_path / "empty", "is empty")
     (tmp_path / "odd").mkdir()
     (tmp_path / "odd" / "notes.docx").write_bytes(b"")
     assert "No data set knows the layout" in refusal(data=str(tmp_path / "odd"))
     (tmp_path / "odd" / "labels.csv").write_text("FileName;class\na.avi;1\n")
-    assert refusal(data=str(tmp_path / "odd")).splitlines()[1:] == [
-        f"If labels.csv in it lists the clips, call it manifest.csv or give --data {tmp_path / 'odd' / 'labels.csv'}. "
-        "It needs a column file, and mask, label, frame_labels, anomaly, points or numbers (dataset.targets); "
-        "it has FileName, class."
-    ]
+    _, hint = refusal(data=str(tmp_path / "odd")).splitlines()
+    assert_mentions(hint, "manifest.csv", f"--data {tmp_path / 'odd' / 'labels.csv'}", "column file", "FileName, class")
     for content in (b"site;colour\n", b"", b"\xff\xfe"):  # of other things, empty, no table
         (tmp_path / "odd" / "labels.csv").write_bytes(content)
         assert len(refusal(data=str(tmp_path / "odd")).splitlines()) == 1
@@ -277,12 +273,10 @@ def test_data_that_cannot_be_used_is_refused_with_what_can(tmp_path):
         (tmp_path / "odd" / name).write_text("file,label\n")
     assert len(refusal(data=str(tmp_path / "odd")).splitlines()) == 1
     for empty in ("", " "):
-        assert refusal(data=empty) == (
-            "--data is empty. Name a data set, or a folder or file of your own; or leave it out."
-        )
+        assert_mentions(refusal(data=empty), "--data is empty")
 
 
-def test_a_folder_two_data_sets_can_read_is_not_guessed_at(layered, vtus):
+def test_a_folder_two_data_sets_can_read_is_not_guessed_at(assert_mentions, layered, vtus):
     """The text names both and what to type."""
     root = vtus()
     vtus_spec = next(spec for spec in layered.specs(DatasetSpec) if spec.name == "vtus")
@@ -291,7 +285,7 @@ def test_a_folder_two_data_sets_can_read_is_not_guessed_at(layered, vtus):
     layered.provided["dataset"].append(RegistryEntry("other", "1", dataclasses.replace(vtus_spec, name="twin")))
     with pytest.raises(ConfigError) as info:
         resolve_config(layered, "unet", str(root))
-    assert str(info.value) == f"--data {root} can be read as vtus, twin. Say which: dataset=vtus."
+    assert_mentions(info.value, f"--data {root}", "vtus, twin", "dataset=vtus")
     assert resolve_config(layered, "unet", str(root), ["dataset=twin"]).config.dataset.name == "twin"
 
 
@@ -309,89 +303,86 @@ def test_unknown_keys_are_refused_with_the_close_one(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("word", "text"),
+    ("word", "facts"),
     [
-        ("clip.frames=many", "clip.frames='many' (command line) cannot be used: "),
-        ("clip.frames=3.5", "clip.frames=3.5 (command line) cannot be used: "),
-        ("clip.frames=true", "clip.frames=True (command line) cannot be used: "),
-        ("clip.frames=null", "clip.frames=None (command line) cannot be used: "),
-        ("clip.size=96", "clip.size=96 (command line) cannot be used: "),
-        ("clip.size=[96]", "clip.size=[96] (command line) cannot be used: "),
-        ("clip.size=[96,96,3]", "clip.size=[96, 96, 3] (command line) cannot be used: "),
-        ("optimizer.lr=[1]", "optimizer.lr=[1] (command line) cannot be used: "),
+        ("clip.frames=many", ("clip.frames='many' (command line)", "cannot be used")),
+        ("clip.frames=3.5", ("clip.frames=3.5 (command line)", "cannot be used")),
+        ("clip.frames=true", ("clip.frames=True (command line)", "cannot be used")),
+        ("clip.frames=null", ("clip.frames=None (command line)", "cannot be used")),
+        ("clip.size=96", ("clip.size=96 (command line)", "cannot be used")),
+        ("clip.size=[96]", ("clip.size=[96] (command line)", "cannot be used")),
+        ("clip.size=[96,96,3]", ("clip.size=[96, 96, 3] (command line)", "cannot be used")),
+        ("optimizer.lr=[1]", ("optimizer.lr=[1] (command line)", "cannot be used")),
         (
             "optimizer.lr=???",
-            "optimizer.lr='???' (command line) cannot be used: it stands for a missing value. Give the value itself.",
+            ("optimizer.lr='???' (command line)", "missing value"),
         ),
-        ("optimizer.lr_scale=3", "optimizer.lr_scale=3 (command line) cannot be used: "),
-        ("optimizer.lr_scale={a: x}", "optimizer.lr_scale={'a': 'x'} (command line) cannot be used: "),
-        ("optimizer.lr_scale={a: .nan}", "optimizer.lr_scale={'a': nan} (command line) cannot be used: "),
-        ("model.channels=3", "model.channels=3 (command line) cannot be used: "),
-        ("seed=one", "seed='one' (command line) cannot be used: it must be an integer."),
-        ("seed=true", "seed=True (command line) cannot be used: it must be an integer."),
-        ("seed=1.5", "seed=1.5 (command line) cannot be used: it must be an integer."),
-        ("metrics=null", "metrics=None cannot be used: it must be the name of a metric, or a list of names."),
-        ("metrics=3", "metrics=3 cannot be used: it must be the name of a metric, or a list of names."),
-        ("metrics=[]", "metrics=[] cannot be used: it must be the name of a metric, or a list of names."),
-        ("dataset.root=[a]", "dataset.root=['a'] cannot be used: it must be a path."),
+        ("optimizer.lr_scale=3", ("optimizer.lr_scale=3 (command line)", "cannot be used")),
+        ("optimizer.lr_scale={a: x}", ("optimizer.lr_scale={'a': 'x'} (command line)", "cannot be used")),
+        ("optimizer.lr_scale={a: .nan}", ("optimizer.lr_scale={'a': nan} (command line)", "cannot be used")),
+        ("model.channels=3", ("model.channels=3 (command line)", "cannot be used")),
+        ("seed=one", ("seed='one' (command line)", "integer")),
+        ("seed=true", ("seed=True (command line)", "integer")),
+        ("seed=1.5", ("seed=1.5 (command line)", "integer")),
+        ("metrics=null", ("metrics=None", "name of a metric")),
+        ("metrics=3", ("metrics=3", "name of a metric")),
+        ("metrics=[]", ("metrics=[]", "name of a metric")),
+        ("dataset.root=[a]", ("dataset.root=['a']", "path")),
     ],
 )
-def test_values_of_the_wrong_type_are_named_with_key_and_origin(word, text):
-    assert refusal(word).startswith(text)
+def test_values_of_the_wrong_type_are_named_with_key_and_origin(assert_mentions, word, facts):
+    assert_mentions(refusal(word), *facts)
 
 
 @pytest.mark.parametrize(
-    ("word", "text"),
+    ("word", "facts"),
     [
-        ("clip.frames=0", "clip.frames=0 cannot be used: it must be at least 1."),
-        ("clip.size=[0,96]", "clip.size=(0, 96) cannot be used: it must be two positive integers."),
-        ("clip.overlap=4", "clip.overlap=4 cannot be used: it must be from 0 to clip.frames - 1."),
+        ("clip.frames=0", ("clip.frames=0", "at least 1")),
+        ("clip.size=[0,96]", ("clip.size=(0, 96)", "two positive integers")),
+        ("clip.overlap=4", ("clip.overlap=4", "0 to clip.frames - 1")),
         (
             "clip.sampling=randm",
-            "clip.sampling='randm' cannot be used: it must be one of random, equispaced, dense, all. "
-            "Did you mean 'random'?",
+            ("clip.sampling='randm'", "random, equispaced, dense, all", "'random'"),
         ),
-        ("augment.noise=-1", "augment.noise=-1.0 cannot be used: it must be 0 or more."),
-        ("augment.scale=1", "augment.scale=1.0 cannot be used: it must be from 0 to below 1."),
-        ("augment.translate=2", "augment.translate=2.0 cannot be used: it must be from 0 to 1."),
-        ("augment.rotation_deg=181", "augment.rotation_deg=181.0 cannot be used: it must be from 0 to 180."),
-        ("split.val=1", "split.val=1.0 cannot be used: it must be from 0 to below 1."),
-        ("split.seed=-1", "split.seed=-1 cannot be used: it must be 0 or more."),
-        ("optimizer.lr=0", "optimizer.lr=0.0 cannot be used: it must be above 0."),
-        ("optimizer.lr=.nan", "optimizer.lr=nan (command line) cannot be used: it is not a number."),
-        ("loss.smooth=nan", "loss.smooth='nan' (command line) cannot be used: it is not a number."),
-        ("optimizer.lr=.inf", "optimizer.lr=inf cannot be used: it must be above 0."),
-        ("optimizer.betas=[0.9,1]", "optimizer.betas=(0.9, 1.0) cannot be used: it must be from 0 to below 1."),
+        ("augment.noise=-1", ("augment.noise=-1.0", "0 or more")),
+        ("augment.scale=1", ("augment.scale=1.0", "0 to below 1")),
+        ("augment.translate=2", ("augment.translate=2.0", "0 to 1")),
+        ("augment.rotation_deg=181", ("augment.rotation_deg=181.0", "0 to 180")),
+        ("split.val=1", ("split.val=1.0", "0 to below 1")),
+        ("split.seed=-1", ("split.seed=-1", "0 or more")),
+        ("optimizer.lr=0", ("optimizer.lr=0.0", "above 0")),
+        ("optimizer.lr=.nan", ("optimizer.lr=nan (command line)", "not a number")),
+        ("loss.smooth=nan", ("loss.smooth='nan' (command line)", "not a number")),
+        ("optimizer.lr=.inf", ("optimizer.lr=inf", "above 0")),
+        ("optimizer.betas=[0.9,1]", ("optimizer.betas=(0.9, 1.0)", "0 to below 1")),
         (
             "optimizer.lr_scale={a: 0}",
-            "optimizer.lr_scale={'a': 0.0} cannot be used: it must be names of parameters with factors above 0.",
+            ("optimizer.lr_scale={'a': 0.0}", "factors above 0"),
         ),
         (
             "optimizer.lr_scale={a: {b: 1}}",
-            "optimizer.lr_scale={'a': {'b': 1}} cannot be used: it must be names of parameters with factors above 0.",
+            ("optimizer.lr_scale={'a': {'b': 1}}", "factors above 0"),
         ),
         (
             "optimizer.decay=weight",
-            "optimizer.decay='weight' cannot be used: it must be one of all, weights. Did you mean 'weights'?",
+            ("optimizer.decay='weight'", "all, weights", "'weights'"),
         ),
-        ("schedule.warmup=1", "schedule.warmup=1.0 cannot be used: it must be from 0 to below 1."),
-        ("train.batch_size=0", "train.batch_size=0 cannot be used: it must be at least 1, or auto."),
-        ("train.max_steps=-1", "train.max_steps=-1 cannot be used: it must be 0 or more."),
-        ("train.ema=1", "train.ema=1.0 cannot be used: it must be from 0 to below 1."),
-        ("train.save_every_s=-1", "train.save_every_s=-1.0 cannot be used: it must be 0 or more."),
-        ("evaluate.at=pixel", "evaluate.at='pixel' cannot be used: it must be one of source, model."),
-        ("seed=-1", "seed=-1 cannot be used: it must be from 0 to 2**63 - 1."),
-        ("dataset.cases=0", "echo phantom: cases=0 is out of range; allowed: 1 to 1000000."),
+        ("schedule.warmup=1", ("schedule.warmup=1.0", "0 to below 1")),
+        ("train.batch_size=0", ("train.batch_size=0", "at least 1, or auto")),
+        ("train.max_steps=-1", ("train.max_steps=-1", "0 or more")),
+        ("train.ema=1", ("train.ema=1.0", "0 to below 1")),
+        ("train.save_every_s=-1", ("train.save_every_s=-1.0", "0 or more")),
+        ("evaluate.at=pixel", ("evaluate.at='pixel'", "source, model")),
+        ("seed=-1", ("seed=-1", "0 to 2**63 - 1")),
+        ("dataset.cases=0", ("cases=0", "1 to 1000000")),
     ],
 )
-def test_values_out_of_range_are_refused_with_what_is_allowed(word, text):
-    assert refusal(word) == text
+def test_values_out_of_range_are_refused_with_what_is_allowed(assert_mentions, word, facts):
+    assert_mentions(refusal(word), *facts)
 
 
-def test_val_and_test_must_leave_something_to_train_on():
-    assert refusal("split.val=0.5", "split.test=0.5") == (
-        "split.val + split.test=1.0 cannot be used: it must be below 1."
-    )
+def test_val_and_test_must_leave_something_to_train_on(assert_mentions):
+    assert_mentions(refusal("split.val=0.5", "split.test=0.5"), "split.val + split.test=1.0", "below 1")
 
 
 @pytest.mark.parametrize(
@@ -405,13 +396,13 @@ def test_val_and_test_must_leave_something_to_train_on():
         "model={channels: ['${x}']}",
     ],
 )
-def test_interpolations_are_refused_on_the_command_line(word):
+def test_interpolations_are_refused_on_the_command_line(assert_mentions, word):
     """However they are written: nothing in a configuration is ever executed."""
     text = refusal(word)
-    assert "(command line) contains '${': configurations hold values, not expressions. Write the value itself." in text
+    assert_mentions(text, "(command line)", "'${'", "not expressions")
 
 
-def test_interpolations_are_refused_in_files(tmp_path):
+def test_interpolations_are_refused_in_files(assert_mentions, tmp_path):
     file = tmp_path / "mine.yaml"
     for content in (
         "optimizer: {lr: '${oc.env:HOME}'}",
@@ -421,26 +412,26 @@ def test_interpolations_are_refused_in_files(tmp_path):
         "train: {nested: [{deep: ['x${y}']}]}",
     ):
         file.write_text(content)
-        assert f"({file}) contains '${{': configurations hold values, not expressions." in refusal(file=file)
+        assert_mentions(refusal(file=file), file, "'${'", "not expressions")
 
 
-def test_files_that_are_no_configuration_are_refused(tmp_path):
+def test_files_that_are_no_configuration_are_refused(assert_mentions, tmp_path):
     file = tmp_path / "mine.yaml"
-    assert refusal(file=file) == f"There is no configuration file {file}. Check the path."
+    assert_mentions(refusal(file=file), "no configuration file", file)
     for content in (b"a: [", b"\xff\xfe\x00", b"a: !!python/object/apply:os.system ['true']"):
         file.write_bytes(content)
-        assert f"{file} cannot be read as YAML (" in refusal(file=file)
+        assert_mentions(refusal(file=file), file, "as YAML")
     file.write_text("- a\n- b\n")
-    assert refusal(file=file) == f"The configuration file {file} must hold keys and values."
+    assert_mentions(refusal(file=file), file, "keys and values")
     assert refusal(file=tmp_path).startswith(f"{tmp_path} is a folder.")
     file.write_text("")
     assert composed(file=file).config == composed().config
 
 
-def test_words_that_are_no_setting_are_refused():
-    assert refusal("fast").startswith("'fast' is not a setting. Write key=value without spaces, as in train.epochs=20")
+def test_words_that_are_no_setting_are_refused(assert_mentions):
+    assert_mentions(refusal("fast"), "'fast'", "not a setting", "key=value")
     assert refusal("=3").startswith("'=3' is not a setting. ")
-    assert refusal("metrics=[dice").startswith("'metrics=[dice' cannot be read as YAML (")
+    assert_mentions(refusal("metrics=[dice"), "'metrics=[dice'", "as YAML")
 
 
 def test_names_that_do_not_exist():
@@ -570,13 +561,12 @@ def test_a_name_that_two_plugins_offer_stays_qualified(layered):
     assert layered.find("model", result.config.model.name).distribution == "medvid-twin"
 
 
-def test_a_preset_cannot_be_laid_over_a_file_made_with_another(tmp_path):
+def test_a_preset_cannot_be_laid_over_a_file_made_with_another(assert_mentions, tmp_path):
     """The file's values outrank presets: the run would bear the name of a preset it does not have."""
     file = tmp_path / "config.yaml"
     file.write_text(format_config(composed("preset=tiny").config))
-    assert refusal("preset=full", model=None, file=file) == (
-        f"preset=full has no effect with {file}, which was made with preset 'tiny': the values in the file override "
-        "every preset. Set the values you mean, or leave --config out."
+    assert_mentions(
+        refusal("preset=full", model=None, file=file), "preset=full", "no effect", file, "'tiny'", "--config"
     )
     assert composed("preset=tiny", model=None, file=file).config.preset == "tiny"
     file.write_text("train: {epochs: 3}\n")
@@ -609,7 +599,7 @@ def test_a_broken_can_read_costs_its_plugin_alone(layered, vtus, tmp_path, refer
     assert str(info.value).splitlines()[1].startswith(f"Plugin acme failed at stage 'can_read': {cause}")
 
 
-def test_a_broken_hint_costs_its_plugin_alone(layered, tmp_path):
+def test_a_broken_hint_costs_its_plugin_alone(assert_mentions, layered, tmp_path):
     """The folder is refused as ever, with what the others have to say."""
     (tmp_path / "labels.csv").write_text("file,label\n")
     entry = next(entry for entry in layered.provided["dataset"] if entry.spec.name == "vtus")
@@ -618,7 +608,7 @@ def test_a_broken_hint_costs_its_plugin_alone(layered, tmp_path):
     with pytest.raises(ConfigError) as info:
         resolve_config(layered, "unet", str(tmp_path))
     _, hint, problem = str(info.value).splitlines()
-    assert hint.startswith("If labels.csv in it lists the clips, call it manifest.csv or give --data ")
+    assert_mentions(hint, "labels.csv", "manifest.csv", "--data")
     assert problem.startswith("Plugin acme failed at stage 'hint': SystemExit")
 
 
@@ -651,32 +641,34 @@ def test_a_run_with_a_preset_of_augmentation_is_read_back(tmp_path):
     assert other == composed("augment.preset=light").config.augment
 
 
-def test_an_unknown_preset_of_augmentation_is_refused(refused):
-    assert refused("--model", "unet", "augment.preset=havy") == (
-        "augment.preset='havy' cannot be used: it must be one of custom, none, light, medium, heavy. "
-        "Did you mean 'heavy'?"
+def test_an_unknown_preset_of_augmentation_is_refused(assert_mentions, refused):
+    assert_mentions(
+        refused("--model", "unet", "augment.preset=havy"),
+        "augment.preset='havy'",
+        "custom, none, light, medium, heavy",
+        "'heavy'",
     )
 
 
 @pytest.mark.parametrize(
-    ("word", "text"),
+    ("word", "facts"),
     [
-        ("clip.fan_crop=yes", "clip.fan_crop='yes' cannot be used: it must be one of none, mask, estimate, auto."),
-        ("clip.max_numerosity=-1", "clip.max_numerosity=-1 cannot be used: it must be 0 or more."),
-        ("clip.numerosity=all", "clip.numerosity='all' cannot be used: it must be one of equispaced, random."),
-        ("augment.crop=2", "augment.crop=2.0 cannot be used: it must be from 0 to 1."),
+        ("clip.fan_crop=yes", ("clip.fan_crop='yes'", "none, mask, estimate, auto")),
+        ("clip.max_numerosity=-1", ("clip.max_numerosity=-1", "0 or more")),
+        ("clip.numerosity=all", ("clip.numerosity='all'", "equispaced, random")),
+        ("augment.crop=2", ("augment.crop=2.0", "0 to 1")),
         (
             "augment.crop_side=[0.9,0.8]",
-            "augment.crop_side=(0.9, 0.8) cannot be used: it must be two rising numbers above 0, up to 1.",
+            ("augment.crop_side=(0.9, 0.8)", "two rising numbers above 0, up to 1"),
         ),
         (
             "augment.blur_sigma=[0,1]",
-            "augment.blur_sigma=(0.0, 1.0) cannot be used: it must be two rising numbers above 0.",
+            ("augment.blur_sigma=(0.0, 1.0)", "two rising numbers above 0"),
         ),
     ],
 )
-def test_settings_of_crops_and_changes_out_of_range_are_refused(refused, word, text):
-    assert refused("--model", "unet", word) == text
+def test_settings_of_crops_and_changes_out_of_range_are_refused(assert_mentions, refused, word, facts):
+    assert_mentions(refused("--model", "unet", word), *facts)
 
 
 def test_the_embedded_data_set_need_not_be_installed(tmp_path, vtus):

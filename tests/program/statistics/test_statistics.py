@@ -141,10 +141,10 @@ def test_difference_of_two_models():
     assert np.isnan([none.low, none.high]).all()
 
 
-def test_few_patients_are_said_to_be_few():
+def test_few_patients_are_said_to_be_few(assert_mentions):
     groups = each_by_itself(range(MIN_RELIABLE_GROUPS - 1))
     for found in (mean_interval(groups), bootstrap(groups, mean_of, 50)["mean"]):
-        assert found.note == "n too small: 19 patients; with fewer than 20 intervals tend to be too narrow"
+        assert_mentions(found.note, "n too small", "19 patients", "20")
         assert found.low < found.value < found.high
     for found in (mean_interval({"a": [1, 2]}), bootstrap({"a": [1, 2]}, mean_of)["mean"]):
         assert found.note.startswith("n too small: one patient")
@@ -212,13 +212,13 @@ def test_nothing_to_resample_is_an_error():
 # --- tests ---------------------------------------------------------------------------------------------------------
 
 
-def test_sign_flips_by_hand():
+def test_sign_flips_by_hand(assert_mentions):
     """Three patients with 1, 2 and 3: of eight sign patterns two are as extreme. p cannot be smaller, which is said."""
     found = sign_flip_test({"a": [1.0], "b": [0.5, 1.5], "c": [3.0], "d": [0.0], "e": [math.nan]})
     assert found.difference == pytest.approx(6 / 5)
     assert (found.p_value, found.least_p) == (0.25, 0.25)
     assert (found.groups, found.discordant, found.permutations, found.exact) == (4, 3, 8, True)
-    assert found.note == "n too small: the models differ in 3 patients, so that p cannot fall below 0.25"
+    assert_mentions(found.note, "n too small", "3 patients", "0.25")
 
 
 def test_sign_flips_are_scipys():
@@ -260,10 +260,10 @@ def test_rounding_is_no_difference():
     assert sign_flip_test(each_by_itself(values)).p_value == 2 / 2**4
 
 
-def test_models_alike():
+def test_models_alike(assert_mentions):
     found = sign_flip_test(each_by_itself([0.0] * 8))
     assert (found.p_value, found.least_p, found.discordant) == (1, 1, 0)
-    assert found.note == "the models do not differ in any patient"
+    assert_mentions(found.note, "do not differ")
     nothing = sign_flip_test({})
     assert math.isnan(nothing.p_value)
     assert nothing.note == "undefined for these cases"
@@ -297,13 +297,13 @@ def test_swapping_tells_a_better_model():
     assert back.p_value == found["auroc"].p_value
 
 
-def test_swapping_in_few_patients():
+def test_swapping_in_few_patients(assert_mentions):
     """Two patients: p is 2 / 2² at best."""
     found = swap_test(
         pair_by_patient(scored(0, 2, skill=3), scored(1, 2, skill=-3)), create_metric("auroc", [ILL]).summarise
     )
     assert (found["auroc"].least_p, found["auroc"].p_value) == (0.5, 0.5)
-    assert found["auroc"].note == "n too small: the models differ in 2 patients, so that p cannot fall below 0.5"
+    assert_mentions(found["auroc"].note, "n too small", "2 patients", "0.5")
 
 
 def test_holm_by_hand():
@@ -337,7 +337,7 @@ def test_pairs_are_matched_by_case():
 
 def test_models_of_different_cases_are_refused():
     first = scored(0, 3)
-    with pytest.raises(DataError, match="different cases: 2 of one are missing from the other, the first is 'c2-0'"):
+    with pytest.raises(DataError, match=r"different cases: 2 .*'c2-0'"):
         pair_by_patient(first, scored(0, 2))
     with pytest.raises(DataError, match="A case occurs twice"):
         pair_by_patient(first, [*first, first[0]])

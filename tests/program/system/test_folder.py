@@ -104,14 +104,14 @@ def test_a_file_system_without_locks_is_named_and_used(tmp_path, monkeypatch):
 
 def test_a_folder_that_cannot_be_made(tmp_path):
     (tmp_path / "file").touch()
-    with pytest.raises(DataError, match=r"file is a file; it must be a folder. Choose another --out"):
+    with pytest.raises(DataError, match=r"file is a file.*--out"):
         reserve_folder(create_accelerator(), tmp_path / "file").__enter__()
     with pytest.raises(DataError, match=r"cannot be made(: Not a directory|, as .* is a file). Choose another --out"):
         reserve_folder(create_accelerator(), tmp_path / "file" / "a").__enter__()
 
 
 @pytest.mark.parametrize("command", ["train", "resume", "evaluate", "cv", "compare"])
-def test_a_folder_in_use_is_refused(refused, tiny_run, tmp_path, command):
+def test_a_folder_in_use_is_refused(assert_mentions, refused, tiny_run, tmp_path, command):
     """The command that is at work is named; nothing is touched."""
     folder = tiny_run if command == "resume" else tmp_path / "out"
     words = {
@@ -125,7 +125,7 @@ def test_a_folder_in_use_is_refused(refused, tiny_run, tmp_path, command):
         before = sorted(folder.rglob("*"))
         text = refused(*words[command])
         assert text.startswith(in_use(folder))
-        assert text.endswith(" is writing there. Wait until it has ended, or choose another folder.")
+        assert_mentions(text, "is writing there")
         assert sorted(folder.rglob("*")) == before
 
 

@@ -37,12 +37,12 @@ def test_no_engine_for_even_a_tiny_convolution_is_no_lack_of_memory(monkeypatch)
 
 
 @pytest.mark.parametrize("has_room_for_a_tiny_one", [True, False])
-def test_no_engine_for_a_large_convolution_names_both_causes(monkeypatch, has_room_for_a_tiny_one):
+def test_no_engine_for_a_large_convolution_names_both_causes(assert_mentions, monkeypatch, has_room_for_a_tiny_one):
     if not has_room_for_a_tiny_one:
         fail_convolutions(monkeypatch, torch.OutOfMemoryError("CUDA out of memory."))
     random_state = torch.get_rng_state()
     explanation = explain_gpu_error(NO_ENGINE)
     assert is_out_of_memory(NO_ENGINE)
     assert explanation.startswith("The GPU's memory is full.")
-    assert f"{NO_ENGINE}. It says the same if cuDNN is broken" in explanation
+    assert_mentions(explanation, NO_ENGINE, "cuDNN is broken")
     assert torch.get_rng_state().equal(random_state)

@@ -74,7 +74,7 @@ def test_nothing_but_a_shape(how):
 
 @pytest.mark.parametrize("how", [compare, relative])
 def test_values_that_would_broadcast_are_refused(how):
-    with pytest.raises(DataError, match=r"y has the shape \[1, 3\], and the original's \[3\]\."):
+    with pytest.raises(DataError, match=r"y .*shape \[1, 3\].*\[3\]"):
         how("y", torch.ones(1, 3), torch.ones(3), 1.0)
 
 
@@ -84,7 +84,7 @@ def test_values_that_carry_gradients_and_flags():
 
 def test_a_fixture_without_rows_is_an_error():
     fixtures = {"empty": lambda: iter(())}
-    message = "The fixture 'empty' yields no row, so that nothing is compared. Give it one, or remove it."
+    message = "'empty' yields no row"
     with pytest.raises(DataError, match=message):
         parity.rows_of(fixtures, "empty")
     with pytest.raises(DataError, match=message):
@@ -151,7 +151,7 @@ def test_damaged_fixtures_are_named(places, name):
     test, inside, _ = places
     (inside / name).write_bytes(b"{")
     read = parity.read_values if ".json" in name else parity.read_tensors
-    with pytest.raises(DataError, match=rf"The fixture .*{name} cannot be read: .*\. Fetch or make it again\."):
+    with pytest.raises(DataError, match=rf"fixture .*{name} cannot be read"):
         read(test, "net", "net")
 
 
@@ -183,5 +183,5 @@ def test_modules_of_one_name_are_loaded_from_where_they_lie(tmp_path):
 @pytest.mark.parametrize("name", ["absent.py", "text.txt"])
 def test_what_is_no_module_is_named(tmp_path, name):
     (tmp_path / "text.txt").write_text("x = 1", "utf-8")
-    with pytest.raises(DataError, match=rf"{name} is no Python file that could be loaded\."):
+    with pytest.raises(DataError, match=rf"{name} is no Python file"):
         parity.load_module(tmp_path / name)

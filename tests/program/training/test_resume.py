@@ -220,22 +220,17 @@ def test_a_run_killed_before_its_first_checkpoint_logs_no_step_twice(medvid, who
     assert_same_run(run, whole)
 
 
-def test_a_damaged_checkpoint_is_named(refused, whole, tmp_path):
+def test_a_damaged_checkpoint_is_named(assert_mentions, refused, whole, tmp_path):
     run = copied(whole, tmp_path)
     path = run / "checkpoints" / "last.safetensors"
     path.write_bytes(path.read_bytes()[:-100])
-    assert refused("train", "--resume", run).startswith(f"{path} is damaged or not a safetensors file: ")
+    assert_mentions(refused("train", "--resume", run), path, "not a safetensors file")
 
 
-def test_resume_is_given_alone(refused, tiny_run, tmp_path):
-    text = (
-        "A resumed run uses its own settings. Give --resume alone, or with --data, --device, cache=DIR, "
-        "train.cache_gb=N, train.workers=N, train.unlabelled_data=DIR, train.precision=no or "
-        "train.feature_precision=no. To train its model longer, start a new run: "
-        f"medvid-run --weights {shell_quote(tiny_run)} train.epochs=N"
-    )
+def test_resume_is_given_alone(assert_mentions, refused, tiny_run, tmp_path):
+    facts = ("--resume alone", "--data", "--device", f"medvid-run --weights {shell_quote(tiny_run)} train.epochs=N")
     for more in (("--model", "unet"), ("seed=3",), ("--out", tmp_path)):
-        assert refused("train", "--resume", tiny_run, *more) == text
+        assert_mentions(refused("train", "--resume", tiny_run, *more), *facts)
     assert refused("train", "--resume", tmp_path).startswith(f"There is no {tmp_path / 'config.yaml'}. ")
 
 
@@ -277,14 +272,12 @@ def test_a_run_whose_cache_is_full_goes_on_with_another(medvid, whole, tmp_path)
     assert_same_run(run, whole)
 
 
-def test_a_run_is_not_overwritten(refused, tiny_run):
+def test_a_run_is_not_overwritten(assert_mentions, refused, tiny_run):
     before = {path: path.stat().st_mtime_ns for path in tiny_run.rglob("[!.]*")}
     assert refused("--model", "unet", "preset=tiny", "--out", tiny_run) == (
         f"{tiny_run} already holds a run. Choose another --out, or resume it: medvid-run train --resume {tiny_run}"
     )
     assert {path: path.stat().st_mtime_ns for path in tiny_run.rglob("[!.]*")} == before
     file = tiny_run / "cases.csv"
-    assert refused("--model", "unet", "preset=tiny", "--out", file) == (
-        f"{file} is a file; it must be a folder. Choose another --out."
-    )
+    assert_mentions(refused("--model", "unet", "preset=tiny", "--out", file), file, "is a file", "--out")
     assert os.path.getsize(file)

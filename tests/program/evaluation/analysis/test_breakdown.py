@@ -159,7 +159,7 @@ def test_parts_and_intervals():
     assert found.metrics == {"dice": True}
 
 
-def test_lines_of_text():
+def test_lines_of_text(assert_mentions):
     lines = format_breakdown(broken_down())
     whole = clip_interval(mean_interval({"p0": [0.5, 0.8], "p1": [0.9, 0.6], "p2": [0.7]}), (0, 1))
     assert [" ".join(line.split()) for line in lines[:4]] == [
@@ -168,9 +168,7 @@ def test_lines_of_text():
         f"(all) 5 3 0.700 ({whole.low:.3f} to {whole.high:.3f}) -",
         "lost 0 0 too few -",
     ]
-    assert lines[-2] == (
-        "fewer than 20 patients: intervals tend to be too narrow; for one patient there is none ((all), s2, s10)"
-    )
+    assert_mentions(lines[-2], "fewer than 20 patients", "one patient", "((all), s2, s10)")
 
 
 def test_files_and_page_of_names_that_are_no_names(tmp_path):

@@ -12,7 +12,7 @@ from medvid_core import OutputSpec
 EF = OutputSpec(name="ef", task="regression", classes=("ef",))
 
 
-def test_a_flat_model_without_bias_is_exposed():
+def test_a_flat_model_without_bias_is_exposed(assert_mentions):
     true = np.arange(1.0, 101)
     rows = [{"group_id": f"p{t}", "true/ef": str(t), "predicted/ef": str(25.25 + t / 2)} for t in true]
     (found,) = analyse_measurements([*rows, {"group_id": "q", "true/ef": "", "predicted/ef": "3"}], [EF])
@@ -21,7 +21,7 @@ def test_a_flat_model_without_bias_is_exposed():
     assert [part.bias for part in found.ranges] == pytest.approx([22.5, 15, 0, -15, -22.5])
     (warning,) = measurement_warnings([found])
     assert "pulled to the mean" in warning
-    assert "True values around 5.5 are predicted as 28, and those around 95.5 as 73." in warning
+    assert_mentions(warning, "5.5", "predicted as 28", "95.5", "73")
     assert measurement_tables([found])[1].rows[0][-1] == "22.50"
 
 

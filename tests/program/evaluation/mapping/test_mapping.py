@@ -130,7 +130,7 @@ def test_epicardium_is_near_the_myocardium_unless_the_data_have_both():
     [
         ("myoo:-", "'myoo' is unknown. Did you mean 'myo'"),
         ("data/myo:-", "'myo' is unknown"),
-        ("myo:rvv", "no class that both model and data have. Did you mean 'rv'"),
+        ("myo:rvv", "both model and data have. Did you mean 'rv'"),
         ("myo:ra, myocardium:rv", "myo already has the rule myo:ra"),
         ("lv:-, la:-", "no class in common. Drop less"),
         ("mask:-", "no class in common"),

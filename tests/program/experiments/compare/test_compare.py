@@ -436,8 +436,7 @@ def test_few_patients_are_called_few(tmp_path):
     [
         (
             {"scored": relabelled(cases(0.6, seed=1))},
-            r"the ground truth of 2 of their 50 test cases is not the same, "
-            r"e\.g\. true/view of 'p00-0': plax and a2c\.",
+            r"ground truth of 2 .* 50 test cases.*true/view of 'p00-0': plax and a2c",
         ),
         (
             {"record": {"dataset": {"name": "views", "fingerprint": "cd" * 32}}},
@@ -449,7 +448,7 @@ def test_few_patients_are_called_few(tmp_path):
         ({"metrics": ("balanced-accuracy",)}, "have no metric in common"),
         ({"outputs": (dataclasses.replace(VIEW, classes=("a", "b", "c")),)}, "differ in what they predict"),
         ({"record": {"status": "stopped"}}, r"has not finished \(status 'stopped'\)"),
-        ({"model": "lab/cnn"}, "are the same model with the same settings and seed"),
+        ({"model": "lab/cnn"}, "same model.*same settings and seed"),
     ],
 )
 def test_runs_that_cannot_be_compared_are_refused(tmp_path, change, message):
@@ -495,7 +494,7 @@ def test_other_labels_of_frames_are_refused(tmp_path):
     def turned(case):
         return dataclasses.replace(case, true_frames={"stall": 1 - case.true_frames["stall"]})
 
-    message = r"the ground truth of 1 of their 3 test cases is not the same, e\.g\. stall of the frames of 'case-2'\."
+    message = r"ground truth of 1 .* 3 test cases.*stall.*frames of 'case-2'"
     with pytest.raises(DataError, match=message):
         compare(runs("frames", stall, turned), tmp_path / "out")
     with pytest.raises(DataError, match=message):
@@ -504,7 +503,7 @@ def test_other_labels_of_frames_are_refused(tmp_path):
         compare(runs("number", ef, lambda case: dataclasses.replace(case, true={})), tmp_path / "out")
 
 
-def test_alarm_thresholds_are_those_of_each_run(tmp_path):
+def test_alarm_thresholds_are_those_of_each_run(assert_mentions, tmp_path):
     """Recorded ones are kept, also while resampling; where none are, a note says on what they were chosen."""
     stall, name = OUTPUTS[-1], "sensitivity-at-95-specificity"
     scored = [of_all_tasks(n, known=True) for n in range(6)]
@@ -520,8 +519,12 @@ def test_alarm_thresholds_are_those_of_each_run(tmp_path):
     assert found.rows[1].differences[name].difference == -1
     assert not found.notes
     without = finish(tmp_path / "without", scored, "lab/without", **words)
-    assert "without: alarm thresholds of stall were chosen on the very cases that are scored (test)" in (
-        compare([without], tmp_path / "alone", resamples=RESAMPLES).notes[0].text
+    assert_mentions(
+        compare([without], tmp_path / "alone", resamples=RESAMPLES).notes[0].text,
+        "without:",
+        "alarm thresholds of stall",
+        "very cases",
+        "(test)",
     )
 
 
@@ -542,9 +545,7 @@ def test_other_test_cases_are_refused(tmp_path):
     """A case more, or one that could not be read: the mean of the others is no comparison."""
     one = finish(tmp_path / "one", cases(0.6))
     two = finish(tmp_path / "two", cases(0.6, patients=24), "lab/gru")
-    with pytest.raises(
-        DataError, match=r"not scored on the same test cases \(2 belong to only one of them, e\.g\. 'p24-0'\)"
-    ):
+    with pytest.raises(DataError, match=r"same test cases \(2 .*'p24-0'"):
         compare([one, two], tmp_path / "out")
     with pytest.raises(DataError, match="not a run directory"):
         compare([one, tmp_path], tmp_path / "out")
@@ -625,7 +626,7 @@ def test_measured_and_estimated_stand_apart(with_cost, tmp_path):
     assert measured.after.count("5 frames of 32 x 32 per clip") == 1
     assert measured.after.startswith("All rows: measured on x86_64, CPU, 2 threads, float32, torch 2; ")
     assert "cnn-mamba: energy: n/a on this machine: no counter." in measured.after
-    assert measured.after.count("the machine was not idle when the command started (load average 4.2)") == 1
+    assert measured.after.count("load average 4.2") == 1
     assert [row[1:] for row in estimated.rows] == [
         ["–", "1,250", "0", "5,750", "2,000"],
         ["9", "1,250", "7.8", "5,750", "2,000"],

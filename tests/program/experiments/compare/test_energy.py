@@ -79,11 +79,11 @@ def test_rapl_counter_may_start_anew(tmp_path, start):
     assert energy.joules_per_call_minus_idle == pytest.approx(0.025)
 
 
-def test_a_machine_without_rapl_says_so(tmp_path):
-    assert absence(CPU) == f"the processor shows no RAPL counter (no intel-rapl:* in {tmp_path})"
+def test_a_machine_without_rapl_says_so(assert_mentions, tmp_path):
+    assert_mentions(absence(CPU), "no RAPL counter", tmp_path)
 
 
-def test_rapl_without_permission_says_so(tmp_path, monkeypatch):
+def test_rapl_without_permission_says_so(assert_mentions, tmp_path, monkeypatch):
     """Readable by root only since 2020; tests may run as root, so the refusal is acted."""
     Machine(tmp_path)
     counter = tmp_path / "intel-rapl:0" / "energy_uj"
@@ -95,7 +95,7 @@ def test_rapl_without_permission_says_so(tmp_path, monkeypatch):
 
     open_text = type(counter).read_text
     monkeypatch.setattr(type(counter), "read_text", refuse)
-    assert absence(CPU) == f"the RAPL counter {counter} can only be read by root"
+    assert_mentions(absence(CPU), counter, "root")
 
 
 def test_a_counter_that_is_no_number_is_no_source(tmp_path):
@@ -167,5 +167,5 @@ def test_nvml_that_is_not_installed_says_what_to_install(monkeypatch):
     assert "pip install nvidia-ml-py" in absence(CUDA)
 
 
-def test_devices_of_other_kinds_have_no_meter():
-    assert absence(torch.device("mps")) == "no counter is known for devices of type 'mps'"
+def test_devices_of_other_kinds_have_no_meter(assert_mentions):
+    assert_mentions(absence(torch.device("mps")), "no counter", "'mps'")

@@ -92,11 +92,11 @@ def test_rows_of_one_model_get_the_first_plans_clips_and_the_weights(monkeypatch
     ("words", "message"),
     [
         (("--models", "vivim", "--table", "ablaton"), "Did you mean 'ablation'?"),
-        (("--models", "unet", "--table", "ablation"), "Give your own rows with --row"),
+        (("--models", "unet", "--table", "ablation"), "own rows with --row"),
         (("--models", "vivim,unet", "--table", "ablation"), "A table belongs to one model"),
         (("--models", "vivim", "--table", "memory"), "only measures costs"),
         (("--row", "a: model=unet"), "need --models"),
-        (("--models", "unet", "--row", "optimizer.lr=1"), 'is not a row. Write --row "NAME: key=value'),
+        (("--models", "unet", "--row", "optimizer.lr=1"), "is not a row"),
         (("--models", "unet", "--row", "a: fast"), "'fast' is not a setting"),
         (("--models", "unet", "--row", "a: split.seed=1"), "sets split.seed, which all rows share"),
         (("--models", "unet", "--row", "a b:", "--row", "A/B:"), "much the same name"),

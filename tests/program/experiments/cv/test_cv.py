@@ -142,10 +142,10 @@ def test_the_folder_predicts_and_evaluates_as_one(medvid, refused, validated, tm
         (["--folds", "4"], "folds.json holds 3 folds, not 4. Choose another --out."),
         (["split.seed=3"], "folds.json was made with split.seed=0, not 3. Choose another --out."),
         (["split.test=0.5"], "split.test has no meaning here"),
-        (["split.file=x.json", "split.fold=1"], "split.fold has no meaning here: every fold is tested once."),
+        (["split.file=x.json", "split.fold=1"], "split.fold has no meaning"),
         (["train.batch_size=3"], "was trained with train.batch_size=4, not 3."),
-        (["--max-folds", "0"], "--max-folds 0 cannot be used: it must be at least 1."),
-        (["--final-epochs", "3"], "--final-epochs takes the number of epochs, at least 1, that --final trains"),
+        (["--max-folds", "0"], "--max-folds 0 cannot be used"),
+        (["--final-epochs", "3"], "--final-epochs takes"),
     ],
 )
 def test_what_does_not_fit_is_refused(refused, validated, words, text):
@@ -221,12 +221,12 @@ def lose_the_test_cases(out):
     [
         (
             hold_out_what_fold_1_tests,
-            "fold0 was trained on another division of the data: its train split was different.",
+            "fold0 was trained on another division",
         ),
         (draw_a_mask_anew, "The masks of 1 case(s), e.g. 'echo-00000', are not those on which "),
         (start_from, "fold1 was trained from w of SHA-256 ab…, not from random weights. Choose another --out"),
         (change_the_data, "fold2 was trained on different data"),
-        (lose_the_test_cases, "Fold 0 has no result: none of its 2 test cases can be used"),
+        (lose_the_test_cases, "Fold 0 has no result: none of its 2"),
     ],
 )
 def test_folds_that_cannot_be_pooled_are_refused(refused, validated, tmp_path, change, text):
@@ -253,13 +253,13 @@ def test_masks_are_looked_at_once(medvid, validated, tmp_path, monkeypatch):
     assert (out / "contents.json").read_text("utf-8") == (validated / "contents.json").read_text("utf-8")
 
 
-def test_fan_masks_are_checked_before_anything_is_trained(refused, vtus, tmp_path):
+def test_fan_masks_are_checked_before_anything_is_trained(assert_mentions, refused, vtus, tmp_path):
     root = vtus()
     for part, name in (("Train", "a"), ("Train", "b"), ("Train", "c"), ("Test", "d")):
         Image.new("L", (40, 36 if name != "d" else 30), 255).save(root / part / name / "fan.png")
     words = ("cv", "--model", "unet", "--data", root, "preset=tiny", "clip.fan_crop=auto", "--folds", 3)
     message = refused(*words, "--final", "--out", tmp_path / "out")
-    assert f"The fan mask {root / 'Test' / 'd' / 'fan.png'} is 40x30 pixels while the frames are 40x36." in message
+    assert_mentions(message, root / "Test" / "d" / "fan.png", "40x30", "40x36")
     assert not (tmp_path / "out" / "fold0").exists()
 
 

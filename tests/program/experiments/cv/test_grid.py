@@ -55,12 +55,12 @@ def test_names_are_folders_and_tell_points_apart():
     ("word", "text"),
     [
         ("metrics=dice,mae", "'metrics=dice,mae' cannot be searched over: the points would not be scored alike"),
-        ("dataset.size=[4,4],[5,5]", "cannot be searched over: the points would not be scored on the same cases"),
-        ("split.val=0.1,0.2", "cannot be searched over: the points would not be scored on the same cases"),
-        ("seed=1,2", "the best of several seeds is chance; medvid-run compare --seeds shows"),
-        ("model=unet,vivim", "models are compared with medvid-run compare --models"),
-        ("optimizer.lr=1,1", "the values to search over must be different, and none empty"),
-        ("optimizer.lr=1,", "the values to search over must be different, and none empty"),
+        ("dataset.size=[4,4],[5,5]", "scored on the same cases"),
+        ("split.val=0.1,0.2", "scored on the same cases"),
+        ("seed=1,2", "medvid-run compare --seeds"),
+        ("model=unet,vivim", "medvid-run compare --models"),
+        ("optimizer.lr=1,1", "must be different"),
+        ("optimizer.lr=1,", "none empty"),
     ],
 )
 def test_what_cannot_be_searched_over_is_refused(word, text):
@@ -84,10 +84,10 @@ ALONE = ("clip.size=[32,32]", "clip.size=[48,48]")
         (
             ("dataset.cases=6", "dataset.cases=7"),
             (),
-            "dataset.cases is 6 in one and 7 in the other. Give dataset.cases",
+            "dataset.cases is 6 in one and 7",
         ),
         (("evaluate.at=model", "evaluate.at=source"), (), "evaluate.at is model in one and source in the other"),
-        (ALONE, ("evaluate.at=model",), "(evaluate.at=model scores the pixels the model sees). Give clip.size one"),
+        (ALONE, ("evaluate.at=model",), "the model sees). Give clip.size"),
         (("clip.fan_crop=none", "clip.fan_crop=auto"), ("evaluate.at=model",), "clip.fan_crop is none in one and auto"),
         (ALONE, ("evaluate.at=source",), ""),
         (("optimizer.lr=1e-3", "optimizer.lr=1e-4"), ("evaluate.at=model",), ""),

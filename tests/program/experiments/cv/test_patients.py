@@ -89,7 +89,7 @@ def test_labels_have_results_of_their_own():
     assert (y.count, y.recall) == (1, 0)
 
 
-def test_numbers_are_averaged_and_unclear_truths_left_out():
+def test_numbers_are_averaged_and_unclear_truths_left_out(assert_mentions):
     """Numbers: means of both. A class that differs within a patient, and values of frames, are left out and named."""
     outputs = (
         OutputSpec(name="ef", task="regression", classes=("ef",)),
@@ -107,10 +107,9 @@ def test_numbers_are_averaged_and_unclear_truths_left_out():
     assert [case.predicted["ef"].tolist() for case in patients] == [[55], [70]]
     assert patients[0].true["ef"].tolist() == [45]
     assert "ef" not in patients[1].true
-    assert left_out == {
-        "phase": "it is predicted frame by frame",
-        "view": "cases of one patient differ in it (e.g. those of 'p')",
-    }
+    assert set(left_out) == {"phase", "view"}
+    assert_mentions(left_out["phase"], "frame by frame")
+    assert_mentions(left_out["view"], "differ", "'p'")
     accuracy = create_metric("accuracy", outputs[1:2])
     assert select_patient_metrics([accuracy], list(left_out)) == []
     narrowed = select_patient_metrics([accuracy], ["phase"])

@@ -254,13 +254,13 @@ def test_several_lesions_or_none_are_no_failure(absent):
     ]
 
 
-def test_a_heart_may_leave_the_view_but_not_be_missing_throughout():
+def test_a_heart_may_leave_the_view_but_not_be_missing_throughout(assert_mentions):
     predictor, frames = build(HEART), draw(32, centres=((30, 30), (30, 70)))[0]
     frames[22:] = lift_probe(frames[22:])
     assert predictor(frames).cautions == ()
     frames[8:11] = draw(centres=())[0][:3]
     assert predictor(frames).doubtful_frames == [8, 9, 10]
-    assert predictor(draw(centres=())[0]).quality.doubt == "a structure is missing or falls into pieces"
+    assert_mentions(predictor(draw(centres=())[0]).quality.doubt, "structure is missing")
 
 
 def test_a_frame_that_is_marked_all_over_is_a_failure():

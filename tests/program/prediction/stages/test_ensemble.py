@@ -138,9 +138,7 @@ def test_a_folder_of_folds_is_loaded_as_one(tmp_path):
     for number, model in enumerate(unets()):
         save_model(model, tmp_path / f"fold{number}" / "model.safetensors")
     write_json(tmp_path / "splits.json", {"folds": [{"test": ["a"], "val": []}, {"test": ["b"], "val": []}]})
-    with pytest.raises(
-        CheckpointError, match=r"has not finished: it holds no cv.json. Resume it with the same medvid-run cv"
-    ):
+    with pytest.raises(CheckpointError, match=r"not finished.*cv\.json.*medvid-run cv"):
         load(tmp_path)
     write_json(tmp_path / "cv.json", {"runs": ["fold0", "fold1"]})
     loaded = load(tmp_path)

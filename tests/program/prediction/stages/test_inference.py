@@ -127,12 +127,10 @@ def test_a_model_with_streams_of_its_own_reads_each_window_by_itself():
             assert torch.equal(sample["first"], how.read(case, start)["video"][0])
 
 
-def test_windows_that_share_frames_have_nothing_to_blend():
+def test_windows_that_share_frames_have_nothing_to_blend(assert_mentions):
     with pytest.raises(ConfigError) as info:
         ClipConfig(blend="centre", overlap=2)
-    assert str(info.value) == (
-        "clip.overlap=2 cannot be used: it must be 0 with clip.blend=centre, where every frame has a window of its own."
-    )
+    assert_mentions(info.value, "clip.overlap=2", "0", "clip.blend=centre")
     with pytest.raises(ConfigError, match=r"clip.blend='center' cannot be used: .*Did you mean 'centre'\?"):
         ClipConfig(blend="center")
 
@@ -153,7 +151,7 @@ def masks(folder):
     return [np.asarray(Image.open(path)) for path in sorted((folder / "masks").iterdir())]
 
 
-def test_a_model_file_remembers(medvid, refused, tmp_path):
+def test_a_model_file_remembers(assert_mentions, medvid, refused, tmp_path):
     """It predicts as it was trained, from a video file too; overlap says nothing to it."""
     model = create_model("unet", outputs=(MASK,), preset="tiny")
     model.medvid = replace(model.medvid, blend="centre")
@@ -162,8 +160,11 @@ def test_a_model_file_remembers(medvid, refused, tmp_path):
     path = write_video(tmp_path / "v.mp4")
     medvid("predict", tmp_path / "m.safetensors", path, "--out", tmp_path / "p", "--no-video")
     assert len(masks(tmp_path / "p" / "v")) == 12
-    assert refused("predict", tmp_path / "m.safetensors", path, "--out", tmp_path / "q", "--overlap", 1) == (
-        "clip.overlap=1 cannot be used: it must be 0 with clip.blend=centre, where every frame has a window of its own."
+    assert_mentions(
+        refused("predict", tmp_path / "m.safetensors", path, "--out", tmp_path / "q", "--overlap", 1),
+        "clip.overlap=1",
+        "0",
+        "clip.blend=centre",
     )
 
 

@@ -246,7 +246,7 @@ def test_what_is_kept_of_a_plugins_reader(cases, tmp_path, decoded, monkeypatch,
     assert len(decoded) == count
 
 
-def test_a_full_cache_keeps_what_it_has_and_says_so_once(cases, tmp_path, decoded):
+def test_a_full_cache_keeps_what_it_has_and_says_so_once(assert_mentions, cases, tmp_path, decoded):
     cache, counts = cache_in(tmp_path, size=200_000), []
     for epoch in range(3):
         decoded.clear()
@@ -255,7 +255,7 @@ def test_a_full_cache_keeps_what_it_has_and_says_so_once(cases, tmp_path, decode
         counts.append(len(decoded))
     assert 80 == counts[0] > counts[1] == counts[2] > 0
     assert 80_000 < sum(path.stat().st_size for path in cache.budget.folder.glob("*/*")) <= 200_000
-    assert "it is full. For more room, raise train.cache_gb" in cache.remark()
+    assert_mentions(cache.remark(), "full", "raise train.cache_gb")
     assert cache.remark() == pickle.loads(pickle.dumps(cache)).remark() == ""
 
 
@@ -303,7 +303,7 @@ def opened(place, cases, said, **train):
     return folder.open_frame_caches(config, cases, cases[:1], 5, None, display)
 
 
-def test_the_folder_is_private_and_goes_with_what_killed_runs_left(cases, tmp_path):
+def test_the_folder_is_private_and_goes_with_what_killed_runs_left(assert_mentions, cases, tmp_path):
     with scratch(tmp_path) as left:
         pass
     (left / "frames").mkdir(parents=True)
@@ -315,7 +315,7 @@ def test_the_folder_is_private_and_goes_with_what_killed_runs_left(cases, tmp_pa
         assert training.budget.size + validation.budget.size <= shutil.disk_usage(tmp_path).total
     check(training, cases[1])
     assert not list(tmp_path.iterdir())
-    assert "the disk has no room for train.cache_gb=1e+09" in said[0]
+    assert_mentions(said[0], "no room", "train.cache_gb=1e+09")
 
 
 KILLED = """

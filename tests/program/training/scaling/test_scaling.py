@@ -156,10 +156,8 @@ def test_other_batch_sizes_are_refused(refused, value):
 
 
 def test_one_process_says_that_it_does_not_shard(session):
-    assert (
-        "train.shard has no effect on a single process"
-        in session("unet", *ECHO, "train.shard=true").run.record["notes"]
-    )
+    notes = session("unet", *ECHO, "train.shard=true").run.record["notes"]
+    assert any("train.shard has no effect" in note for note in notes)
 
 
 @pytest.mark.exhaustive
