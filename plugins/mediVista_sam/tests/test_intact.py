@@ -215,7 +215,7 @@ def test_the_frozen_encoder_sees_each_frame_once(tmp_path, monkeypatch):
 def test_conformance(check, frozen, monkeypatch):
     """The suite runs on the preset ``tiny``; these are its checks that `test_network` does not repeat."""
     for key, value in {"model.wiring": "sam", "model.frozen": frozen, "optimizer.lr": 2e-3}.items():
-        monkeypatch.setitem(plugin._TINY, key, value)
+        monkeypatch.setitem(plugin._TINY_PRESET, key, value)
     registry = plugins.registry()
     under_test = ModelUnderTest(registry, registry.find("model", "medivista-sam"), output(3))
     assert under_test.build().config.wiring == "sam"

@@ -33,7 +33,7 @@ def test_a_file_in_metas_layout_gives_metas_embeddings(tmp_path):
     model = golden.new_sam()
     report = golden.import_meta(read_state(tmp_path / "sam_vit_b_01ec64.pth"), model)
     assert set(report.initialised) == {name for name in model.state_dict() if "mask_tokens" in name or "mlps" in name}
-    embeddings = model.eval().image_encoder.compute_levels(data.outputs["preprocessed"], golden.Clip(2, 1))[1]
+    embeddings = model.eval().image_encoder.compute_levels(data.outputs["preprocessed"], golden.ClipLayout(2, 1))[1]
     assert data.row("image_embeddings", embeddings).holds
 
 

@@ -93,7 +93,13 @@ RANKINGS = {"_estimate_dice_losses"}
 PRESENTERS = {"log_warnings", "describe_value_warnings"}
 """These only show the warnings of other functions."""
 
-INPUT_CHECKS = {"add_order_warnings", "list_identity_warnings", "warn_of_suspicious_classes", "_warn_of_ignored_dates"}
+INPUT_CHECKS = {
+    "add_shared_mask_warnings",
+    "add_order_warnings",
+    "list_identity_warnings",
+    "warn_of_suspicious_classes",
+    "_warn_of_ignored_dates",
+}
 """These warn about input files, not about results."""
 
 

@@ -278,7 +278,7 @@ def test_a_video_in_several_lists_is_only_tested(tmp_path):
     (tmp_path / "train_log.txt").write_text("epoch,loss\n1,0.5\n")
     index = medvid.open_dataset(tmp_path)
     assert get_splits(index) == {"a": "train", "b": "train", "c": "test", "d": "test"}
-    assert any("3 repeated videos" in note for note in map(str, index.notes))
+    assert any("(3 repeats)" in note for note in map(str, index.notes))
     assert list(get_splits(medvid.open_dataset(tmp_path / "test.csv"))) == ["c", "d"]
 
 
