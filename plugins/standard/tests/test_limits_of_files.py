@@ -126,7 +126,7 @@ def test_a_compressed_cine_is_read_up_to_its_limit(tmp_path, monkeypatch, ending
     monkeypatch.setattr(limits, limit, FRAMES.nbytes + 1000)
     assert read_cine(write_cine(tmp_path / f"below{ending}")).shape[:3] == (1, 64, 64)
     monkeypatch.setattr(limits, limit, FRAMES.nbytes - 1)
-    with pytest.raises(DataError, match="decompressed .* limit of 16,383"):
+    with pytest.raises(DataError, match=r"decompressed .* limit of 16,383"):
         read_cine(write_cine(tmp_path / f"above{ending}"))
 
 
