@@ -103,7 +103,7 @@ MUTATIONS = {
         "return {self.output_name: logits}",
         "return {self.output_name: logits[..., ::2]}",
         "model.py.test_output_has_the_shape_of_its_task",
-        ", 16, 8]; of the task segmentation it must be [B,T,K,H,W]",
+        ", 16, 8]; for the task segmentation it must be [B,T,K,H,W]",
     ),
     "wrong output name": (
         "network",
