@@ -185,7 +185,7 @@ class _OnnxWindows:
         overlap: the number of frames that neighbouring windows share.
         batch_size: the number of windows that medvid runs at once, which determines the length of its first block.
         adaptation: the test-time normalisation that is applied to the video.
-        only: the first frames of the windows to run; empty for all windows.
+        only_starts: the first frames of the windows to run; empty for all windows.
     """
 
     model: Any
@@ -194,7 +194,7 @@ class _OnnxWindows:
     overlap: int
     batch_size: int
     adaptation: Adaptation = field(default_factory=Adaptation)
-    only: tuple[int, ...] = ()
+    only_starts: tuple[int, ...] = ()
 
     def with_adaptation(self, adaptation: Adaptation) -> _OnnxWindows:
         return replace(self, adaptation=adaptation)
@@ -238,8 +238,8 @@ class _OnnxWindows:
         The normalisation is judged by the first block, so that covers the same frames as in ``medvid-run predict``.
         """
         data, affine = self.prepare()
-        model = self._copy_model(for_masks=True, with_refinement=not self.only)
-        if self.only:
+        model = self._copy_model(for_masks=True, with_refinement=not self.only_starts)
+        if self.only_starts:
             maps, index_blocks = self._segment_selected_windows(model, data)
         else:
             maps, index_blocks = self._segment_all_windows(model, data)
@@ -254,7 +254,7 @@ class _OnnxWindows:
         (output,) = model.about["outputs"]
         steps = model.clip["stride"] * np.arange(model.clip["frames"])
         with np.errstate(invalid="ignore"):  # the other frames are NaN
-            maps = model.joined(data, [output], [start + steps for start in self.only])[output["name"]]
+            maps = model.joined(data, [output], [start + steps for start in self.only_starts])[output["name"]]
         is_covered = ~np.isnan(maps[:, 0, 0, 0])
         return maps, [np.flatnonzero(is_covered)]
 
