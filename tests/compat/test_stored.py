@@ -33,10 +33,18 @@ ESTIMATED = ("estimated_dice", "doubtful", "lesion_confidence")
 """Columns that must be there, but whose values a later release may correct. They also order ``predictions.csv``."""
 CAUSE_OF_DOUBT = re.compile(r"(?<=masks cannot be trusted), because [^.]+")
 """A caution about masks must stay, but a later release may correct the cause that it names."""
+REWORDED = {"training pictures": "training images", "the answer may be wrong": "the prediction may be wrong"}
+"""Phrases in the cautions of earlier releases, with today's wording."""
 
 
 def slow(name):
     return pytest.param(name, marks=pytest.mark.slow)
+
+
+def update_wording(text):
+    for earlier, current in REWORDED.items():
+        text = text.replace(earlier, current)
+    return text
 
 
 def agree(then, now, column, table):
@@ -53,7 +61,7 @@ def agree(then, now, column, table):
     elif table.name == "times.csv" and column.endswith("_frame"):
         tolerance = {"abs_tol": 1}
     elif column == "cautions":
-        return CAUSE_OF_DOUBT.sub("", then[column]) == CAUSE_OF_DOUBT.sub("", now[column])
+        return CAUSE_OF_DOUBT.sub("", update_wording(then[column])) == CAUSE_OF_DOUBT.sub("", now[column])
     elif table.name == "frames.csv" and column == "doubt":
         return bool(then[column]) == bool(now[column])
     elif column == "findings" and "steps" in then:

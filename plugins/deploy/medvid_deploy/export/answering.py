@@ -250,7 +250,10 @@ class _OnnxWindows:
             yield FrameBlock(frames, *fields, adaptation=self.adaptation)
 
     def _segment_selected_windows(self, model: Any, data: Mapping[str, Any]) -> tuple[Array, list[Array]]:
-        """Run the windows in ``only``. Return the probabilities [N,K,h,w], and one block of the frames they cover."""
+        """Run the windows in ``only_starts``.
+
+        Return the probabilities [N,K,h,w], and one block of the frames they cover.
+        """
         (output,) = model.about["outputs"]
         steps = model.clip["stride"] * np.arange(model.clip["frames"])
         with np.errstate(invalid="ignore"):  # the other frames are NaN
