@@ -92,10 +92,14 @@ def _resume_run(session: Session, setup_notes: Sequence[Note]) -> None:
     restore_session(session)
     accept_repaired_callback(session.run.record)
     update_metric_fingerprints(session)
-    earlier_notes = _write_first_record(session, is_new=False)
+    has_shown_notes = "notes" in session.run.record
+    recorded_notes = _write_first_record(session, is_new=False)
     _print_loaded_weights(session)
     _record_base_weights(session)
-    _record_and_show_notes(session, notes, earlier_notes)
+    if has_shown_notes:
+        for note in recorded_notes:
+            session.progress.say(f"note     {note}", "detail")  # only the log repeats them
+    _record_and_show_notes(session, notes, () if has_shown_notes else recorded_notes)
 
 
 def _check_initial_weights(session: Session) -> list[Note]:
@@ -169,8 +173,8 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
         _write_settings_and_cases(session, case_ids, file_fingerprints, is_new)
         if data.index.paths:
             session.progress.say(write_paths(run.directory, data.index.paths))
-    has_shown_notes = "notes" in run.record  # a resumed run repeats them only in its log, as remarks of the kind "note"
-    notes = make_remarks("note", run.record["notes"]) if has_shown_notes else list_data_notes(session)
+    has_notes = "notes" in run.record
+    notes = make_remarks("note", run.record["notes"]) if has_notes else list_data_notes(session)
     run.update(
         **_build_training_entries(session),
         **_build_provenance_entries(session),
