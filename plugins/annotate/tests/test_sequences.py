@@ -78,7 +78,7 @@ class Session:
             name = self.classes.pop(label - 1)
             self.sheets = [sheet.forget(name) for sheet in self.sheets]
             for key, steps in self.steps.items():
-                left = [(frame, one.invalidate(name), other.invalidate(name)) for frame, one, other in steps]
+                left = [(frame, one.forget(name), other.forget(name)) for frame, one, other in steps]
                 self.steps[key] = [step for step in left if step[1] != step[2]]
 
     def follow(self):
