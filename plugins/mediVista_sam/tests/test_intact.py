@@ -195,7 +195,9 @@ def test_the_frozen_encoder_sees_each_frame_once(tmp_path, monkeypatch):
     torch.save(layouts.meta_file(), tmp_path / "sam.pth")
     seen, levels = [], SamEncoder.compute_levels
     monkeypatch.setattr(
-        SamEncoder, "compute_levels", lambda own, x, *more: seen.append(len(x)) or levels(own, x, *more)
+        SamEncoder,
+        "compute_levels",
+        lambda own, x, *more, **named: seen.append(len(x)) or levels(own, x, *more, **named),
     )
     frozen = next(candidate for candidate in SPEC.candidates if candidate.encoder_cost)
     words = [f"{key}={json.dumps(value)}" for key, value in frozen.settings.items()]

@@ -180,8 +180,8 @@ def test_memory_does_not_grow_with_the_clip(one, monkeypatch):
     kept, asked = [], []
     step, picture = sam2_tracking.SAM2Tracker.step, wrapping.LazyResizedFrames.__getitem__
 
-    def watched(tracker, *arguments):
-        found = step(tracker, *arguments)
+    def watched(tracker, *arguments, **keywords):
+        found = step(tracker, *arguments, **keywords)
         memories = [*tracker.conditioning_memories[1].values(), *tracker.tracked_memories[1].values()]
         kept.append(len(memories))
         assert not any("high_res_masks" in memory for memory in memories)

@@ -62,15 +62,14 @@ def prune_backbone(net: Any, indices: list[int] | int = 1, prune_norm: bool = Fa
 def get_fixed_input_size(net: Any) -> tuple[int, int] | None:
     """Return the height and width of the frames that a network is built for; None if it takes any."""
     embedding = getattr(net, "patch_embed", None)
-    if _accepts_any_size(net) or not getattr(net, "pretrained_cfg", {}).get("fixed_input_size"):
+    if _accepts_any_size(net, embedding) or not getattr(net, "pretrained_cfg", {}).get("fixed_input_size"):
         return None
     height, width = getattr(embedding, "img_size", None) or net.pretrained_cfg["input_size"][1:]
     return height, width
 
 
-def _accepts_any_size(net: Any) -> bool:
-    """Whether a network that is made for one input size was built to take others too."""
-    embedding = getattr(net, "patch_embed", None)
+def _accepts_any_size(net: Any, embedding: Any) -> bool:
+    """Whether a network with this patch embedding was built to take other input sizes than its own."""
     return bool(getattr(net, "dynamic_img_size", False)) or not getattr(embedding, "strict_img_size", True)
 
 
@@ -92,7 +91,7 @@ def _find_patch_size(net: Any) -> tuple[int, int] | None:
     if hasattr(body, "pooling_kernel_size"):  # Gemma's ViT may pool squares of patches
         pooling_factor = body.pooling_kernel_size if body.global_pool == "soft" else 1
         return pooling_factor * embedding.patch_size[0], pooling_factor * embedding.patch_size[1]
-    if not _accepts_any_size(net) or not hasattr(embedding, "feat_ratio"):
+    if not _accepts_any_size(net, embedding) or not hasattr(embedding, "feat_ratio"):
         return None
     height, width = embedding.feat_ratio(as_scalar=False)
     return height, width

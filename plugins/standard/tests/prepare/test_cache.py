@@ -331,7 +331,7 @@ WORKER = textwrap.dedent(
         return run
 
     cache = Cache(root)
-    cache.sweep()
+    cache.remove_abandoned()
     for key in keys:
         assert cache.get(key, make(key)).content == {"key": key}
     print("done")
