@@ -23,7 +23,7 @@ NAMES = {
 """Names of ``os`` and ``signal`` that it does not have."""
 
 BLOCK = f"""
-import os, sys, psutil  # psutil has parts of its own for Windows
+import os, sys, filelock, psutil  # these libraries have code of their own for Windows
 sys.modules.update(dict.fromkeys({MODULES}))
 del os.getuid, os.getloadavg, os.fork
 """

@@ -169,4 +169,4 @@ def test_an_ensemble_in_one_process_and_in_two(medvid, chambers, tmp_path, forke
     one, other = summary(tmp_path / "one"), summary(tmp_path / "two")
     assert (len(one["model"]["mean_of"]), one["metrics"], one["mapping"]) == (2, ["dice"], other["mapping"])
     assert 0 < one["results"]["dice"] == pytest.approx(other["results"]["dice"], abs=1e-3)
-    assert "metric ejection-fraction applies to none" in one["mapping"]["said"]
+    assert any("metric ejection-fraction applies to none" in note for note in one["mapping"]["said"])
