@@ -29,11 +29,11 @@ import os, signal, sys, time
 from pathlib import Path
 from medvid.system import signals
 from medvid.cli.main import main
-from medvid_core.training import loop, step, validate
+from medvid_core.training import feeder, loop, step, validate
 
 name, call, how, *words = sys.argv[1:]
 signals.GRACE_S, signals.STALLED_S = 0.5, 1.5
-module = next(each for each in (loop, step, validate) if hasattr(each, name))
+module = next(each for each in (feeder, loop, step, validate) if hasattr(each, name))
 real, calls = getattr(module, name), []
 
 def hanging(*given, **more):

@@ -12,6 +12,7 @@ from importlib.resources import files
 from types import SimpleNamespace
 
 import pytest
+import timm  # noqa: F401  (its import fails while the stand-in is active)
 import torch
 import torch.nn.functional as F
 import yaml
@@ -89,7 +90,9 @@ class AppleGpu(TorchFunctionMode):
             raise TypeError("can't convert mps:0 device type tensor to numpy. Use Tensor.cpu() first.")
         named = [value for value in given if _is_device(value)]
         args, kwargs = pytree.tree_map(lambda value: CPU if _is_device(value) else value, (args, kwargs))
-        there = torch.device(named[0]).type == "mps" if named else here and name != "cpu"
+        texts = [value for value in given if isinstance(value, str)]
+        is_copy_to_host = name == "cpu" or (name == "to" and "cpu" in texts)
+        there = torch.device(named[0]).type == "mps" if named else here and not is_copy_to_host
         outer, self.backward = self.backward, self.backward or name in ("backward", "grad")
         try:
             with Kernels() if here and self.kernels else contextlib.nullcontext():

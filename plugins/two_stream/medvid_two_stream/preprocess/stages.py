@@ -152,7 +152,10 @@ def _advise_without_person(config: GaitConfig, streams: Sequence[str]) -> str:
     """Return advice on how to train on videos without a walking person; empty if the settings already allow that."""
     advice = f"To train on videos that show no walking person, set preprocess.person={WHOLE_FRAME}"
     if {"person_mask", "joints"}.intersection(streams):
-        return f"{advice} and take a network that reads only frames and flow, such as the model two-stream."
+        return (
+            f"{advice} and take a network that reads only frames and flow, such as --model two-stream "
+            "(in Python: model='two-stream')."
+        )
     return "" if config.person == WHOLE_FRAME else f"{advice}."
 
 
