@@ -38,20 +38,29 @@ class DistanceMetric(ClassDistance):
     def measure(self, frames: ScoredFrames) -> Tensor:
         """Return the distance for each frame and foreground class.
 
-        If only one of the masks is empty, MONAI's is infinite. It becomes the frame's diagonal, so that means remain
-        finite and a missed structure still counts as the worst result.
+        If only one of the masks is empty, MONAI's is infinite or NaN, depending on its version. It becomes the frame's
+        diagonal, so that means remain finite and a missed structure still counts as the worst result.
         """
         spacing = frames.spacing or (1.0, 1.0)
         distances = _compute_metric(self.function, frames, spacing=spacing)
         height, width = frames.mask.shape[1:]
-        return distances.clamp(max=math.hypot(height * spacing[0], width * spacing[1]))
+        diagonal = math.hypot(height * spacing[0], width * spacing[1])
+        predicted, annotated = _to_one_hot(frames)
+        is_one_empty = predicted.flatten(2).any(2) != annotated.flatten(2).any(2)
+        return distances.masked_fill(is_one_empty, diagonal)
 
 
-def _compute_metric(function: Callable[..., Tensor], frames: ScoredFrames, **options: object) -> Tensor:
-    """Call a MONAI metric on one-hot masks, bool [T,classes,H,W], without background and unlabelled pixels."""
+def _to_one_hot(frames: ScoredFrames) -> tuple[Tensor, Tensor]:
+    """Return the predicted and annotated masks as bool [T,classes,H,W], without background and unlabelled pixels."""
     classes = torch.tensor(frames.foreground).view(-1, 1, 1)
     predicted = (frames.predicted * frames.valid).cpu()[:, None] == classes
     annotated = frames.mask.cpu()[:, None] == classes
+    return predicted, annotated
+
+
+def _compute_metric(function: Callable[..., Tensor], frames: ScoredFrames, **options: object) -> Tensor:
+    """Call a MONAI metric on the one-hot masks of the foreground classes."""
+    predicted, annotated = _to_one_hot(frames)
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", r"the .+ of class \w+ is all 0")  # empty masks are ordinary in a video
         return function(predicted, annotated, include_background=True, **options)
