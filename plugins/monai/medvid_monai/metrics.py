@@ -25,7 +25,8 @@ class OverlapMetric(ClassMetric):
 
     def measure(self, frames: ScoredFrames) -> Tensor:
         """Return the score of each frame and foreground class."""
-        return _compute_metric(self.function, frames)
+        predicted, annotated = _to_one_hot(frames)
+        return _compute_metric(self.function, predicted, annotated)
 
 
 class DistanceMetric(ClassDistance):
@@ -42,10 +43,10 @@ class DistanceMetric(ClassDistance):
         diagonal, so that means remain finite and a missed structure still counts as the worst result.
         """
         spacing = frames.spacing or (1.0, 1.0)
-        distances = _compute_metric(self.function, frames, spacing=spacing)
+        predicted, annotated = _to_one_hot(frames)
+        distances = _compute_metric(self.function, predicted, annotated, spacing=spacing)
         height, width = frames.mask.shape[1:]
         diagonal = math.hypot(height * spacing[0], width * spacing[1])
-        predicted, annotated = _to_one_hot(frames)
         is_one_empty = predicted.flatten(2).any(2) != annotated.flatten(2).any(2)
         return distances.masked_fill(is_one_empty, diagonal)
 
@@ -58,9 +59,8 @@ def _to_one_hot(frames: ScoredFrames) -> tuple[Tensor, Tensor]:
     return predicted, annotated
 
 
-def _compute_metric(function: Callable[..., Tensor], frames: ScoredFrames, **options: object) -> Tensor:
+def _compute_metric(function: Callable[..., Tensor], predicted: Tensor, annotated: Tensor, **options: object) -> Tensor:
     """Call a MONAI metric on the one-hot masks of the foreground classes."""
-    predicted, annotated = _to_one_hot(frames)
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", r"the .+ of class \w+ is all 0")  # empty masks are ordinary in a video
         return function(predicted, annotated, include_background=True, **options)
