@@ -23,7 +23,7 @@ from medvid_core.data.cases import Source
 from medvid_core.data.readers import read_images
 from medvid_core.io.json import write_json
 from medvid_standard.annotations.cvat_xml import NO_OBJECT, mask_attributes
-from medvid_standard.annotations.shapes import Mask
+from medvid_standard.annotations.shapes import RunLengthMask
 
 SWEEPS = {"thyroid-0002": ("Train", "0002"), "thyroid-0004": ("Test", "0004")}
 CLIPS = ("polyp", *SWEEPS)
@@ -81,7 +81,11 @@ def write_cvat(folder: Path, clips: Sequence[Clip], count: int) -> None:
             image = SubElement(root, "image", id=str(len(root) - 1), name=f"{clip.name}/{frame:06d}.png", **size)
             if clip.truth[frame].any():
                 SubElement(
-                    image, "mask", mask_attributes(Mask.from_pixels(clip.truth[frame])), label="lesion", source="manual"
+                    image,
+                    "mask",
+                    mask_attributes(RunLengthMask.from_pixels(clip.truth[frame])),
+                    label="lesion",
+                    source="manual",
                 )
             else:
                 SubElement(image, "tag", label=NO_OBJECT, source="manual")

@@ -31,7 +31,7 @@ import torch.nn.functional as F
 from scipy.optimize import minimize_scalar
 from torch import Tensor
 
-from medvid.fitting.decoder_recordings import DecoderInputs, collect_recordings
+from medvid.fitting.decoder_recordings import AnalysedRecording, collect_recordings
 from medvid.fitting.layers.decoding.chain import list_segments
 from medvid.fitting.layers.decoding.decoder import Blend, FrameLogits, SequenceDecoder
 from medvid.fitting.layers.decoding.layer import Decoders
@@ -60,7 +60,7 @@ _INDEPENDENT_FRAMES = 8
 class _HeldOutRecording:
     """A trial: a recording, and a decoder that was fitted without its patient."""
 
-    recording: DecoderInputs
+    recording: AnalysedRecording
     decoder: SequenceDecoder
 
     def drop_first_half(self) -> _HeldOutRecording:
@@ -139,7 +139,7 @@ def fit_decoders(layer: Decoders, session: Session) -> None:
 @torch.no_grad()
 def fit_decoder(
     decoder: SequenceDecoder,
-    recordings: Sequence[DecoderInputs],
+    recordings: Sequence[AnalysedRecording],
     *,
     has_network: bool,
     fits_on_validation: bool = False,
@@ -181,7 +181,7 @@ def fit_decoder(
 
 
 def _select_trials_for_tuning(
-    trials: Sequence[_HeldOutRecording], training: Sequence[DecoderInputs], has_network: bool
+    trials: Sequence[_HeldOutRecording], training: Sequence[AnalysedRecording], has_network: bool
 ) -> list[_HeldOutRecording]:
     """Return the trials that can judge a blend. A trained network has seen all but the validation patients.
 
@@ -192,7 +192,7 @@ def _select_trials_for_tuning(
     return unseen_trials if has_all_classes else []
 
 
-def _make_default_blend(decoder: SequenceDecoder, training: Sequence[DecoderInputs], has_network: bool) -> Blend:
+def _make_default_blend(decoder: SequenceDecoder, training: Sequence[AnalysedRecording], has_network: bool) -> Blend:
     """Return the blend from which tuning starts, and which stays if no held-out patients can tune it."""
     has_probe = decoder.width > 0
     network_weight = 0.0
@@ -222,7 +222,7 @@ def _add_mamba_if_useful(
     return blend, "Mamba over the whole recording is not used: it takes two held-out patients, with all classes"
 
 
-def _measure_typical_length(recordings: Sequence[DecoderInputs]) -> float:
+def _measure_typical_length(recordings: Sequence[AnalysedRecording]) -> float:
     """Return a typical segment's length in frames. Long pauses between brief events must not dominate it."""
     lengths_by_class = defaultdict(list)
     for recording in recordings:
@@ -233,11 +233,11 @@ def _measure_typical_length(recordings: Sequence[DecoderInputs]) -> float:
     return min(4 * shortest_median, overall_median)
 
 
-def _list_classes(recordings: Sequence[DecoderInputs]) -> set[int]:
+def _list_classes(recordings: Sequence[AnalysedRecording]) -> set[int]:
     return {label for recording in recordings for label in list_segments(recording.labels)[0]}
 
 
-def _fit_probes_and_chain(decoder: SequenceDecoder, recordings: Sequence[DecoderInputs]) -> None:
+def _fit_probes_and_chain(decoder: SequenceDecoder, recordings: Sequence[AnalysedRecording]) -> None:
     labels = [recording.labels for recording in recordings]
     decoder.chain.fit(labels)
     if decoder.width:
@@ -246,7 +246,7 @@ def _fit_probes_and_chain(decoder: SequenceDecoder, recordings: Sequence[Decoder
 
 
 def _cross_validate(
-    decoder: SequenceDecoder, training: Sequence[DecoderInputs], recordings: Sequence[DecoderInputs]
+    decoder: SequenceDecoder, training: Sequence[AnalysedRecording], recordings: Sequence[AnalysedRecording]
 ) -> Iterator[_HeldOutRecording]:
     """Yield each recording with a copy of the decoder that was fitted without its patient."""
     for patients in split_patients_into_folds((recording.patient for recording in recordings), _NUM_FOLDS):

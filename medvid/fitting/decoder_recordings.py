@@ -23,7 +23,7 @@ from medvid_core.specs import OutputSpec
 
 
 @dataclass(frozen=True, eq=False)
-class DecoderInputs:
+class AnalysedRecording:
     """The analysed frames of a video. With a stride, each of the interleaved passes is a recording of its own.
 
     Attributes:
@@ -43,7 +43,7 @@ class DecoderInputs:
 
 def collect_recordings(
     decoders: Mapping[str, SequenceDecoder], outputs: Sequence[OutputSpec], session: Session
-) -> dict[str, list[DecoderInputs]]:
+) -> dict[str, list[AnalysedRecording]]:
     """Run the network over the training and validation videos, and return the inputs of each output's decoder."""
 
     def read(split: str, case: Case) -> dict[str, list[Tensor]]:
@@ -76,7 +76,7 @@ def collect_recordings(
                 labels = torch.tensor(subsampled.frame_targets[name]).nan_to_num(-1).long()
                 for pass_labels, logits, features in _split_into_passes(session, labels, *case_inputs[name]):
                     if (pass_labels >= 0).any():
-                        recording = DecoderInputs(
+                        recording = AnalysedRecording(
                             case.group_id, pass_labels, logits, features, is_validation=split == "val"
                         )
                         recordings[name].append(recording)

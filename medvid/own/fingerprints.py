@@ -42,7 +42,14 @@ from medvid.own import probes
 from medvid.own.optimizers import probe_optimizer
 from medvid.own.preprocessor_probes import list_preprocessors, probe_preprocessor
 from medvid.own.probing import copy_for_trial
-from medvid.own.sketches import Probe, Results, identify_build, isolate_computation, run_probe, take_sketches
+from medvid.own.sketches import (
+    ProbeFunction,
+    ProbeResults,
+    identify_build,
+    isolate_computation,
+    run_probe,
+    take_sketches,
+)
 from medvid.own.specs import (
     get_registered_object,
     get_registered_objects,
@@ -342,7 +349,7 @@ def _compare_loaded_network(network: nn.Module, file: Path) -> list[CodeChange]:
     run = StoredRun.of_model(file)
     if NETWORK_ENTRY in header:
         stored: Fingerprint | None = parse_fingerprints(header[NETWORK_ENTRY], Fingerprint)
-        probe: Probe = partial(probes.probe_trained_network, network)
+        probe: ProbeFunction = partial(probes.probe_trained_network, network)
     elif file == run / StoredRun.BEST:
         # The best weights so far are written too often to get their own fingerprint. The run's fingerprint of the
         # architecture is compared instead.
@@ -368,7 +375,7 @@ def _compare_model_file(file: Path) -> list[CodeChange]:
 # The probe of each kind of component.
 
 
-def _probe_network(info: ModelInfo, perturbation: float, with_initial: bool = True) -> Results:
+def _probe_network(info: ModelInfo, perturbation: float, with_initial: bool = True) -> ProbeResults:
     """Probe a newly built network: its initial weights, if ``with_initial``, and what its architecture computes."""
     network = build_model(info)
     if with_initial and not perturbation and not _differs_among_processes("model", info.name):
@@ -376,7 +383,7 @@ def _probe_network(info: ModelInfo, perturbation: float, with_initial: bool = Tr
     yield from probes.probe_architecture(network, perturbation)
 
 
-def _probe_stored_architecture(model: Mapping[str, Any], perturbation: float) -> Results:
+def _probe_stored_architecture(model: Mapping[str, Any], perturbation: float) -> ProbeResults:
     """Probe, in evaluation mode only, the network that a stored `ModelInfo` describes."""
     network = build_model(ModelInfo.from_dict(model))
     yield from probes.probe_architecture(network, perturbation, with_training=False)
@@ -384,7 +391,7 @@ def _probe_stored_architecture(model: Mapping[str, Any], perturbation: float) ->
 
 def _probe_loss(
     info: ModelInfo, name: str, config: Mapping[str, Any], perturbation: float, with_initial: bool = True
-) -> Results:
+) -> ProbeResults:
     """Probe a loss on the model's declared outputs, and also on any extra outputs that the network has in training."""
     spec = registry().get(LossSpec, name)
     loss = _build_initial_loss(spec, name, config, info)
@@ -415,12 +422,12 @@ def _build_initial_loss(spec: LossSpec, name: str, config: Mapping[str, Any], in
         return build_loss(spec, build_section(spec.config, "loss", config), outputs)
 
 
-def _probe_metric(name: str, outputs: tuple[OutputSpec, ...], perturbation: float) -> Results:
+def _probe_metric(name: str, outputs: tuple[OutputSpec, ...], perturbation: float) -> ProbeResults:
     yield from probes.probe_metric(registry().get(MetricSpec, name), outputs, perturbation)
     yield DIRECTION, str(registry().get(MetricSpec, name).higher_is_better)  # known once it is built
 
 
-def _choose_probe(kind: str, name: str, info: ModelInfo) -> Probe:
+def _choose_probe(kind: str, name: str, info: ModelInfo) -> ProbeFunction:
     """Return the probe of a custom ``optimizer`` or ``transform``."""
     if kind == "optimizer":
         return partial(probe_optimizer, get_registered_object(kind, name))
@@ -439,7 +446,7 @@ def _differs_among_processes(kind: str, name: str) -> bool:
 # Taking and comparing one fingerprint.
 
 
-def _take_fingerprint(kind: str, name: str, probe: Probe) -> Fingerprint:
+def _take_fingerprint(kind: str, name: str, probe: ProbeFunction) -> Fingerprint:
     return Fingerprint(name, _list_versions(kind, name), take_sketches(probe), _identify_machine())
 
 
@@ -472,7 +479,7 @@ def _identify_machine() -> str:
     return f"{identify_build()}, {torch.accelerator.device_count()} accelerators"
 
 
-def _compare(kind: str, stored: Fingerprint, probe: Probe, must_run: bool = False) -> list[CodeChange]:
+def _compare(kind: str, stored: Fingerprint, probe: ProbeFunction, must_run: bool = False) -> list[CodeChange]:
     """Run a probe, and return its difference from the stored fingerprint as a list of at most one change.
 
     With ``must_run``, it also counts as a change if the code has started or stopped failing on the same machine.

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from medvid.own.probing import preserve_random_state, quote_error
-from medvid.own.sketches import Results, draw_noise, perturb, seed_generators
+from medvid.own.sketches import ProbeResults, draw_noise, perturb, seed_generators
 from medvid.own.stored_fingerprints import VALUES
 from medvid_core.errors import ConfigError
 
@@ -173,7 +173,7 @@ def check_optimizer(factory: OptimizerFactory, device: torch.device) -> None:
         raise ConfigError(f"Your optimiser takes other steps once it is restored from its state_dict, {advice}")
 
 
-def probe_optimizer(factory: OptimizerFactory, perturbation: float) -> Results:
+def probe_optimizer(factory: OptimizerFactory, perturbation: float) -> ProbeResults:
     """Yield an optimiser's hyperparameters, and its updates to synthetic weights.
 
     The hyperparameters reveal differences that only a long run would show, such as a slightly slower moving average.

@@ -22,7 +22,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 from medvid.cohort.preparation import plan_preparation
 from medvid.cohort.steps import LOADED_STREAMS, plan_steps
 from medvid.own.probe_inputs import draw_blobs, make_batch
-from medvid.own.sketches import Result, Results, draw_noise, perturb, sum_buckets
+from medvid.own.sketches import ProbeResults, Result, draw_noise, perturb, sum_buckets
 from medvid.own.stored_fingerprints import VALUES
 from medvid.settings.run import ComponentConfig
 from medvid.system.progress import Progress
@@ -71,7 +71,7 @@ def _get_full_name(spec: PreprocessorSpec) -> str:
     return next(entry.full_name for entry in registry().provided["preprocessor"] if entry.spec is spec)
 
 
-def probe_preprocessor(name: str, info: ModelInfo, perturbation: float) -> Results:
+def probe_preprocessor(name: str, info: ModelInfo, perturbation: float) -> ProbeResults:
     """Yield the streams that a preprocessor computes for a model, from a synthetic clip or video."""
     spec = registry().get(PreprocessorSpec, name)
     settings = dict(info.preprocess)
@@ -88,7 +88,7 @@ def probe_preprocessor(name: str, info: ModelInfo, perturbation: float) -> Resul
             yield f"{VALUES}: {variant}", _prepare_video(chosen, spec, info.clip.streams, perturbation)
 
 
-def _probe_on_clip(spec: PreprocessorSpec, info: ModelInfo, perturbation: float) -> Results:
+def _probe_on_clip(spec: PreprocessorSpec, info: ModelInfo, perturbation: float) -> ProbeResults:
     """Probe a per-clip preprocessor. Its inputs are computed by other preprocessors if possible, else synthetic."""
     computable_streams = {
         stream for other in registry().specs(PreprocessorSpec) if other.run for stream in other.provides

@@ -29,7 +29,7 @@ from medvid.own.changes import is_changed
 from medvid.own.copying import copy_module
 from medvid.own.loss_sum import copy_loss
 from medvid.own.probe_inputs import draw_blobs, make_batch, make_edge_cases, make_examples
-from medvid.own.sketches import LayerGradient, Results, draw_noise, perturb, sum_buckets
+from medvid.own.sketches import LayerGradient, ProbeResults, draw_noise, perturb, sum_buckets
 from medvid.own.stored_fingerprints import EVALUATION, INITIAL, LAYOUT, TRAINING, VALUES
 from medvid.system.devices import choose_backends
 from medvid_core.contract import call_reference
@@ -60,13 +60,13 @@ class ClipOutputs(NamedTuple):
     outputs: dict[str, Any]
 
 
-def probe_initial_weights(module: nn.Module) -> Results:
+def probe_initial_weights(module: nn.Module) -> ProbeResults:
     """Yield the values of a module's parameters and buffers."""
     tensors = {name: value for name, value in module.state_dict().items() if isinstance(value, Tensor)}
     yield INITIAL, sum_buckets((strip_compiled(name), tensor.cpu()) for name, tensor in tensors.items())
 
 
-def probe_layout(module: nn.Module) -> Results:
+def probe_layout(module: nn.Module) -> ProbeResults:
     """Yield the names and shapes of a module's parameters."""
     shapes = [(strip_compiled(name), tuple(weight.shape)) for name, weight in module.named_parameters()]
     yield LAYOUT, repr(sorted(shapes))
@@ -77,14 +77,14 @@ def strip_compiled(name: str) -> str:
     return name.replace("_orig_mod.", "")
 
 
-def probe_trained_network(network: nn.Module, perturbation: float) -> Results:
+def probe_trained_network(network: nn.Module, perturbation: float) -> ProbeResults:
     """Yield what a network predicts with its own weights."""
     network_copy = _copy_to_cpu(network)
     _perturb_parameters(network_copy, perturbation)
     yield from _probe_evaluation(network_copy, perturbation)
 
 
-def probe_architecture(network: nn.Module, perturbation: float, with_training: bool = True) -> Results:
+def probe_architecture(network: nn.Module, perturbation: float, with_training: bool = True) -> ProbeResults:
     """Yield what a network computes with fixed noise as its weights, so that zero-initialised branches count too."""
     yield from probe_layout(network)
     network_copy = _copy_to_cpu(network)
@@ -178,7 +178,7 @@ def _name_float_tensors(outputs: Mapping[str, Any]) -> Iterator[tuple[str, Tenso
 
 
 @torch.no_grad()
-def _probe_evaluation(network: nn.Module, perturbation: float) -> Results:
+def _probe_evaluation(network: nn.Module, perturbation: float) -> ProbeResults:
     info = get_model_info(network)
     for clip, outputs in _run_on_clips(network.eval(), num_clips=1, perturbation=perturbation):
         yield f"{EVALUATION}: {_format_clip_shape(clip)}", tuple(outputs[output.name] for output in info.outputs)
@@ -187,7 +187,7 @@ def _probe_evaluation(network: nn.Module, perturbation: float) -> Results:
         yield from _probe_temporal_refinement(stage, info.outputs, perturbation)
 
 
-def _probe_temporal_refinement(stage: nn.Module, outputs: tuple[OutputSpec, ...], perturbation: float) -> Results:
+def _probe_temporal_refinement(stage: nn.Module, outputs: tuple[OutputSpec, ...], perturbation: float) -> ProbeResults:
     """Yield the correction that a temporal refinement module makes to a still mask with a little flicker.
 
     It acts only on masks that are steady from frame to frame, so running the whole network may not show an edit to it.
@@ -204,7 +204,7 @@ def _probe_temporal_refinement(stage: nn.Module, outputs: tuple[OutputSpec, ...]
 
 
 @torch.enable_grad()
-def _probe_training(network: nn.Module, step: int, perturbation: float) -> Results:
+def _probe_training(network: nn.Module, step: int, perturbation: float) -> ProbeResults:
     """Yield the outputs, the updated buffers, and the gradients, which reveal a frozen layer or a ``detach``."""
     clip, outputs = next(_run_on_clips(network.train(), _NUM_TRAINING_CLIPS, perturbation))
     tensors = list(_name_float_tensors(outputs))
@@ -258,7 +258,7 @@ def probe_loss(
     streams: tuple[str, ...],
     reference: ClipOutputs | None,
     perturbation: float,
-) -> Results:
+) -> ProbeResults:
     """Yield the values of a loss, and its gradients.
 
     Args:
@@ -346,7 +346,7 @@ def _compute_mean_loss(loss: Loss, outputs: Mapping[str, Any], batch: Any) -> Te
     return torch.stack([mean.reshape(()) for mean in means]).sum()
 
 
-def probe_metric(spec: MetricSpec, outputs: tuple[OutputSpec, ...], perturbation: float) -> Results:
+def probe_metric(spec: MetricSpec, outputs: tuple[OutputSpec, ...], perturbation: float) -> ProbeResults:
     """Yield the columns of a metric, with their values."""
     scored_outputs = tuple(output for output in outputs if output.task in spec.tasks)
     metric = call_reference(spec.build, "outputs", scored_outputs)

@@ -56,13 +56,13 @@ class LayerGradient:
 
 type Result = Tensor | LayerGradient | str
 
-type Results = Iterator[tuple[str, Result | tuple[Result, ...]]]
+type ProbeResults = Iterator[tuple[str, Result | tuple[Result, ...]]]
 """Named results. They are computed lazily, so that each starts from the same random state.
 
 The tensors of a tuple come from one computation. They are sketched separately, since their scales differ.
 """
 
-type Probe = Callable[[float], Results]
+type ProbeFunction = Callable[[float], ProbeResults]
 """Runs code on fixed inputs, which it perturbs by the given fraction."""
 
 
@@ -97,7 +97,7 @@ def sum_buckets(tensors: Iterable[tuple[str, Tensor]]) -> Tensor:
     return buckets
 
 
-def take_sketches(probe: Probe) -> dict[str, Sketch]:
+def take_sketches(probe: ProbeFunction) -> dict[str, Sketch]:
     """Return the sketches to store. A second, perturbed pass measures how much the code amplifies rounding."""
     exact = run_probe(probe)
     perturbed = run_probe(probe, _PERTURBATION)
@@ -111,7 +111,7 @@ def take_sketches(probe: Probe) -> dict[str, Sketch]:
     return sketches
 
 
-def run_probe(probe: Probe, perturbation: float = 0.0) -> dict[str, Sketch]:
+def run_probe(probe: ProbeFunction, perturbation: float = 0.0) -> dict[str, Sketch]:
     """Return a sketch of each result, with the minimum tolerance. An exception in the probe ends the results."""
     sketches: dict[str, Sketch] = {}
     with isolate_computation():

@@ -26,7 +26,7 @@ from torch import Tensor
 
 from medvid.own.conventions import list_arguments
 from medvid.own.probing import preserve_random_state, quote_error
-from medvid.own.sketches import Results, draw_noise, sum_buckets
+from medvid.own.sketches import ProbeResults, draw_noise, sum_buckets
 from medvid.own.specs import get_registered_object
 from medvid.own.stored_fingerprints import VALUES
 from medvid_core.cases import UNLABELLED
@@ -291,7 +291,7 @@ def _check_trial(transform: ClipTransform, video: Tensor, seed: int) -> None:
         )
 
 
-def probe_transform(name: str, info: ModelInfo, perturbation: float) -> Results:
+def probe_transform(name: str, info: ModelInfo, perturbation: float) -> ProbeResults:
     """Yield the changes that a transform makes to a synthetic clip, over several random trials."""
     transform = build_transform(name, info)
     assert transform is not None

@@ -11,7 +11,7 @@
 A CPU gets small batches, since it gains more from many steps than from large ones.
 """
 
-from medvid.planning.layout import ClipLayout
+from medvid.planning.layout import ClipSampling
 
 FRAMES_PER_BATCH = 512
 """A batch of whole videos has about this many frames."""
@@ -30,28 +30,28 @@ _LONG_CLIP_FRAMES = 16
 """On a CPU, clips with more frames than this get the smallest of those batch sizes, and shorter clips twice that."""
 
 
-def choose_default_batch(layout: ClipLayout, device: str) -> int:
+def choose_default_batch(sampling: ClipSampling, device: str) -> int:
     """Return the default batch size for ``cpu`` or ``gpu``, ignoring memory."""
-    if isinstance(candidate_size := layout.candidate.settings.get("train.batch_size"), int):
+    if isinstance(candidate_size := sampling.candidate.settings.get("train.batch_size"), int):
         return candidate_size
-    if layout.reads_whole_videos:
-        return min(_MAX_CLASSIFICATION_BATCH, max(_MIN_CLASSIFICATION_BATCH, FRAMES_PER_BATCH // layout.frames))
-    trains_frame_classifier = layout.data.level == "frame" and not layout.frozen
-    if layout.data.level == "clip" or trains_frame_classifier:
-        if device == "gpu" or layout.frozen:
+    if sampling.reads_whole_videos:
+        return min(_MAX_CLASSIFICATION_BATCH, max(_MIN_CLASSIFICATION_BATCH, FRAMES_PER_BATCH // sampling.frames))
+    trains_frame_classifier = sampling.data.level == "frame" and not sampling.frozen
+    if sampling.data.level == "clip" or trains_frame_classifier:
+        if device == "gpu" or sampling.frozen:
             return _MAX_CLASSIFICATION_BATCH
-        return _MIN_CLASSIFICATION_BATCH if layout.frames > _LONG_CLIP_FRAMES else 2 * _MIN_CLASSIFICATION_BATCH
-    return _choose_dense_batch(layout, device)
+        return _MIN_CLASSIFICATION_BATCH if sampling.frames > _LONG_CLIP_FRAMES else 2 * _MIN_CLASSIFICATION_BATCH
+    return _choose_dense_batch(sampling, device)
 
 
-def _choose_dense_batch(layout: ClipLayout, device: str) -> int:
+def _choose_dense_batch(sampling: ClipSampling, device: str) -> int:
     """Return the default batch size for masks, landmarks, or per-frame labels on cached features."""
-    is_full_resolution = not layout.candidate.sides
+    is_full_resolution = not sampling.candidate.sides
     if is_full_resolution:  # one such clip has as many pixels as a large batch of patches
         return 1 if device == "cpu" else 4
-    if layout.patch and layout.candidate.patches:
+    if sampling.patch and sampling.candidate.patches:
         return PATCHES_PER_BATCH[device]
     frames = _LABELLED_FRAMES_PER_BATCH[device]
-    if layout.patch:  # some patches miss the structures
+    if sampling.patch:  # some patches miss the structures
         frames *= 2
-    return max(2, round(frames / layout.frames))
+    return max(2, round(frames / sampling.frames))

@@ -100,7 +100,7 @@ class _Benchmark(NamedTuple):
     plan: Plan
 
 
-class _Measurements(NamedTuple):
+class _MachineTimings(NamedTuple):
     """The load probes of a machine, with the timings that were made at that load and the seconds that they took."""
 
     load: dict[str, float]
@@ -118,7 +118,7 @@ def measure_machine(
     layers = _describe_editable_networks(request, lambda: choose(machine)[0].data.outputs)
     get_cache_path = partial(_get_cache_path, request, machine, accelerator.device, layers)
     load = reduce_max(probe_load(accelerator.device))
-    known = _Measurements(load, machine.planning_s, machine.timings)
+    known = _MachineTimings(load, machine.planning_s, machine.timings)
     # A missing or damaged cache file is ignored, since it only saves time.
     with suppress(MedvidError, OSError, KeyError, TypeError, ValueError, AttributeError):
         known = _read_cache(get_cache_path(), machine, load) or known
@@ -144,14 +144,14 @@ def _reduce_max(accelerator: Accelerator, values: Mapping[str, float]) -> dict[s
     }
 
 
-def _read_cache(path: Path, machine: Machine, load: Mapping[str, float]) -> _Measurements | None:
+def _read_cache(path: Path, machine: Machine, load: Mapping[str, float]) -> _MachineTimings | None:
     """Return the cached measurements; None if the machine's load was different when they were made."""
     stored = read_json(path)
     if not all(math.isclose(stored["load"][name], load[name], rel_tol=_LOAD_TOLERANCE) for name in load):
         return None
     is_same_plan = machine.device == "cpu" or stored["minutes"] == machine.minutes
     planning_s = float(stored["planning_s"]) if is_same_plan else machine.planning_s
-    return _Measurements(stored["load"], planning_s, tuple(map(_read_timing, stored["timings"])))
+    return _MachineTimings(stored["load"], planning_s, tuple(map(_read_timing, stored["timings"])))
 
 
 def _write_cache(path: Path, machine: Machine, load: Mapping[str, float]) -> None:

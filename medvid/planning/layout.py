@@ -1,7 +1,7 @@
 """How many clips, of what length and size, a candidate would cut from the videos.
 
-`ClipLayout` is the base of the planner's cost model. It only counts frames, clips and pixels; its subclasses turn these
-counts into seconds and gigabytes (`Workload`), and divide the time budget (`Schedule`).
+`ClipSampling` is the base of the planner's cost model. It only counts frames, clips and pixels; its subclasses turn
+these counts into seconds and gigabytes (`Workload`), and divide the time budget (`Schedule`).
 
 A *clip* is what the network gets at once: ``frames`` frames that lie ``stride`` apart. Training samples clips, whereas
 scoring covers a video with consecutive clips, which are called *windows*. A *still* is a case with a single frame.
@@ -27,7 +27,7 @@ MAX_CLIPS_PER_CASE = 16
 
 
 @dataclass(frozen=True, kw_only=True)
-class ClipLayout:
+class ClipSampling:
     """A candidate at one frame size, with its clips and windows. A window is a clip on which a video is scored.
 
     Attributes:

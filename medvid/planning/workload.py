@@ -1,6 +1,6 @@
 """Estimate the time and the memory that a candidate needs for training and scoring, and choose its batch size.
 
-`Workload` is the middle layer of the planner's cost model: `ClipLayout` says how many clips of what size there are,
+`Workload` is the middle layer of the planner's cost model: `ClipSampling` says how many clips of what size there are,
 this class what each costs, and `Schedule` how many steps fit into the budget. An estimate is made in three steps:
 
 1. `Workload.declared_costs` guesses unit costs, such as the seconds to train on one clip. It uses the costs that the
@@ -22,8 +22,8 @@ The unit costs are:
 A *clip* is an input in training, and a *window* is a clip on which a video is scored. Names that end in ``_s`` are
 seconds. Times "of one core" refer to the reference core; see `Machine.slowness`.
 
-`ClipLayout` provides the inputs (``data``, ``machine``, ``candidate``, and the user's ``fixed`` settings) and the shape
-of a clip (``frames``, ``stride``, ``size``, ``patch``). ``frozen`` says that training uses only cached features.
+`ClipSampling` provides the inputs (``data``, ``machine``, ``candidate``, and the user's ``fixed`` settings) and the
+shape of a clip (``frames``, ``stride``, ``size``, ``patch``). ``frozen`` says that training uses only cached features.
 """
 
 import math
@@ -33,7 +33,7 @@ from typing import NamedTuple
 
 from medvid.planning.batch_sizes import choose_default_batch
 from medvid.planning.dataset_statistics import MAX_PREPARED_FRAMES
-from medvid.planning.layout import ClipLayout
+from medvid.planning.layout import ClipSampling
 from medvid.planning.machine import BenchmarkTiming, correct_cost, find_bf16_speedup, find_nearest_timing
 
 FORWARD_FRACTION = 0.33
@@ -102,7 +102,7 @@ class _GpuOverhead(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Workload(ClipLayout):
+class Workload(ClipSampling):
     """A clip layout with its time and memory costs on a machine.
 
     Attributes:

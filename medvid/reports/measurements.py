@@ -3,9 +3,9 @@
 The slope of predicted on true values, and the error in each range of true values, reveal regression to the mean, which
 the overall bias hides.
 
-This module formats the results of `medvid.evaluation.analysis.measurements`. A `Measurement` is one quantity: a numeric
-output, or one that is measured in the masks, such as the ejection fraction. A `Range` holds the cases whose true values
-lie in one interval.
+This module formats the results of `medvid.evaluation.analysis.measurements`. A `MeasurementAgreement` is one quantity:
+a numeric output, or one that is measured in the masks, such as the ejection fraction. A `Range` holds the cases whose
+true values lie in one interval.
 """
 
 import dataclasses
@@ -13,7 +13,13 @@ import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from medvid.evaluation.analysis.measurements import FLAT_SLOPE, Measurement, Range, analyse_measurements, is_minor
+from medvid.evaluation.analysis.measurements import (
+    FLAT_SLOPE,
+    MeasurementAgreement,
+    Range,
+    analyse_measurements,
+    is_minor,
+)
 from medvid.formatting import format_with_interval, metric_name, number
 from medvid.reports.names import name_measured
 from medvid.reports.render.tables import TextTable
@@ -21,7 +27,7 @@ from medvid.reports.rundata import RunData
 from medvid_core.io.tables import write_rows
 
 
-def _format_title(measurement: Measurement) -> str:
+def _format_title(measurement: MeasurementAgreement) -> str:
     return (
         f"{metric_name(measurement.name).replace(' error', '')} from masks"
         if measurement.from_masks
@@ -29,15 +35,15 @@ def _format_title(measurement: Measurement) -> str:
     )
 
 
-def _is_minor(measurement: Measurement) -> bool:
+def _is_minor(measurement: MeasurementAgreement) -> bool:
     return is_minor(measurement.name, measurement.from_masks)
 
 
-def _format_slope(measurement: Measurement) -> str:
+def _format_slope(measurement: MeasurementAgreement) -> str:
     return format_with_interval(measurement.slope, measurement.low, measurement.high)
 
 
-def format_measurements(measurements: Sequence[Measurement]) -> list[str]:
+def format_measurements(measurements: Sequence[MeasurementAgreement]) -> list[str]:
     """Return a line for the console on each measurement, except the minor ones."""
     lines = []
     for measurement in measurements:
@@ -54,13 +60,13 @@ def format_measurements(measurements: Sequence[Measurement]) -> list[str]:
     return lines
 
 
-def measurement_warnings(measurements: Sequence[Measurement]) -> list[str]:
+def measurement_warnings(measurements: Sequence[MeasurementAgreement]) -> list[str]:
     """Return a warning for each number whose slope is clearly too small."""
     distorted = [measurement for measurement in measurements if measurement.distortion and not _is_minor(measurement)]
     return [f"{_format_title(measurement)}: {_describe_distortion(measurement)}" for measurement in distorted]
 
 
-def _describe_distortion(measurement: Measurement) -> str:
+def _describe_distortion(measurement: MeasurementAgreement) -> str:
     """Describe a slope that is too flat or negative. The lowest and highest range are cited if they show it too."""
     is_reversed = measurement.distortion == "reversed"
     claim = "predictions fall as the true value rises" if is_reversed else "predictions rise less than the true value"
@@ -103,7 +109,7 @@ def _format_cells(value_range: Range) -> list[str]:
 
 
 def measurement_tables(
-    measurements: Sequence[Measurement], title: Callable[[Measurement], str] = _format_title
+    measurements: Sequence[MeasurementAgreement], title: Callable[[MeasurementAgreement], str] = _format_title
 ) -> list[TextTable]:
     """Return the table of slopes, then one for each number that has ranges; none without numbers."""
     head = ["cases", "mean true", "mean predicted", "bias", "mean absolute error"]
@@ -128,13 +134,13 @@ def measurement_tables(
 def tabulate_measured(run: RunData) -> list[TextTable]:
     """Return the tables for the scored cases of a run or an evaluation; empty without numbers."""
 
-    def with_unit(measurement: Measurement) -> str:
+    def with_unit(measurement: MeasurementAgreement) -> str:
         return name_measured(run, measurement.name, " from masks") if measurement.from_masks else measurement.name
 
     return measurement_tables(analyse_measurements(run.scored_rows, run.outputs), with_unit)
 
 
-def write_measurements(folder: Path, measurements: Sequence[Measurement]) -> None:
+def write_measurements(folder: Path, measurements: Sequence[MeasurementAgreement]) -> None:
     """Write ``measurements.csv``: for each number a row over all cases, with the slope, and one for each range."""
     rows = []
     for measurement in measurements:

@@ -7,19 +7,19 @@ from pathlib import Path
 from typing import NamedTuple
 
 
-class _Experiment(NamedTuple):
+class _ExperimentFolder(NamedTuple):
     folder: Path
     row_names: Mapping[Path, str]
 
 
-_current: ContextVar[_Experiment | None] = ContextVar("experiment", default=None)
+_current: ContextVar[_ExperimentFolder | None] = ContextVar("experiment", default=None)
 
 
 @contextmanager
 def group_runs(folder: Path, rows: Mapping[Path, str] | None = None) -> Iterator[None]:
     """Context manager in which new runs belong to the experiment in ``folder``. ``rows`` maps folders to row names."""
     row_names = {path.resolve(): name for path, name in (rows or {}).items()}
-    with _current.set(_Experiment(folder.resolve(), row_names)):
+    with _current.set(_ExperimentFolder(folder.resolve(), row_names)):
         yield
 
 

@@ -33,7 +33,7 @@ from medvid.settings.parsing import expand_short_keys
 from medvid.settings.plan import Plan
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import AUTO_PRESET, NO_PREPROCESSOR
-from medvid.settings.sources import Selection, add_implied_settings, collect_defaults, merge_plan_settings
+from medvid.settings.sources import RunChoices, add_implied_settings, collect_defaults, merge_plan_settings
 from medvid.settings.stored import is_method_name
 from medvid.settings.validation import build_config
 from medvid_core.caller import spell_option
@@ -87,18 +87,18 @@ def resolve_config(
         PluginError: a name that no plugin offers.
     """
     user = UserLayers(overrides, config_file)
-    selection = _select(registry, user, model, data, plan, is_resumed)
+    choices = _resolve_choices(registry, user, model, data, plan, is_resumed)
 
     # Collect what medvid and the plugins choose.
-    layers = collect_defaults(selection, _choose_base_preset(selection))
-    _balance_positions_in_new_runs(layers, user, selection.method)
-    task_loss = _get_task_loss(selection)
+    layers = collect_defaults(choices, _choose_base_preset(choices))
+    _balance_positions_in_new_runs(layers, user, choices.method)
+    task_loss = _get_task_loss(choices)
     # A plan may set class weights. `choose_loss` would drop them if the defaults named no loss.
     plan_needs_loss_name = plan is not None and layers.get("loss.name") is None
     if default_loss or plan_needs_loss_name:
         layers.drop("loss")
         layers.add({"loss.name": default_loss or task_loss}, DEFAULT)
-    add_implied_settings(layers, user, selection, weights, plan, command)
+    add_implied_settings(layers, user, choices, weights, plan, command)
 
     # If the user names another loss or preprocessor, choosing it removes the default one's settings from `layers`.
     inherited_loss = layers.get("loss.name") or task_loss  # the loss if the user had named none
@@ -107,30 +107,30 @@ def resolve_config(
 
     # Put the user's settings on top, and store each choice under its canonical name.
     layers.values.update(user.values)
-    _record_selection(registry, layers, user, selection, has_model_option=bool(model), has_data_option=bool(data))
+    _record_choices(registry, layers, user, choices, has_model_option=bool(model), has_data_option=bool(data))
     layers.add({"loss.name": format_loss_name(loss_terms)}, layers.origin("loss.name"))
     layers.add({"preprocess.name": preprocess_name}, layers.origin("preprocess.name"))
     _make_unlabelled_path_absolute(layers)
 
     # Validate the result. Disabling a head that no loss trains changes `layers`, which is then validated again.
-    resolved = build_config(layers, selection.model, selection.dataset, loss_terms, preprocess_config)
+    resolved = build_config(layers, choices.model, choices.dataset, loss_terms, preprocess_config)
     has_disabled_heads = disable_untrained_heads(registry, layers, resolved)
     if has_disabled_heads:
-        resolved = build_config(layers, selection.model, selection.dataset, loss_terms, preprocess_config)
+        resolved = build_config(layers, choices.model, choices.dataset, loss_terms, preprocess_config)
     return dataclasses.replace(
         resolved,
         weights=weights,
-        original=selection.original_dataset.name,
+        original=choices.original_dataset.name,
         plan=plan,
-        method=selection.method,
+        method=choices.method,
         given_data=Path(data) if data else None,
         inherited_loss=inherited_loss,
     )
 
 
-def _select(
+def _resolve_choices(
     registry: Registry, user: UserLayers, model_name: str | None, data: str | None, plan: Plan | None, is_resumed: bool
-) -> Selection:
+) -> RunChoices:
     """Choose the model, the data set, the preset and the method.
 
     This also changes ``user``: it gains a derived model's recipe, and loses the settings that belong to other data.
@@ -156,7 +156,7 @@ def _select(
     original_dataset = dataset
     if dataset.origin and root:
         original_dataset = resolve(dataset.origin)(parse_location(root))
-    return Selection(model, dataset, root, original_dataset, is_recipe_dataset, preset, method)
+    return RunChoices(model, dataset, root, original_dataset, is_recipe_dataset, preset, method)
 
 
 def choose_model(registry: Registry, model: str | None, user: Layers) -> ModelSpec:
@@ -214,13 +214,13 @@ def _choose_method(model: ModelSpec, user: UserLayers, plan: Plan | None, preset
     return method
 
 
-def _choose_base_preset(selection: Selection) -> str:
+def _choose_base_preset(choices: RunChoices) -> str:
     """Return the preset whose settings go into the defaults; empty if the plan takes the place of a preset."""
-    is_planned = selection.preset == AUTO_PRESET and can_be_planned(selection.model)
+    is_planned = choices.preset == AUTO_PRESET and can_be_planned(choices.model)
     if not is_planned:
-        return selection.preset
+        return choices.preset
     # The planner chooses among a model's candidate networks. A model without any starts from its full preset.
-    return "" if selection.model.candidates else FULL_PRESET
+    return "" if choices.model.candidates else FULL_PRESET
 
 
 def _balance_positions_in_new_runs(layers: Layers, user: UserLayers, method: PublishedMethod | None) -> None:
@@ -230,28 +230,28 @@ def _balance_positions_in_new_runs(layers: Layers, user: UserLayers, method: Pub
         layers.add({"clip.balance_positions": True}, DEFAULT)
 
 
-def _get_task_loss(selection: Selection) -> str:
+def _get_task_loss(choices: RunChoices) -> str:
     """Return the default loss of the first task that the model and the data share. Segmentation takes precedence."""
-    shared_tasks = [get_task(name) for name in selection.model.tasks if name in selection.original_dataset.tasks]
+    shared_tasks = [get_task(name) for name in choices.model.tasks if name in choices.original_dataset.tasks]
     tasks = shared_tasks or [Task()]
     return next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
 
 
-def _record_selection(
+def _record_choices(
     registry: Registry,
     layers: Layers,
     user: UserLayers,
-    selection: Selection,
+    choices: RunChoices,
     has_model_option: bool,
     has_data_option: bool,
 ) -> None:
     """Add the chosen preset, model and data set. The flags say whether ``--model`` and ``--data`` were given."""
-    layers.add({"preset": selection.preset}, user.origin("preset"))
+    layers.add({"preset": choices.preset}, user.origin("preset"))
     model_origin = Origin(OriginKind.OPTION, ("model",)) if has_model_option else user.origin("model.name")
-    layers.add({"model.name": _get_stored_model_name(registry, selection.model)}, model_origin)
-    dataset_name = registry.name_of("dataset", selection.dataset)
+    layers.add({"model.name": _get_stored_model_name(registry, choices.model)}, model_origin)
+    dataset_name = registry.name_of("dataset", choices.dataset)
     dataset_origin = Origin(OriginKind.OPTION, ("data",)) if has_data_option else layers.origin("dataset.name")
-    layers.add({"dataset.name": dataset_name, "dataset.root": selection.root}, dataset_origin)
+    layers.add({"dataset.name": dataset_name, "dataset.root": choices.root}, dataset_origin)
 
 
 def _make_unlabelled_path_absolute(layers: Layers) -> None:

@@ -29,7 +29,7 @@ from medvid_core.errors import ConfigError
 from medvid_core.specs import DatasetSpec, ModelSpec, PublishedMethod, Settings, Weights
 
 
-class Selection(NamedTuple):
+class RunChoices(NamedTuple):
     """The choices that decide which defaults apply to a run.
 
     Attributes:
@@ -52,9 +52,9 @@ class Selection(NamedTuple):
     method: PublishedMethod | None
 
 
-def collect_defaults(selection: Selection, preset: str) -> Layers:
+def collect_defaults(choices: RunChoices, preset: str) -> Layers:
     """Return sources 1 to 7. ``preset`` names the preset whose settings apply, and is empty if none does."""
-    model = selection.model
+    model = choices.model
     preset_settings = expand_short_keys(get_preset_settings(model, preset)) if preset else {}
     clip_shape = {"clip.frames": model.clip.frames, "clip.size": model.clip.size}
     added_settings = {f"model.{name}": default for name, default in model.added_settings.items()}
@@ -63,30 +63,30 @@ def collect_defaults(selection: Selection, preset: str) -> Layers:
     layers.add(TOP_LEVEL, DEFAULT)
     layers.add(clip_shape, Origin(OriginKind.MODEL, (model.name,)))
     layers.add(added_settings, Origin(OriginKind.DERIVED_MODEL, (model.name,)))
-    if selection.method:
-        _add_published_method(layers, selection, selection.method)
+    if choices.method:
+        _add_published_method(layers, choices, choices.method)
     else:
-        _add_recipe_and_preset(layers, selection, preset, preset_settings)
+        _add_recipe_and_preset(layers, choices, preset, preset_settings)
     return layers
 
 
-def _add_published_method(layers: Layers, selection: Selection, method: PublishedMethod) -> None:
-    _add_dataset_defaults(layers, selection.original_dataset)
+def _add_published_method(layers: Layers, choices: RunChoices, method: PublishedMethod) -> None:
+    _add_dataset_defaults(layers, choices.original_dataset)
     add_method(layers, method)
-    if selection.is_recipe_dataset:
-        _add_model_settings_for_dataset(layers, selection)
+    if choices.is_recipe_dataset:
+        _add_model_settings_for_dataset(layers, choices)
 
 
-def _add_recipe_and_preset(layers: Layers, selection: Selection, preset: str, preset_settings: Settings) -> None:
-    model = selection.model
+def _add_recipe_and_preset(layers: Layers, choices: RunChoices, preset: str, preset_settings: Settings) -> None:
+    model = choices.model
     preset_origin = Origin(OriginKind.PRESET, (preset,))
     layers.add(expand_short_keys(model.recipe), Origin(OriginKind.RECIPE, (model.name,)))
     layers.add(preset_settings, preset_origin)
-    if selection.is_recipe_dataset:
-        _add_model_settings_for_dataset(layers, selection)
+    if choices.is_recipe_dataset:
+        _add_model_settings_for_dataset(layers, choices)
     else:
         layers.drop("dataset")  # the recipe's settings for its own data set do not apply to others
-    _add_dataset_defaults(layers, selection.original_dataset)
+    _add_dataset_defaults(layers, choices.original_dataset)
     # A preset sizes the network and the clips together, so its clip size wins over that of the data set.
     preset_clip = {key: preset_settings[key] for key in ("clip.frames", "clip.size") if key in preset_settings}
     layers.add(preset_clip, preset_origin)
@@ -96,21 +96,21 @@ def _add_dataset_defaults(layers: Layers, dataset: DatasetSpec) -> None:
     layers.add(expand_short_keys(dataset.defaults), Origin(OriginKind.DATASET, (dataset.name,)))
 
 
-def _add_model_settings_for_dataset(layers: Layers, selection: Selection) -> None:
+def _add_model_settings_for_dataset(layers: Layers, choices: RunChoices) -> None:
     """Add the model's settings for the data set that its recipe names."""
-    origin = Origin(OriginKind.MODEL_ON_DATASET, (selection.model.name, selection.original_dataset.name))
-    layers.add(expand_short_keys(selection.model.embedded), origin)
+    origin = Origin(OriginKind.MODEL_ON_DATASET, (choices.model.name, choices.original_dataset.name))
+    layers.add(expand_short_keys(choices.model.embedded), origin)
 
 
 def add_implied_settings(
-    layers: Layers, user: UserLayers, selection: Selection, weights: Weights | None, plan: Plan | None, command: str
+    layers: Layers, user: UserLayers, choices: RunChoices, weights: Weights | None, plan: Plan | None, command: str
 ) -> None:
     """Add the settings that follow from the model's settings, the initial weights and the plan (sources 8 to 10)."""
-    model = selection.model
+    model = choices.model
     weights_settings = weights.settings if weights else {}
     # Beside the settings, the model's `implies` function gets these facts about the run.
     run_context = {
-        "dataset.name": selection.dataset.name,
+        "dataset.name": choices.dataset.name,
         "weights": weights is not None,
         "source": weights and weights.source,
         "command": command,
@@ -121,9 +121,9 @@ def add_implied_settings(
     if weights is not None:
         layers.add(weights_settings, Origin(OriginKind.WEIGHTS, (weights.name,)))
     if plan is not None:
-        if selection.method is None:  # the plan replaces the recipe's augmentation and the data set's clip settings
+        if choices.method is None:  # the plan replaces the recipe's augmentation and the data set's clip settings
             layers.drop("augment")
-            layers.drop("clip", Origin(OriginKind.DATASET, (selection.original_dataset.name,)))
+            layers.drop("clip", Origin(OriginKind.DATASET, (choices.original_dataset.name,)))
         _add_plan(layers, plan)
     required_settings = {**implied_settings, **weights_settings}
     # In a hand-written file every value is intended, so only a stored run's file is checked.

@@ -40,7 +40,7 @@ from medvid_core.io.json import parse_json
 
 
 @dataclass(frozen=True)
-class Row:
+class ParityResult:
     """The result of comparing one value with the original's.
 
     Attributes:
@@ -59,11 +59,11 @@ class Row:
         return self.share <= 1
 
 
-Fixtures = Mapping[str, Callable[[], Iterable[Row]]]
+Fixtures = Mapping[str, Callable[[], Iterable[ParityResult]]]
 """Name of a fixture to the function that yields its rows."""
 
 
-def compare(what: str, got: Any, wanted: Any, atol: float, rtol: float = 0.0) -> Row:
+def compare(what: str, got: Any, wanted: Any, atol: float, rtol: float = 0.0) -> ParityResult:
     """Compare value by value: each may be off by ``atol + rtol · |wanted|``.
 
     Args:
@@ -83,7 +83,7 @@ def compare(what: str, got: Any, wanted: Any, atol: float, rtol: float = 0.0) ->
     return _make_row(what, (got - wanted).abs(), atol + rtol * wanted.abs())
 
 
-def relative(what: str, got: Any, wanted: Any, tolerance: float) -> Row:
+def relative(what: str, got: Any, wanted: Any, tolerance: float) -> ParityResult:
     """Compare as a whole, as `compare` does value by value: the error is ``‖got − wanted‖₂ / ‖wanted‖₂``.
 
     This is how gradients are compared. If `wanted` is zero, `got` must be zero, too.
@@ -104,14 +104,14 @@ def _to_matching_tensors(name: str, *values: Any) -> tuple[Tensor, Tensor]:
     return got, wanted
 
 
-def _make_row(name: str, error: Tensor, tolerance: Tensor) -> Row:
+def _make_row(name: str, error: Tensor, tolerance: Tensor) -> ParityResult:
     error_ratio = torch.where(error == 0, error, error / tolerance)
     # NaN would be lost in a maximum taken later
     largest = (x.nan_to_num(torch.inf, torch.inf).max().item() if x.numel() else 0.0 for x in (error, error_ratio))
-    return Row(name, *largest)
+    return ParityResult(name, *largest)
 
 
-def rows_of(fixtures: Fixtures, name: str) -> list[Row]:
+def rows_of(fixtures: Fixtures, name: str) -> list[ParityResult]:
     """Compute the rows of one fixture.
 
     Raises:

@@ -31,7 +31,7 @@ from medvid_core.models.training_videos import OodStatistics
 from medvid_standard.datasets.manifest_parts.frame_column import add_frame_labels
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
 from medvid_standard.datasets.manifest_parts.manifest_rows import ManifestRow
-from medvid_standard.tables import Table
+from medvid_standard.tables import ParsedTable
 
 OUTPUT = medvid.OutputSpec(name="phase", task="frame_classification", classes=("cut", "sew", "wash"))
 SHADES = (40, 120, 200)
@@ -206,7 +206,7 @@ def read_labels(folder, text, clip):
     case = Case(case_id="a", group_id="a", frames=clip.frames, fps=clip.fps, times_s=clip.times_s, streams={})
     row = ManifestRow(2, {"file": "a.mp4", "frame_labels": text})
     config = ManifestConfig(frame_classes=OUTPUT.classes, unmarked="unknown")
-    (case,), _ = add_frame_labels([case], [row], Table(folder / "manifest.csv", [], {}, []), config)
+    (case,), _ = add_frame_labels([case], [row], ParsedTable(folder / "manifest.csv", [], {}, []), config)
     (values,) = case.frame_targets.values()
     return "".join("." if np.isnan(index) else "csw"[int(index)] for index in values), " ".join(map(str, case.notes))
 

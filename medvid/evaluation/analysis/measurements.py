@@ -53,7 +53,7 @@ class Range:
 
 
 @dataclass(frozen=True)
-class Measurement:
+class MeasurementAgreement:
     """The agreement of one predicted quantity with its true value, over all cases that have both.
 
     Attributes:
@@ -103,7 +103,9 @@ def is_minor(name: str, from_masks: bool) -> bool:
     return from_masks and (name.endswith(("/edv", "/esv")) or name.startswith(BY_CAMUS))
 
 
-def analyse_measurements(rows: Sequence[Mapping[str, Any]], outputs: Sequence[OutputSpec]) -> list[Measurement]:
+def analyse_measurements(
+    rows: Sequence[Mapping[str, Any]], outputs: Sequence[OutputSpec]
+) -> list[MeasurementAgreement]:
     """Analyse every quantity in the rows of ``cases.csv`` (as text or parsed) whose true values vary."""
     quantities = []
     patients = np.unique([str(row.get("group_id") or row.get("case_id")) for row in rows], return_inverse=True)[1]
@@ -137,7 +139,7 @@ def _find_numeric_columns(rows: Sequence[Mapping[str, Any]], outputs: Sequence[O
 
 def analyse_measurement(
     name: str, true: Floats, predicted: Floats, patients: Integers, from_masks: bool = False, tests: int = 1
-) -> Measurement:
+) -> MeasurementAgreement:
     """Return the slope and ranges of true and predicted values [N], given the patient index of each [N].
 
     From 50 cases on, the ranges are cut at the 10th, 30th, 70th and 90th percentile; from 9 on, into thirds. The
@@ -156,7 +158,7 @@ def analyse_measurement(
     overall = _summarise_range(true, predicted)
     ranges = _divide_into_ranges(true, predicted)
     distortion = _find_distortion(fitted_slope, upper_bound, overall.true, ranges)
-    return Measurement(
+    return MeasurementAgreement(
         name=name,
         from_masks=from_masks,
         overall=overall,

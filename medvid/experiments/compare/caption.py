@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 
 from medvid.evaluation.analysis.finished import FinishedRun
-from medvid.experiments.compare.compare import Comparison, ComparisonRow
+from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow
 from medvid.experiments.presentation import merge_row_notes
 from medvid.formatting import counted, joined
 from medvid.reports.result_tables import describe_cases
@@ -31,7 +31,7 @@ _WITHOUT_EFFECT_ON_SCORES = (
 """Settings that only add diagnostics to a report, or divide the work. The caption leaves them out."""
 
 
-def list_caption_sentences(comparison: Comparison) -> Iterator[str]:
+def list_caption_sentences(comparison: ComparisonResults) -> Iterator[str]:
     """Yield the sentences that make the table self-contained: data, statistics, deviations and hardware."""
     run = comparison.first_run
     num_folds = comparison.folds

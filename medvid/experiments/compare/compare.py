@@ -79,7 +79,7 @@ class ComparisonRow(ResultRow):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Comparison(Results[ComparisonRow]):
+class ComparisonResults(Results[ComparisonRow]):
     """The results of several models on the same cases, beside the baselines that ignore the video.
 
     Attributes:
@@ -110,7 +110,7 @@ def compare(
     resamples: int = RESAMPLES,
     log: Callable[[str], None] = lambda line: None,
     original_runs: Mapping[str, Sequence[FinishedRun]] | None = None,
-) -> Comparison:
+) -> ComparisonResults:
     """Compute the metrics of each row with confidence intervals, and test each row against the first.
 
     Args:
@@ -147,7 +147,7 @@ def compare(
         )
         for name, seed_runs in runs_by_row.items()
     ]
-    comparison = Comparison(
+    comparison = ComparisonResults(
         rows=rows,
         baselines={
             name: row for name, row in read_baselines(runs[0].record).items() if name not in MODEL_DEPENDENT_BASELINES
@@ -200,7 +200,7 @@ def _is_trivial_baseline(kind: str, run: FinishedRun) -> bool:
     return kind == "untrained" and bool(run.training_runs[0].steps)
 
 
-def _list_warnings(comparison: Comparison, metrics: Metrics) -> Iterator[str]:
+def _list_warnings(comparison: ComparisonResults, metrics: Metrics) -> Iterator[str]:
     """Yield a warning for everything that may make the comparison misleading."""
     runs = [run for row in comparison.rows for run in row.runs]
     split = str(runs[0].record.get("split"))
@@ -217,7 +217,9 @@ def _list_warnings(comparison: Comparison, metrics: Metrics) -> Iterator[str]:
     )
 
 
-def _list_row_warnings(comparison: Comparison, row: ComparisonRow, metrics: Metrics, split: str) -> Iterator[str]:
+def _list_row_warnings(
+    comparison: ComparisonResults, row: ComparisonRow, metrics: Metrics, split: str
+) -> Iterator[str]:
     """Yield the warnings about one row: no clear lead over a baseline, alarm thresholds, and withheld values."""
     if unbeaten := row.unbeaten_baseline:
         baseline_text = f"{unbeaten.baseline} ({metric_name(unbeaten.metric)} {number(unbeaten.baseline_value)})"
@@ -232,7 +234,7 @@ def _list_row_warnings(comparison: Comparison, row: ComparisonRow, metrics: Metr
         yield from list_withheld_warnings(run.rows.values())
 
 
-def _describe_folds(comparison: Comparison, original_runs: Mapping[str, Sequence[FinishedRun]]) -> Iterator[str]:
+def _describe_folds(comparison: ComparisonResults, original_runs: Mapping[str, Sequence[FinishedRun]]) -> Iterator[str]:
     """Yield notes on how the folds were combined, if the rows are cross-validations."""
     first_run = original_runs[comparison.reference][0].stored
     if first_run.kind != "cv":

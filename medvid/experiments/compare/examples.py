@@ -23,7 +23,7 @@ from medvid.evaluation.analysis.contrast import build_common_metrics
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import prepare_scoring
 from medvid.evaluation.plan import EvaluationPlan, plan_evaluation
-from medvid.experiments.compare.compare import Comparison, ComparisonRow
+from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow
 from medvid.experiments.compare.external_test import ExternalTestData
 from medvid.formatting import metric_name, number
 from medvid.prediction.colours import name_foreground_classes, palette
@@ -83,7 +83,7 @@ def choose_examples(gains: Mapping[str, float]) -> dict[str, str]:
 
 
 def draw_examples(
-    comparison: Comparison, device: torch.device, external_data: ExternalTestData | None, pdf: Path
+    comparison: ComparisonResults, device: torch.device, external_data: ExternalTestData | None, pdf: Path
 ) -> None:
     """Draw the cases with the median, best and worst difference of the second row from the first, to a PDF."""
     if not all(run.settings["evaluate.overlays"] for row in comparison.rows for run in row.runs):
@@ -152,7 +152,7 @@ def _write_figure(
         legend.legend(handles=patches, loc="center", ncols=legend_columns, borderpad=0)
 
 
-def _compute_case_differences(comparison: Comparison, row: ComparisonRow) -> tuple[str, dict[str, float]]:
+def _compute_case_differences(comparison: ComparisonResults, row: ComparisonRow) -> tuple[str, dict[str, float]]:
     """Return the first segmentation metric that is defined per case, and each case's difference from the reference."""
     run = row.runs[0]
     reference_run = comparison.rows[0].runs[0]

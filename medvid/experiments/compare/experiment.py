@@ -23,7 +23,7 @@ from pathlib import Path
 from accelerate import Accelerator
 
 from medvid.evaluation.analysis.finished import FinishedRun
-from medvid.experiments.compare.compare import Comparison, compare
+from medvid.experiments.compare.compare import ComparisonResults, compare
 from medvid.experiments.compare.cost import CostSettings, measure_cost
 from medvid.experiments.compare.cross_validation import check_same_design, cross_validate_rows
 from medvid.experiments.compare.external_test import FOLDER, ExternalTestData, read_evaluations
@@ -218,14 +218,14 @@ class _Experiment:
             track_result(trackers, get_row_folder(self.out, row.name), row, row.runs)
 
     def _write_report(
-        self, comparison: Comparison, folder: Path, external_data: ExternalTestData | None = None
+        self, comparison: ComparisonResults, folder: Path, external_data: ExternalTestData | None = None
     ) -> None:
         """Write the figures and the tables of a comparison, and log its result."""
         figures = write_figures(comparison, folder, self.accelerator.device, self.progress.say, external_data)
         write_comparison(comparison, folder, figures)
         log_comparison(self.progress, comparison, folder)
 
-    def _add_costs(self, comparison: Comparison) -> Comparison:
+    def _add_costs(self, comparison: ComparisonResults) -> ComparisonResults:
         """Measure the inference cost of each row's first run. A row whose code or data are absent gets a note."""
         device = self.accelerator.device
         measured_rows = []

@@ -16,7 +16,7 @@ import torch
 
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.results import Difference
-from medvid.experiments.compare.compare import Comparison, ComparisonRow
+from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow
 from medvid.experiments.compare.examples import draw_examples
 from medvid.experiments.compare.external_test import ExternalTestData
 from medvid.formatting import format_with_interval, metric_name
@@ -65,7 +65,7 @@ class PaperFigure:
 
 
 def write_figures(
-    comparison: Comparison,
+    comparison: ComparisonResults,
     out: Path,
     device: torch.device,
     log: Callable[[str], None],
@@ -95,7 +95,7 @@ def write_figures(
     return figures
 
 
-def _find_output_with_fit_score(comparison: Comparison) -> OutputSpec | None:
+def _find_output_with_fit_score(comparison: ComparisonResults) -> OutputSpec | None:
     """Return the first output other than a mask, if its per-case score (`Task.fit`) is comparable between models.
 
     Alarm scores are not comparable, because each model has its own scale for them.
@@ -104,7 +104,7 @@ def _find_output_with_fit_score(comparison: Comparison) -> OutputSpec | None:
     return outputs[0] if outputs and not task_of(outputs[0]).alarms else None
 
 
-def _choose_patient_metric(comparison: Comparison) -> str:
+def _choose_patient_metric(comparison: ComparisonResults) -> str:
     """Return the name of the metric that is plotted for each patient: the headline, if it is defined per case.
 
     Otherwise return `_FIT_SCORE`. If there is no comparable fit score either, return the first metric that is defined
@@ -118,7 +118,7 @@ def _choose_patient_metric(comparison: Comparison) -> str:
     return _FIT_SCORE
 
 
-def subtract_by_patient(comparison: Comparison, row: ComparisonRow, metric: str) -> list[float]:
+def subtract_by_patient(comparison: ComparisonResults, row: ComparisonRow, metric: str) -> list[float]:
     """Return each patient's difference from the reference in the metric ``metric``, averaged over cases and seeds.
 
     ``metric`` may be `_FIT_SCORE`.
@@ -138,7 +138,7 @@ def subtract_by_patient(comparison: Comparison, row: ComparisonRow, metric: str)
     return list(map(mean, drop_nan_values(by_patient)))
 
 
-def _draw_differences(comparison: Comparison, pdf: Path) -> None:
+def _draw_differences(comparison: ComparisonResults, pdf: Path) -> None:
     """Draw a strip plot of the paired differences per patient, with the overall difference and its interval.
 
     If the headline metric is not defined per patient, its overall difference is drawn in separate axes.
@@ -199,7 +199,7 @@ def _format_gain_counts(gains: Floats) -> str:
     return f"\n({(gains > 0).sum()} better, {(gains < 0).sum()} worse)" if len(gains) else ""
 
 
-def _name_axis(comparison: Comparison, metric: str) -> str:
+def _name_axis(comparison: ComparisonResults, metric: str) -> str:
     if metric == _FIT_SCORE:
         output = list_non_mask_outputs(comparison.outputs)[0]
         return f"gain, judged by {task_of(output).fit_meaning} (right is better)"
@@ -220,7 +220,7 @@ def _draw_intervals(axes: Axes, differences: Sequence[Difference]) -> None:
     axes.secondary_yaxis("right").set_yticks(range(len(differences)), texts)
 
 
-def _draw_predictions(comparison: Comparison, output: OutputSpec, pdf: Path) -> None:
+def _draw_predictions(comparison: ComparisonResults, output: OutputSpec, pdf: Path) -> None:
     """Draw a column for each row, with the plots of a run's report, such as the confusion matrix and the ROC curves.
 
     Up to three models stand side by side, and further ones continue in a block below. Four are arranged two by two.

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from medvid.evaluation.results import MetricValue
-from medvid.experiments.compare.compare import Comparison
+from medvid.experiments.compare.compare import ComparisonResults
 from medvid.experiments.compare.differing import summarise_settings
 from medvid.experiments.compare.figures import PaperFigure
 from medvid.experiments.compare.tables import list_csv_lines, list_tables, serialise_comparison, tabulate_headline
@@ -24,7 +24,7 @@ from medvid_core.io.json import write_json
 from medvid_core.io.tables import write_rows
 
 
-def write_comparison(comparison: Comparison, out: Path, figures: Sequence[PaperFigure] = ()) -> None:
+def write_comparison(comparison: ComparisonResults, out: Path, figures: Sequence[PaperFigure] = ()) -> None:
     """Write ``comparison.json``, ``.csv``, ``.md``, ``.tex`` and ``.html`` to a folder, replacing older ones."""
     title = f"{counted(len(comparison.rows), 'model')} on {comparison.first_run.data_name}"
     notes = list(map(str, comparison.notes))
@@ -56,7 +56,7 @@ def write_comparison(comparison: Comparison, out: Path, figures: Sequence[PaperF
     write_text(out / "comparison.html", page)
 
 
-def _add_warnings(table: TextTable, comparison: Comparison) -> TextTable:
+def _add_warnings(table: TextTable, comparison: ComparisonResults) -> TextTable:
     """Return the table with the page's warnings in its footnote, since only the table is copied into a paper."""
     warnings = [str(note) for note in comparison.notes if note.needs_action]
     if comparison.first_run.data.get("synthetic"):
@@ -64,7 +64,7 @@ def _add_warnings(table: TextTable, comparison: Comparison) -> TextTable:
     return replace(table, after=" ".join([*warnings, table.after]).strip())
 
 
-def log_comparison(progress: Progress, comparison: Comparison, out: Path) -> None:
+def log_comparison(progress: Progress, comparison: ComparisonResults, out: Path) -> None:
     """Log the headline metric of every row, the settings that differ, the warnings, and the path of the page."""
     log_table(progress, tabulate_headline(comparison))
     if len(comparison.rows) > 1:
@@ -82,7 +82,7 @@ class _TimePoint(NamedTuple):
     colour: str
 
 
-def _plot_against_time(comparison: Comparison, colours: Sequence[str]) -> str:
+def _plot_against_time(comparison: ComparisonResults, colours: Sequence[str]) -> str:
     """Return an SVG plot of the headline metric against the time per frame; empty if no time was measured."""
     name = metric_name(comparison.headline)
     coloured_rows = [

@@ -14,7 +14,7 @@ from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.analysis.uncertainty import PER_CLASS_METRICS
 from medvid.evaluation.results import ResultRow, get_metric_name, read_baselines
 from medvid.experiments.compare.caption import format_paper_label, list_caption_sentences
-from medvid.experiments.compare.compare import Comparison, ComparisonRow
+from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow
 from medvid.experiments.compare.cost_tables import (
     ESTIMATED_COLUMNS,
     MEASURED_COLUMNS,
@@ -41,7 +41,7 @@ from medvid.reports.result_tables import (
 from medvid_core.tasks import task_of
 
 
-def list_tables(comparison: Comparison) -> list[TextTable]:
+def list_tables(comparison: ComparisonResults) -> list[TextTable]:
     """Return all tables that are not empty. The first is the one for a paper."""
     tables = [_tabulate_summary(comparison), _tabulate_results(comparison)]
     if any(row.differences for row in comparison.rows):
@@ -55,7 +55,7 @@ def list_tables(comparison: Comparison) -> list[TextTable]:
     return tables
 
 
-def _tabulate_differences_from_reference(comparison: Comparison) -> TextTable:
+def _tabulate_differences_from_reference(comparison: ComparisonResults) -> TextTable:
     num_compared = sum(bool(row.differences) for row in comparison.rows)
     correction = f", and with Holm's correction for {num_compared} models" if num_compared > 1 else ""
     lead = (
@@ -66,7 +66,7 @@ def _tabulate_differences_from_reference(comparison: Comparison) -> TextTable:
     return tabulate_differences(comparison, comparison.top_level_names, title, lead)
 
 
-def _tabulate_results(comparison: Comparison) -> TextTable:
+def _tabulate_results(comparison: ComparisonResults) -> TextTable:
     run = comparison.first_run
     test_set = "pooled test folds" if comparison.folds else f"{run.record.get('split')} split"
     lead = f"{describe_cases(comparison)}, {test_set} of {run.data_name}. In brackets the 95 % interval over patients."
@@ -87,7 +87,7 @@ def _tabulate_results(comparison: Comparison) -> TextTable:
     )
 
 
-def tabulate_headline(comparison: Comparison) -> TextTable:
+def tabulate_headline(comparison: ComparisonResults) -> TextTable:
     """Return the console table: the headline metric of every row, with its difference from the reference."""
     columns = _list_headline_columns(comparison)
     legend = f"{describe_cases(comparison)} of {comparison.first_run.data_name}; in brackets the 95 % interval."
@@ -97,7 +97,7 @@ def tabulate_headline(comparison: Comparison) -> TextTable:
     return TextTable("Result", list(columns), list(zip(*columns.values(), strict=True)), after=legend)
 
 
-def _list_headline_columns(comparison: Comparison) -> dict[str, list[str]]:
+def _list_headline_columns(comparison: ComparisonResults) -> dict[str, list[str]]:
     """Return the cells of the rows and baselines by column: the name, the headline metric, and its difference."""
     metric = comparison.headline
     rows = comparison.rows_and_baselines
@@ -115,7 +115,7 @@ def _list_headline_columns(comparison: Comparison) -> dict[str, list[str]]:
     return columns
 
 
-def _tabulate_summary(comparison: Comparison) -> TextTable:
+def _tabulate_summary(comparison: ComparisonResults) -> TextTable:
     """Return the table for a paper: the headline metric with its difference and per-class values, and the cost."""
     columns = _list_headline_columns(comparison)
     columns["model"][: len(comparison.rows)] = map(format_paper_label, comparison.rows)  # the baselines follow these
@@ -131,7 +131,7 @@ def _tabulate_summary(comparison: Comparison) -> TextTable:
     )
 
 
-def _list_detail_columns(comparison: Comparison) -> dict[str, list[str]]:
+def _list_detail_columns(comparison: ComparisonResults) -> dict[str, list[str]]:
     """Return by heading the cells of a metric for each class, and then of the headline metric for further outputs."""
     headline_of_other_outputs = [
         metric
@@ -149,7 +149,7 @@ def _list_detail_columns(comparison: Comparison) -> dict[str, list[str]]:
     return columns
 
 
-def _list_cost_columns(comparison: Comparison) -> dict[str, list[str]]:
+def _list_cost_columns(comparison: ComparisonResults) -> dict[str, list[str]]:
     """Return by heading the cells of the costs that a paper reports. Those of the baselines are empty."""
     costs = [_summarise_cost(row) for row in comparison.rows]
     headings = dict.fromkeys(heading for cost in costs for heading in cost)
@@ -157,7 +157,7 @@ def _list_cost_columns(comparison: Comparison) -> dict[str, list[str]]:
     return {heading: [format_quantity(cost.get(heading)) for cost in costs] + baseline_cells for heading in headings}
 
 
-def _name_class_column(comparison: Comparison, metric: str, label: str) -> str:
+def _name_class_column(comparison: ComparisonResults, metric: str, label: str) -> str:
     """Return the heading of a per-class column. For exclusive classes, per-class balanced accuracy is sensitivity."""
     outputs = comparison.first_run.info.outputs
     is_exclusive = any(task_of(output).exclusive for output in outputs if label in output.classes)
@@ -185,7 +185,7 @@ def _describe_training(run: FinishedRun) -> dict[str, Any]:
     }
 
 
-def _tabulate_training(comparison: Comparison) -> TextTable:
+def _tabulate_training(comparison: ComparisonResults) -> TextTable:
     """Return the table of how each row's first run was trained: its published method, clip shape and duration."""
     trainings = {row.label: _describe_training(row.trained) for row in comparison.rows}
     cells = [
@@ -207,13 +207,13 @@ def _tabulate_training(comparison: Comparison) -> TextTable:
     return drop_empty_columns(table, UNDEFINED)
 
 
-def list_csv_lines(comparison: Comparison) -> list[dict[str, Any]]:
+def list_csv_lines(comparison: ComparisonResults) -> list[dict[str, Any]]:
     """Return a line with every number for each model and each trivial baseline."""
     baselines = [{"model": row.label, **_get_defined_values(comparison, row)} for row in comparison.baselines.values()]
     return [*(_flatten_row(comparison, row) for row in comparison.rows), *baselines]
 
 
-def _flatten_row(comparison: Comparison, row: ComparisonRow) -> dict[str, Any]:
+def _flatten_row(comparison: ComparisonResults, row: ComparisonRow) -> dict[str, Any]:
     """Return the CSV line of a row. A metric has several columns, such as ``dice``, ``dice:p`` and ``dice:p_holm``."""
     training = _describe_training(row.trained)
     line: dict[str, Any] = {
@@ -247,17 +247,17 @@ def _flatten_row(comparison: Comparison, row: ComparisonRow) -> dict[str, Any]:
     return line
 
 
-def _get_defined_values(comparison: Comparison, baseline: ResultRow) -> dict[str, float]:
+def _get_defined_values(comparison: ComparisonResults, baseline: ResultRow) -> dict[str, float]:
     return {name: baseline[name].value for name in comparison.names if baseline[name].is_defined}
 
 
-def _read_untrained_scores(comparison: Comparison, row: ComparisonRow) -> dict[str, float]:
+def _read_untrained_scores(comparison: ComparisonResults, row: ComparisonRow) -> dict[str, float]:
     """Return the metrics of the row's network before training, if they were recorded."""
     untrained = read_baselines(row.runs[0].record).get("untrained")
     return _get_defined_values(comparison, untrained) if untrained else {}
 
 
-def serialise_comparison(comparison: Comparison) -> dict[str, Any]:
+def serialise_comparison(comparison: ComparisonResults) -> dict[str, Any]:
     """Return the content of ``comparison.json``."""
     return {
         "entries": [_serialise_row(comparison, row) for row in comparison.rows],
@@ -274,7 +274,7 @@ def serialise_comparison(comparison: Comparison) -> dict[str, Any]:
     }
 
 
-def _serialise_row(comparison: Comparison, row: ComparisonRow) -> dict[str, Any]:
+def _serialise_row(comparison: ComparisonResults, row: ComparisonRow) -> dict[str, Any]:
     trained = row.trained
     return {
         "label": row.name,

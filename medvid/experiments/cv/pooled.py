@@ -22,7 +22,7 @@ from medvid.evaluation.analysis.contrast import (
     collect_case_results,
 )
 from medvid.evaluation.analysis.finished import FinishedRun, read_pixels
-from medvid.evaluation.analysis.measurements import Measurement, analyse_measurements
+from medvid.evaluation.analysis.measurements import MeasurementAgreement, analyse_measurements
 from medvid.evaluation.analysis.shortcuts.baselines import ShortcutComparison, compare_with_shortcuts
 from medvid.evaluation.analysis.shortcuts.find import Shortcut, find_shortcuts
 from medvid.evaluation.decisions import (
@@ -131,7 +131,7 @@ class CrossValidation(Results[ResultRow]):
     over_folds: ResultRow
     patient_predictions: Sequence[ScoredCase]
     confusions: Sequence[Confusion]
-    measurements: Sequence[Measurement]
+    measurements: Sequence[MeasurementAgreement]
     shortcuts: Sequence[Shortcut]
     rivals: Sequence[ShortcutComparison]
     notes: Sequence[Remark]

@@ -29,7 +29,7 @@ _MIN_SIDE_BY_SIDE_FRACTION = 0.8
 """Paired organs lie side by side, and in the same order, in at least this fraction of the frames."""
 
 
-class Anatomy(NamedTuple):
+class AnatomyPrior(NamedTuple):
     """What the annotated frames have in common. Classes are named by their values in the masks.
 
     Attributes:
@@ -66,7 +66,7 @@ class _Region(NamedTuple):
     left_fraction: float = 0.0
 
 
-def measure_anatomy(videos: Sequence[Case], output: OutputSpec) -> Anatomy:
+def measure_anatomy(videos: Sequence[Case], output: OutputSpec) -> AnatomyPrior:
     """Measure the first, middle and last mask of each video that has any."""
     regions: dict[int, list[_Region]] = {}
     for video, mask in _sample_masks(videos):
@@ -77,7 +77,7 @@ def measure_anatomy(videos: Sequence[Case], output: OutputSpec) -> Anatomy:
     # For classes that the vocabulary does not know, only their position can show that they have a side.
     other_regions = [regions[label] for label in regions if label not in anatomical_labels]
     has_pair = any(_are_paired(first, second) for first, second in itertools.combinations(other_regions, 2))
-    return Anatomy(
+    return AnatomyPrior(
         always=tuple(label for label in regions if _measure_presence(regions[label]) >= _NEARLY_ALL_FRACTION),
         in_one_piece=tuple(label for label in anatomical_labels if _is_connected(regions[label])),
         is_sided=has_pair or any(map(_stays_in_one_half, other_regions)),

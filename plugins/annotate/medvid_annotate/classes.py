@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import numpy as np
 
-from medvid_annotate.layers import Layers
+from medvid_annotate.layers import ClassLayers
 from medvid_annotate.masks import FrameMask
 from medvid_annotate.plan import hash_drawing
 from medvid_annotate.store import MaskRecord, VideoStore
@@ -261,7 +261,7 @@ def _renumber_masks(
 
     def derive_masks() -> Iterator[tuple[int, FrameMask]]:
         for frame in sorted({*store.list_masked_frames(), *plan.keyframes}):
-            predicted = Layers.from_masks({}, store.size)
+            predicted = ClassLayers.from_masks({}, store.size)
             if keeps_predictions:
                 old_layers = store.read_predicted(frame, record, num_classes=len(project.classes) + 1)
                 predicted = old_layers.renumber(label_mapping)

@@ -25,7 +25,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 from scipy import ndimage
 
-from medvid_annotate.layers import Layers, Size, list_labels, pack_stack
+from medvid_annotate.layers import ClassLayers, Size, list_labels, pack_stack
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Point
 from medvid_core.errors import DataError
@@ -128,7 +128,8 @@ class Drawing:
         mask: a label map of the whole frame, uint8 [H,W]; all zero for "nothing here". Unless there are boxes or
             clicks as well, the frame counts as fully annotated, and this is its mask.
         ignored: without a ``mask``, the pixels that are to stay unlabelled, bool [H,W].
-        covered: the hidden label maps below the visible one (see `Layers`), so that overlapping classes stay whole.
+        covered: the hidden label maps below the visible one (see `ClassLayers`), so that overlapping classes stay
+            whole.
     """
 
     marks: tuple[Mark, ...] = ()
@@ -235,12 +236,12 @@ class Drawing:
         ignored = [] if self.ignored is None else [self.ignored * np.uint8(UNLABELLED)]
         return pack_stack([top, *self.covered, *lower, *ignored])
 
-    def to_layers(self, size: Size, settled: Collection[int]) -> Layers:
-        """Return its outlines as `Layers`. The ``settled`` classes count as annotated there even without an outline."""
+    def to_layers(self, size: Size, settled: Collection[int]) -> ClassLayers:
+        """Return its outlines as layers. The ``settled`` classes count as annotated there even without an outline."""
         with_outline = {mark.label for mark in self.all_marks() if mark.mask is not None}
-        return Layers(frozenset(with_outline.union(settled)), tuple(self.build_layer_stack(size)))
+        return ClassLayers(frozenset(with_outline.union(settled)), tuple(self.build_layer_stack(size)))
 
-    def with_layers(self, layers: Layers, labels: Collection[int]) -> Drawing:
+    def with_layers(self, layers: ClassLayers, labels: Collection[int]) -> Drawing:
         """Return a drawing whose outlines of ``labels`` come from ``layers``. The marks of other classes are kept."""
         other_marks = [mark for mark in self.marks if mark.label not in labels]
         top, *lower = layers.select_in_order(labels).stack
@@ -258,7 +259,7 @@ class Drawing:
         marks = list(self.all_marks())
         if not self.covered:
             return marks
-        layers = Layers.from_stack((), self.covered)
+        layers = ClassLayers.from_stack((), self.covered)
         hidden_labels = {label for layer in self.covered for label in list_labels(layer)}
         for label in sorted(hidden_labels & self.find_outlined_or_absent(_MAX_LABEL)):
             masks = [mark.mask for mark in marks if mark.label == label and mark.mask is not None]
@@ -279,7 +280,7 @@ class Drawing:
         drawing = Drawing(marks, None if self.mask is None else label_mapping[self.mask], self.ignored)
         if not self.covered:
             return drawing
-        layers = Layers.from_stack((), self.build_layer_stack(self.covered[0].shape)).renumber(label_mapping)
+        layers = ClassLayers.from_stack((), self.build_layer_stack(self.covered[0].shape)).renumber(label_mapping)
         if self.mask is None:
             return drawing.with_layers(layers, drawing.find_outlined_or_absent(_MAX_LABEL))
         return replace(drawing, mask=layers.label_map, covered=layers.stack[1:])

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from medvid_annotate.layers import Layers, Size
+from medvid_annotate.layers import ClassLayers, Size
 from medvid_annotate.plan import PropagationPlan, TrackStart
 from medvid_annotate.review import REASONS, combine_uncertainties
 from medvid_annotate.tracking import TrackingResult
@@ -56,7 +56,7 @@ class Fusion:
 
     def predict(
         self, frame: int, known_labels: Collection[int], proposed: tuple[Array, float] | None = None
-    ) -> tuple[Layers, float, str]:
+    ) -> tuple[ClassLayers, float, str]:
         """Return a frame's predicted mask of each class, their uncertainty from 0 to 1, and its main reason.
 
         Probabilities are averaged, with more weight on the nearer keyframe. A class that is fully outlined on this
@@ -73,14 +73,14 @@ class Fusion:
         # A proposed class comes from the trained model, except on a keyframe that has a box or clicks for it.
         tracked_labels = (set(known_labels) - self.plan.proposed | marked_labels) - settled
         probabilities, track_uncertainties = self._blend_directions(frame, tracked_labels)
-        layers = Layers.from_stack(tracked_labels, self._stack_classes(probabilities))
+        layers = ClassLayers.from_stack(tracked_labels, self._stack_classes(probabilities))
         uncertainties = [
             (combine_uncertainties(reasons), REASONS[max(reasons, key=reasons.__getitem__)])
             for reasons in track_uncertainties
         ]
         if proposed is not None:
             proposed_label_map, proposed_uncertainty = proposed
-            layers = Layers.from_stack(self.plan.proposed, [proposed_label_map]).replace_classes(layers)
+            layers = ClassLayers.from_stack(self.plan.proposed, [proposed_label_map]).replace_classes(layers)
             uncertainties.insert(0, (proposed_uncertainty, REASONS["proposed"]))
         uncertainty, reason = max(uncertainties, key=lambda pair: pair[0], default=(0.0, ""))
         return layers, uncertainty, reason

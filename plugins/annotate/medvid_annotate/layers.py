@@ -22,25 +22,26 @@ Size = tuple[int, int]
 
 
 @dataclass(frozen=True, eq=False)
-class Layers:
+class ClassLayers:
     """The full mask of each class, and the classes' order in each pixel. A class hides, but never erases, another.
 
     Attributes:
         labels: the annotated classes. One of them without any pixel is absent; any other class is unknown.
         stack: label maps, uint8 [H,W], from top to bottom: first the visible class of each pixel, then the hidden ones.
-            A class outside ``labels`` is a placeholder for the depth at which `Layers.merge_over` inserts that class.
+            A class outside ``labels`` is a placeholder for the depth at which `ClassLayers.merge_over` inserts that
+            class.
     """
 
     labels: frozenset[int]
     stack: tuple[Array, ...]
 
     @classmethod
-    def from_stack(cls, labels: Iterable[int], stack: Iterable[Array]) -> Layers:
+    def from_stack(cls, labels: Iterable[int], stack: Iterable[Array]) -> ClassLayers:
         """Build layers from at least one label map, the top one first."""
         return cls(frozenset(labels), tuple(pack_stack(stack)))
 
     @classmethod
-    def from_masks(cls, masks: Mapping[int, Array], size: Size) -> Layers:
+    def from_masks(cls, masks: Mapping[int, Array], size: Size) -> ClassLayers:
         """Build layers from a boolean mask for each label, the top one first."""
         return cls.from_stack(
             masks, [np.zeros(size, np.uint8), *(mask * np.uint8(label) for label, mask in masks.items())]
@@ -56,25 +57,25 @@ class Layers:
         full_mask: Array = np.any([layer == label for layer in self.stack], axis=0)
         return full_mask
 
-    def select(self, labels: Collection[int]) -> Layers:
+    def select(self, labels: Collection[int]) -> ClassLayers:
         """Return only these classes, and the pixels that are to stay unlabelled. There must be no placeholders."""
         if self.labels.issubset(labels):
             return self
         selected_labels = self.labels.intersection(labels)
-        return Layers.from_stack(
+        return ClassLayers.from_stack(
             selected_labels, (layer * _find_labels(layer, [*selected_labels, UNLABELLED]) for layer in self.stack)
         )
 
-    def select_in_order(self, labels: Collection[int]) -> Layers:
+    def select_in_order(self, labels: Collection[int]) -> ClassLayers:
         """Return only these classes. Where another class covers one of them, it stays as a placeholder."""
         covers_selected = np.zeros(self.label_map.shape, bool)
         stack: list[Array] = []
         for layer in reversed(self.stack):
             covers_selected |= _find_labels(layer, labels)
             stack.insert(0, np.where(covers_selected | (layer == UNLABELLED), layer, 0))
-        return Layers.from_stack(labels, stack)
+        return ClassLayers.from_stack(labels, stack)
 
-    def merge_over(self, lower: Layers) -> Layers:
+    def merge_over(self, lower: ClassLayers) -> ClassLayers:
         """Return these layers on top of ``lower``, whose classes also fill the placeholders."""
         stack = []
         # A placeholder is kept only in the pixels where `lower` really has that class.
@@ -83,28 +84,28 @@ class Layers:
             for lower_layer in lower.stack:
                 is_kept |= layer == lower_layer
             stack.append(layer * is_kept)
-        return Layers.from_stack(self.labels | lower.labels, [*stack, *lower.stack])
+        return ClassLayers.from_stack(self.labels | lower.labels, [*stack, *lower.stack])
 
-    def replace_classes(self, upper: Layers) -> Layers:
+    def replace_classes(self, upper: ClassLayers) -> ClassLayers:
         """Return layers in which the classes of ``upper`` are replaced or added, on top."""
         return upper.merge_over(self.select(self.labels - upper.labels))
 
-    def reshape_class(self, label: int, full_mask: Array) -> Layers:
+    def reshape_class(self, label: int, full_mask: Array) -> ClassLayers:
         """Return layers with a new mask for a class. Its old pixels keep their depth, and new ones are on top."""
         return self.erase(label, ~full_mask).paint(label, full_mask & ~self.find_full_mask(label))
 
-    def paint(self, label: int, pixels: Array) -> Layers:
+    def paint(self, label: int, pixels: Array) -> ClassLayers:
         """Return layers with a class on top in the given pixels."""
-        return Layers.from_stack(self.labels | {label}, [pixels * np.uint8(label), *self.stack])
+        return ClassLayers.from_stack(self.labels | {label}, [pixels * np.uint8(label), *self.stack])
 
-    def erase(self, label: int, pixels: Array | bool = True) -> Layers:
+    def erase(self, label: int, pixels: Array | bool = True) -> ClassLayers:
         """Return layers without a class in the given pixels, or in all. What it covered there is visible again."""
         stack = (np.where((layer == label) & pixels, 0, layer) for layer in self.stack)
-        return Layers.from_stack(self.labels | {label}, stack)
+        return ClassLayers.from_stack(self.labels | {label}, stack)
 
-    def renumber(self, label_mapping: Array) -> Layers:
+    def renumber(self, label_mapping: Array) -> ClassLayers:
         """Return layers with each label n mapped to ``label_mapping[n]``. Those mapped to 0 are dropped."""
-        return Layers.from_stack(
+        return ClassLayers.from_stack(
             {int(label_mapping[label]) for label in self.labels} - {0}, (label_mapping[layer] for layer in self.stack)
         )
 

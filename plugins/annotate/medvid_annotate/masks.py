@@ -14,7 +14,7 @@ from typing import Literal
 import numpy as np
 
 from medvid_annotate.drawings import Drawing
-from medvid_annotate.layers import Layers, list_labels
+from medvid_annotate.layers import ClassLayers, list_labels
 from medvid_annotate.plan import Keyframe
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED
@@ -34,10 +34,10 @@ class FrameMask:
         equals_prediction: whether the label map equals the prediction, which then need not be stored separately.
     """
 
-    layers: Layers
+    layers: ClassLayers
     label_map: Array
     origin: MaskOrigin
-    predicted: Layers
+    predicted: ClassLayers
     equals_prediction: bool
 
 
@@ -66,7 +66,7 @@ class ClassCoverage:
             return False
         return self.known <= keyframe.settled | self.absent
 
-    def derive_mask(self, keyframe: Keyframe | None, drawing: Drawing | None, predicted: Layers) -> FrameMask:
+    def derive_mask(self, keyframe: Keyframe | None, drawing: Drawing | None, predicted: ClassLayers) -> FrameMask:
         """Return the final mask of a frame, given its keyframe summary, its drawing and the predicted masks."""
         is_drawn = self.is_drawn(keyframe)
         settled = keyframe.settled if keyframe else frozenset()
@@ -84,7 +84,7 @@ class ClassCoverage:
         equals_prediction = drawing is None and predicted.labels == self.known and has_prediction_pixels
         return FrameMask(layers, label_map, origin, predicted, equals_prediction)
 
-    def _decide_origin(self, keyframe: Keyframe | None, predicted: Layers) -> MaskOrigin:
+    def _decide_origin(self, keyframe: Keyframe | None, predicted: ClassLayers) -> MaskOrigin:
         if self.is_drawn(keyframe):
             return "drawn"
         settled = keyframe.settled if keyframe else frozenset()
@@ -92,7 +92,7 @@ class ClassCoverage:
         covers_known_classes = self.known <= settled | predicted.labels
         return "model-labelled" if has_predicted_class and covers_known_classes else "unlabelled"
 
-    def convert_edited_mask(self, edited_map: Array, old_layers: Layers, old_drawing: Drawing | None) -> Drawing:
+    def convert_edited_mask(self, edited_map: Array, old_layers: ClassLayers, old_drawing: Drawing | None) -> Drawing:
         """Convert a mask that was edited in an image editor to a drawing. Hidden and unknown classes are preserved.
 
         Args:
@@ -103,7 +103,7 @@ class ClassCoverage:
         visible_labels = (self.known or self.labels).union(list_labels(edited_map)) - {UNLABELLED}
         # The hidden layers are kept in the pixels that the edit has not changed.
         old_map, *covered = old_layers.select(visible_labels).stack
-        layers = Layers.from_stack(
+        layers = ClassLayers.from_stack(
             visible_labels, [edited_map, *(np.where(edited_map == old_map, layer, 0) for layer in covered)]
         )
         if visible_labels == self.labels:
@@ -112,5 +112,5 @@ class ClassCoverage:
         old_drawing = (old_drawing or Drawing()).convert_to_marks(self.labels)
         hidden_labels = old_drawing.find_outlined_or_absent(len(self.labels)) - visible_labels
         hidden_masks = {label: old_layers.find_full_mask(label) for label in hidden_labels}
-        layers = Layers.from_masks(hidden_masks, edited_map.shape).merge_over(layers)
+        layers = ClassLayers.from_masks(hidden_masks, edited_map.shape).merge_over(layers)
         return old_drawing.with_layers(layers, layers.labels)

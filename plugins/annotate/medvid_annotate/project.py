@@ -36,7 +36,7 @@ from medvid.system.abandoned import remove_abandoned
 from medvid.system.hashes import hash_value
 from medvid_annotate.classes import mark_new_classes_unknown
 from medvid_annotate.drawings import Drawing
-from medvid_annotate.layers import Layers, Size
+from medvid_annotate.layers import ClassLayers, Size
 from medvid_annotate.masks import ClassCoverage, FrameMask, MaskOrigin
 from medvid_annotate.merging import merge_with_source
 from medvid_annotate.model import Sam2Loader
@@ -329,14 +329,21 @@ class Project:
         return origins
 
     def derive_mask(
-        self, video: str, frame: int, plan: PropagationPlan, coverage: ClassCoverage, predicted: Layers | None = None
+        self,
+        video: str,
+        frame: int,
+        plan: PropagationPlan,
+        coverage: ClassCoverage,
+        predicted: ClassLayers | None = None,
     ) -> FrameMask:
         """Return a frame's final mask from its drawing and the predicted masks, by default the stored ones."""
         keyframe = plan.keyframes.get(frame)
         drawing = self.drawing(video, frame) if keyframe else None
         return coverage.derive_mask(keyframe, drawing, predicted or self.read_predicted(video, frame, plan))
 
-    def read_predicted(self, video: str, frame: int, plan: PropagationPlan, record: MaskRecord | None = None) -> Layers:
+    def read_predicted(
+        self, video: str, frame: int, plan: PropagationPlan, record: MaskRecord | None = None
+    ) -> ClassLayers:
         """Return a frame's predicted masks from the last propagation, including their hidden pixels."""
         store = self.store(video, frame)
         settled = plan.keyframes[frame].settled if frame in plan.keyframes else ()

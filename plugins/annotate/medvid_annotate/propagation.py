@@ -19,7 +19,7 @@ from pathlib import Path
 
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.fusion import Fusion
-from medvid_annotate.layers import Layers
+from medvid_annotate.layers import ClassLayers
 from medvid_annotate.masks import FrameMask
 from medvid_annotate.plan import PropagationPlan, hash_drawing
 from medvid_annotate.project import Project
@@ -173,10 +173,10 @@ def _write_masks(project: Project, video: str, plan: PropagationPlan) -> None:
     coverage = project.find_planned_coverage(video, plan)
     proposed = proposal.read() if proposal else repeat(None)
     fusion = Fusion(plan, store.size, pass_reader.read)
-    empty_layers = Layers.from_masks({}, store.size)
+    empty_layers = ClassLayers.from_masks({}, store.size)
     uncertainties = {}
 
-    def predict(frame: int) -> Layers:
+    def predict(frame: int) -> ClassLayers:
         """Return a frame's predicted layers, and record its uncertainty. Call it for each frame in ascending order."""
         predicted, uncertainty, reason = fusion.predict(frame, coverage.known, next(proposed))
         uncertainties[frame] = f"{round(uncertainty, 4)} {reason}"

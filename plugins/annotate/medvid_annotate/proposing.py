@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 
-from medvid_annotate.layers import Layers
+from medvid_annotate.layers import ClassLayers
 from medvid_annotate.project import Project
 from medvid_annotate.proposals import Proposal, Proposer
 from medvid_core.errors import DataError
@@ -51,7 +51,7 @@ def _remove_model_labels(project: Project, video: str) -> None:
     store = project.store(video)
     plan = project.plan(video)
     coverage = project.find_planned_coverage(video, plan)
-    empty_layers = Layers.from_masks({}, store.size)
+    empty_layers = ClassLayers.from_masks({}, store.size)
     masks = (
         (frame, project.derive_mask(video, frame, plan, coverage, empty_layers)) for frame in store.list_masked_frames()
     )

@@ -28,7 +28,7 @@ from PIL import Image, PngImagePlugin
 
 from medvid.prediction.colours import palette
 from medvid_annotate.drawings import Drawing, Mark
-from medvid_annotate.layers import Layers, Size
+from medvid_annotate.layers import ClassLayers, Size
 from medvid_annotate.masks import FrameMask
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED
@@ -198,7 +198,7 @@ class VideoStore:
 
     def read_predicted(
         self, frame: int, record: MaskRecord, outlined: Collection[int] = (), num_classes: int = 0
-    ) -> Layers:
+    ) -> ClassLayers:
         """Return a frame's predicted layers. If there is no prediction, they have no labels.
 
         Args:
@@ -207,7 +207,7 @@ class VideoStore:
             outlined: the classes that are drawn on the frame.
             num_classes: as in `read_mask`, whose errors it raises.
         """
-        empty_layers = Layers.from_masks({}, self.size)
+        empty_layers = ClassLayers.from_masks({}, self.size)
         stored = None if record.has_old_labels else self.read_mask(frame, num_classes)
         if stored is None:
             return empty_layers
@@ -226,9 +226,9 @@ class VideoStore:
         is_edited_by_hand = compute_checksum(label_map) not in (stored_checksum, record.checksums.get(frame))
         if is_edited_by_hand:
             return empty_layers
-        return Layers.from_stack(labels, [label_map]).select(labels.difference(record.unknown, outlined))
+        return ClassLayers.from_stack(labels, [label_map]).select(labels.difference(record.unknown, outlined))
 
-    def _read_embedded_prediction(self, frame: int, labels: set[int]) -> Layers | None:
+    def _read_embedded_prediction(self, frame: int, labels: set[int]) -> ClassLayers | None:
         """Return these classes of the prediction in the text chunk of a frame's PNG file; None if it has none."""
         path = self.folder.mask_path(self.name, frame)
         try:
@@ -238,7 +238,7 @@ class VideoStore:
                 return None
             content = parse_json(text.encode())
             stack = [np.asarray(_decode_mask(layer), np.uint8).reshape(self.size) for layer in content["stack"]]
-            return Layers(frozenset(content["labels"]), (stack[0], *stack[1:])).select(labels)
+            return ClassLayers(frozenset(content["labels"]), (stack[0], *stack[1:])).select(labels)
         except FileNotFoundError:
             raise
         except _DAMAGED_FILE_ERRORS as error:

@@ -14,7 +14,16 @@ import torch.nn.functional as F
 from timm.models.vision_transformer_sam import get_rel_pos
 from torch import Tensor, nn
 
-from medvid.testing.parity import Fixtures, Row, compare, part, print_table, read_tensors, read_values, relative
+from medvid.testing.parity import (
+    Fixtures,
+    ParityResult,
+    compare,
+    part,
+    print_table,
+    read_tensors,
+    read_values,
+    relative,
+)
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import MediViSTAConfig, Variant
 from medvid_medivista_sam.importer import (
@@ -58,7 +67,7 @@ class Fixture:
     outputs: dict[str, Tensor]
     about: dict[str, Any]
 
-    def row(self, name: str, got: Tensor) -> Row:
+    def row(self, name: str, got: Tensor) -> ParityResult:
         return compare(name, got, self.outputs[name], **self.about["suggested_tolerance"])
 
 
@@ -104,7 +113,7 @@ def cross_entropy(logits: Tensor) -> Tensor:
     return F.cross_entropy(logits, label)
 
 
-def full_rows() -> Iterator[Row]:
+def full_rows() -> Iterator[ParityResult]:
     """The whole released network in evaluation mode, forward and gradients."""
     data = read("medivista_tiny_full")
     model = medivista(wiring="released")
@@ -132,7 +141,7 @@ def ours(name: str) -> str:
     return rename_key(name, FIRST_VERSION_RULES).replace("image_encoder.blocks.1.", "image_encoder.blocks.0.")
 
 
-def train_rows() -> Iterator[Row]:
+def train_rows() -> Iterator[ParityResult]:
     """Training mode: statistics of the batch, and what becomes of the stored ones.
 
     These statistics magnify the processor's rounding in float32. In float64, only the original's own is left.
@@ -152,7 +161,7 @@ def train_rows() -> Iterator[Row]:
             yield data.row(name, model.state_dict()[ours(name.removeprefix("train.bn_after."))])
 
 
-def intermediate_rows() -> Iterator[Row]:
+def intermediate_rows() -> Iterator[ParityResult]:
     """Every stage of the released network."""
     data = read("medivista_tiny_intermediates")
     model = medivista(wiring="released")
@@ -218,7 +227,7 @@ class ReleasedCrossFrame(nn.Module):
         return y.permute(0, 3, 2, 1, 4).reshape(x.shape)
 
 
-def block_rows() -> Iterator[Row]:
+def block_rows() -> Iterator[ParityResult]:
     """The block by itself, with layer norms that small inputs tell apart, and the intended cross-frame attention."""
     data = read("medivista_block_4x4")
     block = SpatioTemporalBlock(MediViSTAConfig(variant="tiny"), 0)
@@ -260,7 +269,7 @@ def block_rows() -> Iterator[Row]:
     yield data.row("cross_frame_attention_of_x", released(x.flatten(1, 2), around).view_as(x))
 
 
-def variant_rows() -> Iterator[Row]:
+def variant_rows() -> Iterator[ParityResult]:
     """Chained blocks, with and without a skip connection, and the published cross-frame class put in its place."""
     data = read("medivista_tiny_variants")
     video = frames_of_batch()
@@ -286,7 +295,7 @@ def variant_rows() -> Iterator[Row]:
             yield data.row(f"{name}.masks", model.decode(features))
 
 
-def up_rows() -> Iterator[Row]:
+def up_rows() -> Iterator[ParityResult]:
     """A level of the way up, on a grid that is not square."""
     data = read("medivista_transformer_up")
     level = UpLevel(16)
@@ -303,7 +312,7 @@ def up_rows() -> Iterator[Row]:
     yield data.row("y_train_mode", level.train()(y, s))
 
 
-def preprocess_rows() -> Iterator[Row]:
+def preprocess_rows() -> Iterator[ParityResult]:
     """The original's stretching, over the batch; clip by clip it is ours."""
     data = read("medivista_preprocess")
     video = data.inputs["image_bchwt"].permute(0, 4, 1, 2, 3)
@@ -346,7 +355,7 @@ def quality(weights: Mapping[str, Tensor], dim: int) -> MLP:
     return head
 
 
-def sam_rows() -> Iterator[Row]:
+def sam_rows() -> Iterator[ParityResult]:
     """Image encoder, prompt encoder and mask decoder, and SAM's whole forward pass."""
     data = read("meta_sam_tiny")
     model = sam()
@@ -405,7 +414,7 @@ def sam_rows() -> Iterator[Row]:
         yield compare(f"forward.{index}.masks", upscaled > 0, data.outputs[f"forward.{index}.masks"], 0.5)
 
 
-def interpolation_rows() -> Iterator[Row]:
+def interpolation_rows() -> Iterator[ParityResult]:
     """Positions for other grids."""
     data = read("sam_interpolation")
     yield data.row("get_rel_pos_q8_k8", get_rel_pos(8, 8, data.inputs["rel_pos_9x8"]))
@@ -420,7 +429,7 @@ def interpolation_rows() -> Iterator[Row]:
 # the second version ------------------------------------------------------------------------------------------------
 
 
-def temporal_fusion_rows() -> Iterator[Row]:
+def temporal_fusion_rows() -> Iterator[ParityResult]:
     """As in the published code: frames are summed, not averaged, and logits multiplied where they should be divided."""
     data = read("v2_temporal_fusion_attention")
     attention = TemporalFusionAttention(32)
@@ -430,7 +439,7 @@ def temporal_fusion_rows() -> Iterator[Row]:
     yield data.row("y", attention.fuse(x.flatten(1, 2), kernel, scale=8**0.5).view_as(x))
 
 
-def branch_block_rows() -> Iterator[Row]:
+def branch_block_rows() -> Iterator[ParityResult]:
     """The global block with the convolutional branch; its layer norms have PyTorch's eps here, not the encoder's."""
     data = read("v2_parablock_global")
     block = FusionBlock(32, 4, window=0, grid=6, temporal=True, cross=True)
@@ -444,7 +453,7 @@ def branch_block_rows() -> Iterator[Row]:
     yield data.row("cnnx_out", branch)
 
 
-def branch_rows() -> Iterator[Row]:
+def branch_rows() -> Iterator[ParityResult]:
     """The convolutional branch, from an image on."""
     data = read("v2_cnn_branch")
     branch = WaveletBranch(32)
@@ -459,7 +468,7 @@ def branch_rows() -> Iterator[Row]:
     yield data.row("embed_bhwc", branch.embed(x).permute(0, 2, 3, 1))
 
 
-def second_decoder_rows() -> Iterator[Row]:
+def second_decoder_rows() -> Iterator[ParityResult]:
     """The mask decoder with four transposed convolutions, and a token for every class."""
     data = read("v2_mask_decoder")
     weights = {key: x for key, x in data.weights.items() if not key.startswith("iou_prediction_head")}

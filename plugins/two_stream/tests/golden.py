@@ -15,7 +15,16 @@ import torch
 from scipy.ndimage import zoom
 from torch import Tensor, nn
 
-from medvid.testing.parity import Fixtures, Row, compare, load_module, part, print_table, read_tensors, read_values
+from medvid.testing.parity import (
+    Fixtures,
+    ParityResult,
+    compare,
+    load_module,
+    part,
+    print_table,
+    read_tensors,
+    read_values,
+)
 from medvid_core.specs import OutputSpec
 from medvid_two_stream.config import (
     AttentionBranchConfig,
@@ -44,7 +53,7 @@ read, read_json = partial(read_tensors, __file__, "two_stream"), partial(read_va
 hashed = load_module(Path(__file__).with_name("hashed.py"))
 
 
-def same(what: str, got: Any, wanted: Any) -> Row:
+def same(what: str, got: Any, wanted: Any) -> ParityResult:
     """Equal or not."""
     return compare(what, got == wanted, True, EXACT)
 
@@ -82,7 +91,7 @@ def narrow() -> tuple[SlowResNet, dict[str, Tensor]]:
 
 
 @torch.no_grad()
-def narrow_rows() -> Iterator[Row]:
+def narrow_rows() -> Iterator[ParityResult]:
     """Every block of the narrow network."""
     net, tensors = narrow()
     x = tensors["x"]
@@ -104,7 +113,7 @@ def wide(channels: int, scratch: bool) -> SlowResNet:
 
 
 @torch.no_grad()
-def wide_rows() -> Iterator[Row]:
+def wide_rows() -> Iterator[ParityResult]:
     """The streams at full width, 224 pixels."""
     for case in read_json("slow_r50_streams")["cases"]:
         scratch = case["pretrained_branch_arch"].startswith("scratch")
@@ -123,7 +132,7 @@ def wide_rows() -> Iterator[Row]:
         yield compare(f"{title}: logit", net.classifier(x)[0, 1:], case["logit"], LOGIT)
 
 
-def probe_row(what: str, got: Tensor, wanted: Mapping[str, Any]) -> Row:
+def probe_row(what: str, got: Tensor, wanted: Mapping[str, Any]) -> ParityResult:
     """Compare the values and the statistics that the fixture holds of a large tensor."""
     assert list(got.shape) == wanted["shape"], what
     flat = got.flatten().double()
@@ -144,7 +153,7 @@ def their_names(stream: Stream) -> dict[str, list[int]]:
     return {name(key): list(value.shape) for key, value in stream.state_dict().items()}
 
 
-def listing_rows() -> Iterator[Row]:
+def listing_rows() -> Iterator[ParityResult]:
     """Every key and shape of the original's checkpoints, RAFT's apart."""
     for model, entries in read_json("state_dict_listing").items():
         net = original(model.removesuffix("_scratch"), transfor_learning=not model.endswith("_scratch"))
@@ -159,7 +168,7 @@ def count(module: nn.Module) -> int:
     return sum(parameter.numel() for parameter in module.parameters())
 
 
-def count_rows() -> Iterator[Row]:
+def count_rows() -> Iterator[ParityResult]:
     """Numbers of parameters."""
     for model, wanted in read_json("param_counts").items():
         net = original(model.removesuffix("_scratch"), transfor_learning=not model.endswith("_scratch"))
@@ -208,7 +217,7 @@ def loss_of(net: TwoStream, outputs: Mapping[str, Tensor], batch: Mapping[str, A
     return loss(outputs, batch)["asd"] / loss.counts(batch)["asd"]
 
 
-def fusion_rows() -> Iterator[Row]:
+def fusion_rows() -> Iterator[ParityResult]:
     """All six combinations of networks and losses."""
     tensors = read("fusion_logic")
     for case in read_json("fusion_logic")["cases"]:
@@ -231,7 +240,7 @@ def fusion_rows() -> Iterator[Row]:
         yield from decision_rows(title, outputs["asd"], logits, case)
 
 
-def gradient_rows(title: str, net: TwoStream, wanted: Mapping[str, float]) -> Iterator[Row]:
+def gradient_rows(title: str, net: TwoStream, wanted: Mapping[str, float]) -> Iterator[ParityResult]:
     names = {"c.weight": "body.c.weight", "c.bias": "body.c.bias", "l.weight": "head.proj.weight"}
     for key, norm in wanted.items():
         stream, entry = key.removeprefix("model_").split(".", 1)
@@ -240,7 +249,9 @@ def gradient_rows(title: str, net: TwoStream, wanted: Mapping[str, float]) -> It
         yield compare(f"{title}: gradient of {key}", parameter.grad.norm(), norm, LOSS, GRADIENT)
 
 
-def decision_rows(title: str, decided: Tensor, logits: Mapping[str, Tensor], case: Mapping[str, Any]) -> Iterator[Row]:
+def decision_rows(
+    title: str, decided: Tensor, logits: Mapping[str, Tensor], case: Mapping[str, Any]
+) -> Iterator[ParityResult]:
     """Probabilities, of frames where the fixture holds those, and of the clip: their mean."""
     steps = [each if each.dim() == 3 else each[:, None] for each in logits.values()]
     every = torch.cat(torch.broadcast_tensors(*steps)).softmax(-1)[..., 1].unflatten(0, (2, -1)).mean(0)
@@ -252,7 +263,7 @@ def decision_rows(title: str, decided: Tensor, logits: Mapping[str, Tensor], cas
     yield compare(f"{title}: mean of logits", fused.flatten(), case["sigmoid_of_mean_logit"], LOSS)
 
 
-def fixed_rows() -> Iterator[Row]:
+def fixed_rows() -> Iterator[ParityResult]:
     """The 2D networks with channels and time in order, which is our default."""
     wanted, batch = read_json("fusion_logic")["single_fixed"], fusion_batch(31)
     for fusion, loss in (("separate", "loss_different"), ("sum", "loss_sum")):
@@ -270,7 +281,7 @@ def fixed_rows() -> Iterator[Row]:
             yield compare("the softmax of the output is the mean probability", outputs["asd"].softmax(1), mean, LOSS)
 
 
-def scramble_rows() -> Iterator[Row]:
+def scramble_rows() -> Iterator[ParityResult]:
     """Which planes the original's pictures are made of."""
     wanted = read_json("fusion_logic")["single_scramble_T31"]
     for channels, key in (
@@ -286,7 +297,7 @@ def scramble_rows() -> Iterator[Row]:
 
 
 @torch.no_grad()
-def lstm_rows() -> Iterator[Row]:
+def lstm_rows() -> Iterator[ParityResult]:
     """ResNet-50 and LSTM."""
     case = read_json("baselines")["cnn_lstm"]
     net = CNNLSTM(CNNLSTMConfig(), THREE).eval()
@@ -299,7 +310,7 @@ def lstm_rows() -> Iterator[Row]:
 
 
 @torch.no_grad()
-def image_rows() -> Iterator[Row]:
+def image_rows() -> Iterator[ParityResult]:
     """ResNet-50 on single frames."""
     clips = torch.cat([moving(4, 64, 8, seed=41 + number) for number in range(2)])
     config = from_upstream({"model": "single"})
@@ -312,7 +323,7 @@ def image_rows() -> Iterator[Row]:
         yield compare(f"resnet50_single_{name}: logit", logits, case["logit"], LOGIT)
 
 
-def attention_branch_rows() -> Iterator[Row]:
+def attention_branch_rows() -> Iterator[ParityResult]:
     """The attention branch; the fixture's values depend on names of parameters that are not known."""
     case = read_json("baselines")["atn3dcnn"]
     with torch.device("meta"):
@@ -324,7 +335,7 @@ def attention_branch_rows() -> Iterator[Row]:
 
 
 @torch.no_grad()
-def early_rows() -> Iterator[Row]:
+def early_rows() -> Iterator[ParityResult]:
     """Pictures, flow and mask joined channel by channel, at full width."""
     case = read_json("baselines")["multicue_concat"]
     config = TwoStreamConfig(inputs=("rgb+flow+mask",), compat=True)
@@ -338,7 +349,7 @@ def early_rows() -> Iterator[Row]:
 
 
 @torch.no_grad()
-def cross_attention_rows() -> Iterator[Row]:
+def cross_attention_rows() -> Iterator[ParityResult]:
     """Features that ask a map; the original's bias of the keys cancels in the softmax, and is not there."""
     tensors = read("cross_attention_fusion")
     fusion = CrossAttentionFusion(8, 1)
@@ -348,7 +359,7 @@ def cross_attention_rows() -> Iterator[Row]:
     yield compare("out", fusion(tensors["x"], tensors["context"]), tensors["out"], LOGIT)
 
 
-def sampling_rows() -> Iterator[Row]:
+def sampling_rows() -> Iterator[ParityResult]:
     """Which frames are chosen."""
     for key, wanted in read_json("temporal_sampling")["uniform_temporal_subsample"].items():
         frames, chosen = map(int, key.split("->"))
@@ -389,7 +400,7 @@ def stretched(cam: Tensor) -> np.ndarray[Any, Any]:
     return np.asarray(scaled(np.maximum(zoom(scaled(cam.double().numpy()), (1, 32, 32)), 0)))
 
 
-def attribution_rows() -> Iterator[Row]:
+def attribution_rows() -> Iterator[ParityResult]:
     """Grad-CAM, LayerCAM and Grad-CAM++ at ``out``, and integrated gradients."""
     tensors = read("attribution")
     maps, gradient = explained()

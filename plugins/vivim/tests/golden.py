@@ -16,7 +16,17 @@ from torch import Tensor, nn
 
 from medvid import create_loss, create_metric
 from medvid.settings.training import OptimizerConfig, ScheduleConfig
-from medvid.testing.parity import Fixtures, Row, compare, part, print_table, read_tensors, read_values, relative, stream
+from medvid.testing.parity import (
+    Fixtures,
+    ParityResult,
+    compare,
+    part,
+    print_table,
+    read_tensors,
+    read_values,
+    relative,
+    stream,
+)
 from medvid.training.epoch import list_training_items
 from medvid.training.optimizer import compute_learning_rate
 from medvid_core.config.settings import ClipConfig
@@ -46,7 +56,7 @@ GRADIENT = 1e-4
 read, read_json = partial(read_tensors, __file__, "vivim"), partial(read_values, __file__, "vivim")
 
 
-def gradient_rows(named: Mapping[str, Tensor], wanted: Mapping[str, Tensor]) -> Iterator[Row]:
+def gradient_rows(named: Mapping[str, Tensor], wanted: Mapping[str, Tensor]) -> Iterator[ParityResult]:
     for name, grad in wanted.items():
         # the key bias shifts all scores of a query alike: its gradient is rounding noise
         if not name.endswith("key.bias"):
@@ -74,7 +84,7 @@ def stream_weight(name: str, shape: tuple[int, ...]) -> Tensor:
     return stream(name, shape, float(np.sqrt(3 / np.prod(shape[1:]))))
 
 
-def scan_rows() -> Iterator[Row]:
+def scan_rows() -> Iterator[ParityResult]:
     data = read("selective_scan")
     names = ("u", "delta", "A", "B", "C", "D", "z", "delta_bias")
     for backend in ("reference", "torch", "cpu"):
@@ -87,7 +97,7 @@ def scan_rows() -> Iterator[Row]:
             yield dataclasses.replace(row, what=f"{row.what} ({backend})")
 
 
-def mixer_rows(name: str, d_model: int, frames: int, fixed: int) -> Iterator[Row]:
+def mixer_rows(name: str, d_model: int, frames: int, fixed: int) -> Iterator[ParityResult]:
     data = read(name)
     mixer = SpatioTemporalMixer(d_model, frames=fixed)
     mixer.load_state_dict(part(data, "weights."))
@@ -105,7 +115,7 @@ def mixer_rows(name: str, d_model: int, frames: int, fixed: int) -> Iterator[Row
     yield from gradient_rows(dict(mixer.named_parameters()), part(data, "grad."))
 
 
-def layer_rows(name: str, layer: nn.Module, run: Callable[[nn.Module, Tensor], Tensor]) -> Iterator[Row]:
+def layer_rows(name: str, layer: nn.Module, run: Callable[[nn.Module, Tensor], Tensor]) -> Iterator[ParityResult]:
     data = read(name)
     layer.load_state_dict(part(data, "weights."))
     x = data["input"].clone().requires_grad_()
@@ -140,7 +150,7 @@ def tiny_network(kind: str) -> Vivim:
     return model
 
 
-def forward_backward(model: Vivim, x: Tensor, data: Mapping[str, Tensor], atol: float) -> Iterator[Row]:
+def forward_backward(model: Vivim, x: Tensor, data: Mapping[str, Tensor], atol: float) -> Iterator[ParityResult]:
     """Logits and edges against `data`, then gradients from its cotangents, summed over both outputs."""
     outputs = model({"video": x})
     for ours, theirs in (("mask", "logits"), ("edge", "edge")):
@@ -159,7 +169,7 @@ def forward_backward(model: Vivim, x: Tensor, data: Mapping[str, Tensor], atol: 
     yield relative("grad input", x.grad, data["grad_input"], GRADIENT)
 
 
-def stage_rows(model: Vivim, x: Tensor, data: Mapping[str, Tensor], atol: float) -> Iterator[Row]:
+def stage_rows(model: Vivim, x: Tensor, data: Mapping[str, Tensor], atol: float) -> Iterator[ParityResult]:
     with torch.no_grad():
         for index, feature in enumerate(model.encoder(x)):
             if f"stage{index}" in data:
@@ -167,7 +177,7 @@ def stage_rows(model: Vivim, x: Tensor, data: Mapping[str, Tensor], atol: float)
                 yield compare(f"stage {index}", got, data[f"stage{index}"], atol)
 
 
-def norm_rows(model: nn.Module, norms: Mapping[str, float]) -> Iterator[Row]:
+def norm_rows(model: nn.Module, norms: Mapping[str, float]) -> Iterator[ParityResult]:
     """L2 norms of parameter gradients, for those the fixture does not hold in full."""
     for name, wanted in norms.items():
         if not name.endswith("key.bias"):
@@ -176,7 +186,7 @@ def norm_rows(model: nn.Module, norms: Mapping[str, float]) -> Iterator[Row]:
             yield relative(f"norm of grad {name}", gradient.double().norm(), wanted, GRADIENT)
 
 
-def tiny_rows(kind: str) -> Iterator[Row]:
+def tiny_rows(kind: str) -> Iterator[ParityResult]:
     data = read(f"tiny_{kind}_io")
     model = tiny_network(kind).eval()
     x = data["input"].clone().requires_grad_()
@@ -186,7 +196,7 @@ def tiny_rows(kind: str) -> Iterator[Row]:
     yield from stage_rows(model, x, data, 5e-5)
 
 
-def tiny_train_rows(kind: str) -> Iterator[Row]:
+def tiny_train_rows(kind: str) -> Iterator[ParityResult]:
     """Training mode (batch statistics), with dropout and drop-path off."""
     data = read(f"tiny_{kind}_io") | {f"train {k}": v for k, v in read(f"tiny_{kind}_train_nodrop").items()}
     wanted = part(data, "train ") | {k: data[k] for k in ("grad_logits", "grad_edge") if k in data}
@@ -215,7 +225,7 @@ class FullNetwork:
             self.total = self.total + (self.outputs[ours] * cotangent).sum()
 
 
-def full_rows() -> Iterator[Row]:
+def full_rows() -> Iterator[ParityResult]:
     """Outputs and gradients as they are, in float32; `NOTES` says why some gradients miss their tolerance."""
     full = FullNetwork()
     yield from stage_rows(full.model, full.x, full.data, 1e-4)
@@ -227,7 +237,7 @@ def full_rows() -> Iterator[Row]:
     yield from norm_rows(full.model, full.norms)
 
 
-def full_resolved_rows() -> Iterator[Row]:
+def full_resolved_rows() -> Iterator[ParityResult]:
     """Gradients after the original's ReLU decisions have been inferred from the fixture's own input gradient."""
     full = FullNetwork()
     parameters = dict(full.model.named_parameters())
@@ -279,7 +289,7 @@ def value(loss: Loss, outputs: Mapping[str, Tensor], batch: Mapping[str, Any]) -
     return torch.stack([sums[key] / counts[key] for key in sums]).sum()
 
 
-def loss_rows() -> Iterator[Row]:
+def loss_rows() -> Iterator[ParityResult]:
     data, values = read("losses"), read_json("losses")
     for name in (
         "structure_loss",
@@ -324,7 +334,7 @@ OVARIAN_LOSSES: Mapping[str, tuple[str, dict[str, Any]]] = {
 """The losses of the ovarian extension: ours, and its settings."""
 
 
-def ovarian_loss_rows() -> Iterator[Row]:
+def ovarian_loss_rows() -> Iterator[ParityResult]:
     data, values = read("losses"), read_json("losses")
     output = OutputSpec(name="mask", task="segmentation", classes=("background", "solid", "non-solid"))
     for name, (ours, settings) in OVARIAN_LOSSES.items():
@@ -340,7 +350,7 @@ def stream_regressor_weight(name: str, shape: tuple[int, ...]) -> Tensor:
     return stream(f"inversenet.{name}", shape, float(np.sqrt(3 / shape[1])) if len(shape) == 2 else 0.1)
 
 
-def edge_rows() -> Iterator[Row]:
+def edge_rows() -> Iterator[ParityResult]:
     """Edge maps, exactly. The ovarian extension's count how many classes say so, 0 to 3; ours whether any does."""
     data = read("data")
     for name in ("disk", "touch_border", "empty", "full", "soft"):
@@ -352,7 +362,7 @@ def edge_rows() -> Iterator[Row]:
     yield compare("ovarian", find_edges_by_distance(labels, 3)[0].float(), (data["fork_edge.map"] > 0).float(), 0)
 
 
-def joint_loss_rows() -> Iterator[Row]:
+def joint_loss_rows() -> Iterator[ParityResult]:
     """The edge terms as released, and the regressor on maps of one channel and of two."""
     data, values = read("losses"), read_json("losses")
     net = Regressor({name: stream_regressor_weight(name, shape) for name, shape in WEIGHT_SHAPES.items()})
@@ -405,7 +415,7 @@ METRIC_CASES = (
 )
 
 
-def metric_rows() -> Iterator[Row]:
+def metric_rows() -> Iterator[ParityResult]:
     """Overlap metrics and pixel counts of one frame, predicted where p > 0.5 and annotated where gt > 0.5.
 
     Left out is what the original defines otherwise than medvid: specificity where no pixel is negative (``full_gt``;
@@ -454,7 +464,7 @@ CURVES = {
 }
 
 
-def soft_metric_rows() -> Iterator[Row]:
+def soft_metric_rows() -> Iterator[ParityResult]:
     """Means over 256 thresholds, S- and E-measure, weighted F, error of the stretched map, and curves over thresholds.
 
     Left out is what is not defined alike where nothing, or everything, is annotated: means over thresholds where
@@ -487,7 +497,7 @@ def dense_windows(video: int, length: int) -> Tensor:
     )
 
 
-def window_rows() -> Iterator[Row]:
+def window_rows() -> Iterator[ParityResult]:
     """The frames of each window, and in a long video their offsets from the frame the window is about."""
     data = read_json("data")
     yield compare("4 frames, windows of 5", dense_windows(4, 5), data["clip_windows_N4_L5"], 0)
@@ -496,7 +506,7 @@ def window_rows() -> Iterator[Row]:
         yield compare(f"offsets of {length} frames", got, offsets, 0)
 
 
-def schedule_rows() -> Iterator[Row]:
+def schedule_rows() -> Iterator[ParityResult]:
     """The learning rate of epochs of a 200-epoch run, at their first and last of seven steps."""
     optimizer, schedule = OptimizerConfig(lr=1e-4), ScheduleConfig(name="cosine", final_lr=1e-6, unit="epoch")
     for epoch, rate in read_json("data")["cosine_lr_epoch"].items():

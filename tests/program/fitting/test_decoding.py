@@ -5,7 +5,7 @@ import itertools
 import pytest
 import torch
 
-from medvid.fitting.decoder import DecoderInputs, _compute_patient_jaccard, _HeldOutRecording, fit_decoder
+from medvid.fitting.decoder import AnalysedRecording, _compute_patient_jaccard, _HeldOutRecording, fit_decoder
 from medvid.fitting.layers.decoding.chain import MarkovChain, list_segments
 from medvid.fitting.layers.decoding.decoder import Blend
 from medvid.prediction.capabilities import LIVE_SUFFIX, SINGLE_FRAMES_SUFFIX
@@ -24,7 +24,7 @@ def record(order, seed, looks=USUAL, length=30, **more):
     labels = torch.tensor(order).repeat_interleave(lengths)
     features = 2 * torch.eye(WIDTH)[torch.tensor(looks)[labels]] + torch.randn(len(labels), WIDTH, generator=generator)
     features += 0.2 * torch.randn(WIDTH, generator=generator)
-    return DecoderInputs(f"patient{seed}", labels, torch.zeros(len(labels), CLASSES), features, **more)
+    return AnalysedRecording(f"patient{seed}", labels, torch.zeros(len(labels), CLASSES), features, **more)
 
 
 def fit(recordings, **how):

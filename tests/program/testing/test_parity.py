@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import save
 
 from medvid.testing import parity
-from medvid.testing.parity import Row, compare, relative
+from medvid.testing.parity import ParityResult, compare, relative
 from medvid_core.errors import DataError
 
 NAN, INF = math.nan, math.inf
@@ -35,12 +35,12 @@ def test_the_tolerance_is_the_last_that_holds(tolerance, holds):
 
 
 def test_numbers_are_compared_in_double_precision():
-    assert compare("y", 0.1 + 1e-12, 0.1, 0.0) == Row("y", pytest.approx(1e-12, rel=1e-3), INF)
+    assert compare("y", 0.1 + 1e-12, 0.1, 0.0) == ParityResult("y", pytest.approx(1e-12, rel=1e-3), INF)
 
 
 @pytest.mark.parametrize("how", [compare, relative])
 def test_a_tolerance_of_0_means_exactly_equal(how):
-    assert how("y", [0.0, 2.0], [0.0, 2.0], 0.0) == Row("y", 0.0, 0.0)
+    assert how("y", [0.0, 2.0], [0.0, 2.0], 0.0) == ParityResult("y", 0.0, 0.0)
     row = how("y", [0.0, 2.0], [0.0, 2.0 + 1e-15], 0.0)
     assert row.share == INF
     assert not row.holds
@@ -63,13 +63,13 @@ def test_a_gradient_is_compared_with_its_norm():
 
 
 def test_a_gradient_of_zero_has_to_be_zero():
-    assert relative("grad", [0.0, 0.0], [0.0, 0.0], 0.1) == Row("grad", 0.0, 0.0)
-    assert relative("grad", [0.0, 1e-30], [0.0, 0.0], 0.1) == Row("grad", INF, INF)
+    assert relative("grad", [0.0, 0.0], [0.0, 0.0], 0.1) == ParityResult("grad", 0.0, 0.0)
+    assert relative("grad", [0.0, 1e-30], [0.0, 0.0], 0.1) == ParityResult("grad", INF, INF)
 
 
 @pytest.mark.parametrize("how", [compare, relative])
 def test_nothing_but_a_shape(how):
-    assert how("y", torch.zeros(2, 0), torch.zeros(2, 0), 0.0) == Row("y", 0.0, 0.0)
+    assert how("y", torch.zeros(2, 0), torch.zeros(2, 0), 0.0) == ParityResult("y", 0.0, 0.0)
 
 
 @pytest.mark.parametrize("how", [compare, relative])
@@ -93,8 +93,10 @@ def test_a_fixture_without_rows_is_an_error():
 
 def test_the_table_shows_the_worst_of_each_fixture(capsys):
     fixtures = {
-        "encoder": lambda: [Row("wide", 0.5, 0.1), Row("close", 0.002, 0.95)],
-        "decoder": lambda: iter([Row("off", 0.1, 1.5), Row("far off", 0.2, INF), Row("good", 0.0, 0.0)]),
+        "encoder": lambda: [ParityResult("wide", 0.5, 0.1), ParityResult("close", 0.002, 0.95)],
+        "decoder": lambda: iter(
+            [ParityResult("off", 0.1, 1.5), ParityResult("far off", 0.2, INF), ParityResult("good", 0.0, 0.0)]
+        ),
     }
     parity.print_table("Mine against theirs", "Fixtures were computed.", fixtures, "First note.", "Second note.")
     head, *table, first, second = capsys.readouterr().out.strip().split("\n\n")
@@ -139,7 +141,7 @@ def test_absent_fixtures_skip_the_test_and_are_named_in_the_table(places, capsys
     absent = "the fixture net/large.safetensors is neither in tests/golden nor in ../shared/golden"
     with pytest.raises(SkipTest, match=absent):
         rows()
-    parity.print_table("A", "b", {"encoder": rows, "decoder": lambda: [Row("y", 0.0, 0.0)]})
+    parity.print_table("A", "b", {"encoder": rows, "decoder": lambda: [ParityResult("y", 0.0, 0.0)]})
     assert capsys.readouterr().out.splitlines()[-2:] == [
         f"| encoder | | | | {absent} | not compared |",
         "| decoder | 1 | 0.0e+00 | 0.000 | y | yes |",

@@ -30,7 +30,7 @@ from medvid_annotate.page.frame_cache import PageFrameCache
 from medvid_annotate.page.history import FrameLocation, History, UndoStep
 from medvid_annotate.page.pixels import from_runs, to_runs
 from medvid_annotate.page.saving import save_data_set
-from medvid_annotate.page.timeline import Timeline, compute_timeline, describe_status
+from medvid_annotate.page.timeline import VideoStatus, compute_status, describe_status
 from medvid_annotate.page.video_list import VideoList
 from medvid_annotate.page.worker import PropagationWorker, describe_error
 from medvid_annotate.plan import hash_drawing, hash_prompt
@@ -66,7 +66,7 @@ class Editor:
         # By frame, and then by `hash_prompt`: the run lengths of SAM 2's preview mask for a box or clicks.
         self._previews: dict[FrameLocation, dict[str, list[int]]] = {}
         self._video_list = VideoList(project, self._videos)
-        self._timelines: dict[int, Timeline] = {}  # a cache, by video index
+        self._statuses: dict[int, VideoStatus] = {}  # a cache, by video index
 
     # -- What the page reads -------------------------------------------------------------------------------------------
 
@@ -91,10 +91,10 @@ class Editor:
         """Return the entries of `state` for the open video: a letter for each frame, and a line of advice."""
         open_video = self._get_video(video)
         try:
-            timeline = self._load_timeline(video)
-            letters = timeline.frame_letters
-            advice = describe_status(timeline)
-            is_proposed = bool(timeline.plan.proposed)
+            status = self._load_status(video)
+            letters = status.frame_letters
+            advice = describe_status(status)
+            is_proposed = bool(status.plan.proposed)
         except DataError as error:  # the other videos can still be worked on
             letters = "u" * open_video.frames
             advice = describe_error(error)
@@ -127,14 +127,14 @@ class Editor:
         """
         with self._lock:
             canvas = self._load_canvas(video, frame)
-            timeline = self._load_timeline(video)
+            status = self._load_status(video)
             revision = self._revision
-        is_drawn = timeline.frame_letters[frame] == "d"
-        absent_labels = timeline.coverage.absent if is_drawn else frozenset()
+        is_drawn = status.frame_letters[frame] == "d"
+        absent_labels = status.coverage.absent if is_drawn else frozenset()
         location = FrameLocation(video, frame)
-        pending_prompts = [] if timeline.is_current else self._list_pending_prompts(location, canvas.merged_drawing)
+        pending_prompts = [] if status.is_current else self._list_pending_prompts(location, canvas.merged_drawing)
         pending_labels = {mark.label for mark in pending_prompts}
-        labels_in_video = timeline.coverage.known - timeline.coverage.absent
+        labels_in_video = status.coverage.known - status.coverage.absent
         layers = [
             _describe_class(canvas, label, is_absent=label in absent_labels, is_pending=label in pending_labels)
             for label in range(1, canvas.num_classes + 1)
@@ -143,7 +143,7 @@ class Editor:
             "layers": layers,
             "drawn": is_drawn,
             "open": sorted(labels_in_video - canvas.settled),
-            "doubt": timeline.uncertainties[frame][1] if timeline.frame_letters[frame] == "?" else "",
+            "doubt": status.uncertainties[frame][1] if status.frame_letters[frame] == "?" else "",
             "revision": revision,
         }
 
@@ -290,7 +290,7 @@ class Editor:
         """Apply a change of the classes to the undo and redo stacks, as it was applied to the stored drawings."""
         self._revision += 1
         self._video_list.invalidate_all()
-        self._timelines.clear()
+        self._statuses.clear()
 
         def convert_step(step: UndoStep) -> UndoStep:
             size = self._videos[step.location.video].size
@@ -305,7 +305,7 @@ class Editor:
     def follow(self, video: int) -> None:
         """Start propagating a video in the background."""
         name = self._get_video(video).name
-        if not self.project.keyframes(name) and self._load_timeline(video).is_current:
+        if not self.project.keyframes(name) and self._load_status(video).is_current:
             raise DataError("Nothing is drawn yet. Click or box the object on one frame of this video first.")
         self.propagation_worker.start(
             self.project,
@@ -325,12 +325,12 @@ class Editor:
         """Update the data set as far as possible without running SAM 2, and return a summary of it."""
         with self._lock:
             for index, video in enumerate(self._videos):
-                if not self._load_timeline(index).is_current and not self.propagation_worker.is_propagating(video.name):
+                if not self._load_status(index).is_current and not self.propagation_worker.is_propagating(video.name):
                     propagation.update_masks(self.project, video.name)
                     self._invalidate(index)
-            plans = {video.name: self._load_timeline(number).plan for number, video in enumerate(self._videos)}
+            plans = {video.name: self._load_status(number).plan for number, video in enumerate(self._videos)}
             stale = [
-                video.name for number, video in enumerate(self._videos) if not self._load_timeline(number).is_current
+                video.name for number, video in enumerate(self._videos) if not self._load_status(number).is_current
             ]
         return save_data_set(self.project, plans, stale)
 
@@ -347,23 +347,23 @@ class Editor:
         name = self._get_video(video, frame).name
         location = FrameLocation(video, frame)
         self._adopt_edited_mask(location)
-        timeline = self._load_timeline(video)
+        status = self._load_status(video)
         merged_drawing = project.drawing(name, frame)
-        keyframe = timeline.plan.keyframes.get(frame)
+        keyframe = status.plan.keyframes.get(frame)
         cached_digest = keyframe.digest if keyframe else ""
         if hash_drawing(merged_drawing) != cached_digest:  # another program has changed the drawing
             self._invalidate(video)
-            timeline = self._load_timeline(video)
-            keyframe = timeline.plan.keyframes.get(frame)
-        predicted = project.read_predicted(name, frame, timeline.plan)
-        if not timeline.is_current:
+            status = self._load_status(video)
+            keyframe = status.plan.keyframes.get(frame)
+        predicted = project.read_predicted(name, frame, status.plan)
+        if not status.is_current:
             for label, mask in sorted(self._collect_unsaved_masks(location, merged_drawing).items()):
                 predicted = predicted.reshape_class(label, mask)
         return Canvas(
             project_drawing=self._read_project_drawing(location),
             merged_drawing=merged_drawing,
             settled=keyframe.settled if keyframe else frozenset(),
-            layers=timeline.coverage.derive_mask(keyframe, merged_drawing, predicted).layers,
+            layers=status.coverage.derive_mask(keyframe, merged_drawing, predicted).layers,
             aspect=self._videos[video].case.shown_aspect,
             num_classes=len(project.classes),
         )
@@ -394,19 +394,19 @@ class Editor:
         stored = self.project.store(self._videos[location.video].name).read_drawing(location.frame)
         return stored.drawing if stored else None
 
-    def _load_timeline(self, video: int) -> Timeline:
+    def _load_status(self, video: int) -> VideoStatus:
         """Return the state of a video, which is computed on first use and cached until the video changes."""
         with self._lock:
-            if video not in self._timelines:
-                self._timelines[video] = compute_timeline(self.project, self._get_video(video).name)
-            return self._timelines[video]
+            if video not in self._statuses:
+                self._statuses[video] = compute_status(self.project, self._get_video(video).name)
+            return self._statuses[video]
 
     def _invalidate(self, video: int) -> None:
         """Register a change of a video: increase the revision, and drop what is cached about the video."""
         with self._lock:
             self._revision += 1
             self._video_list.invalidate(video)
-            self._timelines.pop(video, None)
+            self._statuses.pop(video, None)
 
 
 def _list_prompts(drawing: Drawing | None) -> list[Mark]:

@@ -23,7 +23,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from medvid_annotate.drawings import Drawing, Mark
-from medvid_annotate.layers import Layers, Size
+from medvid_annotate.layers import ClassLayers, Size
 from medvid_annotate.page.pixels import from_runs, rasterise_stroke
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError
@@ -70,7 +70,7 @@ class Canvas:
     project_drawing: Drawing | None
     merged_drawing: Drawing | None
     settled: frozenset[int]
-    layers: Layers
+    layers: ClassLayers
     aspect: float
     num_classes: int
 
@@ -113,7 +113,7 @@ class Canvas:
             return edit.label in self.outlined
         return edit.tool in ("inside", "outside")
 
-    def _restore_displayed_masks(self, edit: Edit) -> Layers:
+    def _restore_displayed_masks(self, edit: Edit) -> ClassLayers:
         """Return the layers with the predicted masks as the page displayed them; propagation may have changed them."""
         layers = self.layers
         for label, runs in edit.seen.items():
@@ -122,7 +122,7 @@ class Canvas:
                 continue
             seen = from_runs(runs, self.size)
             layers = layers.erase(label, ~seen & (self.layers.label_map == label))
-            layers = layers.merge_over(Layers.from_masks({label: seen}, self.size))
+            layers = layers.merge_over(ClassLayers.from_masks({label: seen}, self.size))
         return layers
 
     def _accept(self, edit: Edit) -> Drawing | None:
@@ -145,7 +145,7 @@ class Canvas:
         apply = layers.erase if edit.tool == "eraser" else layers.paint
         return self._outline_classes(apply(edit.label, stroke_mask), {edit.label})
 
-    def _outline_classes(self, layers: Layers, labels: set[int]) -> Drawing:
+    def _outline_classes(self, layers: ClassLayers, labels: set[int]) -> Drawing:
         """Return a drawing with these layers' outlines of ``labels``. It is complete once every class is settled."""
         if len(labels | self.settled) == self.num_classes:
             objects = (self.merged_drawing or Drawing()).list_instance_marks()

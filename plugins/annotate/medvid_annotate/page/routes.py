@@ -25,7 +25,7 @@ MAX_REQUEST_BYTES = 2**25
 _MEDIA_TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
 
 
-class _View(msgspec.Struct):
+class _BrowserTab(msgspec.Struct):
     """Which browser tab sends a request, and the index of the video that it shows."""
 
     tab: str = ""
@@ -55,7 +55,7 @@ def create_app(editor: Editor, token: str) -> ASGIApp:
             for file in (files(__package__) / "static").iterdir()
             if file.is_file()
         ),
-        _make_route("GET", "/api/state", lambda view: editor.state(view.tab, view.video), _View),
+        _make_route("GET", "/api/state", lambda view: editor.state(view.tab, view.video), _BrowserTab),
         _make_route("GET", "/api/videos/{video:int}", editor.video),
         _make_route("GET", frame, editor.frame),
         _make_route("GET", f"{frame}/image", editor.image),
@@ -64,8 +64,8 @@ def create_app(editor: Editor, token: str) -> ASGIApp:
         _make_route("POST", "/api/classes", lambda change: editor.add_class(change.name), _ClassChange),
         _make_route("POST", "/api/classes/{label:int}", rename_class, _ClassChange),
         _make_route("POST", "/api/classes/{label:int}/delete", delete_class, _ClassChange),
-        _make_route("POST", "/api/undo", lambda view: editor.undo_or_redo(view.tab, is_undo=True), _View),
-        _make_route("POST", "/api/redo", lambda view: editor.undo_or_redo(view.tab, is_undo=False), _View),
+        _make_route("POST", "/api/undo", lambda view: editor.undo_or_redo(view.tab, is_undo=True), _BrowserTab),
+        _make_route("POST", "/api/redo", lambda view: editor.undo_or_redo(view.tab, is_undo=False), _BrowserTab),
         _make_route("POST", "/api/videos/{video:int}/follow", editor.follow),
         _make_route("POST", "/api/videos/{video:int}/discard", editor.discard_proposal),
         _make_route("POST", "/api/stop", editor.propagation_worker.stop),

@@ -18,7 +18,7 @@ from medvid_annotate.review import MIN_UNCERTAINTY
 
 
 @dataclass(frozen=True)
-class Timeline:
+class VideoStatus:
     """The state of one video.
 
     Attributes:
@@ -36,11 +36,11 @@ class Timeline:
     coverage: ClassCoverage
 
 
-def compute_timeline(project: Project, name: str) -> Timeline:
+def compute_status(project: Project, name: str) -> VideoStatus:
     """Read the present state of a video from the project's files."""
     plan = project.plan(name)
     uncertainties = project.read_uncertainties(name)
-    return Timeline(
+    return VideoStatus(
         _compute_frame_letters(project, name, plan, uncertainties),
         uncertainties,
         is_current=project.is_current(name, plan),
@@ -68,13 +68,13 @@ def _compute_frame_letters(
     return "".join(letters)
 
 
-def describe_status(timeline: Timeline) -> str:
+def describe_status(status: VideoStatus) -> str:
     """Return the line that tells the user the state of the masks, or what to do next."""
-    if timeline.plan.proposed:
+    if status.plan.proposed:
         advice = "A trained model proposed these masks. A correction changes only its own frame."
-        if timeline.plan.proposed != timeline.coverage.labels:
+        if status.plan.proposed != status.coverage.labels:
             advice += " A class that the model lacks is followed from your marks."
-        return advice if timeline.is_current else f"{advice} Your latest marks have not been applied yet."
-    if not timeline.is_current:
+        return advice if status.is_current else f"{advice} Your latest marks have not been applied yet."
+    if not status.is_current:
         return "Your latest marks have not been followed yet."
-    return "The masks are up to date." if timeline.frame_letters.strip("u") else "Mark the object on one frame first."
+    return "The masks are up to date." if status.frame_letters.strip("u") else "Mark the object on one frame first."

@@ -12,7 +12,7 @@ MAX_REVIEW_FRAMES = 200
 """The length limit of the review list."""
 
 
-class _Entry(NamedTuple):
+class _VideoSummary(NamedTuple):
     """The line under a video's name, such as "120 frames · 2 marked · followed", and its frames to review."""
 
     note: str
@@ -25,7 +25,7 @@ class VideoList:
     def __init__(self, project: Project, videos: Sequence[ProjectVideo]) -> None:
         self._project = project
         self._videos = videos
-        self._entries: dict[int, _Entry] = {}  # by video index
+        self._entries: dict[int, _VideoSummary] = {}  # by video index
 
     def invalidate(self, video: int) -> None:
         """Drop the cached entry of a video that has changed."""
@@ -56,16 +56,16 @@ class VideoList:
             "ranked": [{"video": index_by_name[rank.video], "frame": rank.frame} for rank in ranked],
         }
 
-    def _load_entry(self, video: int) -> _Entry:
+    def _load_entry(self, video: int) -> _VideoSummary:
         """Return the entry of a video. If its files are damaged, the note is the error, and is not cached."""
         if video not in self._entries:
             try:
                 self._entries[video] = self._read_entry(self._videos[video])
             except DataError as error:
-                return _Entry(str(error), [])
+                return _VideoSummary(str(error), [])
         return self._entries[video]
 
-    def _read_entry(self, video: ProjectVideo) -> _Entry:
+    def _read_entry(self, video: ProjectVideo) -> _VideoSummary:
         project = self._project
         num_keyframes = len(project.keyframes(video.name))
         phrases = [counted(video.frames, "frame")]
@@ -73,4 +73,4 @@ class VideoList:
             phrases.append(f"{num_keyframes} marked")
         if project.read_uncertainties(video.name):
             phrases.append("proposed" if project.proposal(video.name) else "followed")
-        return _Entry(" · ".join(phrases), project.review(video.name))
+        return _VideoSummary(" · ".join(phrases), project.review(video.name))

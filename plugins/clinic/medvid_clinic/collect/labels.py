@@ -37,7 +37,7 @@ from medvid_clinic.collect.studies import ExportFile
 from medvid_core.errors import DataError, join_truncated, shell_quote
 from medvid_core.remarks import Note
 from medvid_standard.tables import (
-    Table,
+    ParsedTable,
     column_key,
     format_rows,
     id_key,
@@ -152,7 +152,7 @@ def _hash_if_identifying(kind: str, text: str) -> str:
     return hash_join_key(text) if text and kind not in ("file", "study") else text
 
 
-def _warn_of_ignored_dates(table: Table, unused_columns: Sequence[str]) -> list[str]:
+def _warn_of_ignored_dates(table: ParsedTable, unused_columns: Sequence[str]) -> list[str]:
     """Return a note if rows are joined on the patient alone although a column may hold the day of the study."""
     for name in unused_columns:
         cells = [row[name] for _, row in table.rows[:_NUM_ROWS_PROBED_FOR_DATES] if row.get(name)]

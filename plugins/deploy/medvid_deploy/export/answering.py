@@ -40,11 +40,11 @@ from medvid_core.models.training_videos import (
     TrainingStatistics,
     ValueRange,
 )
-from medvid_deploy.export.predict import ASPECT, FRAME_POSITIONS, Answers, classes, sample_frames
+from medvid_deploy.export.predict import ASPECT, FRAME_POSITIONS, VideoPredictions, classes, sample_frames
 from medvid_deploy.export.stand_ins import Case, Source, find_crop, find_mask_output, list_non_mask_outputs, read_images
 
 
-def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Array], overlap: int) -> Answers:
+def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Array], overlap: int) -> VideoPredictions:
     """Return the same predictions as ``medvid-run predict``.
 
     Args:
@@ -76,7 +76,7 @@ def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Ar
             maps, mask_warning = _check_mask_quality(info, video, maps, blocks[0])
         predictions[mask_output.name] = np.concatenate([_restore_masks(maps[block.frames], block) for block in blocks])
     predictions |= _predict_non_mask_outputs(info, windows, adaptation)
-    return Answers(predictions, seen=sampled_frames, adaptation=adaptation.summary, doubt=mask_warning)
+    return VideoPredictions(predictions, seen=sampled_frames, adaptation=adaptation.summary, doubt=mask_warning)
 
 
 def _segment_video(windows: Any, preview: Preview, adaptation: Adaptation) -> list[FrameBlock]:

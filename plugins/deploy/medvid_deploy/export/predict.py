@@ -100,7 +100,7 @@ _BT2020 = 9
 _BT2020_CONSTANT_LUMINANCE = 10
 
 
-class Answers(NamedTuple):
+class VideoPredictions(NamedTuple):
     """A model's predictions for one video.
 
     Attributes:
@@ -180,7 +180,9 @@ class Model:
 
     # From a video to its predictions
 
-    def answer(self, data: Mapping[str, Array], overlap: int | None = None, file: Path | None = None) -> Answers:
+    def answer(
+        self, data: Mapping[str, Array], overlap: int | None = None, file: Path | None = None
+    ) -> VideoPredictions:
         """Return the predictions of medvid-run predict. If the data are from `read_subsampled`, give their ``file``.
 
         Raises:
@@ -219,7 +221,7 @@ class Model:
         if not 0 <= overlap <= max_overlap:
             raise ValueError(f"--overlap must be from 0 to {max_overlap} for this model.")
 
-    def compute(self, data: Mapping[str, Array], overlap: int, file: Path | None = None) -> Answers:
+    def compute(self, data: Mapping[str, Array], overlap: int, file: Path | None = None) -> VideoPredictions:
         """Like `answer`, but without validating the data."""
         subsampled = self.subsample(data)
         read = functools.partial(_read_original_frames, data, file)
@@ -230,7 +232,7 @@ class Model:
             arrays[name] = classes(arrays[name], data["video"].shape[1:3])
         num_original_frames = len(subsampled.get(FRAME_POSITIONS, subsampled["video"]))
         sampled_indices = sample_frames(np.arange(num_original_frames))
-        return self.withhold(Answers(arrays, seen=read(sampled_indices.tolist())))
+        return self.withhold(VideoPredictions(arrays, seen=read(sampled_indices.tolist())))
 
     def predict(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
         """Return every output without test-time normalisation; masks as probabilities [N,K,h,w] at the model's size.
@@ -523,12 +525,12 @@ class Model:
                     entries[f"threshold/{output['name']}/{label}/{rule}"] = np.array(threshold)
         return entries
 
-    def withhold(self, answers: Answers) -> Answers:
+    def withhold(self, predictions: VideoPredictions) -> VideoPredictions:
         """Replace unreliable predictions by NaN: constant outputs, impossible values, and numbers of an unfit video."""
         video_problem = ""
-        if self.list_differences(answers.seen):
+        if self.list_differences(predictions.seen):
             video_problem = "the video is unlike the model's training images"
-        if answers.doubt:
+        if predictions.doubt:
             video_problem = "the masks cannot be trusted"
         withheld = []
         for output in self.about["outputs"]:
@@ -537,15 +539,15 @@ class Model:
                 reason = rule["constant"]  # set if the model predicts the same value for every video
                 is_video_level_number = output["numeric"] and output["of"] == "clip"
                 if not reason and is_video_level_number:
-                    value = answers.arrays[output["name"]][column]
+                    value = predictions.arrays[output["name"]][column]
                     reason = video_problem or _check_range(value, rule["possible"])
                 if not reason:
                     continue
                 withheld.append(f"{rule['name']} is withheld, because {reason}.")
                 columns = column if len(rules) > 1 else slice(None)  # a single rule covers all classes
-                for name in answers.arrays.keys() & {output["name"], output["name"] + WEIGHTED}:
-                    answers.arrays[name][..., columns] = np.nan
-        return answers._replace(withheld=tuple(withheld))
+                for name in predictions.arrays.keys() & {output["name"], output["name"] + WEIGHTED}:
+                    predictions.arrays[name][..., columns] = np.nan
+        return predictions._replace(withheld=tuple(withheld))
 
     def list_differences(self, video: Array) -> list[str]:
         """Return the aspects, such as colour, in which a video is out of the training distribution."""
@@ -557,13 +559,13 @@ class Model:
                 aspects.append(aspect)
         return aspects
 
-    def cautions(self, data: Mapping[str, Array], answers: Answers | None = None) -> list[str]:
+    def cautions(self, data: Mapping[str, Array], predictions: VideoPredictions | None = None) -> list[str]:
         """Return warnings about why the predictions for a video may be wrong, as sentences."""
         data = self.subsample(data)
         messages = list(self.about.get("cautions", ()))
-        if answers:
-            messages += [text for text in (answers.doubt, *answers.withheld) if text and text not in messages]
-        if ood_aspects := self.list_differences(answers.seen if answers else data["video"]):
+        if predictions:
+            messages += [text for text in (predictions.doubt, *predictions.withheld) if text and text not in messages]
+        if ood_aspects := self.list_differences(predictions.seen if predictions else data["video"]):
             listed = " and ".join(filter(None, (", ".join(ood_aspects[:-1]), ood_aspects[-1])))
             messages.append(
                 f"The video is unlike the model's training images in {listed}: the prediction may be wrong."
@@ -1040,11 +1042,11 @@ def main() -> None:
         print(f"note: {note}", file=sys.stderr)
     try:
         data = _load_input(model, arguments.frames, arguments.fps)
-        answers = model.answer(data, arguments.overlap, arguments.frames)
+        predictions = model.answer(data, arguments.overlap, arguments.frames)
     except (OSError, ValueError, zipfile.BadZipFile) as error:
         parser.exit(2, f"error: {arguments.frames}: {error}\n")
 
-    _report_and_save(model, data, answers, out, keeps_earlier_file=not arguments.out)
+    _report_and_save(model, data, predictions, out, keeps_earlier_file=not arguments.out)
 
 
 def _build_parser() -> argparse.ArgumentParser:
@@ -1096,15 +1098,15 @@ def _load_input(model: Model, file: Path, fps: float | None) -> dict[str, Array]
 
 
 def _report_and_save(
-    model: Model, data: Mapping[str, Array], answers: Answers, out: Path, keeps_earlier_file: bool
+    model: Model, data: Mapping[str, Array], predictions: VideoPredictions, out: Path, keeps_earlier_file: bool
 ) -> None:
     """Print the predictions, decisions and warnings, and write them to ``out``."""
-    if answers.adaptation:
-        print(f"note: The video was {answers.adaptation} for the model.", file=sys.stderr)
-    decisions = model.decisions(answers.arrays)
-    _print_predictions(model, answers.arrays, decisions)
-    results = answers.arrays | decisions
-    if cautions := model.cautions(data, answers):
+    if predictions.adaptation:
+        print(f"note: The video was {predictions.adaptation} for the model.", file=sys.stderr)
+    decisions = model.decisions(predictions.arrays)
+    _print_predictions(model, predictions.arrays, decisions)
+    results = predictions.arrays | decisions
+    if cautions := model.cautions(data, predictions):
         print(*(f"caution: {text}" for text in cautions), sep="\n", file=sys.stderr)
         results["cautions"] = np.array(cautions)
     if keeps_earlier_file and out.exists():  # it may be another video's

@@ -2,7 +2,7 @@
 
 from .drawings import Drawing as Drawing
 from .shapes import Clicks as Clicks
-from .shapes import Mask as Mask
 from .shapes import RotatedBox as RotatedBox
+from .shapes import RunLengthMask as RunLengthMask
 from .shapes import Shape as Shape
 from .videos import AnnotatedVideo as AnnotatedVideo

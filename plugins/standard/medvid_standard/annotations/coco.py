@@ -35,7 +35,7 @@ from medvid_standard.annotations.json_files import (
     parse_number,
     read_size,
 )
-from medvid_standard.annotations.shapes import Clicks, Geometry, Mask, Origin, RotatedBox, Shape, Size
+from medvid_standard.annotations.shapes import Clicks, Geometry, Origin, RotatedBox, RunLengthMask, Shape, Size
 from medvid_standard.annotations.skeletons import split_coco_skeletons
 
 JsonObject = Mapping[str, Any]
@@ -319,7 +319,7 @@ def _read_geometries(entry: JsonObject, size: Size | None) -> Iterator[Geometry]
         yield RotatedBox(left, top, left + width, top + height, parse_number(rotation or 0))
 
 
-def _decode_rle(rle: JsonObject, size: Size | None) -> Mask:
+def _decode_rle(rle: JsonObject, size: Size | None) -> RunLengthMask:
     """Decode a mask in COCO's run-length encoding (RLE), which is in column-major order."""
     height, width = rle["size"]
     if size is None:
@@ -330,7 +330,7 @@ def _decode_rle(rle: JsonObject, size: Size | None) -> Mask:
     if sum(counts) != size[0] * size[1] or min(counts) < 0:
         raise ValueError(f"the runs of a mask do not add up to its {width} x {height} pixels")
     is_foreground_run = np.arange(len(counts)) % 2 == 1
-    return Mask.from_pixels(np.repeat(is_foreground_run, counts).reshape(size[::-1]).T)
+    return RunLengthMask.from_pixels(np.repeat(is_foreground_run, counts).reshape(size[::-1]).T)
 
 
 def unpack_runs(text: str) -> list[int]:

@@ -27,7 +27,7 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
 from medvid_standard.annotations.drawings import Drawing, Tag
-from medvid_standard.annotations.shapes import Mask, Origin, Shape, Size, interpolate_geometry
+from medvid_standard.annotations.shapes import Origin, RunLengthMask, Shape, Size, interpolate_geometry
 
 FRAME_IMAGE_NAME = re.compile(r"frame_([0-9]{6,9})(\.png)?", re.IGNORECASE)
 """The name of a frame that CVAT has exported as an image: ``frame_000012.png``."""
@@ -190,7 +190,7 @@ def _find_exits(keyframes: Sequence[FrameShape], task: CvatTask, shown: range) -
 
 def _repeat_last_keyframe(keyframe: FrameShape, shown: range) -> list[FrameShape]:
     """Return copies of a track's last keyframe on all later frames; none if it ends the track, or is a mask."""
-    if keyframe.outside or isinstance(keyframe.shape.geometry, Mask):
+    if keyframe.outside or isinstance(keyframe.shape.geometry, RunLengthMask):
         return []
     later_frames = range(keyframe.frame + shown.step, shown.stop, shown.step)
     return [_copy_to_frame(keyframe, frame) for frame in later_frames]

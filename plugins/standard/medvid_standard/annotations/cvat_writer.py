@@ -18,7 +18,7 @@ from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.io.files import write_text
 from medvid_standard.annotations.cvat_xml import MODEL_GROUP, NO_OBJECT, mask_attributes
-from medvid_standard.annotations.shapes import Mask
+from medvid_standard.annotations.shapes import RunLengthMask
 from medvid_standard.annotations.writing import image_name, mask_classes, write_frames
 
 FILE = "cvat.xml"
@@ -88,7 +88,7 @@ def write_masks(path: Path, case: Case, masks: Iterable[Array], classes: Sequenc
 def _add_masks(image: Element, mask: Array, classes: Sequence[str]) -> None:
     """Add a ``<mask>`` to an ``<image>`` for each class that is present, or the tag "no-object" if none is."""
     for class_index, label in name_foreground_classes(classes).items():
-        class_mask = Mask.from_pixels(mask == class_index)
+        class_mask = RunLengthMask.from_pixels(mask == class_index)
         if class_mask.runs:
             attributes = {"label": label, **_BY_MODEL, "occluded": "0", **mask_attributes(class_mask), "z_order": "0"}
             SubElement(image, "mask", attributes)

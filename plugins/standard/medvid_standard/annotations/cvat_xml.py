@@ -11,7 +11,16 @@ import numpy as np
 from medvid_core import limits
 from medvid_core.errors import DataError
 from medvid_standard.annotations.files import AnnotationFile
-from medvid_standard.annotations.shapes import Clicks, Ellipse, Geometry, Mask, Origin, Point, Polygon, RotatedBox
+from medvid_standard.annotations.shapes import (
+    Clicks,
+    Ellipse,
+    Geometry,
+    Origin,
+    Point,
+    Polygon,
+    RotatedBox,
+    RunLengthMask,
+)
 
 MODEL_GROUP = "1000001"
 """The ``group_id`` of what medvid predicts. On import CVAT sets every ``source`` to ``file``, but keeps the group."""
@@ -116,7 +125,7 @@ def _parse_points(element: Element) -> tuple[Point, ...]:
     return tuple((_parse_coordinate(x), _parse_coordinate(y)) for x, _, y in pairs)
 
 
-def _parse_mask(element: Element) -> Mask:
+def _parse_mask(element: Element) -> RunLengthMask:
     top, left, height, width = (
         int(_parse_coordinate(element.attrib[name])) for name in ("top", "left", "height", "width")
     )
@@ -126,10 +135,10 @@ def _parse_mask(element: Element) -> Mask:
         width += 1
     if min(height, width, *runs) < 0 or sum(runs) != height * width or height * width > limits.FRAME_PIXELS:
         raise ValueError(f"its runs cover {sum(runs)} pixels, and its rectangle has {width} x {height}")
-    return Mask(top, left, height, width, np.array(runs, "<u4").tobytes())
+    return RunLengthMask(top, left, height, width, np.array(runs, "<u4").tobytes())
 
 
-def mask_attributes(mask: Mask) -> dict[str, str]:
+def mask_attributes(mask: RunLengthMask) -> dict[str, str]:
     """Return the attributes that describe a mask."""
     runs = ", ".join(map(str, np.frombuffer(mask.runs, "<u4").tolist()))
     return {"rle": runs, **{name: str(getattr(mask, name)) for name in ("left", "top", "width", "height")}}

@@ -16,7 +16,7 @@ from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError, UnavailableError
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
-from medvid_standard.annotations.shapes import Mask, Shape
+from medvid_standard.annotations.shapes import RunLengthMask, Shape
 from medvid_standard.datasets.masks.mask_alignment import OtherSliceError, read_frame_geometry
 from medvid_standard.datasets.masks.mask_segments import make_segments_source
 from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
@@ -77,7 +77,7 @@ def _fit_to_video(file: AnnotationFile, base: Drawing, case: Case) -> Drawing:
             shapes = tuple(
                 Shape(
                     segmentation.labels[number],
-                    Mask.from_pixels(mask),
+                    RunLengthMask.from_pixels(mask),
                     track=str(number),
                     origin="model" if number in segmentation.automatic_segments else "drawn",
                 )

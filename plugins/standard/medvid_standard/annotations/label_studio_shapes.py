@@ -4,7 +4,7 @@ Coordinates are in per cent of the image. The keys of a region's ``value`` show 
 
 | key | region | becomes |
 | --- | --- | --- |
-| ``rle``, ``imageDataURL`` | painted with the brush | `Mask` |
+| ``rle``, ``imageDataURL`` | painted with the brush | `RunLengthMask` |
 | ``points`` | a polygon | `Polygon` |
 | ``radiusX`` | an ellipse | `Ellipse` |
 | ``x`` with ``height`` | a box | `RotatedBox` |
@@ -37,9 +37,9 @@ from medvid_standard.annotations.shapes import (
     Clicks,
     Ellipse,
     Geometry,
-    Mask,
     Origin,
     RotatedBox,
+    RunLengthMask,
     Shape,
     Size,
 )
@@ -110,13 +110,13 @@ def _read_geometry(file: AnnotationFile, value: JsonObject, size: Size) -> Geome
     y_scale = height / 100
     x_scale = width / 100
     if "rle" in value:  # painted with the brush
-        return Mask.from_pixels(_decode_brush(value["rle"], size))
+        return RunLengthMask.from_pixels(_decode_brush(value["rle"], size))
     if "imageDataURL" in value:  # a PNG image, which is opaque inside the mask
         image = decode_png(file, value["imageDataURL"].partition(",")[2])
         if image.size != (width, height):
             raise ValueError(f"a mask has {image.width} x {image.height} pixels, its image {width} x {height}")
         alpha = np.asarray(image.convert("RGBA").getchannel("A"))
-        return Mask.from_pixels(alpha > 127)
+        return RunLengthMask.from_pixels(alpha > 127)
     if "points" in value:
         return make_polygon([(parse_number(x) * x_scale, parse_number(y) * y_scale) for x, y in value["points"]])
     x = parse_number(value["x"]) * x_scale

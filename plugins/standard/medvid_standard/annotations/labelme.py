@@ -26,7 +26,7 @@ from medvid_standard.annotations.json_files import (
     parse_number,
     read_size,
 )
-from medvid_standard.annotations.shapes import Clicks, Ellipse, Geometry, Mask, Point, RotatedBox, Shape
+from medvid_standard.annotations.shapes import Clicks, Ellipse, Geometry, Point, RotatedBox, RunLengthMask, Shape
 
 _LINE_TYPES = ("line", "linestrip")
 _EMPTY_FILE_NOTE = (
@@ -89,7 +89,7 @@ def _read_geometry(file: AnnotationFile, entry: Mapping[str, Any]) -> Geometry:
         case "point" | "points", [_, *_]:
             return Clicks(tuple(points))
         case "mask", [(left, top), _]:
-            mask = Mask.from_pixels(np.asarray(decode_png(file, entry["mask"]).convert("L")) > 0)
+            mask = RunLengthMask.from_pixels(np.asarray(decode_png(file, entry["mask"]).convert("L")) > 0)
             return replace(mask, top=mask.top + int(top), left=mask.left + int(left))
     raise ValueError(f"labelme has no shape {kind!r} of {len(points)} point(s)")
 

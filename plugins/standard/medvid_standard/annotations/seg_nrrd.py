@@ -17,7 +17,7 @@ from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
-from medvid_standard.annotations.shapes import Mask, Origin, Shape, Size
+from medvid_standard.annotations.shapes import Origin, RunLengthMask, Shape, Size
 from medvid_standard.datasets.masks.mask_nrrd import find_reference_grid, place_nrrd
 from medvid_standard.formats import nrrd
 from medvid_standard.formats.nrrd_segments import iter_labelled_frames, read_segment_list, time_axis
@@ -76,7 +76,9 @@ def _read_masks(base: Drawing, file_header: NrrdHeader, video: Source, num_frame
     for frame, masks, is_predicted in iter_labelled_frames(file_header, placement, num_frames):
         origin: Origin = "model" if is_predicted else "drawn"
         frames[frame] = tuple(
-            Shape(segment.name, Mask.from_pixels(mask), track=f"{segment.layer}-{segment.value}", origin=origin)
+            Shape(
+                segment.name, RunLengthMask.from_pixels(mask), track=f"{segment.layer}-{segment.value}", origin=origin
+            )
             for segment, mask in masks
         )
         if is_predicted and not masks:

@@ -132,7 +132,7 @@ class Ellipse:
 
 
 @dataclass(frozen=True)
-class Mask:
+class RunLengthMask:
     """A binary mask, run-length encoded within its bounding box.
 
     Attributes:
@@ -150,7 +150,7 @@ class Mask:
     runs: bytes
 
     @classmethod
-    def from_pixels(cls, pixels: BinaryMask) -> Mask:
+    def from_pixels(cls, pixels: BinaryMask) -> RunLengthMask:
         """Encode a boolean array [H,W]."""
         rows = np.flatnonzero(pixels.any(1))
         columns = np.flatnonzero(pixels.any(0))
@@ -193,7 +193,7 @@ class Clicks:
         return np.zeros(size, bool)
 
 
-Geometry = Polygon | RotatedBox | Ellipse | Mask | Clicks
+Geometry = Polygon | RotatedBox | Ellipse | RunLengthMask | Clicks
 
 
 @dataclass(frozen=True)
@@ -224,7 +224,7 @@ class Shape:
                 return abs(float(x @ np.roll(y, 1) - y @ np.roll(x, 1))) / 2  # the shoelace formula
             case Ellipse(radius_x=radius_x, radius_y=radius_y):
                 return math.pi * abs(radius_x * radius_y)
-            case Mask(runs=runs):
+            case RunLengthMask(runs=runs):
                 return float(np.frombuffer(runs, "<u4")[1::2].sum())
         return 0.0
 

@@ -83,7 +83,7 @@ class _ParsedName(NamedTuple):
         return [(isinstance(token, str), token) for token in tokens if token != ""]
 
 
-class _Slot(NamedTuple):
+class _NumberPosition(NamedTuple):
     """Where a number stands in a name: how many numbers precede it, and the text directly before it."""
 
     position: int
@@ -197,7 +197,7 @@ def _split_numbers(stems: Sequence[str], number: re.Pattern[str]) -> _Interpreta
     wrong. The result is ambiguous if all names have a hyphen that could also be a minus sign, as in ``t=-3``.
     """
     split_stems = [number.split(stem) for stem in stems]  # "t-3s" → ["t", "-", "3", "s"]
-    hyphens_by_slot: dict[_Slot, set[str]] = {}  # which of "-" and "" precede the number in each slot
+    hyphens_by_slot: dict[_NumberPosition, set[str]] = {}  # which of "-" and "" precede the number in each slot
     for tokens in split_stems:
         for slot, hyphen, _ in _iter_numbers(tokens):
             hyphens_by_slot.setdefault(slot, set()).add(hyphen)
@@ -209,13 +209,13 @@ def _split_numbers(stems: Sequence[str], number: re.Pattern[str]) -> _Interpreta
     return _Interpretation(names, is_ambiguous, is_natural_order=not signed_slots)
 
 
-def _iter_numbers(tokens: Sequence[str]) -> Iterator[tuple[_Slot, str, str]]:
+def _iter_numbers(tokens: Sequence[str]) -> Iterator[tuple[_NumberPosition, str, str]]:
     """Yield the slot, the hyphen (or "") and the digits of each number in a split name."""
     for position, (text, hyphen, digits) in enumerate(itertools.batched(tokens[:-1], 3, strict=True)):
-        yield _Slot(position, text), hyphen, digits
+        yield _NumberPosition(position, text), hyphen, digits
 
 
-def _parse_tokens(tokens: Sequence[str], signed_slots: set[_Slot]) -> _ParsedName:
+def _parse_tokens(tokens: Sequence[str], signed_slots: set[_NumberPosition]) -> _ParsedName:
     """Parse a split name. A hyphen is a minus sign in the ``signed_slots``, and part of the text elsewhere."""
     texts = []
     numbers = []

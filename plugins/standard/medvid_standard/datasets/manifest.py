@@ -60,7 +60,7 @@ from medvid_standard.datasets.masks.mask_names import describe_foreign_masks
 from medvid_standard.datasets.masks.masks import make_mask_plan
 from medvid_standard.datasets.masks.matching import resolve_masks
 from medvid_standard.datasets.unused_settings import describe_unused
-from medvid_standard.tables import Table, is_table, open_table
+from medvid_standard.tables import ParsedTable, is_table, open_table
 
 __all__ = ["can_read", "index", "unlabelled"]
 
@@ -147,7 +147,7 @@ def _list_referenced_files(rows: Sequence[ManifestRow]) -> dict[str, str]:
     return {cell: "" for cell in cells if cell and "*" not in cell}
 
 
-def _is_converted(table: Table) -> bool:
+def _is_converted(table: ParsedTable) -> bool:
     """Return whether the rows were made from an nnU-Net folder or lists of classes, which have no header."""
     return not table.header
 
@@ -163,7 +163,7 @@ def _clear_split_if_all_train(rows: list[ManifestRow]) -> list[ManifestRow]:
     return [replace(row, cells=row.cells | {"split": ""}) for row in rows]
 
 
-def _check_settings(table: Table, rows: Sequence[ManifestRow], config: ManifestConfig) -> None:
+def _check_settings(table: ParsedTable, rows: Sequence[ManifestRow], config: ManifestConfig) -> None:
     """Reject row filters that cannot be applied, and add a note for each setting whose column is not read."""
     has_event_tables = any(is_table_path(row.cells.get("frame_labels", "")) for row in rows)
     if (config.observers or config.subjects) and not has_event_tables:
@@ -182,7 +182,7 @@ def _check_settings(table: Table, rows: Sequence[ManifestRow], config: ManifestC
 
 
 def _list_annotated(
-    table: Table, rows: Sequence[ManifestRow], config: ManifestConfig, listing: Listing
+    table: ParsedTable, rows: Sequence[ManifestRow], config: ManifestConfig, listing: Listing
 ) -> tuple[list[Case], list[OutputSpec]]:
     """Return the annotated cases, and the outputs that a model can learn from them."""
     has_masks = any(row.cells.get("mask") for row in rows)
@@ -263,7 +263,7 @@ def _index_videos(root: Path | None, config: ManifestConfig) -> Index:
 
 def _read_manifest(
     root: Path | None, config: ManifestConfig, annotated: bool = True
-) -> tuple[list[ManifestRow], Table, ManifestConfig]:
+) -> tuple[list[ManifestRow], ParsedTable, ManifestConfig]:
     """Read the table, which is the root itself or the manifest in it; also return the settings that apply to it."""
     if root is None:
         raise DataError(f"No table was given. Name one with {spell_option('data', 'PATH')}: {LAYOUT}.")
@@ -289,7 +289,7 @@ def _read_manifest(
 
 
 @contextmanager
-def _append_notes_to_errors(table: Table) -> Iterator[None]:
+def _append_notes_to_errors(table: ParsedTable) -> Iterator[None]:
     """Append the table reader's notes to a `DataError`, since what it skipped or guessed may be the cause."""
     try:
         yield

@@ -12,7 +12,7 @@ from medvid.measuring.names import normalise_characters
 from medvid.measuring.quantities import find_quantity
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
-from medvid_standard.tables import UNKNOWN, Table, open_table
+from medvid_standard.tables import UNKNOWN, ParsedTable, open_table
 from medvid_standard.tables.columns import MAX_QUOTED_CHARACTERS
 from medvid_standard.tables.numbers import advise_on_non_number, parse_number_cell
 from medvid_standard.tables.ranges import drop_impossible_values
@@ -55,13 +55,13 @@ def read_table(
     return [(number, {name.lower(): cell for name, cell in row.items()}) for number, row in table.rows]
 
 
-def _read_quantity(table: Table, name: str) -> dict[int, float]:
+def _read_quantity(table: ParsedTable, name: str) -> dict[int, float]:
     """Return the values of a well-known quantity by row number, without the impossible ones."""
     column = table.column(name)
     return drop_impossible_values(column, column.numbers(), find_quantity(name))
 
 
-def _read_if_numeric(table: Table, name: str) -> dict[int, float]:
+def _read_if_numeric(table: ParsedTable, name: str) -> dict[int, float]:
     """Return the numbers of a column by row; empty if it holds anything else, which `read_number` reports."""
     column = replace(table.column(name), notes=[])  # the column may be unused, so its notes are discarded
     try:

@@ -56,7 +56,7 @@ _READER_VERSIONS = {"frames": 2, "dicom": 3}
 _DISPLAY_FILE = "display.json"
 
 
-class Display(TypedDict):
+class PageContent(TypedDict):
     """What a page shows of some frames of a recording, as plain data."""
 
     frames: list[int]
@@ -82,7 +82,7 @@ class Made:
         findings: whole sentences for that row and for the page, such as the reason why a value is withheld.
         cautions: warnings, as whole sentences on why a prediction for this video may be wrong.
         refusal: why the video is rejected: no model predicts it, later stages are skipped, and training excludes it.
-        display: what the page shows of the recording; `Display` in this module lists the keys.
+        display: what the page shows of the recording; `PageContent` in this module lists the keys.
         measured: values with their units, events and findings. They reach the tables, the page and ``serve``.
     """
 
@@ -93,7 +93,7 @@ class Made:
     findings: Sequence[str] = ()
     cautions: Sequence[str] = ()
     refusal: str = ""
-    display: Display | None = None
+    display: PageContent | None = None
     measured: Measurements = field(default_factory=Measurements)
 
 

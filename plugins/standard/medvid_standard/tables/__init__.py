@@ -19,14 +19,14 @@ from medvid_standard.tables.dates import parse_date_candidates
 from medvid_standard.tables.lines import read_lines
 from medvid_standard.tables.numbers import strip_decimal_zeros
 from medvid_standard.tables.ranges import read_measurements
-from medvid_standard.tables.table import SUFFIXES, UNKNOWN, Table, is_table, open_table
+from medvid_standard.tables.table import SUFFIXES, UNKNOWN, ParsedTable, is_table, open_table
 from medvid_standard.tables.text import read_label_file
 
 __all__ = [
     "SUFFIXES",
     "UNKNOWN",
     "HeaderIndex",
-    "Table",
+    "ParsedTable",
     "TableColumn",
     "column_key",
     "format_rows",

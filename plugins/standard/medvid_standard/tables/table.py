@@ -14,7 +14,7 @@ Hand-made tables have titles, totals and headers in any spelling. Given this fil
 
 Cells stay text until a `TableColumn` parses them. A *line* is a list of cells as the file has it, and a *row* is a line
 of data with its cells by column name. A *requested name*, such as ``video``, is what the caller calls a column. Helpers
-append what they skip or guess to `Table.notes`.
+append what they skip or guess to `ParsedTable.notes`.
 """
 
 import functools
@@ -58,7 +58,7 @@ _FORMULA = re.compile(r"=(\(formula\)|[A-Z.]+\(|\$?[A-Z]+\$?\d)")  # `workbooks.
 
 
 @dataclass(frozen=True)
-class Table:
+class ParsedTable:
     """The content of a table.
 
     Attributes:
@@ -110,7 +110,7 @@ def open_table(
     keep: Mapping[str, Collection[str]] | None = None,
     literal: bool = False,
     decimals: Collection[str] = (),
-) -> Table:
+) -> ParsedTable:
     """Read a table. Its header is the line near the top that has most of the given columns, in any case or spacing.
 
     Titles above the header, repeated headers, totals, footnotes and unnamed columns are skipped.
@@ -118,7 +118,7 @@ def open_table(
     Args:
         path: a CSV, TSV or text file, or an Excel workbook.
         columns: the required columns.
-        optional: columns that are used if present; see `Table.found`.
+        optional: columns that are used if present; see `ParsedTable.found`.
         keep: column → texts that are values there although they are among `UNKNOWN`.
         literal: match only a column's synonyms, and not its own name unless that is among them.
         decimals: columns of measurements, in which a number that was split at its decimal comma gets a note.
@@ -136,7 +136,7 @@ def open_table(
     header_index = find_header(lines, expected_columns).line_index
     header, body = _split_off_header(lines[header_index:])
     found = _find_columns(path, header, expected_columns)
-    table = Table(path, header=[name for name in header if name], found=found, rows=[], notes=notes)
+    table = ParsedTable(path, header=[name for name in header if name], found=found, rows=[], notes=notes)
     _require_columns(table, required_columns)
     _note_rows_above_header(table, lines[:header_index])
 
@@ -149,7 +149,7 @@ def open_table(
     return table
 
 
-def _require_columns(table: Table, names: Collection[str]) -> None:
+def _require_columns(table: ParsedTable, names: Collection[str]) -> None:
     for name in names:
         if name not in table.found:
             raise DataError(
@@ -158,7 +158,7 @@ def _require_columns(table: Table, names: Collection[str]) -> None:
             )
 
 
-def _note_rows_above_header(table: Table, lines: Sequence[Line]) -> None:
+def _note_rows_above_header(table: ParsedTable, lines: Sequence[Line]) -> None:
     """Note the skipped lines above the header that have as many cells as data, unlike a title."""
     min_cells = max(3, len(table.header))
     if row_numbers := [number for number, cells in lines if sum(map(bool, cells)) >= min_cells]:
@@ -203,7 +203,7 @@ def _find_columns(path: Path, header: Sequence[str], expected_columns: Synonyms)
     return column_by_name
 
 
-def _drop_non_data_rows(table: Table, body: Sequence[Line]) -> list[Line]:
+def _drop_non_data_rows(table: ParsedTable, body: Sequence[Line]) -> list[Line]:
     """Drop totals and comments, and the summaries and footnotes at the end."""
     dropped_indices = find_non_data_lines(body, len(table.header), table.path.parent)
     if dropped_indices:
@@ -212,8 +212,8 @@ def _drop_non_data_rows(table: Table, body: Sequence[Line]) -> list[Line]:
     return [line for index, line in enumerate(body) if index not in dropped_indices]
 
 
-def _name_columns(table: Table, header: Sequence[str]) -> list[str]:
-    """Return the name of each column in `Table.rows`. They all differ, unless they are empty."""
+def _name_columns(table: ParsedTable, header: Sequence[str]) -> list[str]:
+    """Return the name of each column in `ParsedTable.rows`. They all differ, unless they are empty."""
     requested_name_by_column = {column: name for name, column in table.found.items()}
     names = []
     counts = Counter[str]()
@@ -230,7 +230,11 @@ def _name_columns(table: Table, header: Sequence[str]) -> list[str]:
 
 
 def _iter_rows(
-    table: Table, header: Sequence[str], body: Sequence[Line], keep: Mapping[str, Collection[str]], has_header: bool
+    table: ParsedTable,
+    header: Sequence[str],
+    body: Sequence[Line],
+    keep: Mapping[str, Collection[str]],
+    has_header: bool,
 ) -> Iterator[tuple[int, Cells]]:
     """Yield each row's number and its cells by column name. A repeated header sets the column order below it.
 
@@ -262,10 +266,10 @@ class _FirstHeader:
     Args:
         table: the table.
         header: the cells of its header line.
-        names: the name in `Table.rows` of each of these columns.
+        names: the name in `ParsedTable.rows` of each of these columns.
     """
 
-    def __init__(self, table: Table, header: Sequence[str], names: list[str]) -> None:
+    def __init__(self, table: ParsedTable, header: Sequence[str], names: list[str]) -> None:
         self.path = table.path
         self.names = names
         self.keys = [column_key(column) for column in header]
@@ -303,7 +307,7 @@ def check_width(path: Path, num_columns: int, row_number: int, cells: Sequence[s
         )
 
 
-def _note_unnamed_columns(table: Table, header: Sequence[str], body: Sequence[Line]) -> None:
+def _note_unnamed_columns(table: ParsedTable, header: Sequence[str], body: Sequence[Line]) -> None:
     """Note the columns without a name that are mostly filled, and not with row numbers."""
     cells_by_index: dict[int, list[str]] = {index: [] for index, name in enumerate(header) if not name}
     if not cells_by_index:
@@ -323,7 +327,9 @@ def _note_unnamed_columns(table: Table, header: Sequence[str], body: Sequence[Li
         )
 
 
-def _note_split_numbers(table: Table, header: Sequence[str], body: Sequence[Line], names: Collection[str]) -> None:
+def _note_split_numbers(
+    table: ParsedTable, header: Sequence[str], body: Sequence[Line], names: Collection[str]
+) -> None:
     """Note the numbers in these columns that a decimal comma seems to split into two cells."""
     for name in names:
         if name not in table.found:
@@ -333,7 +339,7 @@ def _note_split_numbers(table: Table, header: Sequence[str], body: Sequence[Line
             table.column(name).add_note(Remark("guess", text))
 
 
-def _clear_error_cells(table: Table) -> None:
+def _clear_error_cells(table: ParsedTable) -> None:
     """Empty the cells with spreadsheet errors. In a requested column they get a note, and a formula is an error."""
     errors: dict[str, dict[int, str]] = {}
     for number, row in table.rows:

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from matplotlib.path import Path
 
-from medvid_standard.annotations.shapes import Clicks, Ellipse, Mask, Polygon, RotatedBox, interpolate_geometry
+from medvid_standard.annotations.shapes import Clicks, Ellipse, Polygon, RotatedBox, RunLengthMask, interpolate_geometry
 
 SIZE = (20, 30)
 CENTRES = np.stack(np.meshgrid(np.arange(30) + 0.5, np.arange(20) + 0.5), -1).reshape(-1, 2)
@@ -35,12 +35,12 @@ def test_boxes_and_ellipses_turn_clockwise_on_the_screen():
 @pytest.mark.parametrize("share", [0, 0.02, 0.5, 1])
 def test_runs_keep_every_pixel(share):
     pixels = np.random.default_rng(0).random(SIZE) < share
-    assert np.array_equal(Mask.from_pixels(pixels).rasterise(SIZE), pixels)
+    assert np.array_equal(RunLengthMask.from_pixels(pixels).rasterise(SIZE), pixels)
 
 
 @pytest.mark.parametrize(("top", "left", "count"), [(-1, -2, 4), (19, 28, 2), (-5, 0, 0), (0, 40, 0)])
 def test_a_mask_is_cut_off_at_the_edge(top, left, count):
-    assert Mask(top, left, 3, 4, np.array([0, 12], "<u4").tobytes()).rasterise(SIZE).sum() == count
+    assert RunLengthMask(top, left, 3, 4, np.array([0, 12], "<u4").tobytes()).rasterise(SIZE).sum() == count
 
 
 def test_shapes_between_keyframes_move_linearly_and_turn_the_shorter_way():

@@ -18,7 +18,7 @@ from medvid_standard.datasets.manifest_parts.frame_column import add_frame_label
 from medvid_standard.datasets.manifest_parts.frame_labels import read_anomaly
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
 from medvid_standard.datasets.manifest_parts.manifest_rows import ManifestRow
-from medvid_standard.tables import Table
+from medvid_standard.tables import ParsedTable
 
 CLIP = CineInfo(8, fps=2.0)
 
@@ -28,7 +28,7 @@ def read(text, clip=CLIP, folder=Path()):
     case = Case(case_id="a", group_id="a", frames=clip.frames, fps=clip.fps, times_s=clip.times_s, streams={})
     row = ManifestRow(2, {"file": "a.mp4", "frame_labels": text})
     config = ManifestConfig(frame_classes=("a", "b", "c"), unmarked="unknown")
-    (case,), _ = add_frame_labels([case], [row], Table(folder / "manifest.csv", [], {}, []), config)
+    (case,), _ = add_frame_labels([case], [row], ParsedTable(folder / "manifest.csv", [], {}, []), config)
     letters = ("." if math.isnan(value) else "abc"[int(value)] for value in case.frame_targets["frame_label"])
     return "".join(letters), " ".join(map(str, case.notes))
 

@@ -80,7 +80,7 @@ class CardiacUDCConfig:
 
 
 @dataclass(frozen=True)
-class _Clip:
+class _ClipFile:
     """One clip, as described by its file name. ``diagnosis`` is "normal" or "patient", ``person`` like "normal-2"."""
 
     path: Path
@@ -128,7 +128,7 @@ def index(root: Path | None, config: CardiacUDCConfig) -> Index:
     test_patients = {patients[clip] for clip in test_clips}
     has_diagnosis = {clip.diagnosis for clip in selected} == set(DIAGNOSES)
 
-    case_by_clip: dict[_Clip, Case] = {}
+    case_by_clip: dict[_ClipFile, Case] = {}
     for clip in selected:
         would_leak_test_patient = patients[clip] in test_patients and clip not in test_clips
         if would_leak_test_patient:
@@ -160,7 +160,7 @@ def _list_outputs(cases: Sequence[Case], config: CardiacUDCConfig, has_diagnosis
     return outputs
 
 
-def _explain_unread_files(clips: Sequence[_Clip], views: Sequence[int]) -> dict[str, str]:
+def _explain_unread_files(clips: Sequence[_ClipFile], views: Sequence[int]) -> dict[str, str]:
     """Return a reason for each of the clips' files, in case it is not read. An empty one keeps it out of the report."""
     other_view_reason = "they show other views than dataset.views=[4]" if tuple(views) == (4,) else ""
     reason_by_file = {}
@@ -181,7 +181,7 @@ def _check_classes(config: CardiacUDCConfig) -> None:
         )
 
 
-def _list_clips(root: Path) -> list[_Clip]:
+def _list_clips(root: Path) -> list[_ClipFile]:
     """List all clips, by folder and name in natural order."""
     clips = []
     for folder in list_folders(root):
@@ -190,7 +190,7 @@ def _list_clips(root: Path) -> list[_Clip]:
                 if match := _NAME.fullmatch(path.name):
                     diagnosis, person_id, view, _ = match.groups()
                     diagnosis = diagnosis.lower()
-                    clips.append(_Clip(path, diagnosis, person=f"{diagnosis}-{person_id}", view=int(view)))
+                    clips.append(_ClipFile(path, diagnosis, person=f"{diagnosis}-{person_id}", view=int(view)))
     return clips
 
 
@@ -199,7 +199,7 @@ def _find_hospital(site: str) -> str:
     return re.sub("_[0-9]+$", "", site.upper().removeprefix("SITE_"))
 
 
-def _name_patients(sites: dict[_Clip, str]) -> dict[_Clip, str]:
+def _name_patients(sites: dict[_ClipFile, str]) -> dict[_ClipFile, str]:
     """Return the patient id of each clip, given its site.
 
     That is ``G/patient-1``, or just ``patient-1`` if the hospital of any clip with that id is unknown.
@@ -209,7 +209,7 @@ def _name_patients(sites: dict[_Clip, str]) -> dict[_Clip, str]:
     return patients | {clip: clip.person for clip in sites if clip.person in without_hospital}
 
 
-def _find_originals(clips: Sequence[_Clip]) -> dict[_Clip, _Clip]:
+def _find_originals(clips: Sequence[_ClipFile]) -> dict[_ClipFile, _ClipFile]:
     """Map each clip of ``label_all_frame`` to the same recording in a site's folder, if there is one."""
     fully_labelled = [clip for clip in clips if clip.folder.lower() == _ALL_FRAMES]
     originals = {}
@@ -246,7 +246,7 @@ def _find_held_out_folders(site_name: str, sites: set[str]) -> set[str]:
 
 
 def _drop_duplicates(
-    case_by_clip: dict[_Clip, Case], originals: dict[_Clip, _Clip], excluded: dict[str, str]
+    case_by_clip: dict[_ClipFile, Case], originals: dict[_ClipFile, _ClipFile], excluded: dict[str, str]
 ) -> list[Case]:
     """Return the cases, keeping of two copies the one with more labelled frames. The other is added to ``excluded``."""
     remaining = dict(case_by_clip)
@@ -259,7 +259,7 @@ def _drop_duplicates(
 
 
 def _make_case(
-    clip: _Clip, patient: str, site: str, split: str | None, config: CardiacUDCConfig, has_diagnosis: bool
+    clip: _ClipFile, patient: str, site: str, split: str | None, config: CardiacUDCConfig, has_diagnosis: bool
 ) -> Case:
     """Return one clip as a case.
 
@@ -286,7 +286,7 @@ def _make_case(
     return case
 
 
-def _add_masks(case: Case, clip: _Clip, config: CardiacUDCConfig) -> Case:
+def _add_masks(case: Case, clip: _ClipFile, config: CardiacUDCConfig) -> Case:
     """Return a case with its labels.
 
     Raises:

@@ -43,7 +43,7 @@ from medvid_standard.datasets.manifest_parts.manifest_rows import SPLITS, Manife
 from medvid_standard.datasets.name_words import split_words
 from medvid_standard.datasets.tables import respell_path
 from medvid_standard.formats.detect import reader_by_name
-from medvid_standard.tables import Table, read_label_file
+from medvid_standard.tables import ParsedTable, read_label_file
 
 _FRAME_COUNT = "listed frames"
 _LIST_SUFFIXES = (".csv", ".tsv", ".txt")
@@ -110,7 +110,7 @@ def _is_one_to_one(pairs: Collection[tuple[str, str]]) -> bool:
     return len({label for label, _ in pairs}) == len({folder for _, folder in pairs}) == len(pairs)
 
 
-def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[ManifestRow], Table, ManifestConfig]:
+def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[ManifestRow], ParsedTable, ManifestConfig]:
     """Return a row for each video, a table that holds the notes, and the settings with the class names.
 
     Raises:
@@ -118,7 +118,7 @@ def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[Man
     """
     if len(set(lists.values())) < len(lists):
         raise DataError(f"Several of {', '.join(map(str, lists))} list the same split. Keep one for each split.")
-    table = Table(list(lists)[-1], [], {}, [])
+    table = ParsedTable(list(lists)[-1], [], {}, [])
     list_folder = Path(os.path.abspath(table.path.parent))
     lines = [line for path in lists for line in split_lines(path, path.read_bytes(), table.notes)]
     rows = _make_rows(lines, lists, list_folder)
@@ -193,8 +193,8 @@ def _name_case(video: Path, list_folder: Path) -> str:
 
 
 def _name_classes(
-    rows: list[ManifestRow], table: Table, config: ManifestConfig
-) -> tuple[list[ManifestRow], Table, ManifestConfig]:
+    rows: list[ManifestRow], table: ParsedTable, config: ManifestConfig
+) -> tuple[list[ManifestRow], ParsedTable, ManifestConfig]:
     """Unify the spelling of classes, and replace class numbers by names if all have one.
 
     Numbers are kept if the settings or the model already use them as class names.
@@ -217,7 +217,7 @@ def _name_classes(
     return named_rows, table, config
 
 
-def _find_class_names(rows: list[ManifestRow], table: Table) -> dict[str, str]:
+def _find_class_names(rows: list[ManifestRow], table: ParsedTable) -> dict[str, str]:
     """Return the name of each class: from a label map, or the videos' folders if each class has one of its own."""
     maps = list(table.path.parent.glob("label_map*.txt"))
     if len(maps) == 1:

@@ -24,7 +24,7 @@ from medvid_core.data.cases import Source
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
-from medvid_standard.tables import UNKNOWN, Table, column_key
+from medvid_standard.tables import UNKNOWN, ParsedTable, column_key
 from medvid_standard.tables.lines import read_lines
 from medvid_standard.tables.numbers import parse_number_cell
 from medvid_standard.tables.table import check_width
@@ -35,7 +35,7 @@ _NO_INDIVIDUAL = "single"  # DeepLabCut's name of the pseudo-individual for keyp
 _VISIBLE = 2  # COCO's flag for a visible point
 
 
-def open_body_parts(path: Path) -> tuple[dict[str, Table], dict[int, Path]]:
+def open_body_parts(path: Path) -> tuple[dict[str, ParsedTable], dict[int, Path]]:
     """Return a table of points for each body part, and the image of each row; both empty for any other kind of table.
 
     If the rows refer to images, the row number takes the place of the frame number.
@@ -60,7 +60,9 @@ def open_body_parts(path: Path) -> tuple[dict[str, Table], dict[int, Path]]:
         for row, name in row_names.items():
             images[row] = path.parent / (Path(name).name if is_next_to_images else name)
 
-    tables = {name: Table(path, [], {"x": f"{name} x", "y": f"{name} y"}, [], notes) for name in columns_by_body_part}
+    tables = {
+        name: ParsedTable(path, [], {"x": f"{name} x", "y": f"{name} y"}, [], notes) for name in columns_by_body_part
+    }
     for row, cells in body:
         check_width(path, len(coords), row, cells)
         frame = str(row) if images else row_names[row]

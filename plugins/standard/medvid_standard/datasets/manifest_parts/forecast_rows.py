@@ -35,13 +35,13 @@ from medvid_standard.datasets.manifest_parts.visits import (
     make_forecast_output,
     name_series,
 )
-from medvid_standard.tables import Table
+from medvid_standard.tables import ParsedTable
 
 _VISITS_LAYOUT = "several visits of a patient (group_id), each with a visit_time and the number to forecast"
 
 
 def list_forecasts(
-    table: Table,
+    table: ParsedTable,
     rows: Sequence[ManifestRow],
     config: ManifestConfig,
     listing: Listing,
@@ -103,7 +103,7 @@ def _separate_planned_visits(
     return recorded_rows, planned_rows
 
 
-def _read_series(table: Table, rows: Sequence[ManifestRow], name: str) -> dict[int, str]:
+def _read_series(table: ParsedTable, rows: Sequence[ManifestRow], name: str) -> dict[int, str]:
     """Return the series of each row number, with spellings unified. A planned visit without one applies to all."""
     if not name:
         return {}

@@ -37,11 +37,11 @@ from medvid_standard.datasets.manifest_parts.frame_labels import check_label_uni
 from medvid_standard.datasets.manifest_parts.labels import LabelConfig
 from medvid_standard.datasets.manifest_parts.manifest_rows import ManifestRow
 from medvid_standard.datasets.manifest_parts.video_rows import ManifestVideo, find_choice_column, read_table
-from medvid_standard.tables import Table
+from medvid_standard.tables import ParsedTable
 
 
 def add_frame_labels(
-    cases: Sequence[Case], rows: Sequence[ManifestRow], manifest: Table, config: LabelConfig
+    cases: Sequence[Case], rows: Sequence[ManifestRow], manifest: ParsedTable, config: LabelConfig
 ) -> tuple[list[Case], list[OutputSpec]]:
     """Return the cases with their per-frame labels, and the outputs. ``rows`` has the manifest row of each case.
 

@@ -23,14 +23,14 @@ from medvid_core.errors import DataError
 from medvid_standard.datasets.manifest_parts.events.files import COLUMNS, find_time_columns, group_rows, open_time_table
 from medvid_standard.datasets.manifest_parts.video_rows import FileFinder, select_rows
 from medvid_standard.formats.detect import reader_by_name
-from medvid_standard.tables import Table
+from medvid_standard.tables import ParsedTable
 from medvid_standard.tables.columns import HeaderIndex
 
 if TYPE_CHECKING:
     from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
 
 
-def list_videos(manifest: Table, config: ManifestConfig) -> Table:
+def list_videos(manifest: ParsedTable, config: ManifestConfig) -> ParsedTable:
     """Return a manifest unchanged. If it is an event table, return one row per video that refers to that table.
 
     Raises:
@@ -67,7 +67,7 @@ def list_videos(manifest: Table, config: ManifestConfig) -> Table:
     return replace(manifest, found=video_columns | {"file": table.found["video"]}, rows=rows)
 
 
-def _is_time_table(table: Table, config: ManifestConfig) -> bool:
+def _is_time_table(table: ParsedTable, config: ManifestConfig) -> bool:
     """Return whether the rows are timed events. A manifest of whole videos may have a column such as ``time`` too."""
     header = HeaderIndex(table.header)
     key_by_header = {column: key for key, column in table.found.items()}

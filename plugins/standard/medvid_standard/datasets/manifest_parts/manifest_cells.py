@@ -21,7 +21,7 @@ from medvid.measuring.quantities import find_quantity
 from medvid.media.formats import strip_media_suffix
 from medvid_core.errors import DataError
 from medvid_standard.datasets.manifest_parts.labels import split_labels
-from medvid_standard.tables import Table, TableColumn, is_table
+from medvid_standard.tables import ParsedTable, TableColumn, is_table
 from medvid_standard.tables.columns import format_rows, split_header
 from medvid_standard.tables.numbers import conversion_factor, parse_number_cell
 from medvid_standard.tables.ranges import drop_impossible_values, note_other_scale
@@ -31,7 +31,7 @@ _NUMBER_SEPARATOR = re.compile(r",? +(?=[\d.])|[x×\\;]")
 _CellsByRow = Mapping[int, dict[str, str]]
 
 
-def complete_files(table: Table) -> None:
+def complete_files(table: ParsedTable) -> None:
     """Complete file names that lack the suffix or leading zeros, or differ in case, if exactly one file matches."""
     index_folder = functools.cache(_index_short_names)
     completed_rows = []
@@ -99,7 +99,7 @@ def normalise_labels(column: TableColumn, classes: Sequence[str], multilabel: bo
     return labels
 
 
-def normalise_numbers(table: Table, name: str, is_only_number: bool) -> dict[int, str]:
+def normalise_numbers(table: ParsedTable, name: str, is_only_number: bool) -> dict[int, str]:
     """Return the cells of a numeric column in a form that `float` can parse.
 
     Units may be in a column ``<name>_unit`` or, if this is the only numeric column, in a column ``unit``.

@@ -9,8 +9,8 @@ If the folder holds a.mp4, this gives a `ManifestRow` with the cells ``{"file": 
 "0.3 0.4", …}`` and the extra cells ``{"site": "Bern"}``. The column ``group_id`` identifies the patient, and
 ``study_id`` the examination.
 
-The helpers edit the cells of the `Table` in place. Warnings for the user are collected in ``table.notes``, to which
-``column.add_note(…)`` also adds. ``table.found`` maps each recognised column to its header in the file, such as
+The helpers edit the cells of the `ParsedTable` in place. Warnings for the user are collected in ``table.notes``, to
+which ``column.add_note(…)`` also adds. ``table.found`` maps each recognised column to its header in the file, such as
 ``file`` to ``filename``.
 """
 
@@ -39,7 +39,7 @@ from medvid_standard.datasets.manifest_parts.manifest_cells import (
 )
 from medvid_standard.datasets.manifest_parts.patient_columns import is_trial_arm
 from medvid_standard.datasets.tables import respell_path
-from medvid_standard.tables import Table, TableColumn, column_key, is_table, open_table
+from medvid_standard.tables import ParsedTable, TableColumn, column_key, is_table, open_table
 from medvid_standard.tables.columns import format_rows
 from medvid_standard.tables.table import OTHER_SUFFIXES, SUFFIXES
 
@@ -112,7 +112,7 @@ def _has_file_column(file: FileVersion) -> bool:
     return bool(table.found) and len(table.header) >= min_columns
 
 
-def read_rows(path: Path, config: ManifestConfig, annotated: bool = True) -> tuple[list[ManifestRow], Table]:
+def read_rows(path: Path, config: ManifestConfig, annotated: bool = True) -> tuple[list[ManifestRow], ParsedTable]:
     """Read a manifest; return its normalised rows, and the table that holds the warnings.
 
     Args:
@@ -153,7 +153,7 @@ def read_rows(path: Path, config: ManifestConfig, annotated: bool = True) -> tup
     return [_make_row(number, cells) for number, cells in (*clip_rows, *planned_visits)], table
 
 
-def _note_untested_columns(table: Table, path: Path) -> None:
+def _note_untested_columns(table: ParsedTable, path: Path) -> None:
     """Add a note if there are too many extra columns to test whether each predicts the label (shortcut learning)."""
     num_extra_columns = len(table.header) - len(table.found)
     if num_extra_columns > MAX_COLUMNS:
@@ -169,7 +169,7 @@ def _list_numeric_columns(config: ManifestConfig, annotated: bool) -> list[str]:
     return list(dict.fromkeys(name for name in names if name))
 
 
-def _normalise_paths(table: Table, manifest_path: Path, forecast_column: str) -> None:
+def _normalise_paths(table: ParsedTable, manifest_path: Path, forecast_column: str) -> None:
     """Respell all paths for this computer, and require a file in every row.
 
     The exception is a planned visit in a forecasting data set: a row with a time, but no file or measurement yet.
@@ -184,7 +184,7 @@ def _normalise_paths(table: Table, manifest_path: Path, forecast_column: str) ->
         cells |= {name: respell_path(manifest_path.parent, cells[name]) for name in PATH_COLUMNS if cells.get(name)}
 
 
-def _normalise_categories(table: Table) -> None:
+def _normalise_categories(table: ParsedTable) -> None:
     """Give each split, patient, study, view and stratum one spelling, and check the case ids."""
     _replace_column(table, "split", _normalise_splits(table.column("split")))
     for name, kind in _ID_COLUMNS.items():
@@ -196,7 +196,7 @@ def _normalise_categories(table: Table) -> None:
         _replace_column(table, name, {number: canonical[text] for number, text in column.texts.items()})
 
 
-def _normalise_label_column(table: Table, config: ManifestConfig) -> None:
+def _normalise_label_column(table: ParsedTable, config: ManifestConfig) -> None:
     """Give each class one spelling. The labels also become the strata for splitting, unless any row has a stratum."""
     classes = tuple(config.labels or config.classes)
     _replace_column(table, "label", normalise_labels(table.column("label"), classes, config.multilabel))
@@ -211,7 +211,7 @@ def _make_row(number: int, cells: Mapping[str, str]) -> ManifestRow:
     return ManifestRow(number, known_cells, extra_cells)
 
 
-def _open_manifest(path: Path, config: ManifestConfig, numeric_columns: Sequence[str], annotated: bool) -> Table:
+def _open_manifest(path: Path, config: ManifestConfig, numeric_columns: Sequence[str], annotated: bool) -> ParsedTable:
     """Read the table, and check that it has rows and the required columns."""
     header_settings = {"label": config.label_column if annotated else "label", "group_id": config.group_column}
     custom_headers = {name: header for name, header in header_settings.items() if header != name}
@@ -244,7 +244,7 @@ def _open_manifest(path: Path, config: ManifestConfig, numeric_columns: Sequence
     return table
 
 
-def _demote_misleading_column(table: Table, name: str) -> None:
+def _demote_misleading_column(table: ParsedTable, name: str) -> None:
     """Keep a column as metadata if it is not what its name suggests.
 
     "Case ID" often identifies a patient or an admission, and stored runs and folds identify the clips by their files.
@@ -268,7 +268,7 @@ def _demote_misleading_column(table: Table, name: str) -> None:
         cells[column.name] = cells.pop(name)
 
 
-def _replace_column(table: Table, name: str, texts: Mapping[int, str]) -> None:
+def _replace_column(table: ParsedTable, name: str, texts: Mapping[int, str]) -> None:
     """Replace the cells of a column by new texts, given by row number. The other cells become empty."""
     for number, cells in table.rows:
         if name in cells:
@@ -286,7 +286,7 @@ def _normalise_splits(column: TableColumn) -> dict[int, str]:
     return {number: SPLITS[text.lower()] for number, text in column.texts.items()}
 
 
-def _note_excluded(table: Table) -> None:
+def _note_excluded(table: ParsedTable) -> None:
     """Warn that rows are used although a column marks them as excluded."""
     for name in table.header:
         if column_key(name) in ("exclude", "excluded"):
@@ -310,7 +310,7 @@ def _propagate_patients(rows: Sequence[dict[str, str]]) -> None:
             (cells["group_id"],) = study_patients
 
 
-def _drop_duplicate_rows(table: Table, checked_columns: Sequence[str]) -> list[_NumberedRow]:
+def _drop_duplicate_rows(table: ParsedTable, checked_columns: Sequence[str]) -> list[_NumberedRow]:
     """Return the rows without duplicates. One file may be several cases if they have different case ids.
 
     Such cases get a warning if they differ in one of the ``checked_columns``.
@@ -340,7 +340,7 @@ def _drop_duplicate_rows(table: Table, checked_columns: Sequence[str]) -> list[_
     return list(first_row_by_case.values())
 
 
-def _require_same_cells(table: Table, first: _NumberedRow, repeat: _NumberedRow) -> None:
+def _require_same_cells(table: ParsedTable, first: _NumberedRow, repeat: _NumberedRow) -> None:
     """Raise `DataError` if two rows of one case differ in a recognised column."""
     first_number, first_cells = first
     number, cells = repeat

@@ -29,7 +29,7 @@ from medvid_standard.datasets.manifest_parts.case_table import read_cases
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
 from medvid_standard.datasets.manifest_parts.manifest_rows import ManifestRow, find_manifests
 from medvid_standard.formats.detect import reader_by_name
-from medvid_standard.tables import Table
+from medvid_standard.tables import ParsedTable
 
 _SPLIT_BY_SUFFIX = {"Tr": "train", "Val": "val", "Ts": "test"}
 _CHANNEL = re.compile(r"_\d{4}$")
@@ -47,13 +47,13 @@ def can_read(root: Path) -> bool:
     return (root / "imagesTr").is_dir() and is_nnunet and not find_manifests(root)
 
 
-def read_folder(root: Path, config: ManifestConfig) -> tuple[list[ManifestRow], Table, ManifestConfig]:
+def read_folder(root: Path, config: ManifestConfig) -> tuple[list[ManifestRow], ParsedTable, ManifestConfig]:
     """Return a row for each case, a table that holds the notes, and the settings with the class names.
 
     Raises:
         DataError: if the folder violates nnU-Net's format.
     """
-    table = Table(root / "dataset.json", [], {}, [])
+    table = ParsedTable(root / "dataset.json", [], {}, [])
     description = read_json(table.path)
     folds_path = root / "splits_final.json"
     try:

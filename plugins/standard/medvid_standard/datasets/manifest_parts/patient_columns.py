@@ -13,14 +13,14 @@ from medvid.measuring.names import id_key
 from medvid.settings.parsing import quote_setting
 from medvid_core.data.cases import Case
 from medvid_core.errors import join_truncated
-from medvid_standard.tables import Table, column_key
+from medvid_standard.tables import ParsedTable, column_key
 from medvid_standard.tables.spellings import is_placeholder
 
 _AMBIGUOUS_ID_COLUMNS = frozenset(("id", "caseid", "case", "casenumber", "caseno", "name", "group"))
 _MAX_TRIAL_ARMS = 4  # a column called "group" with at most this many values may be the arm of a clinical trial
 
 
-def is_trial_arm(table: Table) -> bool:
+def is_trial_arm(table: ParsedTable) -> bool:
     """Return whether the column ``group_id`` seems to hold the arms of a trial instead of patients.
 
     It does if it has only a few values, and either a patient column has more, or it just repeats the label.
@@ -39,7 +39,7 @@ def is_trial_arm(table: Table) -> bool:
     return repeats_label and len(group_by_row) > 2 * num_groups
 
 
-def check_patient_ids(table: Table, cases: Sequence[Case]) -> list[str]:
+def check_patient_ids(table: ParsedTable, cases: Sequence[Case]) -> list[str]:
     """Return warnings if clips of one patient may count as different patients, and so leak between splits."""
     notes = []
     patient_ids = set(table.column("group_id").texts.values())

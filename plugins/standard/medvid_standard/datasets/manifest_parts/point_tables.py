@@ -33,7 +33,7 @@ from medvid_standard.datasets.manifest_parts.events.spans import (
     read_frame_numbers,
 )
 from medvid_standard.datasets.manifest_parts.video_rows import ManifestVideo, match_videos
-from medvid_standard.tables import Table, open_table
+from medvid_standard.tables import ParsedTable, open_table
 from medvid_standard.tables.numbers import parse_number_cell
 
 # Each column, with the other headers that are accepted for it.
@@ -106,7 +106,7 @@ def read_point_table(
         yield video.row, replace(point_file, point_names=tuple(table_by_body_part), image_by_row=image_by_row)
 
 
-def _read_keypoints(table: Table, min_likelihood: float, notes: list[Note]) -> dict[int, _Keypoint]:
+def _read_keypoints(table: ParsedTable, min_likelihood: float, notes: list[Note]) -> dict[int, _Keypoint]:
     """Return the keypoint of each row that has usable coordinates."""
     position_by_row = _read_positions(table, min_likelihood, notes)
     frame_column = table.column("frame")
@@ -123,7 +123,7 @@ def _read_keypoints(table: Table, min_likelihood: float, notes: list[Note]) -> d
     return keypoints
 
 
-def _divide_by_video(table: Table, videos: Sequence[ManifestVideo]) -> dict[ManifestVideo, Table]:
+def _divide_by_video(table: ParsedTable, videos: Sequence[ManifestVideo]) -> dict[ManifestVideo, ParsedTable]:
     """Return for each video a table with only its rows."""
     videos_by_name = match_videos(table, videos)
     table_by_video = {video: replace(table, rows=[]) for video in videos}
@@ -133,7 +133,9 @@ def _divide_by_video(table: Table, videos: Sequence[ManifestVideo]) -> dict[Mani
     return table_by_video
 
 
-def _collect_points(table: Table, keypoints_by_row: Mapping[int, list[_Keypoint]], notes: list[Note]) -> PointFile:
+def _collect_points(
+    table: ParsedTable, keypoints_by_row: Mapping[int, list[_Keypoint]], notes: list[Note]
+) -> PointFile:
     """Return the points in a table of one video. A row may be repeated, but must not contradict another."""
     listed_points: list[tuple[int, Point]] = []
     coordinates: dict[tuple[int, str], Point] = {}
@@ -170,7 +172,7 @@ def _check_pixel_units(path: Path, points: Sequence[tuple[int, Point]], notes: l
         notes.append("some points lie inside the first pixel: they must be pixels, not fractions of width and height")
 
 
-def _read_positions(table: Table, min_likelihood: float, notes: list[Note]) -> dict[int, Point]:
+def _read_positions(table: ParsedTable, min_likelihood: float, notes: list[Note]) -> dict[int, Point]:
     """Return (x, y) by row, without points that are hidden, outside, placeholders or below ``min_likelihood``."""
     x_by_row = table.column("x").numbers("px")
     y_by_row = table.column("y").numbers("px")
@@ -199,7 +201,9 @@ def _read_positions(table: Table, min_likelihood: float, notes: list[Note]) -> d
     return positions
 
 
-def _describe_low_likelihoods(table: Table, likelihoods: Mapping[int, float], used_rows: Collection[int]) -> list[str]:
+def _describe_low_likelihoods(
+    table: ParsedTable, likelihoods: Mapping[int, float], used_rows: Collection[int]
+) -> list[str]:
     """Return a warning if any point is used although its likelihood is below one half, or 50 percent."""
     are_percentages = max(likelihoods.values(), default=0) > 50
     low_likelihood = 50 if are_percentages else 0.5
@@ -222,7 +226,9 @@ def _is_placeholder(x: float, y: float, *, is_flagged_visible: bool) -> bool:
     return x < 0 and x.is_integer()
 
 
-def _read_visibilities_and_likelihoods(table: Table, notes: list[Note]) -> tuple[dict[int, float], dict[int, float]]:
+def _read_visibilities_and_likelihoods(
+    table: ParsedTable, notes: list[Note]
+) -> tuple[dict[int, float], dict[int, float]]:
     """Return the visibility and the likelihood of each row that has one."""
     visibilities = _read_flags(table, "visibility", notes)
     likelihoods = _read_flags(table, "likelihood", notes)
@@ -234,7 +240,7 @@ def _read_visibilities_and_likelihoods(table: Table, notes: list[Note]) -> tuple
     return visibilities, likelihoods
 
 
-def _read_flags(table: Table, column_name: str, notes: list[Note]) -> dict[int, float]:
+def _read_flags(table: ParsedTable, column_name: str, notes: list[Note]) -> dict[int, float]:
     """Read a column of numbers, or of words such as true (1) and false (0). Other words only cause a warning."""
     column = table.column(column_name)
     values = {}
@@ -248,7 +254,7 @@ def _read_flags(table: Table, column_name: str, notes: list[Note]) -> dict[int, 
     return values
 
 
-def _read_image_size(table: Table) -> tuple[float, float] | None:
+def _read_image_size(table: ParsedTable) -> tuple[float, float] | None:
     """Return the height and width of the annotated image; None if the table does not give them."""
     heights = set(table.column("image_height").numbers("px").values())
     widths = set(table.column("image_width").numbers("px").values())

@@ -37,7 +37,7 @@ from medvid_standard.datasets.manifest_parts.events.marks import UNKNOWN, EventT
 from medvid_standard.datasets.manifest_parts.events.spans import Span, is_image_name
 from medvid_standard.datasets.manifest_parts.events.table_formats import TimeTable, list_other_columns, read_tracks
 from medvid_standard.datasets.manifest_parts.labels import LabelConfig
-from medvid_standard.tables import Table, TableColumn
+from medvid_standard.tables import ParsedTable, TableColumn
 from medvid_standard.tables.columns import format_rows
 from medvid_standard.tables.numbers import parse_number_cell
 
@@ -110,7 +110,7 @@ def read_table(
         yield from _read_observation(observation, videos_by_name, config.subjects)
 
 
-def _check_observers_and_subjects(table: Table, video_table: Table, config: LabelConfig) -> None:
+def _check_observers_and_subjects(table: ParsedTable, video_table: ParsedTable, config: LabelConfig) -> None:
     """Warn or raise if ``video_table``, the rows of one video in ``table``, mixes several observers or subjects."""
     observer_column = find_choice_column(table, "observers")
     observers = set(video_table.column(observer_column).texts.values())
@@ -128,14 +128,14 @@ def _check_observers_and_subjects(table: Table, video_table: Table, config: Labe
         )
 
 
-def find_choice_column(table: Table, setting: str) -> str:
+def find_choice_column(table: ParsedTable, setting: str) -> str:
     """Return the column in which the setting ``observers`` or ``subjects`` chooses rows."""
     if setting == "observers" and "observer" not in table.found and "observation id" in table.found:
         return "observation id"
     return setting.removesuffix("s")
 
 
-def select_rows[AnyTable: Table](table: AnyTable, setting: str, names: Collection[str]) -> AnyTable:
+def select_rows[AnyTable: ParsedTable](table: AnyTable, setting: str, names: Collection[str]) -> AnyTable:
     """Keep the rows of the named observers or subjects; all without names. Raises `DataError` without their column."""
     column = find_choice_column(table, setting)
     if not names or not table.rows:
@@ -152,7 +152,7 @@ def select_rows[AnyTable: Table](table: AnyTable, setting: str, names: Collectio
     return replace(table, rows=[(number, cells) for number, cells in table.rows if id_key(cells[column]) in keys])
 
 
-def match_videos(table: Table, videos: Sequence[ManifestVideo]) -> dict[str, list[ManifestVideo]]:
+def match_videos(table: ParsedTable, videos: Sequence[ManifestVideo]) -> dict[str, list[ManifestVideo]]:
     """Return the videos that each text in the column ``video`` refers to, by case id or else by file name.
 
     A table that names at most one video applies to all ``videos``, unless that name singles out some of them.
@@ -206,7 +206,7 @@ def _report_unmatched_rows(
     )
 
 
-def _reject_misnamed_video_column(table: Table, finder: FileFinder) -> None:
+def _reject_misnamed_video_column(table: ParsedTable, finder: FileFinder) -> None:
     """Raise `DataError` if a column with an unrecognised header holds the names of several videos."""
     for column in list_other_columns(table):
         names = [text for text in set(column.texts.values()) if not parse_number_cell(text)]
@@ -215,7 +215,7 @@ def _reject_misnamed_video_column(table: Table, finder: FileFinder) -> None:
             raise DataError(f"{table.path}: the column {column.name!r} names several videos. Call it 'video'.")
 
 
-def _replace_image_names(table: Table, files: Collection[str]) -> None:
+def _replace_image_names(table: ParsedTable, files: Collection[str]) -> None:
     """Replace image names in the column ``video`` by their clip: the image's folder, or the image itself.
 
     If none of them matches a clip, the cells are emptied.

@@ -28,7 +28,7 @@ _UNION_NOTE = Remark(
 
 
 @dataclass(frozen=True)
-class Layers(MaskStack):
+class MaskUnion(MaskStack):
     """The options of a union of masks: the frame and class index of each file.
 
     The class comes from the suffix of the file's name. It is 0 if the file's pixel values give the classes instead.
@@ -71,9 +71,9 @@ def join_masks(case: Case, masks: Sequence[Sequence[Path]], plan: MaskPlan, all_
         source = plan.source("frames", tuple(str(frame_masks[0]) if frame_masks else "" for frame_masks in masks))
     else:
         files = {str(path): (frame, class_by_suffix.get(suffixes[path], 0)) for path, frame in frame_by_path.items()}
-        layers = Layers(plan.source("frames", ()), image_size(video), files=tuple(files.values()))
+        union = MaskUnion(plan.source("frames", ()), image_size(video), files=tuple(files.values()))
         values = tuple(range(max(2, len(classes))))
-        source = Source(reader=READER, paths=tuple(files), values=values, ignore=UNLABELLED, options=layers)
+        source = Source(reader=READER, paths=tuple(files), values=values, ignore=UNLABELLED, options=union)
     labelled = None if all(masks) else tuple(frame for frame, frame_masks in enumerate(masks) if frame_masks)
     return replace(case, streams={**case.streams, "mask": source}, labelled=labelled, notes=tuple(notes))
 
@@ -85,14 +85,14 @@ def is_declared_healthy(case: Case) -> bool:
 
 def read_mask_union(source: Source, frames: Sequence[int]) -> Array:
     """Return class indices, uint8 [T,H,W]. Where files overlap, the higher class wins. For errors, see `read_masks`."""
-    layers: Layers = source.options
-    masks = np.zeros((len(frames), *layers.size), np.uint8)
-    if layers.files:
-        masks[~np.isin(frames, [frame for frame, _ in layers.files])] = UNLABELLED
-    for path, (frame, class_index) in zip(source.paths, layers.files, strict=True):
+    union: MaskUnion = source.options
+    masks = np.zeros((len(frames), *union.size), np.uint8)
+    if union.files:
+        masks[~np.isin(frames, [frame for frame, _ in union.files])] = UNLABELLED
+    for path, (frame, class_index) in zip(source.paths, union.files, strict=True):
         for position in np.flatnonzero(np.equal(frames, frame)):
-            file_source = replace(layers.stored, values=(), nonzero=True, ignore=-1) if class_index else layers.stored
-            layer = read_masks(replace(file_source, paths=(path,)), [0], layers.size)[0]
+            file_source = replace(union.stored, values=(), nonzero=True, ignore=-1) if class_index else union.stored
+            layer = read_masks(replace(file_source, paths=(path,)), [0], union.size)[0]
             masks[position] = np.maximum(masks[position], layer * (class_index or 1))
     return masks
 

@@ -34,7 +34,7 @@ from medvid_core.data.readers import image_size, read_masks
 from medvid_core.data.readers.masks import fit_mask_to_frame, to_classes
 from medvid_core.errors import DataError
 from medvid_core.io.json import parse_json, read_json
-from medvid_standard.datasets.masks.joined_masks import Layers, is_declared_healthy
+from medvid_standard.datasets.masks.joined_masks import MaskUnion, is_declared_healthy
 from medvid_standard.datasets.masks.mask_provenance import ANNOTATE_MARK, is_propagated, mark_nifti_predictions
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
 
@@ -203,7 +203,7 @@ def _apply_unnamed_origin(case: Case, origin: _Origin, mask_plan: MaskPlan, conf
 def _mark_other_files(case: Case) -> Case:
     """Record a model's frames in NIfTI files, and in masks that are joined from several files."""
     source = case.streams.get("mask")
-    if source is None or not isinstance(source.options, Layers):
+    if source is None or not isinstance(source.options, MaskUnion):
         return mark_nifti_predictions(case)
     files = zip(source.paths, source.options.files, strict=True)
     model_frames = {frame for path, (frame, _) in files if _read_marked_classes(path)}

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from medvid.experiments.compare.compare import Comparison, ComparisonRow, compare
+from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow, compare
 from medvid.experiments.compare.grouping import read_groups
 from medvid.experiments.compare.page import write_comparison
 from medvid.experiments.train_many import TrainingRow, check_folders, train_rows
@@ -137,7 +137,7 @@ def write_board(
     tables: list[TextTable] = []
     notes: list[str] = []
     failure_reasons: list[str] = []
-    comparisons: dict[str, Comparison] = {}
+    comparisons: dict[str, ComparisonResults] = {}
     for name, eligible_models in models_by_question.items():
         question = QUESTIONS[name]
         if question.source and name not in folders:
@@ -188,7 +188,7 @@ def _train_models(
 
 
 def _write_markdown(
-    comparisons: Mapping[str, Comparison], tables: Sequence[TextTable], notes: Sequence[str], out: Path
+    comparisons: Mapping[str, ComparisonResults], tables: Sequence[TextTable], notes: Sequence[str], out: Path
 ) -> None:
     entries = [entry for comparison in comparisons.values() for entry in comparison.rows]
     variant_notes = [f"{entry.name} is {entry.trained.variant}." for entry in entries if entry.trained.variant]
@@ -226,7 +226,7 @@ def _summarise_error(error: Exception) -> str:
     return text if isinstance(error, MedvidError) else f"{type(error).__name__}: {text}"
 
 
-def _tabulate_overview(comparisons: Mapping[str, Comparison]) -> TextTable:
+def _tabulate_overview(comparisons: Mapping[str, ComparisonResults]) -> TextTable:
     """Return a row for each model and a column for each question."""
     models: dict[str, dict[str, str]] = {}
     baselines: dict[str, dict[str, str]] = {}
@@ -247,7 +247,9 @@ def _describe_failures(failures: Mapping[str, str]) -> str:
     return " ".join(f"{name} failed: {reason}" for name, reason in failures.items())
 
 
-def _tabulate_question(question: BenchmarkQuestion, comparison: Comparison, failures: Mapping[str, str]) -> TextTable:
+def _tabulate_question(
+    question: BenchmarkQuestion, comparison: ComparisonResults, failures: Mapping[str, str]
+) -> TextTable:
     """Return the table of one question, the best model first."""
     metric = question.metric
     ranked = sorted(comparison.rows, key=lambda entry: entry[metric].value, reverse=comparison.is_higher_better(metric))

@@ -68,7 +68,7 @@ class Shard:
         return hash_value([FileVersion.of(path).stamp for case in self.cases for path in case.streams["video"].paths])
 
 
-class Listing(NamedTuple):
+class ShardListing(NamedTuple):
     """The contents of the file ``rows.gz`` beside a shard: its rows of the index, and what it was made from.
 
     Attributes:
@@ -119,7 +119,7 @@ def hash_source(index: Index, shards: Sequence[Shard]) -> str:
 
 
 def store_shard(root: str, shard: Shard, tar: IO[bytes], rows: Sequence[Mapping[str, Any]], videos_hash: str) -> None:
-    """Terminate a tar file and copy it to the destination; then write its `Listing`."""
+    """Terminate a tar file and copy it to the destination; then write its `ShardListing`."""
     tar.write(TAR_END_MARKER)
     listing = {
         "original": shard.source_hash,
@@ -145,7 +145,7 @@ def is_complete(root: str, shard: Shard) -> bool:
     return has_size(f"{root}/{format_shard_name(shard.index)}", listing.tar_bytes)
 
 
-def read_matching_listing(root: str, shard: Shard) -> Listing | None:
+def read_matching_listing(root: str, shard: Shard) -> ShardListing | None:
     """Return the listing of a shard; None if it is missing, truncated or made from other data."""
     listing = read_listing(f"{root}/{format_shard_name(shard.index, LISTING_SUFFIX)}")
     if listing is None:
@@ -154,11 +154,11 @@ def read_matching_listing(root: str, shard: Shard) -> Listing | None:
     return listing if is_match else None
 
 
-def read_listing(url: str) -> Listing | None:
+def read_listing(url: str) -> ShardListing | None:
     """Return the listing that `store_shard` wrote beside a shard; None if it is missing or truncated."""
     try:
         stored = parse_json(gzip.decompress(read_file(url) or b""))
-        return Listing(
+        return ShardListing(
             source_hash=stored["original"],
             videos_hash=stored["videos"],
             case_hashes=stored["versions"],

@@ -204,14 +204,14 @@ def stream(
     return result
 
 
-class _FrameTiming(NamedTuple):
+class _FrameLatency(NamedTuple):
     """Seconds for one frame: ``work_s`` to predict it, and ``latency_s`` from its arrival to its prediction."""
 
     work_s: float
     latency_s: float
 
 
-def _predict_timed(streamer: Streamer, frame: LiveFrame) -> tuple[LiveFrame, Row, _FrameTiming]:
+def _predict_timed(streamer: Streamer, frame: LiveFrame) -> tuple[LiveFrame, Row, _FrameLatency]:
     """Predict one frame; return it with its predictions, its complete row of ``stream.csv``, and its timing."""
     started_s = time.perf_counter()
     frame = streamer.analyse(frame)
@@ -221,7 +221,7 @@ def _predict_timed(streamer: Streamer, frame: LiveFrame) -> tuple[LiveFrame, Row
     row |= {"work_ms": round(1e3 * work_s, 3), "latency_ms": round(1e3 * latency_s, 3)}
     if frame.cautions is not None:
         row["cautions"] = frame.cautions
-    return frame, row, _FrameTiming(work_s, latency_s)
+    return frame, row, _FrameLatency(work_s, latency_s)
 
 
 class _Console:

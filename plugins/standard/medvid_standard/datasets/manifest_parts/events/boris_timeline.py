@@ -12,13 +12,13 @@ from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard.datasets.manifest_parts.events.marks import MAX_OVERRUN_S, EventTrack, list_times
-from medvid_standard.tables import Table
+from medvid_standard.tables import ParsedTable
 from medvid_standard.tables.numbers import parse_number_cell
 
 _RELATIVE_TOLERANCE = 0.01  # of a duration or frame rate
 
 
-def read_player_values(table: Table, column: str) -> list[float]:
+def read_player_values(table: ParsedTable, column: str) -> list[float]:
     """Return the numbers in the first cell of a column, one for each video of BORIS's first player.
 
     BORIS separates players by a bar, and videos by a semicolon: ``10;20|30`` gives [10, 20].
@@ -28,7 +28,7 @@ def read_player_values(table: Table, column: str) -> list[float]:
     return [number.value for text in first_player.split(";") if (number := parse_number_cell(text))]
 
 
-def compare_recordings(table: Table, clip: CineInfo) -> list[Note]:
+def compare_recordings(table: ParsedTable, clip: CineInfo) -> list[Note]:
     """Return warnings if the table gives another duration or frame rate than the clip has."""
     if not (fps := clip.fps):
         return []
@@ -44,7 +44,7 @@ def compare_recordings(table: Table, clip: CineInfo) -> list[Note]:
 
 
 def lay_out_playlist(
-    table_by_name: Mapping[str, Table],
+    table_by_name: Mapping[str, ParsedTable],
     clip_by_name: Mapping[str, CineInfo],
     stated_durations: Sequence[float],
 ) -> dict[str, tuple[float, float]]:

@@ -18,7 +18,7 @@ from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard.datasets.manifest_parts.events.marks import MAX_OVERRUN_S, ROUNDING_S, Kind
-from medvid_standard.tables import Table
+from medvid_standard.tables import ParsedTable
 
 BORDERS = ("start_frame", "end_frame", "start_s", "end_s")
 _AS_PREDICTED = re.compile(r"frames (\d+) to (\d+)(?: at (\d+\.\d+) to (\d+\.\d+) s)?")
@@ -29,7 +29,7 @@ Cells = Mapping[str, float]
 """The numbers in one row, by the name of their column."""
 
 
-class _Segment(NamedTuple):
+class _CorrectedSegment(NamedTuple):
     """A row's number, the frames that it has now, and those that it was predicted with."""
 
     row: int
@@ -38,7 +38,7 @@ class _Segment(NamedTuple):
 
 
 def read_corrected_segments(
-    table: Table, num_frames: int, get_times: Callable[[], Sequence[float]], notes: list[Note], kind: Kind
+    table: ParsedTable, num_frames: int, get_times: Callable[[], Sequence[float]], notes: list[Note], kind: Kind
 ) -> list[tuple[int, int, int]]:
     """Return the row, the first frame and the last frame of each labelled range; the ranges do not overlap.
 
@@ -68,8 +68,8 @@ def read_corrected_segments(
 
 
 def _read_segments(
-    table: Table, num_frames: int, get_times: Callable[[], Sequence[float]], kind: Kind
-) -> list[_Segment]:
+    table: ParsedTable, num_frames: int, get_times: Callable[[], Sequence[float]], kind: Kind
+) -> list[_CorrectedSegment]:
     """Return the segment of each row that has a label."""
     key_by_header = {header: key for key, header in table.found.items()}
     columns = {name: table.column(key_by_header.get(name, name)) for name in (*BORDERS, "duration_s")}
@@ -82,11 +82,11 @@ def _read_segments(
             frames, predicted = _read_row(cells, originals.get(row, ""), num_frames, get_times, kind)
         except DataError as error:
             raise DataError(f"{table.path}, row {row}: {error}") from error
-        segments.append(_Segment(row, frames, predicted))
+        segments.append(_CorrectedSegment(row, frames, predicted))
     return segments
 
 
-def _assign_frames(segments: Sequence[_Segment], num_frames: int) -> Array:
+def _assign_frames(segments: Sequence[_CorrectedSegment], num_frames: int) -> Array:
     """Return the row that labels each frame [T]. The segments come longest first, so that shorter ones prevail."""
     row_by_frame = np.full(num_frames, _NO_ROW)
     for row, frames, _ in segments:
@@ -97,7 +97,7 @@ def _assign_frames(segments: Sequence[_Segment], num_frames: int) -> Array:
     return row_by_frame
 
 
-def _check_corrected_borders(table: Table, segments: Sequence[_Segment], row_by_frame: Array) -> None:
+def _check_corrected_borders(table: ParsedTable, segments: Sequence[_CorrectedSegment], row_by_frame: Array) -> None:
     """Raise `DataError` if a first or last frame that the user has set got another class: two corrections conflict."""
     labels = table.column("label").texts
     for row, frames, predicted in segments:

@@ -18,7 +18,7 @@ from pathlib import Path
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard.datasets.manifest_parts.events.spans import CLIP_COLUMN, FRAME_COLUMN
-from medvid_standard.tables import Table, column_key, is_table, open_table
+from medvid_standard.tables import ParsedTable, column_key, is_table, open_table
 from medvid_standard.tables.columns import HeaderIndex
 from medvid_standard.tables.lines import read_lines, split_lines
 from medvid_standard.tables.table import UNKNOWN
@@ -75,7 +75,7 @@ def find_time_columns(columns: Collection[str]) -> tuple[str, ...]:
     return next((keys for keys in combinations if all(key in columns for key in keys)), ())
 
 
-def group_rows[AnyTable: Table](table: AnyTable, column: str) -> dict[str, AnyTable]:
+def group_rows[AnyTable: ParsedTable](table: AnyTable, column: str) -> dict[str, AnyTable]:
     """Group the rows of a table by the cells of a column. If it lacks the column, all rows have the key ""."""
     groups: dict[str, list[tuple[int, dict[str, str]]]] = {}
     for number, cells in table.rows:
@@ -83,7 +83,7 @@ def group_rows[AnyTable: Table](table: AnyTable, column: str) -> dict[str, AnyTa
     return {text: replace(table, rows=rows) for text, rows in groups.items()}
 
 
-def open_time_table(path: Path) -> Table:
+def open_time_table(path: Path) -> ParsedTable:
     """Read an event table. Raises `DataError` if it is unreadable, or its columns cannot be identified."""
     lines = read_lines(path, {"time": _TIME_NAMES}, [])[:_MAX_HEADER_SEARCH_LINES]
     header = _find_header(lines)
@@ -124,7 +124,7 @@ def _choose_columns(header: Sequence[str]) -> dict[str, Sequence[str]]:
     return columns
 
 
-def _open_without_header(path: Path) -> Table | None:
+def _open_without_header(path: Path) -> ParsedTable | None:
     """Read ELAN's export without a header, or one label per line; None for any other file."""
     notes: list[Note] = []
     lines = read_lines(path, {}, notes)
@@ -140,7 +140,7 @@ def _open_without_header(path: Path) -> Table | None:
     return _read_label_lines(path, lines, notes) if has_one_column else None
 
 
-def _read_label_lines(path: Path, lines: Sequence[Line], notes: list[Note]) -> Table:
+def _read_label_lines(path: Path, lines: Sequence[Line], notes: list[Note]) -> ParsedTable:
     """Read one label on each line, as MS-TCN does. An empty line is a frame too."""
     numbered_lines = {cells[0] for _, cells in lines if re.match(r"[\d.:-]+ ", cells[0])}  # such as "12 walk"
     if len(numbered_lines) == len(lines):
@@ -152,10 +152,10 @@ def _read_label_lines(path: Path, lines: Sequence[Line], notes: list[Note]) -> T
     has_header = is_column_name and list(labels.values()).count(first_text) == 1
     first_row = first_number + 1 if has_header else 1
     rows = [(row, {"label": labels.get(row, "")}) for row in range(first_row, last_number + 1)]
-    return Table(path, ["label"], {"label": "label"}, rows, notes)
+    return ParsedTable(path, ["label"], {"label": "label"}, rows, notes)
 
 
-def _read_headerless_elan(path: Path, lines: Sequence[Line], notes: list[Note]) -> Table:
+def _read_headerless_elan(path: Path, lines: Sequence[Line], notes: list[Note]) -> ParsedTable:
     """Read ELAN's rows without a header: tier, participant, begin, end, duration, annotation, and file.
 
     All but begin, end and annotation are optional, and each time may stand in several formats.
@@ -181,4 +181,4 @@ def _read_headerless_elan(path: Path, lines: Sequence[Line], notes: list[Note]) 
         for index, (number, _) in enumerate(lines)
     ]
     header_by_key = {name: name for name in positions} | {"start": "start_s", "end": "end_s"}
-    return Table(path, list(header_by_key.values()), header_by_key, rows, notes)
+    return ParsedTable(path, list(header_by_key.values()), header_by_key, rows, notes)

@@ -28,10 +28,10 @@ from medvid_standard.datasets.manifest_parts.events.outputs import FRAME_LABEL, 
 from medvid_standard.datasets.manifest_parts.events.spans import (
     Span,
 )
-from medvid_standard.tables import Table
+from medvid_standard.tables import ParsedTable
 
 
-def read_segments(table: Table, clip: CineInfo, notes: list[Note]) -> Iterator[EventTrack]:
+def read_segments(table: ParsedTable, clip: CineInfo, notes: list[Note]) -> Iterator[EventTrack]:
     """Yield a track for each output of a corrected ``segments.csv``."""
     _fill_missing_outputs(table)
     # The times are computed only when needed, since corrections in frames work without a frame rate.
@@ -46,7 +46,7 @@ def read_segments(table: Table, clip: CineInfo, notes: list[Note]) -> Iterator[E
         yield EventTrack(spans, kind, tier=output if is_tier else "")
 
 
-def _fill_missing_outputs(table: Table) -> None:
+def _fill_missing_outputs(table: ParsedTable) -> None:
     """Give each row that the user added the output of the other rows with its label, or the only one. In place."""
     output_by_label = {cells["label"]: cells["output"] for _, cells in table.rows if cells.get("output")}
     outputs = set(table.column("output").texts.values())

@@ -20,7 +20,7 @@ from medvid.measuring.names import normalise_characters
 from medvid.media.frames import SUFFIXES
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
-from medvid_standard.tables import Table, TableColumn
+from medvid_standard.tables import ParsedTable, TableColumn
 from medvid_standard.tables.columns import MAX_QUOTED_CHARACTERS
 from medvid_standard.tables.dates import clock_seconds
 from medvid_standard.tables.numbers import conversion_factor, parse_number_cell
@@ -178,6 +178,6 @@ def is_image_name(text: str) -> bool:
     return text.lower().endswith(tuple(SUFFIXES))
 
 
-def list_table_notes(table: Table, description: str) -> list[Note]:
+def list_table_notes(table: ParsedTable, description: str) -> list[Note]:
     """Return a table's notes for `Case.notes`, with its file name replaced by a description."""
     return [reword(note, str(note).replace(table.path.name, description, 1)) for note in table.notes]

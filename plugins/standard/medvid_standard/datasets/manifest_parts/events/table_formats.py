@@ -44,7 +44,7 @@ from medvid_standard.datasets.manifest_parts.events.spans import (
     parse_spans,
 )
 from medvid_standard.datasets.manifest_parts.events.time_columns import read_time_points
-from medvid_standard.tables import Table, TableColumn
+from medvid_standard.tables import ParsedTable, TableColumn
 from medvid_standard.tables.columns import format_rows
 from medvid_standard.tables.spellings import is_spreadsheet_error
 
@@ -56,7 +56,7 @@ _STATUSES = {*_START_STATUSES, *_STOP_STATUSES, *_POINT_STATUSES, "state"}
 
 
 @dataclass(frozen=True)
-class TimeTable(Table):
+class TimeTable(ParsedTable):
     """An event table, with its format as inferred from all rows. Subsets for one video or observer inherit it.
 
     Attributes:
@@ -88,7 +88,7 @@ def read_time_table(path: Path) -> TimeTable:
     return replace(table, status_column=_find_status_column(table, len(used_rows)))
 
 
-def _find_action_columns(table: Table) -> dict[str, bool]:
+def _find_action_columns(table: ParsedTable) -> dict[str, bool]:
     """Return the columns whose filled cells all spell true or false, each with whether any of them is false."""
     texts_by_column = {column.name: set(column.texts.values()) for column in list_other_columns(table)}
     actions = {}
@@ -99,7 +99,7 @@ def _find_action_columns(table: Table) -> dict[str, bool]:
     return actions
 
 
-def _find_status_column(table: Table, num_rows: int) -> str:
+def _find_status_column(table: ParsedTable, num_rows: int) -> str:
     """Return the column that holds START, STOP or the like; "" if there is none.
 
     A column with a known name needs only one such cell, and any other needs them in most of the rows.
@@ -111,17 +111,17 @@ def _find_status_column(table: Table, num_rows: int) -> str:
     return ""
 
 
-def list_other_columns(table: Table) -> list[TableColumn]:
+def list_other_columns(table: ParsedTable) -> list[TableColumn]:
     """Return the columns that have no known name."""
     return [table.column(name) for name in table.header if name not in table.found.values()]
 
 
-def _is_predicted(table: Table) -> bool:
+def _is_predicted(table: ParsedTable) -> bool:
     """Return whether a table is the ``segments.csv`` of a prediction, which alone has these columns."""
     return "as_predicted" in table.header or "unusual_order" in table.header
 
 
-def _label_by_tier(table: Table) -> None:
+def _label_by_tier(table: ParsedTable) -> None:
     """Make the name of a tier the label of its rows, if none of them has a text. Changes the table in place."""
     if "tier" in table.found and all(ELAN_TIME.match(column.name) for column in list_other_columns(table)):
         table.found.setdefault("label", table.found["tier"])
@@ -190,7 +190,7 @@ def _read_without_label_column(table: TimeTable, clip: CineInfo, notes: list[Not
     return [_read_flags(table, other_columns, clip)]
 
 
-def _describe_unlabelled(table: Table, labels: Sequence[TableColumn]) -> list[str]:
+def _describe_unlabelled(table: ParsedTable, labels: Sequence[TableColumn]) -> list[str]:
     """Return a note on the ranges that have no text in any column of labels."""
     rows = set(table.column("start").texts).difference(*(column.texts for column in labels))
     tiers = {tier for row, tier in table.column("tier").texts.items() if row in rows}
@@ -224,7 +224,7 @@ def _read_spans(table: TimeTable, labels: Mapping[int, str], are_instants: bool 
     return spans
 
 
-def _read_stated_times(table: Table, time_keys: tuple[str, ...]) -> dict[int, float]:
+def _read_stated_times(table: ParsedTable, time_keys: tuple[str, ...]) -> dict[int, float]:
     """Return the times that stand beside frame numbers, by row.
 
     They serve only to check the frame rate, so they are ignored if they are dates or timecodes.
@@ -273,7 +273,9 @@ def _read_status_rows(table: TimeTable) -> list[EventTrack]:
     return tracks
 
 
-def _pair_starts_with_stops(table: Table, span_by_row: Mapping[int, Span], statuses: Mapping[int, str]) -> list[Span]:
+def _pair_starts_with_stops(
+    table: ParsedTable, span_by_row: Mapping[int, Span], statuses: Mapping[int, str]
+) -> list[Span]:
     """Return a bout for each STOP. It begins at the earliest unpaired START of the same subject and behaviour."""
     subjects = table.column("subject").texts
     bouts = []

@@ -21,12 +21,12 @@ from medvid_standard.datasets.manifest_parts.events.spans import (
     TimePoint,
     read_frame_numbers,
 )
-from medvid_standard.tables import Table, TableColumn, column_key
+from medvid_standard.tables import ParsedTable, TableColumn, column_key
 from medvid_standard.tables.columns import split_header
 from medvid_standard.tables.numbers import parse_number_cell
 
 
-def read_time_points(table: Table, keys: Sequence[str]) -> Iterator[dict[int, TimePoint]]:
+def read_time_points(table: ParsedTable, keys: Sequence[str]) -> Iterator[dict[int, TimePoint]]:
     """Yield the values of each time column by row: seconds if a header or a cell indicates so, else frames."""
     columns = [table.column(key) for key in keys]
     are_times = _are_times(columns, keys)
