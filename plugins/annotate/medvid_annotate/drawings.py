@@ -1,10 +1,10 @@
 """Manual annotations of one frame: outlines, boxes and clicks.
 
-A `Drawing` annotates a frame either with a label map of all classes, or with one `Mark` for each object::
+A `Drawing` annotates a frame either with a label map of all classes, or with one `ObjectMark` for each object::
 
-    Drawing(mask=label_map)                                   # complete: all else is background
-    Drawing((Mark(1, mask=outline),))                         # class 1 is outlined, all others are unknown
-    Drawing((Mark(1, box=(10, 20, 50, 60)), Mark(2)))         # SAM 2 must outline class 1; class 2 is absent
+    Drawing(mask=label_map)                                        # complete: all else is background
+    Drawing((ObjectMark(1, mask=outline),))                        # class 1 is outlined, all others are unknown
+    Drawing((ObjectMark(1, box=(10, 20, 50, 60)), ObjectMark(2)))  # SAM 2 must outline class 1; class 2 is absent
 
 A class is *absent* if the annotator marked it as not visible, and *unknown* if they did not annotate it at all. An
 *outline* is the binary mask of an object, and a *prompt* is a box or clicks.
@@ -39,7 +39,7 @@ _MAX_LABEL = UNLABELLED - 1
 
 
 @dataclass(frozen=True, eq=False)
-class Mark:
+class ObjectMark:
     """The annotation of one object on one frame: a mask, or a box, clicks or both. With none, the object is absent.
 
     Attributes:
@@ -78,7 +78,7 @@ class Mark:
         """Whether it shows an object."""
         return self.is_prompt or (self.mask is not None and bool(self.mask.any()))
 
-    def is_redundant_with(self, marks: Iterable[Mark]) -> bool:
+    def is_redundant_with(self, marks: Iterable[ObjectMark]) -> bool:
         """Return whether it is a box or clicks for an object that one of these marks already outlines.
 
         =========================  ===================================================================
@@ -132,7 +132,7 @@ class Drawing:
             whole.
     """
 
-    marks: tuple[Mark, ...] = ()
+    marks: tuple[ObjectMark, ...] = ()
     mask: Array | None = None
     ignored: Array | None = None
     covered: tuple[Array, ...] = ()
@@ -188,18 +188,18 @@ class Drawing:
 
     # -- Conversion between a label map and marks ----------------------------------------------------------------------
 
-    def all_marks(self) -> tuple[Mark, ...]:
+    def all_marks(self) -> tuple[ObjectMark, ...]:
         """Return the marks, and one for each class of ``mask`` that none of them outlines."""
         if self.mask is None:
             return self.marks
         labels_with_outline = {mark.label for mark in self.marks if mark.mask is not None}
         labels = [label for label in list_labels(self.mask) if label not in (0, UNLABELLED, *labels_with_outline)]
-        return (*(Mark(label, mask=self.mask == label) for label in labels), *self.marks)
+        return (*(ObjectMark(label, mask=self.mask == label) for label in labels), *self.marks)
 
     def convert_to_marks(self, labels: Iterable[int]) -> Drawing:
         """Convert a drawing with a ``mask`` to marks for the given classes, so that any other class is unknown.
 
-        With the labels 1 and 2, a label map that shows only class 1 becomes ``Mark(1, mask=…), Mark(2)``.
+        With the labels 1 and 2, a label map that shows only class 1 becomes ``ObjectMark(1, mask=…), ObjectMark(2)``.
         """
         if self.mask is None:
             return self
@@ -207,7 +207,7 @@ class Drawing:
         marks = [mark if mark.mask is None else replace(mark, mask=mark.mask & has_class) for mark in self.all_marks()]
         annotated_labels = {mark.label for mark in marks if mark.is_prompt or not mark.object}
         # An empty mark means that the class is absent. If the class has numbered objects, it means "no others".
-        absent = (Mark(label) for label in labels if label not in annotated_labels)
+        absent = (ObjectMark(label) for label in labels if label not in annotated_labels)
         return Drawing((*marks, *absent), ignored=self.find_ignored(), covered=self.covered)
 
     def complete(self, num_classes: int, size: Size) -> Drawing:
@@ -219,7 +219,7 @@ class Drawing:
         top, *covered = self.build_layer_stack(size)
         return Drawing(self.list_instance_marks(), top, covered=tuple(covered))
 
-    def list_instance_marks(self) -> tuple[Mark, ...]:
+    def list_instance_marks(self) -> tuple[ObjectMark, ...]:
         """Return the marks that a label map cannot represent: those of the classes with instance ids."""
         labels_with_ids = {mark.label for mark in self.marks if mark.object}
         return tuple(mark for mark in self.marks if mark.label in labels_with_ids and (mark.object or mark.is_present))
@@ -245,7 +245,7 @@ class Drawing:
         """Return a drawing whose outlines of ``labels`` come from ``layers``. The marks of other classes are kept."""
         other_marks = [mark for mark in self.marks if mark.label not in labels]
         top, *lower = layers.select_in_order(labels).stack
-        new_marks = [Mark(label, mask=(top == label) if label in top else None) for label in sorted(labels)]
+        new_marks = [ObjectMark(label, mask=(top == label) if label in top else None) for label in sorted(labels)]
         hidden_layers: list[Array] = []
         if lower:
             # Where another class lies on top of a new outline, keep its label too, so that their order is not lost.
@@ -254,7 +254,7 @@ class Drawing:
         ignored = (top == UNLABELLED) if UNLABELLED in top else None
         return Drawing((*other_marks, *new_marks), ignored=ignored, covered=tuple(hidden_layers))
 
-    def list_marks_with_hidden_pixels(self) -> list[Mark]:
+    def list_marks_with_hidden_pixels(self) -> list[ObjectMark]:
         """Return `all_marks`, with each outline extended by its pixels that another class covers."""
         marks = list(self.all_marks())
         if not self.covered:
@@ -348,13 +348,13 @@ class Drawing:
         return replace(self, marks=(*outlines, *remaining_marks), mask=mask)
 
 
-def _extend_class_mark(marks: list[Mark], label: int, pixels: Array) -> list[Mark]:
+def _extend_class_mark(marks: list[ObjectMark], label: int, pixels: Array) -> list[ObjectMark]:
     """Return the marks with pixels added to a class's mark without an instance id, which is created if necessary."""
     for index, mark in enumerate(marks):
         if mark.track == (label, 0):
-            extended = Mark(label, mask=pixels if mark.mask is None else mark.mask | pixels)
+            extended = ObjectMark(label, mask=pixels if mark.mask is None else mark.mask | pixels)
             return [*marks[:index], extended, *marks[index + 1 :]]
-    return [*marks, Mark(label, mask=pixels)]
+    return [*marks, ObjectMark(label, mask=pixels)]
 
 
 def _is_near_mask(point: Point, mask: Array) -> bool:
@@ -378,7 +378,7 @@ def _find_class_pixels(mask: Array) -> Array:
     return has_class
 
 
-def _fit_placeholders(layer: Array, upper_marks: Iterable[Mark], lower_marks: Collection[Mark]) -> Array:
+def _fit_placeholders(layer: Array, upper_marks: Iterable[ObjectMark], lower_marks: Collection[ObjectMark]) -> Array:
     """Return a hidden layer in which the classes that only the lower marks annotate are trimmed to their outlines.
 
     The upper drawing holds such a class only as a placeholder, which records whether it lies above or below the others.
@@ -396,7 +396,7 @@ def _crop_box(pixels: Array, left: float, top: float, right: float, bottom: floa
     return pixels[max(round(top), 0) : round(bottom) + 1, max(round(left), 0) : round(right) + 1]
 
 
-def _has_matching_track(marks: Iterable[Mark], other: Mark) -> bool:
+def _has_matching_track(marks: Iterable[ObjectMark], other: ObjectMark) -> bool:
     return any(tracks_may_match(mark.track, other.track) for mark in marks)
 
 

@@ -22,7 +22,7 @@ from itertools import combinations, pairwise
 import numpy as np
 
 from medvid.system.hashes import hash_value
-from medvid_annotate.drawings import Drawing, Mark, Track, tracks_may_match
+from medvid_annotate.drawings import Drawing, ObjectMark, Track, tracks_may_match
 from medvid_core.data.cases import UNLABELLED
 
 
@@ -96,7 +96,7 @@ class Keyframe:
         return None
 
 
-def _find_occlusions(drawing: Drawing, marks: Sequence[Mark]) -> frozenset[tuple[int, int]]:
+def _find_occlusions(drawing: Drawing, marks: Sequence[ObjectMark]) -> frozenset[tuple[int, int]]:
     """Return (upper, lower) for each pair of overlapping classes, by a majority vote of their common pixels."""
     masks = [mark.mask for mark in marks if mark.mask is not None]
     if not drawing.covered and len(masks) < 2:
@@ -109,7 +109,7 @@ def _find_occlusions(drawing: Drawing, marks: Sequence[Mark]) -> frozenset[tuple
     return frozenset((upper, lower) for upper, lower in pairs if UNLABELLED not in (upper, lower))
 
 
-def hash_prompt(mark: Mark) -> str:
+def hash_prompt(mark: ObjectMark) -> str:
     """Return a hash of a mark's prompt for SAM 2, which does not depend on its class."""
     return hash_value([bool(mark.object), mark.mask, mark.box, mark.points, mark.positive, mark.corrects])
 

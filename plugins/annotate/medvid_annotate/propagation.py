@@ -17,7 +17,7 @@ from contextlib import suppress
 from itertools import repeat
 from pathlib import Path
 
-from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.drawings import Drawing, ObjectMark
 from medvid_annotate.fusion import Fusion
 from medvid_annotate.layers import ClassLayers
 from medvid_annotate.masks import FrameMask
@@ -93,7 +93,7 @@ def update_masks(project: Project, video: str) -> None:
             propagate_video(project, video)
 
 
-def preview_mask(project: Project, video: str, frame: int, mark: Mark) -> Array:
+def preview_mask(project: Project, video: str, frame: int, mark: ObjectMark) -> Array:
     """Return the mask, bool [H,W], that SAM 2 predicts for a box or clicks; nothing is saved.
 
     Raises:

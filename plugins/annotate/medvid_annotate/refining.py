@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from scipy import ndimage
 
-from medvid_annotate.drawings import Mark
+from medvid_annotate.drawings import ObjectMark
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Point
 
@@ -26,7 +26,7 @@ class Click(NamedTuple):
     is_inside: bool
 
 
-def refine(mark: Mark, segment: Callable[[Sequence[Mark]], Array]) -> Array:
+def refine(mark: ObjectMark, segment: Callable[[Sequence[ObjectMark]], Array]) -> Array:
     """Return the mask [H,W] that a mark corrects, with its clicks applied.
 
     Args:
@@ -86,12 +86,12 @@ def _select_component(pixels: Array, column: int, row: int) -> Array:
     return component
 
 
-def _build_prompt(label: int, component: Array, clicks: Sequence[Click]) -> Mark:
+def _build_prompt(label: int, component: Array, clicks: Sequence[Click]) -> ObjectMark:
     """Return a prompt of the clicks, plus the box and the innermost point of the component that they correct."""
     points: list[Point] = [(column, row) for column, row, _ in clicks]
     positive = [is_inside for _, _, is_inside in clicks]
     if not component.any():
-        return Mark(label, points=tuple(points), positive=tuple(positive))
+        return ObjectMark(label, points=tuple(points), positive=tuple(positive))
     rows, columns = np.meshgrid(*map(np.arange, component.shape), indexing="ij")
     depth = ndimage.distance_transform_edt(np.pad(component, 1))[1:-1, 1:-1]
     boxed = component.copy()
@@ -107,4 +107,4 @@ def _build_prompt(label: int, component: Array, clicks: Sequence[Click]) -> Mark
         float(columns[boxed].max()),
         float(rows[boxed].max()),
     )
-    return Mark(label, box=box, points=(innermost, *points), positive=(True, *positive))
+    return ObjectMark(label, box=box, points=(innermost, *points), positive=(True, *positive))

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from medvid.prediction.colours import name_foreground_classes
-from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.drawings import Drawing, ObjectMark
 from medvid_annotate.layers import Size
 from medvid_core.data.cases import UNLABELLED, Case, Index, Point
 from medvid_core.data.readers import image_size, read_masks
@@ -63,7 +63,7 @@ def _read_annotation_files(folder: AnnotatedFolder, index: Index, skipped: dict[
     project_case_ids = [entry["case_id"] for entry in folder.videos.values()]
     loaders_by_case: dict[str, DrawingLoaders] = {case_id: {} for case_id in (*project_case_ids, *skipped)}
     for video in videos:
-        labels = _register_classes(folder, video.drawing.classes)
+        labels = _register_classes(folder, video.annotation.classes)
         loaders_by_case[video.case.case_id] = _list_annotated_keyframes(video, labels)
     return loaders_by_case
 
@@ -125,9 +125,9 @@ def _load_prompt_drawing(
 def _convert_prompts(prompts: Sequence[Any], num_classes: int) -> Drawing:
     """Convert a frame's prompts to a drawing. It is fully annotated if the prompts have a mask for every class."""
     marks = tuple(
-        Mark(prompt.label, box=prompt.box, points=prompt.points, positive=prompt.positive)
+        ObjectMark(prompt.label, box=prompt.box, points=prompt.points, positive=prompt.positive)
         if prompt.mask is None
-        else Mark(prompt.label, mask=prompt.mask)
+        else ObjectMark(prompt.label, mask=prompt.mask)
         for prompt in prompts
     )
     outlines = [(mark.label, mark.mask) for mark in marks if mark.mask is not None]
@@ -145,7 +145,7 @@ def _convert_prompts(prompts: Sequence[Any], num_classes: int) -> Drawing:
 
 def _list_annotated_keyframes(video: AnnotatedVideo, labels: Mapping[str, int]) -> DrawingLoaders:
     """Return the frames on which a person drew or ended a track; not those that the tool or a model filled in."""
-    frames = video.drawing.frames
+    frames = video.annotation.frames
     tracks = sorted({(shape.label, shape.track) for shapes in frames.values() for shape in shapes if shape.track})
     instance_ids = {track: number for number, track in enumerate(tracks, 1)}
     track_ends = _find_track_ends(video, labels, instance_ids)
@@ -156,18 +156,18 @@ def _list_annotated_keyframes(video: AnnotatedVideo, labels: Mapping[str, int]) 
 
 def _is_annotated_manually(video: AnnotatedVideo, frame: int) -> bool:
     """Return whether a person drew on a frame that the annotation file lists, or annotated it as empty."""
-    if shapes := video.drawing.frames[frame]:
+    if shapes := video.annotation.frames[frame]:
         return any(shape.origin == "drawn" for shape in shapes)
-    return frame not in video.drawing.empty_by_model
+    return frame not in video.annotation.empty_by_model
 
 
 def _find_track_ends(
     video: AnnotatedVideo, labels: Mapping[str, int], instance_ids: Mapping[tuple[str, str], int]
-) -> dict[int, list[Mark]]:
+) -> dict[int, list[ObjectMark]]:
     """Return, by frame, a mark of absence for each object whose track ended on the frame before."""
-    frames = video.drawing.frames
-    shown_frames = video.drawing.shown_frames
-    track_ends: dict[int, list[Mark]] = {}
+    frames = video.annotation.frames
+    shown_frames = video.annotation.shown_frames
+    track_ends: dict[int, list[ObjectMark]] = {}
     for frame, shapes in frames.items():
         next_frame = frame + 1
         was_shown_to_annotator = shown_frames is None or next_frame in shown_frames
@@ -179,7 +179,7 @@ def _find_track_ends(
             # A gap in a track means that the object has gone only if the tool interpolates every frame.
             is_interpolated_track = shape.origin == "interpolated" and track in instance_ids
             if is_interpolated_track and track not in next_tracks and shape.label in labels:
-                absence = Mark(labels[shape.label], instance_ids[track], stays_away=True)
+                absence = ObjectMark(labels[shape.label], instance_ids[track], stays_away=True)
                 track_ends.setdefault(next_frame, []).append(absence)
     return track_ends
 
@@ -198,11 +198,11 @@ class _ShapeConverter:
     video: AnnotatedVideo
     labels: Mapping[str, int]
     instance_ids: Mapping[tuple[str, str], int]
-    track_ends: Mapping[int, Sequence[Mark]]
+    track_ends: Mapping[int, Sequence[ObjectMark]]
 
     def load_drawing(self, frame: int) -> Drawing | None:
         """Return the drawing of a frame; None if nothing is annotated on it."""
-        annotation = self.video.drawing
+        annotation = self.video.annotation
         shapes = [shape for shape in annotation.frames.get(frame, ()) if shape.label in self.labels]
         try:
             manual_shapes = [shape for shape in shapes if shape.origin == "drawn"]
@@ -221,15 +221,17 @@ class _ShapeConverter:
         marks += self.track_ends.get(frame, ())
         return Drawing(tuple(marks), mask) if marks or mask is not None else None
 
-    def _convert(self, shape: Shape) -> Mark:
+    def _convert(self, shape: Shape) -> ObjectMark:
         instance_id = self.instance_ids.get((shape.label, shape.track), 0)
         return _convert_shape(shape, self.labels[shape.label], instance_id, self.video.size)
 
-    def _is_redundant(self, shape: Shape, manual_marks: Sequence[Mark]) -> bool:
+    def _is_redundant(self, shape: Shape, manual_marks: Sequence[ObjectMark]) -> bool:
         """Return whether a shape is only a box or clicks on an object that a person has outlined."""
         return not shape.is_outline and self._convert(shape).is_redundant_with(manual_marks)
 
-    def _list_interpolated_prompts(self, shapes: Sequence[Shape], manual_marks: Sequence[Mark]) -> list[Mark]:
+    def _list_interpolated_prompts(
+        self, shapes: Sequence[Shape], manual_marks: Sequence[ObjectMark]
+    ) -> list[ObjectMark]:
         """Return the boxes and clicks, interpolated by the tool, that are needed to keep their objects tracked.
 
         An outline without an instance id stands for its whole class. Without these prompts, it would end the tracking
@@ -245,14 +247,14 @@ class _ShapeConverter:
 
     def _render_label_map(self, frame: int) -> np.ndarray[Any, Any]:
         """Rasterise the outlines of a frame to uint8 [H,W], with the project's labels."""
-        class_indices = self.video.drawing.mask(frame, self.video.size, ("background", *self.labels))
+        class_indices = self.video.annotation.mask(frame, self.video.size, ("background", *self.labels))
         label_mapping = np.full(256, UNLABELLED, np.uint8)
         label_mapping[: len(self.labels) + 1] = (0, *self.labels.values())
         return label_mapping[class_indices]
 
 
-def _convert_shape(shape: Shape, label: int, instance_id: int, size: Size) -> Mark:
-    """Convert a tool's shape to a `Mark`. Tools put (0, 0) at the first pixel's corner, and marks at its centre."""
+def _convert_shape(shape: Shape, label: int, instance_id: int, size: Size) -> ObjectMark:
+    """Convert a tool's shape to a mark. Tools put (0, 0) at the first pixel's corner, and marks at its centre."""
 
     height, width = size
 
@@ -262,17 +264,17 @@ def _convert_shape(shape: Shape, label: int, instance_id: int, size: Size) -> Ma
     geometry = shape.geometry
     if isinstance(geometry, RotatedBox):
         box = geometry.upright()
-        return Mark(
+        return ObjectMark(
             label, instance_id, box=(*to_pixel_centre(box.left, box.top), *to_pixel_centre(box.right, box.bottom))
         )
     if isinstance(geometry, Clicks):
         points = tuple(to_pixel_centre(*point) for point in (*geometry.inside, *geometry.outside))
         positive = tuple(index < len(geometry.inside) for index in range(len(points)))
-        return Mark(label, instance_id, points=points, positive=positive)
-    return Mark(label, instance_id, mask=geometry.rasterise(size))
+        return ObjectMark(label, instance_id, points=points, positive=positive)
+    return ObjectMark(label, instance_id, mask=geometry.rasterise(size))
 
 
-def _attach_clicks_to_boxes(marks: Sequence[Mark]) -> list[Mark]:
+def _attach_clicks_to_boxes(marks: Sequence[ObjectMark]) -> list[ObjectMark]:
     """Add clicks to the box that they belong to: that of their object, or else one of their class around them."""
     joined = [mark for mark in marks if not mark.points]
     for clicks in (mark for mark in marks if mark.points):
@@ -286,7 +288,7 @@ def _attach_clicks_to_boxes(marks: Sequence[Mark]) -> list[Mark]:
     return joined
 
 
-def _do_clicks_belong_to(clicks: Mark, mark: Mark) -> bool:
+def _do_clicks_belong_to(clicks: ObjectMark, mark: ObjectMark) -> bool:
     """Return whether clicks are for the same object as another box or other clicks."""
     if not mark.is_prompt or mark.track != clicks.track:
         return False

@@ -27,7 +27,7 @@ import numpy as np
 from PIL import Image, PngImagePlugin
 
 from medvid.prediction.colours import palette
-from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.drawings import Drawing, ObjectMark
 from medvid_annotate.layers import ClassLayers, Size
 from medvid_annotate.masks import FrameMask
 from medvid_core.arrays import Array
@@ -379,11 +379,11 @@ def _decode_mask(text: str | None) -> Array | None:
     return None if text is None else np.asarray(Image.open(io.BytesIO(base64.b64decode(text)), formats=["PNG"]))
 
 
-def _parse_mark(content: dict[str, Any]) -> Mark:
+def _parse_mark(content: dict[str, Any]) -> ObjectMark:
     mask = _decode_mask(content["mask"])
     box = content["box"]
     corrects = _decode_mask(content.get("corrects"))
-    return Mark(
+    return ObjectMark(
         label=int(content["label"]),
         object=int(content["object"]),
         mask=None if mask is None else mask > 0,

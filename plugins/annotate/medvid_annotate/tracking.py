@@ -7,7 +7,7 @@ A *pass* starts at a keyframe (a frame with a manual annotation) and runs forwar
 3. `PassReader` reads them back when the passes are blended into masks.
 
 A *track* is one annotated object, as (class label, instance id). A `Drawing` is the annotation of a keyframe, with a
-`Mark` for each track: a mask, a box or clicks. ``propagation.py`` decides which passes to run.
+`ObjectMark` for each track: a mask, a box or clicks. ``propagation.py`` decides which passes to run.
 """
 
 import io
@@ -26,7 +26,7 @@ from scipy import ndimage
 
 from medvid.system.abandoned import remove_abandoned
 from medvid.system.current_gpu import use_gpu
-from medvid_annotate.drawings import Drawing, Mark, Track
+from medvid_annotate.drawings import Drawing, ObjectMark, Track
 from medvid_annotate.layers import Size
 from medvid_annotate.refining import refine
 from medvid_core.arrays import Array
@@ -230,7 +230,7 @@ def _covers_most_of_image(logits: torch.Tensor, image: torch.Tensor) -> bool:
 
 
 def _segment(
-    model: Any, read_frame: Callable[[int], torch.Tensor], frame: int, size: Size, marks: Sequence[Mark]
+    model: Any, read_frame: Callable[[int], torch.Tensor], frame: int, size: Size, marks: Sequence[ObjectMark]
 ) -> Array:
     """Return the mask of each of some boxes or clicks, bool [N,H,W]."""
     prompts = [_build_prompts(mark)[0] for mark in marks]
@@ -242,7 +242,7 @@ def _upsample(logits: torch.Tensor, size: Size) -> torch.Tensor:
     return torch.nn.functional.interpolate(logits[None], size, mode="bilinear")[0]
 
 
-def _build_prompts(mark: Mark) -> list[dict[str, Any]]:
+def _build_prompts(mark: ObjectMark) -> list[dict[str, Any]]:
     """Return a prompt for each object of a mark: SAM 2 loses parts of an object that lie far apart."""
     if mark.mask is None:
         clicks = {"points": torch.tensor(mark.points).float(), "labels": torch.tensor(mark.positive).long()}

@@ -16,7 +16,7 @@ import medvid
 from medvid.cli.main import main
 from medvid_annotate import propagation, tracking
 from medvid_annotate.classes import add_class
-from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.drawings import Drawing, ObjectMark
 from medvid_annotate.model import Sam2Loader
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
@@ -152,7 +152,9 @@ def test_clicks_boxes_and_absence(tmp_path, stand_in):
     write_frames(tmp_path / "videos" / "a")
     project = Project(tmp_path / "videos")
     label = add_class(project, "cyst")
-    clicks = Drawing((Mark(label, 1, points=((6, 4),), positive=(True,)), Mark(label, 2, box=(22, 12, 27, 17))))
+    clicks = Drawing(
+        (ObjectMark(label, 1, points=((6, 4),), positive=(True,)), ObjectMark(label, 2, box=(22, 12, 27, 17)))
+    )
     assert np.array_equal(sum(propagation.preview_mask(project, "a", 2, mark) for mark in clicks.marks), truth(2) == 1)
     project.draw("a", 2, clicks)
     project.draw("a", 9, Drawing(mask=np.zeros(SIZE, np.uint8)))

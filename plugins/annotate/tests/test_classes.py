@@ -10,7 +10,7 @@ from medvid import open_dataset
 from medvid.cli.main import main
 from medvid_annotate import propagation
 from medvid_annotate.classes import add_class, delete_class, rename_class
-from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.drawings import Drawing, ObjectMark
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs
@@ -86,17 +86,17 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
 
 def test_a_class_that_is_marked_in_no_frame_is_unknown_until_it_is_said_to_be_absent(project):
     add_class(project, "right")
-    project.draw("a", 0, Drawing((Mark(1, box=(2, 2, 7, 7)),)))
+    project.draw("a", 0, Drawing((ObjectMark(1, box=(2, 2, 7, 7)),)))
     propagation.propagate_video(project, "a")
     assert open_dataset(project.out).cases[0].unknown_classes == (2,)
-    project.draw("a", 3, Drawing((Mark(2),)))
+    project.draw("a", 3, Drawing((ObjectMark(2),)))
     propagation.propagate_video(project, "a")
     assert open_dataset(project.out).cases[0].unknown_classes == ()
 
 
 def test_masks_that_do_not_record_their_unknown_classes_are_written_again(project, stand_in):
     add_class(project, "right")
-    project.draw("a", 0, Drawing((Mark(1, box=(2, 2, 7, 7)),)))
+    project.draw("a", 0, Drawing((ObjectMark(1, box=(2, 2, 7, 7)),)))
     propagation.propagate_video(project, "a")
     stored = json.loads(project.folder.record_path("a").read_text())
     record = {key: value for key, value in stored.items() if not key.startswith("unknown")}
@@ -107,11 +107,11 @@ def test_masks_that_do_not_record_their_unknown_classes_are_written_again(projec
 
 
 def test_a_new_class_brings_no_object_onto_a_frame_that_was_drawn_without_it(project):
-    left, right = (Mark(1, number, paint(**{side: 1}) > 0) for number, side in enumerate(("left", "right"), 1))
+    left, right = (ObjectMark(1, number, paint(**{side: 1}) > 0) for number, side in enumerate(("left", "right"), 1))
     project.draw("a", 0, Drawing((left, right), paint(left=1, right=1)))
     project.draw("a", 2, Drawing((left,), paint(left=1)))
     add_class(project, "vessel")
-    project.draw("a", 4, Drawing((Mark(2),)))
+    project.draw("a", 4, Drawing((ObjectMark(2),)))
     propagation.propagate_video(project, "a")
     assert np.array_equal(project.mask("a", 2)[0], paint(left=1))
 
@@ -259,7 +259,7 @@ def test_a_new_class_is_learnt_and_scored_only_where_someone_has_looked(tmp_path
 def test_later_classes_move_up_and_the_old_drawings_are_kept(project):
     add_class(project, "right")
     project.draw("a", 0, Drawing(mask=paint(left=1, right=2)))
-    project.draw("a", 2, Drawing((Mark(1, points=((4, 4),), positive=(True,)),)))
+    project.draw("a", 2, Drawing((ObjectMark(1, points=((4, 4),), positive=(True,)),)))
     propagation.propagate_video(project, "a")
     before = (project.out / "drawn" / "a" / "000000.json").read_bytes()
     backup = delete_class(project, 1)
@@ -271,7 +271,7 @@ def test_later_classes_move_up_and_the_old_drawings_are_kept(project):
 
 def test_deleting_the_only_marks_of_a_video_leaves_no_empty_masks(project):
     add_class(project, "right")
-    project.draw("a", 0, Drawing((Mark(1, mask=paint(left=1) > 0),)))
+    project.draw("a", 0, Drawing((ObjectMark(1, mask=paint(left=1) > 0),)))
     propagation.propagate_video(project, "a")
     delete_class(project, 1)
     assert project.origins("a") == ["unlabelled"] * 5

@@ -20,7 +20,7 @@ from medvid import open_dataset
 from medvid.cli.main import main
 from medvid.prediction.blocks import FrameBlock
 from medvid_annotate import propagation, tracking
-from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.drawings import Drawing, ObjectMark
 from medvid_annotate.model import Sam2Loader
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
@@ -292,7 +292,7 @@ def test_a_small_sector_on_a_large_screen_is_most_of_the_picture(margin, side, i
     logits[0, 11 : 11 + side, 11 : 11 + side] = 9
     answer = SimpleNamespace(logits=logits, present=torch.ones(1), quality=torch.ones(1))
     model = SimpleNamespace(follow=lambda *_: iter([answer]))
-    click = Drawing((Mark(1, points=((15, 15),), positive=(True,)),))
+    click = Drawing((ObjectMark(1, points=((15, 15),), positive=(True,)),))
     with pytest.raises(DataError, match="Drag a box") if is_refused else nullcontext():
         next(tracking.track_objects(model, lambda _: image, range(1), click))
 

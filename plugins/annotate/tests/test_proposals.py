@@ -15,7 +15,7 @@ from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.blocks import FrameBlock
 from medvid_annotate import propagation
 from medvid_annotate.classes import add_class, delete_class, rename_class
-from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.drawings import Drawing, ObjectMark
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.project import Project
 from medvid_core.specs import OutputSpec
@@ -86,7 +86,7 @@ def test_a_correction_changes_only_its_frame_until_the_proposal_is_discarded(vid
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
     assert project.classes == ("square",)
     project.draw("clear", 0, Drawing(mask=np.zeros(SIZE, np.uint8)))
-    project.draw("clear", 2, Drawing((Mark(1, points=((4.0, 4.0),), positive=(False,), corrects=square(2)),)))
+    project.draw("clear", 2, Drawing((ObjectMark(1, points=((4.0, 4.0),), positive=(False,), corrects=square(2)),)))
     project = annotate(videos)
     assert [int(project.mask("clear", frame)[0].sum()) for frame in range(3)] == [0, 36, 30]
     assert set(stand_in.seen) == {2}
@@ -122,7 +122,7 @@ def test_a_class_that_the_model_does_not_know_is_no_background_in_its_masks(vide
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
     project.draw("clear", 0, Drawing(mask=square(0) * np.uint8(2)))
     project.draw("faint", 0, Drawing(mask=square(0) * np.uint8(1)))
-    project.draw("drawn", 0, Drawing((Mark(2, mask=square(0)),)))
+    project.draw("drawn", 0, Drawing((ObjectMark(2, mask=square(0)),)))
     project = annotate(videos)
     cases = {case.case_id: (case.unknown_classes, case.labelled) for case in medvid.open_dataset(project.out).cases}
     assert cases == {"clear": ((), None), "drawn": ((1,), None), "faint": ((), None)}

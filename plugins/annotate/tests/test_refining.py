@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from medvid_annotate.drawings import Mark
+from medvid_annotate.drawings import ObjectMark
 from medvid_annotate.refining import refine
 
 
@@ -19,7 +19,7 @@ MASK = rectangle(10, 10, 40, 50)
 def click(mask, answer, *clicks):
     """Return the corrected mask, and what SAM 2 was asked."""
     asked = []
-    mark = Mark(1, points=tuple(each[:2] for each in clicks), positive=tuple(c[2] for c in clicks), corrects=mask)
+    mark = ObjectMark(1, points=tuple(each[:2] for each in clicks), positive=tuple(c[2] for c in clicks), corrects=mask)
     return refine(mark, lambda hints: asked.extend(hints) or [answer] * len(hints)), asked
 
 

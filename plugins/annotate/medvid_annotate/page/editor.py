@@ -23,7 +23,7 @@ from medvid.media.text import hide_text
 from medvid.prediction.colours import palette, to_hex
 from medvid_annotate import propagation, proposing
 from medvid_annotate.classes import add_class, build_label_mapping, delete_class, rename_class
-from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.drawings import Drawing, ObjectMark
 from medvid_annotate.layers import Size
 from medvid_annotate.page.edits import Canvas, Edit, withdraw_click
 from medvid_annotate.page.frame_cache import PageFrameCache
@@ -218,12 +218,12 @@ class Editor:
                     raise
         return notice
 
-    def _list_pending_prompts(self, location: FrameLocation, drawing: Drawing | None) -> list[Mark]:
+    def _list_pending_prompts(self, location: FrameLocation, drawing: Drawing | None) -> list[ObjectMark]:
         """Return the boxes and clicks of a drawing that have no preview mask yet."""
         previews = self._previews.get(location, {})
         return [mark for mark in _list_prompts(drawing) if hash_prompt(mark) not in previews]
 
-    def _withdraw_click(self, location: FrameLocation, refused: Mark) -> bool:
+    def _withdraw_click(self, location: FrameLocation, refused: ObjectMark) -> bool:
         """Remove a mark's last click, also from the undo history. Return False if it is in the user's source files."""
         with self._lock:
             canvas = self._load_canvas(*location)
@@ -409,7 +409,7 @@ class Editor:
             self._statuses.pop(video, None)
 
 
-def _list_prompts(drawing: Drawing | None) -> list[Mark]:
+def _list_prompts(drawing: Drawing | None) -> list[ObjectMark]:
     return [mark for mark in drawing.marks if mark.is_prompt] if drawing else []
 
 

@@ -13,7 +13,7 @@ clear             removes what was drawn for it in this project
 accept            turns the displayed predictions, of all classes, into manual outlines
 ================  ==============================================================================
 
-The page has (0, 0) at the corner of the first pixel, whereas a `Mark` has it at that pixel's centre.
+The page has (0, 0) at the corner of the first pixel, whereas an `ObjectMark` has it at that pixel's centre.
 """
 
 import math
@@ -22,7 +22,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.drawings import Drawing, ObjectMark
 from medvid_annotate.layers import ClassLayers, Size
 from medvid_annotate.page.pixels import from_runs, rasterise_stroke
 from medvid_core.arrays import Array
@@ -176,7 +176,7 @@ class Canvas:
         if edit.tool == "box":
             if nearest and _measure_distance(nearest, *box) > 0:
                 nearest = None  # a box that does not touch the nearest object marks a new one
-            new_mark = replace(nearest or Mark(edit.label), box=box, corrects=None)
+            new_mark = replace(nearest or ObjectMark(edit.label), box=box, corrects=None)
         else:
             new_mark = _add_click(nearest or _start_clicked_mark(edit, current_mask), (x, y), edit.tool == "inside")
         # The empty mark of "Nothing here" is kept. Without it, the outline that it hides would come back from the
@@ -187,20 +187,20 @@ class Canvas:
         return replace(drawing, marks=(*other_classes, *other_marks, new_mark))
 
 
-def _start_clicked_mark(edit: Edit, current_mask: Array) -> Mark:
+def _start_clicked_mark(edit: Edit, current_mask: Array) -> ObjectMark:
     """Return an empty mark for the first click on a class. It corrects the displayed mask, if there is one."""
     if current_mask.any():
-        return Mark(edit.label, corrects=current_mask)
+        return ObjectMark(edit.label, corrects=current_mask)
     if edit.tool == "outside":
         raise DataError("There is no outline yet. Click inside the object first, or drag a box around it.")
-    return Mark(edit.label)
+    return ObjectMark(edit.label)
 
 
-def _add_click(mark: Mark, point: tuple[float, float], is_positive: bool) -> Mark:
+def _add_click(mark: ObjectMark, point: tuple[float, float], is_positive: bool) -> ObjectMark:
     return replace(mark, points=(*mark.points, point), positive=(*mark.positive, is_positive))
 
 
-def withdraw_click(drawing: Drawing, mark: Mark) -> Drawing | None:
+def withdraw_click(drawing: Drawing, mark: ObjectMark) -> Drawing | None:
     """Return a drawing without the last click of one of its marks; None if that was all."""
     marks = list(drawing.marks)
     if len(mark.points) > 1:
@@ -210,7 +210,7 @@ def withdraw_click(drawing: Drawing, mark: Mark) -> Drawing | None:
     return replace(drawing, marks=tuple(marks)) if marks or drawing.mask is not None else None
 
 
-def _measure_distance(mark: Mark, left: float, top: float, right: float, bottom: float) -> float:
+def _measure_distance(mark: ObjectMark, left: float, top: float, right: float, bottom: float) -> float:
     """Return the distance from a rectangle to the bounding box of a mark's box and positive clicks."""
     points = [point for point, positive in zip(mark.points, mark.positive, strict=True) if positive]
     if mark.box:

@@ -6,9 +6,9 @@ Three lists refer to each other by id::
      "categories": [{"id": 7, "name": "cyst"}],
      "annotations": [{"image_id": 1, "category_id": 7, "segmentation": [[10, 10, 30, 10, 20, 25]]}]}
 
-This gives a `Drawing` of ``scan_0012.png`` with a triangle "cyst". COCO-VID and TAO add a list of ``videos``, and give
-each image a ``video_id`` and a frame number; such images are combined into one drawing for each video. YouTube-VIS is
-converted to plain COCO first.
+This gives a `VideoAnnotation` of ``scan_0012.png`` with a triangle "cyst". COCO-VID and TAO add a list of ``videos``,
+and give each image a ``video_id`` and a frame number; such images are combined into one video annotation for each
+video. YouTube-VIS is converted to plain COCO first.
 
 Tools list every image, so one without annotations is unlabelled, unless it is marked as `MODEL_LABELLED`.
 """
@@ -25,7 +25,6 @@ import numpy as np
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.remarks import Remark
-from medvid_standard.annotations.drawings import IGNORE, Drawing
 from medvid_standard.annotations.files import AnnotationFile, report_damage_in
 from medvid_standard.annotations.json_files import (
     UploadNames,
@@ -37,6 +36,7 @@ from medvid_standard.annotations.json_files import (
 )
 from medvid_standard.annotations.shapes import Clicks, Geometry, Origin, RotatedBox, RunLengthMask, Shape, Size
 from medvid_standard.annotations.skeletons import split_coco_skeletons
+from medvid_standard.annotations.video_annotation import IGNORE, VideoAnnotation
 
 JsonObject = Mapping[str, Any]
 
@@ -59,7 +59,7 @@ class _VideoImage(NamedTuple):
     """An image that the file assigns to a video, with its frame number as written there."""
 
     number: int
-    drawing: Drawing
+    video_annotation: VideoAnnotation
 
 
 class _Contents(NamedTuple):
@@ -77,8 +77,8 @@ def recognises(file: AnnotationFile, head: bytes) -> bool:
     return any(has_keys(head, *keys) for keys in key_sets) and not has_keys(head, "caption")
 
 
-def read(file: AnnotationFile, *, landmarks: bool = False) -> Iterator[Drawing]:
-    """Yield a drawing for each image that belongs to no video, and then one for each video."""
+def read(file: AnnotationFile, *, landmarks: bool = False) -> Iterator[VideoAnnotation]:
+    """Yield a `VideoAnnotation` for each image that belongs to no video, and then one for each video."""
     data = load_json(file)
     with report_damage_in(file):
         if "images" not in data:
@@ -90,25 +90,27 @@ def read(file: AnnotationFile, *, landmarks: bool = False) -> Iterator[Drawing]:
         restore_name = _choose_name_restorer(file, data)
     subset = re.fullmatch(r"(?:instances|person_keypoints)_(.+)\.json", file.name)  # its images are in images/SUBSET
     classes = tuple(dict.fromkeys(contents.labels.values()))
-    base = Drawing(file=str(file), task=subset[1] if subset else "", classes=classes)
+    base = VideoAnnotation(file=str(file), task=subset[1] if subset else "", classes=classes)
 
     images_by_video: dict[Any, list[_VideoImage]] = {}
     for image_id, image in contents.images.items():
         with report_damage_in(file, f"the frame {image.get('file_name', image_id)}"):
-            drawing = _read_image(file, base, image, contents.annotations_by_image[image_id], contents.labels)
+            video_annotation = _read_image(file, base, image, contents.annotations_by_image[image_id], contents.labels)
             if image_id in images_after_last_keyframe:
-                drawing = replace(drawing, frames={}, notes=(_AFTER_LAST_KEYFRAME,))
+                video_annotation = replace(video_annotation, frames={}, notes=(_AFTER_LAST_KEYFRAME,))
             number = image.get("frame_index", image.get("frame_id"))
             is_video_frame = number is not None and _get_video_name(contents.videos.get(image.get("video_id"), {}))
             if is_video_frame:
-                drawing = replace(drawing, image=image.get("file_name", "").replace("\\", "/"))
-                video_image = _VideoImage(round(parse_number(number)), drawing)
+                video_annotation = replace(video_annotation, image=image.get("file_name", "").replace("\\", "/"))
+                video_image = _VideoImage(round(parse_number(number)), video_annotation)
                 images_by_video.setdefault(image["video_id"], []).append(video_image)
-            elif drawing.frames or "file_name" in image:  # unannotated images reveal whether numbers start at 0 or 1
-                yield replace(drawing, image=restore_name(image["file_name"].replace("\\", "/")))
+            elif (
+                video_annotation.frames or "file_name" in image
+            ):  # unannotated images reveal whether numbers start at 0 or 1
+                yield replace(video_annotation, image=restore_name(image["file_name"].replace("\\", "/")))
 
     for video_id, video_images in images_by_video.items():
-        yield _make_video_drawing(file, base, contents.videos[video_id], video_images)
+        yield _make_video_annotation(file, base, contents.videos[video_id], video_images)
 
 
 def _index_contents(data: JsonObject) -> _Contents:
@@ -130,16 +132,16 @@ def _choose_name_restorer(file: AnnotationFile, data: JsonObject) -> Callable[[s
     return uploads.restore_label_studio_name if is_label_studio else uploads.restore_roboflow_name
 
 
-def _make_video_drawing(
-    file: AnnotationFile, base: Drawing, video: JsonObject, images: Sequence[_VideoImage]
-) -> Drawing:
-    """Return the drawing of a video. Its images become frames later, once the video on disk is known."""
+def _make_video_annotation(
+    file: AnnotationFile, base: VideoAnnotation, video: JsonObject, images: Sequence[_VideoImage]
+) -> VideoAnnotation:
+    """Return the annotation of a video. Its images become frames later, once the video on disk is known."""
     video_name = _get_video_name(video)
     with report_damage_in(file, f"the video {video_name}"):
         length = video.get("length")
         num_frames = None if length is None else round(parse_number(length))
-    drawing = replace(base, task="", video=video_name, num_frames=num_frames)
-    return replace(drawing, fit_to_video=functools.partial(_fit_to_video, drawing, images))
+    video_annotation = replace(base, task="", video=video_name, num_frames=num_frames)
+    return replace(video_annotation, fit_to_video=functools.partial(_fit_to_video, video_annotation, images))
 
 
 def _group_annotations(data: JsonObject, images: Mapping[Any, JsonObject]) -> dict[Any, list[JsonObject]]:
@@ -153,8 +155,12 @@ def _group_annotations(data: JsonObject, images: Mapping[Any, JsonObject]) -> di
 
 
 def _read_image(
-    file: AnnotationFile, base: Drawing, image: JsonObject, annotations: Sequence[JsonObject], labels: Mapping[Any, str]
-) -> Drawing:
+    file: AnnotationFile,
+    base: VideoAnnotation,
+    image: JsonObject,
+    annotations: Sequence[JsonObject],
+    labels: Mapping[Any, str],
+) -> VideoAnnotation:
     """Return ``base`` with the size and the shapes of one image; ``labels`` are the category names by id."""
     size = read_size(file, image, "height", "width") or _find_size_of_masks(file, annotations)
     shapes = tuple(shape for entry in annotations for shape in _read_shapes(entry, labels, size))
@@ -237,12 +243,12 @@ def _convert_youtube_vis(data: JsonObject) -> JsonObject:
     return {"images": images, "annotations": annotations, "categories": data["categories"]}
 
 
-def _fit_to_video(video: Drawing, images: Sequence[_VideoImage], case: Case) -> Drawing:
-    """Return the drawing of a video with the shapes of its images, each on its frame."""
+def _fit_to_video(video: VideoAnnotation, images: Sequence[_VideoImage], case: Case) -> VideoAnnotation:
+    """Return the annotation of a video with the shapes of its images, each on its frame."""
     numbers, numbering_notes = _find_frame_indices(images, case)
-    image_notes = dict.fromkeys(note for image in images for note in image.drawing.notes)
+    image_notes = dict.fromkeys(note for image in images for note in image.video_annotation.notes)
     notes = (*image_notes, *numbering_notes)
-    size = images[0].drawing.size
+    size = images[0].video_annotation.size
     frames: dict[int, tuple[Shape, ...]] = {}
     empty_by_model = set()
     for frame, (_, image) in zip(numbers, images, strict=True):
@@ -264,7 +270,7 @@ def _find_frame_indices(images: Sequence[_VideoImage], case: Case) -> tuple[list
     frame_by_name = {}
     if source.reader == "frames":
         frame_by_name = {Path(path).stem: frame for frame, path in enumerate(source.paths)}
-    names = [PurePosixPath(image.drawing.image).stem for image in images]
+    names = [PurePosixPath(image.video_annotation.image).stem for image in images]
     if all(name in frame_by_name for name in names):
         return [frame_by_name[name] for name in names], ()
 

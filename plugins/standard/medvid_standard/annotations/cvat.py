@@ -44,10 +44,10 @@ from medvid_standard.annotations.cvat_tracks import (
     list_shapes,
 )
 from medvid_standard.annotations.cvat_xml import NO_OBJECT, iter_top_elements, read_geometry, read_origin
-from medvid_standard.annotations.drawings import Drawing, Tag
 from medvid_standard.annotations.files import AnnotationFile, report_damage_in
 from medvid_standard.annotations.shapes import Origin, Shape, Size
 from medvid_standard.annotations.skeletons import split_cvat_skeletons
+from medvid_standard.annotations.video_annotation import Tag, VideoAnnotation
 
 _FILE_START = re.compile(rb"<annotations(\s[^>]*)?>\s*(<!--.*?-->\s*)*<(version|meta|track|image)\b", re.DOTALL)
 _TYPES_WITHOUT_AREA = ("tag", "polyline", "cuboid", "skeleton", "rectangle", "points")
@@ -70,15 +70,15 @@ def recognises(file: AnnotationFile, head: bytes) -> bool:
     return bool(_FILE_START.search(head.replace(b"\0", b"")))  # editors on Windows may have saved it as UTF-16
 
 
-def read(file: AnnotationFile, *, landmarks: bool = False) -> list[Drawing]:
-    """Return a drawing for each image of a task of images, and one for each video; see `read_drawings`.
+def read(file: AnnotationFile, *, landmarks: bool = False) -> list[VideoAnnotation]:
+    """Return an annotation for each image of a task of images, and one for each video; see `read_annotation_file`.
 
     Raises:
         DataError: if the file is damaged.
     """
     tasks: dict[str, CvatTask] = {"": CvatTask()}  # for a file without <meta>
     declared_classes: tuple[str, ...] = ()
-    drawings: list[Drawing] = []
+    annotations: list[VideoAnnotation] = []
     has_area_by_label: dict[str | None, bool] = {}  # for each label in use, whether any of its shapes can make a mask
     elements = iter_top_elements(file)
     if landmarks:
@@ -93,19 +93,19 @@ def read(file: AnnotationFile, *, landmarks: bool = False) -> list[Drawing]:
             task.tracks.append(_read_track(file, element, task))
             _record_labels(element, has_area_by_label)
         elif element.tag == "image":
-            if drawing := _read_image(file, element, _find_task(file, element, tasks)):
-                drawings.append(drawing)
+            if annotation := _read_image(file, element, _find_task(file, element, tasks)):
+                annotations.append(annotation)
             _record_labels(element, has_area_by_label)
 
     if landmarks:  # every label in use
         classes = tuple(filter(None, has_area_by_label))
     else:  # the declared labels, except those that are used only for shapes without an area
         classes = tuple(label for label in declared_classes if has_area_by_label.get(label, True))
-    drawings = [replace(drawing, classes=classes) for drawing in drawings]
+    annotations = [replace(annotation, classes=classes) for annotation in annotations]
     for task in tasks.values():
-        if task_drawing := _make_task_drawing(file, task, classes):
-            drawings.append(task_drawing)
-    return drawings
+        if task_annotation := _make_task_annotation(file, task, classes):
+            annotations.append(task_annotation)
+    return annotations
 
 
 def _record_labels(element: Element, has_area_by_label: dict[str | None, bool]) -> None:
@@ -116,9 +116,9 @@ def _record_labels(element: Element, has_area_by_label: dict[str | None, bool]) 
         has_area_by_label[label] = has_area or has_area_by_label.get(label, False)
 
 
-def _make_task_drawing(file: AnnotationFile, task: CvatTask, classes: tuple[str, ...]) -> Drawing | None:
-    """Return the drawing of a task's video; None if the task has neither annotations nor notes."""
-    base = Drawing(file=str(file), video=task.source, task=task.name, size=task.size, classes=classes)
+def _make_task_annotation(file: AnnotationFile, task: CvatTask, classes: tuple[str, ...]) -> VideoAnnotation | None:
+    """Return the annotation of a task's video; None if the task has neither annotations nor notes."""
+    base = VideoAnnotation(file=str(file), video=task.source, task=task.name, size=task.size, classes=classes)
     has_annotations = any(task.tracks) or task.empty_tags or task.tags
     if has_annotations:
         return replace(base, fit_to_video=functools.partial(fit_task_to_video, _remove_offset(file, task), base))
@@ -264,10 +264,11 @@ def _describe_skipped_shape(element: Element, label: str | None) -> Remark:
     return Remark("note", f"the {element.tag}s of {label!r} enclose no pixels, and are ignored")
 
 
-def _read_image(file: AnnotationFile, image: Element, task: CvatTask) -> Drawing | None:
+def _read_image(file: AnnotationFile, image: Element, task: CvatTask) -> VideoAnnotation | None:
     """Read an ``<image>``, which is either an image file or one frame of a task's video.
 
-    An image file gets a drawing of its own. For a frame, the annotations are added to ``task`` and None is returned.
+    An image file gets an annotation of its own. For a frame, the annotations are added to ``task`` and None is
+    returned.
     """
     name = image.get("name", "")
     with report_damage_in(file, f"frame {image.get('id')}"):
@@ -282,7 +283,7 @@ def _read_image(file: AnnotationFile, image: Element, task: CvatTask) -> Drawing
         return None
 
     shapes = list_shapes(content.frame_shapes, is_manually_empty=content.empty_tag == "drawn")
-    return Drawing(
+    return VideoAnnotation(
         file=str(file),
         image=name,
         task=task.name,

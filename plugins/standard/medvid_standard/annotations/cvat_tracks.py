@@ -26,8 +26,8 @@ from typing import NamedTuple
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
-from medvid_standard.annotations.drawings import Drawing, Tag
 from medvid_standard.annotations.shapes import Origin, RunLengthMask, Shape, Size, interpolate_geometry
+from medvid_standard.annotations.video_annotation import Tag, VideoAnnotation
 
 FRAME_IMAGE_NAME = re.compile(r"frame_([0-9]{6,9})(\.png)?", re.IGNORECASE)
 """The name of a frame that CVAT has exported as an image: ``frame_000012.png``."""
@@ -97,7 +97,7 @@ class CvatTask:
         return [frame_shape.frame for track in self.tracks for frame_shape in track if not frame_shape.outside]
 
 
-def fit_task_to_video(task: CvatTask, base: Drawing, case: Case) -> Drawing:
+def fit_task_to_video(task: CvatTask, base: VideoAnnotation, case: Case) -> VideoAnnotation:
     """Return ``base`` with the annotations of a task on the frames of its video, ``case``."""
     index_by_frame = _index_exported_frames(task, base, case)  # empty unless the video is a folder of exported frames
     last_frame = max(index_by_frame) if index_by_frame else case.frames - 1
@@ -112,17 +112,17 @@ def fit_task_to_video(task: CvatTask, base: Drawing, case: Case) -> Drawing:
     is_partly_shown = shown.start > 0 or shown[-1] + shown.step < case.frames
     if is_partly_shown and not index_by_frame:
         notes.append(_PARTIAL_COVERAGE)
-    drawing = replace(
+    annotation = replace(
         _combine_tracks(tracks, task, base),
         shown_frames=task.shown_frames,
         hidden_frames=frozenset(_find_deleted_frames(task, shown)),
         tags=tuple(Tag(label, range(frame, frame + 1)) for frame, label in task.tags),
         notes=tuple(notes),
     )
-    return _renumber_frames(drawing, task, index_by_frame, case) if index_by_frame else drawing
+    return _renumber_frames(annotation, task, index_by_frame, case) if index_by_frame else annotation
 
 
-def _reject_frames_beyond(last_frame: int, task: CvatTask, base: Drawing, case: Case) -> None:
+def _reject_frames_beyond(last_frame: int, task: CvatTask, base: VideoAnnotation, case: Case) -> None:
     """Raise a `DataError` if a shape lies after the last frame of the video."""
     if beyond_end := [frame for frame in task.list_frames_with_shapes() if frame > last_frame]:
         raise DataError(
@@ -213,7 +213,7 @@ def _copy_to_frame(keyframe: FrameShape, frame: int) -> FrameShape:
     return keyframe._replace(frame=frame, shape=shape, keyframe=False)
 
 
-def _combine_tracks(tracks: Sequence[_TrackFrames], task: CvatTask, base: Drawing) -> Drawing:
+def _combine_tracks(tracks: Sequence[_TrackFrames], task: CvatTask, base: VideoAnnotation) -> VideoAnnotation:
     """Return ``base`` with its labelled frames: those with a visible shape, with an exit, or tagged as empty."""
     manually_empty_frames = {frame for frame, origin in task.empty_tags.items() if origin != "model"}
     frames = {
@@ -278,7 +278,7 @@ def _find_deleted_frames(task: CvatTask, shown: range) -> set[int]:
     return deleted_frames
 
 
-def _index_exported_frames(task: CvatTask, base: Drawing, case: Case) -> Mapping[int, int]:
+def _index_exported_frames(task: CvatTask, base: VideoAnnotation, case: Case) -> Mapping[int, int]:
     """Map CVAT's frame numbers to indices in a folder of frames that it exported; empty for other videos.
 
     Raises:
@@ -301,17 +301,19 @@ def _index_exported_frames(task: CvatTask, base: Drawing, case: Case) -> Mapping
     return {}
 
 
-def _renumber_frames(drawing: Drawing, task: CvatTask, index_by_frame: Mapping[int, int], case: Case) -> Drawing:
+def _renumber_frames(
+    annotation: VideoAnnotation, task: CvatTask, index_by_frame: Mapping[int, int], case: Case
+) -> VideoAnnotation:
     """Replace CVAT's frame numbers by indices in a folder of exported frames, which may lack some of them."""
     tagged_frames = [frame for frame, _ in task.tags]
-    if missing := [frame for frame in (*drawing.frames, *tagged_frames) if frame not in index_by_frame]:
-        raise DataError(f"{drawing.file}: frame {missing[0]} is annotated, but {case.case_id} has no image of it.")
+    if missing := [frame for frame in (*annotation.frames, *tagged_frames) if frame not in index_by_frame]:
+        raise DataError(f"{annotation.file}: frame {missing[0]} is annotated, but {case.case_id} has no image of it.")
     return replace(
-        drawing,
+        annotation,
         shown_frames=None,
-        hidden_frames=frozenset(index_by_frame[frame] for frame in drawing.hidden_frames if frame in index_by_frame),
-        frames={index_by_frame[frame]: shapes for frame, shapes in drawing.frames.items()},
+        hidden_frames=frozenset(index_by_frame[frame] for frame in annotation.hidden_frames if frame in index_by_frame),
+        frames={index_by_frame[frame]: shapes for frame, shapes in annotation.frames.items()},
         tags=tuple(Tag(label, range(index_by_frame[frame], index_by_frame[frame] + 1)) for frame, label in task.tags),
-        empty_by_model=frozenset(index_by_frame[frame] for frame in drawing.empty_by_model),
-        ended_track_labels={index_by_frame[frame]: labels for frame, labels in drawing.ended_track_labels.items()},
+        empty_by_model=frozenset(index_by_frame[frame] for frame in annotation.empty_by_model),
+        ended_track_labels={index_by_frame[frame]: labels for frame, labels in annotation.ended_track_labels.items()},
     )

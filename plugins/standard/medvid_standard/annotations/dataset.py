@@ -30,10 +30,10 @@ from medvid_core.remarks import Remark
 from medvid_core.specs import OutputSpec
 from medvid_standard.annotations import outlines
 from medvid_standard.annotations.config import MASK_SETTINGS, TAG_SETTINGS, AnnotationsConfig
-from medvid_standard.annotations.drawings import BACKGROUND
 from medvid_standard.annotations.files import iter_candidate_files
 from medvid_standard.annotations.landmarks import WHAT_LANDMARKS_ARE, add_landmarks, name_landmarks
 from medvid_standard.annotations.tags import add_labels
+from medvid_standard.annotations.video_annotation import BACKGROUND
 from medvid_standard.annotations.videos import (
     AnnotatedVideo,
     find_video_folder,
@@ -131,8 +131,8 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
 
     listing = _start_listing(root)
     videos = read_annotated_videos(listing, config)
-    has_outlines = any(shape.is_outline for video in videos for shape in video.drawing.shapes)
-    has_frames_marked_empty = any(not shapes for video in videos for shapes in video.drawing.frames.values())
+    has_outlines = any(shape.is_outline for video in videos for shape in video.annotation.shapes)
+    has_frames_marked_empty = any(not shapes for video in videos for shapes in video.annotation.frames.values())
     has_masks = has_outlines or has_frames_marked_empty
     videos, tag_outputs = _add_labels_if_usable(videos, config, listing, has_masks)
 
@@ -194,20 +194,20 @@ def _list_annotated_cases(
     cases = []
     untracked_classes = []
     for video, case in zip(videos, _assign_patients([video.case for video in videos], listing), strict=True):
-        drawing = outlines.drop_incomplete_outlines(video.drawing, class_by_label)
-        drawing = outlines.select_shapes(drawing, class_by_label, config)
-        is_negative_image = case.is_still and config.mask_empty == "absent" and not video.drawing.frames
+        annotation = outlines.drop_incomplete_outlines(video.annotation, class_by_label)
+        annotation = outlines.select_shapes(annotation, class_by_label, config)
+        is_negative_image = case.is_still and config.mask_empty == "absent" and not video.annotation.frames
         if is_negative_image:  # with this setting, an image without annotations shows no object
-            drawing = replace(drawing, frames=dict.fromkeys(drawing.list_seen_frames(), ()))
-        if class_by_label and drawing.outlined_frames:
-            cases.append(outlines.add_masks(case, drawing, classes))
-            untracked_classes += [f"{label} in {case.case_id}" for label in outlines.list_untracked_classes(drawing)]
+            annotation = replace(annotation, frames=dict.fromkeys(annotation.list_seen_frames(), ()))
+        if class_by_label and annotation.outlined_frames:
+            cases.append(outlines.add_masks(case, annotation, classes))
+            untracked_classes += [f"{label} in {case.case_id}" for label in outlines.list_untracked_classes(annotation)]
         elif case.targets or case.frame_targets:
             frames_with_masks = () if class_by_label else None  # None if the data set has no masks at all
-            cases.append(replace(case, labelled=frames_with_masks, notes=(*case.notes, *drawing.notes)))
+            cases.append(replace(case, labelled=frames_with_masks, notes=(*case.notes, *annotation.notes)))
         else:
             listing.excluded[case.case_id] = (
-                "only boxes or clicks were drawn" if drawing.frames else _NOT_ANNOTATED_REASON
+                "only boxes or clicks were drawn" if annotation.frames else _NOT_ANNOTATED_REASON
             )
             listing.unannotated.add(case.case_id)
     if untracked_classes:
@@ -261,13 +261,15 @@ def list_prompted_videos(root: Path, config: AnnotationsConfig, skipped: dict[st
     listing = Listing(root.absolute(), LAYOUT, skipped)
     whole_videos = read_annotated_videos(listing, config)
     videos = [recording for video in whole_videos for recording in _divide_video(video, listing)]
-    declared_labels = videos[0].drawing.classes if videos else ()
+    declared_labels = videos[0].annotation.classes if videos else ()
     requested_classes = outlines.map_requested_labels(config, declared_labels, declared_labels)
     class_by_label = requested_classes or {label: label for label in declared_labels}
     classes = tuple(dict.fromkeys(class_by_label.values()))
     config = replace(config, interpolated=True)
     return [
-        replace(video, drawing=replace(outlines.select_shapes(video.drawing, class_by_label, config), classes=classes))
+        replace(
+            video, annotation=replace(outlines.select_shapes(video.annotation, class_by_label, config), classes=classes)
+        )
         for video in videos
     ]
 
@@ -281,7 +283,7 @@ def _divide_video(video: AnnotatedVideo, listing: Listing) -> list[AnnotatedVide
     recordings = []
     for case in cases:
         frames = [frame_by_path[path] for path in case.streams["video"].paths]
-        recordings.append(replace(video, case=case, drawing=video.drawing.select_frames(frames)))
+        recordings.append(replace(video, case=case, annotation=video.annotation.select_frames(frames)))
     return recordings
 
 

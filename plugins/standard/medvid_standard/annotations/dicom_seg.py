@@ -1,4 +1,4 @@
-"""Read DICOM Segmentations as drawings; `medvid_standard.datasets.masks.mask_segments` matches their frames.
+"""Read DICOM Segmentations as annotations; `medvid_standard.datasets.masks.mask_segments` matches their frames.
 
 A Segmentation (DICOM SEG) stores a mask for each *segment*, a numbered and named structure, and refers to the annotated
 images by their UIDs. Each segment on a frame becomes one `Shape`.
@@ -14,9 +14,9 @@ from dataclasses import replace
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError, UnavailableError
-from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.shapes import RunLengthMask, Shape
+from medvid_standard.annotations.video_annotation import VideoAnnotation
 from medvid_standard.datasets.masks.mask_alignment import OtherSliceError, read_frame_geometry
 from medvid_standard.datasets.masks.mask_segments import make_segments_source
 from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
@@ -38,18 +38,18 @@ def recognises(file: AnnotationFile, head: bytes) -> bool:
     return False
 
 
-def read(file: AnnotationFile) -> Iterator[Drawing]:
-    """Yield one drawing, which has only the classes and the UIDs until it is fitted to its video."""
+def read(file: AnnotationFile) -> Iterator[VideoAnnotation]:
+    """Yield one annotation, which has only the classes and the UIDs until it is fitted to its video."""
     if file.member:
         raise DataError(f"{file} is in an archive, from which DICOM Segmentations are not read. Unpack it.")
     with _prefix_errors(file):
         segmentation = dicom_seg.read_segmentation_header(str(file.path))
     classes = tuple(dict.fromkeys(segmentation.labels.values()))
-    base = Drawing(file=str(file), uids=tuple(sorted(segmentation.instances)), classes=classes)
+    base = VideoAnnotation(file=str(file), uids=tuple(sorted(segmentation.instances)), classes=classes)
     yield replace(base, fit_to_video=functools.partial(_fit_to_video, file, base))
 
 
-def _fit_to_video(file: AnnotationFile, base: Drawing, case: Case) -> Drawing:
+def _fit_to_video(file: AnnotationFile, base: VideoAnnotation, case: Case) -> VideoAnnotation:
     """Return ``base`` with the segments on each frame of a video."""
     path = str(file.path)
     video = case.streams["video"]

@@ -24,7 +24,7 @@ from medvid_core.data.readers import image_size, read_images, split_into_chunks
 from medvid_core.errors import DataError, raise_if_unavailable
 from medvid_core.io.json import parse_json
 from medvid_standard.annotations.files import AnnotationFile
-from medvid_standard.annotations.names import DrawingMatch
+from medvid_standard.annotations.names import AnnotationMatch
 
 THUMBNAIL_SIDE = 64
 """Images are compared at this size, where JPEG artefacts have faded and neighbouring frames still differ."""
@@ -44,24 +44,24 @@ _MIN_STD = 4.0
 """The smallest standard deviation, in grey levels, by which an image is divided, so that noise is not magnified."""
 
 
-def match_by_pixels(matches: Sequence[DrawingMatch], case: Case, trusts_numbers: bool) -> list[DrawingMatch]:
-    """Assign each drawing of a video to the frame that its image shows, if the image file is available.
+def match_by_pixels(matches: Sequence[AnnotationMatch], case: Case, trusts_numbers: bool) -> list[AnnotationMatch]:
+    """Assign each annotation of a video to the frame that its image shows, if the image file is available.
 
     If an image equals none of the frames, all shapes stay on their images, which then form a separate clip.
 
     Args:
-        matches: the drawings that were matched to this video by name.
+        matches: the annotations that were matched to this video by name.
         case: the video.
         trusts_numbers: whether the user has set the number of the first frame in the names of images.
 
     Raises:
         DataError: the frame of a shape remains unknown.
     """
-    comparable_matches = [match for match in matches if match.image_file and not match.drawing.is_blank]
+    comparable_matches = [match for match in matches if match.image_file and not match.annotation.is_blank]
     if not comparable_matches:
         return list(matches)
     number_only_matches = [
-        match for match in matches if match.is_frame_from_name and (match.drawing.is_blank or not match.image_file)
+        match for match in matches if match.is_frame_from_name and (match.annotation.is_blank or not match.image_file)
     ]
     already_assigned = [match for match in matches if not match.is_frame_from_name]
     numbers = [match.frame or 0 for match in comparable_matches]
@@ -76,7 +76,7 @@ def match_by_pixels(matches: Sequence[DrawingMatch], case: Case, trusts_numbers:
 
     # Some image is no frame of this video.
     can_form_image_clip = all(
-        match.image_clip_match for match in matches if match.is_frame_from_name and not match.drawing.is_blank
+        match.image_clip_match for match in matches if match.is_frame_from_name and not match.annotation.is_blank
     )
     if can_form_image_clip:
         note = f"its images differ from the frames of the video {case.case_id}, so they are a clip of their own"
@@ -86,17 +86,19 @@ def match_by_pixels(matches: Sequence[DrawingMatch], case: Case, trusts_numbers:
         return list(matches)
     failed_match = comparable_matches[frames.index(None)]
     raise DataError(
-        f"{failed_match.file}: the image {failed_match.drawing.image} is no frame of the video {case.case_id}. "
+        f"{failed_match.file}: the image {failed_match.annotation.image} is no frame of the video {case.case_id}. "
         "Unpack the images to train on them; or, if the numbers in their names are frames all the same, say from "
         "where they count with dataset.mask_first_frame=0 or 1."
     )
 
 
-def _assign_frame(match: DrawingMatch, frame: int | None) -> DrawingMatch:
+def _assign_frame(match: AnnotationMatch, frame: int | None) -> AnnotationMatch:
     return replace(match, frame=frame, is_frame_from_name=False, is_frame_from_pixels=True)
 
 
-def _assign_frames_by_number(matches: Sequence[DrawingMatch], offsets: set[int], case: Case) -> list[DrawingMatch]:
+def _assign_frames_by_number(
+    matches: Sequence[AnnotationMatch], offsets: set[int], case: Case
+) -> list[AnnotationMatch]:
     """Assign frames to the images that were not compared, if those that were show that numbers are frame numbers.
 
     ``offsets`` are the differences between number and frame of the compared images.
@@ -107,10 +109,10 @@ def _assign_frames_by_number(matches: Sequence[DrawingMatch], offsets: set[int],
     if offsets in ({0}, {1}):
         (offset,) = offsets
         return [_assign_frame(match, (match.frame or 0) - offset) for match in matches]
-    if annotated_matches := [match for match in matches if not match.drawing.is_blank]:
+    if annotated_matches := [match for match in matches if not match.annotation.is_blank]:
         raise DataError(
-            f"{annotated_matches[0].file}: the image {annotated_matches[0].drawing.image} is missing, and the numbers "
-            f"of the others are not those of their frames in {case.case_id}. Add the image."
+            f"{annotated_matches[0].file}: the image {annotated_matches[0].annotation.image} is missing, and the "
+            f"numbers of the others are not those of their frames in {case.case_id}. Add the image."
         )
     return []
 

@@ -1,8 +1,8 @@
 """The registry of annotation formats, and the search for annotation files in folders and zip archives.
 
 Files are found in three steps, each more costly than the last: `iter_candidate_files` selects them by name,
-`iter_annotation_files` recognises their format from their first bytes or their JSON keys, and `read_drawings` parses
-them with the module of that format.
+`iter_annotation_files` recognises their format from their first bytes or their JSON keys, and `read_annotation_file`
+parses them with the module of that format.
 """
 
 import importlib
@@ -19,7 +19,7 @@ from typing import IO, Protocol, cast
 
 from medvid_core.errors import DataError, raise_if_unavailable, retry_reads
 from medvid_standard import limits
-from medvid_standard.annotations.drawings import Drawing
+from medvid_standard.annotations.video_annotation import VideoAnnotation
 from medvid_standard.datasets.folders import is_output_folder
 from medvid_standard.formats.detect import reader_by_name
 
@@ -93,8 +93,8 @@ class FormatReader(Protocol):
         Of a longer JSON file, ``head`` may instead hold the keys that have been read so far.
         """
 
-    def read(self, file: AnnotationFile) -> Iterable[Drawing]:
-        """Return a drawing for each video or image that the file names.
+    def read(self, file: AnnotationFile) -> Iterable[VideoAnnotation]:
+        """Return an annotation for each video or image that the file names.
 
         Raises:
             DataError: if the file is damaged; the message names the file and, where there is one, the frame.
@@ -208,8 +208,8 @@ def _iter_key_sets(stream: IO[bytes]) -> Iterator[bytes]:
 
 
 @retry_reads
-def read_drawings(file: AnnotationFile, format_name: str, *, landmarks: bool = False) -> list[Drawing]:
-    """Read all drawings of a file. With ``landmarks``, skeletons become single points and other shapes are dropped.
+def read_annotation_file(file: AnnotationFile, format_name: str, *, landmarks: bool = False) -> list[VideoAnnotation]:
+    """Read all annotations of a file. With ``landmarks``, skeletons become single points and other shapes are dropped.
 
     Raises:
         DataError: if it is damaged.

@@ -8,9 +8,9 @@ people and the *predictions* of models. Each of these is a list of *results*::
           {"id": "r1", "to_name": "image", "original_width": 200, "original_height": 100,
            "value": {"x": 10, "y": 20, "width": 50, "height": 30, "rectanglelabels": ["cyst"]}}]}]}]
 
-Coordinates are in per cent of the image, so this gives a `Drawing` of ``scan_0012.png`` with a box "cyst" from pixel
-(20, 20) to (120, 50). ``to_name`` selects the entry of ``data`` that was annotated. The keys of ``value`` show what
-kind of result it is:
+Coordinates are in per cent of the image, so this gives a `VideoAnnotation` of ``scan_0012.png`` with a box "cyst" from
+pixel (20, 20) to (120, 50). ``to_name`` selects the entry of ``data`` that was annotated. The keys of ``value`` show
+what kind of result it is:
 
 - A *region* has a location: a shape in an image (``x``, ``points``, ``rle``, ``imageDataURL``), a track of boxes in a
   video (``sequence``), or an interval of the sound track (``start``, ``end``), which becomes a `Tag`.
@@ -28,10 +28,10 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
-from medvid_standard.annotations.drawings import Drawing, Tag
 from medvid_standard.annotations.files import AnnotationFile, report_damage_in
 from medvid_standard.annotations.json_files import UploadNames, has_keys, load_json, parse_number
 from medvid_standard.annotations.label_studio_shapes import JsonObject, Region, read_image_regions, read_video_tracks
+from medvid_standard.annotations.video_annotation import Tag, VideoAnnotation
 from medvid_standard.formats.detect import reader_by_name
 
 _SEVERAL_ANNOTATIONS_NOTE = (
@@ -56,10 +56,11 @@ def recognises(file: AnnotationFile, head: bytes) -> bool:
     return any(has_keys(head, *keys) for keys in key_sets)
 
 
-def read(file: AnnotationFile) -> Iterator[Drawing]:
-    """Yield the drawings of all tasks. One image or video may get several, which are merged later.
+def read(file: AnnotationFile) -> Iterator[VideoAnnotation]:
+    """Yield the video annotations of all tasks. One image or video may get several, which are merged later.
 
-    The functions below make each drawing as a copy of ``base``, which holds the file's name and the task's notes.
+    The functions below make each video annotation as a copy of ``base``, which holds the file's name and the task's
+    notes.
     """
     data = load_json(file)
     uploads = UploadNames(file)
@@ -73,8 +74,8 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
             yield from _read_task(file, task, uploads)
 
 
-def _read_task(file: AnnotationFile, task: JsonObject, uploads: UploadNames) -> Iterator[Drawing]:
-    """Yield the drawings of a task, from its best annotation, or from its best prediction if it has no annotation."""
+def _read_task(file: AnnotationFile, task: JsonObject, uploads: UploadNames) -> Iterator[VideoAnnotation]:
+    """Convert a task's best annotation, or its best prediction if it has no annotation."""
     annotations = task.get("annotations") or task.get("completions") or ()
     submitted = [entry for entry in annotations if not entry.get("was_cancelled") and not entry.get("skipped")]
     predictions = [entry for entry in task.get("predictions") or () if isinstance(entry, dict)]  # others are only ids
@@ -82,33 +83,33 @@ def _read_task(file: AnnotationFile, task: JsonObject, uploads: UploadNames) -> 
     if not submitted and not is_prediction:
         # Unannotated images are listed too: they reveal whether frame numbers start at 0 or 1.
         names = _list_media(task.get("data") or {}, to_name="", uploads=uploads)
-        yield from (Drawing(file=str(file), image=name) for name in names if _is_image(name))
+        yield from (VideoAnnotation(file=str(file), image=name) for name in names if _is_image(name))
         return
 
     results = _choose_annotation(submitted or predictions).get("result") or ()
     regions, notes = _read_regions(results, is_prediction)
     if len(submitted) > 1:
         notes = [_SEVERAL_ANNOTATIONS_NOTE, *notes]
-    base = Drawing(file=str(file), notes=tuple(dict.fromkeys(notes)))
+    base = VideoAnnotation(file=str(file), notes=tuple(dict.fromkeys(notes)))
     data = task["data"]
     if not results:
-        yield from _iter_empty_drawings(base, _list_media(data, to_name="", uploads=uploads), is_prediction)
+        yield from _iter_empty_annotations(base, _list_media(data, to_name="", uploads=uploads), is_prediction)
         return
     if not is_prediction:  # tags are taken from people only
-        yield from _iter_tag_drawings(base, data, results, uploads)
-    yield from _iter_region_drawings(file, base, data, regions, uploads, is_prediction=is_prediction)
+        yield from _iter_tag_annotations(base, data, results, uploads)
+    yield from _iter_region_annotations(file, base, data, regions, uploads, is_prediction=is_prediction)
 
 
-def _iter_region_drawings(
+def _iter_region_annotations(
     file: AnnotationFile,
-    base: Drawing,
+    base: VideoAnnotation,
     data: JsonObject,
     regions: Sequence[Region],
     uploads: UploadNames,
     *,
     is_prediction: bool,
-) -> Iterator[Drawing]:
-    """Yield a drawing for each interval of a sound track, and then one with the shapes of each image or video."""
+) -> Iterator[VideoAnnotation]:
+    """Yield an annotation for each interval of a sound track, and then one with the shapes of each image or video."""
     shape_regions_by_name: dict[str, list[Region]] = {}
     for region in regions:
         if region.is_interval and not region.is_in_sound_track:
@@ -122,7 +123,7 @@ def _iter_region_drawings(
             seconds = parse_number(region.value["start"]), parse_number(region.value["end"])
             yield replace(base, video=name, tags=(Tag(region.label, seconds=seconds),))
     for name, shape_regions in shape_regions_by_name.items():
-        yield _make_shape_drawing(file, base, name, shape_regions)
+        yield _make_shape_annotation(file, base, name, shape_regions)
 
 
 def _choose_annotation(annotations: Sequence[JsonObject]) -> JsonObject:
@@ -136,24 +137,32 @@ def _is_image(name: str) -> bool:
     return reader_by_name(name) == "frames"
 
 
-def _iter_empty_drawings(base: Drawing, names: Sequence[str], is_prediction: bool) -> Iterator[Drawing]:
-    """Yield the drawings of a task without results: its images show no object, and its video is merely listed."""
+def _iter_empty_annotations(
+    base: VideoAnnotation, names: Sequence[str], is_prediction: bool
+) -> Iterator[VideoAnnotation]:
+    """Yield the annotations of a task without results: its images show no object, and its video is merely listed."""
     empty = replace(base, frames={0: ()}, empty_by_model=frozenset([0] if is_prediction else []))
     yield from (replace(empty, image=name) for name in names if _is_image(name))
     if not is_prediction:
         yield from (replace(base, video=name) for name in names if reader_by_name(name) == "video")
 
 
-def _make_shape_drawing(file: AnnotationFile, base: Drawing, name: str, regions: Sequence[Region]) -> Drawing:
-    """Return the drawing of the image or video ``name``. What needs the video waits for `Drawing.fit_to_video`."""
+def _make_shape_annotation(
+    file: AnnotationFile, base: VideoAnnotation, name: str, regions: Sequence[Region]
+) -> VideoAnnotation:
+    """Return the annotation of the image or video ``name``. What needs the video waits for its ``fit_to_video``."""
     if tracks := [region for region in regions if "sequence" in region.value]:
-        video_drawing = replace(base, video=name, classes=tuple(dict.fromkeys(track.label for track in tracks)))
-        return replace(video_drawing, fit_to_video=functools.partial(read_video_tracks, file, video_drawing, tracks))
-    image_drawing = replace(base, image=name)
+        video_annotation = replace(base, video=name, classes=tuple(dict.fromkeys(track.label for track in tracks)))
+        return replace(
+            video_annotation, fit_to_video=functools.partial(read_video_tracks, file, video_annotation, tracks)
+        )
+    image_annotation = replace(base, image=name)
     has_size = all(region.result.get("original_width") for region in regions)  # the API and some backends store none
     if has_size:
-        return read_image_regions(file, image_drawing, regions)
-    return replace(image_drawing, fit_to_video=functools.partial(read_image_regions, file, image_drawing, regions))
+        return read_image_regions(file, image_annotation, regions)
+    return replace(
+        image_annotation, fit_to_video=functools.partial(read_image_regions, file, image_annotation, regions)
+    )
 
 
 def _read_regions(results: Sequence[JsonObject], is_prediction: bool) -> tuple[list[Region], list[Note]]:
@@ -192,9 +201,9 @@ def _list_names(value: JsonObject, *key_suffixes: str) -> list[str]:
     return [str(name[-1] if isinstance(name, list) else name) for name in names]
 
 
-def _iter_tag_drawings(
-    base: Drawing, data: JsonObject, results: Sequence[JsonObject], uploads: UploadNames
-) -> Iterator[Drawing]:
+def _iter_tag_annotations(
+    base: VideoAnnotation, data: JsonObject, results: Sequence[JsonObject], uploads: UploadNames
+) -> Iterator[VideoAnnotation]:
     """Yield the labels of the timeline, and the choices that were made for a whole video or image."""
     region_ids = {result.get("id") for result in results if _is_region(result.get("value") or {})} - {None}
     for result in results:

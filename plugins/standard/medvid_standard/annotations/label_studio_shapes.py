@@ -29,7 +29,6 @@ import numpy as np
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError
-from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile, report_damage_in
 from medvid_standard.annotations.json_files import decode_png, make_polygon, parse_number, read_size
 from medvid_standard.annotations.shapes import (
@@ -43,6 +42,7 @@ from medvid_standard.annotations.shapes import (
     Shape,
     Size,
 )
+from medvid_standard.annotations.video_annotation import VideoAnnotation
 
 JsonObject = Mapping[str, Any]
 
@@ -84,8 +84,8 @@ class Region(NamedTuple):
 
 
 def read_image_regions(
-    file: AnnotationFile, base: Drawing, regions: Sequence[Region], case: Case | None = None
-) -> Drawing:
+    file: AnnotationFile, base: VideoAnnotation, regions: Sequence[Region], case: Case | None = None
+) -> VideoAnnotation:
     """Return the shapes of an image. Regions that do not store the image's size get that of its video, ``case``."""
     shapes = []
     size = None
@@ -200,8 +200,10 @@ class _Keyframe(NamedTuple):
     is_enabled: bool
 
 
-def read_video_tracks(file: AnnotationFile, base: Drawing, tracks: Sequence[Region], case: Case) -> Drawing:
-    """Return the drawing of a video with a box on every frame that one of its tracks covers."""
+def read_video_tracks(
+    file: AnnotationFile, base: VideoAnnotation, tracks: Sequence[Region], case: Case
+) -> VideoAnnotation:
+    """Return the annotation of a video with a box on every frame that one of its tracks covers."""
     size = image_size(case.streams["video"])
     frames: dict[int, list[Shape]] = {}
     notes = list(base.notes)
@@ -225,7 +227,7 @@ def read_video_tracks(file: AnnotationFile, base: Drawing, tracks: Sequence[Regi
 
 
 def _read_keyframes(
-    file: AnnotationFile, base: Drawing, keyframes: Sequence[JsonObject], rate: float | None, case: Case
+    file: AnnotationFile, base: VideoAnnotation, keyframes: Sequence[JsonObject], rate: float | None, case: Case
 ) -> dict[int, _Keyframe]:
     """Return the keyframes of a track by their frame of the video, without those of vector regions."""
     keyframe_by_frame = {}

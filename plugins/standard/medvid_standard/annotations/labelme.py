@@ -1,6 +1,6 @@
 """Reader of labelme's format, a JSON file for each image, which tools derived from labelme also write.
 
-For example, this gives a `Drawing` of ``0012.png`` with a triangle "cyst" and the tag "benign"::
+For example, this gives a `VideoAnnotation` of ``0012.png`` with a triangle "cyst" and the tag "benign"::
 
     {"imagePath": "0012.png", "imageHeight": 100, "imageWidth": 200, "flags": {"benign": true},
      "shapes": [{"label": "cyst", "shape_type": "polygon", "points": [[10, 10], [30, 10], [20, 25]]}]}
@@ -16,7 +16,6 @@ from typing import Any
 import numpy as np
 
 from medvid.media.frames import SUFFIXES
-from medvid_standard.annotations.drawings import Drawing, Tag
 from medvid_standard.annotations.files import AnnotationFile, report_damage_in
 from medvid_standard.annotations.json_files import (
     decode_png,
@@ -27,6 +26,7 @@ from medvid_standard.annotations.json_files import (
     read_size,
 )
 from medvid_standard.annotations.shapes import Clicks, Ellipse, Geometry, Point, RotatedBox, RunLengthMask, Shape
+from medvid_standard.annotations.video_annotation import Tag, VideoAnnotation
 
 _LINE_TYPES = ("line", "linestrip")
 _EMPTY_FILE_NOTE = (
@@ -40,8 +40,8 @@ def recognises(file: AnnotationFile, head: bytes) -> bool:
     return any(has_keys(head, *keys) for keys in key_sets)
 
 
-def read(file: AnnotationFile) -> Iterator[Drawing]:
-    """Yield the one drawing of a file. Without any shape or flag, its image is taken to show no object."""
+def read(file: AnnotationFile) -> Iterator[VideoAnnotation]:
+    """Yield the one annotation of a file. Without any shape or flag, its image is taken to show no object."""
     data = load_json(file)
     with report_damage_in(file):
         image_name = _find_image_name(file, data.get("imagePath") or f"{file.name[:-5]}.png")
@@ -60,8 +60,8 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
                 continue
             shapes.append(Shape(label, _read_geometry(file, entry), track="" if group is None else str(group)))
     frames = {0: tuple(shapes)} if shapes or is_empty else {}
-    drawing = Drawing(file=str(file), image=image_name, embeds_image=bool(data.get("imageData")), size=size)
-    yield replace(drawing, frames=frames, tags=tags, notes=tuple(dict.fromkeys(notes)))
+    annotation = VideoAnnotation(file=str(file), image=image_name, embeds_image=bool(data.get("imageData")), size=size)
+    yield replace(annotation, frames=frames, tags=tags, notes=tuple(dict.fromkeys(notes)))
 
 
 def _find_image_name(file: AnnotationFile, image_path: str) -> str:

@@ -29,7 +29,7 @@ def name_landmarks(videos: Sequence[AnnotatedVideo], is_requested: bool, notes: 
     A shape of several clicks, or a negative click, is a prompt for segmentation. If there are prompts, other points
     are landmarks only if landmarks were requested or the points form a skeleton.
     """
-    shapes = [shape for video in videos for shape in video.drawing.shapes]
+    shapes = [shape for video in videos for shape in video.annotation.shapes]
     click_counts = {(shape.label, len(shape.geometry.inside)) for shape in shapes if isinstance(shape.geometry, Clicks)}
     prompt_labels = {label for label, count in click_counts if count != 1}
     point_labels = {label for label, _ in click_counts} - prompt_labels
@@ -43,17 +43,17 @@ def name_landmarks(videos: Sequence[AnnotatedVideo], is_requested: bool, notes: 
     if not point_labels or may_be_prompts:
         return {}
     # The point "hand::thumb" of a skeleton is called "thumb", or "hand-thumb" if names would collide.
-    names = {label: label.rpartition(SEPARATOR)[2] for label in videos[0].drawing.classes if label in point_labels}
+    names = {label: label.rpartition(SEPARATOR)[2] for label in videos[0].annotation.classes if label in point_labels}
     are_distinct = len(set(names.values())) == len(names)
     return names if are_distinct else {label: label.replace(SEPARATOR, "-") for label in names}
 
 
 def add_landmarks(video: AnnotatedVideo, names: Mapping[str, str], interpolated: bool) -> Case:
     """Return the case of a video with its points. DataError: a frame has a point twice, or many lie outside."""
-    location = f"{video.drawing.file}, video {video.case.case_id}"
+    location = f"{video.annotation.file}, video {video.case.case_id}"
     points_by_frame = {}
-    notes = [*video.case.notes, *video.drawing.notes]
-    for frame, shapes in video.drawing.frames.items():
+    notes = [*video.case.notes, *video.annotation.notes]
+    for frame, shapes in video.annotation.frames.items():
         frame_points: dict[str, Point] = {}
         for shape in shapes:
             is_wanted = shape.label in names and (interpolated or shape.origin != "interpolated")

@@ -21,9 +21,9 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated, shell_quote
 from medvid_standard.annotations.config import AnnotationsConfig
-from medvid_standard.annotations.drawings import BACKGROUND, IGNORE, NON_OBJECT_LABELS, Drawing
 from medvid_standard.annotations.landmarks import WHAT_LANDMARKS_ARE
 from medvid_standard.annotations.shapes import Shape
+from medvid_standard.annotations.video_annotation import BACKGROUND, IGNORE, NON_OBJECT_LABELS, VideoAnnotation
 from medvid_standard.annotations.videos import AnnotatedVideo
 from medvid_standard.datasets.listing import Listing
 
@@ -37,10 +37,10 @@ class Outlines(Prehashed):
     """Reader options for masks that are rasterised from outlines.
 
     Attributes:
-        drawing: the outlines of the labelled frames, with the size of the video and all classes from the background.
+        annotation: the outlines of the labelled frames, with the size of the video and all classes from the background.
     """
 
-    drawing: Drawing = field(compare=False, repr=False)
+    annotation: VideoAnnotation = field(compare=False, repr=False)
 
 
 def choose_classes(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig, listing: Listing) -> dict[str, str]:
@@ -49,12 +49,12 @@ def choose_classes(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig, 
     Raises:
         DataError: nothing was outlined. ConfigError: the settings do not fit the labels.
     """
-    shapes = [shape for video in videos for shape in video.drawing.shapes]
-    declared_labels = videos[0].drawing.classes if videos else ()
+    shapes = [shape for video in videos for shape in video.annotation.shapes]
+    declared_labels = videos[0].annotation.classes if videos else ()
     annotated_labels = {shape.label for shape in shapes}
     labels_with_outline = {shape.label for shape in shapes if shape.is_outline}
     outlined_labels = [label for label in declared_labels if label in labels_with_outline]
-    has_frames = any(video.drawing.frames for video in videos)
+    has_frames = any(video.annotation.frames for video in videos)
     if shapes and not outlined_labels:
         raise DataError(
             f"The annotations of {listing.root} are boxes or clicks, and training needs masks or landmarks. "
@@ -109,28 +109,30 @@ def map_requested_labels(
     return {name: name for name in requested}
 
 
-def drop_incomplete_outlines(drawing: Drawing, class_by_label: Mapping[str, str]) -> Drawing:
+def drop_incomplete_outlines(annotation: VideoAnnotation, class_by_label: Mapping[str, str]) -> VideoAnnotation:
     """Drop the outlines of frames on which a label has only a box. Call this before merging labels, which hides it."""
-    frames = dict(drawing.frames)
-    for frame, shapes in drawing.frames.items():
+    frames = dict(annotation.frames)
+    for frame, shapes in annotation.frames.items():
         outlined = {shape.label for shape in shapes if shape.is_outline}
         if any(shape.label in class_by_label and shape.label not in outlined for shape in shapes):
             frames[frame] = tuple(shape for shape in shapes if not shape.is_outline)
-    return replace(drawing, frames=frames)
+    return replace(annotation, frames=frames)
 
 
-def select_shapes(drawing: Drawing, class_by_label: Mapping[str, str], config: AnnotationsConfig) -> Drawing:
-    """Return a drawing with the shapes and frames that the settings choose, under the names of their classes.
+def select_shapes(
+    annotation: VideoAnnotation, class_by_label: Mapping[str, str], config: AnnotationsConfig
+) -> VideoAnnotation:
+    """Return an annotation with the shapes and frames that the settings choose, under the names of their classes.
 
     With ``dataset.mask_empty=absent``, the frames of an outlined video that the annotator saw and left without shapes
     are added as empty.
     """
     names = {**class_by_label, IGNORE: IGNORE}
     frames = {}
-    for frame, shapes in drawing.frames.items():
-        do_only_other_tracks_end = frame in drawing.ended_track_labels and drawing.ended_track_labels[frame].isdisjoint(
-            class_by_label
-        )
+    for frame, shapes in annotation.frames.items():
+        do_only_other_tracks_end = frame in annotation.ended_track_labels and annotation.ended_track_labels[
+            frame
+        ].isdisjoint(class_by_label)
         if do_only_other_tracks_end and config.mask_empty != "absent":
             continue
         # The outline of a label that is not used still hides what lies behind it.
@@ -138,16 +140,16 @@ def select_shapes(drawing: Drawing, class_by_label: Mapping[str, str], config: A
         renamed_shapes = tuple(replace(shape, label=names.get(shape.label, BACKGROUND)) for shape in relevant_shapes)
         if _is_labelled(renamed_shapes, was_marked_empty=not shapes, config=config):
             frames[frame] = renamed_shapes
-    selected = replace(drawing, frames=frames)
+    selected = replace(annotation, frames=frames)
     if config.mask_empty != "absent" or not selected.outlined_frames:
         return selected
-    unannotated_frames = [frame for frame in drawing.list_seen_frames() if frame not in drawing.frames]
+    unannotated_frames = [frame for frame in annotation.list_seen_frames() if frame not in annotation.frames]
     are_all_predicted = selected.outlined_frames == selected.model_labelled
     empty_by_model = unannotated_frames if are_all_predicted else ()
     return replace(
-        drawing,
+        annotation,
         frames={**dict.fromkeys(unannotated_frames, ()), **frames},
-        empty_by_model=drawing.empty_by_model.union(empty_by_model),
+        empty_by_model=annotation.empty_by_model.union(empty_by_model),
     )
 
 
@@ -163,11 +165,11 @@ def _is_labelled(shapes: Sequence[Shape], was_marked_empty: bool, config: Annota
     return (bool(shapes) or was_marked_empty) and not config.mask_empty.startswith("unlabel")
 
 
-def list_untracked_classes(drawing: Drawing) -> list[str]:
+def list_untracked_classes(annotation: VideoAnnotation) -> list[str]:
     """Return the classes that are outlined without a track, and not on every frame with an interpolated outline."""
     objects_by_frame = [
-        [shape for shape in drawing.frames[frame] if shape.label not in NON_OBJECT_LABELS]
-        for frame in drawing.outlined_frames
+        [shape for shape in annotation.frames[frame] if shape.label not in NON_OBJECT_LABELS]
+        for frame in annotation.outlined_frames
     ]
     interpolated_label_sets = [
         {shape.label for shape in shapes}
@@ -180,39 +182,42 @@ def list_untracked_classes(drawing: Drawing) -> list[str]:
     return sorted(label for label in untracked_labels if any(label not in labels for labels in interpolated_label_sets))
 
 
-def add_masks(case: Case, drawing: Drawing, classes: tuple[str, ...]) -> Case:
-    """Return a case with the masks of a drawing; the ``classes`` begin with the background."""
-    labelled_frames = drawing.outlined_frames
-    frames = {frame: tuple(shape for shape in drawing.frames[frame] if shape.is_outline) for frame in labelled_frames}
-    digest = hashlib.sha256(ascii((drawing.size, classes)).encode())  # stored fingerprints depend on these very texts
+def add_masks(case: Case, annotation: VideoAnnotation, classes: tuple[str, ...]) -> Case:
+    """Return a case with the masks of an annotation; the ``classes`` begin with the background."""
+    labelled_frames = annotation.outlined_frames
+    frames = {
+        frame: tuple(shape for shape in annotation.frames[frame] if shape.is_outline) for frame in labelled_frames
+    }
+    # Stored fingerprints depend on these very texts.
+    digest = hashlib.sha256(ascii((annotation.size, classes)).encode())
     for frame, shapes in frames.items():
         geometries = [(shape.label, tuple(vars(shape.geometry).values())) for shape in shapes]
         digest.update(ascii((frame, geometries)).encode())
-    outlines = Drawing(file=drawing.file, size=drawing.size, classes=classes, frames=frames)
+    outlines = VideoAnnotation(file=annotation.file, size=annotation.size, classes=classes, frames=frames)
     source = Source(
         reader=f"{__name__}:read_drawn",
         values=tuple(range(len(classes))),
         ignore=UNLABELLED,
         options=Outlines(digest.hexdigest(), outlines),
     )
-    box_notes = [_BOXES_NOTE] if len(labelled_frames) < len(drawing.frames) else []
+    box_notes = [_BOXES_NOTE] if len(labelled_frames) < len(annotation.frames) else []
     return replace(
         case,
         streams={**case.streams, "mask": source},
         labelled=None if len(labelled_frames) == case.frames else labelled_frames,
-        model_labelled=drawing.model_labelled,
-        notes=(*case.notes, *drawing.notes, *box_notes),
+        model_labelled=annotation.model_labelled,
+        notes=(*case.notes, *annotation.notes, *box_notes),
     )
 
 
 def read_drawn(source: Source, frames: Sequence[int]) -> Array:
     """Return the class of each pixel, uint8 [T,H,W]; `UNLABELLED` on frames without a mask."""
-    drawing: Drawing = source.options.drawing
-    size = drawing.size or (0, 0)
+    annotation: VideoAnnotation = source.options.annotation
+    size = annotation.size or (0, 0)
     masks = np.full((len(frames), *size), UNLABELLED, np.uint8)
     for index, frame in enumerate(frames):
-        if frame in drawing.frames:
-            masks[index] = drawing.mask(frame, size, drawing.classes)
+        if frame in annotation.frames:
+            masks[index] = annotation.mask(frame, size, annotation.classes)
     return masks
 
 

@@ -15,9 +15,9 @@ from medvid.system.file_names import make_safe_names
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError
-from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.shapes import Origin, RunLengthMask, Shape, Size
+from medvid_standard.annotations.video_annotation import VideoAnnotation
 from medvid_standard.datasets.masks.mask_nrrd import find_reference_grid, place_nrrd
 from medvid_standard.formats import nrrd
 from medvid_standard.formats.nrrd_segments import iter_labelled_frames, read_segment_list, time_axis
@@ -36,14 +36,14 @@ def recognises(file: AnnotationFile, head: bytes) -> bool:
     return file.name.lower().endswith(".seg.nrrd") if file.member else nrrd.is_segmentation(str(file.path))
 
 
-def read(file: AnnotationFile) -> Iterator[Drawing]:
-    """Yield the drawing of a video or an image; none if the file has no pixels."""
+def read(file: AnnotationFile) -> Iterator[VideoAnnotation]:
+    """Yield the annotation of a video or an image; none if the file has no pixels."""
     if file.member:
         raise DataError(f"{file} is in an archive, from which 3D Slicer's files are not read. Unpack it.")
     file_header = header(str(file.path))
     name = _MASK_SUFFIX.sub("", file.name)
     segment_list = read_segment_list(file_header)
-    base = Drawing(file=str(file), classes=tuple(dict.fromkeys(segment.name for segment in segment_list)))
+    base = VideoAnnotation(file=str(file), classes=tuple(dict.fromkeys(segment.name for segment in segment_list)))
     if file_header.sizes == (1, 1, 1):  # how Slicer saves a segmentation without pixels
         return
     video = unquote(segment_list[0].tags.get(VIDEO_TAG, "")) if segment_list else ""
@@ -53,8 +53,8 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
     may_name_an_image = not base.video and re.search(r"\d$", name)
     if may_name_an_image and lengths and lengths[2] == 1 and time_axis(file_header) is None:
         size = lengths[1], lengths[0]
-        image_drawing = replace(base, image=f"{name}.png")
-        yield _read_masks(image_drawing, file_header, Source(reader="frames", paths=()), num_frames=1, size=size)
+        image_annotation = replace(base, image=f"{name}.png")
+        yield _read_masks(image_annotation, file_header, Source(reader="frames", paths=()), num_frames=1, size=size)
     else:
         yield replace(base, fit_to_video=functools.partial(_fit_to_video, base, str(file.path)))
 
@@ -64,12 +64,14 @@ def file_stem(case_id: str) -> str:
     return make_safe_names([case_id.rpartition("/")[2]])[0]
 
 
-def _fit_to_video(base: Drawing, path: str, case: Case) -> Drawing:
+def _fit_to_video(base: VideoAnnotation, path: str, case: Case) -> VideoAnnotation:
     video = case.streams["video"]
     return _read_masks(base, header(path), video, case.frames, image_size(video))
 
 
-def _read_masks(base: Drawing, file_header: NrrdHeader, video: Source, num_frames: int, size: Size) -> Drawing:
+def _read_masks(
+    base: VideoAnnotation, file_header: NrrdHeader, video: Source, num_frames: int, size: Size
+) -> VideoAnnotation:
     frames = {}
     empty_by_model = set()
     placement = place_nrrd(file_header, video, num_frames, size)

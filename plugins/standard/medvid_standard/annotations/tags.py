@@ -26,13 +26,13 @@ from medvid_core.errors import ConfigError, DataError, did_you_mean, join_trunca
 from medvid_core.remarks import Note, Remark
 from medvid_core.specs import OutputSpec
 from medvid_standard.annotations.config import AnnotationsConfig
-from medvid_standard.annotations.drawings import Tag
+from medvid_standard.annotations.video_annotation import Tag
 from medvid_standard.annotations.videos import AnnotatedVideo
 from medvid_standard.datasets.folders import sort_class_names
 from medvid_standard.datasets.manifest_parts.events.marks import (
     MAX_SLIP_FRAMES,
+    EventMark,
     EventTrack,
-    Mark,
     convert_track_to_marks,
     join_marks,
 )
@@ -73,7 +73,7 @@ def add_labels(
     Raises:
         ConfigError: a setting does not fit the tags. DataError: the tags give nothing to learn, or do not fit a video.
     """
-    tag_names = sort_class_names({tag.label for video in videos for tag in video.drawing.tags})
+    tag_names = sort_class_names({tag.label for video in videos for tag in video.annotation.tags})
     _check_settings(config, tag_names)
     if config.tags == "none" or not tag_names:
         unused_setting = "labels" if config.tags == "none" else "tags"
@@ -132,7 +132,7 @@ def _inherit_labels(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig)
     """
     new_data = NewData.get_current()
     if new_data and (trained_labels := set(new_data.run_settings.get("labels", ()))):
-        label_sets = ({tag.label for tag in video.drawing.tags} for video in videos)
+        label_sets = ({tag.label for tag in video.annotation.tags} for video in videos)
         if any(labels & trained_labels and labels - trained_labels for labels in label_sets):
             return replace(config, **new_data.inherit("labels"))
     return config
@@ -143,7 +143,7 @@ def _select_tags(
 ) -> list[list[Tag]]:
     """Return the tags of each video that have one of these names, with their ranges in video frames."""
     has_timeline_labels = any(
-        tag.counts_player_frames and tag.label in names for video in videos for tag in video.drawing.tags
+        tag.counts_player_frames and tag.label in names for video in videos for tag in video.annotation.tags
     )
     is_rate_set = config.timeline_fps >= 0
     default_fps = _VIDEO_RATE
@@ -152,7 +152,7 @@ def _select_tags(
     elif not is_rate_set and config.tags != "video":
         default_fps = _detect_player_rate(videos, notes)
     return [
-        [_to_video_frames(tag, video.case, config, default_fps) for tag in video.drawing.tags if tag.label in names]
+        [_to_video_frames(tag, video.case, config, default_fps) for tag in video.annotation.tags if tag.label in names]
         for video in videos
     ]
 
@@ -202,7 +202,7 @@ def _list_timelines_without_rate(videos: Sequence[AnnotatedVideo]) -> list[_Time
     for video in videos:
         ends = [
             tag.frames.stop
-            for tag in video.drawing.tags
+            for tag in video.annotation.tags
             if tag.frames and tag.counts_player_frames and not tag.player_fps
         ]
         if ends and video.case.fps:
@@ -240,7 +240,7 @@ def _are_video_labels(tags: Sequence[Tag], video: AnnotatedVideo) -> bool:
         if tag.frames is not None:
             frames_by_label.setdefault(tag.label, set()).update(tag.frames)
     tagged_frames = set[int]().union(*frames_by_label.values())
-    seen_frames = tagged_frames.union(video.drawing.list_seen_frames())
+    seen_frames = tagged_frames.union(video.annotation.list_seen_frames())
     min_frames = max(len(seen_frames) - MAX_SLIP_FRAMES, MIN_COMPLETE_FRACTION * len(seen_frames))
     return len(tagged_frames) <= 1 or all(len(frames) >= min_frames for frames in frames_by_label.values())
 
@@ -276,7 +276,7 @@ def _label_frames(
     showed, `label_frames` makes targets for those, and all other frames get NaN.
     """
     shown_frames_by_video = [
-        sorted({*video.drawing.list_seen_frames(), *(frame for tag in tags for frame in tag.frames or ())})
+        sorted({*video.annotation.list_seen_frames(), *(frame for tag in tags for frame in tag.frames or ())})
         for video, tags in zip(videos, tags_by_video, strict=True)
     ]
     marked_videos = [
@@ -284,7 +284,7 @@ def _label_frames(
         for case, tags, shown_frames in zip(cases, tags_by_video, shown_frames_by_video, strict=True)
     ]
     # `label_frames` fills in the `targets` and `notes` of these: the videos that some annotation file mentions.
-    exported_videos = [marked for marked, video in zip(marked_videos, videos, strict=True) if video.drawing.file]
+    exported_videos = [marked for marked, video in zip(marked_videos, videos, strict=True) if video.annotation.file]
     outputs = label_frames(exported_videos, classes, "unknown" if config.untagged else config.unmarked, notes)
     _reject_single_class({name for output in outputs for name in output.classes})
 
@@ -299,14 +299,14 @@ def _label_frames(
 
 
 def _mark_frames(case: Case, tags: Sequence[Tag], shown: Sequence[int], config: AnnotationsConfig) -> MarkedVideo:
-    """Return a video of only the ``shown`` frames, in which each run of frames with the same tag is one `Mark`."""
+    """Return a video of only the ``shown`` frames, in which each run of frames with the same tag is one `EventMark`."""
     labels_by_frame: dict[int, set[str]] = {}
     for tag in tags:
         for frame in tag.frames or ():
             labels_by_frame.setdefault(frame, set()).add(tag.label)
     untagged = {config.untagged} if config.untagged and labels_by_frame else set()
     marks = join_marks(
-        Mark(index, index, name, f"the tag at frame {frame}", "single")
+        EventMark(index, index, name, f"the tag at frame {frame}", "single")
         for index, frame in enumerate(shown)
         for name in labels_by_frame.get(frame, untagged)
     )

@@ -7,8 +7,8 @@ Tools record the paths of another computer, so paths are compared from their end
 - ``scan.mp4`` fits both. The name of the tool's task then decides, and after it the name and folder of the annotation
   file (see `_MatchRank`). A remaining tie is an error.
 
-An integer ``video`` is an index into `VideoFinder.cases`. The methods take the annotation ``file`` and the ``drawing``
-from which a name comes, to break such ties.
+An integer ``video`` is an index into `VideoFinder.cases`. The methods take the annotation ``file`` and the
+``annotation`` from which a name comes, to break such ties.
 """
 
 import functools
@@ -24,9 +24,9 @@ from urllib.parse import unquote
 from medvid.media.formats import strip_media_suffix
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, join_truncated
-from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.picture_clips import GENERIC_FOLDERS
+from medvid_standard.annotations.video_annotation import VideoAnnotation
 from medvid_standard.formats import series
 
 PathParts = tuple[str, ...]
@@ -85,7 +85,7 @@ class VideoFinder:
                 self.videos_by_name.setdefault(name[-1], set()).add(video)
 
     def find_by_name(
-        self, name: PathParts, file: AnnotationFile, drawing: Drawing, *, files_only: bool = False
+        self, name: PathParts, file: AnnotationFile, annotation: VideoAnnotation, *, files_only: bool = False
     ) -> list[int]:
         """Return the video of this name, as a list that is empty if there is none.
 
@@ -96,16 +96,18 @@ class VideoFinder:
         if files_only:
             videos = list(filter(self.is_video_file, videos))
         ranks = [
-            max(self._rank(name, path, video, file, drawing) for path in (self.paths[video], self.case_ids[video]))
+            max(self._rank(name, path, video, file, annotation) for path in (self.paths[video], self.case_ids[video]))
             for video in videos
         ]
         best = [videos[index] for index in list_best_indices(ranks)]
         are_slices_for_nrrd = len({self.paths[video] for video in best}) == 1 and file.name.lower().endswith(".nrrd")
         if len(best) > 1 and not are_slices_for_nrrd:
-            raise self.make_ambiguity_error(drawing, f"the video {'/'.join(name)}", best)
+            raise self.make_ambiguity_error(annotation, f"the video {'/'.join(name)}", best)
         return best
 
-    def find_by_file_name(self, file: AnnotationFile, drawing: Drawing, *, files_only: bool = False) -> list[int]:
+    def find_by_file_name(
+        self, file: AnnotationFile, annotation: VideoAnnotation, *, files_only: bool = False
+    ) -> list[int]:
         """Return the video after which an annotation file, its archive or a folder of its export is named."""
         export_name = next(
             (folder.name for folder in file.path.parents if folder.name.lower() not in EXPORT_FOLDERS), ""
@@ -113,7 +115,7 @@ class VideoFinder:
         archive_folders = reversed(split_path(file.member)[:-1])
         for candidate in (file.name, *archive_folders, file.path.name, file.path.parent.name, export_name):
             name = self._strip_export_affixes(candidate)
-            if videos := self.find_by_name((name,), file, drawing, files_only=files_only):
+            if videos := self.find_by_name((name,), file, annotation, files_only=files_only):
                 return videos
         return []
 
@@ -140,13 +142,15 @@ class VideoFinder:
         """Return every video that contains one of these DICOM files."""
         return sorted({video for uid in uids for video in self._videos_by_dicom_instance.get(uid, ())})
 
-    def find_frame_files(self, name: PathParts, file: AnnotationFile, drawing: Drawing) -> list[FrameFile]:
+    def find_frame_files(self, name: PathParts, file: AnnotationFile, annotation: VideoAnnotation) -> list[FrameFile]:
         """Return the files, in folders of frames, that best match the name of an image."""
-        frame_files = self._list_frame_files_named(name, file, drawing)
-        ranks = [self._rank(name, path, video, file, drawing) for video, _, path in frame_files]
+        frame_files = self._list_frame_files_named(name, file, annotation)
+        ranks = [self._rank(name, path, video, file, annotation) for video, _, path in frame_files]
         return [frame_files[index] for index in list_best_indices(ranks)]
 
-    def _list_frame_files_named(self, name: PathParts, file: AnnotationFile, drawing: Drawing) -> list[FrameFile]:
+    def _list_frame_files_named(
+        self, name: PathParts, file: AnnotationFile, annotation: VideoAnnotation
+    ) -> list[FrameFile]:
         """Return the frame files that have the file name of an image.
 
         Every folder may have a 0001.png, so all folders are searched only if the likely ones have none.
@@ -154,7 +158,7 @@ class VideoFinder:
         if len(name) > 1:
             likely_endings = [name[-2:]]
         else:
-            nearby_paths = (split_path(drawing.task), _split_folder(file), split_path(str(file.path))[:-1])
+            nearby_paths = (split_path(annotation.task), _split_folder(file), split_path(str(file.path))[:-1])
             likely_endings = [(*path[-1:], *name) for path in nearby_paths]
         for ending in likely_endings:
             has_folder = len(ending) > 1
@@ -162,10 +166,12 @@ class VideoFinder:
                 return self._frame_files_by_ending[ending]
         return self._frame_files_by_ending.get(name[-1:], [])
 
-    def _rank(self, name: PathParts, path: PathParts, video: int, file: AnnotationFile, drawing: Drawing) -> _MatchRank:
+    def _rank(
+        self, name: PathParts, path: PathParts, video: int, file: AnnotationFile, annotation: VideoAnnotation
+    ) -> _MatchRank:
         """Return a sort key for how well a name matches the path of a video or frame."""
         folder = _split_folder(file)
-        task = split_path(drawing.task)
+        task = split_path(annotation.task)
         file_name = split_path(file.path.stem)
         video_paths = (self.case_ids[video], self.paths[video], self.paths[video][:-1])
         return _MatchRank(
@@ -180,10 +186,10 @@ class VideoFinder:
         """Whether a video is anything but a folder of image files."""
         return self.cases[video].streams["video"].reader != "frames"
 
-    def make_ambiguity_error(self, drawing: Drawing, subject: str, videos: Sequence[int]) -> DataError:
+    def make_ambiguity_error(self, annotation: VideoAnnotation, subject: str, videos: Sequence[int]) -> DataError:
         """Return the error for a name, ``subject``, that fits several videos equally well."""
         return DataError(
-            f"{drawing.file}: {subject} may belong to any of "
+            f"{annotation.file}: {subject} may belong to any of "
             f"{join_truncated([self.cases[video].case_id for video in videos])}. "
             "Put the file into the folder of its video, or name it after that folder."
         )

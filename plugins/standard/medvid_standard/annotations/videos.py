@@ -3,9 +3,10 @@
 `read_annotated_videos` does this in five steps:
 
 1. List the videos: video files, DICOM files and folders of frames (`list_videos`).
-2. Find the annotation files, and read each into `Drawing` objects: the annotations of one video or image (`files`).
-3. Match each drawing to a video by name (`names`) and, for an image saved from a video, by its pixels (`evidence`).
-4. Merge all drawings of a video into one (`joining`).
+2. Find the annotation files, and read each into `VideoAnnotation` objects: the annotations of one video or image
+    (`files`).
+3. Match each annotation to a video by name (`names`) and, for an image saved from a video, by its pixels (`evidence`).
+4. Merge all annotations of a video into one (`joining`).
 5. Give labels that differ only in spelling, such as "Cyst" and "cyst", one name in all videos.
 
 A `Listing` is passed along to collect the report for the user: the files that were skipped and why, and notes.
@@ -24,7 +25,6 @@ from medvid_core.data.readers import image_size
 from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.remarks import Note
 from medvid_standard.annotations.config import AnnotationsConfig
-from medvid_standard.annotations.drawings import NON_OBJECT_LABELS, Drawing, normalise_label
 from medvid_standard.annotations.evidence import match_by_pixels
 from medvid_standard.annotations.files import (
     FORMATS,
@@ -32,13 +32,14 @@ from medvid_standard.annotations.files import (
     RecognisedFile,
     iter_annotation_files,
     iter_candidate_files,
-    read_drawings,
+    read_annotation_file,
 )
 from medvid_standard.annotations.image_numbers import detect_first_number, resolve_frame_numbers
-from medvid_standard.annotations.joining import merge_drawings
-from medvid_standard.annotations.names import DrawingMatch, VideoMatcher
+from medvid_standard.annotations.joining import merge_annotations
+from medvid_standard.annotations.names import AnnotationMatch, VideoMatcher
 from medvid_standard.annotations.picture_clips import divide_folder, join_splits, parse_image_name
 from medvid_standard.annotations.shapes import Size
+from medvid_standard.annotations.video_annotation import NON_OBJECT_LABELS, VideoAnnotation, normalise_label
 from medvid_standard.annotations.video_finder import VideoFinder
 from medvid_standard.datasets.clips import Media, list_clips
 from medvid_standard.datasets.folders import is_output_folder, list_files, list_folders
@@ -60,13 +61,13 @@ class AnnotatedVideo:
     Attributes:
         case: the video, without masks.
         size: its height and width.
-        drawing: the annotations of all files, merged and validated; it has no ``frames`` if there are none. Its
+        annotation: the annotations of all files, merged and validated; it has no ``frames`` if there are none. Its
             ``classes`` are those of the whole folder, without the background, and so the same for all videos.
     """
 
     case: Case
     size: Size
-    drawing: Drawing
+    annotation: VideoAnnotation
 
 
 def read_annotated_videos(listing: Listing, config: AnnotationsConfig) -> list[AnnotatedVideo]:
@@ -100,33 +101,35 @@ def read_annotated_videos(listing: Listing, config: AnnotationsConfig) -> list[A
 
     finder = VideoFinder(index.cases, has_all_videos=are_files_named or not is_one_video)
     matches, unmatched = _read_and_match(files, VideoMatcher(finder), listing, landmarks=config.landmarks)
-    has_matched_annotations = any(not match.drawing.is_blank for match in matches)
+    has_matched_annotations = any(not match.annotation.is_blank for match in matches)
     if unmatched and finder.has_all_videos and not has_matched_annotations:
         _, first_unmatched = unmatched[0]
         raise DataError(_explain_unmatched(first_unmatched, index, root))
     if not is_one_video:
-        for file, drawing in unmatched:
-            _skip_unmatched(file, drawing, index, listing)
+        for file, annotation in unmatched:
+            _skip_unmatched(file, annotation, index, listing)
 
     requested_labels = (*config.classes, *config.labels)
-    canonical_labels = _choose_spellings([match.drawing for match in matches], requested_labels, listing.notes)
+    canonical_labels = _choose_spellings([match.annotation for match in matches], requested_labels, listing.notes)
     videos = _merge_matches(matches, index.cases, config.mask_first_frame, canonical_labels, listing)
     return _unify_labels(videos, requested_labels, canonical_labels, listing.notes)
 
 
 def _read_and_match(
     files: Sequence[RecognisedFile], matcher: VideoMatcher, listing: Listing, *, landmarks: bool
-) -> tuple[list[DrawingMatch], list[tuple[AnnotationFile, Drawing]]]:
-    """Read the annotation files. Return the drawings that match a video, and the others with their files."""
-    matches: list[DrawingMatch] = []
-    unmatched: list[tuple[AnnotationFile, Drawing]] = []
+) -> tuple[list[AnnotationMatch], list[tuple[AnnotationFile, VideoAnnotation]]]:
+    """Read the files. Return the annotations that match a video, and the others with their files."""
+    matches: list[AnnotationMatch] = []
+    unmatched: list[tuple[AnnotationFile, VideoAnnotation]] = []
     for file, format_name in files:
-        drawings = read_drawings(file, format_name, landmarks=landmarks)
-        blank_notes = dict.fromkeys(note for drawing in drawings if drawing.is_blank for note in drawing.notes)
+        annotations = read_annotation_file(file, format_name, landmarks=landmarks)
+        blank_notes = dict.fromkeys(
+            note for annotation in annotations if annotation.is_blank for note in annotation.notes
+        )
         listing.notes += [note for note in blank_notes if note not in listing.notes]
-        file_matches, unmatched_drawings = matcher.match_drawings(file, drawings)
+        file_matches, unmatched_annotations = matcher.match_annotations(file, annotations)
         matches += file_matches
-        unmatched += [(file, drawing) for drawing in unmatched_drawings]
+        unmatched += [(file, annotation) for annotation in unmatched_annotations]
     return matches, unmatched
 
 
@@ -135,24 +138,25 @@ def _unify_labels(
 ) -> list[AnnotatedVideo]:
     """Give all videos the same list of classes, with one spelling for each label.
 
-    ``known_spellings`` may be incomplete, since some drawings have labels only after they are fitted to their video.
+    ``known_spellings`` may be incomplete, since some annotations have labels only after they are fitted to their video.
     """
-    drawings = [video.drawing for video in videos]
-    canonical_labels = known_spellings | _choose_spellings(drawings, [*requested, *known_spellings.values()], notes)
-    classes = tuple(dict.fromkeys(canonical_labels.get(name, name) for name in _list_classes(drawings)))
+    annotations = [video.annotation for video in videos]
+    canonical_labels = known_spellings | _choose_spellings(annotations, [*requested, *known_spellings.values()], notes)
+    classes = tuple(dict.fromkeys(canonical_labels.get(name, name) for name in _list_classes(annotations)))
     return [
-        replace(video, drawing=replace(video.drawing.rename(canonical_labels), classes=classes)) for video in videos
+        replace(video, annotation=replace(video.annotation.rename(canonical_labels), classes=classes))
+        for video in videos
     ]
 
 
 def _merge_matches(
-    matches: Sequence[DrawingMatch],
+    matches: Sequence[AnnotationMatch],
     cases: Sequence[Case],
     mask_first_frame: int,
     canonical_labels: dict[str, str],
     listing: Listing,
 ) -> list[AnnotatedVideo]:
-    """Determine the frame of each matched image, and merge the drawings of each video. Unreadable ones are skipped."""
+    """Find the frame of each matched image, and merge the annotations of each video. Unreadable ones are skipped."""
     sizes: dict[int, Size] = {}  # of the readable videos, by their index
     for video_index, case in enumerate(cases):
         with listing.skip_on_error(case.case_id):
@@ -175,35 +179,39 @@ def _merge_matches(
             case = cases[video_index]
             video_matches = matches_by_video.get(video_index, [])
             video_matches = resolve_frame_numbers(video_matches, case, mask_first_frame, default_first)
-            drawing = merge_drawings(video_matches, case, size, canonical_labels)
-            annotated_videos.append(AnnotatedVideo(case, size, drawing))
+            annotation = merge_annotations(video_matches, case, size, canonical_labels)
+            annotated_videos.append(AnnotatedVideo(case, size, annotation))
     return annotated_videos
 
 
-def _detect_common_first_number(matches_by_video: dict[int, list[DrawingMatch]], cases: Sequence[Case]) -> int | None:
+def _detect_common_first_number(
+    matches_by_video: dict[int, list[AnnotationMatch]], cases: Sequence[Case]
+) -> int | None:
     """Return whether image names count from 0 or 1, if some videos reveal that and they agree; else None."""
     first_numbers = {detect_first_number(matches, cases[video]) for video, matches in matches_by_video.items()}
     first_numbers.discard(None)
     return first_numbers.pop() if len(first_numbers) == 1 else None
 
 
-def _group_by_video(matches: Iterable[DrawingMatch]) -> dict[int, list[DrawingMatch]]:
-    groups: dict[int, list[DrawingMatch]] = {}
+def _group_by_video(matches: Iterable[AnnotationMatch]) -> dict[int, list[AnnotationMatch]]:
+    groups: dict[int, list[AnnotationMatch]] = {}
     for match in matches:
         groups.setdefault(match.video, []).append(match)
     return groups
 
 
-def _choose_spellings(drawings: Sequence[Drawing], requested: Sequence[str], notes: list[Note]) -> dict[str, str]:
+def _choose_spellings(
+    annotations: Sequence[VideoAnnotation], requested: Sequence[str], notes: list[Note]
+) -> dict[str, str]:
     """Map each spelling of a class or tag to a canonical one: the requested spelling, or else the commonest.
 
     Spellings that are merged are reported in ``notes``.
     """
     canonical: dict[str, str] = {}
-    shape_labels = [shape.label for drawing in drawings for shape in drawing.shapes]
+    shape_labels = [shape.label for annotation in annotations for shape in annotation.shapes]
     shape_labels = [label for label in shape_labels if normalise_label(label) not in NON_OBJECT_LABELS]
-    class_labels = [*shape_labels, *_list_classes(drawings)]
-    tag_labels = [tag.label for drawing in drawings for tag in drawing.tags]
+    class_labels = [*shape_labels, *_list_classes(annotations)]
+    tag_labels = [tag.label for annotation in annotations for tag in annotation.tags]
     for labels in (class_labels, tag_labels):
         for group in group_spellings([*labels, *requested]):
             requested_spellings = [text for text in group if text in requested]
@@ -224,11 +232,11 @@ def _describe_spellings(variants: Sequence[str], name: str) -> str:
     )
 
 
-def _skip_unmatched(file: AnnotationFile, drawing: Drawing, index: Index, listing: Listing) -> None:
-    """Record why a drawing has no video. Beside DICOM files, often named after patients, names are pseudonymised."""
-    video = drawing.video or drawing.image
-    name = f"{video} in {file.name}" if video and not drawing.uids else pseudonym("file", file.name)
-    if drawing.uids:
+def _skip_unmatched(file: AnnotationFile, annotation: VideoAnnotation, index: Index, listing: Listing) -> None:
+    """Record why an annotation has no video. Beside DICOM files, often named after patients, it uses pseudonyms."""
+    video = annotation.video or annotation.image
+    name = f"{video} in {file.name}" if video and not annotation.uids else pseudonym("file", file.name)
+    if annotation.uids:
         listing.skipped[name] = "it is a Segmentation of DICOM files that are not there"
         listing.real_paths[name] = str(file)
     elif index.paths:  # the index has real paths only where its names are pseudonyms
@@ -236,7 +244,7 @@ def _skip_unmatched(file: AnnotationFile, drawing: Drawing, index: Index, listin
         listing.skipped[name] = _NO_VIDEO_REASON
         listing.real_paths[name] = f"{file} ({video})" if video else str(file)
     else:
-        listing.skipped.setdefault(name, _explain_unmatched(drawing, index, listing.root))
+        listing.skipped.setdefault(name, _explain_unmatched(annotation, index, listing.root))
 
 
 def holds_annotations(path: Path) -> bool:
@@ -356,9 +364,9 @@ def _find_files(paths: Iterable[Path], listing: Listing) -> list[RecognisedFile]
     return files
 
 
-def _explain_unmatched(drawing: Drawing, index: Index, path: Path) -> str:
-    """Return why a drawing has no video: the video cannot be read, or is not there."""
-    annotated_path = Path((drawing.video or drawing.image).replace("\\", "/"))
+def _explain_unmatched(annotation: VideoAnnotation, index: Index, path: Path) -> str:
+    """Return why an annotation has no video: the video cannot be read, or is not there."""
+    annotated_path = Path((annotation.video or annotation.image).replace("\\", "/"))
     stem = strip_media_suffix(annotated_path)
     names = {stem, annotated_path.parent.name}  # what its video may be called
     if video_and_number := parse_image_name(stem):
@@ -366,23 +374,23 @@ def _explain_unmatched(drawing: Drawing, index: Index, path: Path) -> str:
     names.discard("")
     for video, reason in index.skipped.items():
         if strip_media_suffix(Path(video)) in names:
-            return f"{drawing.file} has shapes on {annotated_path.name}, whose video cannot be read: {reason}"
-    if drawing.uids:
-        return f"{drawing.file} annotates DICOM files that are not at {path}. Add them."
-    if drawing.image:
+            return f"{annotation.file} has shapes on {annotated_path.name}, whose video cannot be read: {reason}"
+    if annotation.uids:
+        return f"{annotation.file} annotates DICOM files that are not at {path}. Add them."
+    if annotation.image:
         return (
-            f"{drawing.file} has shapes on the image {drawing.image}, which is no frame of a video at {path}. Add the "
-            "images; those of a video file NAME.mp4 must be called NAME/000012.png or NAME_000012.png."
+            f"{annotation.file} has shapes on the image {annotation.image}, which is no frame of a video at {path}. "
+            "Add the images; those of a video file NAME.mp4 must be called NAME/000012.png or NAME_000012.png."
         )
-    if name := drawing.video or drawing.task:
-        return f"{drawing.file} has shapes on the video {name}, which is not at {path}. Add it under that name."
-    return f"{drawing.file} does not say to which video it belongs. Give it the name of the video."
+    if name := annotation.video or annotation.task:
+        return f"{annotation.file} has shapes on the video {name}, which is not at {path}. Add it under that name."
+    return f"{annotation.file} does not say to which video it belongs. Give it the name of the video."
 
 
-def _list_classes(drawings: Sequence[Drawing]) -> tuple[str, ...]:
+def _list_classes(annotations: Sequence[VideoAnnotation]) -> tuple[str, ...]:
     """Return the declared classes in the order of their files, then all others in alphabetical order."""
-    declared = [name for classes in dict.fromkeys(drawing.classes for drawing in drawings) for name in classes]
-    used = {shape.label for drawing in drawings for shape in drawing.shapes}
+    declared = [name for classes in dict.fromkeys(annotation.classes for annotation in annotations) for name in classes]
+    used = {shape.label for annotation in annotations for shape in annotation.shapes}
     return tuple(
         name for name in dict.fromkeys((*declared, *sorted(used))) if normalise_label(name) not in NON_OBJECT_LABELS
     )

@@ -137,7 +137,7 @@ def test_a_track_is_interpolated_until_it_is_outside(root, between):
 def test_the_outside_that_cvat_adds_to_a_single_shape_is_no_empty_frame(root):
     export(root / "x.zip", single(2), single(7, 20, number=1), track(square(10, 30), number=2))
     assert lefts(cases(root)["a"]) == {2: 4, 7: 20, 10: 30}
-    assert {s.track for shapes in annotated_videos(root)[0].drawing.frames.values() for s in shapes} == {""}
+    assert {s.track for shapes in annotated_videos(root)[0].annotation.frames.values() for s in shapes} == {""}
 
 
 @pytest.mark.parametrize("between", [False, True])
@@ -280,7 +280,7 @@ def test_boxes_and_clicks_are_prompts_and_no_masks(root):
     box = '<box label="nodule" xtl="1" ytl="2" xbr="9" ybr="8" rotation="30"/>'
     click = '<points label="nodule" points="3,4"><attribute name="negative">true</attribute></points>'
     export(root / "x.xml", image("frame_000004", box, click, number=4))
-    assert [s.geometry for s in annotated_videos(root)[0].drawing.frames[4]] == [
+    assert [s.geometry for s in annotated_videos(root)[0].annotation.frames[4]] == [
         RotatedBox(1, 2, 9, 8, 30),
         Clicks((), ((3, 4),)),
     ]
@@ -321,9 +321,9 @@ def test_a_job_names_no_video_and_needs_the_name_of_one(root):
         cases(root)
     file.rename(root / "b_annotations.zip")
     assert list(cases(root)) == ["b"]
-    assert [bool(each.drawing.frames) for each in annotated_videos(root)] == [False, True]
-    assert not annotated_videos(root / "a.mp4")[0].drawing.frames
-    assert list(annotated_videos(root / "b.mp4")[0].drawing.frames) == [2]
+    assert [bool(each.annotation.frames) for each in annotated_videos(root)] == [False, True]
+    assert not annotated_videos(root / "a.mp4")[0].annotation.frames
+    assert list(annotated_videos(root / "b.mp4")[0].annotation.frames) == [2]
 
 
 def test_a_video_that_is_missing_is_named_and_no_other_takes_its_place(root):

@@ -57,11 +57,11 @@ def drawn(root, data=None, name="export.json"):
         (root / name).write_text(json.dumps(data))
     assert dataset.can_read(root)
     (found,) = annotated_videos(root)
-    return found.drawing
+    return found.annotation
 
 
-def mask(drawing, frame):
-    return drawing.mask(frame, SIZE, ("background", *drawing.classes))
+def mask(annotation, frame):
+    return annotation.mask(frame, SIZE, ("background", *annotation.classes))
 
 
 def coco(names, annotations, **more):
@@ -184,7 +184,7 @@ def test_frames_with_labelme_files_stay_a_video_beside_a_subfolder(tmp_path):
     images(root := tmp_path / "scan")
     images(root / "overlays")
     (root / "2.json").write_text(json.dumps({"shapes": [{"label": "cyst", "points": SQUARE}], "imagePath": "2.png"}))
-    found = {each.case.case_id: list(each.drawing.frames) for each in annotated_videos(root)}
+    found = {each.case.case_id: list(each.annotation.frames) for each in annotated_videos(root)}
     assert found == {"scan": [2], "overlays": []}
 
 

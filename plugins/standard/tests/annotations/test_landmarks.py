@@ -53,7 +53,7 @@ def test_keypoints_are_landmarks_and_remain_prompts(root, values):
     index = open_coco(root, {"keypoints": values})
     assert index.outputs[0].classes == ("wrist", "elbow")
     assert index.cases[0].points == {"points": {1: ((5, 6), (7, 8))}}
-    (shape,) = annotated_videos(root)[0].drawing.frames[1]
+    (shape,) = annotated_videos(root)[0].annotation.frames[1]
     assert (shape.label, shape.geometry) == ("arm", Clicks((tuple(values[:2]), tuple(values[3:5]))))
 
 

@@ -18,7 +18,7 @@ from medvid_core.data.readers import read_images, read_masks
 from medvid_core.errors import DataError, TransientError
 from medvid_standard.annotations import dataset, seg_nrrd_writer
 from medvid_standard.annotations.config import AnnotationsConfig
-from medvid_standard.annotations.files import AnnotationFile, read_drawings
+from medvid_standard.annotations.files import AnnotationFile, read_annotation_file
 from medvid_standard.annotations.videos import read_annotated_videos
 from medvid_standard.datasets import manifest
 from medvid_standard.datasets.listing import Listing
@@ -360,5 +360,5 @@ def test_a_dicom_segmentation_that_is_out_of_reach_for_a_moment_is_read_again(tm
     monkeypatch.setattr(
         dicom_seg, "read_segmentation_header", Mock(side_effect=[TransientError("The drive is away."), found])
     )
-    (drawing,) = read_drawings(AnnotationFile(tmp_path / "IM2"), "dicom_seg")
-    assert drawing.classes == ("nodule",)
+    (annotation,) = read_annotation_file(AnnotationFile(tmp_path / "IM2"), "dicom_seg")
+    assert annotation.classes == ("nodule",)

@@ -153,4 +153,4 @@ def test_a_model_of_masks_is_sent_to_annotate_which_reads_the_boxes(tmp_path):
     with pytest.raises(ConfigError, match="medvid-run annotate"):
         medvid.train("unet", data, out=tmp_path / "run")
     videos = AnnotatedFolder(tmp_path / "annotated", data).read_annotations({})
-    assert [len(video.drawing.frames) for video in videos] == [1, 1, 1]
+    assert [len(video.annotation.frames) for video in videos] == [1, 1, 1]

@@ -391,7 +391,7 @@ def test_annotate_divides_an_export_as_training_does_unless_it_was_annotated_who
 
     def list_drawn_frames():
         listed = [case.case_id for case in folder.list_source().cases]
-        drawn = {video.case.case_id: list(video.drawing.frames) for video in folder.read_annotations({})}
+        drawn = {video.case.case_id: list(video.annotation.frames) for video in folder.read_annotations({})}
         assert list(drawn) == listed
         return drawn
 

@@ -68,7 +68,7 @@ class EventTrack(NamedTuple):
     tier: str = ""
 
 
-class Mark(NamedTuple):
+class EventMark(NamedTuple):
     """A label for the frames from ``first`` to ``last``, inclusive. ``description`` is how messages refer to it."""
 
     first: int
@@ -87,7 +87,7 @@ class _Moment(NamedTuple):
     distance_s: float
 
 
-def convert_track_to_marks(track: EventTrack, clip: CineInfo, location: str, notes: list[Note]) -> list[Mark]:
+def convert_track_to_marks(track: EventTrack, clip: CineInfo, location: str, notes: list[Note]) -> list[EventMark]:
     """Return the sorted marks of a track. Raises `DataError` if they do not fit the clip."""
     spans = track.spans
     if track.kind == "start":
@@ -105,10 +105,10 @@ def convert_track_to_marks(track: EventTrack, clip: CineInfo, location: str, not
     return _finish_marks(marks, track, clip.frames)
 
 
-def _finish_marks(marks: list[Mark], track: EventTrack, num_frames: int) -> list[Mark]:
+def _finish_marks(marks: list[EventMark], track: EventTrack, num_frames: int) -> list[EventMark]:
     """Join the marks of a track where they touch, give them its kind and tier, and drop those without a label."""
     if track.kind == "flag":  # frames that have no row in a table of binary columns are unknown
-        marks = marks + [Mark(gap[0], gap[-1], UNKNOWN) for gap in find_gaps(marks, num_frames)]
+        marks = marks + [EventMark(gap[0], gap[-1], UNKNOWN) for gap in find_gaps(marks, num_frames)]
     # Join touching marks of one label, but not if any marks overlap: `paint_frames` must then see how they are nested.
     are_disjoint = all(earlier.last < later.first for earlier, later in itertools.pairwise(sorted(marks)))
     if track.kind == "flag" or are_disjoint:
@@ -130,9 +130,9 @@ def _fit_lines(spans: list[Span], num_frames: int, location: str, notes: list[No
     return spans[:num_frames]
 
 
-def join_marks(marks: Iterable[Mark]) -> list[Mark]:
+def join_marks(marks: Iterable[EventMark]) -> list[EventMark]:
     """Join the marks of one label that touch or overlap, and return all in order."""
-    joined: list[Mark] = []
+    joined: list[EventMark] = []
     for mark in sorted(marks, key=lambda mark: (mark.name, mark.first)):
         if joined and joined[-1].name == mark.name and mark.first <= joined[-1].last + 1:
             joined[-1] = joined[-1]._replace(last=max(mark.last, joined[-1].last))
@@ -141,14 +141,14 @@ def join_marks(marks: Iterable[Mark]) -> list[Mark]:
     return sorted(joined)
 
 
-def is_slip(mark: Mark, following: Mark) -> bool:
+def is_slip(mark: EventMark, following: EventMark) -> bool:
     """Return whether a mark overlaps the next one by only a frame or two, which is less than half of each."""
     overlap = mark.last + 1 - following.first
     shorter_extent = min(mark.last - mark.first, following.last - following.first)
     return 0 < overlap <= MAX_SLIP_FRAMES and 2 * overlap <= shorter_extent
 
 
-def find_gaps(marks: Iterable[Mark], num_frames: int) -> list[range]:
+def find_gaps(marks: Iterable[EventMark], num_frames: int) -> list[range]:
     """Return the runs of frames that no mark covers."""
     gaps = []
     next_frame = 0
@@ -159,7 +159,7 @@ def find_gaps(marks: Iterable[Mark], num_frames: int) -> list[range]:
 
 
 def paint_frames(
-    marks: Iterable[Mark], values: Mapping[str, float], unmarked: Sequence[float], location: str, notes: list[Note]
+    marks: Iterable[EventMark], values: Mapping[str, float], unmarked: Sequence[float], location: str, notes: list[Note]
 ) -> tuple[float, ...]:
     """Give each frame the value of the innermost mark around it, or else the value that it has in ``unmarked``.
 
@@ -171,7 +171,7 @@ def paint_frames(
     painted = list(unmarked)
     used_marks = [mark for mark in marks if mark.name in values]
     used_marks.sort(key=lambda mark: (mark.first, -mark.last))  # an outer mark comes before those inside it
-    overlapping: list[Mark] = []  # the earlier marks that reach the current one, the innermost last
+    overlapping: list[EventMark] = []  # the earlier marks that reach the current one, the innermost last
     for mark in used_marks:
         overlapping = [earlier for earlier in overlapping if earlier.last >= mark.first]
         while overlapping:
@@ -185,13 +185,13 @@ def paint_frames(
     return tuple(painted)
 
 
-def _is_inside(mark: Mark, earlier: Mark) -> bool:
+def _is_inside(mark: EventMark, earlier: EventMark) -> bool:
     """Return whether a mark lies within an earlier one, and is shorter."""
     has_same_frames = (mark.first, mark.last) == (earlier.first, earlier.last)
     return mark.last <= earlier.last and not has_same_frames
 
 
-def _check_overlap(earlier: Mark, later: Mark, values: Mapping[str, float], location: str) -> Note:
+def _check_overlap(earlier: EventMark, later: EventMark, values: Mapping[str, float], location: str) -> Note:
     """Return the note on two overlapping marks. Raises `DataError` if it is unclear which label their frames get."""
     if values[later.name] == values[earlier.name]:
         return _REPEATED_LABEL_NOTE
@@ -202,7 +202,7 @@ def _check_overlap(earlier: Mark, later: Mark, values: Mapping[str, float], loca
     raise _make_overlap_error(earlier, later, location)
 
 
-def _make_overlap_error(earlier: Mark, later: Mark, location: str) -> SettingNeededError:
+def _make_overlap_error(earlier: EventMark, later: EventMark, location: str) -> SettingNeededError:
     return SettingNeededError(
         f"{location}: {earlier.description} and {later.description} overlap, so frame {later.first} has two labels, "
         f"{earlier.name!r} and {later.name!r}. Give each frame one label or, if these are actions that happen "
@@ -229,13 +229,13 @@ def _extend_starts(spans: Sequence[Span], clip: CineInfo, location: str) -> list
     ]
 
 
-def _convert_frame_span(span: Span, clip: CineInfo, location: str) -> Mark:
+def _convert_frame_span(span: Span, clip: CineInfo, location: str) -> EventMark:
     first = _find_frame(span.start, span, clip, location)
     last = _find_frame(span.end, span, clip, location)
-    return Mark(first, last, span.name, span.description, "single" if first == last else "range")
+    return EventMark(first, last, span.name, span.description, "single" if first == last else "range")
 
 
-def _fit_ranges(marks: list[Mark], num_frames: int, location: str, notes: list[Note]) -> list[Mark]:
+def _fit_ranges(marks: list[EventMark], num_frames: int, location: str, notes: list[Note]) -> list[EventMark]:
     """Check sorted marks that were written as frame numbers against the clip, and separate those that share a frame."""
     for mark in marks:
         if mark.last < mark.first:
@@ -251,11 +251,11 @@ def _fit_ranges(marks: list[Mark], num_frames: int, location: str, notes: list[N
     return marks
 
 
-def _separate_shared_frames(marks: list[Mark], num_frames: int, notes: list[Note]) -> list[Mark]:
+def _separate_shared_frames(marks: list[EventMark], num_frames: int, notes: list[Note]) -> list[EventMark]:
     """Shorten each mark that ends where another starts: ``0-10:a;10-20:b`` → a 0 to 9, b 10 to 20."""
     label_by_start = {mark.first: mark.name for mark in marks if mark.first < mark.last}
 
-    def ends_at_a_start(mark: Mark) -> bool:
+    def ends_at_a_start(mark: EventMark) -> bool:
         return mark.first < mark.last and mark.last in label_by_start
 
     if any(ends_at_a_start(mark) and label_by_start[mark.last] != mark.name for mark in marks):
@@ -289,13 +289,13 @@ def _find_frame(time_point: float | Timecode, span: Span, clip: CineInfo, locati
 
 def _convert_time_spans(
     spans: Sequence[Span], clip: CineInfo, location: str, notes: list[Note], keep_brief: bool
-) -> list[Mark]:
+) -> list[EventMark]:
     """Return the frames of ranges of times; a moment labels the nearest frame.
 
     A range that lies between two frames labels the nearest too if ``keep_brief``, else none.
     """
     times, duration = list_times(clip, f"{location}: {spans[0].description}")
-    marks: list[Mark] = []
+    marks: list[EventMark] = []
     moments: list[_Moment] = []
     for span in spans:
         assert isinstance(span.start, float)
@@ -304,7 +304,7 @@ def _convert_time_spans(
         first = bisect.bisect_left(times, span.start - ROUNDING_S)
         after_last = bisect.bisect_left(times, span.end - ROUNDING_S)
         if first < after_last:
-            marks.append(Mark(first, after_last - 1, span.name, span.description))
+            marks.append(EventMark(first, after_last - 1, span.name, span.description))
         elif span.start == span.end or keep_brief:
             neighbours = (frame for frame in (first - 1, first) if 0 <= frame < len(times))
             distance_s, nearest_frame = min((abs(times[frame] - span.start), frame) for frame in neighbours)
@@ -319,7 +319,7 @@ def _convert_time_spans(
     return marks
 
 
-def _mark_moments(moments: Sequence[_Moment]) -> list[Mark]:
+def _mark_moments(moments: Sequence[_Moment]) -> list[EventMark]:
     """Return marks of one frame each. Of several moments on one frame, only those at the nearest time label it."""
     moments_by_frame: dict[int, list[_Moment]] = {}
     for moment in moments:
@@ -328,7 +328,7 @@ def _mark_moments(moments: Sequence[_Moment]) -> list[Mark]:
     for frame, candidates in moments_by_frame.items():
         nearest = min(candidates, key=lambda moment: moment.distance_s)
         spans = [moment.span for moment in candidates if moment.span.start == nearest.span.start]
-        marks += [Mark(frame, frame, span.name, span.description, "single") for span in spans]
+        marks += [EventMark(frame, frame, span.name, span.description, "single") for span in spans]
     return marks
 
 

@@ -17,7 +17,7 @@ from medvid_core.remarks import Note
 from medvid_standard.datasets.manifest_parts.events.marks import (
     BACKGROUND,
     MAX_SLIP_FRAMES,
-    Mark,
+    EventMark,
     find_gaps,
     is_slip,
     join_marks,
@@ -42,17 +42,17 @@ class MarkedVideo:
     """
 
     frames: int
-    marks: list[Mark]
+    marks: list[EventMark]
     location: str
     notes: list[Note] = field(default_factory=list)
     is_blank: bool = False
     targets: dict[str, tuple[float, ...]] = field(default_factory=dict)
 
-    def list_neighbours(self) -> list[tuple[Mark, Mark]]:
+    def list_neighbours(self) -> list[tuple[EventMark, EventMark]]:
         """Return each run of a class, other than the background, with the run that starts next."""
         return list(itertools.pairwise(join_marks(mark for mark in self.marks if mark.name not in ("", BACKGROUND))))
 
-    def list_overlaps(self) -> list[tuple[Mark, Mark]]:
+    def list_overlaps(self) -> list[tuple[EventMark, EventMark]]:
         """Return the neighbours that happen at once, for longer than a slip."""
         pairs = self.list_neighbours()
         return [
@@ -64,7 +64,7 @@ class MarkedVideo:
         return [gap for gap in find_gaps(self.marks, self.frames) if len(gap) > MAX_SLIP_FRAMES]
 
 
-def are_single_frames(marks: Sequence[Mark]) -> bool:
+def are_single_frames(marks: Sequence[EventMark]) -> bool:
     """Return whether most marks were put on a single frame, and the others have at most slipped into a second one."""
     singles = sum(mark.first == mark.last and mark.kind in ("single", "flag") for mark in marks)
     return 2 * singles > len(marks) and all(mark.last - mark.first <= 1 for mark in marks)
@@ -152,7 +152,10 @@ def _measure_coverage(videos: Sequence[MarkedVideo]) -> _Coverage:
 
 
 def _infer_from_single_frames(
-    videos: Sequence[MarkedVideo], neighbours: Sequence[tuple[Mark, Mark]], coverage: _Coverage, num_classes: int
+    videos: Sequence[MarkedVideo],
+    neighbours: Sequence[tuple[EventMark, EventMark]],
+    coverage: _Coverage,
+    num_classes: int,
 ) -> bool | None:
     """Return True for instants of alternating classes, False for regularly sampled frames, and None if unclear."""
     num_repeats = _count_repeats(neighbours)
@@ -166,7 +169,7 @@ def _infer_from_single_frames(
     return None
 
 
-def _infer_from_ranges(neighbours: Sequence[tuple[Mark, Mark]], coverage: _Coverage) -> bool | None:
+def _infer_from_ranges(neighbours: Sequence[tuple[EventMark, EventMark]], coverage: _Coverage) -> bool | None:
     """Return True for separate bouts, False for phases that lack only the start and the end, and None if unclear."""
     num_separated = sum(later.first - earlier.last - 1 > MAX_SLIP_FRAMES for earlier, later in neighbours)
     are_mostly_separated = 2 * num_separated >= len(neighbours)
@@ -177,7 +180,7 @@ def _infer_from_ranges(neighbours: Sequence[tuple[Mark, Mark]], coverage: _Cover
     return False if is_middle_complete and not coverage.is_sparse else None
 
 
-def _count_repeats(neighbours: Sequence[tuple[Mark, Mark]]) -> int:
+def _count_repeats(neighbours: Sequence[tuple[EventMark, EventMark]]) -> int:
     """Return how often a run is followed by one of the same class."""
     return sum(earlier.name == later.name for earlier, later in neighbours)
 

@@ -1,8 +1,9 @@
 """The annotations of one video or image, in a form that is independent of the annotation tool.
 
-Every format is read into a `Drawing`. It distinguishes a frame that shows no object from one that nobody labelled::
+Every format is read into a `VideoAnnotation`. It distinguishes a frame that shows no object from one that nobody
+labelled::
 
-    Drawing(file="annotations.xml", video="scan.mp4", frames={4: (Shape("cyst", polygon),), 6: ()})
+    VideoAnnotation(file="annotations.xml", video="scan.mp4", frames={4: (Shape("cyst", polygon),), 6: ()})
 
 Here frame 4 has an outline, frame 6 is known to be empty, and nothing is known about the other frames.
 """
@@ -52,7 +53,7 @@ class Tag:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Drawing:
+class VideoAnnotation:
     """The annotations (shapes and tags) of one video or one image.
 
     A format's reader returns one for each video, or for each image if the file lists images. `read_annotated_videos`
@@ -72,7 +73,7 @@ class Drawing:
         shown_frames: the frames that the tool displayed, if known; the video must have them all.
         hidden_frames: the frames among these that were not displayed after all, such as deleted ones.
         classes: the names that the file declares, in its order, whether they are used or not.
-        frames: frame, from 0 → its shapes, which `merge_drawings` sorts from the back to the front. A frame without
+        frames: frame, from 0 → its shapes, which `merge_annotations` sorts from the back to the front. A frame without
             shapes was marked as showing no object; a frame that is missing here is unlabelled.
         tags: the labels of its frames and of the whole video.
         empty_by_model: the frames without shapes on which a model, not a person, found nothing.
@@ -80,7 +81,7 @@ class Drawing:
             Whether the frame shows objects of other labels is unknown.
         notes: what was assumed or skipped, see `Case.notes`.
         fit_to_video: set for files that can be read only once the video is known, such as volumes that are matched by
-            position. Given the video, it returns the finished drawing, and may raise `DataError`.
+            position. Given the video, it returns the finished annotation, and may raise `DataError`.
     """
 
     # Which video or image is annotated.
@@ -104,7 +105,7 @@ class Drawing:
     empty_by_model: frozenset[int] = frozenset()
     ended_track_labels: Mapping[int, frozenset[str]] = field(default_factory=dict)
     notes: tuple[Note, ...] = ()
-    fit_to_video: Callable[[Case], Drawing] | None = None
+    fit_to_video: Callable[[Case], VideoAnnotation] | None = None
 
     @property
     def is_blank(self) -> bool:
@@ -121,8 +122,8 @@ class Drawing:
         shown = range(self.num_frames or 0) if self.shown_frames is None else self.shown_frames
         return [frame for frame in shown if frame not in self.hidden_frames]
 
-    def rename(self, names: Mapping[str, str]) -> Drawing:
-        """Return the drawing with other labels for some of its shapes and tags."""
+    def rename(self, names: Mapping[str, str]) -> VideoAnnotation:
+        """Return the annotation with other labels for some of its shapes and tags."""
         if not names:
             return self
         frames = {
@@ -136,8 +137,8 @@ class Drawing:
         tags = tuple(replace(tag, label=names.get(tag.label, tag.label)) for tag in self.tags)
         return replace(self, frames=frames, ended_track_labels=ended, tags=tags)
 
-    def select_frames(self, frames: Sequence[int]) -> Drawing:
-        """Return the drawing of a video made of only these frames, which are in ascending order. Tags are dropped."""
+    def select_frames(self, frames: Sequence[int]) -> VideoAnnotation:
+        """Return the annotation of a video made of only these frames, given in ascending order. Tags are dropped."""
         index_by_frame = {frame: index for index, frame in enumerate(frames)}
         shown = self.shown_frames
         if shown is not None:
