@@ -10,7 +10,7 @@ from torch import nn
 from medvid.api import PathArgument, expand_to_path
 from medvid.own.changes import require_modified_network
 from medvid.own.models import register_model_temporarily
-from medvid.training.pretrained import build_from_weights
+from medvid.training.pretrained.loading import build_from_weights
 from medvid.training.request import TrainingRequest
 from medvid_core.caller import address_python_caller
 from medvid_core.models import build

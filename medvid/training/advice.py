@@ -38,7 +38,7 @@ from medvid.settings.origins import COMMAND_LINE, DEFAULT, OriginKind
 from medvid.settings.run import AUTO_PRESET
 from medvid.settings.split import SplitConfig
 from medvid.training.epoch import have_targets
-from medvid.training.pretrained import find_frozen_parameters
+from medvid.training.pretrained.frozen import find_frozen_parameters
 from medvid_core.cases import Case
 from medvid_core.config.settings import FULL_PRESET
 from medvid_core.data.sampling import RankBatchSampler, count_steps_per_epoch

@@ -54,7 +54,7 @@ from medvid.training.checkpoint import restore_session
 from medvid.training.followed_method import describe_followed_method
 from medvid.training.header import print_header, print_import_report
 from medvid.training.loss_module import describe_loss_parameters
-from medvid.training.pretrained import record_initial_hashes
+from medvid.training.pretrained.frozen import record_initial_hashes
 from medvid.training.trial import try_custom_code
 from medvid_core.io.files import atomic_write, write_text
 from medvid_core.io.json import write_json

@@ -24,7 +24,8 @@ from medvid.fitting.session import Session
 from medvid.own.optimizers import STATE_ENTRY, unpack_state
 from medvid.runs.records import truncate_log
 from medvid.runs.weights import hash_tensors
-from medvid.training.pretrained import OWN_WEIGHTS, read_weights
+from medvid.training.pretrained.network import OWN_WEIGHTS
+from medvid.training.pretrained.loading import read_weights
 from medvid.training.run_setup import RunSetup
 from medvid_core.caller import spell_option
 from medvid_core.errors import CheckpointError, shell_quote

@@ -44,7 +44,9 @@ from medvid.training.epoch import plan_batches
 from medvid.training.inputs import build_model_info, limit_windows, list_epoch_items
 from medvid.training.loss_module import prepare_loss_module
 from medvid.training.optimizer import build_optimizer, freeze
-from medvid.training.pretrained import build_initial_network, describe_frozen_base, must_refit
+from medvid.training.pretrained.network import build_initial_network
+from medvid.training.pretrained.frozen import describe_frozen_base
+from medvid.training.pretrained.inheriting import must_refit
 from medvid.training.run_setup import RunSetup
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError, did_you_mean

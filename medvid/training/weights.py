@@ -36,7 +36,7 @@ class PlanAndWeights:
 
     def describe_initial_weights(self) -> dict[str, str | None] | None:
         """Return the entry ``begun_from`` of the run's record; None for random initialisation."""
-        from medvid.training.pretrained import describe_weights_file
+        from medvid.training.pretrained.network import describe_weights_file
 
         return describe_weights_file(self.weights, self.source)
 

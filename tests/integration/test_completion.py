@@ -53,7 +53,7 @@ def test_weights_that_learn_nothing_keep_their_parts(task, fit, part, tmp_path):
 def test_a_resumed_run_keeps_what_its_weights_brought(tmp_path, monkeypatch):
     first = train(tmp_path / "first", MEMORY)
     with monkeypatch.context() as patched:
-        patched.setattr("medvid.training.finish.run_fitting_steps", lambda *_: 1 / 0)
+        patched.setattr("medvid.training.finish.model.run_fitting_steps", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             train(tmp_path / "second", MEMORY, weights=first.path)
     assert medvid.train(resume=tmp_path / "second").record["alarm_thresholds"] == first.record["alarm_thresholds"]

@@ -74,7 +74,7 @@ class Runner:
         words, outputs = self.samples.select(cell.dataset, cell.task)
         metrics = ("auto", *choose_metrics(outputs)) if cell.is_full else get_task(cell.task).metrics[:1]
         request = Request(cell.model, (*words, f"loss={cell.loss}", f"metrics=[{','.join(metrics)}]"))
-        with nullcontext() if cell.is_full else mock.patch.object(finish, "show_scored"):
+        with nullcontext() if cell.is_full else mock.patch.object(finish.report, "show_scored"):
             return self.follow_advice(request)
 
     def follow_advice(self, request, earlier=()):

@@ -10,7 +10,8 @@ from safetensors.torch import load_file
 import medvid
 from medvid.testing.installed import install
 from medvid.training.loss_module import describe_loss_parameters, prepare_loss_module
-from medvid.training.pretrained import find_unchanged_modules, record_initial_hashes
+from medvid.training.pretrained.frozen import find_unchanged_modules
+from medvid.training.pretrained.frozen import record_initial_hashes
 from medvid_core.optional_methods import find_optional_methods
 from medvid_core.runs.record import Run
 

@@ -242,7 +242,7 @@ def test_pictures_are_normalised_as_the_weights_are_used_to(tmp_path):
 @pytest.mark.slow
 def test_training_goes_on_with_the_normalisation_of_a_model_file(tmp_path):
     """Weights imported first and trained on from medvid's own file see the same pictures."""
-    from medvid.training.pretrained import load_initial_weights
+    from medvid.training.pretrained.loading import load_initial_weights
     from medvid_core import save_model
 
     output = OutputSpec(name="ef", task="regression", classes=("ef",))

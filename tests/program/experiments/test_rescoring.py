@@ -95,7 +95,7 @@ def test_settings_that_validation_used_are_named_while_they_differ(steps):
 def test_notes_of_an_earlier_scoring_are_dropped(steps, monkeypatch):
     before = StoredRun("cv/fold0").notes
     with monkeypatch.context() as patch:
-        patch.setattr(finish, "describe_absent_metrics", lambda *_: ["hd95 is left out"])
+        patch.setattr(finish.scores, "describe_absent_metrics", lambda *_: ["hd95 is left out"])
         assert cross_validate("metrics=[dice,hd95]").runs[0].notes == [*before, "hd95 is left out"]
     assert cross_validate("metrics=[dice]").runs[0].notes == before
 
@@ -146,7 +146,7 @@ def interrupt(*_, **__):
 def test_an_interruption_loses_nothing(trained, steps, monkeypatch):
     files = read_files("cv/fold0")
     with monkeypatch.context() as patch:
-        patch.setattr("medvid.training.finish._score_baselines", interrupt)
+        patch.setattr("medvid.training.finish.scores._score_baselines", interrupt)
         with pytest.raises(KeyboardInterrupt, match="what is finished is kept"):
             cross_validate("metrics=[dice,hd95]")
     assert read_files("cv/fold0").keys() == files.keys()
@@ -166,7 +166,7 @@ def test_an_interruption_loses_nothing(trained, steps, monkeypatch):
 @pytest.mark.exhaustive
 def test_a_stopped_run_goes_on_as_it_began_and_is_then_scored_as_asked(trained, steps, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr("medvid.training.finish.run_fitting_steps", interrupt)
+        patch.setattr("medvid.training.finish.model.run_fitting_steps", interrupt)
         with pytest.raises(KeyboardInterrupt):
             cross_validate("metrics=[dice]", out="stopped")
     fold = cross_validate("metrics=[dice,hd95]", "evaluate.at=model", out="stopped").runs[0]
@@ -344,7 +344,7 @@ def test_pooled_folds_with_merged_labels_know_the_columns_that_restate_them(labe
 def test_resuming_a_run_that_was_scored_again_changes_nothing(steps, monkeypatch):
     scored = cross_validate("metrics=[dice,hd95]", "evaluate.at=model").runs[0].record
     fits = []
-    monkeypatch.setattr("medvid.training.finish.run_fitting_steps", lambda *_: fits.append(1))
+    monkeypatch.setattr("medvid.training.finish.model.run_fitting_steps", lambda *_: fits.append(1))
     main(["--resume", "cv/fold0"])
     resumed = StoredRun("cv/fold0").record
     for key in ("status", "results", "baselines", "best", "metrics", "notes", "validated_with"):

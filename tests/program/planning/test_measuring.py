@@ -235,7 +235,7 @@ def test_a_rehearsal_passes_over_a_damaged_video_and_cuts_long_ones(tmp_path, mo
 
 
 def test_a_rehearsal_keeps_frames_on_the_chosen_disk(tmp_path, monkeypatch):
-    monkeypatch.setattr(benchmark, "_measure", lambda session, *_: {"folder": Path(session.config.cache)})
+    monkeypatch.setattr(benchmark.costs, "_measure", lambda session, *_: {"folder": Path(session.config.cache)})
     assert rehearse_tiny("unet", "dataset.cases=6", f"cache={tmp_path / 'new'}")()["folder"].parent == tmp_path / "new"
 
 
@@ -248,13 +248,13 @@ def test_a_rehearsal_reports_full_memory(monkeypatch):
 
 
 def test_a_lack_of_memory_in_scoring_does_not_divide_the_batch_of_training(monkeypatch):
-    monkeypatch.setattr(benchmark, "_time_forward", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
+    monkeypatch.setattr(benchmark.costs, "time_forward", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
     assert rehearse_tiny("unet", "dataset.cases=6")()["clip_gb"] < 1
 
 
 @pytest.mark.parametrize("text", ["FIND was unable to find an engine to execute this", "Invalid buffer size: 9.00 GiB"])
 def test_a_frozen_encoder_that_fills_the_memory_is_reported(monkeypatch, text):
-    monkeypatch.setattr(benchmark, "_time_encoder", Mock(side_effect=RuntimeError(text)))
+    monkeypatch.setattr(benchmark.costs, "time_encoder", Mock(side_effect=RuntimeError(text)))
     assert rehearse_tiny("cnn-mamba", "model.frozen=true", "dataset.patients=6")()["clip_gb"] == math.inf
 
 
@@ -311,8 +311,8 @@ def test_a_cross_validation_encodes_each_video_in_one_precision():
 
 
 def test_a_network_that_fails_in_bfloat16_is_timed_in_float32(monkeypatch):
-    monkeypatch.setattr(benchmark, "has_bfloat16", lambda device: True)
-    monkeypatch.setattr(benchmark, "_BFLOAT16", Mock(side_effect=NotImplementedError))
+    monkeypatch.setattr(benchmark.step_costs, "has_bfloat16", lambda device: True)
+    monkeypatch.setattr(benchmark.trial_step, "autocast_bfloat16", Mock(side_effect=NotImplementedError))
     assert {name for name in rehearse_tiny("unet", "dataset.cases=6")() if "training" in name} == {"training_s"}
 
 

@@ -49,7 +49,7 @@ def test_scores_are_float32_whatever_the_precision_of_training(medvid, tmp_path)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place", ["medvid.training.finish.write_tables", "medvid.reports.show.write_report"])
+@pytest.mark.parametrize("place", ["medvid.training.finish.report.write_tables", "medvid.reports.show.write_report"])
 def test_a_run_is_done_only_when_all_is_written(medvid, monkeypatch, tmp_path, place):
     """Killed before its tables or its report, a run must resume: one called done without them could not be compared."""
     run = tmp_path / "run"
@@ -106,9 +106,9 @@ def test_a_report_that_fails_costs_no_result(refused, tiny_run, monkeypatch, tmp
 
 
 def test_pretrained_weights_are_scored_once_and_not_called_untrained(medvid, tiny_run, tmp_path, capsys, monkeypatch):
-    scored, score = [], finish.score_and_summarise
+    scored, score = [], finish.scores.score_and_summarise
     monkeypatch.setattr(
-        finish, "score_and_summarise", lambda *given, **more: scored.append(given[3]) or score(*given, **more)
+        finish.scores, "score_and_summarise", lambda *given, **more: scored.append(given[3]) or score(*given, **more)
     )
     start = ("--config", tiny_run / "config.yaml", "--weights", tiny_run / "model.safetensors")
     medvid(*start, "train.max_steps=0", "evaluate.overlays=0", "--out", tmp_path / "run")

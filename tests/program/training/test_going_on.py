@@ -7,7 +7,7 @@ import torch
 
 import medvid
 from medvid import OutputSpec, create_model, load_model, save_model
-from medvid.training.pretrained import load_initial_weights
+from medvid.training.pretrained.loading import load_initial_weights
 
 
 def output(task, *classes):
