@@ -109,12 +109,12 @@ def train_resolved(
         # The batches, the distributed strategy and the training method. With `batch_size=auto`, trial steps run here.
         session = assemble_session(setup, cohort, learner)
         enable_checkpointing(session)
-        batches, batch_notes = choose_batches(session)
+        batches, batch_notes = choose_batches(session, setup.resume_state)
         session = replace(session, batches=batches)
         strategy = choose_strategy(session)
         method = choose_method(session)
 
-        begin_run(session, [*precision_notes, *cohort.change_notes, *strategy.notes, *batch_notes])
+        begin_run(session, setup.resume_state, [*precision_notes, *cohort.change_notes, *strategy.notes, *batch_notes])
         callbacks = CallbackWatch(session)
         trainer = build_trainer(session, strategy, method, trackers, callbacks)
 
@@ -123,9 +123,12 @@ def train_resolved(
             supervise(session, trainer),
             open_output_cache(session.config, session.network, session.accelerator) as cache,
         ):
-            with save_if_interrupted(session, trainer), add_caches_and_replay(session, trainer, cache) as loop_trainer:
-                rescore_earlier_best(trainer)  # only for a run that an earlier release has started
-                train_loop(loop_trainer, build_feeder)
+            with (
+                save_if_interrupted(session, trainer),
+                add_caches_and_replay(session, trainer, cache) as caching_trainer,
+            ):
+                rescore_earlier_best(trainer, setup.resume_state)  # only for a run that an earlier release has started
+                train_loop(caching_trainer, build_feeder)
             with end_if_interrupted(session, trainer):
                 best_session = load_best_weights(session, strategy, cache)
                 cases = choose_scored_cases(best_session)

@@ -31,7 +31,7 @@ _NUM_SAMPLED_CLIPS = 2000
 
 def find_class_weights(session: Session, held_out: HeldOutPredictions) -> dict[str, Any]:
     """Return `ModelInfo.class_weights`. A decoder of whole recordings has its own prior, and needs none."""
-    is_trained = session.state.step or "motion_shares" in session.run.record  # a probe records these when it is fitted
+    is_trained = session.state.step or session.fitting_state.has_fitted_probe
     if not is_trained or session.abilities.revises_predictions:
         return {}
     weights_by_output = {

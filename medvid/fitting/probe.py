@@ -120,6 +120,7 @@ def fit_probe(probe: LinearProbe, session: Session) -> HeldOutPredictions:
         session.note(note, "detail")
 
     update_model_info(session.network, constants=tuple(constant_names))
+    session.fitting_state.has_fitted_probe = True
     session.run.update(
         caveat="" if probe.uses_network else PROBE_ALONE,
         fitted_on_validation=config.refit_probe,

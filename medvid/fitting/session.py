@@ -1,7 +1,7 @@
 """`Session`: the settings, data and network of a training run, as post-training fits, reports and plugins see them."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
@@ -16,6 +16,7 @@ from medvid.evaluation.scorer import Scorer, drop_extra_metrics
 from medvid.own.transforms import build_transform
 from medvid.prediction.capabilities import Capabilities, detect_capabilities
 from medvid.prediction.studies import merge_into_studies
+from medvid.settings.origins import Origin
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import RunConfig
 from medvid.system.clocks import Clock
@@ -65,6 +66,24 @@ class FittingOptions:
         return {key: value for key, value in entries.items() if value}
 
 
+@dataclass(kw_only=True)
+class FittingState:
+    """What a run finds out on its way, and needs after training. All copies of a session share one such object.
+
+    Attributes:
+        initial_hashes: a hash of each child module's initial weights, if the network freezes them in phases.
+        has_fitted_probe: whether this run has fitted a linear probe, now or before it was resumed.
+    """
+
+    initial_hashes: Mapping[str, str] = field(default_factory=dict)
+    has_fitted_probe: bool = False
+
+    @classmethod
+    def from_record(cls, record: Mapping[str, Any]) -> FittingState:
+        """Read it from the record of a run that is resumed."""
+        return cls(initial_hashes=record.get("frozen_parts", {}), has_fitted_probe="motion_shares" in record)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Learner:
     """The network with its loss, optimiser and scorer: the fields of a `Session` that need no preprocessed videos."""
@@ -93,6 +112,7 @@ class Session(RunContext, Learner):
         is_resumed: whether the run has begun earlier, and is now continued or scored again.
         weights_source: the importer of the initial weights, ``composed.weights_file``; None for a model file of medvid.
         composed: the settings, the origin of each, and the plugin specs that they name. `config` is the settings alone.
+        initial_origins: the origin of each setting when the run began. A resumed run reads its settings from a file.
         registry: the installed plugins.
         data: the cases (videos with their labels), under ``data.splits["train"]``, ``["val"]`` and ``["test"]``.
         training_cases: the training cases as the network reads them: harmonised, and subsampled to ``clip.rate``.
@@ -100,6 +120,7 @@ class Session(RunContext, Learner):
         batches: the batch sampler: which clips this process loads in each step, up to ``batches.last_step``.
         prepared: how whole videos were preprocessed before training, for the run's record.
         fitting: which post-training fits are repeated or inherited, and whether the last weights are kept.
+        fitting_state: what the run has found out so far that the fits and the untrained baseline need.
         network: the PyTorch module as the plugin built it.
         info: what the network predicts and how its clips are made, as the model file will record it.
         clips: the `ClipPlan`, which defines how the frames of a video become the network's input.
@@ -119,6 +140,7 @@ class Session(RunContext, Learner):
     is_resumed: bool
     weights_source: str | None
     composed: ResolvedConfig
+    initial_origins: Mapping[str, Origin]
     registry: Registry
     data: SplitData
     training_cases: Sequence[Case]
@@ -126,6 +148,7 @@ class Session(RunContext, Learner):
     batches: RankBatchSampler
     prepared: Mapping[str, Any]
     fitting: FittingOptions
+    fitting_state: FittingState
 
     @property
     def config(self) -> RunConfig:

@@ -12,7 +12,7 @@ from medvid.runs.weights import suggest_weights_option
 from medvid.settings.run import RunConfig
 from medvid_core.cases import Batch
 from medvid_core.losses.base import Loss
-from medvid_core.training.trainer import Trainer
+from medvid_core.training.trainer import RunContext
 
 _DIVERGED_MAGNITUDE = 1e9
 """Outputs of this size come from a training that has diverged, and may overflow in any loss."""
@@ -40,9 +40,10 @@ class LossMonitor:
     The records stay on the device and are read only after a failure, so no step waits for a GPU.
     """
 
-    def __init__(self, loss: Loss, trainer: Trainer) -> None:
+    def __init__(self, loss: Loss, context: RunContext, config: RunConfig) -> None:
         self.loss = loss
-        self._trainer = trainer
+        self._context = context
+        self._config = config
         self._magnitudes: dict[int, defaultdict[str, list[Tensor]]] = {}
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
@@ -51,7 +52,7 @@ class LossMonitor:
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the sums of the wrapped loss."""
-        step = self._trainer.state.step + 1
+        step = self._context.state.step + 1
         self._magnitudes.pop(step - _HISTORY_STEPS, None)
         magnitudes = self._magnitudes.setdefault(step, defaultdict(list))
 
@@ -69,13 +70,13 @@ class LossMonitor:
     def explain_divergence(self, step: int) -> str:
         """Explain a non-finite step. All processes must call this.
 
-        If the network's outputs were reasonable, the message blames the loss. Otherwise it is the trainer's usual one.
+        If the network's outputs were reasonable, the message blames the loss. Otherwise it is the usual advice.
         """
-        trainer = self._trainer
+        context = self._context
         magnitudes: Mapping[str, list[Tensor]] = self._magnitudes.get(step, {})
         records = [{kind: [float(value) for value in values] for kind, values in magnitudes.items()}]
-        if not trainer.stop.interrupted:  # after an interrupt, the other processes may have ended
-            records = trainer.accelerator.gather_objects(records[0])
+        if not context.stop.interrupted:  # after an interrupt, the other processes may have ended
+            records = context.accelerator.gather_objects(records[0])
 
         def find_max_magnitude(kind: str) -> Tensor:
             extremes = [extreme for record in records for extreme in record.get(kind, ())]
@@ -86,7 +87,7 @@ class LossMonitor:
         max_gradient = find_max_magnitude("gradient")
         has_diverged = not max_output < _DIVERGED_MAGNITUDE  # also true for NaN
         if has_diverged or (max_loss.isfinite() and max_gradient.isfinite()):
-            return trainer.explain_divergence(step)
+            return advise_on_divergence(self._config, context.run.directory)
         if max_loss.isfinite():
             symptom = "has a finite value, but no finite gradient"
             remedy = "Add 1e-6 under a root, a power or a logarithm, also in the branch that torch.where discards"
@@ -97,8 +98,8 @@ class LossMonitor:
                 "a logarithm of 0: write `F.logsigmoid(logits)` or `logits.log_softmax(1)`"
             )
         return (
-            f"The network's outputs were finite (up to ±{max_output:.3g}), and your loss {trainer.loss_name!r} "
-            f"{symptom} for them. {remedy}. Then start a new run{_format_weights_hint(trainer.run.directory)}"
+            f"The network's outputs were finite (up to ±{max_output:.3g}), and your loss {self._config.loss.name!r} "
+            f"{symptom} for them. {remedy}. Then start a new run{_format_weights_hint(context.run.directory)}"
         )
 
 

@@ -8,6 +8,7 @@ from medvid.fitting.session import Session
 from medvid.system.workers import HostResources
 from medvid.training.benchmark import TrialStep
 from medvid.training.epoch import plan_batches
+from medvid.training.resume import ResumeState
 from medvid.training.scaling.strategies import preserve_buffers
 from medvid_core.cases import Sample
 from medvid_core.data.batches import collate, to_device
@@ -23,7 +24,7 @@ MIN_STEPS_PER_EPOCH = 8
 """An epoch has at least this many steps, however much memory there is, because a few large steps learn little."""
 
 
-def choose_batches(session: Session) -> tuple[RankBatchSampler, list[str]]:
+def choose_batches(session: Session, resume_state: ResumeState | None) -> tuple[RankBatchSampler, list[str]]:
     """Return the batch sampler of this process, and notes on how it was chosen. A resumed run keeps its batch size.
 
     Dividing the batch among several processes may leave a single clip in each micro-batch, from which batch
@@ -32,7 +33,7 @@ def choose_batches(session: Session) -> tuple[RankBatchSampler, list[str]]:
     """
     accelerator = session.accelerator
     notes = []
-    batch_size = session.run.record.get("batch_size")
+    batch_size = resume_state.batch_size if resume_state else None
     if not batch_size and session.config.train.batch_size == "auto":
         batch_size, note = find_largest_batch(session)
         notes.append(note)

@@ -55,6 +55,7 @@ from medvid.training.followed_method import describe_followed_method
 from medvid.training.header import print_header, print_import_report
 from medvid.training.loss_module import describe_loss_parameters
 from medvid.training.pretrained.frozen import record_initial_hashes
+from medvid.training.resume import ResumeState
 from medvid.training.trial import try_custom_code
 from medvid_core.io.files import atomic_write, write_text
 from medvid_core.io.json import write_json
@@ -63,13 +64,13 @@ from medvid_core.remarks import Note, Remark, make_remarks
 from medvid_core.runs.stored import FORMAT, StoredRun
 
 
-def begin_run(session: Session, notes: Sequence[Note]) -> None:
+def begin_run(session: Session, resume_state: ResumeState | None, notes: Sequence[Note]) -> None:
     """Write the first record, or load the checkpoint of a resumed run. ``notes`` are those of the earlier set-up steps.
 
     All checks run before anything is written, so that a retry with the same ``--out`` finds no run in the way.
     """
-    if session.is_resumed:
-        _resume_run(session, notes)
+    if resume_state is not None:
+        _resume_run(session, resume_state, notes)
     else:
         _begin_new_run(session, notes)
 
@@ -86,10 +87,10 @@ def _begin_new_run(session: Session, setup_notes: Sequence[Note]) -> None:
     _record_and_show_notes(session, notes, data_notes)
 
 
-def _resume_run(session: Session, setup_notes: Sequence[Note]) -> None:
+def _resume_run(session: Session, resume_state: ResumeState, setup_notes: Sequence[Note]) -> None:
     notes = [*setup_notes, *list_training_notes(session)]
     notes += _check_initial_weights(session)
-    restore_session(session)
+    restore_session(session, resume_state.num_processes)
     accept_repaired_callback(session.run.record)
     update_metric_fingerprints(session)
     has_shown_notes = "notes" in session.run.record

@@ -24,8 +24,8 @@ from medvid.fitting.session import Session
 from medvid.own.optimizers import STATE_ENTRY, unpack_state
 from medvid.runs.records import truncate_log
 from medvid.runs.weights import hash_tensors
-from medvid.training.pretrained.network import OWN_WEIGHTS
 from medvid.training.pretrained.loading import read_weights
+from medvid.training.pretrained.network import OWN_WEIGHTS
 from medvid.training.run_setup import RunSetup
 from medvid_core.caller import spell_option
 from medvid_core.errors import CheckpointError, shell_quote
@@ -35,13 +35,12 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.training.trainer import TrainingState
 
 
-def restore_session(session: Session) -> None:
+def restore_session(session: Session, earlier_processes: int | None) -> None:
     """Load the weights, the optimiser and the progress of a stopped run, in place."""
     run = session.run
     path = run.directory / StoredRun.LAST
     processes = session.accelerator.num_processes
-    earlier_processes = run.record.get("hardware", {}).get("processes", processes)
-    if earlier_processes != processes:
+    if earlier_processes not in (None, processes):
         session.progress.say(
             f"The run had {earlier_processes} process(es) and continues with {processes}. "
             "The result is the same, but not bit for bit."

@@ -27,6 +27,7 @@ from torch import Tensor
 
 from medvid.own.copying import copy_module
 from medvid.system.background import thread_safe
+from medvid.training.resume import ResumeState
 from medvid_core.arrays import Array, Floats
 from medvid_core.cases import UNLABELLED, Case
 from medvid_core.errors import DataError
@@ -43,10 +44,10 @@ PENALTY = 1e6
 """The error assigned to a failure that the metric cannot measure. It makes the checkpoint with fewer failures win."""
 
 
-def rescore_earlier_best(trainer: Trainer) -> None:
+def rescore_earlier_best(trainer: Trainer, resume_state: ResumeState | None) -> None:
     """Recompute a best value that an earlier release stored without penalties, so that new values are comparable."""
-    is_best_unpenalised = not trainer.run.record.get("counts_failures") and not math.isnan(trainer.state.best)
-    if is_best_unpenalised:
+    is_best_unpenalised = resume_state is not None and not resume_state.is_best_penalised
+    if is_best_unpenalised and not math.isnan(trainer.state.best):
         network = copy_module(trainer.strategy.gather_weights(trainer.scored_network))
         weights, _ = checkpoint.read(trainer.run.directory / StoredRun.BEST)
         network.load_state_dict(weights, strict=trainer.base is None)

@@ -1,6 +1,6 @@
 """Detect a run that would use bfloat16 on a CPU that only emulates it, which is slow."""
 
-from medvid.settings.origins import DEFAULT, OriginKind, read_origins
+from medvid.settings.origins import DEFAULT, OriginKind
 from medvid.system.bfloat16 import has_bfloat16
 from medvid.training.run_setup import RunSetup
 from medvid_core.errors import ConfigError
@@ -19,9 +19,8 @@ def check_precision(setup: RunSetup) -> list[str]:
     keys = [key for key in PRECISION_KEYS if setup.resolved.settings[key] == "bf16"]
     if not keys or device.type != "cpu" or has_bfloat16(device):
         return []
-    record = setup.run.record
-    origins = read_origins(record) or setup.resolved.origins
-    began_on_cpu = record.get("hardware", {}).get("device_type", "cpu") == "cpu"
+    origins = setup.initial_origins
+    began_on_cpu = setup.resume_state is None or setup.resume_state.ran_on_cpu
     overrides = " ".join(f"{key}=no" for key in keys)
     if began_on_cpu and any(origins.get(key, DEFAULT).kind is OriginKind.PLAN for key in keys):
         raise ConfigError(

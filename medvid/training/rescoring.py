@@ -71,10 +71,11 @@ def score_again(directory: Path, resolved: ResolvedConfig, expect_processes: int
 
 def _score_and_write(setup: RunSetup) -> None:
     session = _open_session(setup)
+    stored_alarms = setup.resume_state.alarm_thresholds if setup.resume_state else {}
     with open_output_cache(session.config, session.network, session.accelerator) as cache:
         session = replace(session, scorer=replace(session.scorer, run_network=cache.run))
         with session.progress, session.stop, session.stop.interruptible(True):
-            _complete_model(session)
+            _complete_model(session, stored_alarms)
             cases = choose_scored_cases(session)
             results = evaluate(session, cases, Observers(session.registry, enabled=False))
             _replace_results(session, results, cache)
@@ -146,13 +147,14 @@ def _describe_other_validation(validated_with: Mapping[str, Any], settings: Mapp
     return f"validation used {' '.join(overrides)}, and what it has chosen or fitted stays" if overrides else ""
 
 
-def _complete_model(session: Session) -> None:
+def _complete_model(session: Session, stored_alarms: Mapping[str, Mapping[str, float]]) -> None:
     """Store the new window overlap in the model, and add alarm thresholds for metrics that have none yet.
 
-    Such a metric would otherwise choose its thresholds on the test cases.
+    Such a metric would otherwise choose its thresholds on the test cases. ``stored_alarms`` are the thresholds with
+    which the run was last scored, for a model file that holds none.
     """
     info = get_model_info(session.network)
-    alarms = info.alarms or session.run.record.get("alarm_thresholds") or {}
+    alarms = info.alarms or stored_alarms
     if describe_in_sample_thresholds(
         session.scorer.metrics, session.scorer.non_mask_outputs, alarms, session.reported_split
     ):

@@ -1,7 +1,7 @@
 """Resume a run on the same cases in the same order, even if the data have changed since it stopped.
 
-`ResumeState.read` reads what the run recorded. The set-up then calls its methods in this order. Each restores what it
-can, and raises an error for changes that it cannot undo.
+`ResumeState.read` reads what the run recorded, once, into typed values. The set-up then calls its methods in this
+order. Each restores what it can, and raises an error for changes that it cannot undo.
 
     restore_index         the cases get the ids and patients that they had then
     check_unchanged       rejects changes of the data or the code that would invalidate the result
@@ -25,14 +25,17 @@ from medvid.cohort.memory import SYNTHETIC, CaseMemory
 from medvid.cohort.pseudonyms import key_fingerprint
 from medvid.cohort.split_data import SplitData
 from medvid.evaluation.staleness import READER_CHANGED, CurrentData, ResultInputs, check_result
+from medvid.fitting.session import FittingOptions, FittingState
 from medvid.runs.records import read_identities, read_omitted, read_unlabelled, require_resumable
 from medvid.runs.weights import suggest_weights_option
+from medvid.settings.origins import Origin, read_origins
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.sharing import pause_gc
 from medvid_core.data.cases import Array, Case, Index, Source
 from medvid_core.data.sampling import ClipItem
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.io import checkpoint
+from medvid_core.models.build import FrozenWeightsFile
 from medvid_core.models.info import INFERENCE_FLAG_FIELDS, ModelInfo, restore_outputs, restore_statistics
 from medvid_core.models.training_videos import TrainingStatistics
 from medvid_core.runs.stored import StoredRun
@@ -53,6 +56,15 @@ class ResumeState:
         fingerprint: a hash of all cases and their annotation; empty if it was not recorded.
         omitted: the ids of cases that the run does not use, to save time; see `SplitData`.
         has_finished: whether the run had ended, so that it is only scored again.
+        origins: where each setting came from when the run began.
+        batch_size: the batch size over all processes, which may have been chosen automatically.
+        num_processes: the number of processes with which it last ran.
+        ran_on_cpu: whether it last ran on a CPU.
+        base: the file of the frozen weights that its model file omits, with ``train.save=trained``.
+        is_best_penalised: whether its best validation value includes penalties; see `medvid.training.criterion`.
+        alarm_thresholds: those with which it was scored.
+        fitting: the options of its post-training fits.
+        fitting_state: what it has found out for these fits.
         record: the whole record, the JSON file that describes the run.
     """
 
@@ -64,6 +76,15 @@ class ResumeState:
     fingerprint: str
     omitted: frozenset[str] = frozenset()
     has_finished: bool = False
+    origins: Mapping[str, Origin] = field(default_factory=dict)
+    batch_size: int | None = None
+    num_processes: int | None = None
+    ran_on_cpu: bool = True
+    base: FrozenWeightsFile | None = None
+    is_best_penalised: bool = False
+    alarm_thresholds: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    fitting: FittingOptions = field(default_factory=lambda: FittingOptions.from_record({}))
+    fitting_state: FittingState = field(default_factory=FittingState)
     record: dict[str, Any] = field(default_factory=dict)
 
     @classmethod
@@ -78,6 +99,7 @@ class ResumeState:
         identities = read_identities(run)
         record = require_resumable(run).training_record
         dataset = record.get("dataset") or {}
+        hardware = record.get("hardware") or {}
         return cls(
             directory=directory,
             split_ids=run.splits,
@@ -87,6 +109,15 @@ class ResumeState:
             fingerprint=dataset.get("fingerprint", ""),
             omitted=read_omitted(run),
             has_finished=record.get("status") == "done",
+            origins=read_origins(record),
+            batch_size=record.get("batch_size"),
+            num_processes=hardware.get("processes"),
+            ran_on_cpu=hardware.get("device_type", "cpu") == "cpu",
+            base=FrozenWeightsFile.from_dict(record["base"]) if record.get("base") else None,
+            is_best_penalised=bool(record.get("counts_failures")),
+            alarm_thresholds=record.get("alarm_thresholds") or {},
+            fitting=FittingOptions.from_record(record),
+            fitting_state=FittingState.from_record(record),
             record=record,
         )
 

@@ -1,8 +1,10 @@
 """The settings, folder and device of a run, which exist before its data are loaded and its network is built."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from medvid.settings.origins import Origin
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.clocks import Clock
 from medvid.system.progress import Progress
@@ -37,3 +39,9 @@ class RunSetup:
     resume_state: ResumeState | None = None
     weights: Path | None = None
     source: str | None = None
+
+    @property
+    def initial_origins(self) -> Mapping[str, Origin]:
+        """The origin of each setting when the run began."""
+        stored_origins = self.resume_state.origins if self.resume_state else {}
+        return stored_origins or self.resolved.origins

@@ -19,7 +19,7 @@ from medvid.cohort.index import open_data
 from medvid.evaluation.metric_choice import build_metrics, list_run_metrics
 from medvid.evaluation.prompting import load_prompt_module
 from medvid.evaluation.scorer import Scorer
-from medvid.fitting.session import FittingOptions, Learner, Session
+from medvid.fitting.session import FittingOptions, FittingState, Learner, Session
 from medvid.fitting.steps import uses_validation_for_blending
 from medvid.media.fan import check_fans
 from medvid.media.subsampling import subsample_videos
@@ -44,9 +44,9 @@ from medvid.training.epoch import plan_batches
 from medvid.training.inputs import build_model_info, limit_windows, list_epoch_items
 from medvid.training.loss_module import prepare_loss_module
 from medvid.training.optimizer import build_optimizer, freeze
-from medvid.training.pretrained.network import build_initial_network
 from medvid.training.pretrained.frozen import describe_frozen_base
 from medvid.training.pretrained.inheriting import must_refit
+from medvid.training.pretrained.network import build_initial_network
 from medvid.training.run_setup import RunSetup
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError, did_you_mean
@@ -204,6 +204,7 @@ def assemble_session(setup: RunSetup, cohort: Cohort, learner: Learner) -> Sessi
         is_resumed=setup.resume_state is not None,
         weights_source=setup.source,
         composed=setup.resolved,
+        initial_origins=setup.initial_origins,
         registry=registry(),
         data=cohort.data,
         training_cases=subsample_videos(learner.info, harmonise_all(learner.info, cases)),
@@ -211,13 +212,14 @@ def assemble_session(setup: RunSetup, cohort: Cohort, learner: Learner) -> Sessi
         batches=plan_batches(config, cases, items, batch_size),
         prepared=cohort.prepared,
         fitting=_choose_fitting_options(setup, cohort, learner),
+        fitting_state=setup.resume_state.fitting_state if setup.resume_state else FittingState(),
     )
 
 
 def _choose_fitting_options(setup: RunSetup, cohort: Cohort, learner: Learner) -> FittingOptions:
     """Return the options of the post-training fits. A resumed run keeps those with which it began."""
     if setup.resume_state is not None:
-        return FittingOptions.from_record(setup.run.record)
+        return setup.resume_state.fitting
     train = setup.resolved.config.train
     is_threshold_set = (
         train.lesion_threshold is not None and setup.resolved.origins["train.lesion_threshold"] != DEFAULT

@@ -1,19 +1,18 @@
 """Build the `Trainer`: the object that holds everything the training loop in `medvid_core.training` needs.
 
-`medvid.run` builds it in three layers, each of which replaces some fields of the one before:
+- `build_trainer` builds the trainer of a run, with several processes, validation, observers (trackers, the live report
+  and the user's callbacks), and recovery from out-of-memory errors.
+- `build_trial_trainer` builds one without any of these, for steps that are only measured.
 
-1. `build_single_process_trainer`: the network, loss, optimiser and data. That suffices for a step, and benchmarks use
-   it as it is.
-2. `build_trainer` adds what a real run needs: several processes, validation, observers (trackers, the live report and
-   the user's callbacks), and recovery from out-of-memory errors.
-3. `add_caches_and_replay` adds the speed-ups that hold disk space or GPU memory, only for the duration of the loop.
+`add_caches_and_replay` lends the loop a copy of the run's trainer that holds disk space and GPU memory. The run's own
+trainer holds neither. It outlives the loop, and is the one that scores any weights other than the current ones.
 """
 
 import copy
 import inspect
 import math
 import operator
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, cast
@@ -54,6 +53,7 @@ from medvid_core.losses.base import Loss, segmentation_output
 from medvid_core.optional_methods import find_optional_methods
 from medvid_core.plugins import Observers, registry
 from medvid_core.specs import TrackerSpec, resolve
+from medvid_core.training.checkpoint import flatten_optimizer
 from medvid_core.training.method import TrainingMethod
 from medvid_core.training.trainer import Strategy, Trainer
 
@@ -86,49 +86,6 @@ def choose_method(session: Session) -> TrainingMethod:
     return plugin_method or (MeanTeacher(session) if session.data.unlabelled else TrainingMethod())
 
 
-def build_single_process_trainer(session: Session, method: TrainingMethod) -> Trainer:
-    """Return a trainer without distribution, validation or observers. Trial steps use it as it is."""
-    config = session.config
-    batches = session.batches
-    dataset = session.build_dataset()
-    # Clips travel as uint8 and are normalised on the device, unless a preprocessor needs them normalised earlier.
-    dataset.compact = not dataset.clip_plan.has_preprocessors
-    epoch_steps = count_steps_per_epoch(batches.items, batches.batch_size)
-    return Trainer(
-        accelerator=session.accelerator,
-        run=session.run,
-        progress=session.progress,
-        stop=session.stop,
-        state=session.state,
-        seed=config.seed,
-        train=config.train,
-        dataset=dataset,
-        batches=batches,
-        network=session.network,
-        model=session.network,
-        outputs=session.info.outputs,
-        loss=session.loss,
-        loss_name=config.loss.name,
-        optimizer=session.optimizer,
-        clip_norm=config.optimizer.clip_norm,
-        learning_rate=lambda step: compute_learning_rate(
-            step, batches.last_step, epoch_steps, config.optimizer, config.schedule
-        ),
-        strategy=Strategy(session.accelerator),
-        validation_cases=(),
-        scorer=drop_extra_metrics(session.scorer, config.metrics),
-        higher_is_better=session.higher_is_better(session.scorer.metrics[0].name),
-        observers=Observers(session.registry, enabled=False),
-        method=method,
-        average=session.average,
-        loss_module=session.loss_module,
-        base=session.base,
-        # `run_passes(function, micro_batches)` computes a step's gradients. Here it only applies the CUDA settings.
-        run_passes=cuda_kernels(config.train.tf32, config.train.cudnn_benchmark)(operator.call),
-        explain_divergence=lambda _: advise_on_divergence(config, session.run.directory),
-    )
-
-
 def build_trainer(
     session: Session,
     strategy: DataParallel,
@@ -137,20 +94,22 @@ def build_trainer(
     callbacks: CallbackWatch,
 ) -> Trainer:
     """Wrap the network for distributed training, and return the run's trainer. Load any checkpoint before this."""
-    train = session.config.train
+    config = session.config
     model, optimizer = strategy.prepare()
-    base_trainer = build_single_process_trainer(session, method)
+    dataset = _build_dataset(session)
     report = LiveReport(session) if session.run.main else None
     pace_watcher = watch_pace(session)
     optional_observers = {"medvid:pace": pace_watcher, "medvid:report": report}
     builtin_observers = {name: observer for name, observer in optional_observers.items() if observer}
     observers = {**trackers, **builtin_observers, "medvid:callbacks": callbacks}
-    scorer = _build_validation_scorer(session, base_trainer.higher_is_better, report)
+    scorer = _build_validation_scorer(session, report)
     divider = BatchDivider(session, is_new=not session.is_resumed)  # uses smaller micro-batches if memory runs out
     run_in_chunks = announce_first_call(divider, session.progress)
-    trainer = _wrap_loss(session, base_trainer)
-    if session.config.optimizer.is_custom:
-        trainer = replace(trainer, pack_optimizer=pack_state)
+    loss, explain_divergence = _wrap_loss(session)
+    # A loss that wraps a user's function may need the whole batch at once, not micro-batch by micro-batch.
+    run_accumulation: Callable[..., Any] = operator.call
+    if list_function_losses(session.loss):
+        run_accumulation = WholeBatchLoss(session)
     # The loop calls `before_step` and `after_step` on those of these objects that define them.
     listeners = (session.network, inspect.unwrap(session.loss), strategy, _AverageAttributeSync(session))
     check_reloading = RebuildCheck(session)
@@ -160,50 +119,107 @@ def build_trainer(
         if pace_watcher:
             pace_watcher.skip_pause()
 
-    return replace(
-        trainer,
+    return Trainer(
+        **_collect_session_fields(session),
+        # Data loading
+        dataset=dataset,
+        workers=count_workers(session, dataset.clip_plan),
+        method=method,
+        # The loss
+        loss=loss,
+        run_accumulation=run_accumulation,
+        explain_divergence=explain_divergence,
         # Distributed training, and recovery from out-of-memory errors
         model=model,
         optimizer=optimizer,
         strategy=strategy,
-        run_passes=cuda_kernels(train.tf32, train.cudnn_benchmark)(run_in_chunks),
+        run_passes=cuda_kernels(config.train.tf32, config.train.cudnn_benchmark)(run_in_chunks),
         # Validation and checkpoints
         validation_cases=session.list_cases_to_score("val"),
         scorer=scorer,
         keeps_last=session.fitting.keeps_last,
+        pack_optimizer=pack_state if config.optimizer.is_custom else flatten_optimizer,
         after_saving=after_saving,
         # Observers and hooks
         observers=Observers(session.registry, observers, enabled=session.run.main, handlers=callbacks.handlers),
         listeners=[find_optional_methods(listener) for listener in listeners],
         between_steps=callbacks.handle_pending,
-        # Data loading
-        workers=count_workers(session, base_trainer.dataset.clip_plan),
     )
 
 
-def _build_validation_scorer(session: Session, higher_is_better: bool, report: LiveReport | None) -> Scorer:
+def build_trial_trainer(session: Session, method: TrainingMethod) -> Trainer:
+    """Return a trainer for trial steps, without distribution, validation or observers."""
+    config = session.config
+    return Trainer(
+        **_collect_session_fields(session),
+        dataset=_build_dataset(session),
+        method=method,
+        loss=session.loss,
+        explain_divergence=lambda _: advise_on_divergence(config, session.run.directory),
+        model=session.network,
+        optimizer=session.optimizer,
+        strategy=Strategy(session.accelerator),
+        run_passes=cuda_kernels(config.train.tf32, config.train.cudnn_benchmark)(operator.call),
+        validation_cases=(),
+        scorer=drop_extra_metrics(session.scorer, config.metrics),
+        observers=Observers(session.registry, enabled=False),
+    )
+
+
+def _collect_session_fields(session: Session) -> dict[str, Any]:
+    """Return the fields of `Trainer` that follow from the session in the same way for a run and for trial steps."""
+    config = session.config
+    batches = session.batches
+    epoch_steps = count_steps_per_epoch(batches.items, batches.batch_size)
+    return {
+        "accelerator": session.accelerator,
+        "run": session.run,
+        "progress": session.progress,
+        "stop": session.stop,
+        "state": session.state,
+        "seed": config.seed,
+        "train": config.train,
+        "batches": batches,
+        "network": session.network,
+        "outputs": session.info.outputs,
+        "average": session.average,
+        "base": session.base,
+        "loss_name": config.loss.name,
+        "loss_module": session.loss_module,
+        "clip_norm": config.optimizer.clip_norm,
+        "learning_rate": lambda step: compute_learning_rate(
+            step, batches.last_step, epoch_steps, config.optimizer, config.schedule
+        ),
+        "higher_is_better": session.higher_is_better(session.scorer.metrics[0].name),
+    }
+
+
+def _build_dataset(session: Session) -> TrainingClips:
+    dataset = session.build_dataset()
+    # Clips travel as uint8 and are normalised on the device, unless a preprocessor needs them normalised earlier.
+    dataset.compact = not dataset.clip_plan.has_preprocessors
+    return dataset
+
+
+def _build_validation_scorer(session: Session, report: LiveReport | None) -> Scorer:
     """Return the scorer of the validations. It also passes predicted masks to the live report, if there is one."""
     scorer = drop_extra_metrics(session.scorer, session.config.metrics)
     # The first metric selects the best checkpoint, so it is wrapped to penalise predictions that it cannot score.
     first_metric, *other_metrics = scorer.metrics
+    higher_is_better = session.higher_is_better(session.scorer.metrics[0].name)
     metrics = (count_failures(first_metric, higher_is_better), *other_metrics)
     on_masks = report.cases.keep_frame if report else scorer.on_masks
     return replace(scorer, metrics=metrics, on_masks=on_masks)
 
 
-def _wrap_loss(session: Session, trainer: Trainer) -> Trainer:
-    """Return a trainer whose loss handles partial labels, explains a divergence, and may see the whole batch."""
+def _wrap_loss(session: Session) -> tuple[Loss, Callable[[int], str]]:
+    """Return the loss, which handles partial labels, and the function that explains a divergence at a step."""
     loss = _allow_unknown_classes(session)
     # The monitor records values in Python, which a replayed CUDA graph would skip. So a capturable loss gets none.
     if session.composed.loss.capturable:
-        trainer = replace(trainer, loss=loss)
-    else:
-        monitor = LossMonitor(loss, trainer)
-        trainer = replace(trainer, loss=monitor, explain_divergence=monitor.explain_divergence)
-    # A loss that wraps a user's function may need the whole batch at once, not micro-batch by micro-batch.
-    if list_function_losses(session.loss):
-        trainer = replace(trainer, run_accumulation=WholeBatchLoss(session))
-    return trainer
+        return loss, lambda _: advise_on_divergence(session.config, session.run.directory)
+    monitor = LossMonitor(loss, session, session.config)
+    return monitor, monitor.explain_divergence
 
 
 class _AverageAttributeSync:
@@ -244,7 +260,7 @@ def count_workers(session: Session, clip_plan: ClipPlan) -> int:
 
 @contextmanager
 def add_caches_and_replay(session: Session, trainer: Trainer, output_cache: OutputCache) -> Iterator[Trainer]:
-    """Yield the trainer for the loop, which uses the frame caches, the output cache and CUDA graphs.
+    """Yield a copy of the trainer that uses the frame caches, the output cache and CUDA graphs.
 
     The frames' disk space and the graphs' memory are freed when the block ends, before the post-training fits.
     """

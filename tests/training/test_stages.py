@@ -8,10 +8,10 @@ import torch
 from safetensors.torch import load_file
 
 import medvid
+from medvid.fitting.session import FittingState
 from medvid.testing.installed import install
 from medvid.training.loss_module import describe_loss_parameters, prepare_loss_module
-from medvid.training.pretrained.frozen import find_unchanged_modules
-from medvid.training.pretrained.frozen import record_initial_hashes
+from medvid.training.pretrained.frozen import find_unchanged_modules, record_initial_hashes
 from medvid_core.optional_methods import find_optional_methods
 from medvid_core.runs.record import Run
 
@@ -116,7 +116,7 @@ class TwoParts(torch.nn.ModuleDict):
 
 def test_a_part_that_has_learnt_before_it_froze_stays_out_of_the_untrained_baseline(tmp_path):
     network = TwoParts({"early": torch.nn.Linear(1, 1), "encoder": torch.nn.Linear(1, 1).requires_grad_(False)})
-    session = SimpleNamespace(network=network, run=Run(tmp_path, main=False))
+    session = SimpleNamespace(network=network, run=Run(tmp_path, main=False), fitting_state=FittingState())
     record_initial_hashes(session)
     network.before_step(1, 2)
     network["early"].weight += 1

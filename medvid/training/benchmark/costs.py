@@ -1,75 +1,40 @@
 """Run a benchmark: measure its costs one after another, and survive a lack of memory."""
 
 import gc
-import inspect
-import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Protocol, runtime_checkable
 
 import torch
-from torch import Tensor
 
-from medvid.cohort.index import index_data
-from medvid.cohort.preparation import Preparation
-from medvid.cohort.split_data import SplitData
-from medvid.evaluation.scorer import drop_extra_metrics
 from medvid.fitting.session import Session
-from medvid.own.loss_sum import copy_loss
-from medvid.own.probing import copy_for_trial, preserve_random_state
-from medvid.prediction.batching.sizes import choose_gpu_batch_size
+from medvid.own.probing import preserve_random_state
 from medvid.settings.resolved import ResolvedConfig
-from medvid.settings.run import RunConfig
-from medvid.system import devices
-from medvid.system.bfloat16 import has_bfloat16
-from medvid.system.clocks import Clock, read_steady_clock
 from medvid.system.devices import create_accelerator
 from medvid.system.gpu_errors import is_out_of_memory
-from medvid.system.memory import measure_peak_bytes
 from medvid.system.private import open_private_folder
-from medvid.system.progress import Progress, announce_compiling
-from medvid.system.signals import StopRequest
-from medvid.training.cohort import Cohort
-from medvid.training.epoch import plan_batches
-from medvid.training.feeding.cuda import build_feeder, prepare_feeder, time_loading, uses_cuda_feeder
-from medvid.training.inputs import build_model_info, plan_reading
-from medvid.training.replay import EAGER, STEPS_UNTIL_REPLAY, open_step_replay
-from medvid.training.run_setup import RunSetup
-from medvid.training.scaling.strategies import enable_checkpointing
-from medvid.training.setup import assemble_session, build_learner
-from medvid.training.trainer import build_single_process_trainer, cache_frames, choose_method
-from medvid_core.cases import Batch, Case
-from medvid_core.data.batches import collate, expand_batch, select_clips, to_device
-from medvid_core.data.loader import ClipPlan
-from medvid_core.data.training_clips import TrainingClips, start_loader
-from medvid_core.errors import DataError
-from medvid_core.evaluation.scoring import score_cases
-from medvid_core.optional_methods import find_optional_methods
-from medvid_core.runs.record import Run
-from medvid_core.runtime.processes import Accelerator
-from medvid_core.tasks import drop_unneeded_masks
-from medvid_core.training.feeder import BatchFeeder
-from medvid_core.training.method import TrainingMethod
-from medvid_core.training.step import compute_gradients, train_step
-from medvid_core.training.trainer import TrainingState
-from medvid_core.training.values import StepValues
+from medvid.training.benchmark.input_costs import FeatureCache, time_clip_loading, time_encoder, time_reading
+from medvid.training.benchmark.scoring_costs import time_forward, time_scoring
+from medvid.training.benchmark.step_costs import time_steps
+from medvid.training.benchmark.timing import Lockstep
 from medvid.training.benchmark.trial_session import build_trial_session
 from medvid.training.benchmark.trial_step import TrialStep
-from medvid.training.benchmark.timing import Lockstep
-from medvid.training.benchmark.input_costs import time_reading
-from medvid.training.benchmark.input_costs import FeatureCache
-from medvid.training.benchmark.input_costs import time_encoder
-from medvid.training.benchmark.input_costs import time_clip_loading
-from medvid.training.benchmark.step_costs import time_steps
-from medvid.training.benchmark.scoring_costs import time_forward
-from medvid.training.benchmark.scoring_costs import time_scoring
+from medvid.training.feeding.cuda import build_feeder, prepare_feeder
+from medvid.training.trainer import cache_frames
+from medvid_core.cases import Batch, Case
+from medvid_core.data.batches import expand_batch
+from medvid_core.data.loader import ClipPlan
+from medvid_core.data.training_clips import TrainingClips
+from medvid_core.training.feeder import BatchFeeder
+from medvid_core.training.method import TrainingMethod
+from medvid_core.training.trainer import TrainingState
 
 _UNLABELLED_ID = "unlabelled/rehearsal"
 """With ``train.unlabelled``, every other clip of a benchmark gets this case id, and so is treated as unlabelled."""
+
 
 def benchmark_run(resolved: ResolvedConfig, cases: Sequence[Case], seconds: float) -> dict[str, float]:
     """Measure the time and memory of a run with these settings; see `medvid.planning.benchmarking.Timer`.
@@ -96,10 +61,12 @@ def benchmark_run(resolved: ResolvedConfig, cases: Sequence[Case], seconds: floa
         _free_memory()  # the next network needs it
     return costs
 
+
 def _make_trial_config(resolved: ResolvedConfig, cache_folder: Path) -> ResolvedConfig:
     # `train.save=trained` needs published weights, but a benchmark has random ones.
     train = replace(resolved.config.train, save="all")
     return replace(resolved, config=replace(resolved.config, cache=str(cache_folder), train=train))
+
 
 def _free_memory() -> None:
     gc.collect()
@@ -108,6 +75,7 @@ def _free_memory() -> None:
         torch.cuda.reset_peak_memory_stats()  # the run records its own peak
     elif torch.backends.mps.is_available():
         torch.mps.empty_cache()
+
 
 def _measure(session: Session, seconds: float, lockstep: Lockstep) -> Iterator[tuple[str, float]]:
     """Yield each cost by name as soon as it is measured, so that the earlier ones survive an out-of-memory error.
@@ -144,19 +112,23 @@ def _measure(session: Session, seconds: float, lockstep: Lockstep) -> Iterator[t
     if device.type != "cpu" and session.scorer.masks is not None:
         yield from time_scoring(session, scoring_plan)
 
+
 def _add_unlabelled_placeholder(session: Session) -> Session:
     """Return the session with one unlabelled case, so that it takes semi-supervised steps."""
     placeholder = replace(session.training_cases[0], case_id=_UNLABELLED_ID)
     return replace(session, data=replace(session.data, unlabelled=[placeholder]))
+
 
 def _build_labelled_feeder(step: TrialStep, dataset: TrainingClips) -> BatchFeeder:
     """Return a feeder of labelled clips only, since the unlabelled case of a benchmark is a placeholder."""
     trainer = replace(step.trainer, dataset=dataset, state=TrainingState(), method=TrainingMethod())
     return build_feeder(trainer)
 
+
 def _mark_half_as_unlabelled(batch: Batch) -> None:
     case_ids = batch["case_id"]
     batch["case_id"] = [_UNLABELLED_ID if position % 2 else case_id for position, case_id in enumerate(case_ids)]
+
 
 def _send_to_device(batch: Batch, feeder: BatchFeeder, dataset: TrainingClips, frame_plan: ClipPlan) -> Batch:
     """Return a loaded batch as the network receives it."""

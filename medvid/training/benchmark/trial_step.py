@@ -1,63 +1,32 @@
 """`TrialStep`: a training step that is taken only to measure its time or its memory."""
 
-import gc
 import inspect
-import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Protocol, runtime_checkable
 
-import torch
-from torch import Tensor
-
-from medvid.cohort.index import index_data
-from medvid.cohort.preparation import Preparation
-from medvid.cohort.split_data import SplitData
-from medvid.evaluation.scorer import drop_extra_metrics
 from medvid.fitting.session import Session
 from medvid.own.loss_sum import copy_loss
-from medvid.own.probing import copy_for_trial, preserve_random_state
-from medvid.prediction.batching.sizes import choose_gpu_batch_size
-from medvid.settings.resolved import ResolvedConfig
-from medvid.settings.run import RunConfig
-from medvid.system import devices
-from medvid.system.bfloat16 import has_bfloat16
-from medvid.system.clocks import Clock, read_steady_clock
-from medvid.system.devices import create_accelerator
+from medvid.own.probing import copy_for_trial
 from medvid.system.gpu_errors import is_out_of_memory
 from medvid.system.memory import measure_peak_bytes
-from medvid.system.private import open_private_folder
-from medvid.system.progress import Progress, announce_compiling
+from medvid.system.progress import Progress
 from medvid.system.signals import StopRequest
-from medvid.training.cohort import Cohort
+from medvid.training.benchmark.timing import autocast_bfloat16
 from medvid.training.epoch import plan_batches
-from medvid.training.feeding.cuda import build_feeder, prepare_feeder, time_loading, uses_cuda_feeder
-from medvid.training.inputs import build_model_info, plan_reading
 from medvid.training.replay import EAGER, STEPS_UNTIL_REPLAY, open_step_replay
-from medvid.training.run_setup import RunSetup
-from medvid.training.scaling.strategies import enable_checkpointing
-from medvid.training.setup import assemble_session, build_learner
-from medvid.training.trainer import build_single_process_trainer, cache_frames, choose_method
-from medvid_core.cases import Batch, Case
-from medvid_core.data.batches import collate, expand_batch, select_clips, to_device
-from medvid_core.data.loader import ClipPlan
-from medvid_core.data.training_clips import TrainingClips, start_loader
-from medvid_core.errors import DataError
-from medvid_core.evaluation.scoring import score_cases
+from medvid.training.trainer import build_trial_trainer, choose_method
+from medvid_core.cases import Batch
 from medvid_core.optional_methods import find_optional_methods
 from medvid_core.runs.record import Run
 from medvid_core.runtime.processes import Accelerator
-from medvid_core.tasks import drop_unneeded_masks
-from medvid_core.training.feeder import BatchFeeder
 from medvid_core.training.method import TrainingMethod
 from medvid_core.training.step import compute_gradients, train_step
 from medvid_core.training.trainer import TrainingState
 from medvid_core.training.values import StepValues
-from medvid.training.benchmark.timing import autocast_bfloat16
 
 PLACEHOLDER_STEP_COUNT = 10**6
 """A placeholder for a run's number of steps, which is not yet known. A plugin may allocate an array of this length."""
@@ -67,6 +36,7 @@ _OPTIMIZER_STATE_COPIES = {"sgd": 1, "madgrad": 3}
 
 type LoadBatch = Callable[[], Batch]
 """Returns a micro-batch on the device."""
+
 
 class TrialStep:
     """A training step in this process alone, at a learning rate of 0, to measure time or memory.
@@ -83,7 +53,7 @@ class TrialStep:
         self.session = session
         self.local_session = _make_local_session(session)
         method = choose_method(self.local_session) if with_method else TrainingMethod()
-        self.trainer = build_single_process_trainer(self.local_session, method)
+        self.trainer = build_trial_trainer(self.local_session, method)
         self._pending_values: StepValues | None = None  # on a GPU: the previous step's loss, which is not yet read
 
     @property
@@ -167,6 +137,7 @@ class TrialStep:
         finally:
             del self.trainer.accelerator.autocast
 
+
 def _make_local_session(session: Session) -> Session:
     """Return a session with the same network, loss and optimiser, but no other processes, record or display."""
     process_batch_size = session.batches.batch_size // session.accelerator.num_processes
@@ -184,6 +155,7 @@ def _make_local_session(session: Session) -> Session:
     )
     local_session.accelerator.scaler = None  # the optimiser is not prepared for scaled gradients
     return local_session
+
 
 class _SingleProcessAccelerator(Accelerator):
     """The device and the precision of a run, without its other processes."""

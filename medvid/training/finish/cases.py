@@ -2,61 +2,19 @@
 
 import itertools
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
-from functools import partial
-from typing import Any, NamedTuple, cast
+from collections.abc import Iterable, Sequence
 
-import torch
-from torch import nn
-
-from medvid.cohort.unlabelled import add_unlabelled
-from medvid.evaluation.alarms import describe_in_sample_thresholds
-from medvid.evaluation.baselines import score_baselines
-from medvid.evaluation.metric_choice import describe_absent_metrics
-from medvid.evaluation.output_cache import OutputCache
-from medvid.evaluation.results import read_results
-from medvid.evaluation.scored import Scored
-from medvid.evaluation.scorer import Scorer, drop_extra_metrics, score_live, score_single_frames
-from medvid.evaluation.tables import write_tables
-from medvid.fitting.session import Session, score_and_summarise
-from medvid.fitting.steps import run_fitting_steps
-from medvid.fitting.thresholds import choose_thresholds
-from medvid.own.fingerprints import fingerprint_trained_model
-from medvid.prediction.agreement import measure_agreement
-from medvid.prediction.alarm_rule import describe_alarms
-from medvid.prediction.capabilities import detect_capabilities
-from medvid.prediction.position_dependence import depends_on_position
-from medvid.prediction.studies import count_studies, describe_pooling
-from medvid.prediction.videos import plan_clips
-from medvid.reports.show import show_scored
-from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw, read_flaws
-from medvid.runs.training_summary import MIN_SCORED_PATIENTS, Score, TrainingSummary, round_score
-from medvid.settings.origins import DEFAULT, OriginKind, read_origins
+from medvid.fitting.session import Session
 from medvid.settings.run import AUTO_PRESET
-from medvid.system.devices import choose_backends
-from medvid.system.environment import measure_peak_mib
-from medvid.system.progress import Progress
 from medvid.training.epoch import have_targets
-from medvid.training.followed_method import record_epochs
-from medvid.training.pretrained.frozen import find_unchanged_modules
-from medvid.training.trial import verify_model_file
 from medvid_core.cases import Case
-from medvid_core.errors import ConfigError, MedvidError, shell_quote
-from medvid_core.evaluation.scoring import CaseRow, score_cases
-from medvid_core.inference.running import Answers
-from medvid_core.io import checkpoint
-from medvid_core.models.build import build_model, get_model_info, update_model_info, write_model
-from medvid_core.plugins import Observers
-from medvid_core.runs.stored import StoredRun
-from medvid_core.tasks import drop_unneeded_masks
-from medvid_core.training.trainer import Strategy
-
+from medvid_core.errors import shell_quote
 
 # Limits on the sample of training cases that a planned run scores if it has neither test nor validation cases.
 _MIN_TRAINING_CASES = 3
 _MAX_TRAINING_CASES = 8
 _MAX_TRAINING_FRAMES = 200
+
 
 def choose_scored_cases(session: Session) -> list[Case]:
     """Return the cases on which the run's result is computed."""
@@ -73,13 +31,16 @@ def choose_scored_cases(session: Session) -> list[Case]:
         session.note(f"only {num_scored} of {num_cases} {split} cases are scored{sampling_detail}. For all: {command}")
     return cases
 
+
 def scores_training_sample(session: Session) -> bool:
     """Return whether only a sample of the training cases is scored, as in a planned run that has no other cases."""
     return session.reported_split == "train" and session.config.preset == AUTO_PRESET
 
+
 def count_omitted(session: Session, split: str) -> int:
     """Return how many cases of a split the run does not use, to save time."""
     return len(session.data.splits[split]) - len(session.data.list_used(split))
+
 
 def _sample_training_cases(session: Session, cases: list[Case]) -> list[Case]:
     """Return a few evenly spaced cases. Training scores mean little, so a planned run spends little time on them."""
@@ -95,9 +56,11 @@ def _sample_training_cases(session: Session, cases: list[Case]) -> list[Case]:
         )
     return select_evenly(cases, num_sampled)
 
+
 def drop_damaged(session: Session, cases: Iterable[Case]) -> list[Case]:
     """Return the cases without those that training has found unreadable."""
     return [case for case in cases if case.case_id not in session.state.damaged]
+
 
 def select_evenly(cases: Sequence[Case], count: int) -> list[Case]:
     """Return ``count`` evenly spaced cases."""

@@ -1,55 +1,21 @@
 """Complete the trained model: load its best weights, run the post-training fits, and write the model file."""
 
-import itertools
-import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import cast
 
-import torch
-from torch import nn
-
-from medvid.cohort.unlabelled import add_unlabelled
-from medvid.evaluation.alarms import describe_in_sample_thresholds
-from medvid.evaluation.baselines import score_baselines
-from medvid.evaluation.metric_choice import describe_absent_metrics
 from medvid.evaluation.output_cache import OutputCache
-from medvid.evaluation.results import read_results
-from medvid.evaluation.scored import Scored
-from medvid.evaluation.scorer import Scorer, drop_extra_metrics, score_live, score_single_frames
-from medvid.evaluation.tables import write_tables
-from medvid.fitting.session import Session, score_and_summarise
+from medvid.fitting.session import Session
 from medvid.fitting.steps import run_fitting_steps
-from medvid.fitting.thresholds import choose_thresholds
 from medvid.own.fingerprints import fingerprint_trained_model
-from medvid.prediction.agreement import measure_agreement
-from medvid.prediction.alarm_rule import describe_alarms
-from medvid.prediction.capabilities import detect_capabilities
 from medvid.prediction.position_dependence import depends_on_position
-from medvid.prediction.studies import count_studies, describe_pooling
-from medvid.prediction.videos import plan_clips
-from medvid.reports.show import show_scored
-from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw, read_flaws
-from medvid.runs.training_summary import MIN_SCORED_PATIENTS, Score, TrainingSummary, round_score
-from medvid.settings.origins import DEFAULT, OriginKind, read_origins
-from medvid.settings.run import AUTO_PRESET
-from medvid.system.devices import choose_backends
-from medvid.system.environment import measure_peak_mib
-from medvid.system.progress import Progress
-from medvid.training.epoch import have_targets
 from medvid.training.followed_method import record_epochs
-from medvid.training.pretrained.frozen import find_unchanged_modules
 from medvid.training.trial import verify_model_file
 from medvid_core.cases import Case
-from medvid_core.errors import ConfigError, MedvidError, shell_quote
-from medvid_core.evaluation.scoring import CaseRow, score_cases
-from medvid_core.inference.running import Answers
+from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
-from medvid_core.models.build import build_model, get_model_info, update_model_info, write_model
-from medvid_core.plugins import Observers
+from medvid_core.models.build import get_model_info, update_model_info, write_model
 from medvid_core.runs.stored import StoredRun
-from medvid_core.tasks import drop_unneeded_masks
 from medvid_core.training.trainer import Strategy
 
 
@@ -64,6 +30,7 @@ def load_best_weights(session: Session, strategy: Strategy, cache: OutputCache) 
         cache.invalidate()
     return replace(session, network=cache.network, scorer=replace(session.scorer, run_network=cache.run))
 
+
 def fit_after_training(session: Session, cases: Sequence[Case], cache: OutputCache) -> None:
     """Run the post-training fits, and write the model file. ``cases`` are those that will be scored."""
     record_epochs(session)
@@ -72,6 +39,7 @@ def fit_after_training(session: Session, cases: Sequence[Case], cache: OutputCac
     save_model(session)
     _check_model_file(session)
     _update_best_checkpoint_header(session)
+
 
 def _check_position_dependence(session: Session, cases: Sequence[Case]) -> None:
     """Record in the model whether shifting the windows changes its predictions. If so, every use of it warns."""
@@ -84,11 +52,13 @@ def _check_position_dependence(session: Session, cases: Sequence[Case]) -> None:
     if is_dependent is not None:
         update_model_info(session.network, depends_on_position=is_dependent)
 
+
 def save_model(session: Session) -> None:
     """Write the model file, in the main process only."""
     if session.run.main:
         fingerprint = fingerprint_trained_model(session.network)
         write_model(session.network, session.run.stored.model_file, fingerprint, session.base)
+
 
 def _check_model_file(session: Session) -> None:
     """Check that the model file reproduces the trained network. If not, delete it and raise a ConfigError."""
@@ -99,6 +69,7 @@ def _check_model_file(session: Session) -> None:
         best = session.run.directory / StoredRun.BEST
         raise ConfigError(f"{problem} Then train again. This run is not scored; its weights are in {best}.")
 
+
 def _update_best_checkpoint_header(session: Session) -> None:
     """Copy the training videos' appearance statistics into the best checkpoint, since users may predict with it."""
     info = get_model_info(session.network)
@@ -108,6 +79,7 @@ def _update_best_checkpoint_header(session: Session) -> None:
         tensors, header = checkpoint.read(best)
         training = replace(session.info, pictures=info.pictures, form=info.form).to_header()["training"]
         checkpoint.write(best, tensors, header | {"training": training})
+
 
 def _compute_in_main_process[T](session: Session, compute: Callable[[], T]) -> T:
     """Call ``compute`` in the main process only, and return its result in every process."""

@@ -1,59 +1,32 @@
 """Write the tables and the report of a scored run, and print its result."""
 
-import itertools
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, cast
-
-import torch
-from torch import nn
 
 from medvid.cohort.unlabelled import add_unlabelled
-from medvid.evaluation.alarms import describe_in_sample_thresholds
-from medvid.evaluation.baselines import score_baselines
-from medvid.evaluation.metric_choice import describe_absent_metrics
 from medvid.evaluation.output_cache import OutputCache
 from medvid.evaluation.results import read_results
 from medvid.evaluation.scored import Scored
-from medvid.evaluation.scorer import Scorer, drop_extra_metrics, score_live, score_single_frames
 from medvid.evaluation.tables import write_tables
-from medvid.fitting.session import Session, score_and_summarise
-from medvid.fitting.steps import run_fitting_steps
-from medvid.fitting.thresholds import choose_thresholds
-from medvid.own.fingerprints import fingerprint_trained_model
+from medvid.fitting.session import Session
 from medvid.prediction.agreement import measure_agreement
-from medvid.prediction.alarm_rule import describe_alarms
-from medvid.prediction.capabilities import detect_capabilities
-from medvid.prediction.position_dependence import depends_on_position
-from medvid.prediction.studies import count_studies, describe_pooling
 from medvid.prediction.videos import plan_clips
 from medvid.reports.show import show_scored
 from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw, read_flaws
 from medvid.runs.training_summary import MIN_SCORED_PATIENTS, Score, TrainingSummary, round_score
-from medvid.settings.origins import DEFAULT, OriginKind, read_origins
-from medvid.settings.run import AUTO_PRESET
-from medvid.system.devices import choose_backends
-from medvid.system.environment import measure_peak_mib
+from medvid.settings.origins import DEFAULT, OriginKind
 from medvid.system.progress import Progress
-from medvid.training.epoch import have_targets
-from medvid.training.followed_method import record_epochs
-from medvid.training.pretrained.frozen import find_unchanged_modules
-from medvid.training.trial import verify_model_file
-from medvid_core.cases import Case
-from medvid_core.errors import ConfigError, MedvidError, shell_quote
-from medvid_core.evaluation.scoring import CaseRow, score_cases
-from medvid_core.inference.running import Answers
-from medvid_core.io import checkpoint
-from medvid_core.models.build import build_model, get_model_info, update_model_info, write_model
-from medvid_core.plugins import Observers
-from medvid_core.runs.stored import StoredRun
-from medvid_core.tasks import drop_unneeded_masks
-from medvid_core.training.trainer import Strategy
 from medvid.training.finish.cases import drop_damaged
 from medvid.training.finish.model import save_model
 from medvid.training.finish.scores import FinalScores
+from medvid_core.cases import Case
+from medvid_core.models.build import get_model_info, update_model_info
+from medvid_core.plugins import Observers
+from medvid_core.runs.stored import StoredRun
+from medvid_core.tasks import drop_unneeded_masks
+
 
 def write_report(session: Session, results: FinalScores, cache: OutputCache, observers: Observers) -> None:
     """Write the tables and the report, and show the result. The other processes wait for the main one."""
@@ -61,6 +34,7 @@ def write_report(session: Session, results: FinalScores, cache: OutputCache, obs
         _write_results(session, results, cache, observers)
         _print_result(session, results.summary, results.baselines)
     session.accelerator.wait_for_everyone()
+
 
 def _write_results(session: Session, results: FinalScores, cache: OutputCache, observers: Observers) -> None:
     """Write the tables, store the scores and the measurements' agreement in the model file, and write the report."""
@@ -75,6 +49,7 @@ def _write_results(session: Session, results: FinalScores, cache: OutputCache, o
     _update_training_summary(session, results)
     cache.close()  # a plugin may change the network, and score it again
     observers.notify("medvid_scored", scored=report_inputs)
+
 
 def _summarise_training(session: Session, results: FinalScores) -> TrainingSummary:
     """Return the summary that is stored in the model file: the amount of training data, and the main score."""
@@ -103,12 +78,14 @@ def _summarise_training(session: Session, results: FinalScores) -> TrainingSumma
         score=score if is_score_usable else None,
     )
 
+
 def _update_training_summary(session: Session, results: FinalScores) -> None:
     """Rewrite the model file if the report's analyses found a stronger baseline, such as the site, or a bias."""
     summary = _summarise_training(session, results).to_dict()
     if summary != get_model_info(session.network).training_summary:
         update_model_info(session.network, training_summary=summary)
         save_model(session)
+
 
 def _collect_report_inputs(session: Session, results: FinalScores) -> Scored:
     """Return the model, the cases and the scores in the form that the report and the plugins receive."""
@@ -137,13 +114,15 @@ def _collect_report_inputs(session: Session, results: FinalScores) -> Scored:
         index=session.data.index,
     )
 
+
 def _list_unlabelled(session: Session) -> Sequence[Case]:
     """Return the unlabelled videos that the run has trained on, or that its plan has found and decided not to use."""
-    is_set_by_plan = read_origins(session.run.record).get("train.unlabelled", DEFAULT).kind is OriginKind.PLAN
+    is_set_by_plan = session.initial_origins.get("train.unlabelled", DEFAULT).kind is OriginKind.PLAN
     has_plan_dropped_them = is_set_by_plan and not session.data.unlabelled
     if has_plan_dropped_them and not session.prepared:  # the session lacks these videos, so look them up again
         return add_unlabelled(session.composed, session.data).unlabelled
     return session.data.unlabelled
+
 
 def _preprocess_changed_case(session: Session, case: Case, change: Callable[[Case], Case], cache: str) -> Case:
     """Apply ``change`` to the raw videos of a case, and preprocess them; see `Scored.prepare_again`."""
@@ -161,6 +140,7 @@ def _preprocess_changed_case(session: Session, case: Case, change: Callable[[Cas
     videos = prepared.select(case.videos)
     is_study = bool(case.clips)  # a case of several videos
     return replace(case, clips=tuple(videos), streams=videos[0].streams) if is_study else videos[0]
+
 
 def _print_result(session: Session, summary: Mapping[str, float], baselines: Mapping[str, Mapping[str, float]]) -> None:
     """Print the first metric of the model and the baselines, such as ``test dice 0.8312; untrained 0.1045``."""

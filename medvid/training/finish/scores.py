@@ -1,66 +1,38 @@
 """Score the finished model and its baselines, and add the results to the run's record."""
 
-import itertools
-import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
-from medvid.cohort.unlabelled import add_unlabelled
 from medvid.evaluation.alarms import describe_in_sample_thresholds
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.metric_choice import describe_absent_metrics
-from medvid.evaluation.output_cache import OutputCache
-from medvid.evaluation.results import read_results
-from medvid.evaluation.scored import Scored
 from medvid.evaluation.scorer import Scorer, drop_extra_metrics, score_live, score_single_frames
-from medvid.evaluation.tables import write_tables
 from medvid.fitting.session import Session, score_and_summarise
-from medvid.fitting.steps import run_fitting_steps
 from medvid.fitting.thresholds import choose_thresholds
-from medvid.own.fingerprints import fingerprint_trained_model
-from medvid.prediction.agreement import measure_agreement
 from medvid.prediction.alarm_rule import describe_alarms
 from medvid.prediction.capabilities import detect_capabilities
-from medvid.prediction.position_dependence import depends_on_position
 from medvid.prediction.studies import count_studies, describe_pooling
-from medvid.prediction.videos import plan_clips
-from medvid.reports.show import show_scored
-from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw, read_flaws
-from medvid.runs.training_summary import MIN_SCORED_PATIENTS, Score, TrainingSummary, round_score
-from medvid.settings.origins import DEFAULT, OriginKind, read_origins
-from medvid.settings.run import AUTO_PRESET
 from medvid.system.devices import choose_backends
 from medvid.system.environment import measure_peak_mib
-from medvid.system.progress import Progress
-from medvid.training.epoch import have_targets
-from medvid.training.followed_method import record_epochs
+from medvid.training.finish.cases import count_omitted, drop_damaged, scores_training_sample, select_evenly
 from medvid.training.pretrained.frozen import find_unchanged_modules
-from medvid.training.trial import verify_model_file
 from medvid_core.cases import Case
-from medvid_core.errors import ConfigError, MedvidError, shell_quote
+from medvid_core.errors import MedvidError
 from medvid_core.evaluation.scoring import CaseRow, score_cases
 from medvid_core.inference.running import Answers
-from medvid_core.io import checkpoint
-from medvid_core.models.build import build_model, get_model_info, update_model_info, write_model
+from medvid_core.models.build import build_model, get_model_info
 from medvid_core.plugins import Observers
-from medvid_core.runs.stored import StoredRun
-from medvid_core.tasks import drop_unneeded_masks
-from medvid_core.training.trainer import Strategy
-from medvid.training.finish.cases import scores_training_sample
-from medvid.training.finish.cases import count_omitted
-from medvid.training.finish.cases import drop_damaged
-from medvid.training.finish.cases import select_evenly
 
 FRAMES_PER_VIDEO = 8
 """When frames are scored without context, a video-level prediction is the mean over this many evenly spaced frames."""
 
 type _Summary = dict[str, float]
 """The scores over all cases, by column name."""
+
 
 class FinalScores(NamedTuple):
     """The scores of a finished model.
@@ -79,6 +51,7 @@ class FinalScores(NamedTuple):
     baselines: dict[str, _Summary]
     single_frame_rows: list[CaseRow]
 
+
 def evaluate(session: Session, cases: Sequence[Case], observers: Observers) -> FinalScores:
     """Score the model and the baselines, and add the results to the run's record."""
     run = session.run
@@ -95,6 +68,7 @@ def evaluate(session: Session, cases: Sequence[Case], observers: Observers) -> F
     run.log(kind="result", split=session.reported_split, step=step, **summary)
     return results
 
+
 def _score_model(session: Session, cases: Sequence[Case]) -> tuple[list[CaseRow], _Summary]:
     """Return the model's scores for each case and over all cases, and add notes on how to interpret them."""
     split = session.reported_split
@@ -109,6 +83,7 @@ def _score_model(session: Session, cases: Sequence[Case]) -> tuple[list[CaseRow]
     for note in describe_absent_metrics(session.config.metrics, summary):
         session.note(note)
     return rows, summary
+
 
 def _add_baselines(session: Session, cases: Sequence[Case], rows: list[CaseRow], summary: _Summary) -> FinalScores:
     """Score the baselines, and return their scores together with the model's ``rows`` and ``summary``.
@@ -131,6 +106,7 @@ def _add_baselines(session: Session, cases: Sequence[Case], rows: list[CaseRow],
         baselines = {"untrained": summary, **baselines}
     return FinalScores(cases, rows, summary, baselines, single_frame_rows)
 
+
 def _score_baselines(session: Session, cases: Sequence[Case], with_untrained: bool) -> dict[str, _Summary]:
     """Score what a model must beat: the untrained network, if this run has trained, and the trivial baselines."""
     torch.manual_seed(session.config.seed)
@@ -144,6 +120,7 @@ def _score_baselines(session: Session, cases: Sequence[Case], with_untrained: bo
         lambda baseline, name: _score_baseline(session, baseline, cases, name),
         session.note,
     )
+
 
 def _build_untrained_network(session: Session) -> nn.Module:
     """Return a freshly initialised network that shares the trained one's unchanged, frozen modules."""
@@ -160,6 +137,7 @@ def _build_untrained_network(session: Session) -> nn.Module:
         session.note("the baseline 'untrained' is the pretrained network, before its training on these data", "detail")
     return untrained
 
+
 def _score_baseline(session: Session, network: nn.Module, cases: Sequence[Case], name: str) -> _Summary:
     """Return the summary of a baseline's scores, with alarm thresholds that are chosen for this baseline."""
     predicts_from_metadata = isinstance(network, Answers)
@@ -169,6 +147,7 @@ def _score_baseline(session: Session, network: nn.Module, cases: Sequence[Case],
     alarms = choose_thresholds(session, network, {}, f"alarm thresholds of the {name} baseline")["alarms"]
     _, summary = score_and_summarise(session, network, cases, f"{name} baseline", alarms)
     return summary
+
 
 def score_without_context(session: Session, cases: Sequence[Case], rows_with_context: list[CaseRow]) -> list[CaseRow]:
     """Score up to ``evaluate.frames_alone`` cases with each frame predicted alone, to show what temporal context adds.
@@ -205,6 +184,7 @@ def score_without_context(session: Session, cases: Sequence[Case], rows_with_con
         session.note(f"the model could not be scored with each frame alone: {error}")
         return []
 
+
 def _make_single_frame_scorer(scorer: Scorer) -> Scorer:
     """Return a scorer that predicts from clips of one frame, in correspondingly larger batches."""
     clip = scorer.clip_plan.config
@@ -213,6 +193,7 @@ def _make_single_frame_scorer(scorer: Scorer) -> Scorer:
     clip_plan = replace(scorer.clip_plan, config=single_frame_clip)
     batch_size = scorer.settings.batch_size * min(clip.frames, FRAMES_PER_VIDEO)
     return replace(scorer, clip_plan=clip_plan, settings=replace(scorer.settings, batch_size=batch_size))
+
 
 def _build_result_entries(session: Session, results: FinalScores) -> dict[str, Any]:
     """Return the entries of the run's record that hold its results."""

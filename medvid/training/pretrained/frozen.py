@@ -1,56 +1,25 @@
 """Find the weights that training leaves unchanged. A model file need not store them, and a baseline shares them."""
 
-import dataclasses
-import os
-from collections.abc import Iterable
-from pathlib import Path
-from typing import Any
-
-import torch
 from torch import nn
 
 from medvid.fitting.session import Session
 from medvid.own.changes import get_changes, is_changed
-from medvid.own.network import CustomNetwork
-from medvid.own.specs import is_custom_name
 from medvid.prediction.capabilities import detect_capabilities
-from medvid.runs.model_warnings import describe_prediction_unit
 from medvid.runs.weights import (
-    describe_weights_by_name,
-    find_backbone_importer,
     hash_weights,
-    list_backbone_settings,
-    record_normalisation,
 )
-from medvid.settings.evaluation import StudyConfig
-from medvid.settings.origins import COMMAND_LINE, DEFAULT, Origin, OriginKind
-from medvid.settings.resolved import ResolvedConfig
 from medvid.training.run_setup import RunSetup
-from medvid.training.transfer import TransferReport, are_outputs_equivalent, build_for_outputs, transfer_weights
-from medvid_core.caller import spell_argument, spell_option
+from medvid_core.caller import spell_option
 from medvid_core.errors import (
-    CheckpointError,
     ConfigError,
     join_truncated,
 )
-from medvid_core.io import checkpoint
 from medvid_core.io.files import sha256
 from medvid_core.models.build import (
     FrozenWeightsFile,
-    build_model,
-    derive_model,
-    get_model_info,
-    holds_base_model_weights,
-    import_weights,
-    load_model,
-    read_model_info,
-    set_model_info,
 )
-from medvid_core.models.info import INFERENCE_FLAG_FIELDS, ModelInfo
 from medvid_core.optional_methods import find_optional_methods
-from medvid_core.specs import RANDOM, OutputSpec
-from medvid_core.tasks import find_mask_output
-from medvid_core.weights import MAX_EXAMPLE_KEYS, ImportReport, compare, load_strictly, read_state
+from medvid_core.weights import ImportReport
 
 
 def describe_frozen_base(
@@ -66,8 +35,8 @@ def describe_frozen_base(
     source = setup.source
     if setup.resolved.config.train.save == "all":
         return None
-    if setup.resume_state is not None:
-        return FrozenWeightsFile.from_dict(setup.run.record["base"])
+    if setup.resume_state is not None and setup.resume_state.base is not None:
+        return setup.resume_state.base
     owners = {name: model.get_submodule(name.rpartition(".")[0]) for name in find_frozen_parameters(model)}
     # A layer that a derived model has modified may have been initialised at random, so it cannot be omitted.
     frozen = {name for name, layer in owners.items() if not is_changed(layer)}
@@ -91,6 +60,7 @@ def describe_frozen_base(
         folder=str(weights.resolve().parent),
     )
 
+
 def find_frozen_parameters(network: nn.Module) -> dict[str, nn.Parameter]:
     """Return, by name, the parameters that neither the optimiser nor a layer's ``after_training`` changes."""
     post_training_prefixes = tuple(f"{name}." for name in detect_capabilities(network).post_training_layers)
@@ -101,14 +71,18 @@ def find_frozen_parameters(network: nn.Module) -> dict[str, nn.Parameter]:
         if not parameter.requires_grad and not name.startswith(post_training_prefixes)
     }
 
+
 def record_initial_hashes(session: Session) -> None:
     """Record a hash of each child module's initial weights, if the network freezes and unfreezes them in phases."""
     if find_optional_methods(session.network).has_step_hooks:
-        session.run.update(frozen_parts={name: hash_weights(child) for name, child in session.network.named_children()})
+        hashes = {name: hash_weights(child) for name, child in session.network.named_children()}
+        session.fitting_state.initial_hashes = hashes
+        session.run.update(frozen_parts=hashes)
+
 
 def find_unchanged_modules(session: Session) -> dict[str, nn.Module]:
     """Return the child modules of the trained network that still have their initial weights, by name."""
-    initial_hashes = session.run.record.get("frozen_parts", {})
+    initial_hashes = session.fitting_state.initial_hashes
     unchanged = {}
     for name, child in session.network.named_children():
         is_frozen = {parameter.requires_grad for parameter in child.parameters()} == {False}

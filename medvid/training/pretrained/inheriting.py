@@ -14,57 +14,25 @@ Throughout, ``info`` describes the model of the new run, and ``stored`` the mode
 """
 
 import dataclasses
-import os
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-import torch
-from torch import nn
-
-from medvid.fitting.session import Session
-from medvid.own.changes import get_changes, is_changed
-from medvid.own.network import CustomNetwork
-from medvid.own.specs import is_custom_name
-from medvid.prediction.capabilities import detect_capabilities
 from medvid.runs.model_warnings import describe_prediction_unit
-from medvid.runs.weights import (
-    describe_weights_by_name,
-    find_backbone_importer,
-    hash_weights,
-    list_backbone_settings,
-    record_normalisation,
-)
 from medvid.settings.evaluation import StudyConfig
-from medvid.settings.origins import COMMAND_LINE, DEFAULT, Origin, OriginKind
+from medvid.settings.origins import COMMAND_LINE, DEFAULT
 from medvid.settings.resolved import ResolvedConfig
 from medvid.training.run_setup import RunSetup
-from medvid.training.transfer import TransferReport, are_outputs_equivalent, build_for_outputs, transfer_weights
-from medvid_core.caller import spell_argument, spell_option
+from medvid.training.transfer import TransferReport, are_outputs_equivalent
 from medvid_core.errors import (
-    CheckpointError,
     ConfigError,
-    join_truncated,
 )
-from medvid_core.io import checkpoint
-from medvid_core.io.files import sha256
 from medvid_core.models.build import (
-    FrozenWeightsFile,
-    build_model,
-    derive_model,
-    get_model_info,
-    holds_base_model_weights,
-    import_weights,
-    load_model,
     read_model_info,
-    set_model_info,
 )
 from medvid_core.models.info import INFERENCE_FLAG_FIELDS, ModelInfo
-from medvid_core.optional_methods import find_optional_methods
-from medvid_core.specs import RANDOM, OutputSpec
+from medvid_core.specs import OutputSpec
 from medvid_core.tasks import find_mask_output
-from medvid_core.weights import MAX_EXAMPLE_KEYS, ImportReport, compare, load_strictly, read_state
-
+from medvid_core.weights import ImportReport
 
 _CLASS_INDEPENDENT_FITS = ("pictures", "form", "alarms", "alarm_curves", *INFERENCE_FLAG_FIELDS)
 """Fields of `ModelInfo` that hold for any classes. The first two are appearance statistics of the training videos."""
@@ -77,6 +45,7 @@ _CLIP_DEPENDENT_FITS = frozenset({"alarms", "alarm_curves", "calibration", "lesi
 
 _FIT_DESCRIPTIONS = {"alarms": "alarm thresholds", "calibration": "calibration", "lesions": "threshold of lesions"}
 """The fields of `ModelInfo` whose loss is reported to the user, and what the message calls them."""
+
 
 def inherit_from_model_file(
     setup: RunSetup, info: ModelInfo, weights_file: Path, header: dict[str, Any], import_report: ImportReport | None
@@ -100,6 +69,7 @@ def inherit_from_model_file(
         import_report = dataclasses.replace(import_report, lesions=stored.lesions)
     return _add_lesions(info, lesions), import_report
 
+
 def must_refit(resolved: ResolvedConfig, import_report: ImportReport | None) -> bool:
     """Return whether a trained model must repeat its post-training fits, even if the run takes no step.
 
@@ -107,6 +77,7 @@ def must_refit(resolved: ResolvedConfig, import_report: ImportReport | None) -> 
     """
     are_steps_planned = resolved.origins.get("train.max_steps", DEFAULT).is_derived
     return isinstance(import_report, TransferReport) and (are_steps_planned or not import_report.is_complete)
+
 
 def _require_same_temporal_context(info: ModelInfo, stored: ModelInfo, weights_file: Path) -> None:
     """Reject adding temporal refinement, without any training, to a network that was trained on whole clips."""
@@ -117,6 +88,7 @@ def _require_same_temporal_context(info: ModelInfo, stored: ModelInfo, weights_f
             "stage would show it single frames. Leave out train.max_steps=0, so that it learns from these."
         )
 
+
 def _list_lost_fits(info: ModelInfo, stored: ModelInfo) -> tuple[str, ...]:
     """Describe the post-training fits that the stored model has, and the new one has not inherited."""
     return tuple(
@@ -124,6 +96,7 @@ def _list_lost_fits(info: ModelInfo, stored: ModelInfo) -> tuple[str, ...]:
         for field, description in _FIT_DESCRIPTIONS.items()
         if getattr(stored, field) and not getattr(info, field)
     )
+
 
 def _map_lesion_classes(info: ModelInfo, stored: ModelInfo) -> tuple[str, ...]:
     """Return the stored model's lesion classes under their names in ``info``; none if the masks have other classes."""
@@ -133,6 +106,7 @@ def _map_lesion_classes(info: ModelInfo, stored: ModelInfo) -> tuple[str, ...]:
         return ()
     return tuple(masks.classes[stored_masks.classes.index(name)] for name in stored_masks.lesions)
 
+
 def _add_lesions(info: ModelInfo, lesions: tuple[str, ...]) -> ModelInfo:
     """Mark these classes as lesions. The few patients of a fine-tuning may not suffice to detect that again."""
     masks = find_mask_output(info.outputs)
@@ -140,6 +114,7 @@ def _add_lesions(info: ModelInfo, lesions: tuple[str, ...]) -> ModelInfo:
     all_lesions = tuple(name for name in masks.classes if name in lesions or name in masks.lesions)
     marked = dataclasses.replace(masks, lesions=all_lesions)
     return dataclasses.replace(info, outputs=tuple(marked if output is masks else output for output in info.outputs))
+
 
 def _inherit_fits(info: ModelInfo, stored: ModelInfo, resolved: ResolvedConfig) -> ModelInfo:
     """Return ``info`` with the stored fits that still apply; see the table at the top of this module."""
@@ -167,16 +142,20 @@ def _inherit_fits(info: ModelInfo, stored: ModelInfo, resolved: ResolvedConfig) 
     inherited = {name: getattr(stored, name) for name in fits}
     return dataclasses.replace(info, outputs=outputs, synthetic=info.synthetic or stored.synthetic, **inherited)
 
+
 def _list_classes(info: ModelInfo) -> list[tuple[str, tuple[str, ...]]]:
     """Return the name and the classes of each output."""
     return [(output.name, output.classes) for output in info.outputs]
+
 
 def _has_equivalent_masks(stored: ModelInfo, masks: OutputSpec) -> bool:
     stored_masks = find_mask_output(stored.outputs)
     return stored_masks is not None and are_outputs_equivalent([masks], [stored_masks])
 
+
 def _has_other_clips(info: ModelInfo, stored: ModelInfo) -> bool:
     return any(getattr(info, name) != getattr(stored, name) for name in ("size", "stride", "rate", "fan_crop"))
+
 
 def _list_disabled_fits(resolved: ResolvedConfig) -> set[str]:
     """Return the fits that the user has turned off on the command line, as with ``train.calibrate=false``."""
@@ -186,6 +165,7 @@ def _list_disabled_fits(resolved: ResolvedConfig) -> set[str]:
         for fit, setting in setting_by_fit.items()
         if not getattr(resolved.config.train, setting) and resolved.origins[f"train.{setting}"] == COMMAND_LINE
     }
+
 
 def _choose_pooling_fits(info: ModelInfo, stored: ModelInfo, study: StudyConfig) -> set[str]:
     """Return which of the fields ``pooling`` and ``calibration`` are inherited.

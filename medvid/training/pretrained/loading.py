@@ -5,7 +5,6 @@
 - any other file: only a user-defined network takes it, as a plain state dict.
 """
 
-import dataclasses
 import os
 from collections.abc import Iterable
 from pathlib import Path
@@ -14,47 +13,29 @@ from typing import Any
 import torch
 from torch import nn
 
-from medvid.fitting.session import Session
-from medvid.own.changes import get_changes, is_changed
 from medvid.own.network import CustomNetwork
 from medvid.own.specs import is_custom_name
-from medvid.prediction.capabilities import detect_capabilities
-from medvid.runs.model_warnings import describe_prediction_unit
 from medvid.runs.weights import (
-    describe_weights_by_name,
     find_backbone_importer,
-    hash_weights,
     list_backbone_settings,
     record_normalisation,
 )
-from medvid.settings.evaluation import StudyConfig
-from medvid.settings.origins import COMMAND_LINE, DEFAULT, Origin, OriginKind
-from medvid.settings.resolved import ResolvedConfig
-from medvid.training.run_setup import RunSetup
 from medvid.training.transfer import TransferReport, are_outputs_equivalent, build_for_outputs, transfer_weights
 from medvid_core.caller import spell_argument, spell_option
 from medvid_core.errors import (
     CheckpointError,
-    ConfigError,
     join_truncated,
 )
 from medvid_core.io import checkpoint
-from medvid_core.io.files import sha256
 from medvid_core.models.build import (
-    FrozenWeightsFile,
     build_model,
     derive_model,
     get_model_info,
     holds_base_model_weights,
     import_weights,
     load_model,
-    read_model_info,
-    set_model_info,
 )
-from medvid_core.models.info import INFERENCE_FLAG_FIELDS, ModelInfo
-from medvid_core.optional_methods import find_optional_methods
-from medvid_core.specs import RANDOM, OutputSpec
-from medvid_core.tasks import find_mask_output
+from medvid_core.models.info import ModelInfo
 from medvid_core.weights import MAX_EXAMPLE_KEYS, ImportReport, compare, load_strictly, read_state
 
 
@@ -74,6 +55,7 @@ def build_from_weights(
         model = derive_model(model, info)
     return model, import_report
 
+
 def load_initial_weights(model: nn.Module, weights: Path, source: str | None) -> ImportReport | None:
     """Load initial weights into a network, adapting them to other classes if necessary. Return the import report."""
     if source is not None:
@@ -88,6 +70,7 @@ def load_initial_weights(model: nn.Module, weights: Path, source: str | None) ->
             f"{weights} is for {spell_option('resume')} alone. Give the folder of its run to {spell_option('weights')}."
         )
     return _load_model_file(model, weights, header)
+
 
 def _load_model_file(model: nn.Module, weights: Path, header: dict[str, Any]) -> ImportReport:
     """Load a model file of medvid. If it has other outputs, load it into a second network, and transfer from that."""
@@ -109,6 +92,7 @@ def _load_model_file(model: nn.Module, weights: Path, header: dict[str, Any]) ->
         return transfer_weights(loaded_network, model)
     return TransferReport(source="", loaded=tuple(tensors), summary=f"all weights of {weights.name}", is_complete=True)
 
+
 def _explain_unknown_file(model: nn.Module, weights: Path) -> str:
     """Return the error message for a foreign file for which no importer was named or recognised."""
     keys = join_truncated(list(read_state(weights)))
@@ -122,10 +106,12 @@ def _explain_unknown_file(model: nn.Module, weights: Path) -> str:
         f"lists. Choose another file{source_hint}.{backbone_hint}"
     )
 
+
 def read_weights(file: Path) -> dict[str, torch.Tensor]:
     """Return all weights of a model file, including frozen ones that it references in a published file."""
     tensors, header = checkpoint.read(file)
     return load_model(file).state_dict() if "base" in header else tensors
+
 
 def _reset_incompatible_temporal_stage(tensors: dict[str, torch.Tensor], model: nn.Module) -> dict[str, torch.Tensor]:
     """Keep the temporal stage in ``tensors`` if it is of the model's kind; else put in the model's untrained one."""
@@ -136,6 +122,7 @@ def _reset_incompatible_temporal_stage(tensors: dict[str, torch.Tensor], model: 
     is_same_kind = stored_stage_keys - buffers == initial_stage.keys() - buffers
     return tensors if is_same_kind else other_tensors | initial_stage
 
+
 def _load_plain_state(model: nn.Module, weights: Path) -> ImportReport:
     """Load a plain state dict into a user-defined network, ignoring wrappers such as DDP's on either side."""
     state = read_state(weights)
@@ -144,6 +131,7 @@ def _load_plain_state(model: nn.Module, weights: Path) -> ImportReport:
     renamed = {model_keys.get(stripped, key): state[key] for key, stripped in _strip_wrappers(state).items()}
     hint = "To take a part of them, call load_state_dict on that part in the function that builds your network."
     return load_strictly(model, renamed, source=weights.name, dead={}, hint=hint)
+
 
 def _strip_wrappers(keys: Iterable[str]) -> dict[str, str]:
     """Map each key to its name without PyTorch's wrappers, and without the modules that enclose all keys.
@@ -155,6 +143,7 @@ def _strip_wrappers(keys: Iterable[str]) -> dict[str, str]:
     }
     prefix_length = len(os.path.commonprefix([path[:-1] for path in paths.values()]))  # noqa: RUF071 - of lists
     return {key: ".".join(path[prefix_length:]) for key, path in paths.items()}
+
 
 def _explain_mismatch(model: nn.Module, tensors: dict[str, torch.Tensor], error: RuntimeError) -> str:
     """Return advice on a model file that does not fit a network, to replace PyTorch's list of every key."""
