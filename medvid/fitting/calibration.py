@@ -243,11 +243,12 @@ def fit_calibration(session: Session, held_out: HeldOutPredictions) -> dict[str,
                 info, output, labelled_cases, session.config.dataset.name, CalibrationGoals(), coefficients
             )
             method_name = "Platt scaling" if task_of(output).several else describe_calibration(fit, output, 0)
-            session.note(f"{output.name} is calibrated on {fit.cases}: {method_name}", "detail")
+            session.note(f"The output {output.name} is calibrated on {fit.cases}: {method_name}.", "detail")
             fits.append(fit)
         else:
             session.note(
-                f"{output.name} is not calibrated, and may be overconfident: that takes validation cases (split.val)"
+                f"The output {output.name} is not calibrated, and may be overconfident: "
+                "that takes validation cases (split.val)."
             )
     return {"calibration": tuple(fits)} if fits else {}
 

@@ -130,7 +130,7 @@ def fit_decoders(layer: Decoders, session: Session) -> None:
             steps=MEMORY_STEPS if train_config.temporal_steps is None else train_config.temporal_steps,
             seed=session.config.seed,
         )
-        session.note(f"{name}: {verdict}")
+        session.note(f"For {name}, {verdict}.")
     layer.is_fitted.fill_(1)
     has_memory = any(Blend(*decoder.blend.tolist()).memory for decoder in decoders.values())
     session.run.update(fitted_on_validation=train_config.refit_probe or (has_memory and not reports_validation))

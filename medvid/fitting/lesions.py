@@ -94,9 +94,9 @@ def _fit_on_validation(session: Session) -> dict[str, float]:
         return _keep_inherited(session, detected)
     index = choose_threshold(detected, false_alarms)
     session.note(
-        f"a lesion needs a peak probability of {THRESHOLDS[index]:g}. In validation, that keeps "
+        f"A lesion needs a peak probability of {THRESHOLDS[index]:g}. In validation, that keeps "
         f"{detected[index]:.0f} of {detected[0]:.0f} found lesions, and {false_alarms[index]:.0f} of "
-        f"{counted(int(false_alarms[0]), 'false alarm')}"
+        f"{counted(int(false_alarms[0]), 'false alarm')}."
     )
     return {"threshold": float(THRESHOLDS[index])} | _fit_level(session, float(THRESHOLDS[index]))
 
@@ -109,9 +109,9 @@ def _keep_inherited(session: Session, detected: Floats) -> dict[str, float]:
     threshold = inherited.get("threshold")
     loses_no_lesion = threshold and np.interp(threshold, THRESHOLDS, detected) == detected[0]
     if loses_no_lesion:
-        session.note(f"a lesion still needs a peak probability of {threshold:g}: a new threshold {reason}. {remedy}")
+        session.note(f"A lesion still needs a peak probability of {threshold:g}: a new threshold {reason}. {remedy}.")
         return {key: inherited[key] for key in ("threshold", "level") if key in inherited}
-    session.note(f"all lesions stay in the masks, however faint: a threshold {reason}. {remedy}")
+    session.note(f"All lesions stay in the masks, however faint: a threshold {reason}. {remedy}.")
     return {"threshold": 0.0}
 
 
@@ -134,9 +134,9 @@ def _fit_level(session: Session, threshold: float) -> dict[str, float]:
     if not (index := choose_level(dice[is_usable], false_components[is_usable])):
         return {}
     session.note(
-        f"each connected component of a lesion needs a peak probability of {THRESHOLDS[index]:g}. In "
+        f"Each connected component of a lesion needs a peak probability of {THRESHOLDS[index]:g}. In "
         f"{counted(len(videos), 'validation video')}, that costs {dice[0] - dice[index]:.3f} of Dice, and keeps "
-        f"{false_components[index]:.0f} of {false_components[0]:.0f} false components"
+        f"{false_components[index]:.0f} of {false_components[0]:.0f} false components."
     )
     return {"level": float(THRESHOLDS[index])}
 

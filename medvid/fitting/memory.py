@@ -107,7 +107,7 @@ def fit_memory(network: NormalMemory, session: Session) -> HeldOutPredictions:
     network.usual.copy_(torch.from_numpy(weighting.medians))
     network.gains.copy_(torch.from_numpy(weighting.weights))
     network.is_fitted.fill_(1)
-    session.note(f"the model file holds features of {_describe_videos(stored_cases)}: treat it as patient data")
+    session.note(f"The model file holds features of {_describe_videos(stored_cases)}: treat it as patient data.")
     return {network.output: _cross_validate(normal_videos, abnormal_cues, patient_by_case, weighting, outputs)}
 
 

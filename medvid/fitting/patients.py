@@ -60,7 +60,7 @@ def predict_validation(session: Session, model: nn.Module, title: str) -> list[S
     try:
         rows = score_and_summarise(session, model, cases, title)[0] if cases else []
     except DataError as error:
-        session.note(f"no validation case can be used for the {title}: {error}")
+        session.note(f"No validation case can be used for the {title}: {error}")
         return []
     return [row.scored for row in rows if row.scored]
 
@@ -100,7 +100,7 @@ def collect_from_cases[Result](
     results = gather_results(results, accelerator.num_processes, group)
     for case in cases:
         if isinstance(result := results[case.case_id], str):
-            session.note(f"excluded {case.case_id}: {result}")
+            session.note(f"The case {case.case_id} is excluded: {result}")
             session.run.add_damaged({case.case_id: result})
         else:
             yield case, result

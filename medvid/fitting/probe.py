@@ -110,10 +110,10 @@ def fit_probe(probe: LinearProbe, session: Session) -> HeldOutPredictions:
             cross_validated_videos = train_videos if probe_dominates else []
             held_out[output.name] = _predict_held_out(output, fit, cross_validated_videos, val_videos, weights)
 
-        note = f"{output.name}: {description}; {weights.reason}"
+        note = f"The output {output.name} has {description}; {weights.reason}."
         if config.refit_probe and val_videos:
             fit, _, _ = _fit_output(output, [*train_videos, *val_videos], probe.width)
-            note += ". The probe was then fitted again, with the validation patients"
+            note += " The probe was then fitted again, with the validation patients."
         _store_fit(output_layer, fit, weights)
         if not weights.network:
             constant_names += compress(Withheld.list_value_names(output), fit.are_constant)
@@ -214,7 +214,7 @@ def _fit_output(output: OutputSpec, videos: Sequence[VideoFeatures], width: int)
     constant = fit_scales(np.zeros((*truth.values.shape, 1)), truth, intercept=True)
     beats_constant = truth.is_clearly_better(fit.losses, constant.losses)
     if not beats_constant:
-        description += ", does no better than a constant in cross-validation"
+        description += ", which does no better than a constant in cross-validation"
     return fit, description, beats_constant
 
 

@@ -68,14 +68,14 @@ def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
     steps = session.config.train.temporal_steps
     steps = min(_DEFAULT_STEPS, session.state.step) if steps is None else steps
     if not steps and not stage.strength:
-        session.note("the temporal stage has had no steps and changes nothing: set train.temporal_steps to train it")
+        session.note("The temporal stage has had no steps and changes nothing: set train.temporal_steps to train it.")
     if not steps or not any(weight.requires_grad for weight in stage.parameters()):
         return
     device = session.accelerator.device
     # A copy is trained: on a CUDA GPU, where its steps can be replayed as graphs, and otherwise on the CPU.
     fitted = copy_module(stage).to(device if device.type == "cuda" else "cpu").float()
     if session.run.main:
-        session.note(f"the temporal stage {_fit_and_validate(fitted, session, steps)}")
+        session.note(f"The temporal stage {_fit_and_validate(fitted, session, steps)}.")
     earlier_weights = nn.utils.parameters_to_vector(stage.parameters())
     with session.stop.waiting():
         stage.load_state_dict(session.accelerator.gather_objects(fitted.cpu().state_dict())[0])
@@ -83,8 +83,8 @@ def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
     if session.info.lesions and has_changed:  # the inherited lesion threshold suited the masks of the earlier stage
         update_model_info(session.network, lesions={})
         session.note(
-            "the threshold of lesions in --weights was for the earlier stage: train.lesion_threshold applies, where "
-            "null fits a new one, and 0 keeps every lesion"
+            "The threshold of lesions in --weights was for the earlier stage: train.lesion_threshold applies, where "
+            "null fits a new one, and 0 keeps every lesion."
         )
 
 

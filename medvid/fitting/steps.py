@@ -129,7 +129,7 @@ def _keep_inherited(session: Session, step: FittingStep, owner: object) -> bool:
     is_refit_requested = step.setting and _is_set_by_user(session, step.setting)
     if is_trained or is_refit_requested or not getattr(owner, step.fitted_attribute, False):
         return False
-    session.note(f"the {step.name} stays as in --weights")
+    session.note(f"The {step.name} stays as in --weights.")
     return True
 
 

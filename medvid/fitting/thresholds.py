@@ -78,7 +78,7 @@ def fit_thresholds(session: Session, held_out: HeldOutPredictions) -> dict[str, 
     """Return the alarm thresholds of the session's network and their curves, and warn if there is no test split."""
     thresholds = choose_thresholds(session, session.network, held_out, "alarm thresholds")
     if thresholds["alarm_curves"] and session.reported_split != "test":
-        session.note("there are no test cases, so false alarms are counted on cases that have chosen the threshold")
+        session.note("There are no test cases, so false alarms are counted on cases that have chosen the threshold.")
     return thresholds
 
 

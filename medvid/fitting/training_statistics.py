@@ -29,6 +29,7 @@ from scipy.optimize import lsq_linear
 from medvid.cohort.omitted import interleave_patients
 from medvid.fitting.patients import HeldOutPredictions
 from medvid.fitting.session import Session
+from medvid.own.probing import quote_error
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.anatomy import measure_anatomy
 from medvid.prediction.adapting.appearance import choose_spread_frames, measure_video
@@ -191,7 +192,9 @@ def _add_mask_statistics(
     except Exception as error:  # a plugin may fail on perturbed videos, which must not cost the run its results
         if describe_system_error(error) or explain_gpu_error(error):
             raise
-        session.note(f"the estimate of the masks' quality could not be fitted, and keeps its defaults: {error}")
+        session.note(
+            f"The estimate of the masks' quality could not be fitted, and keeps its defaults: {quote_error(error)}."
+        )
         return statistics
 
 

@@ -89,7 +89,9 @@ def list_training_notes(session: Session) -> list[Note]:
         lineage = Lineage.from_run_inputs(session.composed.weights_file, session.config.data_root)
         notes += _describe_test_leakage(session, lineage)
     if session.reported_split != "test":  # this includes a resumed run whose test cases have gone missing
-        notes.append(f"no test cases: the result is that of the {session.reported_split} cases, and too optimistic")
+        notes.append(
+            f"There are no test cases: the result is that of the {session.reported_split} cases, and too optimistic."
+        )
     return notes
 
 
@@ -111,11 +113,11 @@ def _explain_random_start(session: Session) -> list[str]:
         keys = model_settings.keys() & weights.settings.keys()
         fits_network = bool(keys) and all(model_settings[key] == weights.settings[key] for key in keys)
         if fits_network:
-            return [f"the network starts from random weights. For published ones, use --weights {weights.name}"]
+            return [f"The network starts from random weights. For published ones, use --weights {weights.name}."]
     if not user_keys:
         return []
     overrides = " ".join(f"{key}={model_settings[key]}" for key in user_keys)
-    return [f"the network starts from random weights: no published ones are listed for {overrides}"]
+    return [f"The network starts from random weights: no published ones are listed for {overrides}."]
 
 
 def _warn_if_frozen_at_random(model: nn.Module) -> list[str]:
@@ -133,7 +135,7 @@ def _describe_unusable_cases(session: Session) -> list[str]:
         return []
     return [
         f"{len(unusable_ids)} case(s) of the given splits cannot be used and are skipped; "
-        f"the splits are otherwise unchanged: {join_truncated(unusable_ids)}"
+        f"the splits are otherwise unchanged: {join_truncated(unusable_ids)}."
     ]
 
 
@@ -148,7 +150,7 @@ def _describe_unannotated_cases(session: Session) -> list[str]:
     if not unannotated:
         return []
     usage = "are used for training anyway" if session.composed.loss.unlabelled else "are not used for training"
-    return [f"{len(unannotated)} training case(s) without annotation {usage}: {join_truncated(unannotated)}"]
+    return [f"{len(unannotated)} training case(s) without annotation {usage}: {join_truncated(unannotated)}."]
 
 
 def _describe_lesion_classes(session: Session) -> list[str]:
@@ -159,17 +161,17 @@ def _describe_lesion_classes(session: Session) -> list[str]:
             continue
         other_classes = ", ".join(name for name in output.mask_classes[1:] if name not in output.lesions)
         if other_classes:
-            remedy = f"Not listed: {other_classes}. Choose with train.lesions"
+            remedy = f"These are not: {other_classes}. Choose with train.lesions"
         else:
             remedy = 'For organs, set "train.lesions=[]"'
-        notes.append(f"these classes are tracked and listed as lesions: {', '.join(output.lesions)}. {remedy}")
+        notes.append(f"These classes are tracked and listed as lesions: {', '.join(output.lesions)}. {remedy}.")
     return notes
 
 
 def _describe_disabled_mirroring(session: Session) -> list[Note]:
     if restrict_mirroring(session.config.augment, session.info.outputs) == session.config.augment:
         return []
-    return [Remark("note", "clips are not mirrored, because the names of the points tell left from right")]
+    return [Remark("note", "Clips are not mirrored, because the names of the points tell left from right.")]
 
 
 def _check_loss_on_cases(session: Session) -> list[Note]:
@@ -223,14 +225,14 @@ def _describe_test_leakage(session: Session, lineage: Lineage) -> list[Note]:
     unlabelled_case_ids = lineage.unlabelled_lineage.find_patients(cases, session.config) - trained_case_ids
     if leaked := [case.case_id for case in test_cases if case.case_id in unlabelled_case_ids]:
         note = (
-            f"{source} has seen {len(leaked)} test case(s) without labels, which may inflate their scores: "
-            f"{join_truncated(leaked)}"
+            f"The model in {source} has seen {len(leaked)} test case(s) without labels, which may inflate their "
+            f"scores: {join_truncated(leaked)}."
         )
         notes.append(Flaw.SEEN_UNLABELLED.make_warning(note))
     is_split_random = not session.config.split.file and not has_predefined_splits(cases)
     if leaked := [case.case_id for case in test_cases if case.case_id in trained_case_ids]:
         notes.append(LEARNT_BEFORE_NOTE)
-        notes.append(f"{source} was trained on {len(leaked)} test case(s): {join_truncated(leaked)}")
+        notes.append(f"The model in {source} was trained on {len(leaked)} test case(s): {join_truncated(leaked)}.")
     elif is_split_random:
         notes += _explain_constrained_test_split(session, len(trained_case_ids), source)
     return notes
@@ -259,7 +261,7 @@ def _explain_reused_test_split(session: Session) -> list[str]:
     num_requested = session.config.split.test * num_patients
     if 2 * num_tested >= num_requested:
         return []
-    return [f"only {num_tested} of {num_patients} patients are tested, as in --weights. For more, change split.seed"]
+    return [f"Only {num_tested} of {num_patients} patients are tested, as in --weights. For more, change split.seed."]
 
 
 def _explain_exclusion_from_test(session: Session, num_trained_cases: int, source: str) -> list[str]:
@@ -274,8 +276,8 @@ def _explain_exclusion_from_test(session: Session, num_trained_cases: int, sourc
     if not (is_too_small and are_all_others_tested):
         return []
     return [
-        f"only {num_tested} of {num_patients} patients are tested, as {source} was trained on the others. "
-        "Add patients, or hold out more in the run that makes the weights (split.test)"
+        f"Only {num_tested} of {num_patients} patients are tested, as {source} was trained on the others. "
+        "Add patients, or hold out more in the run that makes the weights (split.test)."
     ]
 
 
@@ -324,12 +326,12 @@ def _describe_preset(session: Session) -> list[Note]:
     notes: list[Note] = list(resolved.plan.notes) if resolved.plan else []
     if resolved.origins["preset"] == DEFAULT and resolved.config.preset == "small":
         notes.append(
-            "no --data was given: this is the built-in phantom with preset=small. "
-            "Full size: preset=full; your own data: --data FOLDER"
+            "No --data was given: this is the built-in phantom with preset=small. "
+            "Use preset=full for the full size, and --data FOLDER for your own data."
         )
     notes += _explain_missing_plan(session)
     if resolved.origins["train.minutes"] == COMMAND_LINE and resolved.config.preset != AUTO_PRESET:
-        notes.append("train.minutes has no effect without preset=auto. Set train.epochs or train.max_steps instead")
+        notes.append("Without preset=auto, train.minutes has no effect. Set train.epochs or train.max_steps instead.")
     return notes
 
 
@@ -351,7 +353,7 @@ def _explain_missing_plan(session: Session) -> list[str]:
     remedy = "add preset=auto"
     if resolved.model.methods:
         remedy += f" for medvid's variant, or train.method={resolved.model.methods[0].name} for the published method"
-    return [f"because of {cause}, this run uses preset=full, and has no {missing_features}. To get these, {remedy}"]
+    return [f"Because of {cause}, this run uses preset=full, and has no {missing_features}. To get these, {remedy}."]
 
 
 def _list_command_line_keys(session: Session, prefix: str) -> list[str]:
@@ -375,24 +377,24 @@ def _describe_cpu_training_time(session: Session, caches_training_features: bool
     if caches_training_features:  # only the first epoch, which fills the cache, is slow
         if resolved.plan:
             return []
-        return ["on a CPU, the first epoch takes seconds per clip: days for thousands of videos"]
+        return ["On a CPU, the first epoch takes seconds per clip: days for thousands of videos."]
     if "small" not in resolved.model.presets or resolved.config.preset in ("small", "auto"):
         return []
     fast_preset = "auto" if can_be_planned(resolved.model) else "small"
-    return [f"a network of this size takes days on a CPU: preset={fast_preset} takes minutes"]
+    return [f"A network of this size takes days on a CPU: preset={fast_preset} takes minutes."]
 
 
 def _describe_small_validation_split(session: Session) -> list[Note]:
     """Return a note if the validation split has no patient, or only one."""
     num_patients = _count_patients(session.data.splits["val"])
     if num_patients == 0:
-        return [Remark("note", "no validation cases: the last weights are kept, not the best")]
+        return [Remark("note", "There are no validation cases: the last weights are kept, not the best.")]
     if num_patients > 1:
         return []
     alternative = "" if session.config.split.file else ", or test everybody once (medvid-run cv)"
     return [
-        "the best weights are chosen on a single patient: validation results are a matter of chance. Validate "
-        f"on more (split.val){alternative}"
+        "The best weights are chosen on a single patient: validation results are a matter of chance. Validate "
+        f"on more (split.val){alternative}."
     ]
 
 
@@ -413,9 +415,9 @@ def _suggest_cross_validation(session: Session) -> list[str]:
         return []
     split_advice = "" if split.test == SplitConfig.test else "leave out split.test, "
     return [
-        f"only {num_patients} patients are labelled: this run can show that the model learns, but not how well it "
+        f"Only {num_patients} patients are labelled: this run can show that the model learns, but not how well it "
         "does on others. To test each patient once and then train on all, begin the command with medvid-run cv "
-        f"--folds {num_patients} --final, {split_advice}and give it another --out"
+        f"--folds {num_patients} --final, {split_advice}and give it another --out."
     ]
 
 
@@ -431,7 +433,7 @@ def _describe_cases_outside_folds(session: Session) -> list[str]:
         return []
     return [
         f"{len(excluded)} case(s) could not be used when the folds were made, are in none, and are excluded: "
-        f"{join_truncated(excluded)}"
+        f"{join_truncated(excluded)}."
     ]
 
 
@@ -443,7 +445,7 @@ def _describe_skipped_cases(session: Session) -> list[Note]:
     if session.composed.origins["train.unlabelled"].kind is OriginKind.PLAN:
         skipped = {case_id: reason for case_id, reason in skipped.items() if case_id not in index.unannotated}
     failures = describe_failures(skipped, max_cases=_MAX_LISTED_FAILURES)
-    messages = [f"excluded {line}" for line in failures[:_MAX_LISTED_FAILURES]]
+    messages = [f"The run excludes {line}" for line in failures[:_MAX_LISTED_FAILURES]]
     if len(failures) > _MAX_LISTED_FAILURES:
-        messages.append(f"… and more, {len(skipped)} cases in all: see {StoredRun.RECORD}")
+        messages.append(f"More are excluded, {len(skipped)} cases in all: see {StoredRun.RECORD}.")
     return [Flaw.SKIPPED_CASES.make_warning(message) for message in messages]

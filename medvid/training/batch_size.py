@@ -48,8 +48,8 @@ def choose_batches(session: Session, resume_state: ResumeState | None) -> tuple[
         if active_batch_norms:
             batches = replace(batches, overlap=1)
             notes.append(
-                "batch normalisation cannot learn from a single clip, so each process also computes the next clip of "
-                f"the batch. With train.batch_size={2 * batches.batch_size}, a step would take no longer"
+                "Batch normalisation cannot learn from a single clip, so each process also computes the next clip of "
+                f"the batch. With train.batch_size={2 * batches.batch_size}, a step would take no longer."
             )
     return batches, notes
 
@@ -66,7 +66,7 @@ def find_largest_batch(session: Session) -> tuple[int, str]:
         raise ConfigError("train.batch_size=auto cannot measure a sharded network. Give the batch size.")
     micro_batches_per_step = accelerator.num_processes * config.train.accumulate
     max_micro_batch_size = session.batches.items // (MIN_STEPS_PER_EPOCH * micro_batches_per_step)
-    session.progress.say("trying batch sizes", "once")
+    session.progress.say("Batch sizes are being tried.", "once")
     # Trial batches consist of copies of the first clip.
     sample = session.build_dataset()[ClipKey(0, 0, 0)]
     session.network.to(accelerator.device).train()
@@ -94,7 +94,7 @@ def find_largest_batch(session: Session) -> tuple[int, str]:
         else f"leave fewer than {MIN_STEPS_PER_EPOCH} steps in an epoch"
     )
     session.optimizer.zero_grad()  # the trial steps leave gradients in a loss that cannot be copied
-    return batch_size, f"train.batch_size=auto chose {batch_size}: twice as much would {reason}"
+    return batch_size, f"The setting train.batch_size=auto chose {batch_size}: twice as much would {reason}."
 
 
 def get_usable_bytes(device: torch.device) -> float:

@@ -374,11 +374,11 @@ def _record_fitting_options(session: Session) -> list[Note]:
     if weights and only_copies_model:
         notes += _inherit_fits(session, StoredRun.of_model(weights))
     if session.fitting.keeps_last:
-        text = "the last weights are kept, so that the validation scores of the network are unbiased"
+        text = "The last weights are kept, so that the validation scores of the network are unbiased."
         notes.append(Remark("note", text))
     elif uses_validation_for_blending(session.network, train, session.data):
         notes.append(
-            "with train.patience, the validation patients also select the weights, which inflates their scores"
+            "With train.patience, the validation patients also select the weights, which inflates their scores."
         )
     return notes
 
@@ -389,4 +389,4 @@ def _inherit_fits(session: Session, earlier_run: StoredRun) -> list[str]:
     entries = {key: earlier_record[key] for key in ("caveat", "fitted_on_validation") if key in earlier_record}
     session.run.update(inherits=True, **entries)
     lost_fits = getattr(session.import_report, "lost_fits", ())
-    return [f"the {fit} of --weights cannot be kept, since your classes or settings differ" for fit in lost_fits]
+    return [f"The {fit} of --weights cannot be kept, since your classes or settings differ." for fit in lost_fits]

@@ -71,9 +71,9 @@ class CallbackWatch:
         state = trainer.state
         state.is_ended_early = True
         if state.step < trainer.batches.last_step:
-            reason = f": {self._stop_reason}" if self._stop_reason else ""
+            reason = f": {self._stop_reason.removesuffix('.')}." if self._stop_reason else "."
             trainer.note(
-                f"a callback ended the training after {state.step} of {trainer.batches.last_step} steps{reason}"
+                f"A callback ended the training after {state.step} of {trainer.batches.last_step} steps{reason}"
             )
         (is_validated,) = trainer.accelerator.reduce_max([self._validated_step == state.step])
         if not is_validated:

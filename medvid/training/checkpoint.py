@@ -179,7 +179,7 @@ def _shrink_checkpoints(setup: RunSetup) -> None:
         write(run / run.LAST, tensors, header)
         (run / run.BEST).unlink()
     except (CheckpointError, OSError) as error:
-        setup.progress.note(f"the run is complete, but its checkpoints could not be removed: {error}")
+        setup.progress.note(f"The run is complete, but its checkpoints could not be removed ({error}).")
 
 
 def restore_best(run: StoredRun) -> None:

@@ -202,13 +202,13 @@ class BatchDivider:
         first_step = min(
             [step, *(start_step for start_step, stored_limit in self.limits.items() if stored_limit == limit)]
         )
-        note = f"the GPU's memory ran out: from step {first_step} on, it computes {counted(limit, 'clip')} at a time"
+        note = f"The GPU's memory ran out: from step {first_step} on, it computes {counted(limit, 'clip')} at a time"
         if has_frozen_norms:
             note += (
                 ". Batch normalisation cannot learn from a single clip, so its statistics are frozen, which may give "
                 f"a worse model. To avoid that, {_SAVE_MEMORY}"
             )
-        self.session.note(f"{note}. The run returns to whole batches when they fit again")
+        self.session.note(f"{note}. The run returns to whole batches when they fit again.")
 
 
 def _halve_limit(micro_batches: list[Batch], limit: int | None) -> int:

@@ -20,7 +20,7 @@ from medvid_core.errors import ConfigError, join_truncated
 from medvid_core.losses.base import Loss
 from medvid_core.runtime.processes import Accelerator
 
-UNTRAINED_PARAMETERS = "your loss uses parameters that are not trained. To train them, hold them in a torch.nn.Module"
+UNTRAINED_PARAMETERS = "Your loss uses parameters that are not trained. To train them, hold them in a torch.nn.Module."
 
 _EXCLUDED_LOGIT = -1e4
 """The logit of a class that is ruled out. An infinite one would make some losses NaN."""
@@ -80,9 +80,9 @@ def describe_loss_parameters(loss: Loss) -> Iterator[str]:
     unwrapped = inspect.unwrap(loss)
     if isinstance(unwrapped, nn.Module):
         if reason := _explain_unstorable(unwrapped):
-            yield f"your loss is neither trained nor stored, because its {reason}"
+            yield f"Your loss is neither trained nor stored, because its {reason}."
         elif trained_names := [name for name, weight in unwrapped.named_parameters() if weight.requires_grad]:
-            yield f"the parameters of your loss are trained with the network: {join_truncated(trained_names)}"
+            yield f"The parameters of your loss are trained with the network: {join_truncated(trained_names)}."
     # Warn about parameters in a loss that is a plain object and no module, since the optimiser does not get these.
     plain_terms = [term for term in map(inspect.unwrap, split_loss(loss)) if not isinstance(term, nn.Module)]
     for attribute in (value for term in plain_terms for value in getattr(term, "__dict__", {}).values()):

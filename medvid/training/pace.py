@@ -69,9 +69,9 @@ class PaceWatcher:
         if run_s > (1 + _TOLERANCE) * self.announced_s:
             self.announced_s = run_s
             self.note(
-                f"steps take {step_s / planned_s:.1f} times as long as was measured for the plan, perhaps because the "
+                f"Steps take {step_s / planned_s:.1f} times as long as was measured for the plan, perhaps because the "
                 f"machine is busy. At this pace, the run takes {run_s / 60:.1f} min instead of "
-                f"train.minutes={self.expected['budget_s'] / 60:g}"
+                f"train.minutes={self.expected['budget_s'] / 60:g}."
             )
 
     @hookimpl
@@ -90,7 +90,7 @@ class PaceWatcher:
             reason = "its steps were quicker than was measured for the plan"
         else:
             reason = "reading and scoring were quicker than planned, perhaps thanks to the cache"
-        self.note(f"the run ends before train.minutes={expected['budget_s'] / 60:g} is over, because {reason}")
+        self.note(f"The run ends before train.minutes={expected['budget_s'] / 60:g} is over, because {reason}.")
 
 
 def watch_pace(session: Session) -> PaceWatcher | None:

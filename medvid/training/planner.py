@@ -294,8 +294,8 @@ def _repeat_plan(config_file: Path, needs_weights: bool) -> Plan:
     plan = Plan((Choice("settings", f"those of {config_file}"),), earlier_plan.weights)
     chose_no_weights = needs_weights and not earlier_plan.weights
     if chose_no_weights and StoredRun(config_file.parent).training_record.get("begun_from"):
-        note = "the earlier run began from weights that you gave, and this one begins from random ones"
-        return replace(plan, notes=(f"{note}. To repeat that run, give its --weights again",))
+        note = "The earlier run began from weights that you gave, and this one begins from random ones"
+        return replace(plan, notes=(f"{note}. To repeat that run, give its --weights again.",))
     return plan
 
 

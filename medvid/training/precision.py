@@ -27,4 +27,4 @@ def check_precision(setup: RunSetup) -> list[str]:
             f"This run was planned for a processor with bfloat16, and this one has none. Add {overrides} to the "
             "command to go on in float32. That takes longer than planned, and the result differs by rounding."
         )
-    return [f"this processor only emulates bfloat16, which is slow. For float32, add {overrides} to the command"]
+    return [f"This processor only emulates bfloat16, which is slow. For float32, add {overrides} to the command."]

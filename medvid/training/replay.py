@@ -144,9 +144,9 @@ class _Replay[T]:
         try:
             self.graph = capture()
         except CaptureError as error:
-            self._report(f"{self._subject} is not replayed as a CUDA graph: {error}")
+            self._report(f"{self._subject} is not replayed as a CUDA graph: {str(error).removesuffix('.')}.")
         else:
-            self._report(f"{self._subject} is replayed as a CUDA graph")
+            self._report(f"{self._subject} is replayed as a CUDA graph.")
         self._captured_signature = self._last_signature  # also after a failure, so that it is not tried again at once
 
 
@@ -161,7 +161,7 @@ class MicroBatchReplay(_Replay[_PassResult]):
     """Replaces `medvid_core.training.step.backpropagate`, the forward and backward pass, by a CUDA graph."""
 
     def __init__(self, trainer: Trainer, report: Callable[[str], None]) -> None:
-        super().__init__("the forward and backward pass", report)
+        super().__init__("The forward and backward pass", report)
         roots = (trainer.network, trainer.loss_module)
         self._modules = [module for root in roots if root is not None for module in root.modules()]
 
@@ -332,7 +332,7 @@ class UpdateReplay(_Replay[Tensor]):
     """Replaces `medvid_core.training.step.update_weights` by a CUDA graph, while the gradients come from a graph."""
 
     def __init__(self, micro_batches: MicroBatchReplay, report: Callable[[str], None]) -> None:
-        super().__init__("the optimiser's step", report)
+        super().__init__("The optimiser's step", report)
         self._micro_batches = micro_batches
 
     def __call__(self, eager: _Update, trainer: Trainer, lr: float) -> Tensor:

@@ -144,7 +144,7 @@ def _describe_other_validation(validated_with: Mapping[str, Any], settings: Mapp
     overrides = [
         quote_setting(key, validated_with[key]) for key in VALIDATION_KEYS if validated_with[key] != settings[key]
     ]
-    return f"validation used {' '.join(overrides)}, and what it has chosen or fitted stays" if overrides else ""
+    return f"Validation used {' '.join(overrides)}, and what it has chosen or fitted stays." if overrides else ""
 
 
 def _complete_model(session: Session, stored_alarms: Mapping[str, Mapping[str, float]]) -> None:

@@ -236,22 +236,22 @@ class ResumeState:
         new_ids = [case_id for case_id in present_ids if case_id not in known_ids]
         notes = []
         if self._has_new_pseudonym_key and any(case.study_uid for case in available):
-            notes.append("the pseudonym key has changed since the run began: it keeps its cases and their splits")
+            notes.append("The pseudonym key has changed since the run began: it keeps its cases and their splits.")
         if missing_ids:
             notes.append(
                 f"{len(missing_ids)} case(s) of the run are gone, and the run continues without them: "
-                f"{join_truncated(missing_ids)}"
+                f"{join_truncated(missing_ids)}."
             )
         if new_ids:
             notes.append(
                 f"{len(new_ids)} case(s) came after the run began and are in none of its splits: "
-                f"{join_truncated(new_ids)}"
+                f"{join_truncated(new_ids)}."
             )
         has_same_cases = not missing_ids and not new_ids and self.excluded_ids.isdisjoint(present_ids)
         has_other_content = self.fingerprint not in ("", data.fingerprint)
         if has_same_cases and has_other_content:
             notes.append(
-                "annotations, patients or frame times have changed since the run began; it continues with these"
+                "Annotations, patients or frame times have changed since the run began; it continues with these."
             )
             notes += _describe_leakage(data)
         return notes
@@ -315,8 +315,8 @@ def _describe_leakage(data: SplitData) -> list[str]:
     if not leaked:
         return []
     return [
-        f"the patients of {len(leaked)} test case(s) are also in training: {join_truncated(leaked)}. "
-        "The result will be too optimistic; a new run keeps them apart"
+        f"The patients of {len(leaked)} test case(s) are also in training: {join_truncated(leaked)}. "
+        "The result will be too optimistic; a new run keeps them apart."
     ]
 
 

@@ -98,7 +98,7 @@ def _try_step_within_memory(session: Session) -> list[str]:
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise
-    return ["your code was not tried before training, because the trial does not fit into the GPU's memory"]
+    return ["Your code was not tried before training, because the trial does not fit into the GPU's memory."]
 
 
 def _try_step(session: Session, max_clips: int) -> list[str]:
@@ -155,7 +155,7 @@ def _describe_unreached_new_layers(network: nn.Module, names_without_gradient: l
     if not unreached:
         return []
     return [
-        f"the loss does not reach the new {join_truncated(unreached)} on a trial batch. Does the network call them?"
+        f"The loss does not reach the new {join_truncated(unreached)} on a trial batch. Does the network call them?"
     ]
 
 
@@ -247,10 +247,10 @@ def verify_model_file(session: Session) -> str:
         except (CheckpointError, PluginError) as error:
             return f"The trained network cannot be loaded from its file: {error}"
         except Exception as error:  # such as a lack of memory, which says nothing about the file
-            session.note(f"the model file could not be compared with the trained network: {quote_error(error)}")
+            session.note(f"The model file could not be compared with the trained network: {quote_error(error)}.")
             return ""
     if is_same is None:
-        session.note("the network's output differs in each call, so its model file could not be checked")
+        session.note("The network's output differs in each call, so its model file could not be checked.")
         return ""
     if is_same:
         return ""
@@ -341,7 +341,7 @@ def _check_network_gradients(
         is_attached = bool(gradients)
     if not is_attached:
         raise ConfigError(NO_GRADIENT)
-    return ["the gradient of the loss is 0 on a trial batch. If that is so on all, the network learns nothing"]
+    return ["The gradient of the loss is 0 on a trial batch. If that is so on all, the network learns nothing."]
 
 
 def _require_gradient(term: FunctionLoss, outputs: Mapping[str, Tensor], batch: Batch) -> None:
@@ -355,16 +355,16 @@ def _describe_layers(network: nn.Module, names_without_gradient: list[str]) -> I
     """Yield warnings about parameters that get no gradient, and frozen batch norms whose statistics still change."""
     if names_without_gradient:
         yield (
-            f"the loss does not reach {join_truncated(names_without_gradient)} on a trial batch. "
-            "To train auxiliary heads, write a loss of (heads: list, target)"
+            f"The loss does not reach {join_truncated(names_without_gradient)} on a trial batch. "
+            "To train auxiliary heads, write a loss of (heads: list, target)."
         )
     layers = network.named_modules()
     norms = [(name, layer) for name, layer in layers if isinstance(layer, nn.modules.batchnorm._BatchNorm)]
     updating_norms = [name for name, norm in norms if norm.training and norm.affine and not norm.weight.requires_grad]
     if updating_norms:
         yield (
-            f"the batch-norm statistics of the frozen {join_truncated(updating_norms)} still change. "
-            "To keep them, call .eval() on them"
+            f"The batch-norm statistics of the frozen {join_truncated(updating_norms)} still change. "
+            "To keep them, call .eval() on them."
         )
 
 
@@ -403,13 +403,13 @@ def _check_selection_metric(metric: object) -> list[str]:
         return []
     if any(call.scores_empty_as_perfect for call in metric.calls.values()):
         return [
-            f"{metric.name} scores an empty mask as perfect, so it prefers checkpoints that miss structures. Return "
-            "float('nan') for a miss, or put another metric first"
+            f"The metric {metric.name} scores an empty mask as perfect, so it prefers checkpoints that miss "
+            "structures. Return float('nan') for a miss, or put another metric first."
         ]
     if metric.find_direction() is None:
         return [
-            f"a perfect and a poor prediction do not show whether higher is better for {metric.name}, so its highest "
-            "value chooses the checkpoint. If lower is better, set my_metric.higher_is_better = False"
+            f"A perfect and a poor prediction do not show whether higher is better for {metric.name}, so its highest "
+            "value chooses the checkpoint. If lower is better, set my_metric.higher_is_better = False."
         ]
     return []
 

@@ -52,10 +52,10 @@ def record_readability_changes(trainer: Trainer, local_changes: Sequence[Readabi
         if problem:
             state.damaged[case_id] = problem
             until = ", until it can be read" if is_temporary else ""
-            trainer.note(f"excluded {case_id} from step {step} on{until}: {problem}")
+            trainer.note(f"The case {case_id} is excluded from step {step} on{until}: {problem}")
         else:
             del state.damaged[case_id]
-            trainer.note(f"{case_id} can be read again, and is trained on from step {step} on")
+            trainer.note(f"The case {case_id} can be read again, and is trained on from step {step} on.")
     trainer.run.add_damaged(state.damaged, readable=[case_id for case_id, _, _ in changes])
     if all(trainer.dataset.cases[item.case].case_id in state.damaged for item in trainer.dataset.items):
         raise DataError(f"No training case can be read. The last error: {changes[-1][1]}")

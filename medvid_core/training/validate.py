@@ -59,7 +59,7 @@ def _score_validation_cases(trainer: Trainer, network: nn.Module) -> dict[str, f
     except DataError as error:  # training goes on, but no checkpoint can be selected
         has_best_weights = not math.isnan(state.best) and not trainer.keeps_last
         consequence = "those of earlier steps stay the best" if has_best_weights else "the last weights are kept"
-        trainer.note(f"validation is not possible, so {consequence}: {error}")
+        trainer.note(f"Validation is not possible, so {consequence}: {error}")
         if not has_best_weights:
             save_best_weights(trainer, network)
         return None
@@ -79,8 +79,8 @@ def _compare_with_best(trainer: Trainer, network: nn.Module, summary: dict[str, 
     if math.isnan(value):
         consequence = "the last is kept" if math.isnan(state.best) else "the best so far is kept"
         trainer.note(
-            f"{name} of the validation cases is not defined, so it cannot choose a checkpoint: {consequence}. "
-            "Choose another first metric (metrics=[…]), or more validation cases (split.val)"
+            f"The {name} of the validation cases is not defined, so it cannot choose a checkpoint: {consequence}. "
+            "Choose another first metric (metrics=[…]), or more validation cases (split.val)."
         )
     has_improved = value > state.best if trainer.higher_is_better else value < state.best
     if has_improved or math.isnan(state.best) or trainer.keeps_last:

@@ -28,7 +28,9 @@ def choose_scored_cases(session: Session) -> list[Case]:
         num_scored = num_cases - num_omitted
         sampling_detail = ", with some of each rare class" if session.scorer.non_mask_outputs else ""
         command = f"medvid-run evaluate {shell_quote(run.directory)} --split {split}"
-        session.note(f"only {num_scored} of {num_cases} {split} cases are scored{sampling_detail}. For all: {command}")
+        session.note(
+            f"Only {num_scored} of {num_cases} {split} cases are scored{sampling_detail}. To score all, run: {command}"
+        )
     return cases
 
 
@@ -52,7 +54,7 @@ def _sample_training_cases(session: Session, cases: list[Case]) -> list[Case]:
     if num_sampled < len(cases):
         command = f"medvid-run evaluate {shell_quote(session.run.directory)} --split train"
         session.note(
-            f"only {num_sampled} of {len(cases)} training cases are scored. For all, and for baselines: {command}"
+            f"Only {num_sampled} of {len(cases)} training cases are scored. To score all, and baselines, run: {command}"
         )
     return select_evenly(cases, num_sampled)
 

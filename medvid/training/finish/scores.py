@@ -134,7 +134,7 @@ def _build_untrained_network(session: Session) -> nn.Module:
             untrained.set_submodule(name, module)
     choose_backends(untrained, device)
     if detect_capabilities(untrained).is_pretrained:
-        session.note("the baseline 'untrained' is the pretrained network, before its training on these data", "detail")
+        session.note("The baseline 'untrained' is the pretrained network, before its training on these data.", "detail")
     return untrained
 
 
@@ -181,7 +181,7 @@ def score_without_context(session: Session, cases: Sequence[Case], rows_with_con
     except (MedvidError, RuntimeError) as error:  # not every network takes a single frame
         if session.accelerator.num_processes > 1:  # the others may still be scoring, and would wait
             raise
-        session.note(f"the model could not be scored with each frame alone: {error}")
+        session.note(f"The model could not be scored with each frame alone: {str(error).removesuffix('.')}.")
         return []
 
 

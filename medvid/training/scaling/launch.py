@@ -75,7 +75,10 @@ def _check_launcher(command: str) -> None:
         raise MedvidError(f"{command} works in one process. Start it without a launcher: medvid-run {command} …")
     is_half_precision = os.environ.get("ACCELERATE_MIXED_PRECISION", "").lower() in ("bf16", "fp16")
     if is_half_precision and command in _INFERENCE_COMMANDS and os.environ.get("RANK", "0") == "0":
-        print(f"note     {command} computes in float32: the launcher's precision is for training", file=sys.stderr)
+        print(
+            f"note     The command {command} computes in float32: the launcher's precision is for training.",
+            file=sys.stderr,
+        )
     if {"WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE"} & os.environ.keys():  # a launcher or MPI has formed a group
         return
     # This process works alone. Tell the user if the environment shows that they tried to start several.

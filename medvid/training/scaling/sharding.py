@@ -54,7 +54,7 @@ class Sharded(DataParallel):
         self.hooked_names: set[str] = set()
         self.used_names: set[str] = set()
         self.notes.append(
-            f"the network is sharded over {self.accelerator.num_processes} processes in {len(blocks)} blocks"
+            f"The network is sharded over {self.accelerator.num_processes} processes in {len(blocks)} blocks."
         )
 
     def distribute(self) -> tuple[nn.Module, torch.optim.Optimizer]:

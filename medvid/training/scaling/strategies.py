@@ -57,14 +57,14 @@ class DataParallel(Strategy):
         self.late_parameters: list[nn.Parameter] = []
         self.notes: list[Note] = []
         if self.train.shard and self.accelerator.num_processes == 1:  # no error: a sharded run may resume on one
-            self.notes.append("train.shard has no effect on a single process")
+            self.notes.append("The setting train.shard has no effect on a single process.")
         if self.train.compile:
             _require_compiler(self.accelerator.device)
-            self.notes.append("the network is compiled for training: the first step may take minutes")
+            self.notes.append("The network is compiled for training: the first step may take minutes.")
         self.recomputed_blocks = find_blocks(session, "train.checkpointing") if self.train.checkpointing else []
         if self.recomputed_blocks:
             self.notes.append(
-                Remark("note", f"the activations of {len(self.recomputed_blocks)} blocks are recomputed, not kept")
+                Remark("note", f"The activations of {len(self.recomputed_blocks)} blocks are recomputed, not kept.")
             )
 
     def prepare(self) -> tuple[nn.Module, torch.optim.Optimizer]:

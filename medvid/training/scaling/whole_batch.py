@@ -93,8 +93,8 @@ class WholeBatchLoss:
             self._is_divisible = not needs_whole_batch
             if needs_whole_batch:
                 self._session.note(
-                    "your loss is computed on the whole batch, since it may be no plain mean over clips or frames. "
-                    "Each micro-batch after the first takes a second forward pass for that",
+                    "Your loss is computed on the whole batch, since it may be no plain mean over clips or frames. "
+                    "Each micro-batch after the first takes a second forward pass for that.",
                     "detail",
                 )
         return self._is_divisible
