@@ -152,7 +152,7 @@ def test_added_labels_keep_the_test_patients_and_can_be_compared(tmp_path):
     write_patients(data, 24)
     second = medvid.train("unet", None, QUICK, weights=first, out=tmp_path / "second")
     assert second.splits["test"] == first.splits["test"]
-    assert "only 2 of 24 patients are tested, as in --weights. For more, change split.seed" in second.notes
+    assert "Only 2 of 24 patients are tested, as in --weights. For more, change split.seed." in second.notes
     medvid.compare([first, second], out=tmp_path / "gain")
     table = (tmp_path / "gain" / "comparison.md").read_text("utf-8")
     assert all(f"unet ({len(run.splits['train'])} training cases)" in table for run in (first, second))

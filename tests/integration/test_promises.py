@@ -33,8 +33,8 @@ def test_damaged_masks_cost_their_cases_before_the_first_step(medvid, vtus, tmp_
     assert sorted(parts["train"] + parts["val"]) == ["a", "c", "d"]
     header, _, steps = capsys.readouterr().err.partition("step 1:")
     assert steps
-    assert f"note     excluded e: The image {broken} cannot be read" in header
-    assert f"note     excluded b: The mask {small} is 20x18 pixels" in header
+    assert f"note     The run excludes e: The image {broken} cannot be read" in header
+    assert f"note     The run excludes b: The mask {small} is 20x18 pixels" in header
 
 
 def test_settings_that_fit_no_mask_are_refused_before_the_first_step(assert_mentions, refused, medvid, vtus, tmp_path):

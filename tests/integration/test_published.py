@@ -146,9 +146,9 @@ def test_a_run_names_its_variant_and_what_a_setting_has_cost(medvid, capsys, vtu
         tmp_path / "run",
     )
     shown = capsys.readouterr().err
-    assert "train.minutes has no effect without preset=auto" in shown
+    assert "Without preset=auto, train.minutes has no effect" in shown
     assert "variant  medvid's variant of Vivim, a U-Net on test_resnet with Mamba layers. The published" in shown
-    assert "because of model.encoder, this run uses preset=full, and has no time budget, planned sizes or pre" in shown
+    assert "Because of model.encoder, this run uses preset=full, and has no time budget, planned sizes or pre" in shown
     assert "variant of Vivim, a U-Net on test_resnet" in (tmp_path / "run" / "report.html").read_text("utf-8")
 
 
@@ -180,7 +180,7 @@ def test_a_planned_run_without_held_out_cases_scores_few_and_no_baselines(medvid
     medvid("--model", "unet", *data, *words, "--out", tmp_path / "run")
     record = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))
     assert (len([*read_rows(tmp_path / "run" / "cases.csv")]), record["baselines"]) == (8, {})
-    assert any(note.startswith("only 8 of 12 training cases are scored") for note in record["notes"])
+    assert any(note.startswith("Only 8 of 12 training cases are scored") for note in record["notes"])
 
 
 @pytest.mark.parametrize(

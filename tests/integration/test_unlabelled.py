@@ -221,8 +221,8 @@ def test_unreadable_videos_are_named_and_skipped(medvid, tmp_path):
     shutil.copytree(write_videos(tmp_path / "x", [], ["xa"]) / "frames" / "xa", tmp_path / "more" / "sound")
     medvid(*QUICK, "--data", root, f"train.unlabelled_data={tmp_path / 'more'}", "--out", tmp_path / "run")
     notes = "\n".join(StoredRun(tmp_path / "run").record["notes"])
-    assert "excluded unlabelled/broken" in notes
-    assert "excluded u0a" in notes
+    assert "The run excludes unlabelled/broken" in notes
+    assert "The case u0a is excluded" in notes
     assert read_unlabelled(StoredRun(tmp_path / "run")) == ["u0a", "unlabelled/sound"]
     assert "1 unlabelled video cannot be matched with the validation and test patients" in notes
 

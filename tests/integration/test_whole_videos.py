@@ -43,7 +43,7 @@ def test_a_run_that_is_stopped_in_its_stage_resumes_to_the_bit(model, vtus, tmp_
     assert all(torch.equal(wanted[name], found[name]) for name in wanted)
     assert not api.Predictor.load(whole).notes()
     assert "this is a checkpoint" in api.Predictor.load(whole / whole.BEST).notes()[-1]
-    assert "the temporal stage is kept: on 1 held-out" in whole.printed
+    assert "The temporal stage is kept: on 1 held-out" in whole.printed
     assert whole.record["frames_alone"]["cases"] == 1
     assert pack._find_training_record(whole, wanted, api.load_model(whole))["results"] == whole.record["results"]
 
@@ -72,7 +72,7 @@ def test_a_trained_network_gets_a_causal_stage_and_streams(medvid, vtus, tmp_pat
 def test_a_stage_that_would_do_harm_is_off(name, value, note, vtus, tmp_path):
     with mock.patch.object(fitting, name, return_value=value):
         run = api.train("vivim", vtus(), f"{SHORT} {NETWORKS['vivim']}".split(), out=tmp_path / "run")
-    assert f"the temporal stage {note}" in run.printed
+    assert f"The temporal stage {note}" in run.printed
     assert api.load_model(run).temporal_stage.strength == 0
     assert "each frame is segmented alone" in api.Predictor.load(run).notes()[-1]
 
@@ -93,7 +93,7 @@ def test_the_stage_of_an_earlier_release_is_kept_until_it_is_trained_again(vtus,
 def test_validation_patients_judge_the_stage_and_a_setting_turns_it_off(medvid, vtus, tmp_path):
     data, off = vtus(), "model.temporal_stage=false"
     run = api.train("vivim", data, f"{SHORT} {NETWORKS['vivim']} split.val=0.3".split(), out=tmp_path / "run")
-    assert "the temporal stage is kept: on 1 validation patient" in run.printed
+    assert "The temporal stage is kept: on 1 validation patient" in run.printed
     with mock.patch.object(TemporalStage, "_compute_blend_weights", side_effect=AssertionError("the stage has run")):
         medvid("predict", run.path, data / "Test/d", off, "--no-video", "--out", tmp_path / "masks")
         medvid("evaluate", run.path, off)

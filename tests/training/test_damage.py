@@ -54,7 +54,7 @@ def same(one, other) -> bool:
 def test_a_damaged_frame_costs_its_case_and_no_run(medvid, damaged, tmp_path, capsys):
     medvid(*WORDS, "--data", damaged, "--out", tmp_path / "run")
     notes = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))["notes"]
-    (said,) = [note for note in notes if note.startswith("excluded c from step ")]
+    (said,) = [note for note in notes if note.startswith("The case c is excluded from step ")]
     assert "004.jpg" in said
     assert said in capsys.readouterr().err
     _, header = checkpoint.read(tmp_path / "run" / "checkpoints" / "last.safetensors")
@@ -110,7 +110,7 @@ def test_damaged_validation_cases_do_not_stop_a_run(medvid, vtus, tmp_path):
         run = tmp_path / f"run{number}"
         medvid(*WORDS, "--data", root, "--out", run, "train.max_steps=4", "split.val=0.4")
         notes = json.loads((run / "run.json").read_text("utf-8"))["notes"]
-        said = "validation is not possible, so the last weights are kept" if number else f"excluded {name}: "
+        said = "Validation is not possible, so the last weights are kept" if number else f"excluded {name}: "
         assert any(note.startswith(said) for note in notes), notes
 
 
@@ -142,7 +142,7 @@ def test_a_validation_that_fails_once_leaves_the_best_weights(medvid, vtus, tmp_
     assert len(kept) == 1
     record = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))
     assert record["best"] == {"step": kept[0], "value": 0.9}
-    assert "validation is not possible, so those of earlier steps stay the best: The drive is away." in record["notes"]
+    assert "Validation is not possible, so those of earlier steps stay the best: The drive is away." in record["notes"]
 
 
 @pytest.mark.slow
@@ -161,7 +161,7 @@ def test_a_case_damaged_while_a_run_is_stopped_costs_no_more_than_itself(medvid,
     record = json.loads((run / "run.json").read_text("utf-8"))
     assert list(record["damaged"]) == [splits["train"][0]]
     assert record["split"] == "val"
-    assert "no test cases: the result is that of the val cases, and too optimistic" in record["notes"]
+    assert "There are no test cases: the result is that of the val cases, and too optimistic." in record["notes"]
 
 
 @pytest.mark.slow
@@ -230,6 +230,6 @@ def test_cases_that_come_and_go_change_no_part(medvid, vtus, tmp_path, capsys):
     capsys.readouterr()
     medvid("train", "--resume", run)
     said = capsys.readouterr().err
-    assert f"1 case(s) of the run are gone, and the run continues without them: {splits['train'][0]}\n" in said
-    assert re.search(r"1 case.* came after the run began.*: new\n", said)
+    assert f"1 case(s) of the run are gone, and the run continues without them: {splits['train'][0]}.\n" in said
+    assert re.search(r"1 case.* came after the run began.*: new\.\n", said)
     assert json.loads((run / "splits.json").read_text("utf-8")) == splits

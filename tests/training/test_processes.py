@@ -84,7 +84,7 @@ def test_two_processes_leave_out_the_same_clips(medvid, vtus, tmp_path, by_two):
     one, two = ([line["loss"] for line in log(tmp_path / at) if line["kind"] == "train"] for at in ("one", "two"))
     assert one == pytest.approx(two, abs=1e-4)
     notes = [json.loads((tmp_path / at / "run.json").read_text("utf-8"))["notes"] for at in ("one", "two")]
-    assert [sum("excluded c from step" in note for note in each) for each in notes] == [1, 1]
+    assert [sum("The case c is excluded from step" in note for note in each) for each in notes] == [1, 1]
 
 
 def test_evaluation_by_two_processes_gives_the_same_table(medvid, tiny_run, tmp_path, by_two):

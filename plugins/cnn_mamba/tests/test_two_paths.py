@@ -53,7 +53,7 @@ def train(medvid, tmp_path, draw, *words):
 def test_validation_patients_choose_motion_where_it_carries_the_label(medvid, tmp_path):
     words = ("train.epochs=15", "evaluate.frames_alone=99", "augment.translate=0.1")
     run = train(medvid, tmp_path, lambda random, label: draw_cell(random, 8, 2 - 4 * label), *words)
-    assert any(note.endswith("Appearance counts 0% and motion 100%") for note in run.notes)
+    assert any(note.endswith("Appearance counts 0% and motion 100%.") for note in run.notes)
     assert (run.record["results"]["accuracy"], run.record["caveat"]) == (1, "")
     alone = run.record["frames_alone"]
     assert alone["whole"] == 1 > alone["alone"]
@@ -64,7 +64,7 @@ def test_validation_patients_choose_motion_where_it_carries_the_label(medvid, tm
 @pytest.mark.slow
 def test_the_result_says_so_if_appearance_answers_alone(medvid, tmp_path, capsys):
     run = train(medvid, tmp_path, lambda random, label: draw_cell(random, 8, 0, 240 - 140 * label), "train.epochs=1")
-    assert any(note.endswith("Appearance counts 100% and motion 0%") for note in run.notes)
+    assert any(note.endswith("Appearance counts 100% and motion 0%.") for note in run.notes)
     (result,) = (line for line in capsys.readouterr().err.splitlines() if "; constant" in line)
     assert result.endswith("the temporal layers are not used)")
     assert "the temporal layers are not used" in run.report.read_text("utf-8")

@@ -93,7 +93,7 @@ def test_folds_are_drawn_from_what_is_left(tmp_path):
     notes = json.loads((run / "run.json").read_text("utf-8"))["notes"]
     (note,) = [note for note in notes if "when the folds were made" in note]
     assert note.startswith("2 case(s)")
-    assert note.endswith(f": {', '.join(lost)}")
+    assert note.endswith(f": {', '.join(lost)}.")
     assert note in (tmp_path / "other" / "cv.md").read_text("utf-8")
 
 

@@ -120,7 +120,7 @@ def test_patients_of_pretraining_stay_out_of_the_test(tmp_path):
     data, words = write_hospital(tmp_path / "labelled", range(10)), [*QUICK, "split.test=0.5"]
     run = medvid.train("probe", data, words, weights=first / "encoder.safetensors", out=tmp_path / "second")
     assert list_numbers(run.splits["test"]) == list_numbers(first.splits["test"]) | {8, 9}
-    assert any(note.startswith("only 3 of 10 patients are tested") for note in run.notes)
+    assert any(note.startswith("Only 3 of 10 patients are tested") for note in run.notes)
 
 
 @pytest.fixture

@@ -85,10 +85,10 @@ def test_settings_that_validation_used_are_named_while_they_differ(steps):
     before = pooled(StoredRun("cv"))
     result = cross_validate("metrics=[dice]", "evaluate.at=model")
     assert pooled(result)["dice"] != before["dice"]
-    assert any("validation used evaluate.at=source" in note for note in result.notes)
+    assert any("Validation used evaluate.at=source" in note for note in result.notes)
     result = cross_validate("metrics=[dice]")
     assert pooled(result) == before
-    assert not any("validation used" in note for note in result.notes)
+    assert not any("Validation used" in note for note in result.notes)
     assert not steps
 
 

@@ -55,7 +55,7 @@ def test_stop_training_finishes_the_run(vtus, tmp_path, step, validated):
     callback = Raises(StopTraining("good enough"), step)
     run = medvid.train("unet", vtus(CASES), QUICK, out=tmp_path / "run", callbacks=[callback])
     assert (list_steps(run)[-1], list_steps(run, "evaluation")[: len(validated)]) == (step, validated)
-    assert f"a callback ended the training after {step} of 6 steps: good enough" in run.record["notes"]
+    assert f"A callback ended the training after {step} of 6 steps: good enough." in run.record["notes"]
     assert list_steps(medvid.train(resume=run))[-1] == step
 
 

@@ -456,4 +456,4 @@ def test_each_system_trains_in_two_processes_resumes_and_loads(system, data, for
     record = medvid.StoredRun(tmp_path / "run").record
     assert (record["status"], record["hardware"]["processes"]) == ("done", 2)
     is_tried = "train.shard" not in data  # a sharded network may not fit on one device
-    assert any("the loss does not reach the new" in note for note in record["notes"]) == is_tried
+    assert any("The loss does not reach the new" in note for note in record["notes"]) == is_tried

@@ -26,4 +26,4 @@ def test_a_random_start_is_named(model, words, ending):
     plan = Plan() if "auto" in words else None
     composed = resolve_config(plugins.registry(), model, overrides=words.split(), plan=plan)
     notes = _explain_random_start(SimpleNamespace(composed=composed, info=SimpleNamespace(weights={})))
-    assert [note.endswith(ending) for note in notes] == [True] * bool(ending)
+    assert [note.endswith(f"{ending}.") for note in notes] == [True] * bool(ending)
