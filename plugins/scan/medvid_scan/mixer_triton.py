@@ -29,6 +29,7 @@ from torch import Tensor
 from torch._utils import _flatten_dense_tensors
 
 from medvid_scan import recurrence_triton as recurrence
+from medvid_scan.activations_triton import compute_softplus
 from medvid_scan.mixer_layout import MixerLayout
 from medvid_scan.recurrence_triton import (
     BLOCK,
@@ -39,7 +40,6 @@ from medvid_scan.recurrence_triton import (
     pad_last_axis,
     sigmoid,
     silu_slope,
-    softplus,
 )
 
 PRECISION = tl.constexpr("ieee" if torch.version.hip else "tf32x3")
@@ -331,7 +331,8 @@ def prepare_sequences(
         columns = start + tl.arange(0, COLUMNS)
         dt_weight_tile = load_tile(dt_weight, rank, columns, columns < channels, rank_index, rank)
         delta = add_product(tl.zeros([ROWS, COLUMNS], tl.float32), low_rank_tile, dt_weight_tile.T)
-        dt_tile = tl.where(updates_state[:, None], softplus(delta + load_row(dt_bias, 1, columns, channels)), 0.0)
+        step_sizes = compute_softplus(delta + load_row(dt_bias, 1, columns, channels))
+        dt_tile = tl.where(updates_state[:, None], step_sizes, 0.0)
         store_tile(dt, padded_channels, times, time_mask, columns, padded_channels, dt_tile)
 
     # Write A = -exp(A_log) and D. The programs of a branch divide the channels among them.

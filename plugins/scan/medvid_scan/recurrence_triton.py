@@ -55,21 +55,6 @@ SEGMENTS_PER_LOAD = tl.constexpr(16)
 LOG2_E = tl.constexpr(1.4426950408889634)
 FLOAT32_MAX = tl.constexpr(3.4028234663852886e38)
 """The largest float32."""
-LOG1P = tl.constexpr(
-    (
-        1.0,
-        -0.499998927,
-        0.333297104,
-        -0.249516159,
-        0.196632743,
-        -0.152696669,
-        0.105436236,
-        -0.0563736148,
-        0.0195425283,
-        -0.00317605701,
-    )
-)
-"""Coefficients of log(1 + w) / w on [0, 1], interpolated at Chebyshev's points: within 6e-9."""
 
 SEGMENT_LENGTHS = (128, 64, 32, 16)
 """The lengths from which `choose_segment_length` chooses, longest first."""
@@ -118,20 +103,6 @@ class PartialGradients(NamedTuple):
 
 
 # -- Arithmetic ------------------------------------------------------------------------------------------------------
-
-
-@jit
-def softplus(x: tl.tensor) -> tl.tensor:
-    """log(1 + e^x).
-
-    log(1 + w) with w = e^-|x| is w times a polynomial: the logarithm itself is inexact near 1, which is where small
-    steps fall.
-    """
-    w = tl.exp2(tl.abs(x) * -LOG2_E)
-    series = tl.full(x.shape, LOG1P[9], tl.float32)
-    for i in tl.static_range(8, -1, -1):
-        series = series * w + LOG1P[i]
-    return series * w + tl.where(x > 0.0, x, 0.0)  # w is NaN where x is
 
 
 @jit

@@ -54,6 +54,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
+from medvid_scan.activations_triton import compute_softplus
 from medvid_scan.scan_op import CHUNK, ScanGradients, ScanInputs
 
 jit: Callable[[Callable[..., Any]], Any] = triton.jit
@@ -68,21 +69,6 @@ LOG2_E = tl.constexpr(1.4426950408889634)
 LN_2 = tl.constexpr(0.6931471805599453)
 FLOAT32_MAX = tl.constexpr(3.4028234663852886e38)
 """The largest float32."""
-LOG1P = tl.constexpr(
-    (
-        1.0,
-        -0.499998927,
-        0.333297104,
-        -0.249516159,
-        0.196632743,
-        -0.152696669,
-        0.105436236,
-        -0.0563736148,
-        0.0195425283,
-        -0.00317605701,
-    )
-)
-"""Coefficients of log(1 + w) / w on [0, 1], interpolated at Chebyshev's points: within 6e-9."""
 
 NARROW_BLOCK = 8
 """Channels per program in kernels that hold much data: 32 threads are 4 channels x 8 segments."""
@@ -220,21 +206,6 @@ def sum_over_steps(tile: tl.tuple) -> tl.tensor:
 
 
 # -- Arithmetic ------------------------------------------------------------------------------------------------------
-
-
-@jit
-def compute_softplus(x: tl.tensor) -> tl.tensor:
-    """log(1 + e^x), and x itself above 20, as in PyTorch.
-
-    log(1 + w) with w = e^-|x| is w times a polynomial: the logarithm itself is inexact near 1, which is where small
-    steps fall.
-    """
-    w = tl.exp(-tl.abs(x))
-    series = tl.full(x.shape, LOG1P[9], tl.float32)
-    for i in tl.static_range(8, -1, -1):
-        series = tl.fma(series, w, LOG1P[i])
-    # w is NaN where x is, whatever x > 0 says
-    return tl.where(x > 20.0, x, tl.fma(series, w, tl.where(x > 0.0, x, 0.0)))
 
 
 @jit
