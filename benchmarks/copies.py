@@ -20,7 +20,7 @@ from PIL import Image
 
 from medvid import open_dataset
 from medvid.cohort.identity import identify_patients, restore_listed_groups
-from medvid.cohort.splits import split_cases
+from medvid.cohort.splits.assignment import split_cases
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Index, Source

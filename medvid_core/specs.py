@@ -132,8 +132,9 @@ class Weights:
         restricted: whether the terms restrict use, for example to research.
         trained_on: the data on which they were trained, in words.
         datasets: the names of medvid's data sets among those data. A result on one of these comes with a warning.
-        keys: how to recognise such a file. Each regular expression must match the whole name of a tensor whose shape
-            begins with the given dimensions or, if its value is None, match no name. If empty, no file is recognised.
+        keys: how to recognise such a file, as regular expression → leading dimensions of a tensor's shape. For example,
+            ``{"head.weight": (512,), "decoder.*": None}`` requires a tensor ``head.weight`` of shape [512,…], and none
+            whose name begins with ``decoder``. An expression must match a whole name. If empty, no file is recognised.
         settings: the settings that these weights need. Only the user's own settings override them.
         repository: their model repository on the Hugging Face Hub, such as ``timm/resnet18.a1_in1k``.
         revision: the commit of that repository. If it is empty, the main branch is used, which may change.
@@ -216,32 +217,40 @@ class Candidate:
     Costs are seconds of one CPU core per million input pixels (frames · height · width). They are a first guess,
     which the plan corrects by timing the network on the user's machine.
 
+    A candidate trains on frames of one of three kinds. The last two serve fine masks, and are chosen only if the
+    resized frames of other candidates would lose the detail of the masks:
+
+    1. whole frames, resized to one of ``sides``;
+    2. whole frames, at whichever size keeps the detail of the masks, if ``sides`` is empty;
+    3. patches of the frames, if ``patches`` is given. ``sides`` then has no effect.
+
     Attributes:
         summary: what it is, in a few words. The plan prints it.
         settings: the settings of the network and its training. The plan leaves these keys alone.
         weights: the name of its initial weights in the model's card; empty for random weights.
         tasks: the tasks that it is meant for; empty for all of the model's tasks.
         sides: the side lengths, in pixels and in rising order, of the square frames that it can work on.
-            If there are none, it takes the size that keeps the masks' detail, and is chosen only if others lose that.
         frames: the longest clip that is worth giving it.
         cost: the cost of a training step, forward and backward, without ``encoder_cost``.
         encoder_cost: the cost of a frozen encoder whose features are cached, paid once for each frame; 0 if there is
             none. Such a network is trained on the same clips in every epoch, at most with ``augment.variants``.
-        least_steps: other candidates go first if the time budget allows fewer optimiser steps than this.
-        least_patients: it is not chosen if there are fewer training patients than this.
+        least_steps: the number of optimiser steps that it needs. If the time budget allows fewer, the plan prefers
+            other candidates.
+        least_patients: the minimum number of training patients for which it is chosen.
         output_stride: the side length of its frames divided by that of its masks, before the masks are enlarged.
-        patches: the side lengths, in rising order, of the patches that it trains on, instead of whole frames. Such a
-            candidate is chosen only if whole frames would lose the detail of the masks, and ``sides`` has no effect.
+        patches: the side lengths, in rising order, of the patches that it can train on.
         if_still: further settings that apply if the masks hardly move from frame to frame.
-        span_s: the seconds that a clip should span if videos have one label, or masks throughout; 0 leaves that to
-            the plan. Infinity means whole videos: the candidate is then chosen if and only if the videos are long.
+        span_s: the duration of a clip in seconds, for videos that have one label, or masks throughout. With 0, the plan
+            chooses it. With infinity, a clip spans a whole video, and the candidate is chosen if and only if the videos
+            are long.
         memory: the gigabytes of activations that a training step keeps for its backward pass, per million pixels.
         inspect: a reference to a function that chooses further settings of this network, in one of two forms.
             ``(outline) -> choices`` gets the planner's ``Outline`` and must be quick.
             ``(training cases, settings) -> Choice`` is called only for the chosen candidate, and may read the videos.
-            The command ``preprocess`` calls that of the first candidate, with ``only_measures=True`` if it takes that.
-        is_fallback: whether it is chosen only if it suits the user's ``model.…`` settings better than the other
-            candidates with the same weights do.
+            The command ``preprocess`` calls the first candidate's function, and passes ``only_measures=True`` if the
+            function has that parameter.
+        is_fallback: whether it loses a tie. Among candidates with the same weights, the plan keeps those that
+            contradict the user's ``model.…`` settings least; a fallback is kept only if no other does as well.
         refine: a reference to ``(candidate, draft, outputs) -> Candidate``, for a network whose costs are known only
             once it is built. ``draft`` holds the run's settings before the plan is applied.
         allows_patches: whether it may learn small structures from patches of its frames, as a convolutional one can.
@@ -278,14 +287,15 @@ class PublishedMethod:
         settings: its network, inputs, preprocessing, sampling, loss, optimiser, schedule and metrics. A setting that
             is left out has medvid's own default, whatever the model's recipe says.
         network: the initial weights and the cost of the paper's network. The paper's schedule is kept if the time
-            budget allows a quarter of its epochs, and ``least_steps``.
-        short: the variant for smaller time budgets, with the smaller frames and further settings that these need.
-        parts: further weights to download, by the setting that needs them, such as the network for ``preprocess.flow``.
-        substitutes: what to suggest if a download fails: another value of that setting or, under ``weights``, other
-            initial weights. Without the latter, random weights are suggested.
-        departures: the differences from the paper that no setting can remove, in a sentence each. In a mapping, each
-            sentence has the settings under which it applies. A value of None stands for a file that the paper uses and
-            users may add.
+            budget allows both a quarter of the paper's epochs and the ``least_steps`` of this candidate.
+        short: the variant for smaller time budgets, with smaller frames and the further settings that they need.
+        parts: setting → further weights to download for it, such as the network for ``preprocess.flow``.
+        substitutes: setting → the value to suggest if its download fails. The key ``weights`` names other initial
+            weights; without that key, random weights are suggested.
+        departures: the differences from the paper that no setting can remove, in a sentence each. The sentences of a
+            tuple always apply. In a mapping, a sentence applies only to runs with the given settings, as in
+            ``{"the boundary loss lacks a term": {"loss.edge": "paper", "loss.regressor": None}}``. There, None means
+            that the user has not supplied a file that the paper uses.
     """
 
     name: str
@@ -356,102 +366,153 @@ class ModelSpec:
       its method ``follow_video(frames, segment, output)``, which corrects the network's logits;
     - a method ``revise_answers(values) -> values``, if it streams. After the last ``step`` of a recorded video, it gets
       the predictions [T,…] for all frames, and whatever else the steps have returned as ``OUTPUT:NAME``;
-    - layers with a method ``place``, to choose their kernels for a device (`medvid.system.devices.Placeable`).
+    - layers with a method ``place``, to choose their kernels for a device (`medvid.system.devices.Placeable`);
+    - ``scores_error = True``, which it must set if its anomaly score is an error that training minimises on normal
+      videos;
+    - ``remembers_patients = True``, if its weights hold features of single patients. The command ``push`` then asks
+      before it uploads them.
 
     Training sees random clips of each video. To score a video, medvid runs the network over windows that cover it, and
     averages their probabilities.
-
-    If its anomaly score is an error that training minimises on normal videos, it must set ``scores_error = True``.
-    If its weights hold features of single patients, it sets ``remembers_patients = True``, and ``push`` asks first.
 
     Attributes:
         name: what the user types after ``--model``.
         tasks: the tasks that it can be built for.
         build: ``(config, outputs: tuple[OutputSpec, ...]) -> nn.Module``. If the function also takes an argument
             ``clip``, it gets the `ClipSpec` with the configured length and size.
+
+    Settings and sizes.
+
+    Attributes:
         config: a reference to the dataclass of its settings, ``model.…``. Every field needs a default, and the module
             must not import torch.
         presets: named groups of settings that override the recipe. ``tiny`` (for tests), ``small`` (the default without
             ``--data``) and ``full`` can always be requested; one that is left out changes nothing.
         candidates: the networks that ``preset=auto`` chooses from, the best first. The last should need no download and
             suit any CPU. If there are none, the plan trains the network of the preset ``full``.
+
+    Input.
+
+    Attributes:
         clip: the input that the model is made for.
         streams: ``(config) -> tuple[str, ...]``, for a model whose settings decide which streams it reads. Without it,
             ``clip.streams`` is used.
         channels: ``(config) -> int``, for a model whose settings decide between grey (1) and RGB (3) frames.
         framing: ``(config) -> Framing``, for a model that crops and resizes frames in its own way; see
             `medvid_core.data.loader.Framing`.
+
+    Default settings.
+
+    Attributes:
         implies: ``(settings) -> settings`` returns defaults that follow from other settings, such as the clip size of
-            the chosen encoder. It must not import torch. Its argument has four further keys: ``weights`` says whether
-            the run starts from any, ``source`` names their importer, ``preset`` is empty unless the user named one, and
-            ``command`` is ``train`` for a single new run that no file configures.
+            the chosen encoder. It must not import torch. Besides the settings, its argument has four keys:
+            ``weights``, whether the run starts from pretrained weights; ``source``, the name of their importer;
+            ``preset``, empty unless the user named one; and ``command``, which is ``train`` for a single new run
+            without a config file.
         recipe: its default settings for training, such as the loss and the learning rate. The key ``dataset`` names the
             data set that is used without ``--data``. Without ``loss`` and ``metrics``, the task's usual ones are used.
         embedded: settings that apply only on the data set that the recipe names. They override recipe and preset.
+
+    Loading weights.
+
+    Attributes:
         importers: for each kind of published weights, ``(state: dict[str, Tensor], model) -> ImportReport``, which
-            loads them. One named ``encoder`` must also take the encoder from this plugin's own model files.
+            loads them. An importer named ``encoder`` must also load the encoder of this plugin's own model files.
         recognises: ``(given: Path) -> Weights | None`` describes weights that the card does not list, given the name or
             the file after ``--weights``. It must download nothing.
-        inherits_clips: whether the ``clip`` settings of a model file after ``--weights`` apply even if a preset,
-            ``--config`` or ``--source`` is given. It matters only if the card lists weights.
-        needs_weights: whether it is of no use without published weights. ``board`` then trains it only if it is named.
+        inherits_clips: whether a run that starts from a model file (``--weights FILE``) takes that file's ``clip``
+            settings even if a preset, ``--config`` or ``--source`` is given. It matters only if the card lists weights.
         upstream_config: ``(arguments: Mapping) -> config`` converts the constructor arguments of the original code.
+
+    Training.
+
+    Attributes:
         trainable: the choices of ``train.trainable``. Each lists the parameters to train, by prefixes or glob patterns
             of their names; the others are frozen.
         shard_units: the class names of its repeated blocks. ``train.shard`` and ``train.checkpointing`` work on these.
         unused_parameters: glob patterns of the parameters that receive no gradient.
-        heads: its auxiliary heads, which some losses do not train. With such a loss, a head that was enabled only by a
-            recipe, preset, method or plan is removed. Otherwise the run is refused.
+        heads: its auxiliary heads. If the run's loss does not train a head, medvid removes the head, provided that only
+            a recipe, preset, method or plan enabled it. Otherwise the run is refused.
         capturable: whether training on one GPU may replay the network's kernels as a CUDA graph, without calling it
             again. Set it only if nothing but tensors can make one call differ from the next: the network counts no
             calls, and draws no random numbers outside PyTorch. medvid itself notices a network that reads values on
             the host or sends any, and then calls it as usual.
+
+    Live video and prompts.
+
+    Attributes:
         streaming: whether the network can run on live video, through the methods ``initial_state(clips: int)`` and
             ``step(batch, state) -> outputs, state``. Scoring and prediction then keep the state through a video too,
             unless the initial state is None.
-        variant: ``(config: Mapping) -> str`` says in one line how a network differs from the published one of this
-            name, and returns an empty text if it does not. The console, the report and the model card show that line.
         prompts: the module that reads the points, boxes and masks with which users mark an object; see
             `medvid.prediction.prompts.PromptReader`. It is empty if the model takes no prompts.
+
+    Provenance and papers.
+
+    Attributes:
+        card: where it comes from, and its published weights.
+        needs_weights: whether it is of no use without published weights. The command ``board`` then trains it only if
+            the user names it.
+        variant: ``(config: Mapping) -> str`` says in one line how a network differs from the published one of this
+            name, and returns an empty text if it does not. The console, the report and the model card show that line.
         methods: the methods of its papers.
         tables: the comparisons of its papers, by name.
-        base: set by ``medvid.derive``: the full name of the installed model that this one is derived from.
-        change: set by ``medvid.derive``: returns the changed network, given that of ``base`` and the values of the
-            ``added_settings``. Without one, runs and model files name ``base`` as their model.
-        overrides: set by ``medvid.derive``: its recipe, which overrides all settings but the user's.
-        added_settings: set by ``medvid.derive``: the defaults of the fields that ``config`` has beyond those of
-            ``base``.
+
+    Set only by ``medvid.derive``, which makes a variation of an installed model.
+
+    Attributes:
+        base: the full name of the installed model that this one is derived from.
+        change: a function that returns the changed network, given the network of ``base`` and the values of the
+            ``added_settings``. If it is None, runs and model files name ``base`` as their model.
+        overrides: the recipe of the derived model, which overrides all settings but the user's.
+        added_settings: the defaults of the fields that ``config`` has beyond those of ``base``.
     """
 
     name: str
     tasks: tuple[str, ...]
     build: str
+
+    # Settings and sizes
     config: str = NO_SETTINGS
     presets: Mapping[str, Settings] = field(default_factory=dict)
     candidates: tuple[Candidate, ...] = ()
+
+    # Input
     clip: ClipSpec = ClipSpec()
     streams: str = ""
     channels: str = ""
     framing: str = ""
+
+    # Default settings
     implies: str = ""
     recipe: Settings = field(default_factory=dict)
     embedded: Settings = field(default_factory=dict)
+
+    # Loading weights
     importers: Mapping[str, str] = field(default_factory=dict)
     recognises: str = ""
     inherits_clips: bool = True
     upstream_config: str = ""
+
+    # Training
     trainable: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     shard_units: tuple[str, ...] = ()
     unused_parameters: tuple[str, ...] = ()
     heads: tuple[Head, ...] = ()
     capturable: bool = False
+
+    # Live video and prompts
     streaming: bool = False
     prompts: str = ""
+
+    # Provenance and papers
     card: Card = Card()
     needs_weights: bool = False
     variant: str = ""
     methods: tuple[PublishedMethod, ...] = ()
     tables: Mapping[str, Table] = field(default_factory=dict)
+
+    # Set only by `medvid.derive`
     base: str = ""
     change: Callable[..., Any] | None = None
     overrides: Settings = field(default_factory=dict)
@@ -469,9 +530,10 @@ class DatasetSpec:
         config: a reference to the dataclass of its settings, ``dataset.…``; see `ModelSpec.config`.
         can_read: ``(root: Path) -> bool`` tells from file names alone whether a folder has this layout. Generated data
             need none.
-        generic: whether the layout is so general that any other data set that can read a folder is preferred.
-        fallback: whether it reads any videos and annotations that can be paired. As with a generic layout, any other
-            data set that reads a subfolder of the given folder is preferred.
+        generic: whether the layout is very general. If a data set that is not generic can read the folder too, that one
+            is used.
+        fallback: whether it reads any videos and annotations that can be paired. If a data set that is neither generic
+            nor a fallback reads a subfolder of the given folder, that one is used.
         folders: for a published layout, patterns of its top-level entries, such as ``Videos`` or ``*/*_frame.png``. No
             generic layout reads one of these folders.
         hint: ``(root: Path) -> str`` gives advice if no data set reads a folder that nearly has this layout, and
@@ -484,8 +546,8 @@ class DatasetSpec:
         urls: whether ``root`` may also be a URL, as text. A URL is read by the first such data set with ``can_read``.
         origin: ``(root) -> DatasetSpec``, for a format that holds copies of other data sets. It returns the name, tasks
             and defaults of the original.
-        sidecars: whether the layout consists only of annotation files among loose videos. Prediction then finds the
-            videos that it would find without these files, if there are any, unless a setting names this data set.
+        sidecars: whether the layout is only annotation files that lie beside ordinary videos. Prediction then ignores
+            these files and takes all videos of the folder, unless it finds none, or a setting names this data set.
     """
 
     name: str

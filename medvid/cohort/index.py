@@ -44,15 +44,10 @@ from medvid.cohort.partial_labels import warn_of_missing_background, warn_of_par
 from medvid.cohort.pseudonymisation import has_identifiers, pseudonymise_index, reveal_paths
 from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
 from medvid.cohort.split_data import SplitData, Splits, require_two_classes
-from medvid.cohort.splits import (
-    describe_missing_classes,
-    describe_overlap_ids,
-    drop_seen_test_patients,
-    find_overlap_ids,
-    has_predefined_splits,
-    split_cases,
-    split_usable_cases,
-)
+from medvid.cohort.splits.assignment import has_predefined_splits, split_cases
+from medvid.cohort.splits.missing_classes import describe_missing_classes
+from medvid.cohort.splits.overlap import describe_overlap_ids, drop_seen_test_patients, find_overlap_ids
+from medvid.cohort.splits.usable import split_usable_cases
 from medvid.cohort.targets import check_index
 from medvid.cohort.unlabelled import exclude_held_out
 from medvid.cohort.unread_files import describe_unread_files

@@ -6,7 +6,7 @@ from typing import Any, Protocol, cast
 
 from accelerate import Accelerator
 
-from medvid.cohort.splits import check_classes_left
+from medvid.cohort.splits.usable import check_classes_left
 from medvid.cohort.steps import PreprocessingStep, plan_steps
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import NO_PREPROCESSOR, ComponentConfig

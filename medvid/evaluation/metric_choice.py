@@ -1,4 +1,13 @@
-"""Choose the metrics for some outputs, and build them."""
+"""Turn the setting ``metrics`` into an ordered list of metric names, and build these metrics.
+
+The name ``auto`` stands for the default metrics of each output's task (`resolve_metric_names`).
+
+The *first metric* is a run's headline result, and selects its best checkpoint. Dice and Jaccard give a perfect score to
+a correctly empty frame, so if a structure is absent from some frames, a model that predicts nothing scores well.
+`choose_first_metric` then puts the *present-only variant* first, which skips such frames::
+
+    dice, jaccard  →  dice-present, dice, jaccard
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -17,12 +26,13 @@ from medvid_core.specs import MetricSpec, OutputSpec
 from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 
 AMBIGUOUS_METRICS = ("precision", "recall", "mae")
-"""Metrics that mean one thing for pixels and another for cases. They are no defaults if a model predicts both."""
+"""Metrics that mean one thing for pixels and another for cases. ``auto`` omits them if a model predicts both."""
 
 _PRESENT_ONLY_VARIANTS = {"dice": "dice-present", "jaccard": "jaccard-present"}
-"""Maps each metric that gives a perfect score to a correctly empty frame to its variant that skips such frames."""
+"""Metric → its present-only variant."""
 
 _DEFAULT_ORIGINS = (OriginKind.DEFAULT, OriginKind.RECIPE, OriginKind.PRESET, OriginKind.DATASET, OriginKind.PLAN)
+"""The sources of the setting ``metrics`` whose order is only a default, and may be changed."""
 
 
 def resolve_metric_names(
@@ -37,8 +47,10 @@ def resolve_metric_names(
         expanded += default_names if name == "auto" else [name]
     for output in outputs:
         expanded += task_of(output).further_metrics(output, cases)
-    if find_mask_output(outputs) is not None and list_non_mask_outputs(outputs):
-        expanded = [name for name in expanded if name in names or name not in AMBIGUOUS_METRICS]
+    has_mixed_outputs = find_mask_output(outputs) is not None and bool(list_non_mask_outputs(outputs))
+    if has_mixed_outputs:
+        omitted_names = [name for name in AMBIGUOUS_METRICS if name not in names]
+        expanded = [name for name in expanded if name not in omitted_names]
     return tuple(dict.fromkeys(expanded))
 
 
@@ -46,20 +58,24 @@ def build_metrics(names: Sequence[str], outputs: tuple[OutputSpec, ...]) -> tupl
     """Build the metrics by name, each for the outputs it is made for.
 
     Raises:
-        PluginError: a name that no plugin offers. ConfigError: a metric that fits none of the outputs.
+        PluginError: a name that no plugin offers.
+        ConfigError: a metric that fits none of the outputs.
     """
     metrics = []
     for name in resolve_metric_names(names, outputs):
         spec = registry().get(MetricSpec, name)
         matching_outputs = tuple(output for output in outputs if output.task in spec.tasks)
         if not matching_outputs:
-            require_tasks(spec, outputs)
+            require_tasks(spec, outputs)  # raises the ConfigError, with advice
         metrics.append(build_metric(spec, matching_outputs))
     return tuple(metrics)
 
 
 def describe_absent_metrics(names: Sequence[str], summary: Mapping[str, float]) -> list[str]:
-    """Return a note for each explicitly requested metric that found nothing to measure in the cases."""
+    """Return a note for each explicitly requested metric that found nothing to measure in the cases.
+
+    The keys of ``summary`` begin with the name of their metric, as in ``dice`` and ``dice/lv``.
+    """
     scored_metrics = {column.partition("/")[0] for column in summary}
     specs = (registry().get(MetricSpec, name) for name in names if name != "auto")
     return [
@@ -70,7 +86,7 @@ def describe_absent_metrics(names: Sequence[str], summary: Mapping[str, float]) 
 
 
 def find_directions(names: Sequence[str]) -> dict[str, bool]:
-    """Return whether higher is better for some metrics, under the names that tables give them."""
+    """Return metric name → whether higher is better, such as ``{"dice": True, "mae": False}``."""
     specs = (registry().get(MetricSpec, name) for name in names)
     return {spec.name: spec.higher_is_better for spec in specs}
 
@@ -80,9 +96,12 @@ def list_run_metrics(
 ) -> Sequence[str]:
     """Return a run's metrics in order. A started run keeps its first metric, unless the settings name another."""
     names = resolve_metric_names(resolved.config.metrics, outputs, cases)
-    if run and run.is_run and read_config_file(run / run.CONFIG)["metrics"][0] == resolved.config.metrics[0]:
-        return choose_first_metric(names, resolved, outputs, (), run.training_record)
-    return choose_first_metric(names, resolved, outputs, cases, {})
+    if run and run.is_run:
+        stored_names = read_config_file(run / run.CONFIG)["metrics"]
+        if stored_names[0] == resolved.config.metrics[0]:
+            # Without cases, no masks are scanned, so the run's record alone decides.
+            return choose_first_metric(names, resolved, outputs, cases=(), record=run.training_record)
+    return choose_first_metric(names, resolved, outputs, cases, record={})
 
 
 def choose_first_metric(
@@ -92,32 +111,49 @@ def choose_first_metric(
     cases: Sequence[Case],
     record: Mapping[str, Any],
 ) -> Sequence[str]:
-    """Put ``dice-present`` or ``jaccard-present`` first if a structure is absent from some frames.
+    """Return the metric names, with the present-only variant of the first one in front if that is needed.
 
-    The first metric is the headline result and selects the best checkpoint, so an empty prediction must score badly
-    in it. An order given by the user or by a published method is kept.
+    The first rule that applies decides:
+
+    1. The first metric has no such variant: the order is kept.
+    2. A published method or the command line prescribes the order: it is kept.
+    3. The model's run had the variant first: the variant goes first again.
+    4. The order is no default, for example because a config file gives it: it is kept.
+    5. The variant goes first if a structure is absent from some annotated frame.
 
     Args:
-        names: the metrics from the settings.
-        resolved: the resolved config.
+        names: the metrics from the settings, with ``auto`` expanded.
+        resolved: the config, with the origin of each setting.
         outputs: the outputs that are scored.
         cases: the cases whose masks show whether a structure can be absent.
-        record: the record of the model's run; empty if there is none yet. If that run put the variant first, it
-            stays first.
+        record: the training record of the model's run; empty if there is none yet.
     """
     present_variant = _PRESENT_ONLY_VARIANTS.get(names[0])
-    origin = resolved.origins["metrics"]
-    is_automatic = resolved.config.metrics[0] == "auto"
-    is_order_prescribed = bool(resolved.config.train.method) or (origin == COMMAND_LINE and not is_automatic)
-    if present_variant is None or is_order_prescribed:
+    if present_variant is None:
         return names
-    reordered = (present_variant, *(name for name in names if name != present_variant))
-    run_first_metric = next(iter(record.get("metrics", ())), "")
-    if run_first_metric == present_variant:
-        return reordered
-    has_default_origin = read_origins(record).get("metrics", origin).kind in _DEFAULT_ORIGINS
-    if not is_automatic and not has_default_origin:
+
+    current_origin = resolved.origins["metrics"]
+    starts_with_auto = resolved.config.metrics[0] == "auto"
+    follows_published_method = bool(resolved.config.train.method)
+    is_typed_by_user = current_origin == COMMAND_LINE and not starts_with_auto
+    if follows_published_method or is_typed_by_user:
         return names
-    contents = CaseContent.scan_cases(cases, outputs)
-    can_be_absent = any(min(content.presence, default=1) < 1 for content in contents if content.annotated)
-    return reordered if can_be_absent else names
+
+    variant_first = (present_variant, *(name for name in names if name != present_variant))
+    recorded_names = record.get("metrics", ())
+    if next(iter(recorded_names), None) == present_variant:
+        return variant_first
+
+    origin_in_training = read_origins(record).get("metrics", current_origin)
+    is_default_order = starts_with_auto or origin_in_training.kind in _DEFAULT_ORIGINS
+    if not is_default_order:
+        return names
+
+    return variant_first if _has_absent_structure(cases, outputs) else names
+
+
+def _has_absent_structure(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> bool:
+    """Whether some annotated frame of these cases lacks a foreground class. This scans their masks."""
+    annotated_contents = (content for content in CaseContent.scan_cases(cases, outputs) if content.annotated)
+    # For each class, ``presence`` is the fraction of the case's annotated frames that contain it.
+    return any(min(content.presence, default=1) < 1 for content in annotated_contents)

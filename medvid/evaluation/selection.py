@@ -36,7 +36,7 @@ from medvid.cohort.model_labels import (
     scores_manual_masks_only,
 )
 from medvid.cohort.recognition import SAME_IDS, Recognition, recognise_patients
-from medvid.cohort.splits import SPLIT_NAMES, has_predefined_splits, split_cases
+from medvid.cohort.splits.assignment import SPLIT_NAMES, has_predefined_splits, split_cases
 from medvid.evaluation.training_overlap import TrainingOverlap, find_training_overlap
 from medvid.prediction.loading import LoadedModel
 from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw

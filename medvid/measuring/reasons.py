@@ -2,17 +2,17 @@
 
 from enum import StrEnum
 
-SPECKS = "lesions-found/specks"
+SPECKS_COLUMN = "lesions-found/specks"
 """The column that counts the specks of a case."""
 
 BY_CAMUS = "ejection-fraction-camus"
 """The metric that repeats the ejection fraction by CAMUS's formula."""
 
-WITHHELD = "withheld/"
+WITHHELD_PREFIX = "withheld/"
 """With the name of a metric, the column of ``cases.csv`` that says what was withheld and why."""
 IMPLAUSIBLE = "implausible/"
 """With the name of a number that a model predicts directly, the column that says why it is no measurement."""
-SWAPPED = "swapped/"
+SWAPPED_PREFIX = "swapped/"
 """With the name of a metric, the column that says that ``ed_frame`` and ``es_frame`` were exchanged."""
 
 

@@ -19,7 +19,7 @@ from medvid.evaluation.analysis.finished import read_pixels, read_with_alarms
 from medvid.evaluation.results import MetricValue, Results, get_metric_name, read_results
 from medvid.evaluation.results import ResultRow as ResultRow
 from medvid.formatting import as_float, metric_name
-from medvid.measuring.reasons import IMPLAUSIBLE, WITHHELD
+from medvid.measuring.reasons import IMPLAUSIBLE, WITHHELD_PREFIX
 from medvid.prediction.colours import palette, to_hex
 from medvid.statistics.intervals import (
     PROPORTION_METRICS,
@@ -91,7 +91,9 @@ class RunData:
             if task_of(output).exclusive
             for kind in _CLASS_COLUMN_PREFIXES
         ]
-        reason_columns = {name for row in rows for name in row if name and name.startswith((WITHHELD, IMPLAUSIBLE))}
+        reason_columns = {
+            name for row in rows for name in row if name and name.startswith((WITHHELD_PREFIX, IMPLAUSIBLE))
+        }
         text_columns = {*TEXT_COLUMNS, *class_columns, *reason_columns}
         return dataclasses.replace(self, rows=[_parse_row(row, text_columns) for row in rows])
 

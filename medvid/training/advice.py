@@ -23,7 +23,8 @@ from medvid.cohort.lineage import Lineage, find_earlier_test
 from medvid.cohort.notes import collect_case_notes
 from medvid.cohort.partial_labels import warn_of_missing_background, warn_of_scribbles
 from medvid.cohort.split_data import require_abnormal_cases
-from medvid.cohort.splits import has_patient_overlap, has_predefined_splits
+from medvid.cohort.splits.assignment import has_predefined_splits
+from medvid.cohort.splits.overlap import has_patient_overlap
 from medvid.cohort.training_clips import restrict_mirroring
 from medvid.faults import describe_failures
 from medvid.fitting.session import Session

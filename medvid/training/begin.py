@@ -30,7 +30,7 @@ from medvid.cohort.fingerprints import (
 from medvid.cohort.memory import CaseMemory
 from medvid.cohort.model_labels import count_masks
 from medvid.cohort.pseudonyms import key_fingerprint, write_paths
-from medvid.cohort.splits import has_predefined_splits
+from medvid.cohort.splits.assignment import has_predefined_splits
 from medvid.cohort.unlabelled import count_patients
 from medvid.fitting.session import Session
 from medvid.fitting.steps import uses_validation_for_blending

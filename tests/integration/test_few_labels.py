@@ -11,7 +11,7 @@ from medvid.cli.main import main
 from medvid.cohort.contents import CaseContent
 from medvid.cohort.index import index_dataset
 from medvid.cohort.partial_labels import warn_of_missing_background, warn_of_partial_classes, warn_of_scribbles
-from medvid.cohort.splits import split_cases
+from medvid.cohort.splits.assignment import split_cases
 from medvid.faults import collect_data_errors
 from medvid.planning.detail import measure_detail
 from medvid.runs.flaws import SCRIBBLES_NOTE

@@ -11,7 +11,7 @@ import medvid_core
 from medvid import open_dataset, predict
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.pseudonyms import key_fingerprint, pseudonym
-from medvid.cohort.splits import split_cases
+from medvid.cohort.splits.assignment import split_cases
 from medvid.runs.weights import hash_weights
 from medvid.settings.split import SplitConfig
 from medvid.testing.parity import load_module

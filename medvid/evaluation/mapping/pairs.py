@@ -10,7 +10,10 @@ severe`` and data with ``ill, healthy, unclear`` give:
 | ill | 1, 2 | 0 | yes |
 | unclear | | 2 | no |
 
-What happens to a group that only one side has depends on the task; see the subclasses in `kinds`.
+What happens to a group that only one side has depends on the task; see the subclasses in the module `kinds`.
+
+"Classes" are whatever `list_members` returns for an output: its labels, numbers or points, or its mask classes without
+the background. In shapes, K is the number of the model's classes, and N that of the videos of a study.
 """
 
 import math
@@ -33,6 +36,11 @@ from medvid_core.specs import OutputSpec
 _INEXACT_SYNONYMS = {"epicardium", "pah"}
 """Aliases that data sets use for something close to the standard term, but not identical."""
 
+_NUMBERED_NAME = re.compile(r"(class)?\d+")
+"""Matches class names that are only a number, such as ``2`` or ``class2``."""
+
+_MAX_LISTED_CLASSES = 20
+
 
 @dataclass
 class ClassGroup:
@@ -42,13 +50,23 @@ class ClassGroup:
         name: its name in the results.
         model_indices: the indices of the model's classes among its `list_members`.
         data_indices: the indices of the data's classes, likewise.
-        rules: the rules that formed the group.
+        rules: the rule of each of these classes; an empty rule for a class that the user did not name.
     """
 
     name: str
     model_indices: list[int] = field(default_factory=list)
     data_indices: list[int] = field(default_factory=list)
     rules: list[Rule] = field(default_factory=list)
+
+    @property
+    def is_common(self) -> bool:
+        """Whether both sides have a class in this group."""
+        return bool(self.model_indices and self.data_indices)
+
+    @property
+    def is_dropped(self) -> bool:
+        """Whether a rule such as ``atrium:-`` drops this group. A dropped class is always alone in its group."""
+        return self.rules[0].target == DROP
 
 
 class OutputMapping:
@@ -85,7 +103,7 @@ class OutputMapping:
             DATA: tuple(name for output in data_outputs for name in list_members(output)),
         }
         self.groups = self._group_classes()
-        self.common_groups = [group for group in self.groups if group.model_indices and group.data_indices]
+        self.common_groups = [group for group in self.groups if group.is_common]
 
     def normalise_name(self, name: str) -> str:
         """Return a key that all names of the same class share."""
@@ -93,14 +111,18 @@ class OutputMapping:
 
     def _group_classes(self) -> list[ClassGroup]:
         """Return the groups, in the order in which they first occur: the model's classes, then the data's."""
+        # Synonyms get the same key, unless one side uses both of them, for different classes.
         key_of = build_key(self.names_by_side.values(), self.normalise_name)
         groups: dict[object, ClassGroup] = {}
         for side, outputs in ((MODEL, [self.model_output]), (DATA, self.data_outputs)):
             rules = [self.rules.find_rule(side, output, name) for output in outputs for name in list_members(output)]
             for index, (original_name, rule) in enumerate(zip(self.names_by_side[side], rules, strict=True)):
-                name = original_name if rule.target in ("", DROP) else rule.target
-                # A dropped class gets a key of its own, so that it matches nothing.
-                group_key = (side, index) if rule.target == DROP else key_of(name)
+                if rule.target == DROP:
+                    name = original_name
+                    group_key: object = (side, index)  # a key of its own, so that the class matches nothing
+                else:
+                    name = rule.target or original_name
+                    group_key = key_of(name)
                 group = groups.setdefault(group_key, ClassGroup(name))
                 if side == MODEL:
                     group.model_indices.append(index)
@@ -110,10 +132,10 @@ class OutputMapping:
         return list(groups.values())
 
     def prepare(self) -> None:
-        """Validate the mapping and prepare the conversion. It is called only if there are common classes.
+        """Validate the mapping; subclasses also prepare their conversion. Called only if there are common classes.
 
         Raises:
-            ConfigError: they cannot be compared in this way.
+            ConfigError: a group merges several classes of one side, and this task does not allow that.
         """
         if self.can_merge:
             return
@@ -126,7 +148,7 @@ class OutputMapping:
 
     @property
     def scored(self) -> list[ClassGroup]:
-        """The classes of `output`."""
+        """The groups that are scored, which are the classes of `output`. Subclasses may score other groups."""
         return self.common_groups
 
     @property
@@ -168,9 +190,8 @@ class OutputMapping:
         return {side: [names[index] for index in indices[side]] for side, names in self.names_by_side.items()}
 
     def list_unmatched(self, side: str, dropped: bool = False) -> list[str]:
-        """Return the classes of a side that the other lacks, or those that were dropped."""
-        unmatched = [group for group in self.groups if not (group.model_indices and group.data_indices)]
-        groups = [group for group in unmatched if (group.rules[0].target == DROP) == dropped]
+        """Return a side's classes that the other side lacks; with ``dropped``, those that a rule drops instead."""
+        groups = [group for group in self.groups if not group.is_common and group.is_dropped == dropped]
         return [name for group in groups for name in self.get_original_names(group)[side]]
 
     def is_approximate(self, group: ClassGroup) -> bool:
@@ -189,20 +210,29 @@ class OutputMapping:
     def describe_differences(self) -> Iterator[str]:
         """Yield a line for each way in which this differs from a plain comparison."""
         if len(self.common_groups) < len(self.groups):
-            yield f"scored on {join_truncated([group.name for group in self.common_groups], 20)} only"
-            if numbered := [group.name for group in self.common_groups if re.fullmatch(r"(class)?\d+", group.name)]:
-                yield f"{join_truncated(numbered)}: matched by number alone; check that both sides mean the same"
+            common_names = [group.name for group in self.common_groups]
+            yield f"scored on {join_truncated(common_names, _MAX_LISTED_CLASSES)} only"
+            numbered_names = [name for name in common_names if _NUMBERED_NAME.fullmatch(name)]
+            if numbered_names:
+                yield f"{join_truncated(numbered_names)}: matched by number alone; check that both sides mean the same"
         yield from self.describe_renamed()
         data_order = [group.data_indices[0] for group in self.common_groups]
         if data_order != sorted(data_order):
             yield "the data's classes are in another order; they are matched by name"
-        for side, note in ((MODEL, self.model_only_note), (DATA, self.data_only_note)):
-            for dropped, reason in ((False, f"only in the {side}"), (True, f"dropped from the {side}")):
-                if names := self.list_unmatched(side, dropped):
-                    yield f"{join_truncated(names, 20)} ({reason}): {note}"
+        yield from self._describe_unmatched(MODEL, self.model_only_note)
+        yield from self._describe_unmatched(DATA, self.data_only_note)
+
+    def _describe_unmatched(self, side: str, note: str) -> Iterator[str]:
+        """Yield a line for the classes that only this side has, and one for those that were dropped from it."""
+        one_sided_names = self.list_unmatched(side)
+        if one_sided_names:
+            yield f"{join_truncated(one_sided_names, _MAX_LISTED_CLASSES)} (only in the {side}): {note}"
+        dropped_names = self.list_unmatched(side, dropped=True)
+        if dropped_names:
+            yield f"{join_truncated(dropped_names, _MAX_LISTED_CLASSES)} (dropped from the {side}): {note}"
 
     def describe_renamed(self) -> Iterator[str]:
-        """Yield a line for each class that was renamed, merged or marked."""
+        """Yield a line for each class that was renamed or merged, and for each that is approximate."""
         for group in self.common_groups:
             if any(names != [group.name] for names in self.get_original_names(group).values()):
                 yield self.describe_group(group)

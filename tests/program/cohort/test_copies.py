@@ -14,7 +14,8 @@ from medvid.cohort.identity import identify_patients
 from medvid.cohort.memory import CaseMemory
 from medvid.cohort.pseudonymisation import pseudonymise_index
 from medvid.cohort.recognition import recognise_patients
-from medvid.cohort.splits import find_overlap_ids, split_cases
+from medvid.cohort.splits.assignment import split_cases
+from medvid.cohort.splits.overlap import find_overlap_ids
 from medvid.runs.flaws import collect_flaws
 from medvid.settings.split import SplitConfig
 from medvid_core import DataError

@@ -11,7 +11,8 @@ from sklearn.model_selection import StratifiedGroupKFold
 
 from medvid.cohort.contents import CaseContent
 from medvid.cohort.folds import Folds
-from medvid.cohort.splits import has_patient_overlap, split_cases
+from medvid.cohort.splits.assignment import split_cases
+from medvid.cohort.splits.overlap import has_patient_overlap
 from medvid.cohort.strata import compute_imbalance, compute_strata
 from medvid.experiments.cv.make_folds import check_classes, find_missing_classes, make_folds, stratified_folds
 from medvid.settings.split import SplitConfig

@@ -17,7 +17,7 @@ from medvid.cohort.identity import identify_patients
 from medvid.cohort.memory import CaseMemory
 from medvid.cohort.pseudonymisation import pseudonymise_id
 from medvid.cohort.recordings import video_fingerprint
-from medvid.cohort.splits import split_cases
+from medvid.cohort.splits.assignment import split_cases
 from medvid.runs.flaws import collect_flaws
 from medvid.settings.split import SplitConfig
 from medvid_core import DataError

@@ -11,7 +11,7 @@ from PIL import Image
 import medvid
 from medvid.cli.main import main
 from medvid.cohort.lineage import Lineage
-from medvid.cohort.splits import split_cases
+from medvid.cohort.splits.assignment import split_cases
 from medvid.runs.flaws import collect_flaws
 from medvid.runs.records import read_identities
 from medvid.settings.composition import resolve_config

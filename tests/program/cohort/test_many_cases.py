@@ -13,7 +13,7 @@ import pytest
 from medvid.cohort import index as indexing
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.memory import CaseMemory
-from medvid.cohort.splits import split_cases
+from medvid.cohort.splits.assignment import split_cases
 from medvid.settings.split import SplitConfig
 from medvid.system.hashes import hash_value, to_canonical_json_items, to_plain_data
 from medvid_core import limits

@@ -16,7 +16,7 @@ from medvid.cohort.memory import CaseMemory
 from medvid.cohort.pseudonymisation import pseudonymise_index
 from medvid.cohort.pseudonyms import get_key_path, key_fingerprint, pseudonym
 from medvid.cohort.recognition import recognise_patients
-from medvid.cohort.splits import split_cases
+from medvid.cohort.splits.assignment import split_cases
 from medvid.experiments.cv.make_folds import make_folds
 from medvid.settings.split import SplitConfig
 from medvid_core.data.cases import Case, Index, Source

@@ -39,7 +39,7 @@ from medvid.measuring.beat import (
     get_duration_s,
     measure_outline,
 )
-from medvid.measuring.reasons import SWAPPED, WITHHELD, Reason
+from medvid.measuring.reasons import SWAPPED_PREFIX, WITHHELD_PREFIX, Reason
 from medvid.measuring.surroundings import find_frame_surroundings
 from medvid.measuring.ventricle import (
     NUM_DISCS,
@@ -285,9 +285,9 @@ class EjectionFraction(VentricleMetric):
         for row in rows:
             explanation = _format_reasons(row.get(f"{self.name}/reasons", np.zeros((_NUM_SOURCES, 2))))
             if explanation:
-                row[WITHHELD + self.name] = explanation
+                row[WITHHELD_PREFIX + self.name] = explanation
             if f"{self.name}/swapped" in row:
-                row[SWAPPED + self.name] = "ed_frame and es_frame"
+                row[SWAPPED_PREFIX + self.name] = "ed_frame and es_frame"
 
     def _add_biplane_columns(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
         """Add the biplane columns if any study has one two- and one four-chamber view; they are NaN in other rows."""

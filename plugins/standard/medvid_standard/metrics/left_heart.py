@@ -10,7 +10,7 @@ from torch import Tensor
 
 from medvid.measuring import gate
 from medvid.measuring.chambers import measure_atrium, measure_wall
-from medvid.measuring.reasons import WITHHELD
+from medvid.measuring.reasons import WITHHELD_PREFIX
 from medvid.measuring.ventricle import Surroundings
 from medvid.statistics.agreement import compute_agreement, list_pairs
 from medvid_core.arrays import Array, Floats
@@ -58,7 +58,7 @@ class _EdEsMetric(VentricleMetric):
         """Record which predictions were withheld, so that they are counted."""
         for row, (true, predicted) in zip(rows, list_pairs(self.name, rows), strict=True):
             if math.isnan(predicted) and not math.isnan(true):
-                row[WITHHELD + self.name] = "predicted value: the masks cannot be measured"
+                row[WITHHELD_PREFIX + self.name] = "predicted value: the masks cannot be measured"
 
     def summarise(self, rows: Sequence[Mapping[str, float]]) -> dict[str, float]:
         """Return the agreement over all cases."""

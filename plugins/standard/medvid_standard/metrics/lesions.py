@@ -28,7 +28,7 @@ from scipy import optimize
 from torch import Tensor
 
 from medvid.evaluation.gather import compute_cached
-from medvid.measuring.reasons import SPECKS
+from medvid.measuring.reasons import SPECKS_COLUMN
 from medvid.media.subsampling import get_frame_times_s
 from medvid.prediction.lesions.classes import list_lesion_values
 from medvid.prediction.lesions.following import THRESHOLDS, find_components
@@ -140,7 +140,7 @@ class LesionsFound(_LesionRatio):
         num_specks = float(np.sum(values.get(f"{self.name}/specks", 0)))
         row = self._tabulate(tracks.is_marked, tracks.scores, total=len(tracks.is_marked))
         if num_specks:
-            row[SPECKS] = num_specks
+            row[SPECKS_COLUMN] = num_specks
         return row
 
 

@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 import medvid
-from medvid.cohort.splits import split_cases
+from medvid.cohort.splits.assignment import split_cases
 from medvid.settings.composition import resolve_config
 from medvid.settings.split import SplitConfig
 from medvid_core.data.readers import read_masks
