@@ -1,4 +1,10 @@
-"""Settings of SAM 2 for video. Nothing here imports torch."""
+"""Settings of SAM 2 for video. Nothing here imports torch.
+
+Pretrained weights come in one of two ways, which exclude each other:
+
+- ``model.weights=FOLDER``: a checkpoint of the transformers library, which also defines the network.
+- ``--weights FILE_OR_NAME``: medvid builds the network of ``model.variant``, and imports the weights into it.
+"""
 
 from dataclasses import dataclass
 
@@ -13,6 +19,10 @@ SMALL_IMAGE_SIZE = 512
 """The ``model.image_size`` of a new run with ``preset=small``."""
 
 PROMPTS = ("mask", "box", "point")
+
+_META_IMAGE_SIZE = 1024  # the size at which Meta's weights were trained
+_META_IMPORTERS = ("meta", "hf")  # of SAM 2.1's weights in Meta's format, and in that of transformers
+_SMALL_PRESET_CLIP_SIZE = (256, 256)  # the clip.size that preset=small sets
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,32 +92,50 @@ class SAM2Config:
 
 
 def implies(settings: Settings) -> Settings:
-    """Return the default sizes implied by the weights and the preset, so that frames are read at the network's size.
+    """Return the defaults of ``clip.size`` and ``model.image_size``, so that frames are read at the network's size.
 
-    Only a new run of ``train`` uses `SMALL_IMAGE_SIZE` for ``preset=small``. Stored configurations, studies that may
-    have been begun earlier, and `create_model` keep the size of the weights.
+    The first rule that applies decides:
+
+    1. A new training run with ``model.image_size`` reads frames at that size.
+    2. A new training run with ``preset=small`` sets both sizes to `SMALL_IMAGE_SIZE`.
+    3. With weights in Meta's or transformers' format after ``--weights``, the default is 1024 pixels.
+    4. Otherwise nothing is implied.
+
+    Rules 1 and 2 apply neither to the tiny random network, nor to stored configurations, studies and `create_model`.
+
+    Args:
+        settings: the settings so far, and four facts about the run (see `ModelSpec.implies`): ``weights``, whether
+            ``--weights`` was given; ``source``, the name of their importer; ``preset``, if the user named one; and
+            ``command``, which is ``train`` only for a single new run.
 
     Raises:
         ConfigError: the network cannot be identified from the file given with ``--weights``.
     """
-    folder = settings.get("model.weights")
+    checkpoint_folder = settings.get("model.weights")
     variant = settings.get("model.variant")
-    if settings.get("weights") and not (folder or variant):
+    imports_weights = settings.get("weights")
+    is_network_known = checkpoint_folder or variant
+    if imports_weights and not is_network_known:
         raise ConfigError(
             "The file given as weights has the keys of no SAM 2.1 for video that medvid knows. Give Meta's "
             "sam2.1_hiera_*.pt, MedSAM2's file, or model.safetensors of transformers' Sam2VideoModel."
         )
-    side = settings.get("model.image_size", SAM2Config.image_size)
-    if settings.get("command") == "train" and folder != RANDOM_WEIGHTS:
+
+    is_new_run = settings.get("command") == "train"
+    is_random_network = checkpoint_folder == RANDOM_WEIGHTS
+    if is_new_run and not is_random_network:
         if "model.image_size" in settings:
+            side = settings["model.image_size"]
             return {"clip.size": (side, side)}
         if _uses_small_preset(settings):
             return {"model.image_size": SMALL_IMAGE_SIZE, "clip.size": (SMALL_IMAGE_SIZE, SMALL_IMAGE_SIZE)}
-    return {"clip.size": (1024, 1024)} if variant and settings.get("source") in ("meta", "hf") else {}
+    if variant and settings.get("source") in _META_IMPORTERS:
+        return {"clip.size": (_META_IMAGE_SIZE, _META_IMAGE_SIZE)}
+    return {}
 
 
 def _uses_small_preset(settings: Settings) -> bool:
-    """Return whether ``preset=small`` was given, or applies by default because the run uses the phantom data."""
+    """Return whether ``preset=small`` was given, or is the default, as it is on the synthetic ``echo-phantom`` data."""
     if settings.get("preset"):
         return bool(settings["preset"] == "small")
-    return settings.get("dataset.name") == "echo-phantom" and settings.get("clip.size") == (256, 256)
+    return settings.get("dataset.name") == "echo-phantom" and settings.get("clip.size") == _SMALL_PRESET_CLIP_SIZE

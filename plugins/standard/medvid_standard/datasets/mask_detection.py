@@ -18,10 +18,13 @@ from medvid_standard.datasets.name_words import MASK_WORD
 from medvid_standard.formats.detect import clip_reader
 
 _MASK_MARKER = re.compile(rf"(?:^|[-_. ])(?:{MASK_WORD.pattern}|roi)(?:$|[-_. 0-9])", re.IGNORECASE)
-_MASK_SUFFIX = re.compile(r"[-_.](?:gt|masks?)$", re.IGNORECASE)
+"""A *marker* is a separate word that suggests a mask, as in ``seg_a``, ``a-label2`` or ``a_roi``."""
+_MASK_SUFFIX = re.compile(r"[-_.](?:gt|masks?)$", re.IGNORECASE)  # as in a_gt or a-masks
+_SEPARATOR_BEFORE_WORD = re.compile(r"[-_.](?=[^\W\d])")  # the _ of a_tumour, but not that of a_01
+
 _MAX_GREY_LEVELS = 16
 """A mask that was stored losslessly has at most this many grey levels."""
-_MIN_SIDE = 8
+_MIN_SIDE = 8  # pixels
 _BLACK_LEVELS = slice(0, 3)
 _FOREGROUND_LEVELS = slice(32, 256)
 _WHITE_LEVELS = slice(240, 256)
@@ -39,29 +42,35 @@ def find_masks_among(paths: Sequence[Path]) -> set[Path]:
     """
     names = {path: strip_media_suffix(path) for path in paths}
     all_names = set(names.values())
-    do_all_have_marker = all(_MASK_MARKER.search(name) for name in all_names)
-    if do_all_have_marker and not any(_extends_another_name(name, all_names) for name in all_names):
-        return set()  # all names have the word, so it distinguishes nothing
+    is_marker_everywhere = all(_MASK_MARKER.search(name) for name in all_names)
+    if is_marker_everywhere and not any(_extends_another_name(name, all_names) for name in all_names):
+        return set()  # a marker that every name has distinguishes nothing
     return {path for path, name in names.items() if _is_mask(path, name, all_names)}
 
 
-def _is_mask(path: Path, name: str, names: Collection[str]) -> bool:
-    if _MASK_SUFFIX.search(name) and _MASK_SUFFIX.sub("", name) in names:
+def _is_mask(path: Path, name: str, all_names: Collection[str]) -> bool:
+    is_named_after_clip = _MASK_SUFFIX.search(name) and _MASK_SUFFIX.sub("", name) in all_names
+    if is_named_after_clip:
         return True
     has_marker = bool(_MASK_MARKER.search(name))
+    is_suspicious = has_marker or _extends_another_name(name, all_names)
+    if not is_suspicious:
+        return False
     try:
-        images = _read_sample_frames(path) if has_marker or _extends_another_name(name, names) else []
+        images = _read_sample_frames(path)
     except DataError:
         return False
+    if not images:
+        return False
     non_black = [image for image in images if image.any()]
-    if non_black:
-        return all(map(looks_like_mask, non_black))
-    return has_marker and len(images) > 0  # an all-black file is a mask only if its name says so
+    if not non_black:
+        return has_marker  # an all-black file is a mask only if its name says so
+    return all(map(looks_like_mask, non_black))
 
 
-def _extends_another_name(name: str, names: Collection[str]) -> bool:
+def _extends_another_name(name: str, all_names: Collection[str]) -> bool:
     """Return whether a name is another one followed by a word, as ``a_tumour`` is beside ``a``."""
-    return any(name[: gap.start()] in names for gap in re.finditer(r"[-_.](?=[^\W\d])", name))
+    return any(name[: separator.start()] in all_names for separator in _SEPARATOR_BEFORE_WORD.finditer(name))
 
 
 def _read_sample_frames(path: Path) -> list[Array]:
@@ -70,9 +79,14 @@ def _read_sample_frames(path: Path) -> list[Array]:
     if not files:
         return []
     reader = clip_reader(files[0]) or "frames"
-    slices = group_into_clips(files) if reader == "nifti" else [Media(reader, tuple(files))]
-    media = slices[len(slices) // 2]
-    return list(read_images(media.source(), sorted({0, media.read_header().frames // 2})))
+    if reader == "nifti":
+        slice_clips = group_into_clips(files)  # each slice of a stack is a clip
+        clip = slice_clips[len(slice_clips) // 2]
+    else:
+        clip = Media(reader, tuple(files))
+    source = clip.source()
+    middle_frame = clip.read_header().frames // 2
+    return list(read_images(source, sorted({0, middle_frame})))
 
 
 def looks_like_mask(image: Array) -> bool:

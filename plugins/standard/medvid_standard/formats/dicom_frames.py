@@ -5,6 +5,9 @@ enhanced multi-frame file has them in functional groups, such as PlanePositionSe
 Other multi-frame files have vectors with a value for each frame, such as SliceLocationVector. `read_frames_metadata`
 reduces all three to one `Frame` for each stored frame, which `medvid_standard.formats.cines` groups and sorts.
 
+A *concatenation* is one multi-frame object that is divided among several files. A *pseudonym* is a hash that stands in
+for an identifier.
+
 A ``lookup(keyword, group)`` returns an element of one frame, from that functional group or else from the top level.
 """
 
@@ -35,9 +38,22 @@ TAGS = (
 _FRAME_CONTENT_GROUP = "FrameContentSequence"
 _CARDIAC_GROUP = "CardiacSynchronizationSequence"
 # Values of DimensionIndexPointer: the tags of elements that index time, and of those that index space.
-_TEMPORAL_POINTERS = (0x00209128, 0x00209153, 0x00209241, 0x0020930D, 0x00181060, 0x00200100)
-_SPATIAL_POINTERS = (0x00209057, 0x00200032, 0x00209301, 0x00201041)
-_SEGMENTATION_CLASSES = ("66.4", "66.7")  # SOP classes, PS3.4 B.5
+_TEMPORAL_POINTERS = (
+    0x00209128,  # TemporalPositionIndex
+    0x00209153,  # NominalCardiacTriggerDelayTime
+    0x00209241,  # NominalPercentageOfCardiacPhase
+    0x0020930D,  # TemporalPositionTimeOffset
+    0x00181060,  # TriggerTime
+    0x00200100,  # TemporalPositionIdentifier
+)
+_SPATIAL_POINTERS = (
+    0x00209057,  # InStackPositionNumber
+    0x00200032,  # ImagePositionPatient
+    0x00209301,  # ImagePositionVolume
+    0x00201041,  # SliceLocation
+)
+# SOP classes (PS3.4 B.5), as the part of their UID after 1.2.840.10008.5.1.4.1.1.
+_SEGMENTATION_CLASSES = ("66.4", "66.7")
 _VOLUME_CLASSES = ("6.2", "13.1.1", "13.1.2", "13.1.3")  # ultrasound volume; X-ray in three dimensions
 _SLICE_VECTORS = ("SliceLocationVector", "GridFrameOffsetVector", "SliceVector")
 _DATE_DIGITS = len("YYYYMMDD")  # a DICOM date-time begins with its date
@@ -54,26 +70,31 @@ class Frame:
         series: pseudonym of its patient and series.
         scan: pseudonym of its patient, study and SeriesDescription, which the series of one scan share.
         series_number: SeriesNumber.
-        number: InstanceNumber of a file of one frame; else its number in the file or the concatenation, from 1.
+        number: in a single-frame file, InstanceNumber; else the frame number in the file or concatenation, from 1.
+
         size: rows and columns.
         kind: image type, complex component and echo number, which separate magnitude from phase, and echoes.
         echo_ms: echo time.
         inversion_ms: inversion time.
+
         reference: pseudonym of the FrameOfReferenceUID, within which positions can be compared.
         position: centre of its first pixel in the patient (x to the left, y to the back, z to the head), in mm.
         orientation: direction of its rows (to the next column), then of its columns; three numbers each.
         spacing: PixelSpacing: mm between rows, and between columns.
         thickness: of the slice in mm.
         level: identifies the slice if there is no position: SliceLocation, or the position in the stack.
+
         trigger_ms: time since the last ECG trigger.
         phase: cardiac phase: a sort key by temporal position and, within that, percentage of the cardiac cycle.
         clock_s: time of day at which it was acquired.
         phases: CardiacNumberOfImages, the number of frames per cardiac cycle.
+
         repeats: values that may distinguish two acquisitions of one slice.
         rescale: slope and intercept.
         continued: whether other files hold further frames of the same object (a concatenation).
     """
 
+    # Identity
     path: str
     stored: int = 0
     instance: str = ""
@@ -81,20 +102,24 @@ class Frame:
     scan: str = ""
     series_number: float | None = None
     number: float | None = None
+    # Image and contrast
     size: tuple[float, ...] = ()
     kind: tuple[str, ...] = ()
     echo_ms: float | None = None
     inversion_ms: float | None = None
+    # Geometry
     reference: str = ""
     position: tuple[float, ...] = ()
     orientation: tuple[float, ...] = ()
     spacing: tuple[float, ...] = ()
     thickness: float | None = None
     level: float | None = None
+    # Time
     trigger_ms: float | None = None
     phase: float | None = None
     clock_s: float | None = None
     phases: float | None = None
+    # Acquisition and storage
     repeats: tuple[str, ...] = ()
     rescale: tuple[float, float] = (1.0, 0.0)
     continued: bool = False
@@ -127,20 +152,7 @@ def _is_volume(dataset: Dataset) -> bool:
 
 def read_frames_metadata(dataset: Dataset, path: str, num_frames: int) -> tuple[Frame, ...]:
     """Return the metadata of each frame of a file, in the order in which they are stored."""
-    scan_identifiers = (
-        str(dataset.get(keyword) or "") for keyword in ("PatientID", "StudyInstanceUID", "SeriesDescription")
-    )
-    file_fields: dict[str, Any] = {
-        "path": path,
-        "instance": instance_name(dataset.get("SOPInstanceUID")),
-        "series": pseudonym("series", f"{dataset.get('PatientID') or ''} {dataset.get('SeriesInstanceUID') or ''}"),
-        "scan": pseudonym("series", " ".join(scan_identifiers)),
-        "series_number": _first_number(dataset.get("SeriesNumber")),
-        "size": tuple(parse_numbers([dataset.get("Rows"), dataset.get("Columns")])),
-        "reference": pseudonym("series", str(dataset.get("FrameOfReferenceUID") or "")),
-        "phases": _first_number(dataset.get("CardiacNumberOfImages")),
-        "continued": bool(dataset.get("ConcatenationUID")),
-    }
+    file_fields = _read_file_fields(dataset, path)
     dimension_tags = [item.get("DimensionIndexPointer") for item in dataset.get("DimensionIndexSequence") or ()]
     slice_levels = _per_frame_vector(dataset, num_frames, *_SLICE_VECTORS)
     time_slots = _per_frame_vector(dataset, num_frames, "TimeSlotVector")
@@ -150,28 +162,55 @@ def read_frames_metadata(dataset: Dataset, path: str, num_frames: int) -> tuple[
     frames = []
     for index in range(num_frames):
         fields = _read_frame_fields(dataset, index, dimension_tags)
-        has_own_position = fields["position"] and len(_per_frame_groups(dataset)) == num_frames
+
+        # A position that is not the frame's own is that of the file's first frame. It is dropped if the frames are
+        # different slices, which ``level`` then tells apart.
+        has_own_position = fields["position"] and _count_per_frame_groups(dataset) == num_frames
+        is_located = has_own_position or fields["level"] is not None
         if slice_levels:
-            fields |= {"level": slice_levels[index], "position": ()}  # the file's position is that of its first frame
-        elif is_volume and fields["level"] is None and not has_own_position:
-            # A volume that does not locate each frame: count every stored frame as a slice of its own.
-            fields |= {"level": index, "position": ()}
+            fields.update(level=slice_levels[index], position=())
+        elif is_volume and not is_located:
+            fields.update(level=index, position=())  # every stored frame counts as a slice
+
         if time_slots:
             fields["phase"] = time_slots[index]
-        number = _first_number(dataset.get("InstanceNumber")) if is_single_frame else concatenation_offset + index + 1
-        frames.append(Frame(stored=index, number=number, **file_fields, **fields))
+        if is_single_frame:
+            fields["number"] = _first_number(dataset.get("InstanceNumber"))
+        else:
+            fields["number"] = concatenation_offset + index + 1
+        frames.append(Frame(stored=index, **file_fields, **fields))
     return tuple(frames)
 
 
-def _per_frame_groups(dataset: Dataset) -> Any:
-    return dataset.get("PerFrameFunctionalGroupsSequence") or ()
+def _read_file_fields(dataset: Dataset, path: str) -> dict[str, Any]:
+    """Return the fields of a `Frame` that all frames of a file have in common."""
+
+    def pseudonymise(*keywords: str) -> str:
+        return pseudonym("series", " ".join(str(dataset.get(keyword) or "") for keyword in keywords))
+
+    return {
+        "path": path,
+        "instance": instance_name(dataset.get("SOPInstanceUID")),
+        "series": pseudonymise("PatientID", "SeriesInstanceUID"),
+        "scan": pseudonymise("PatientID", "StudyInstanceUID", "SeriesDescription"),
+        "series_number": _first_number(dataset.get("SeriesNumber")),
+        "size": tuple(parse_numbers([dataset.get("Rows"), dataset.get("Columns")])),
+        "reference": pseudonymise("FrameOfReferenceUID"),
+        "phases": _first_number(dataset.get("CardiacNumberOfImages")),
+        "continued": bool(dataset.get("ConcatenationUID")),
+    }
+
+
+def _count_per_frame_groups(dataset: Dataset) -> int:
+    return len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
 
 
 def _read_frame_fields(dataset: Dataset, frame_index: int, dimension_tags: list[Any]) -> dict[str, Any]:
     """Return the fields of a `Frame` that may differ within a file.
 
     An enhanced file gives each frame an index along each of its *dimensions*. ``dimension_tags`` holds the tag of the
-    element that each dimension indexes, which shows whether it is time or space.
+    element that each dimension indexes, which shows whether it is time or space. With the tags of
+    InStackPositionNumber and TemporalPositionIndex, the indices ``[3, 12]`` mean slice 3 at time 12.
     """
     lookup = header.frame_lookup(dataset, frame_index)
     index_values = parse_numbers(lookup("DimensionIndexValues", _FRAME_CONTENT_GROUP))
@@ -292,4 +331,7 @@ def _per_frame_vector(dataset: Dataset, num_frames: int, *keywords: str) -> list
 def _parse_time(text: str) -> float | None:
     """Return the seconds since midnight of a DICOM time, such as ``101530.25``."""
     match = re.match(r"(\d\d):?(\d\d):?(\d\d(\.\d+)?)", text.strip())
-    return 3600 * int(match[1]) + 60 * int(match[2]) + float(match[3]) if match else None
+    if not match:
+        return None
+    hours, minutes, seconds = match.group(1, 2, 3)
+    return 3600 * int(hours) + 60 * int(minutes) + float(seconds)

@@ -65,7 +65,7 @@ class SegmentationHeader:
         may_overlap: whether the header allows segments to overlap.
         threshold: pixels above this belong to the segment: half of the maximum in a FRACTIONAL segmentation.
         background_values: the values of a label map that are background.
-        start: byte offset of uncompressed 1-bit pixel data; None for any other pixel data.
+        bits_offset: byte offset of uncompressed 1-bit pixel data; None for any other pixel data.
         predicted: whether ``predict`` wrote it, and no other program has written it since.
         automatic_segments: the segments whose SegmentAlgorithmType is AUTOMATIC.
     """
@@ -78,7 +78,7 @@ class SegmentationHeader:
     may_overlap: bool
     threshold: float
     background_values: frozenset[int]
-    start: int | None
+    bits_offset: int | None
     predicted: bool = False
     automatic_segments: frozenset[int] = frozenset()
 
@@ -122,10 +122,11 @@ def _cached_header(file: FileVersion, pseudonym_key_fingerprint: str) -> Segment
     with dicom.open_header(file.path, _KEYWORDS) as (dataset, stream):
         size = (int(dataset.Rows), int(dataset.Columns))
         num_frames = int(dataset.get("NumberOfFrames") or 1)
-        pixel_offset = _find_bit_packed_pixels(stream, file.size, dataset, num_pixels=num_frames * size[0] * size[1])
+        bits_offset = _find_bit_packed_pixels(stream, file.size, dataset, num_pixels=num_frames * size[0] * size[1])
         num_described_frames = len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
-        has_impossible_count = num_described_frames not in (0, num_frames) or num_frames > file.size
-        if has_impossible_count:
+        has_wrong_count = num_described_frames not in (0, num_frames)
+        has_more_frames_than_bytes = num_frames > file.size
+        if has_wrong_count or has_more_frames_than_bytes:
             raise DataError(_DAMAGED_ERROR)
 
         segmentation_type = dataset.get("SegmentationType")
@@ -138,7 +139,7 @@ def _cached_header(file: FileVersion, pseudonym_key_fingerprint: str) -> Segment
         background_values = _find_background_values(dataset, all_labels) if is_label_map else frozenset[int]()
         labels = {number: label for number, label in all_labels.items() if number not in background_values}
         layers = tuple(_read_layer(dataset, frame, labels, is_label_map) for frame in range(num_frames))
-        max_fraction = parse_numbers(dataset.get("MaximumFractionalValue")) or [255]
+        max_fraction, *_ = parse_numbers(dataset.get("MaximumFractionalValue")) or [255]
         is_predicted = dataset.get("Manufacturer") == "medvid" and len(automatic_numbers) == len(segments)
         return SegmentationHeader(
             size=size,
@@ -147,9 +148,9 @@ def _cached_header(file: FileVersion, pseudonym_key_fingerprint: str) -> Segment
             instances=_collect_source_instances(dataset, layers),
             frame_of_reference=pseudonym("series", str(dataset.get("FrameOfReferenceUID") or "")),
             may_overlap=not is_label_map and dataset.get("SegmentsOverlap") != "NO",
-            threshold=max_fraction[0] / 2 if segmentation_type == "FRACTIONAL" else 0,
+            threshold=max_fraction / 2 if segmentation_type == "FRACTIONAL" else 0,
             background_values=background_values,
-            start=pixel_offset,
+            bits_offset=bits_offset,
             predicted=is_predicted,
             automatic_segments=frozenset(automatic_numbers),
         )
@@ -194,7 +195,7 @@ def _segment_label(segment: Dataset) -> str:
 
 
 def _read_layer(dataset: Dataset, frame: int, labels: Mapping[int, str], is_label_map: bool) -> MaskLayer:
-    """Describe one frame. If it names no segment, that is accepted only if there is just one, or in a label map."""
+    """Describe one frame. It must name its segment, unless the file has only one segment or is a label map."""
     referenced_numbers = _read_numbers(dataset, frame, "SegmentIdentificationSequence", "ReferencedSegmentNumber")
     segment_numbers = referenced_numbers or [*labels]
     names_one_segment = len(segment_numbers) == 1 and segment_numbers[0] in labels
@@ -231,19 +232,21 @@ def read_layers(path: str, frames: Sequence[int]) -> Iterator[Array]:
     from pydicom.pixels.utils import iter_pixels
 
     segmentation = read_segmentation_header(path)
-    if segmentation.start is not None:
-        with dicom.guard_reading(path):
-            stored = np.memmap(path, np.uint8, mode="r", offset=segmentation.start)
-        yield from (_unpack_frame(stored, frame, segmentation.size) for frame in frames)
+    if segmentation.bits_offset is not None:  # uncompressed bits: read only the requested frames from disk
+        with dicom.guard_reading(path):  # turns any failure into a `DataError`
+            stored_bits = np.memmap(path, np.uint8, mode="r", offset=segmentation.bits_offset)
+        yield from (_unpack_frame(stored_bits, frame, segmentation.size) for frame in frames)
         return
     with dicom.guard_reading(path):
         dataset = _read_dataset(dicom.stat_dicom(path))
         if dataset.BitsAllocated == 1 and not dataset.file_meta.TransferSyntaxUID.is_encapsulated:
-            stored_bits = np.frombuffer(dataset.PixelData, np.uint8)
-            layers = [_unpack_frame(stored_bits, frame, segmentation.size) for frame in frames]
+            # A deflated file: it is compressed as a whole, and pydicom has inflated it to plain bits.
+            inflated_bits = np.frombuffer(dataset.PixelData, np.uint8)
+            layers = [_unpack_frame(inflated_bits, frame, segmentation.size) for frame in frames]
         else:
-            read: Any = functools.partial(iter_pixels, dataset)
-            layers = list(decode_with_any(list_decoders(dataset, "DICOM file of masks"), read, frames))
+            decode: Any = functools.partial(iter_pixels, dataset)
+            decoders = list_decoders(dataset, "DICOM file of masks")
+            layers = list(decode_with_any(decoders, decode, frames))
     yield from layers
 
 
@@ -251,7 +254,8 @@ def _unpack_frame(stored: Array, frame: int, size: tuple[int, int]) -> Array:
     """Unpack a frame, which may begin in the middle of a byte (PS3.5 8.1.1), where pydicom 3.0 raises an error."""
     num_pixels = size[0] * size[1]
     first_byte, skipped_bits = divmod(frame * num_pixels, 8)
-    bits = np.unpackbits(np.asarray(stored[first_byte : first_byte + num_pixels // 8 + 2]), bitorder="little")
+    num_bytes = num_pixels // 8 + 2  # with a partly used byte at each end
+    bits = np.unpackbits(np.asarray(stored[first_byte : first_byte + num_bytes]), bitorder="little")
     return bits[skipped_bits : skipped_bits + num_pixels].reshape(size)
 
 

@@ -1,13 +1,19 @@
 """Find the videos for which ``predict`` wrote its predictions.
 
 A prediction does not store the path of its video, which may identify a patient, but a *fingerprint*: a hash of the
-content. So candidate videos are listed, and their fingerprints compared. They are looked for:
+content. So candidate videos are listed, and their fingerprints compared. ``root`` is the folder that ``predict`` wrote.
+The video of a prediction is looked for:
 
 1. at ``dataset.videos``, if that is set, and then nowhere else;
-2. in the two folders above the video's entry in ``paths.csv``, if it has one;
-3. otherwise by name, next to the predictions: ``videos/a.mp4`` for the case ``a``.
+2. in the two folders above the path that ``root/paths.csv`` records for it. The row ``a,/data/videos/a.mp4`` (columns
+   ``case_id`` and ``path``) leads to ``/data/videos`` and ``/data``;
+3. without such a row, by name, next to ``root``: ``videos/a.mp4`` for the case ``a``.
+
+A fingerprint depends on how files were grouped into videos: a folder of images may be one video, or many stills. So
+each path is listed in every way in which ``predict`` may have read it. Each resulting list of videos is a *listing*.
 """
 
+import functools
 import glob
 import re
 from collections.abc import Iterator, Sequence
@@ -24,13 +30,12 @@ from medvid_core.errors import ConfigError, DataError
 from medvid_core.io.tables import read_rows
 from medvid_core.plugins import registry
 from medvid_core.specs import resolve
-from medvid_standard.datasets.folders import (
-    list_folders,
-)
+from medvid_standard.datasets.folders import list_folders
 from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 from medvid_standard.datasets.stills import divide_stills
 
 _PREDICTED_LAYOUT = "medvid_standard.datasets.layouts.predicted:index"  # it lists predictions, not videos
+_CINE_LABEL = re.compile(r" \([^()]*\)$")  # the end of "scan.dcm (slice-03)"
 
 
 class PredictionFolder(NamedTuple):
@@ -70,9 +75,9 @@ class _VideoMatcher:
         return len(self.videos) == len(self.predictions)
 
     def search(self, path: Path, ignored_errors: tuple[type[Exception], ...] = ()) -> None:
-        """Compare the videos at a path with the predictions, until all are found. See `_list_candidate_videos`."""
-        for candidates in _list_candidate_videos(path, ignored_errors):
-            self._match(candidates)
+        """Add the matching videos at a path to `videos`. One of ``ignored_errors`` in listing them ends the search."""
+        for listing in _iter_listings(path, ignored_errors):
+            self._match(listing)
             if self.is_complete:
                 return
 
@@ -91,50 +96,58 @@ class _VideoMatcher:
 def _resolve_videos_path(root: Path, videos_setting: str) -> Path:
     """Return the path of ``dataset.videos``, which may also be relative to the folder that holds the predictions."""
     setting_path = Path(videos_setting).expanduser()
-    location = next((path for path in (setting_path, root.parent / setting_path) if path.exists()), None)
-    if location is None or location.resolve() == root.resolve():
-        raise DataError(f"dataset.videos={videos_setting} names no videos. Give the path that was given to predict.")
-    return location.resolve()
+    for path in (setting_path, root.parent / setting_path):
+        if not path.exists():
+            continue
+        if path.resolve() == root.resolve():
+            break  # these are the predictions themselves
+        return path.resolve()
+    raise DataError(f"dataset.videos={videos_setting} names no videos. Give the path that was given to predict.")
 
 
-def _list_candidate_videos(path: Path, ignored_errors: tuple[type[Exception], ...]) -> Iterator[Sequence[Case]]:
-    """Yield one list of videos for each way in which ``predict`` may have read a path, until an error is ignored.
-
-    A fingerprint depends on how files were grouped into videos, so each grouping must be tried. Earlier releases
-    never divided a folder of frames into several recordings, which `keep_folders` reproduces.
-    """
+def _iter_listings(path: Path, ignored_errors: tuple[type[Exception], ...]) -> Iterator[Sequence[Case]]:
+    """Yield every listing of a path. Stop silently at the first of ``ignored_errors``."""
     with suppress(*ignored_errors):
-        yield from _list_with_each_layout(path)
+        yield from _iter_dataset_listings(path)
+        yield from _iter_plain_listings(path)
+        # Predictions of earlier releases treat a folder of frames as one video, even if it holds several recordings.
+        # `keep_folders` lists it that way. Nothing is yielded within the block, so the caller runs without the setting.
         with keep_folders():
-            undivided_listings = list(_list_with_each_layout(path))
-        yield from undivided_listings
+            whole_folder_listings = [*_iter_dataset_listings(path), *_iter_plain_listings(path)]
+        yield from whole_folder_listings
 
 
-def _list_with_each_layout(path: Path) -> Iterator[Sequence[Case]]:
-    """Yield the videos at a path as each matching data set lists them, and then as plain videos and as stills."""
-    for spec in find_matching_datasets(registry(), path):
-        if spec.index != _PREDICTED_LAYOUT:
-            with suppress(ConfigError, DataError):
-                _, root, config = resolve_dataset_config(registry(), str(path), [f"dataset={spec.name}"])
-                list_cases = resolve(spec.unlabelled or spec.index)
-                yield list_cases(root, config).cases
+def _iter_dataset_listings(path: Path) -> Iterator[Sequence[Case]]:
+    """Yield one listing for each registered data set that recognises the layout of a path and can read it."""
+    for dataset_spec in find_matching_datasets(registry(), path):
+        if dataset_spec.index == _PREDICTED_LAYOUT:
+            continue
+        with suppress(ConfigError, DataError):
+            _, data_root, config = resolve_dataset_config(registry(), str(path), [f"dataset={dataset_spec.name}"])
+            # Both are "module:function" names. ``unlabelled``, if there is one, also lists videos without annotation.
+            list_cases = resolve(dataset_spec.unlabelled or dataset_spec.index)
+            yield list_cases(data_root, config).cases
+
+
+def _iter_plain_listings(path: Path) -> Iterator[Sequence[Case]]:
+    """Yield the listings that assume no layout: without and with subfolders; images as frames and as stills."""
+    split_into_stills = functools.partial(divide_stills, root=path, stills=True)
     nested_options = (False, True) if path.is_dir() else (False,)
     for nested in nested_options:
         with suppress(DataError):
-            yield list_videos_at(path, nested).cases
-            yield list_videos_at(path, nested, divide=lambda media: divide_stills(media, path, stills=True)).cases
+            yield list_videos_at(path, nested=nested).cases
+            yield list_videos_at(path, nested=nested, divide=split_into_stills).cases
 
 
 def _search_nearby(root: Path, matcher: _VideoMatcher) -> None:
     """Let the matcher search the likely paths of each prediction's video, until that video is found."""
-    table_path = root / "paths.csv"
-    rows = read_rows(table_path) if table_path.is_file() else ()
-    recorded_paths = {row.get("case_id"): row.get("path") or "" for row in rows}
+    recorded_paths = _read_recorded_paths(root / "paths.csv")
     parent = root.resolve().parent
     siblings = [folder for folder in list_folders(parent) if folder != root.resolve()]
     searched_paths: set[Path] = set()
     for prediction in matcher.predictions:
-        if recorded_path := recorded_paths.get(prediction.case_id):
+        recorded_path = recorded_paths.get(prediction.case_id)
+        if recorded_path:
             likely_paths = _list_enclosing_folders(recorded_path)
         else:
             likely_paths = _find_by_name(prediction.case_id, parent, siblings)
@@ -148,11 +161,18 @@ def _search_nearby(root: Path, matcher: _VideoMatcher) -> None:
                 return
 
 
+def _read_recorded_paths(table_path: Path) -> dict[str | None, str]:
+    """Return case id → the path of its video, from ``paths.csv``; empty if there is no such file."""
+    if not table_path.is_file():
+        return {}
+    return {row.get("case_id"): row.get("path") or "" for row in read_rows(table_path)}
+
+
 def _list_enclosing_folders(recorded_path: str) -> Iterator[Path]:
     """Yield the two folders above an entry of ``paths.csv``, if it exists. A DICOM cine may span several folders."""
     file = Path(recorded_path)
-    if not file.exists():  # the entry may end with the label of a cine: "scan.dcm (slice-03)"
-        file = Path(re.sub(r" \([^()]*\)$", "", recorded_path))
+    if not file.exists():
+        file = Path(_CINE_LABEL.sub("", recorded_path))
     if file.exists():
         yield file.parent
         yield file.parent.parent

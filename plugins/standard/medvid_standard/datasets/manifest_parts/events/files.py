@@ -6,6 +6,9 @@ An event table (or time table) has one row per labelled frame, moment or interva
 - exports of the annotation programs BORIS, which may have lines above the header, and ELAN, which may have no header;
 - a text file with one label on each line, that is, for each frame.
 
+A *tier* is ELAN's word for a track of annotations. A `Line` is a pair of a line number (from 1) and that line's cells;
+empty lines are omitted. `ParsedTable.found` maps each standard name that was found to the column's name in the file.
+
 This module only finds the columns. `medvid_standard.datasets.manifest_parts.events.table_formats` interprets the rows.
 """
 
@@ -26,23 +29,32 @@ from medvid_standard.tables.text import Line, decode
 
 MEDIA_COLUMN = ("media file name", "media file path", "media file")
 """What the versions of BORIS call the column of the video."""
-ELAN_TIME = re.compile(r"(begin.time|end.time|duration)\W.*(ms|msec|pal|ntsc)|file.?path$", re.IGNORECASE)
-"""The columns of ELAN's export that are no tiers."""
+ELAN_FIXED_COLUMN = re.compile(r"(begin.time|end.time|duration)\W.*(ms|msec|pal|ntsc)|file.?path$", re.IGNORECASE)
+"""The columns of ELAN's export that are not tiers, such as ``Begin Time - ss.msec`` and ``File Path``."""
 
-_TIME = re.compile(r"\d+([:;]\d\d)*([.,]\d+)?")
-_TIME_SUFFIXES = ("frame", "", "time", "s", "sec", "seconds", "ms", "time ss.msec", "time hh:mm:ss.ms", "time msec")
+_NUMBER_OR_TIME = re.compile(r"\d+([:;]\d\d)*([.,]\d+)?")  # 12, 1.5, 1,5, 00:01:30.250 or 00:01:30;12
+_UNIT_SUFFIXES = ("frame", "", "time", "s", "sec", "seconds", "ms", "time ss.msec", "time hh:mm:ss.ms", "time msec")
+
+
+def _combine_with_units(*words: str) -> list[str]:
+    """Return each word with each unit: ``start frame``, ``first frame``, …, ``start``, ``first``, …"""
+    return [f"{word} {unit}".strip() for unit in _UNIT_SUFFIXES for word in words]
+
+
 COLUMNS: dict[str, Sequence[str]] = {
     "label": (
         *("frame_label", "phase", "class", "step", "action", "activity", "behavior", "annotation"),
         *("behaviour", "event", "trial_type"),
     ),
     "frame": FRAME_COLUMN,
-    "start": [
-        f"{word} {end}".strip() for end in _TIME_SUFFIXES for word in ("start", "first", "from", "begin", "onset")
-    ]
-    + ["frame_start", "time_start", "start_timestamp"],
-    "end": [f"{word} {end}".strip() for end in _TIME_SUFFIXES for word in ("end", "last", "to", "stop", "offset")]
-    + ["frame_end", "time_end", "end_timestamp", "stop_timestamp"],
+    "start": (
+        *_combine_with_units("start", "first", "from", "begin", "onset"),
+        *("frame_start", "time_start", "start_timestamp"),
+    ),
+    "end": (
+        *_combine_with_units("end", "last", "to", "stop", "offset"),
+        *("frame_end", "time_end", "end_timestamp", "stop_timestamp"),
+    ),
     "time": ("timestamp", "timecode", "time_s", "seconds", "second", "time_ms"),
     "start_time": ("start_s", "start_sec", "start_seconds", "start_ms", "start_timestamp", "time_start"),
     "duration": ("duration_s", "duration_ms", "duration_frames", "duration ss.msec"),
@@ -56,12 +68,16 @@ COLUMNS: dict[str, Sequence[str]] = {
     "time offset": (),
     "fps": ("fps (frame/s)",),
 }
+"""Standard name of a column → the other names that it may have in a file, the best first."""
+
 _NO_HEADER_ERROR = (
     "has no header, so its columns and their unit are unknown. Add a first line with names such as frame and "
     "label, or start_frame, end_frame and label. For times, write start_s and end_s, or start_ms and end_ms."
 )
-_TIME_NAMES = [name for key in ("frame", "start", "time") for name in (key, *COLUMNS[key])]
+_TIME_COLUMN_NAMES = [name for key in ("frame", "start", "time") for name in (key, *COLUMNS[key])]
 _MAX_HEADER_SEARCH_LINES = 50  # lines among which the header is sought
+_ELAN_SUFFIX = ".eaf"
+_ELAN_LEADING_COLUMNS = ("tier", "subject")  # those that may precede the times
 
 
 def is_table_path(text: str) -> bool:
@@ -85,100 +101,161 @@ def group_rows[AnyTable: ParsedTable](table: AnyTable, column: str) -> dict[str,
 
 def open_time_table(path: Path) -> ParsedTable:
     """Read an event table. Raises `DataError` if it is unreadable, or its columns cannot be identified."""
-    lines = read_lines(path, {"time": _TIME_NAMES}, [])[:_MAX_HEADER_SEARCH_LINES]
-    header = _find_header(lines)
-    if not header and (table := _open_without_header(path)):
-        return table
+    top_lines = read_lines(path, expected_columns={"time": _TIME_COLUMN_NAMES}, notes=[])[:_MAX_HEADER_SEARCH_LINES]
+    header = _find_header(top_lines)
+    if not header:
+        headerless_table = _open_without_header(path)
+        if headerless_table:
+            return headerless_table
     table = open_table(path, optional=_choose_columns(header), literal=True)
     if "label" in table.found and not find_time_columns(table.found):
         raise DataError(
             f"{path} has no column 'frame'. Beside label, it must have frame, or start and end, or time. Columns "
             f"found: {table.format_columns()}."
         )
-    offsets = [cells[1] for _, cells in lines if column_key(cells[0]) == "timeoffsets" and any(cells[1:2])]
-    for _, row in table.rows:
-        if offsets:  # earlier versions of BORIS write it above the header
-            row.setdefault("time offset", offsets[0])
+    time_offset = _find_boris_time_offset(top_lines)
+    if time_offset:
+        for _, row in table.rows:
+            row.setdefault("time offset", time_offset)
     return table
 
 
+def _find_boris_time_offset(lines: Sequence[Line]) -> str | None:
+    """Return the value in a line such as ``Time offset (s),2.5``, which older BORIS writes above the header."""
+    for _, (name, *values) in lines:
+        if column_key(name) == "timeoffsets" and values and values[0]:
+            return values[0]
+    return None
+
+
 def _find_header(lines: Sequence[Line]) -> list[str]:
-    """Return the widest line without numbers that names a column of time, if other lines hold numbers."""
-    text_lines = [cells for _, cells in lines if not any(map(_TIME.fullmatch, cells))]
-    headers = [
-        cells for cells in text_lines if HeaderIndex(cells).matches(_TIME_NAMES) and len(text_lines) < len(lines)
-    ]
-    return max(headers, key=lambda cells: sum(map(bool, cells)), default=[])
+    """Return the cells of the header: the widest line that has no numbers and names a time column. Empty if none."""
+    text_lines = [cells for _, cells in lines if not _has_number_or_time(cells)]
+    if len(text_lines) == len(lines):
+        return []  # a file without any numbers has no time column
+    candidates = [cells for cells in text_lines if HeaderIndex(cells).matches(_TIME_COLUMN_NAMES)]
+    return max(candidates, key=_count_filled, default=[])
+
+
+def _has_number_or_time(cells: Sequence[str]) -> bool:
+    return any(map(_NUMBER_OR_TIME.fullmatch, cells))
+
+
+def _count_filled(cells: Sequence[str]) -> int:
+    return sum(map(bool, cells))
 
 
 def _choose_columns(header: Sequence[str]) -> dict[str, Sequence[str]]:
-    """Return the accepted names of each column, the best first. ELAN's tiers and BORIS's variables have any name."""
+    """Return standard name → accepted names, the best first.
+
+    Users name ELAN's tiers and BORIS's variables freely, and each may be a column. Fewer names are accepted in these
+    exports, so that a tier or variable called ``phase`` is not taken for the column of labels.
+    """
     columns: dict[str, Sequence[str]] = {key: (key, *names) for key, names in COLUMNS.items()}
-    find = HeaderIndex(header).matches
-    # ELAN's export with one column for each tier: a tier called "phase" must not be taken for the column of labels.
-    if any(map(ELAN_TIME.match, find(columns["start"]))) and not find(["tier", "label"]):
+    find_in_header = HeaderIndex(header).matches
+    is_elan_export = any(map(ELAN_FIXED_COLUMN.match, find_in_header(columns["start"])))
+    has_column_per_tier = is_elan_export and not find_in_header(["tier", "label"])
+    if has_column_per_tier:
         return {key: columns[key] for key in ("start", "end", "duration", "video")}
-    # BORIS's export: the label is the behaviour, even if a variable of the user's has one of the other names.
-    if find(MEDIA_COLUMN) and find(["behavior"]):
+    is_boris_export = find_in_header(MEDIA_COLUMN) and find_in_header(["behavior"])
+    if is_boris_export:
         return columns | {"label": ("label", "behavior"), "video": MEDIA_COLUMN}
     return columns
 
 
 def _open_without_header(path: Path) -> ParsedTable | None:
     """Read ELAN's export without a header, or one label per line; None for any other file."""
-    notes: list[Note] = []
-    lines = read_lines(path, {}, notes)
-    if lines and path.suffix.lower() in (".csv", ".tsv", ".txt"):
-        for separator in "\t;":
-            if "".join(lines[-1][1]).count(separator) > 1:  # decimal commas were mistaken for separators
-                lines = split_lines(path, decode(path, path.read_bytes(), []), separator)
+    notes: list[Note] = []  # `read_lines` appends its remarks for the user
+    lines = read_lines(path, expected_columns={}, notes=notes)
+    if not lines:
+        return None
+    if path.suffix.lower() in (".csv", ".tsv", ".txt"):
+        lines = _correct_separator(path, lines)
+
     # Rows of ELAN have at least three cells (begin, end and annotation), among them a time.
-    wide_lines = [(number, cells) for number, cells in lines if sum(map(bool, cells)) > 2]
-    if wide_lines and all(any(map(_TIME.fullmatch, cells)) for _, cells in wide_lines):
+    wide_lines = [(number, cells) for number, cells in lines if _count_filled(cells) >= 3]
+    if wide_lines and all(_has_number_or_time(cells) for _, cells in wide_lines):
         return _read_headerless_elan(path, wide_lines, notes)
-    has_one_column = lines and not any(any(cells[1:]) for _, cells in lines)
-    return _read_label_lines(path, lines, notes) if has_one_column else None
+    has_second_column = any(any(cells[1:]) for _, cells in lines)
+    if lines and not has_second_column:
+        return _read_label_lines(path, lines, notes)
+    return None
+
+
+def _correct_separator(path: Path, lines: list[Line]) -> list[Line]:
+    """Split a text file again if its cells still hold tabs or semicolons: ``0,5;2,5;walk`` was split at the commas."""
+    for separator in ("\t", ";"):
+        _, last_cells = lines[-1]
+        if "".join(last_cells).count(separator) > 1:
+            text = decode(path, path.read_bytes(), notes=[])
+            lines = split_lines(path, text, separator)
+    return lines
 
 
 def _read_label_lines(path: Path, lines: Sequence[Line], notes: list[Note]) -> ParsedTable:
-    """Read one label on each line, as MS-TCN does. An empty line is a frame too."""
-    numbered_lines = {cells[0] for _, cells in lines if re.match(r"[\d.:-]+ ", cells[0])}  # such as "12 walk"
-    if len(numbered_lines) == len(lines):
+    """Read one label on each line, as in the ground truth files of MS-TCN. An empty line is a frame too."""
+    texts = {number: cells[0] for number, cells in lines}
+    # Distinct lines such as "12 walk" and "13 walk" are two columns that a space separates, and not labels.
+    numbered_texts = {text for text in texts.values() if re.match(r"[\d.:-]+ ", text)}
+    if len(numbered_texts) == len(lines):
         raise DataError(f"{path} {_NO_HEADER_ERROR}")
-    labels = {number: cells[0] for number, cells in lines if cells[0] not in UNKNOWN}
-    first_number, (first_text, *_) = lines[0]
+    labels = {number: text for number, text in texts.items() if text not in UNKNOWN}
+
+    # A first line such as "phase" is a header, unless that word occurs again as a label.
+    first_number, _ = lines[0]
     last_number, _ = lines[-1]
+    first_text = texts[first_number]
     is_column_name = HeaderIndex([first_text]).matches(["label", *COLUMNS["label"]])
     has_header = is_column_name and list(labels.values()).count(first_text) == 1
     first_row = first_number + 1 if has_header else 1
     rows = [(row, {"label": labels.get(row, "")}) for row in range(first_row, last_number + 1)]
-    return ParsedTable(path, ["label"], {"label": "label"}, rows, notes)
+    found = {"label": "label"}
+    return ParsedTable(path, ["label"], found, rows, notes)
 
 
 def _read_headerless_elan(path: Path, lines: Sequence[Line], notes: list[Note]) -> ParsedTable:
-    """Read ELAN's rows without a header: tier, participant, begin, end, duration, annotation, and file.
-
-    All but begin, end and annotation are optional, and each time may stand in several formats.
-    """
+    """Read ELAN's export without a header; see `_locate_elan_columns`."""
     columns = list(itertools.zip_longest(*(cells for _, cells in lines), fillvalue=""))
-    # Positions of columns: the last before the file name (.eaf), those of times, and those of times such as 00:01:30.
-    # ``borders`` are begin, end and perhaps duration, in one of the formats.
-    last_position = max(position for position, column in enumerate(columns) if not column[0].endswith(".eaf"))
-    time_positions = [
-        position for position, column in enumerate(columns[:last_position]) if all(map(_TIME.fullmatch, column))
-    ]
-    clock_positions = [position for position in time_positions if columns[position][0].count(":") in (1, 2)]
-    borders = clock_positions or time_positions
-    if len(borders) not in (2, 3) or borders[0] > 2 or all(map(str.isdecimal, columns[borders[0]])):
-        raise DataError(f"{path} {_NO_HEADER_ERROR}")
-    positions = dict(zip(("tier", "subject"), range(borders[0]), strict=False))
-    # Each time takes as many columns as it has formats, so the label lies that far after the last of ``borders``.
-    positions |= {"start": borders[0], "end": borders[1], "label": min(2 * borders[-1] - borders[-2], last_position)}
-    if columns[-1][0].endswith(".eaf"):
-        positions["video"] = len(columns) - 1
+    positions = _locate_elan_columns(path, columns)
     rows = [
         (number, {name: columns[position][index] for name, position in positions.items()})
         for index, (number, _) in enumerate(lines)
     ]
-    header_by_key = {name: name for name in positions} | {"start": "start_s", "end": "end_s"}
-    return ParsedTable(path, list(header_by_key.values()), header_by_key, rows, notes)
+    # The table gets made-up column names, of which "start_s" and "end_s" state the unit.
+    found = {name: name for name in positions} | {"start": "start_s", "end": "end_s"}
+    return ParsedTable(path, list(found.values()), found, rows, notes)
+
+
+def _locate_elan_columns(path: Path, columns: Sequence[Sequence[str]]) -> dict[str, int]:
+    """Return standard name → position of the column, for ELAN's export without a header.
+
+    The order is tier, participant, begin, end, duration, annotation and file. Only begin, end and annotation are
+    required. Each time may be given in several formats, in adjacent columns. Two possible rows::
+
+        task   0.0   2.0   2.0   walk
+        task   P01   00:00:00.000   0.0   00:00:02.000   2.0   walk   a.eaf
+
+    Raises:
+        DataError: the columns do not fit this order.
+    """
+    first_row = [column[0] for column in columns]
+    last_before_file = max(position for position, cell in enumerate(first_row) if not cell.endswith(_ELAN_SUFFIX))
+    numeric_positions = [
+        position for position in range(last_before_file) if all(map(_NUMBER_OR_TIME.fullmatch, columns[position]))
+    ]
+    clock_positions = [position for position in numeric_positions if first_row[position].count(":") in (1, 2)]
+    time_positions = clock_positions or numeric_positions  # begin, end and perhaps duration, in one format
+    if len(time_positions) not in (2, 3):
+        raise DataError(f"{path} {_NO_HEADER_ERROR}")
+    start_position, end_position = time_positions[:2]
+    is_unit_unknown = all(map(str.isdecimal, columns[start_position]))  # integers may be frames or milliseconds
+    if start_position > len(_ELAN_LEADING_COLUMNS) or is_unit_unknown:
+        raise DataError(f"{path} {_NO_HEADER_ERROR}")
+
+    positions = {name: position for position, name in enumerate(_ELAN_LEADING_COLUMNS[:start_position])}
+    columns_per_time = time_positions[-1] - time_positions[-2]
+    label_position = min(time_positions[-1] + columns_per_time, last_before_file)
+    positions |= {"start": start_position, "end": end_position, "label": label_position}
+    if first_row[-1].endswith(_ELAN_SUFFIX):
+        positions["video"] = len(columns) - 1
+    return positions

@@ -30,7 +30,7 @@ from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note, Remark
 from medvid_standard.datasets.manifest_parts.events.files import (
-    ELAN_TIME,
+    ELAN_FIXED_COLUMN,
     find_time_columns,
     group_rows,
     open_time_table,
@@ -123,7 +123,7 @@ def _is_predicted(table: ParsedTable) -> bool:
 
 def _label_by_tier(table: ParsedTable) -> None:
     """Make the name of a tier the label of its rows, if none of them has a text. Changes the table in place."""
-    if "tier" in table.found and all(ELAN_TIME.match(column.name) for column in list_other_columns(table)):
+    if "tier" in table.found and all(ELAN_FIXED_COLUMN.match(column.name) for column in list_other_columns(table)):
         table.found.setdefault("label", table.found["tier"])
     for tier, tier_rows in group_rows(table, "tier").items():
         if tier and "label" in table.found and not tier_rows.column("label").texts:
@@ -178,9 +178,9 @@ def _read_without_label_column(table: TimeTable, clip: CineInfo, notes: list[Not
     """Read a table without a column ``label``: a column for each ELAN tier, times alone, or binary action columns."""
     time_keys = find_time_columns(table.found)
     other_columns = list_other_columns(table)
-    is_elan_export = ELAN_TIME.match(table.found.get("start", ""))
+    is_elan_export = ELAN_FIXED_COLUMN.match(table.found.get("start", ""))
     if is_elan_export:
-        tiers = [column for column in other_columns if not ELAN_TIME.match(column.name)]
+        tiers = [column for column in other_columns if not ELAN_FIXED_COLUMN.match(column.name)]
         notes += _describe_unlabelled(table, tiers)
         return [EventTrack(_read_spans(table, tier.texts), tier=tier.name) for tier in tiers]
     has_only_times = time_keys and not other_columns and "status" not in table.found
