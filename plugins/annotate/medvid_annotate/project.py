@@ -7,24 +7,29 @@ The command ``annotate`` and the annotation page both work through `Project`. A 
     annotation made in this project --------+              +--> final mask (a PNG file)
     masks predicted by SAM 2 or by a trained model --------+
 
-This module stores and looks up; ``propagation.py`` runs SAM 2. The terms:
+This module looks things up. ``editing.py`` saves a changed drawing, and ``propagation.py`` runs SAM 2. The terms:
 
-- A *drawing* is the manual annotation of one frame (outlines, boxes or clicks), and that frame is a *keyframe*.
+- A *drawing* is the manual annotation of one frame (outlines, boxes or clicks), and that frame is a *keyframe*. A
+  drawing is *complete* if it has a label map of the whole frame, and no box or click that SAM 2 must outline.
+- A class is *settled* on a keyframe if it is outlined or marked absent there, so that it needs no prediction.
 - The *plan* of a video lists its keyframes, and how far the objects of each are tracked.
 - A *proposal* is a trained model's prediction for a whole video.
 - The *coverage* of a video's masks says which classes are *absent* and which are *unknown*.
+- The *record* of a video (`MaskRecord`) is a JSON file that says how and from what its masks were made.
 
 For example, a project has the classes nodule, cyst and vessel. On frame 10 of a video, the user outlines a nodule, and
 marks the cyst as not visible. The plan then tracks the nodule from keyframe 10. The cyst is absent from this video. The
 vessel is unknown, because nobody has looked for it.
 
-Out-of-date masks are detected as in a cache: a video's `MaskRecord` stores, as ``key``, a hash of the inputs from which
-its masks were computed (`Project.hash_plan`). If the present inputs have another hash, the masks must be recomputed.
+An argument ``video`` is a key of `Project.videos`. Frames count from 0. Class labels count from 1; 0 is the background.
+
+Out-of-date masks are detected as in a cache: a video's record stores, as ``key``, a hash of the inputs from which its
+masks were computed (`Project.hash_plan`). If the present inputs have another hash, the masks must be recomputed.
 """
 
 import threading
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
@@ -36,6 +41,7 @@ from medvid.system.abandoned import remove_abandoned
 from medvid.system.hashes import hash_value
 from medvid_annotate.classes import mark_new_classes_unknown
 from medvid_annotate.drawings import Drawing
+from medvid_annotate.editing import convert_edited_mask, save_drawing
 from medvid_annotate.layers import ClassLayers, Size
 from medvid_annotate.masks import ClassCoverage, FrameMask, MaskOrigin
 from medvid_annotate.merging import merge_with_source
@@ -59,7 +65,7 @@ class ProjectVideo:
     """One video of a project.
 
     Attributes:
-        name: the name of its folder of masks; it holds no identifier that ``case.case_id`` does not.
+        name: the name of its folder of masks. It reveals no more about the patient than ``case.case_id`` does.
         case: its frames, rate and patient.
         size: height and width.
     """
@@ -85,15 +91,16 @@ class Project:
     """Videos, their manual annotations (drawings), and the masks derived from these. Every change is saved at once.
 
     One thread may propagate while others read and draw. Methods raise `DataError` for a video or frame that does not
-    exist, and for files that are damaged.
+    exist, and for files that are damaged. The output folder remembers ``settings``, ``prompts``, ``weights`` and
+    ``image_size`` for the next time that it is opened.
 
     Args:
         folder: the videos, a data set or an annotation file; or the output folder of an earlier project. It is not
             changed.
         out: the output folder; default: ``FOLDER-annotated`` beside it.
-        settings: overrides ``dataset.KEY=VALUE`` for reading the folder. They and the next three are remembered.
+        settings: overrides ``dataset.KEY=VALUE`` for reading the folder.
         prompts: a file of prompts.
-        weights: those of SAM 2, by name or file.
+        weights: the weights of SAM 2, by name or file.
         image_size: the side in pixels at which SAM 2 sees the frames.
         agreed: whether the user has agreed to downloading the weights.
         only: the case ids of the videos that get proposals and are shown on the page; empty for all.
@@ -105,7 +112,7 @@ class Project:
         skipped: id of each video that cannot be used → the reason.
         notes: messages for the user.
         tracker: SAM 2; it is loaded when it is first needed, or by ``tracker.load()``.
-        lock: it is held while files change.
+        lock: the lock between threads, which is held while files change. `reserve` locks out other processes.
     """
 
     def __init__(
@@ -128,7 +135,7 @@ class Project:
         self.videos: dict[str, ProjectVideo] = {}
         self.skipped: dict[str, str] = {}
         self.notes: list[str] = []
-        # By video: the loaders of the annotations in the user's source files.
+        # _source_loaders[video][frame]() reads that frame's annotation from the user's source files.
         self._source_loaders: dict[str, DrawingLoaders] = {}
         self._reviews: dict[str, _CachedReview] = {}
         self.read_source()
@@ -143,7 +150,8 @@ class Project:
         index = self.folder.list_source()
         num_old_classes = len(self.classes)
         index, loaders_by_id = self._read_source_annotations(index)
-        unreadable = self._add_videos([case for case in index.cases if case.case_id in loaders_by_id], loaders_by_id)
+        usable_cases = [case for case in index.cases if case.case_id in loaders_by_id]
+        unreadable = self._add_videos(usable_cases, loaders_by_id)
         self.skipped = {**index.skipped, **unreadable}
         self.out.mkdir(parents=True, exist_ok=True)
         # If the source files have gained classes, the existing drawings and masks say nothing about those.
@@ -154,7 +162,7 @@ class Project:
 
     def _read_source_annotations(self, index: Index) -> tuple[Index, dict[str, DrawingLoaders]]:
         """Return the pseudonymised index, and the loaders of each case's annotations by its new id."""
-        skipped: dict[str, str] = {}
+        skipped: dict[str, str] = {}  # read_sources fills it: case id → why its annotations cannot be used
         loaders_by_original_id = read_sources(self.folder, index, skipped)
         pseudonymised = pseudonymise_index(replace(index, skipped={**index.skipped, **skipped}))
         # Pseudonymisation may change the case ids but keeps their order, so the old and new cases pair by position.
@@ -180,9 +188,12 @@ class Project:
         """Return the videos that ``only`` names, or all."""
         by_id = {video.case.case_id: video for video in self.videos.values()}
         selected_ids = [_resolve_case_id(given_id, by_id) for given_id in self._selected_case_ids]
-        if unknown_id := next((case_id for case_id in selected_ids if case_id not in by_id), ""):
+        unknown_id = next((case_id for case_id in selected_ids if case_id not in by_id), "")
+        if unknown_id:
             raise DataError(f"--only {unknown_id}: there is no such video.{did_you_mean(unknown_id, by_id)}")
-        return [by_id[case_id] for case_id in dict.fromkeys(selected_ids)] or list(self.videos.values())
+        if not selected_ids:
+            return list(self.videos.values())
+        return [by_id[case_id] for case_id in dict.fromkeys(selected_ids)]
 
     @property
     def classes(self) -> tuple[str, ...]:
@@ -190,7 +201,7 @@ class Project:
         return tuple(self.folder.classes)
 
     def store(self, video: str, frame: int = 0) -> VideoStore:
-        """Return the files of a video, which must have this frame."""
+        """Return the reader and writer of a video's output files, after checking that the video and frame exist."""
         if video not in self.videos:
             raise DataError(f"There is no video {video!r}.{did_you_mean(video, self.videos)}")
         frames = self.videos[video].frames
@@ -232,8 +243,10 @@ class Project:
             if stored is None:
                 continue
             source_digest = hash_drawing(self.read_source_drawing(video, frame))
-            # No conflict if the source has no annotation, is unchanged, or equals the drawing that is used.
-            if source_digest not in ("", stored.source_digest, hash_drawing(self.drawing(video, frame))):
+            used_digest = hash_drawing(self.drawing(video, frame))
+            has_source_annotation = source_digest != ""
+            has_source_changed = source_digest != stored.source_digest
+            if has_source_annotation and has_source_changed and source_digest != used_digest:
                 frames.append(frame)
         return frames
 
@@ -241,10 +254,13 @@ class Project:
 
     def plan(self, video: str) -> PropagationPlan:
         """Return a video's propagation plan: which objects are tracked from which keyframes."""
-        keyframes = filter(None, (self._summarise_keyframe(video, frame) for frame in self.keyframes(video)))
+        annotated_frames = self.keyframes(video)
         proposal = self.proposal(video)
-        proposed_labels = filter(None, proposal.labels) if proposal else ()
-        return PropagationPlan(list(keyframes), self.videos[video].frames, proposed_labels)
+        model_labels = proposal.labels if proposal else []
+        proposed_labels = [label for label in model_labels if label != 0]  # 0: the project does not use that class
+        summaries = [self.summarise_keyframe(video, frame) for frame in annotated_frames]
+        keyframes = [keyframe for keyframe in summaries if keyframe is not None]
+        return PropagationPlan(keyframes, self.videos[video].frames, proposed_labels)
 
     def proposal(self, video: str) -> Proposal | None:
         """Return what a trained model has proposed for a video, if anything."""
@@ -252,28 +268,33 @@ class Project:
         entry = store.record().proposal
         return Proposal(store.proposal_file, entry["model"], entry["labels"]) if entry else None
 
-    def _summarise_keyframe(self, video: str, frame: int) -> Keyframe | None:
-        """Return a frame's entry in the plan; None if it has no drawing.
-
-        A class is *settled* on a keyframe if it is outlined or marked absent there, so that it needs no prediction.
-        """
+    def summarise_keyframe(self, video: str, frame: int) -> Keyframe | None:
+        """Return a frame's entry in the plan; None if it has no drawing."""
         drawing = self.drawing(video, frame)
         if drawing is None:
             return None
+        return Keyframe.from_drawing(frame, drawing, self._find_settled_classes(video, frame, drawing))
+
+    def _find_settled_classes(self, video: str, frame: int, drawing: Drawing) -> set[int]:
+        """Return the labels of the classes that need no prediction on a keyframe."""
         settled = drawing.find_outlined_or_absent(len(self.classes))
-        source = None if drawing.is_complete else self.read_source_drawing(video, frame)
-        # The outlines of an incomplete source annotation may lack an object. In that case, only the classes that were
-        # outlined in this project are settled.
-        if source and not source.is_complete:
-            stored = self.store(video).read_drawing(frame)
-            settled &= stored.drawing.find_outlined_or_absent(len(self.classes)) if stored else set()
-        return Keyframe.from_drawing(frame, drawing, settled)
+        if drawing.is_complete:
+            return settled
+        source = self.read_source_drawing(video, frame)
+        if source is None or source.is_complete:
+            return settled
+        # The outlines of an incomplete source annotation may lack an object, so only this project's drawing counts.
+        stored = self.store(video).read_drawing(frame)
+        if stored is None:
+            return set()
+        return settled & stored.drawing.find_outlined_or_absent(len(self.classes))
 
     def find_coverage(self, video: str, plan: PropagationPlan, record: MaskRecord | None = None) -> ClassCoverage:
         """Return which classes are unknown, and which absent, in the masks that a video has now.
 
-        Propagated masks hold only the classes that were annotated when they were computed, so their record decides. If
-        only the keyframes have masks, these follow the drawings at once, so the plan decides.
+        If the video has propagated masks, the unknown classes are the recorded ones: a class that was first drawn after
+        the propagation is still missing from these masks. If only keyframes have masks, the unknown classes come from
+        the plan, since the mask of a keyframe is rewritten whenever a drawing changes.
         """
         record = record or self.store(video).record()
         has_propagated_masks = bool(record.model_labelled.difference(plan.keyframes))
@@ -307,11 +328,14 @@ class Project:
     def mask(self, video: str, frame: int) -> tuple[Array | None, MaskOrigin]:
         """Return a frame's label map, uint8 [H,W], and its origin. The label map is None for an unlabelled frame."""
         store = self.store(video, frame)
-        if (edit := store.read_edited_mask(frame, store.record().checksums)) is not None:
-            return edit, "drawn"
+        edited_mask = store.read_edited_mask(frame, store.record().checksums)
+        if edited_mask is not None:  # someone has changed the PNG file in an image editor
+            return edited_mask, "drawn"
         plan = self.plan(video)
         mask = self.derive_mask(video, frame, plan, self.find_coverage(video, plan))
-        return None if mask.origin == "unlabelled" else mask.label_map, mask.origin
+        if mask.origin == "unlabelled":
+            return None, mask.origin
+        return mask.label_map, mask.origin
 
     def origins(self, video: str, plan: PropagationPlan | None = None) -> list[MaskOrigin]:
         """Return the origin of each frame's mask: drawn, model-labelled or unlabelled."""
@@ -320,6 +344,7 @@ class Project:
         record = store.record()
         coverage = self.find_coverage(video, plan)
         origins: list[MaskOrigin] = ["unlabelled"] * self.videos[video].frames
+        # A recorded mask counts as model-labelled, unless the second loop finds that it is still entirely manual.
         recorded_frames = record.drawn | record.model_labelled
         for frame in recorded_frames.intersection(store.list_masked_frames(), range(len(origins))):
             origins[frame] = "model-labelled"
@@ -344,7 +369,7 @@ class Project:
     def read_predicted(
         self, video: str, frame: int, plan: PropagationPlan, record: MaskRecord | None = None
     ) -> ClassLayers:
-        """Return a frame's predicted masks from the last propagation, including their hidden pixels."""
+        """Return a frame's predicted masks from the last propagation, with the pixels that other classes cover."""
         store = self.store(video, frame)
         settled = plan.keyframes[frame].settled if frame in plan.keyframes else ()
         return store.read_predicted(frame, record or store.record(), settled)
@@ -362,8 +387,8 @@ class Project:
                 # A mask file that was edited in an image editor would be overwritten, so its edit is merged in first.
                 edited_mask = store.read_edited_mask(frame, store.record().checksums)
                 if edited_mask is not None:
-                    drawing = drawing.merge_over(self._convert_edited_mask(video, frame, plan, edited_mask))
-            self._store_drawing(video, frame, drawing, plan)
+                    drawing = drawing.merge_over(convert_edited_mask(self, video, frame, plan, edited_mask))
+            save_drawing(self, video, frame, drawing, plan)
 
     def adopt_edits(self, video: str) -> list[int]:
         """Convert masks that were edited by hand in the output folder to drawings, and return their frames."""
@@ -371,88 +396,17 @@ class Project:
         adopted = []
         with self.lock:
             checksums = store.record().checksums
-            plan = None
+            plan = None  # built only if there is an edit, since that reads all drawings
             for frame in store.list_masked_frames():
                 if frame >= self.videos[video].frames:
                     continue
                 edited_mask = store.read_edited_mask(frame, checksums)
                 if edited_mask is not None:
                     plan = plan or self.plan(video)
-                    drawing = self._convert_edited_mask(video, frame, plan, edited_mask)
-                    plan = self._store_drawing(video, frame, drawing, plan)
+                    drawing = convert_edited_mask(self, video, frame, plan, edited_mask)
+                    plan = save_drawing(self, video, frame, drawing, plan)
                     adopted.append(frame)
         return adopted
-
-    def _convert_edited_mask(self, video: str, frame: int, plan: PropagationPlan, edit: Array) -> Drawing:
-        """Convert the edited mask file of a frame to a drawing."""
-        coverage = self.find_coverage(video, plan)
-        stored = self.store(video).read_drawing(frame)
-        layers_before_edit = self.derive_mask(video, frame, plan, coverage).layers
-        return coverage.convert_edited_mask(edit, layers_before_edit, stored.drawing if stored else None)
-
-    def _store_drawing(
-        self, video: str, frame: int, drawing: Drawing | None, old_plan: PropagationPlan
-    ) -> PropagationPlan:
-        """Store a drawing, rewrite the masks that it changes without running SAM 2, and return the new plan."""
-        store = self.store(video)
-        record = store.record()
-        predicted = self.read_predicted(video, frame, old_plan, record)
-        store.write_drawing(frame, drawing, hash_drawing(self.read_source_drawing(video, frame)))
-
-        # Derive the frame's new mask.
-        plan = self._update_plan(video, frame, old_plan)
-        coverage = self.find_coverage(video, plan, record)
-        mask = self.derive_mask(video, frame, plan, coverage, predicted)
-        masks = [(frame, mask)]
-
-        # If a class has become known, unknown or absent, the masks of the other keyframes change too.
-        old_coverage = self.find_coverage(video, old_plan, record)
-        has_coverage_changed = coverage != old_coverage or coverage.unknown != set(record.unknown)
-        if has_coverage_changed:
-            masks += self._derive_keyframe_masks(video, plan, coverage, plan.keyframes.keys() - {frame})
-
-        # Write the masks, and record whether the video is still up to date.
-        is_out_of_date = mask.origin == "unlabelled" or self._needs_propagation(video, frame, record, old_plan, plan)
-        if is_out_of_date:  # an empty key says so; the last valid one is kept, so that an undo can be recognised
-            key_entries = {"key": "", "key_before_edits": record.key or record.key_before_edits}
-        else:
-            key_entries = {"key": self.hash_plan(video, plan)}
-        store.write_masks(masks, coverage.unknown, recording=self._get_video_fingerprint(video, record), **key_entries)
-        return plan
-
-    def _update_plan(self, video: str, frame: int, old_plan: PropagationPlan) -> PropagationPlan:
-        """Return a video's plan after the drawing of one frame has changed, without reading the other drawings."""
-        keyframes = old_plan.keyframes | {frame: self._summarise_keyframe(video, frame)}
-        return PropagationPlan(list(filter(None, keyframes.values())), self.videos[video].frames, old_plan.proposed)
-
-    def _needs_propagation(
-        self, video: str, frame: int, record: MaskRecord, old_plan: PropagationPlan, new_plan: PropagationPlan
-    ) -> bool:
-        """Return whether the masks of a video's other frames are out of date after one frame's drawing has changed."""
-        affects_only_this_frame = old_plan.affects_only_own_frame(frame) and new_plan.affects_only_own_frame(frame)
-        if affects_only_this_frame and record.key == self.hash_plan(video, old_plan):
-            return False  # they were up to date, and remain so
-        # An edit such as an undo may restore the drawings that the masks were computed from.
-        last_valid_key = record.key or record.key_before_edits
-        return self.hash_plan(video, new_plan) != last_valid_key
-
-    def update_keyframes(self, video: str, plan: PropagationPlan) -> None:
-        """Derive the masks of the keyframes of a video again. Its other masks then count as out of date."""
-        store = self.store(video)
-        coverage = self.find_coverage(video, plan)
-        masks = self._derive_keyframe_masks(video, plan, coverage, plan.keyframes)
-        store.write_masks(masks, coverage.unknown, key="", recording=self._get_video_fingerprint(video, store.record()))
-
-    def _derive_keyframe_masks(
-        self, video: str, plan: PropagationPlan, coverage: ClassCoverage, frames: Iterable[int]
-    ) -> Iterator[tuple[int, FrameMask]]:
-        """Yield the masks of some keyframes, but not of one whose file someone has edited."""
-        store = self.store(video)
-        record = store.record()
-        for frame in sorted(frames):
-            if store.read_edited_mask(frame, record.checksums) is None:
-                predicted = self.read_predicted(video, frame, plan, record)
-                yield frame, self.derive_mask(video, frame, plan, coverage, predicted)
 
     # -- Detecting out-of-date masks -----------------------------------------------------------------------------------
 
@@ -478,8 +432,9 @@ class Project:
         return self.hash_inputs(video, digests)
 
     def hash_inputs(self, video: str, *inputs: object) -> str:
-        """Return a cache key from the video's recording, the tracker and further inputs."""
-        return hash_value([self.videos[video].case.recording, self.tracker.identity, *inputs])[:32]
+        """Return a cache key from the video's fingerprint, the identity of the SAM 2 model and further inputs."""
+        video_fingerprint = self.videos[video].case.recording
+        return hash_value([video_fingerprint, self.tracker.identity, *inputs])[:32]
 
     def find_files(self, video: str) -> CaseFiles:
         """Return the files that hold the frames of a video."""
@@ -498,20 +453,19 @@ class Project:
             store.forget_proposal()
             store.update_record(key="", **self.find_files(video).describe())
 
-    def _get_video_fingerprint(self, video: str, record: MaskRecord) -> str:
-        """Return the fingerprint of the video that the masks were made from; without masks, the video's present one."""
-        return record.recording or self.videos[video].case.recording
-
     @contextmanager
     def reserve(self, video: str) -> Iterator[None]:
         """Lock a video against propagation by other processes. Raise a DataError if one of them holds the lock."""
-        work = self.store(video).cache_folder
-        work.mkdir(parents=True, exist_ok=True)
-        remove_abandoned(work)
+        cache_folder = self.store(video).cache_folder
+        cache_folder.mkdir(parents=True, exist_ok=True)
+        remove_abandoned(cache_folder)
         with ExitStack() as stack:
-            with suppress(NoLocksError):
-                if not stack.enter_context(hold_lock(work / ".lock")):
-                    raise DataError(f"Another process is propagating the masks of {video}. Wait for it, or stop it.")
+            try:
+                may_proceed = stack.enter_context(hold_lock(cache_folder / ".lock"))
+            except NoLocksError:  # the file system does not support locks
+                may_proceed = True
+            if not may_proceed:
+                raise DataError(f"Another process is propagating the masks of {video}. Wait for it, or stop it.")
             yield
 
     # -- Frames and videos to review -----------------------------------------------------------------------------------
@@ -529,9 +483,8 @@ class Project:
     def review(self, video: str | None = None) -> list[UncertainFrame]:
         """Return the frames to review, of one video or of all, worst first."""
         names = list(self.videos) if video is None else [video]
-        return sorted(
-            (frame for name in names for frame in self._get_review(name).frames), key=lambda frame: -frame.doubt
-        )
+        frames = [frame for name in names for frame in self._get_review(name).frames]
+        return sorted(frames, key=lambda frame: -frame.doubt)  # ``doubt`` is the uncertainty
 
     def _get_review(self, video: str) -> Review:
         """Return a video's review, which is cached until its record file changes."""
@@ -549,11 +502,12 @@ class Project:
 
     def rank_videos(self) -> list[RankedVideo]:
         """Return the videos whose masks a trained model has proposed, worst first."""
-        ranked = (self._get_review(video).rank for video in self.videos)
-        return sorted(filter(None, ranked), key=lambda rank: -rank.doubt)
+        reviews = [self._get_review(video) for video in self.videos]
+        ranked_videos = [review.rank for review in reviews if review.rank is not None]
+        return sorted(ranked_videos, key=lambda ranked_video: -ranked_video.doubt)
 
     def write_review(self) -> Path:
-        """Write `review` and `rank_videos` as tables, and return the path of the first."""
+        """Write the frames to review and the ranked videos as CSV files. Return the path of the frames' file."""
         ranked = self.rank_videos()
         if ranked or (self.out / VIDEOS_TABLE).exists():
             write_table(self.out / VIDEOS_TABLE, RankedVideo, ranked)

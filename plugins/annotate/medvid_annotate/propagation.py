@@ -1,11 +1,15 @@
 """Propagate a video's drawings to all of its frames: run the missing passes of SAM 2, and write the merged masks.
 
-A *drawing* is the manual annotation of a frame, and a *pass* tracks the objects of one such keyframe in one direction.
+A *drawing* is the manual annotation of a frame, and that frame is a *keyframe*. A *pass* tracks the objects of one
+keyframe in one direction. Its frames are a range that begins at the keyframe: ``range(6, 2, -1)`` tracks backwards from
+keyframe 6 to frame 3. A *proposal* is a trained model's prediction for the whole video, which replaces the tracking of
+its classes. A video's *record* is the JSON file that says how and from what its masks were made.
+
 `propagate_video` takes three steps:
 
 1. It gets the video's `PropagationPlan`, which lists the passes.
-2. It runs those whose results are not cached. A cache file is named by a hash of the pass's inputs, so after a
-   correction, the passes of the other keyframes are reused.
+2. It runs the passes whose results are not cached. A cache file is named by a hash of the pass's inputs, so
+   after a correction, the passes of the other keyframes are reused.
 3. It blends the passes into a mask for each frame, and writes these.
 
 The project's lock is released while SAM 2 runs, so the user can go on drawing. The steps therefore repeat until the
@@ -13,11 +17,11 @@ masks match the drawings.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from itertools import repeat
 from pathlib import Path
 
 from medvid_annotate.drawings import Drawing, ObjectMark
+from medvid_annotate.editing import update_keyframes
 from medvid_annotate.fusion import Fusion
 from medvid_annotate.layers import ClassLayers
 from medvid_annotate.masks import FrameMask
@@ -38,8 +42,8 @@ MaskCallback = Callable[[int, int, dict[int, Array]], object]
 """Called with a frame's index, its distance from the keyframe, and the mask of each tracked class, by label."""
 
 
-class _EditedError(Exception):
-    """Someone has edited a mask while the masks of its video were being replaced."""
+class _MaskEditedError(Exception):
+    """Someone has changed a mask file in an image editor while the masks of its video were being replaced."""
 
 
 def propagate_video(
@@ -62,33 +66,37 @@ def propagate_video(
         Whether it finished without being cancelled.
 
     Raises:
-        DataError: another process is propagating this video. MedvidError: SAM 2 cannot be loaded.
+        DataError: another process is propagating this video.
+        MedvidError: SAM 2 cannot be loaded.
     """
-    with project.reserve(video), suppress(StoppedError):
-        while True:  # ends once the masks are up to date; a drawing may change during any round
-            with project.lock:
-                project.adopt_edits(video)
-                project.forget_changed_frames(video)
-                plan = project.plan(video)
-                if project.is_current(video, plan):
-                    return True
-                pending = list_pending_passes(project, video, plan)
-                if not pending:
-                    _write_masks(project, video, plan)
-                    continue
-            _run_passes(project, video, plan, pending, progress, cancelled, watch)
-    return False
+    with project.reserve(video):
+        try:
+            while True:
+                with project.lock:
+                    project.adopt_edits(video)  # masks that were changed in an image editor become drawings
+                    project.forget_changed_frames(video)  # clears the cache if the video's own files have changed
+                    plan = project.plan(video)
+                    if project.is_current(video, plan):
+                        return True
+                    pending_passes = list_pending_passes(project, video, plan)
+                    if not pending_passes:
+                        _write_masks(project, video, plan)
+                if pending_passes:  # without the lock, so that the user can draw meanwhile
+                    _run_passes(project, video, plan, pending_passes, progress, cancelled, watch)
+        except StoppedError:
+            return False
 
 
 def update_masks(project: Project, video: str) -> None:
-    """Bring the masks of a video up to date if that needs no SAM 2, and otherwise those of its keyframes."""
+    """Update a video's masks without running SAM 2: all if every pass is cached, else only those of the keyframes."""
     with project.lock:
         project.adopt_edits(video)
         plan = project.plan(video)
         if plan.is_empty or project.is_current(video, plan):
             return
-        if list_pending_passes(project, video, plan) or project.have_video_files_changed(video):
-            project.update_keyframes(video, plan)
+        needs_tracking = bool(list_pending_passes(project, video, plan)) or project.have_video_files_changed(video)
+        if needs_tracking:
+            update_keyframes(project, video, plan)
         else:
             propagate_video(project, video)
 
@@ -103,27 +111,31 @@ def preview_mask(project: Project, video: str, frame: int, mark: ObjectMark) -> 
     drawing = Drawing((mark,))
     frames = range(frame, frame + 1)
     drawing.check(size, len(project.classes), f"{video}, frame {frame}")
-    (result,) = track_objects(
-        project.tracker.load(), BufferedFrameReader(project.videos[video].case, size, frames), frames, drawing
-    )
+    model = project.tracker.load()
+    images = BufferedFrameReader(project.videos[video].case, size, frames)
+    (result,) = track_objects(model, images, frames, drawing)
     return result.masks([mark.track], size)[mark.label]
 
 
 def list_pending_passes(project: Project, video: str, plan: PropagationPlan) -> list[range]:
     """Return the frame range of each pass whose results are not cached yet."""
-    lengths = {start: count_pass_frames(_find_pass_file(project, video, plan, *start)) for start in plan.passes}
-    return [frames for start, frames in plan.passes.items() if lengths[start] < len(frames)]
+    return [
+        frames
+        for frames in plan.passes.values()
+        if count_pass_frames(_find_pass_file(project, video, plan, frames)) < len(frames)
+    ]
 
 
-def _find_pass_file(project: Project, video: str, plan: PropagationPlan, frame: int, direction: int) -> Path:
-    """Return the cache file of a pass. Its name is a hash of the pass's inputs."""
-    keyframe = plan.keyframes[frame]
-    work = project.store(video).cache_folder
+def _find_pass_file(project: Project, video: str, plan: PropagationPlan, frames: range) -> Path:
+    """Return the cache file of the pass over these frames. Its name is a hash of the pass's inputs."""
+    keyframe = plan.keyframes[frames.start]
+    direction = frames.step
+    cache_folder = project.store(video).cache_folder
     # Up to release 0.9.0, the name was a hash of the whole drawing. Such a file is reused unless classes overlap.
-    by_drawing = work / f"{project.hash_inputs(video, frame, direction, keyframe.digest)}.zip"
-    if not keyframe.occlusions and by_drawing.exists():
-        return by_drawing
-    return work / f"{project.hash_inputs(video, frame, direction, keyframe.prompt_digest)}.zip"
+    legacy_file = cache_folder / f"{project.hash_inputs(video, frames.start, direction, keyframe.digest)}.zip"
+    if not keyframe.occlusions and legacy_file.exists():
+        return legacy_file
+    return cache_folder / f"{project.hash_inputs(video, frames.start, direction, keyframe.prompt_digest)}.zip"
 
 
 def _run_passes(
@@ -139,87 +151,125 @@ def _run_passes(
     size = project.videos[video].size
     model = project.tracker.load()
     total_frames = sum(map(len, passes))
-    done = 0
 
-    def report_steps(results: Iterator[TrackingResult], frames: range) -> Iterator[TrackingResult]:
-        nonlocal done
-        for step, result in enumerate(results):
+    def report_each(results: Iterator[TrackingResult], frames: range, num_done_before: int) -> Iterator[TrackingResult]:
+        """Yield the results of one pass unchanged, and call the three callbacks for each."""
+        tracks = plan.keyframes[frames.start].present
+        for distance, result in enumerate(results):
             if watch:
-                watch(frames[step], step, result.masks(plan.keyframes[frames.start].present, size))
-            done += 1
-            progress(done, total_frames)
+                watch(frames[distance], distance, result.masks(tracks, size))
+            progress(num_done_before + distance + 1, total_frames)
             if cancelled():
                 raise StoppedError
             yield result
 
-    progress(0, total_frames)
+    num_done = 0
+    progress(num_done, total_frames)
     for frames in passes:
         drawing = project.drawing(video, frames.start)
         if drawing is None or hash_drawing(drawing) != plan.keyframes[frames.start].digest:
             return
         images = BufferedFrameReader(project.videos[video].case, size, frames)
-        results = report_steps(track_objects(model, images, frames, drawing), frames)
-        write_pass(_find_pass_file(project, video, plan, frames.start, frames.step), results)
+        results = track_objects(model, images, frames, drawing)  # lazy: SAM 2 runs as write_pass consumes it
+        write_pass(_find_pass_file(project, video, plan, frames), report_each(results, frames, num_done))
+        num_done += len(frames)
 
 
 def _write_masks(project: Project, video: str, plan: PropagationPlan) -> None:
     """Rewrite all masks of a video from its cached passes. It stops at a file that has just been edited by hand."""
     store = project.store(video)
-    case = project.videos[video].case
-    files = {start: _find_pass_file(project, video, plan, *start) for start in plan.passes}
-    pass_reader = PassReader(files)
-    old_record = store.record()
-    proposal = project.proposal(video)
-    coverage = project.find_planned_coverage(video, plan)
-    proposed = proposal.read() if proposal else repeat(None)
-    fusion = Fusion(plan, store.size, pass_reader.read)
-    empty_layers = ClassLayers.from_masks({}, store.size)
-    uncertainties = {}
-
-    def predict(frame: int) -> ClassLayers:
-        """Return a frame's predicted layers, and record its uncertainty. Call it for each frame in ascending order."""
-        predicted, uncertainty, reason = fusion.predict(frame, coverage.known, next(proposed))
-        uncertainties[frame] = f"{round(uncertainty, 4)} {reason}"
-        pass_reader.release(lambda start: frame + 1 in plan.passes[start])
-        if frame not in plan.keyframes:
-            return predicted
-        # A class that is outlined here is not predicted again. Its earlier prediction is kept in the file, so that it
-        # can be restored if the outline is undone or removed.
-        old_prediction = project.read_predicted(video, frame, plan, old_record).select(plan.keyframes[frame].settled)
-        return old_prediction.replace_classes(predicted)
-
-    def derive_masks() -> Iterator[tuple[int, FrameMask]]:
-        has_predictions = bool(plan.tracks or proposal)  # otherwise, only the keyframes get masks
-        frames = range(case.frames) if has_predictions else plan.keyframes
-        for frame in frames:
-            predicted = predict(frame) if has_predictions else empty_layers
-            mask = project.derive_mask(video, frame, plan, coverage, predicted)
-            if store.read_edited_mask(frame, old_record.checksums) is not None:
-                raise _EditedError
-            yield frame, mask
-        old_frames = {*store.list_masked_frames(), *old_record.drawn, *old_record.model_labelled}
-        for frame in old_frames.difference(uncertainties, plan.keyframes):  # their masks are removed
-            yield frame, coverage.derive_mask(None, None, empty_layers)
+    pass_files = {key: _find_pass_file(project, video, plan, frames) for key, frames in plan.passes.items()}
+    pass_reader = PassReader(pass_files)
+    builder = _MaskBuilder(project, video, plan, pass_reader)
 
     store.update_record(unfinished=True)
     try:
         store.write_masks(
-            derive_masks(),
-            coverage.unknown,
+            builder.build_masks(),
+            builder.coverage.unknown,
+            # The rest are entries of the record, which is saved after the last mask.
             unfinished=False,
             has_old_labels=False,
             key=project.hash_plan(video, plan),
-            recording=case.recording,
+            recording=project.videos[video].case.recording,
             **project.find_files(video).describe(),
             model=project.tracker.identity,
-            doubts=uncertainties,
+            doubts=builder.uncertainties,  # still empty here; it fills as the masks are built
         )
-    except _EditedError:
+    except _MaskEditedError:
         # The record stays unfinished. The caller's next round turns the edited file into a drawing, and starts again.
         return
     finally:
         pass_reader.close()
-    # Remove the cached passes that the plan no longer uses.
-    for path in set(store.cache_folder.glob("*.zip")).difference(files.values()):
+
+    unused_pass_files = set(store.cache_folder.glob("*.zip")).difference(pass_files.values())
+    for path in unused_pass_files:
         path.unlink()
     project.write_review()
+
+
+class _MaskBuilder:
+    """Builds a video's final masks from its drawings, its cached passes and its proposal, one frame at a time.
+
+    Attributes:
+        coverage: which classes the new masks hold, and which are absent or not yet annotated (``unknown``).
+        uncertainties: for each frame that has been predicted so far, a text such as
+            "0.31 SAM 2 is unsure of the outline".
+    """
+
+    def __init__(self, project: Project, video: str, plan: PropagationPlan, pass_reader: PassReader) -> None:
+        self._project = project
+        self._video = video
+        self._plan = plan
+        self._pass_reader = pass_reader
+        self._store = project.store(video)
+        self._old_record = self._store.record()
+        self._proposal = project.proposal(video)
+        self.coverage = project.find_planned_coverage(video, plan)
+        self._fusion = Fusion(plan, self._store.size, pass_reader.read)
+        self.uncertainties: dict[int, str] = {}
+
+    def build_masks(self) -> Iterator[tuple[int, FrameMask]]:
+        """Yield (frame, mask) for each new mask, and then an unlabelled mask for each old one that must be deleted."""
+        no_prediction = ClassLayers.from_masks({}, self._store.size)
+        if self._plan.tracks or self._proposal:
+            predictions = self._predict_all_frames()
+        else:  # there is nothing to predict, so only the keyframes get masks
+            predictions = ((frame, no_prediction) for frame in self._plan.keyframes)
+
+        new_frames = set()
+        for frame, predicted in predictions:
+            mask = self._project.derive_mask(self._video, frame, self._plan, self.coverage, predicted)
+            if self._store.read_edited_mask(frame, self._old_record.checksums) is not None:
+                raise _MaskEditedError
+            new_frames.add(frame)
+            yield frame, mask
+
+        old_frames = {*self._store.list_masked_frames(), *self._old_record.drawn, *self._old_record.model_labelled}
+        for frame in old_frames - new_frames:
+            yield frame, self.coverage.derive_mask(keyframe=None, drawing=None, predicted=no_prediction)
+
+    def _predict_all_frames(self) -> Iterator[tuple[int, ClassLayers]]:
+        """Yield (frame, the predicted mask of each class) in ascending order, and fill `uncertainties`."""
+        proposed_frames = self._proposal.read() if self._proposal else repeat(None)
+        for frame in range(self._project.videos[self._video].frames):
+            predicted, uncertainty, reason = self._fusion.predict(frame, self.coverage.known, next(proposed_frames))
+            self.uncertainties[frame] = f"{round(uncertainty, 4)} {reason}"
+            self._close_finished_passes(next_frame=frame + 1)
+            if frame in self._plan.keyframes:
+                predicted = self._keep_old_prediction(frame, predicted)
+            yield frame, predicted
+
+    def _close_finished_passes(self, next_frame: int) -> None:
+        """Close the cache files of the passes that do not cover the next frame."""
+        self._pass_reader.release(is_needed=lambda key: next_frame in self._plan.passes[key])
+
+    def _keep_old_prediction(self, frame: int, predicted: ClassLayers) -> ClassLayers:
+        """Add to a keyframe's prediction the earlier one of the classes that are outlined or marked absent on it.
+
+        These classes are not predicted again. The mask file keeps their earlier prediction, so that it can be restored
+        if the outline is undone or removed.
+        """
+        manual_labels = self._plan.keyframes[frame].settled
+        old_prediction = self._project.read_predicted(self._video, frame, self._plan, self._old_record)
+        return old_prediction.select(manual_labels).replace_classes(predicted)
