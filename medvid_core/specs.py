@@ -381,9 +381,6 @@ class ModelSpec:
         build: ``(config, outputs: tuple[OutputSpec, ...]) -> nn.Module``. If the function also takes an argument
             ``clip``, it gets the `ClipSpec` with the configured length and size.
 
-    Settings and sizes.
-
-    Attributes:
         config: a reference to the dataclass of its settings, ``model.…``. Every field needs a default, and the module
             must not import torch.
         presets: named groups of settings that override the recipe. ``tiny`` (for tests), ``small`` (the default without
@@ -391,9 +388,6 @@ class ModelSpec:
         candidates: the networks that ``preset=auto`` chooses from, the best first. The last should need no download and
             suit any CPU. If there are none, the plan trains the network of the preset ``full``.
 
-    Input.
-
-    Attributes:
         clip: the input that the model is made for.
         streams: ``(config) -> tuple[str, ...]``, for a model whose settings decide which streams it reads. Without it,
             ``clip.streams`` is used.
@@ -401,9 +395,6 @@ class ModelSpec:
         framing: ``(config) -> Framing``, for a model that crops and resizes frames in its own way; see
             `medvid_core.data.loader.Framing`.
 
-    Default settings.
-
-    Attributes:
         implies: ``(settings) -> settings`` returns defaults that follow from other settings, such as the clip size of
             the chosen encoder. It must not import torch. Besides the settings, its argument has four keys:
             ``weights``, whether the run starts from pretrained weights; ``source``, the name of their importer;
@@ -413,9 +404,6 @@ class ModelSpec:
             data set that is used without ``--data``. Without ``loss`` and ``metrics``, the task's usual ones are used.
         embedded: settings that apply only on the data set that the recipe names. They override recipe and preset.
 
-    Loading weights.
-
-    Attributes:
         importers: for each kind of published weights, ``(state: dict[str, Tensor], model) -> ImportReport``, which
             loads them. An importer named ``encoder`` must also load the encoder of this plugin's own model files.
         recognises: ``(given: Path) -> Weights | None`` describes weights that the card does not list, given the name or
@@ -424,9 +412,6 @@ class ModelSpec:
             settings even if a preset, ``--config`` or ``--source`` is given. It matters only if the card lists weights.
         upstream_config: ``(arguments: Mapping) -> config`` converts the constructor arguments of the original code.
 
-    Training.
-
-    Attributes:
         trainable: the choices of ``train.trainable``. Each lists the parameters to train, by prefixes or glob patterns
             of their names; the others are frozen.
         shard_units: the class names of its repeated blocks. ``train.shard`` and ``train.checkpointing`` work on these.
@@ -438,18 +423,12 @@ class ModelSpec:
             calls, and draws no random numbers outside PyTorch. medvid itself notices a network that reads values on
             the host or sends any, and then calls it as usual.
 
-    Live video and prompts.
-
-    Attributes:
         streaming: whether the network can run on live video, through the methods ``initial_state(clips: int)`` and
             ``step(batch, state) -> outputs, state``. Scoring and prediction then keep the state through a video too,
             unless the initial state is None.
         prompts: the module that reads the points, boxes and masks with which users mark an object; see
             `medvid.prediction.prompts.PromptReader`. It is empty if the model takes no prompts.
 
-    Provenance and papers.
-
-    Attributes:
         card: where it comes from, and its published weights.
         needs_weights: whether it is of no use without published weights. The command ``board`` then trains it only if
             the user names it.
