@@ -261,7 +261,7 @@ def clips(
         model_or_path = os.path.expanduser(model) if isinstance(model, str) else model
         dataset = open_clips(data_name, model_or_path, split, overrides, augment)
     if dataset._notes:
-        warnings.warn(f"These are not the run's own data: {'; '.join(dataset._notes)}", stacklevel=2)
+        warnings.warn(f"These are not the run's own data. {' '.join(dataset._notes)}", stacklevel=2)
     return dataset
 
 

@@ -318,8 +318,8 @@ def warn_of_empty_masks(cases: Sequence[Case], contents: Mapping[str, CaseConten
         return []
     is_sparse = getattr(settings, "mask_sparse", False) or any(case.labelled is not None for case in cases)
     setting = "mask_empty=unlabelled" if is_sparse else "mask_sparse=true"
-    remedy = f". If those frames were not annotated, set dataset.{setting}; if it is absent, dataset.mask_empty=absent"
-    message = f"{num_empty:,} of {num_masks:,} masks are empty, which means that the object is absent"
+    remedy = f" If those frames were not annotated, set dataset.{setting}; if it is absent, dataset.mask_empty=absent."
+    message = f"{num_empty:,} of {num_masks:,} masks are empty, which means that the object is absent."
     return [message + remedy if hasattr(settings, "mask_empty") else message]
 
 

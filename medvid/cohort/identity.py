@@ -40,8 +40,8 @@ MAX_PATIENT_IDS_PER_STUDY = 3
 _NUM_CHUNKS = 256
 _MIN_PATIENTS = 3  # for training, validation and test
 _GROUPED_BY_STUDY_NOTE = (
-    "the PatientID is a placeholder, such as ANONYMOUS: each study counts as a patient, so one who came twice may be "
-    "on both sides of a split. Name the patients in the column group_id of a manifest"
+    "The PatientID is a placeholder, such as ANONYMOUS: each study counts as a patient, so one who came twice may be "
+    "on both sides of a split. Name the patients in the column group_id of a manifest."
 )
 
 _PATIENT_COLUMN = re.compile(
@@ -132,7 +132,7 @@ def _assign_recordings(index: Index, fingerprints: Sequence[str]) -> tuple[Index
         ignored_fingerprint = commonest
         note = (
             f"{commonest_count} of {len(fingerprints)} cases hold the same recording: "
-            "the result says nothing about others"
+            "the result says nothing about others."
         )
         notes = (*notes, Flaw.UNKNOWN_PATIENTS.make_warning(note))
     cases = []
@@ -210,7 +210,7 @@ def _drop_placeholder_studies(index: Index) -> Index:
         replace_fields(case, study_uid="") if case.study_uid in placeholder_studies else case for case in index.cases
     )
     num_patients = max(placeholder_studies.values())
-    message = f"{num_patients} patients have the same StudyInstanceUID, so it is ignored as a placeholder"
+    message = f"{num_patients} patients have the same StudyInstanceUID, so it is ignored as a placeholder."
     return dataclasses.replace(index, cases=cases, notes=(*index.notes, Remark("note", message)))
 
 
@@ -255,7 +255,7 @@ def _add_aliases(index: Index) -> Index:
     notes = index.notes
     has_placeholder_ids = not all(alias.startswith(TRAIT) for alias in placeholders)
     if has_placeholder_ids:
-        message = "most patients have the same identifier in a header or column, so it is ignored as a placeholder"
+        message = "Most patients have the same identifier in a header or column, so it is ignored as a placeholder."
         notes = (*notes, Remark("note", message))
     return dataclasses.replace(index, cases=cases, notes=notes)
 
@@ -329,7 +329,7 @@ def _merge_near_copies(index: Index) -> Index:
     loses_most = 2 * num_patients_after < num_patients_before
     if leaves_too_few and loses_most:  # typical of toy data, whose videos all look alike
         note = (
-            "nearly all cases look the same, so copies cannot be detected: the result says nothing about other videos"
+            "Nearly all cases look the same, so copies cannot be detected: the result says nothing about other videos."
         )
         return dataclasses.replace(index, notes=(*index.notes, Flaw.UNKNOWN_PATIENTS.make_warning(note)))
     return merged_index
@@ -353,7 +353,7 @@ def _merge_patients(index: Index, pairs: Iterable[tuple[Case, Case]], reason: st
     if not merged_pairs:
         return index
     more = f" (and {len(merged_pairs) - 1} more such pairs)" if len(merged_pairs) > 1 else ""
-    note = Remark("note", f"{merged_pairs[0]}{more} {reason}: they count as one patient")
+    note = Remark("note", f"The cases {merged_pairs[0]}{more} {reason}: they count as one patient.")
     cases = tuple(replace_fields(case, group_id=find_root(case.group_id)) for case in index.cases)
     return dataclasses.replace(index, cases=cases, notes=(*index.notes, note))
 

@@ -317,7 +317,7 @@ def _choose_outputs_to_scan(index: Index, predicted: Sequence[OutputSpec], rando
 def _describe_unlabelled_frames(cases: Sequence[Case]) -> list[str]:
     masks = sum(case.mask_count for case in cases)
     frames = sum(case.frames for case in cases)
-    return [f"{masks:,} of {frames:,} frames have masks; the others are unlabelled"] if masks < frames else []
+    return [f"{masks:,} of {frames:,} frames have masks; the others are unlabelled."] if masks < frames else []
 
 
 def _drop_held_out_model_labels(splits: Splits) -> Splits:

@@ -103,7 +103,7 @@ class InheritedDatasetSettings:
             if not is_copy:
                 return None
             if self._run_settings:
-                note = f"these are the run's videos, so they are read with its {_format_settings(self._run_settings)}"
+                note = f"These are the run's videos, so they are read with its {_format_settings(self._run_settings)}."
                 index = replace(index, notes=(*index.notes, note))
             return resolved, index
         return None
@@ -135,8 +135,8 @@ class InheritedDatasetSettings:
         inherited_settings = context.inherited_settings
         if inherited_settings:
             note = (
-                "these settings are taken from the model or its run, since the files do not determine them: "
-                f"{_format_settings(inherited_settings)}"
+                "These settings are taken from the model or its run, since the files do not determine them: "
+                f"{_format_settings(inherited_settings)}."
             )
             index = replace(index, notes=(*index.notes, note))
         return _replace_settings(resolved, inherited_settings), index

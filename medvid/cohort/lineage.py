@@ -204,8 +204,8 @@ class Lineage:
         """Return notes on why some of these cases may have been trained on without being recognised."""
         notes = [note for memory, _ in self.ancestors for note in memory.describe_key_mismatch(cases)]
         if not self.is_complete:
-            notes.append("the folder of a run that made them was not found, so its patients cannot be recognised")
-        return [Flaw.UNKNOWN_PATIENTS.make_warning(f"the initial weights: {note}") for note in dict.fromkeys(notes)]
+            notes.append("The folder of a run that made them was not found, so its patients cannot be recognised.")
+        return [Flaw.UNKNOWN_PATIENTS.make_warning(f"Initial weights: {note}") for note in dict.fromkeys(notes)]
 
 
 def find_earlier_test(resolved: ResolvedConfig, cases: Sequence[Case]) -> frozenset[str]:

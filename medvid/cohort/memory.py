@@ -171,10 +171,10 @@ class CaseMemory:
             return []
         consequence = "only recordings are compared, so other recordings of its patients may go unnoticed"
         if not self.key:
-            return [f"the run began without a pseudonym key: {consequence}"]
+            return [f"The run began without a pseudonym key: {consequence}."]
         return [
-            f"the run began with another pseudonym key ({self.key}, yours is {key_fingerprint() or 'missing'}): "
-            f"{consequence}. Set {KEY_FILE} to that key to compare patients too"
+            f"The run began with another pseudonym key ({self.key}, yours is {key_fingerprint() or 'missing'}): "
+            f"{consequence}. Set {KEY_FILE} to that key to compare patients too."
         ]
 
     def to_dict(self, with_sketches: bool = True) -> dict[str, Any]:

@@ -31,7 +31,7 @@ def describe_model_labelled_masks(
         return []
     summary = f"{num_model_labelled:,} of {total:,} masks are model-labelled"
     if is_manual_only:
-        return [f"{summary}: {training_clause}only manual masks are scored"]
+        return [f"{summary}: {training_clause}only manual masks are scored."]
     if num_model_labelled == total:
-        return [f"{summary}, and are scored as there is no manual mask"]
-    return [f"{summary}, and are scored like manual ones"]
+        return [f"{summary}, and are scored as there is no manual mask."]
+    return [f"{summary}, and are scored like manual ones."]

@@ -14,7 +14,7 @@ UNANNOTATED = "unannotated"
 
 GUESSED_FRAMES = Remark(
     "doubt",
-    "the pictures may be separate stills, but are read as frames of a video: set dataset.stills=true or false",
+    "The images may be separate stills, but are read as frames of a video: set dataset.stills=true or false.",
     code="guessed_frames",
 )
 """Predictions repeat this remark as a warning."""
@@ -48,11 +48,11 @@ def collect_case_notes(cases: Iterable[Case]) -> list[Remark]:
 def _join_variants(similar: list[Remark]) -> Remark:
     first = similar[0]
     cases = dict.fromkeys(case_id for remark in similar for case_id in remark.cases)
-    return replace(first, text=f"{first.text.removesuffix('.')}; the numbers are the first case's", cases=tuple(cases))
+    return replace(first, text=f"{first.text} These numbers are those of the first case.", cases=tuple(cases))
 
 
 def reject_guesses(notes: Iterable[Note], settings: object) -> None:
     """Raise a DataError if any note is a guess, unless the data set's ``settings`` accept these."""
-    causes = "; ".join(str(note) for note in notes if as_remark(note).kind == "guess")
+    causes = " ".join(str(note) for note in notes if as_remark(note).kind == "guess")
     if causes and not getattr(settings, "accept_guesses", True):
-        raise DataError(f"The data are ambiguous: {causes}. To read them as guessed, set dataset.accept_guesses=true.")
+        raise DataError(f"The data are ambiguous. {causes} To read them as guessed, set dataset.accept_guesses=true.")

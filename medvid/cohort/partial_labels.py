@@ -22,7 +22,7 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import find_mask_output, task_of
 
 _NO_BACKGROUND_WARNING = (
-    "no scribble marks the background, so a model will find a structure everywhere. Add some strokes there"
+    "No scribble marks the background, so a model will find a structure everywhere. Add some strokes there."
 )
 
 _NUM_SAMPLED_VIDEOS = 8
@@ -112,8 +112,9 @@ def warn_of_partial_classes(
         if is_steady and has_all_other_classes:
             lacking = [case_id for case_id, is_present in zip(presence, has_class, strict=True) if not is_present]
             warnings.append(
-                f"{name} is outlined in only {has_class.sum()} of {len(fractions)} videos. If the others show it too, "
-                "it is learnt and scored as background there, and the model may never find it. "
-                f"Set {quote_setting('train.partial_classes', [name])}, or outline it in: {join_truncated(lacking)}"
+                f"The class {name} is outlined in only {has_class.sum()} of {len(fractions)} videos. "
+                "If the others show it too, it is learnt and scored as background there, and the model may never "
+                "find it. "
+                f"Set {quote_setting('train.partial_classes', [name])}, or outline it in: {join_truncated(lacking)}."
             )
     return warnings

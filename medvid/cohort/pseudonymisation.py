@@ -56,7 +56,7 @@ _SETTING_OR_COLUMN = re.compile(r"(dataset|split|train)\.\w+(=|\.?$)|[a-z]+_id\.
 """Tokens such as ``split.seed`` and ``group_id``, which match `_FILE_NAME` but are never hidden."""
 _NON_DICOM_EXTENSION = re.compile(r"\.(?!dcm|dicom|ima)[a-z]\w*$")
 _NAMED_IMAGES = Remark(
-    "note", "the names of its images identify the patient, so predicted masks are named by number", code="named_images"
+    "note", "The names of the images identify the patient, so predicted masks are named by number.", code="named_images"
 )
 
 

@@ -118,7 +118,7 @@ def _list_dataset_videos(resolved: ResolvedConfig, index: Index, root: Path | st
         if not config.split.keep_ids:
             all_videos = pseudonymise_consistently(all_videos, index, root)
     except DataError as error:  # the labelled videos can still be trained on
-        return Index(cases=(), outputs=(), notes=(f"the videos without labels cannot be listed: {error}",))
+        return Index(cases=(), outputs=(), notes=(f"The videos without labels cannot be listed. {error}",))
     labelled_ids = {case.case_id for case in index.cases}
     cases = tuple(case for case in all_videos.cases if case.case_id not in labelled_ids)
     skipped = {case_id: reason for case_id, reason in all_videos.skipped.items() if case_id not in labelled_ids}
@@ -210,7 +210,7 @@ def add_unlabelled(resolved: ResolvedConfig, data: SplitData) -> SplitData:
         *_describe_exclusions_by_name(listing, held_out),
     )
     if not videos:
-        notes += ("no unlabelled video is trained on: none was found, apart from any of held-out patients",)
+        notes += ("No unlabelled video is trained on: none was found, apart from any of held-out patients.",)
     return replace(data, index=_revise_skipped(data.index, all_videos), notes=notes, unlabelled=videos)
 
 
@@ -221,8 +221,8 @@ def _describe_exclusions_by_name(listing: _MatchedVideos, held_out: Sequence[Cas
     if not ids:
         return []
     return [
-        f"{counted(len(ids), 'unlabelled video')} excluded for having the name of a validation or test case: "
-        f"{join_truncated(ids)}. If these show other patients, set {SAME_IDS}=false to train on them too"
+        f"Training excludes {counted(len(ids), 'unlabelled video')} for having the name of a validation or test case: "
+        f"{join_truncated(ids)}. If these show other patients, set {SAME_IDS}=false to train on them too."
     ]
 
 
@@ -282,7 +282,7 @@ def _warn_of_hidden_patients(videos: Sequence[Case], held_out: Sequence[Case]) -
     return [
         f"{counted(num_unmatchable, 'unlabelled video')} cannot be matched with the validation and test patients: "
         "if any shows one of these, the result is too optimistic. Name all patients in the column group_id of a "
-        "manifest"
+        "manifest."
     ]
 
 

@@ -51,9 +51,10 @@ def describe_unread_files(
             can_show_names = may_name_files(videos, unread_files)
             example_names = _choose_examples(unread_files) if can_show_names else _list_extension_patterns(unread_files)
             examples = join_truncated(example_names, _MAX_EXAMPLES)
-            qualifier = "" if media.is_complete else "at least "
+            qualifier = "" if media.is_complete else "At least "
             count = f"{qualifier}{counted(len(unread_files), 'file')}"
-            text = f"{count} with videos, images or masks not read, as {reason}: {examples}"
+            verb = "is" if len(unread_files) == 1 else "are"
+            text = f"{count} with videos, images or masks {verb} not read, as {reason}: {examples}."
             remarks.append(Remark("finding", text))
     return remarks
 

@@ -49,9 +49,9 @@ def describe_in_sample_thresholds(
     if not metric_names or not outputs_without_thresholds:
         return ""
     return (
-        f"alarm thresholds of {', '.join(outputs_without_thresholds)} were chosen on the very cases that are "
+        f"The alarm thresholds of {', '.join(outputs_without_thresholds)} were chosen on the very cases that are "
         f"scored ({split}), not "
-        f"beforehand on normal validation cases: {' and '.join(metric_names)} are somewhat optimistic"
+        f"beforehand on normal validation cases: {' and '.join(metric_names)} are somewhat optimistic."
     )
 
 

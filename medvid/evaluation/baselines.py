@@ -35,5 +35,5 @@ def score_baselines(
         except Exception as error:  # a failed baseline must not cost the model's result
             if accelerator.num_processes > 1:  # the others may still be scoring it, and would wait
                 raise
-            warn(f"the baseline {name} failed and is not reported: {type(error).__name__}: {error}")
+            warn(f"The baseline {name} failed and is not reported: {type(error).__name__}: {error}")
     return scores_by_baseline

@@ -296,7 +296,7 @@ def _compare_with_reference_values(
     folder.mkdir(exist_ok=True)
     _write_results(_run_evaluation(comparison, predictor, folder), predictor.accelerator, show)
     columns = ", ".join(comparison.plan.reference_columns)
-    return [f"the comparison with the reference values of {columns} is in {folder.name}/evaluation.html"]
+    return [f"The comparison with the reference values of {columns} is in {folder.name}/evaluation.html."]
 
 
 def _run_evaluation(evaluation: _Evaluation, predictor: Predictor, folder: Path) -> Scored:
@@ -514,7 +514,10 @@ def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer,
 
 
 def _describe_preprocessing_failures(prepared: PreparedCases) -> list[Note]:
-    return [Flaw.SKIPPED_CASES.make_warning(f"excluded {line}") for line in describe_failures(prepared.skipped)]
+    return [
+        Flaw.SKIPPED_CASES.make_warning(f"The evaluation excludes {line}")
+        for line in describe_failures(prepared.skipped)
+    ]
 
 
 def _record_request(plan: EvaluationPlan, loaded: LoadedModel, scorer: Scorer) -> dict[str, Any]:

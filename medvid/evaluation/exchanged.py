@@ -73,10 +73,11 @@ def warn_of_exchanged_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputS
             continue
         rules = [f"data/{output.classes[old]}:{output.classes[new]}" for old, new in reassignment.items()]
         yield (
-            f"{output.name}: the classes {' and '.join(output.classes[old] for old in reassignment)} look exchanged: "
+            f"In the output {output.name}, the classes "
+            f"{' and '.join(output.classes[old] for old in reassignment)} look exchanged: "
             f"in another order their {'Dice' if is_mask else 'F1 score'} would be {score_after:.2f}, "
             f"not {score_before:.2f}. "
-            f"Look at the annotations; if they are exchanged, set {quote_setting('evaluate.map', rules)}"
+            f"Look at the annotations; if they are exchanged, set {quote_setting('evaluate.map', rules)}."
         )
 
 

@@ -79,7 +79,7 @@ def describe_absent_metrics(names: Sequence[str], summary: Mapping[str, float]) 
     scored_metrics = {column.partition("/")[0] for column in summary}
     specs = (registry().get(MetricSpec, name) for name in names if name != "auto")
     return [
-        f"{spec.name} is not reported, because these cases lack what it measures. {spec.card.summary}".strip()
+        f"The metric {spec.name} is not reported, as these cases lack what it measures. {spec.card.summary}".strip()
         for spec in specs
         if spec.name not in scored_metrics
     ]

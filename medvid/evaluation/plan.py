@@ -270,20 +270,21 @@ def _index_all_videos(resolved: ResolvedConfig) -> Index:
 
 def _describe_unscored(index: Index, selection: Selection, outputs: Sequence[OutputSpec]) -> Iterator[str]:
     """Yield notes on the videos and frames of an external data set that are not scored."""
-    yield from (f"excluded {line}" for line in describe_failures(index.skipped))
+    yield from (f"The evaluation excludes {line}" for line in describe_failures(index.skipped))
     covered_ids = {*selection.excluded_ids, *(case.case_id for case in selection.cases)}
     if unscored_ids := [case.case_id for case in index.cases if case.case_id not in covered_ids]:
         remedy = (
             "" if selection.split == "all" else f"; without --split all, only the {selection.split} split is scored"
         )
-        yield f"excluded {counted(len(unscored_ids), 'video')}: {join_truncated(unscored_ids, 20)}{remedy}"
+        videos = counted(len(unscored_ids), "video")
+        yield f"The evaluation excludes {videos}: {join_truncated(unscored_ids, 20)}{remedy}."
     if not find_mask_output(outputs):
         return
     annotated_cases = [case for case in selection.cases if case.mask_count]
     num_masks = sum(case.mask_count for case in annotated_cases)
     num_frames = sum(case.frames for case in annotated_cases)
     if num_masks < num_frames:
-        yield f"{num_masks:,} of {num_frames:,} frames have masks; the others are unlabelled, and are not scored"
+        yield f"{num_masks:,} of {num_frames:,} frames have masks; the others are unlabelled, and are not scored."
 
 
 def _resolve_config(loaded: LoadedModel, data: str | None, settings: Sequence[str]) -> ResolvedConfig:

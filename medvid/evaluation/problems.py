@@ -80,9 +80,9 @@ def describe_scoring_problems(
     yield from list_unreadable_cases(rows)
     if unlabelled_ids := _list_unlabelled_ids(rows):
         count = counted(len(unlabelled_ids), "case")
-        yield f"excluded {count} without a label or mask to score: {join_truncated(unlabelled_ids, 20)}"
+        yield f"The evaluation excludes {count} without a label or mask to score: {join_truncated(unlabelled_ids, 20)}."
     if absent_classes := list_absent_classes(rows, outputs):
-        yield f"no scored case contains {join_truncated(absent_classes)}: the result says nothing about it"
+        yield f"No scored case contains {join_truncated(absent_classes)}: the result says nothing about it."
 
 
 def _list_unlabelled_ids(rows: Sequence[CaseRow]) -> list[str]:

@@ -149,10 +149,10 @@ def measure_for_comparison(
     notes = [*plan.notes]
     if unmatched_names := [name for name in column_names if name not in measurement_by_column]:
         notes.append(
-            f"no measurement has the name of these columns, so they are not compared: {join_truncated(unmatched_names)}"
+            f"These columns are not compared, as no measurement has their name: {join_truncated(unmatched_names)}."
         )
     if study_ids:
-        notes.append(f"a study with two views counts as one case, with its biplane values ({len(study_ids)} in all)")
+        notes.append(f"A study with two views counts as one case, with its biplane values ({len(study_ids)} in all).")
     values_by_case = {
         case_id: {name: _select_measurement(name, measurements.values) for name in measurement_by_column}
         for case_id, measurements in case_measurements.items()
@@ -274,17 +274,17 @@ def _compare_column(
 
 def _describe_column(name: str, measurement: Value, comparison: _ColumnComparison) -> list[str]:
     """Return notes on what a reference column is compared with, and on the cases that are excluded."""
-    notes = [f"the reference column {name} is compared with the measured {measurement.column}"]
+    notes = [f"The reference column {name} is compared with the measured {measurement.column}."]
     if invalid_ids := comparison.invalid_ids:
         notes.append(
-            f"excluded {counted(len(invalid_ids), 'case')} in which {name} is not a possible number: "
-            f"{join_truncated(invalid_ids)}"
+            f"The comparison excludes {counted(len(invalid_ids), 'case')} in which {name} is not a possible number: "
+            f"{join_truncated(invalid_ids)}."
         )
     if reason_counts := Counter(comparison.withheld_reasons.values()):
         details = "; ".join(f"{reason} ({count})" for reason, count in reason_counts.most_common())
         notes.append(
-            f"{name} is withheld in {reason_counts.total()} of {len(comparison.references)} cases, "
-            f"which are excluded from all means: {details}"
+            f"The measurement for {name} is withheld in {reason_counts.total()} of {len(comparison.references)} cases, "
+            f"which are excluded from all means: {details}."
         )
     return notes
 

@@ -118,7 +118,7 @@ def select_cases(
     notes = list(overlap.notes)
     if loaded.runs:  # the model is the ensemble of a cross-validation
         notes.insert(
-            0, f"the predictions are the mean of {len(loaded.runs)} models: {', '.join(map(str, loaded.runs))}"
+            0, f"The predictions are the mean of {len(loaded.runs)} models: {', '.join(map(str, loaded.runs))}."
         )
 
     # Take the cases of the split.
@@ -136,7 +136,7 @@ def select_cases(
         selected = [case for case in selected if case.case_id not in seen_ids]
         notes.append(
             f"{len(excluded_ids)} case(s) are excluded, as the model was trained on them or on their patients: "
-            f"{join_truncated(excluded_ids)}. To score them too, set split.keep_shared=true"
+            f"{join_truncated(excluded_ids)}. To score them too, set split.keep_shared=true."
         )
     if not selected:
         problem = f"The data set has no {candidates.split} cases. Choose another {spell_option('split')}."
@@ -224,18 +224,18 @@ def _describe_leakage(cases: Sequence[Case], leaked_ids: set[str], unlabelled: R
     """Yield warnings on scored cases whose patients the model has seen: with labels, or else only without."""
     if seen_ids := _list_ids_among(cases, leaked_ids):
         note = (
-            f"the model was trained or validated on {len(seen_ids)} of these cases, on copies of them, or on patients "
-            f"with their ids: {join_truncated(seen_ids)}. The result is too optimistic"
+            f"The model was trained or validated on {len(seen_ids)} of these cases, on copies of them, or on patients "
+            f"with their ids: {join_truncated(seen_ids)}. The result is too optimistic."
         )
         yield Flaw.LEARNT_BEFORE.make_warning(note)
     if unlabelled_ids := _list_ids_among(cases, unlabelled.suspected - leaked_ids):
         note = (
-            f"the model has seen the patients of {len(unlabelled_ids)} case(s) in training, but without labels: "
+            f"The model has seen the patients of {len(unlabelled_ids)} case(s) in training, but without labels: "
             f"{join_truncated(unlabelled_ids)}. The result holds for these videos, "
-            "and may be too optimistic for new patients"
+            "and may be too optimistic for new patients."
         )
         if not unlabelled.namesakes.isdisjoint(unlabelled_ids):
-            note += f". If other people merely have the same ids, set {SAME_IDS}=false"
+            note += f" If other people merely have the same ids, set {SAME_IDS}=false."
         yield Flaw.SEEN_UNLABELLED.make_warning(note)
 
 
@@ -280,7 +280,7 @@ def _keep_scored_masks(cases: list[Case], is_manual_only: bool) -> tuple[list[Ca
     if pseudo_labelled_ids := [case.case_id for case in cases if case.only_model_labelled]:
         notes.append(
             f"{len(pseudo_labelled_ids)} case(s) without a manually annotated mask are excluded: "
-            f"{join_truncated(pseudo_labelled_ids)}"
+            f"{join_truncated(pseudo_labelled_ids)}."
         )
     if len(pseudo_labelled_ids) == len(cases):
         raise DataError(
@@ -296,12 +296,12 @@ def _describe_changed_split(overlap: TrainingOverlap, cases: Sequence[Case], spl
     expected_ids = [run_id for name in SPLIT_NAMES if split in ("all", name) for run_id in overlap.run_splits[name]]
     if missing_ids := [run_id for run_id in expected_ids if run_id not in present_ids]:
         split_prefix = "" if split == "all" else f"{split} "
-        yield f"{len(missing_ids)} {split_prefix}case(s) of the run are no longer there: {join_truncated(missing_ids)}"
+        yield f"{len(missing_ids)} {split_prefix}case(s) of the run are no longer there: {join_truncated(missing_ids)}."
     split_by_case = overlap.split_by_case
     if split != "all" and (new_ids := [case.case_id for case in cases if case.case_id not in split_by_case]):
         yield (
             f"{len(new_ids)} case(s) are in no split of the run, and are scored only with --split all: "
-            f"{join_truncated(new_ids)}"
+            f"{join_truncated(new_ids)}."
         )
 
 

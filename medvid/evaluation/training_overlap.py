@@ -210,10 +210,10 @@ def _describe_uncertain_matches(
         if changed_ids:
             yield (
                 f"{len(changed_ids)} recording(s) have changed since training, and are matched by name alone: "
-                f"{join_truncated(changed_ids)}"
+                f"{join_truncated(changed_ids)}."
             )
     if not is_same_location and not run_recordings:
-        note = "there is no record of the recordings the model was trained on: these may be among them"
+        note = "There is no record of the recordings the model was trained on: these may be among them."
         yield Flaw.UNKNOWN_PATIENTS.make_warning(note)
     yield from dict.fromkeys(
         Flaw.UNKNOWN_PATIENTS.make_warning(note)

@@ -1,11 +1,11 @@
 """Notes, console output and interval plots that the reports of cross-validations and comparisons share."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.results import ResultRow, Results
-from medvid.formatting import joined, metric_name
+from medvid.formatting import counted, joined, metric_name
 from medvid.remarks import merge_remarks
 from medvid.reports.render.plots import INK, Axes, plot, wrap
 from medvid.reports.render.tables import TextTable, as_plain_text
@@ -23,21 +23,31 @@ MAX_CONSOLE_WARNINGS = 6
 def merge_row_notes(texts: Mapping[str, Iterable[str]], all_rows_label: str) -> list[str]:
     """Merge the notes of several rows, so that a note that applies to more than one of them appears only once.
 
-    Returns one sentence for each set of rows, such as ``a and b: first note; second note.``
+    Returns one text for each set of rows, such as ``a and b: First note. Second note.``
 
     Args:
-        texts: the notes, by the name of each row.
+        texts: the notes, which are whole sentences, by the name of each row.
         all_rows_label: replaces the list of names if a note applies to every row, such as ``All folds``.
     """
+    return [f"{rows}: {' '.join(notes)}" for rows, notes in _group_by_rows(texts, all_rows_label)]
+
+
+def merge_row_phrases(texts: Mapping[str, Iterable[str]], all_rows_label: str) -> list[str]:
+    """Like `merge_row_notes`, for the phrases of a table's footnote: ``a and b: 2 threads; 8 frames per clip.``"""
+    # A plugin words the differences from its method, and may end them with a full stop.
+    phrases_by_row = {row: [phrase.removesuffix(".") for phrase in phrases] for row, phrases in texts.items()}
+    return [f"{rows}: {'; '.join(phrases)}." for rows, phrases in _group_by_rows(phrases_by_row, all_rows_label)]
+
+
+def _group_by_rows(texts: Mapping[str, Iterable[str]], all_rows_label: str) -> Iterator[tuple[str, list[str]]]:
+    """Yield the label of each set of rows, with the texts that exactly these rows have."""
     by_rows: dict[tuple[str, ...], list[str]] = {}
     for remark in merge_remarks(texts.items()):
-        by_rows.setdefault(remark.cases, []).append(remark.text.removesuffix("."))
-    sentences = []
+        by_rows.setdefault(remark.cases, []).append(remark.text)
     for rows, notes in by_rows.items():
         applies_to_all = len(texts) > 1 and len(rows) == len(texts)
         subject = all_rows_label if applies_to_all else joined(rows)
-        sentences.append(f"{subject}: {'; '.join(notes)}.")
-    return sentences
+        yield subject, notes
 
 
 def describe_data(run: FinishedRun) -> dict[str, Any]:
@@ -63,7 +73,7 @@ def log_warnings(progress: Progress, remarks: Sequence[Remark]) -> None:
     for warning in warnings[:MAX_CONSOLE_WARNINGS]:
         progress.say(f"caution  {warning}")
     if len(warnings) > MAX_CONSOLE_WARNINGS:
-        progress.say(f"caution  the page has {len(warnings) - MAX_CONSOLE_WARNINGS} more")
+        progress.say(f"caution  The page has {counted(len(warnings) - MAX_CONSOLE_WARNINGS, 'more warning')}.")
 
 
 def plot_intervals(results: Results[ResultRow], rows: Sequence[ResultRow], colours: Sequence[str]) -> list[str]:

@@ -115,7 +115,7 @@ def _log_kept_settings(
             noted_keys.remove("metrics")
     if noted_keys:
         kept_text = join_truncated([f"{key}={stored_settings[key]}" for key in noted_keys if key in stored_settings])
-        log(f"note     defaults have changed since {directory} began, and its settings are kept: {kept_text}")
+        log(f"note     The defaults have changed since {directory} began, and its settings are kept: {kept_text}.")
 
 
 def add_metrics(configs: Mapping[Path, ResolvedConfig], names: Sequence[str]) -> dict[Path, ResolvedConfig]:

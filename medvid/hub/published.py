@@ -441,7 +441,7 @@ def warn_if_unfinished(folder: Path | None) -> list[str]:
     """Return a note if the folder is that of a run which has only a checkpoint so far."""
     if folder is None or not _has_only_checkpoint(StoredRun(folder)):
         return []
-    return ["the run has not finished: this is its best checkpoint so far, without its final fit and calibration"]
+    return ["The run has not finished: this is its best checkpoint so far, without its final fit and calibration."]
 
 
 def _has_only_checkpoint(run: StoredRun) -> bool:

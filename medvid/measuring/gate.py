@@ -51,6 +51,7 @@ from medvid.measuring.ventricle import (
 from medvid.measuring.vocabulary import find_term
 from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data.cases import Case
+from medvid_core.data.readers import SUBSAMPLED_READER
 from medvid_core.specs import OutputSpec
 
 APICAL_VIEWS = ("a4c", "a2c", "a3c")
@@ -145,8 +146,15 @@ def view_obstacle(case: Case) -> str:
         return Reason.VIEW
     if case.has_changing_scale:
         return Reason.RESCALED
-    # `source_frames` is set if frames of the recording were dropped, as by a preprocessor.
-    return Reason.PREPARED if case.source_frames else ""
+    if not case.source_frames:  # it has every frame of the recording
+        return ""
+    return Reason.SUBSAMPLED if _is_subsampled(case) else Reason.PREPARED
+
+
+def _is_subsampled(case: Case) -> bool:
+    """Whether a case that lacks frames reads the others from the recording, and not from a preprocessor's output."""
+    video = case.streams.get("video")
+    return video is not None and video.reader in (SUBSAMPLED_READER, "frames")
 
 
 def shape_obstacle(elongations: Iterable[float]) -> str:

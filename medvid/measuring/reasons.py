@@ -51,3 +51,4 @@ class Reason(StrEnum):
     NO_ATRIUM = "the atrium was not found"
     ATRIUM_CUT = "the atrium is cut off by the border of the image or of the sector"
     UNLIKE = "the video is unlike the model's training images"
+    SUBSAMPLED = "the video is subsampled, so frames of the recording are missing"

@@ -34,18 +34,18 @@ _MAX_FPS = 50_000  # frames per second, above those of high-speed laryngoscopy
 _REORDER_DEPTH = 4  # a cut leaves gaps among this many last frames, which are stored in another order
 
 _DROPPED_FRAMES_NOTE = (
-    "frames are missing from an otherwise constant frame rate, though the file shows no damage: they were dropped "
-    "in recording, or lost before it was copied. The others keep their times; frame numbers count only those present"
+    "Frames are missing from an otherwise constant frame rate, though the file shows no damage: they were dropped "
+    "in recording, or lost before it was copied. The others keep their times; frame numbers count only those present."
 )
 _CLOCK_JUMPS_NOTE = (
-    "the clock of the video jumps, as in joined files: its parts are taken to follow each other without a pause"
+    "The clock of the video jumps, as in joined files: its parts are taken to follow each other without a pause."
 )
 _IMPOSSIBLE_RATE_NOTE = (
-    "the video states an impossible frame rate, so its times are unknown. Give the rate in a table's column fps"
+    "The video states an impossible frame rate, so its times are unknown. Give the rate in a table's column fps."
 )
 _CLOCK_RATE_NOTE = (
-    "the video states 1000 frames a second or more, one for each tick of its clock, as files without true times do. "
-    "Unless it is from a high-speed camera, give the rate in a table's column fps"
+    "The video states 1000 frames a second or more, one for each tick of its clock, as files without true times do. "
+    "Unless it is from a high-speed camera, give the rate in a table's column fps."
 )
 
 

@@ -66,16 +66,16 @@ _UNSUPPORTED_MATRICES = frozenset((8, 11, 12, 13, 14, 15, 16, 17))
 _SUPPORTED_MATRICES = frozenset((0, 1, 2, 4, 5, 6, 7, 9))
 _BT2020_CONSTANT_LUMINANCE = 10
 
-_SEVERAL_VIDEOS_NOTE = "the file holds several videos, and the first is read"
+_SEVERAL_VIDEOS_NOTE = "The file holds several videos, and the first is read."
 _UNFINISHED_NOTE = (
-    "the recording was never finished, or other data follow it: the file does not say whether it is truncated or its "
-    "end is damaged"
+    "The recording was never finished, or other data follow it: the file does not say whether it is truncated or its "
+    "end is damaged."
 )
-_ELEMENTARY_STREAM_NOTE = "the video is a bare stream, without a container that would show whether frames are lost"
+_ELEMENTARY_STREAM_NOTE = "The video is a bare stream, without a container that would show whether frames are lost."
 _SLOW_MOTION_NOTE = (
-    "a tag marks the video as slow motion or time lapse, so its times are those at which the phone took it"
+    "A tag marks the video as slow motion or time lapse, so its times are those at which the phone took it."
 )
-_BAD_ASPECT_NOTE = "the video states an impossible shape for its pixels; they are taken to be square"
+_BAD_ASPECT_NOTE = "The video states an impossible shape for its pixels; they are taken to be square."
 
 
 @dataclass(frozen=True)
@@ -145,7 +145,7 @@ def _probe(file: FileVersion) -> VideoInfo:
         pixel_aspect = float(stream.sample_aspect_ratio or 1)
         slow_motion_factor = find_slow_motion_factor(container.metadata, fps, times_s)
         if slow_motion_factor != 1:
-            advice = for_commands(". To overrule that, give the column fps in a manifest")
+            advice = for_commands(" To overrule that, give the column fps in a manifest.")
             notes.append(Remark("doubt", _SLOW_MOTION_NOTE + advice, code="slow_motion"))
         notes += _list_container_notes(container, file.path)
     if not 1 / _MAX_PIXEL_ASPECT <= pixel_aspect <= _MAX_PIXEL_ASPECT:
@@ -181,7 +181,7 @@ def _list_container_notes(container: InputContainer, path: str) -> list[str]:
     if container.format.name in ELEMENTARY_FORMATS:
         notes.append(_ELEMENTARY_STREAM_NOTE)
     if has_several_videos(container):
-        notes.append(_SEVERAL_VIDEOS_NOTE + for_commands(". To use another: ffmpeg -i IN -map 0:v:1 -c copy OUT"))
+        notes.append(_SEVERAL_VIDEOS_NOTE + for_commands(" To use another, run 'ffmpeg -i IN -map 0:v:1 -c copy OUT'."))
     if container.format.name != "avi" and inspect_container(container, path) is Integrity.UNFINISHED:
         notes.append(_UNFINISHED_NOTE)
     return notes

@@ -197,8 +197,8 @@ def describe_unchecked_code(fingerprints: Mapping[str, Any]) -> Iterator[str]:
     for kind, fingerprint in components:
         if fingerprint and not list_computed_results(fingerprint.sketches):
             yield (
-                f"the {kind} {shorten_name(fingerprint.name)} does not run on synthetic clips on the CPU, so medvid "
-                "cannot tell if it is edited. After an edit, use a new folder"
+                f"The {kind} {shorten_name(fingerprint.name)} does not run on synthetic clips on the CPU, so medvid "
+                "cannot tell if it is edited. After an edit, use a new folder."
             )
 
 

@@ -288,7 +288,7 @@ class LossProbe:
                 f"Your loss expects probabilities or their logarithms, but it gets logits. {_LOGITS_ADVICE}"
             )
         if suits_probabilities and loss_at_100 > _CLEARLY_NONZERO_LOSS:
-            return [f"your loss seems to expect probabilities, but it gets logits. {_LOGITS_ADVICE}"]
+            return [f"Your loss seems to expect probabilities, but it gets logits. {_LOGITS_ADVICE}"]
         return []
 
     def _declares_no_activation(self) -> bool:
@@ -306,7 +306,7 @@ class LossProbe:
         if not prefers_wrong_prediction:
             return []
         if self._teaches_opposite(form):
-            return ["your loss is lowest for the opposite of the annotation, so the network learns the opposite"]
+            return ["Your loss is lowest for the opposite of the annotation, so the network learns the opposite."]
         raise ConfigError(
             "Your loss is higher for a correct prediction than for a wrong one, so the network would learn to be "
             "wrong. If it is a score, return 1 - score."

@@ -190,7 +190,7 @@ def load_model(run_or_file: os.PathLike[str] | str, model: Network | None = None
     """
     with register_trained_model(run_or_file, model):
         for note in warn_if_unfinished(Path(run_or_file)):
-            warnings.warn(f"{run_or_file}: {note}.", stacklevel=2)
+            warnings.warn(f"{run_or_file}: {note}", stacklevel=2)
             run_or_file = choose_model_file(run_or_file)
         network = build.load_model(run_or_file)
         require_same_network(network, build.find_model_file(run_or_file))

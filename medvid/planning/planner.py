@@ -92,7 +92,7 @@ def make_plan(request: PlanRequest, candidates: Sequence[Candidate], data: Datas
     plan = build_plan(request, chosen, whole_frame_schedule, outlook)
     schedule = chosen.schedule
     unlabelled_notes = [
-        choice.reason for choice in chosen.extra_choices if choice.settings.get("train.unlabelled") is False
+        f"{choice.reason}." for choice in chosen.extra_choices if choice.settings.get("train.unlabelled") is False
     ]
     timings: dict[str, object] = {}
     if machine.timings:
@@ -149,7 +149,7 @@ def _find_available(request: PlanRequest, ranked: Sequence[PlanOption]) -> tuple
             return option, list(skip_notes.values())
         error = download_errors[name]
         reason = error.stored_text if isinstance(error, DownloadError) else str(error)
-        skip_notes[name] = f"could not get the weights {name}, so expect a worse model. {reason}"
+        skip_notes[name] = f"The weights {name} are not available, so expect a worse model. {reason}"
     raise download_errors[ranked[0].schedule.candidate.weights]
 
 
@@ -200,8 +200,10 @@ def _describe_outlook(
         longer = replace(machine, minutes=math.ceil(machine.minutes * factor * 2**doublings))
         other = rank_options(list_options(request, candidates, data, longer)[0])[0].schedule.candidate
         if lacks_weights and other.weights:
-            problem = f"train.minutes={machine.minutes:g} is too little for a pretrained network on these data"
-            return "", (f"{problem}: it needs about train.minutes={longer.minutes}",)
+            problem = (
+                f"The budget train.minutes={machine.minutes:g} is too small for a pretrained network on these data"
+            )
+            return "", (f"{problem}: it needs about train.minutes={longer.minutes}.",)
         loses_weights = current.weights and not other.weights
         if not lacks_weights and other.summary != current.summary and not loses_weights:
             return f". With train.minutes={longer.minutes} it would be {other.summary}", ()
@@ -217,33 +219,33 @@ def _warn_of_limits(request: PlanRequest, chosen: PlanOption, options: Sequence[
     ]
     if schedule.dice_ceiling < MIN_DICE_CEILING:
         yield (
-            f"a class is too small or too thin for {schedule.size[0]} x {schedule.size[1]} pixels: at the resolution "
+            f"A class is too small or too thin for {schedule.size[0]} x {schedule.size[1]} pixels: at the resolution "
             f"of this network's output, the Dice is limited to {schedule.dice_ceiling:.2f}. Crop the videos to the "
-            "structure, or set a larger clip.size"
+            "structure, or set a larger clip.size."
         )
     if schedule.machine.benchmark_error:
         error = schedule.machine.benchmark_error
-        yield f"the benchmark of a network has failed, so the run may not keep to {budget}: {error}"
+        yield f"The benchmark of a network has failed, so the run may not keep to {budget}: {error}"
     if not schedule.candidate.weights and pretrained and not any(other.fits_memory for other in pretrained):
-        yield f"no pretrained network fits into {schedule.machine.memory_gb:.1f} GB, so expect a worse model"
+        yield f"No pretrained network fits into {schedule.machine.memory_gb:.1f} GB, so expect a worse model."
     if not schedule.fits_memory and schedule.steps:
         yield (
-            f"a step needs about {schedule.estimate_memory_gb(schedule.accumulate):.1f} GB, and may not fit into the "
-            "memory. If it fails, set a smaller clip.size or fewer clip.frames"
+            f"A step needs about {schedule.estimate_memory_gb(schedule.accumulate):.1f} GB, and may not fit into the "
+            "memory. If it fails, set a smaller clip.size or fewer clip.frames."
         )
     if request.user_settings.keys() & LENGTH_SETTINGS:
         return
     lacks_steps = schedule.steps < schedule.candidate.least_steps and not schedule.is_affordable
     if lacks_steps and "train.max_steps" not in schedule.fixed:
         yield (
-            f"the budget {budget} allows {counted(schedule.steps, 'step')}, and this network needs about "
-            f"{schedule.candidate.least_steps}: give it more with train.minutes"
+            f"The budget {budget} allows {counted(schedule.steps, 'step')}, and this network needs about "
+            f"{schedule.candidate.least_steps}. Raise train.minutes to give it more."
         )
     if schedule.minutes > _MAX_UNREPORTED_OVERRUN * schedule.machine.minutes:
         test_minutes = schedule.estimate_reading_s("test") / 60
         num_test_cases = len(request.test_ids) or schedule.test_videos  # the latter is only an estimate
-        test_phrase = f". Scoring all {num_test_cases:,} test cases takes {max(1, test_minutes):.0f} min of that"
+        test_phrase = f" Scoring all {num_test_cases:,} test cases takes {max(1, test_minutes):.0f} min of that."
         yield (
-            f"reading, encoding and scoring make this run take about {schedule.minutes:.0f} min, despite {budget}"
+            f"Reading, encoding and scoring make this run take about {schedule.minutes:.0f} min, despite {budget}."
             + (test_phrase if schedule.overtime_s else "")
         )

@@ -67,9 +67,10 @@ def describe_alarms(info: ModelInfo) -> Iterator[str]:
     """Yield a note for each anomaly output: its alarm rule, or how to get one."""
     for output in info.outputs:
         if rule := AlarmRule.find(info.alarms, output.name):
-            yield f"{output.name}: {rule.describe()}"
+            yield f"Output {output.name}: {rule.describe()}"
         elif "frame" in task_of(output).alarms:
             yield (
-                f"{output.name} gets scores but no alarms, because the model has no threshold from left-out normal "
-                "video. Train it with normal videos among the validation cases, for example with split.val=0.2."
+                f"The output {output.name} gets scores but no alarms, because the model has no threshold from "
+                "held-out normal video. Train it with normal videos among the validation cases, "
+                "for example with split.val=0.2."
             )

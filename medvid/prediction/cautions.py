@@ -149,7 +149,7 @@ def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: S
                 *warn_of_length(info, video),
             ]
         if has_code(video.notes, GUESSED_FRAMES.code):
-            cautions.append(f"{GUESSED_FRAMES.text.capitalize()}.")
+            cautions.append(GUESSED_FRAMES.text)
     return list(dict.fromkeys(cautions))
 
 
@@ -193,14 +193,14 @@ def describe_calibration(info: ModelInfo, prediction_unit: str = "") -> list[str
     is_pooled = info.pooling and not prediction_unit
     notes = []
     for fit in info.calibration:
-        note = f"{fit.output} was calibrated on {fit.cases}"
+        note = f"The output {fit.output} was calibrated on {fit.cases}"
         if fit.unfitted:
             note += f", but no fit was possible for {join_truncated(fit.unfitted)}"
         if fit.answers != current_unit:
             note += f". These were {fit.answers}: for {current_unit}, the calibration may not hold"
         if is_pooled:
             note += ". The predictions shown for a study's videos and views are not calibrated"
-        notes.append(note)
+        notes.append(f"{note}.")
     return notes
 
 
@@ -209,8 +209,8 @@ def note_inactive_temporal_stage(capabilities: Capabilities) -> list[str]:
     if not capabilities.has_inactive_temporal_stage:
         return []
     return [
-        "the temporal stage is off, so each frame is segmented alone. Either its run has said why, or this is a "
-        "checkpoint: only the model of a finished run has a trained stage"
+        "The temporal stage is off, so each frame is segmented alone. Either its run has said why, or this is a "
+        "checkpoint: only the model of a finished run has a trained stage."
     ]
 
 
@@ -237,11 +237,11 @@ def note_frame_rate_mismatch(info: ModelInfo, cases: Sequence[Case], adapt: bool
     if not mismatched:
         return []
     advice = for_commands(
-        ". If the training data were read by a data set that skips frames, name it here too: dataset=NAME"
+        " If the training data were read by a data set that skips frames, name it here too: dataset=NAME."
     )
     return [
-        f"the model was trained at {_format_training_rates(info)} fps, "
-        f"far from the rate of {join_truncated(mismatched)}: its predictions may be wrong{advice}"
+        f"The model was trained at {_format_training_rates(info)} fps, "
+        f"far from the rate of {join_truncated(mismatched)}: its predictions may be wrong.{advice}"
     ]
 
 
@@ -261,15 +261,15 @@ def _warn_of_analysed_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]
     notes = []
     required_fps = min((info.rate, *info.fps))
     if untimed := [case.case_id for case in cases if info.fps and not (case.fps or case.times_s)]:
-        advice = for_commands(". If it is another, give it: in the column fps of a manifest, or with fps=… in Python")
+        advice = for_commands(" If it is another, give it: in the column fps of a manifest, or with fps=… in Python.")
         notes.append(
-            f"the frame rate of {for_commands(join_truncated(untimed), 'this clip')} is unknown, and is taken to be "
-            f"{info.assumed_fps:.3g} fps, as in training{advice}"
+            f"The frame rate of {for_commands(join_truncated(untimed), 'this clip')} is unknown, and is taken to be "
+            f"{info.assumed_fps:.3g} fps, as in training.{advice}"
         )
     if too_slow := [_format_case_with_rate(case) for case in cases if case.fps and 1.5 * case.fps < required_fps]:
         notes.append(
-            f"the model analyses {required_fps:.3g} frames a second, far more than the rate of "
-            f"{join_truncated(too_slow)}: everything seems faster to it, so its predictions may be wrong"
+            f"The model analyses {required_fps:.3g} frames a second, far more than the rate of "
+            f"{join_truncated(too_slow)}: everything seems faster to it, so its predictions may be wrong."
         )
     return notes
 
@@ -303,6 +303,6 @@ def note_pretraining_overlap(info: ModelInfo, dataset: str) -> list[str]:
     if dataset not in info.weights.get("datasets", "").split():
         return []
     return [
-        f"the published weights ({info.weights['name']}) were trained on {dataset}: a result on any cases but its "
-        "official test cases, as in cross-validation, is too optimistic"
+        f"The published weights ({info.weights['name']}) were trained on {dataset}: a result on any cases but its "
+        "official test cases, as in cross-validation, is too optimistic."
     ]

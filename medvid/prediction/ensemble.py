@@ -63,7 +63,7 @@ class Ensemble(nn.ModuleList):
         has_member_thresholds = any(fit.thresholds for model in self for fit in get_model_info(model).calibration)
         if self.medvid.calibration or not has_member_thresholds:
             return []
-        return ["each model has its own thresholds, which do not hold for their mean: for decisions, name one run"]
+        return ["Each model has its own thresholds, which do not hold for their mean: for decisions, name one run."]
 
 
 def _merge_infos(infos: Sequence[ModelInfo]) -> ModelInfo:

@@ -158,7 +158,7 @@ def note_unused_calibrations(path: Path | None) -> list[str]:
     calibrated_files = [name for name, model in models.items() if isinstance(model, dict) and model.get("calibration")]
     if not calibrated_files:
         return []
-    return [f"to apply the probabilities and thresholds of calibrate, name {' or '.join(calibrated_files)}"]
+    return [f"To apply the probabilities and thresholds of calibrate, name {' or '.join(calibrated_files)}."]
 
 
 def merge_fold_splits(loaded: LoadedModel) -> dict[str, list[str]]:

@@ -506,7 +506,7 @@ class Predictor:
             try:
                 lineage = Lineage.join([Lineage.from_masks(str(folder)), *map(Lineage.from_weights, files)])
             except DataError as error:
-                self.say("note", [f"a model that is trained on these masks cannot know this one's patients: {error}"])
+                self.say("note", [f"A model that is trained on these masks cannot know this one's patients. {error}"])
                 return
             if lineage.ancestors and not self.info.synthetic:
                 lineage.write(StoredRun(folder))
@@ -624,7 +624,7 @@ class Videos:
         if not pooling:
             if trained_pooling and not any(case.study_id for case in videos):
                 notes += (
-                    "there is one prediction per video: for one per study, give a table with the column study_id",
+                    "There is one prediction per video: for one per study, give a table with the column study_id.",
                 )
             return Videos(predictor, self.listing, notes)
         studies = merge_into_studies([replace(case, recording=video_fingerprint(case)) for case in videos], pooling)

@@ -92,11 +92,11 @@ def warn_of_pooling_choice(config: StudyConfig, cases: Sequence[Case], outputs: 
     if is_pooling_expected and all(task_of(output).belongs_to == "clip" for output in outputs):
         obstacle = _explain_why_not_poolable(studies, outputs)
         if obstacle:
-            notes.append(f"there is one prediction per video, not per study: {obstacle}")
+            notes.append(f"There is one prediction per video, not per study: {obstacle}.")
     available_views = {case.view for case in cases}
     for view in config.views:
         if view.casefold() not in map(str.casefold, available_views):
-            notes.append(f"no video has the view {view!r} of study.views.{did_you_mean(view, available_views)}")
+            notes.append(f"No video has the view {view!r} of study.views.{did_you_mean(view, available_views)}")
     return notes
 
 
@@ -107,8 +107,8 @@ def warn_of_other_views(trained: Pooling, cases: Sequence[Case]) -> list[str]:
     if not mismatched_ids:
         return []
     return [
-        f"the model is made for {join_truncated(config.views)}, but {len(mismatched_ids)} video(s) name no such view: "
-        f"{join_truncated(mismatched_ids)}"
+        f"The model is made for {join_truncated(config.views)}, but {len(mismatched_ids)} video(s) name no such view: "
+        f"{join_truncated(mismatched_ids)}."
     ]
 
 
@@ -157,14 +157,14 @@ def describe_pooling(cases: Sequence[Case], pooling: Pooling) -> list[str]:
     studies = group_by_study(cases)
     config = StudyConfig(views=pooling["views"])
     setting = for_commands(f" (study.pool={pooling['pool']})")
-    notes = [f"there is one prediction per study, pooled over its videos{setting}: a case is a study"]
+    notes = [f"There is one prediction per study, pooled over its videos{setting}: a case is a study."]
     skipped = [
         name for (_, name), videos in studies.items() if not any(config.includes_view(video.view) for video in videos)
     ]
     if skipped:
         notes.append(
             f"{len(skipped)} of {len(studies)} studies have none of study.views and get no prediction: "
-            f"{join_truncated(skipped)}"
+            f"{join_truncated(skipped)}."
         )
     return notes
 
@@ -180,7 +180,7 @@ def note_unreadable_clips(case: Case, scored: ScoredCase | None) -> list[str]:
     clip_weights = next(iter(scored.weights.values()), ()) if scored else ()
     skipped = [clip.case_id for clip, weight in zip(case.clips, clip_weights, strict=False) if np.isnan(weight).all()]
     return [
-        f"{name} is excluded from study {case.case_id}: it cannot be read (see medvid-run data check)"
+        f"The video {name} is excluded from study {case.case_id}: it cannot be read (see medvid-run data check)."
         for name in skipped
     ]
 

@@ -104,7 +104,8 @@ def tabulate_breakdown(breakdown: Breakdown) -> TextTable:
         "a case, a line the interval, a diamond its value; dotted: all cases. The gap is the first metric of a "
         "group minus that of all other cases; the largest comes last."
     )
-    notes = " ".join(f"{note[:1].upper()}{note[1:]}." for note in _list_warnings(breakdown, names))
+    warnings = _list_warnings(breakdown, names)
+    notes = f"Note: {'; '.join(warnings)}." if warnings else ""
     return TextTable(f"By {breakdown.column}", head, _make_rows(breakdown, names), lead, notes)
 
 
@@ -152,7 +153,7 @@ def _list_subgroup_problems(breakdown: Breakdown, subgroup: Subgroup, names: Seq
     if subgroup.unseen:
         yield f"no case holds {join_truncated(subgroup.unseen)}: the values say nothing about it"
     if any(name not in subgroup.values for name in names):
-        yield f"too few: {TOO_FEW if breakdown.rows[0].positive else TOO_FEW_PATIENTS}"
+        yield f"there are {TOO_FEW if breakdown.rows[0].positive else TOO_FEW_PATIENTS}"
     elif rare_findings := [name for name, count in subgroup.positive.items() if count is None]:
         yield f"means over classes rest on too few patients for {join_truncated(rare_findings)}"
 

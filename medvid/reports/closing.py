@@ -49,7 +49,7 @@ def _log_result(progress: Progress, run: RunData) -> None:
     notes = []
     if absent := list_absent_classes(run):
         overall_value = f"over all classes, {run.headline} is {number(run.result(run.headline))}"
-        notes.append(f"note     the table excludes {joined(absent)}, which no scored case shows; {overall_value}")
+        notes.append(f"note     The table excludes {joined(absent)}, which no scored case shows; {overall_value}.")
         run = exclude_classes(run, absent)
     progress.say(f"\n{_format_overview(run, progress.console.width)}\n", "closing")
     for line in (*_list_comparison_lines(run), *notes, *_list_remark_lines(run)):
@@ -89,14 +89,14 @@ def _list_remark_lines(run: RunData) -> list[str]:
     strongest_baseline = results.strongest_baseline
     lines = []
     if math.isnan(run.result(run.headline)):
-        lines.append(f"caution  {run.headline} is undefined on these cases: the report says why")
+        lines.append(f"caution  The metric {run.headline} is undefined on these cases: the report says why.")
     elif strongest_baseline and (weak_lead := results.describe_weak_lead(results.rows[0], strongest_baseline)):
-        lines.append(f"caution  the model {weak_lead} this baseline")
+        lines.append(f"caution  The model {weak_lead} this baseline.")
     if 0 < results.patients < SMALL_SAMPLE_PATIENTS:
-        lines.append(f"caution  a result on only {counted(results.patients, 'patient')} is a rough estimate at best")
+        lines.append(f"caution  A result on only {counted(results.patients, 'patient')} is a rough estimate at best.")
     already_logged = read_flaws(run.record).get(Flaw.MODEL_LABELLED, ())
     lines += [f"caution  {warning}" for warning in list_result_warnings(run) if warning not in already_logged]
     if caveat := run.record.get("caveat"):
-        lines.append(f"note     {caveat}")
+        lines.append(f"note     In this run, {caveat}.")
     lines += [f"note     {sentence}" for sentence in describe_numbers(run)]
     return lines

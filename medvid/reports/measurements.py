@@ -63,7 +63,7 @@ def format_measurements(measurements: Sequence[MeasurementAgreement]) -> list[st
 def measurement_warnings(measurements: Sequence[MeasurementAgreement]) -> list[str]:
     """Return a warning for each number whose slope is clearly too small."""
     distorted = [measurement for measurement in measurements if measurement.distortion and not _is_minor(measurement)]
-    return [f"{_format_title(measurement)}: {_describe_distortion(measurement)}" for measurement in distorted]
+    return [f"For {_format_title(measurement)}, {_describe_distortion(measurement)}" for measurement in distorted]
 
 
 def _describe_distortion(measurement: MeasurementAgreement) -> str:

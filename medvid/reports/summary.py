@@ -57,7 +57,7 @@ def list_notices(run: RunData) -> list[str]:
     has_result = not math.isnan(run.result(run.headline))
     beside_result = list_result_warnings(run) if has_result else []
     notes = [str(note) for note in dict.fromkeys(record.get("notes") or ()) if note not in beside_result]
-    lines += [note[:1].upper() + note[1:] for note in notes[:_MAX_NOTES]]
+    lines += notes[:_MAX_NOTES]
     if hidden_notes := notes[_MAX_NOTES:]:
         lines.append(f"The JSON record beside this page has {counted(len(hidden_notes), 'further note')}.")
     return list(dict.fromkeys(lines))
@@ -216,13 +216,13 @@ def list_result_warnings(run: RunData) -> list[str]:
     warnings = [*flaws.get(Flaw.MODEL_LABELLED, ()), *flaws.get(Flaw.SCRIBBLES, ())]
     if run.result("events-found") < _MIN_FRACTION_FOUND:
         warnings.append(
-            "the threshold finds fewer than half of the events. The report shows what lower ones would find, and "
-            "medvid-run calibrate RUN --threshold SCORE sets one"
+            "The threshold finds fewer than half of the events. The report shows what lower ones would find, and "
+            "medvid-run calibrate RUN --threshold SCORE sets one."
         )
     if run.result("lesions-found") < _MIN_FRACTION_FOUND:
-        warnings.append("the model finds fewer than half of the lesions")
+        warnings.append("The model finds fewer than half of the lesions.")
     if run.record.get("lesions", {}).get("had_empty_frames") == 0:
-        warnings.append(NO_HEALTHY_FRAMES.removesuffix("."))
+        warnings.append(NO_HEALTHY_FRAMES)
     return warnings
 
 

@@ -29,19 +29,19 @@ class Flaw(StrEnum):
 
 
 STRADDLING_NOTE = Flaw.STRADDLING.make_warning(
-    "clips of one patient are on both sides of the split (split.group=none or split.keep_shared=true): the result "
-    "says nothing about other patients"
+    "Clips of one patient are on both sides of the split (split.group=none or split.keep_shared=true): the result "
+    "says nothing about other patients."
 )
 LEARNT_BEFORE_NOTE = Flaw.LEARNT_BEFORE.make_warning(
-    "the run that made --weights was trained or validated on some of the test cases, or on patients with their "
-    "ids: the result is too optimistic"
+    "The run that made --weights was trained or validated on some of the test cases, or on patients with their "
+    "ids: the result is too optimistic."
 )
 MODEL_LABELLED_NOTE = Flaw.MODEL_LABELLED.make_warning(
-    "the scores rest on model-labelled masks: they show agreement with the model that made these, not accuracy"
+    "The scores rest on model-labelled masks: they show agreement with the model that made these, not accuracy."
 )
 SCRIBBLES_NOTE = Flaw.SCRIBBLES.make_warning(
-    "most pixels of the masks are unlabelled, as with scribbles: the scores and the estimate of quality cover only "
-    "the labelled pixels, and say little about the outlines. Annotate some patients fully, and evaluate on those"
+    "Most pixels of the masks are unlabelled, as with scribbles: the scores and the estimate of quality cover only "
+    "the labelled pixels, and say little about the outlines. Annotate some patients fully, and evaluate on those."
 )
 
 _LEGACY_NOTE_PATTERNS = {

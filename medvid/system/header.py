@@ -18,7 +18,7 @@ def show_notes(display: Display, notes: Sequence[Note]) -> None:
     for note in notes:
         display.say(f"note     {note}", "detail" if note in omitted_notes else "once")
     if omitted_notes:
-        display.note(f"the report and the log have {counted(len(omitted_notes), 'more note')}")
+        display.note(f"The report and the log have {counted(len(omitted_notes), 'more note')}.")
 
 
 def _count_shown(num_lines: int, limit: int) -> int:
@@ -53,5 +53,5 @@ def format_preparation_lines(record: Mapping[str, Any] | None, max_remarks: int 
     shown_remarks = remarks if max_remarks is None else remarks[: _count_shown(len(remarks), max_remarks)]
     lines += shown_remarks
     if num_omitted := len(remarks) - len(shown_remarks):
-        lines.append(f"note     … and {num_omitted} more such remarks, see the record")
+        lines.append(f"note     The JSON record has {num_omitted} more such notes.")
     return lines

@@ -171,7 +171,7 @@ class BaseScorer:
 
 def list_unreadable_cases(rows: Sequence[CaseRow]) -> list[str]:
     """Return a line for each case that could not be read."""
-    return [f"excluded {row['case_id']}: {row['problem']}" for row in rows if "problem" in row]
+    return [f"The case {row['case_id']} is excluded: {row['problem']}" for row in rows if "problem" in row]
 
 
 def score_cases(

@@ -33,8 +33,14 @@ ESTIMATED = ("estimated_dice", "doubtful", "lesion_confidence")
 """Columns that must be there, but whose values a later release may correct. They also order ``predictions.csv``."""
 CAUSE_OF_DOUBT = re.compile(r"(?<=masks cannot be trusted), because [^.]+")
 """A caution about masks must stay, but a later release may correct the cause that it names."""
-REWORDED = {"training pictures": "training images", "the answer may be wrong": "the prediction may be wrong"}
-"""Phrases in the cautions of earlier releases, with today's wording."""
+REWORDED = {
+    "training pictures": "training images",
+    "the answer may be wrong": "the prediction may be wrong",
+    "The pictures may be separate stills": "The images may be separate stills",
+    "cut to its ultrasound sector": "cropped to the imaging area",
+    "made grey": "converted to greyscale",
+}
+"""Phrases in the cautions and the column ``adapted`` of earlier releases, with today's wording."""
 
 
 def slow(name):
@@ -62,6 +68,8 @@ def agree(then, now, column, table):
         tolerance = {"abs_tol": 1}
     elif column == "cautions":
         return CAUSE_OF_DOUBT.sub("", update_wording(then[column])) == CAUSE_OF_DOUBT.sub("", now[column])
+    elif column == "adapted":
+        return update_wording(then[column]) == now[column]
     elif table.name == "frames.csv" and column == "doubt":
         return bool(then[column]) == bool(now[column])
     elif column == "findings" and "steps" in then:
@@ -159,7 +167,7 @@ def test_the_answers_are_the_same(name, checks, medvid):
     medvid(*checks[name]["words"])
     if name.startswith("unlike") and json.loads(Path("planned/run.json").read_bytes())["model"]["version"] == "0.4.0":
         # Release 0.4.0 also changed this video's brightness, although only its content differs.
-        assert rows(Path(checks[name]["writes"], "predictions.csv"))[0]["adapted"] == "made grey"
+        assert rows(Path(checks[name]["writes"], "predictions.csv"))[0]["adapted"] == "converted to greyscale"
         return
     assert_same_answers(name, checks[name]["writes"])
 

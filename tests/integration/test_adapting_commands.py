@@ -61,7 +61,7 @@ def test_stream_and_explain_answer_as_predict_does(medvid, folder, tmp_path, cap
     medvid("explain", file, folder, "--class", "a", "--out", tmp_path / "why", *settings)
     assert float(list(read_rows(tmp_path / "live/stream.csv"))[-1]["view/a"]) == wanted
     assert json.loads((tmp_path / "why/clip/explanation.json").read_text("utf-8"))["probability"] == wanted
-    assert capsys.readouterr().err.count("turned upside down") == (0 if settings else 2)
+    assert capsys.readouterr().err.count("flipped vertically") == (0 if settings else 2)
 
 
 @pytest.mark.parametrize("words", [("stream", "run", "clip"), ("serve", "run")])

@@ -93,7 +93,7 @@ def test_a_class_that_most_videos_leave_out_is_named(presence, is_named):
     output = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "la"))
     contents = {f"v{number}": CaseContent(frozenset(), presence=each) for number, each in enumerate(presence)}
     named = [warning.partition(".")[0] for warning in warn_of_partial_classes([], contents, [output])]
-    assert named == ["la is outlined in only 3 of 12 videos"] * is_named
+    assert named == ["The class la is outlined in only 3 of 12 videos"] * is_named
 
 
 def test_the_check_notices_scribbles_and_a_class_that_most_videos_leave_out(tmp_path, capsys):

@@ -334,15 +334,12 @@ def test_alarm_thresholds_are_those_of_the_validation_cases(medvid, tmp_path):
 
 
 @pytest.mark.slow
-def test_without_validation_cases_it_is_said_that_the_test_chose_its_thresholds(medvid, tmp_path):
+def test_without_validation_cases_it_is_said_that_the_test_chose_its_thresholds(medvid, tmp_path, assert_mentions):
     phantom = ("dataset.question=stall", "dataset.patients=8", "dataset.frames=16", "dataset.size=[32,32]")
     words = (*TINY, *phantom, "dataset.beats=2", "split.val=0", "split.test=0.5")
     medvid("--model", "cnn-mamba", *words, AT_95, "--out", tmp_path / "run")
-    said = (
-        "alarm thresholds of stall were chosen on the very cases that are scored (test), not beforehand on normal "
-        "validation cases: sensitivity-at-95-specificity and detection-delay are somewhat optimistic"
-    )
-    assert said in record_of(tmp_path / "run")["notes"]
+    (said,) = [note for note in record_of(tmp_path / "run")["notes"] if "alarm thresholds" in note]
+    assert_mentions(said, "stall", "(test)", "sensitivity-at-95-specificity and detection-delay", "optimistic")
     assert record_of(tmp_path / "run")["alarm_thresholds"] == {}
     assert "Alarm thresholds of stall" in (tmp_path / "run" / "report.html").read_text("utf-8")
     medvid("evaluate", tmp_path / "run", "--out", tmp_path / "again")

@@ -110,7 +110,9 @@ def test_damaged_validation_cases_do_not_stop_a_run(medvid, vtus, tmp_path):
         run = tmp_path / f"run{number}"
         medvid(*WORDS, "--data", root, "--out", run, "train.max_steps=4", "split.val=0.4")
         notes = json.loads((run / "run.json").read_text("utf-8"))["notes"]
-        said = "Validation is not possible, so the last weights are kept" if number else f"excluded {name}: "
+        said = (
+            "Validation is not possible, so the last weights are kept" if number else f"The case {name} is excluded: "
+        )
         assert any(note.startswith(said) for note in notes), notes
 
 

@@ -68,7 +68,7 @@ def describe_missing_classes(
         unreported_classes = [name for name in unreported_classes if name not in missing]
         num_patients = min(_count_patients_with_class(name, patients_by_split) for name in missing)
         remedy = _advise_on_missing_class(split, num_patients, random_split)
-        note = f"no {rule.title} case holds {join_truncated(missing)}{qualifier}: {rule.consequence}. {remedy}"
+        note = f"No {rule.title} case holds {join_truncated(missing)}{qualifier}: {rule.consequence}. {remedy}."
         notes.append(Flaw.UNTESTED_CLASSES.make_warning(note) if split == "test" else note)
     return notes
 

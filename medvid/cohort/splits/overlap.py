@@ -61,6 +61,6 @@ def describe_overlap_ids(ids: Sequence[str]) -> list[str]:
     """Return a note that counts the cases of `find_overlap_ids`, if there are any."""
     note = (
         f"{len(ids)} case(s) are excluded, so that no patient is both trained on and scored: "
-        f"{join_truncated(ids)}. To repeat a published split as it is, set split.keep_shared=true"
+        f"{join_truncated(ids)}. To repeat a published split as it is, set split.keep_shared=true."
     )
     return [note] if ids else []

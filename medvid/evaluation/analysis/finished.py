@@ -398,6 +398,6 @@ def _read_weighted_probabilities(lines: Sequence[Cells], output: OutputSpec) -> 
 
 
 def describe_flaws(runs: Sequence[FinishedRun], flaws: Sequence[Flaw]) -> list[str]:
-    """Return a sentence for each of these flaws that any run has, as the first such run recorded it."""
+    """Return the notes on each of these flaws that any run has, as the first such run recorded it."""
     recorded = ChainMap(*(read_flaws(run.record) for run in runs))
-    return [f"{note[0].upper()}{note[1:]}." for flaw in flaws for note in recorded.get(flaw, ())]
+    return [note for flaw in flaws for note in recorded.get(flaw, ())]

@@ -46,7 +46,7 @@ def score_perturbed_cases(scored: Scored) -> dict[str, Any]:
     try:
         return {"changed_cases": _compare_perturbations(scored)}
     except Exception as error:  # it runs the code of any plugin on unusual videos, and must not cost the report
-        note = f"the model could not be scored on perturbed videos: {str(error) or type(error).__name__}"
+        note = f"The model could not be scored on perturbed videos: {str(error) or type(error).__name__}"
         scored.progress.note(str(note))
         return {"changed_cases": None, "notes": list(dict.fromkeys([*scored.record["notes"], note]))}
 

@@ -43,8 +43,8 @@ from medvid_core.tasks import task_of
 class MaskMapping(OutputMapping):
     """Segmentation. A class that only one side has becomes background. One common class is scored as a binary mask."""
 
-    model_only_note = "not tested; predicting it counts as background"
-    data_only_note = "background; a scored class predicted there is an error"
+    model_only_note = "Such a class is not tested, and predicting it counts as background."
+    data_only_note = "Such a class counts as background, so a scored class that is predicted there is an error."
 
     @property
     def output(self) -> OutputSpec:
@@ -109,8 +109,8 @@ def read_renumbered(source: Source, frames: Sequence[int]) -> Array:
 class ClassMapping(OutputMapping):
     """Classification of videos or frames. The model keeps all its classes; data of other classes are excluded."""
 
-    model_only_note = "not tested; predicting it is an error"
-    data_only_note = "excluded"
+    model_only_note = "Such a class is not tested, and predicting it is an error."
+    data_only_note = "The data of such a class are excluded."
 
     @property
     def scored(self) -> list[ClassGroup]:
@@ -180,8 +180,8 @@ class ClassMapping(OutputMapping):
             )
             common_names = join_truncated([group.name for group in self.common_groups], 20)
             yield (
-                f"excluded {counted(count, noun)} ({details}); the result applies only to {noun}s with one of "
-                f"{common_names}"
+                f"The evaluation excludes {counted(count, noun)} ({details}); the result applies only to "
+                f"{noun}s with one of {common_names}."
             )
 
     def record(self) -> dict[str, Any]:
@@ -327,9 +327,9 @@ class NumberMapping(OutputMapping):
         yield from self.describe_renamed()
         yield from (note for conversion in self._conversions for note in conversion.notes)
         if names := [*self.list_unmatched(MODEL), *self.list_unmatched(MODEL, dropped=True)]:
-            yield f"{join_truncated(names, 20)}: {self.model_only_note}"
+            yield f"The data have no match for {join_truncated(names, 20)}. {self.model_only_note}"
         if any(map(self.is_approximate, self.common_groups)):
-            yield "the result is the agreement with the data's method; bland-altman gives bias and limits"
+            yield "The result is the agreement with the data's method; the metric bland-altman gives bias and limits."
 
     def list_extra_metrics(self) -> Sequence[str]:
         """Return bias and limits of agreement, if the data may have measured by another method."""

@@ -197,13 +197,13 @@ def _describe_mapping(outputs: Sequence[OutputSpec], pairs: Sequence[OutputMappi
         if (pair := pair_by_output.get(output)) is None:
             is_dropped = _get_mapped_output_name(MODEL, output, rules) == DROP
             reason = "it was dropped" if is_dropped else "nothing in the data matches it"
-            yield f"{output.name}: not tested; {reason}"
+            yield f"The output {output.name} is not tested, since {reason}."
             continue
         if not isinstance(pair, NumberMapping) and pair.data_outputs[0].name != output.name:
-            yield f"{output.name}: compared with the data's {pair.data_outputs[0].name}"
-        yield from (f"{output.name}: {line}" for line in pair.describe_differences())
+            yield f"The output {output.name} is compared with the data's {pair.data_outputs[0].name}."
+        yield from (f"Output {output.name}: {line}" for line in pair.describe_differences())
         if pair.list_unmatched(MODEL) and pair.list_unmatched(DATA):
-            yield f"{output.name}: if two of these names mean the same, say so with evaluate.map=[NAME:OTHER]"
+            yield f"Output {output.name}: If two of these names mean the same, say so with evaluate.map=[NAME:OTHER]."
 
 
 class DatasetMapping:
@@ -248,7 +248,7 @@ class DatasetMapping:
             raise DataError("\n".join([problem, *notes]))
         self.metrics, inapplicable = self._choose_metrics(resolved)
         self._excluded_ids = sorted(excluded_ids)
-        metric_notes = [f"the run's metric {name} applies to none of the scored outputs" for name in inapplicable]
+        metric_notes = [f"The run's metric {name} applies to none of the scored outputs." for name in inapplicable]
         self._notes = [*notes, *metric_notes]
 
     def _check_prompts(self, kind: str) -> None:
@@ -342,7 +342,7 @@ class DatasetMapping:
             counts = [f"{name} in {class_counts[f'{output.name}: {name}']}" for name in task_of(output).classes(output)]
             if counts:
                 total = counted(len(scored_rows), "scored case")
-                lines.append(f"{output.name}: of {total}, {join_truncated(counts, 20)}")
+                lines.append(f"Output {output.name}: Of {total}, the annotation has {join_truncated(counts, 20)}.")
         if self._mask_mapping is not None:
             lines += _describe_area_bias(self._mask_mapping, scored_rows)
         return lines
@@ -373,4 +373,6 @@ def _describe_area_bias(masks: MaskMapping, rows: Sequence[CaseRow]) -> Iterator
         is_present = true_areas > 0
         if masks.is_approximate(group) and is_present.any():
             bias_percent = 100 * np.mean(predicted_areas[is_present] / true_areas[is_present] - 1)
-            yield f"{masks.model_output.name}: the area of ~{group.name} has a mean bias of {bias_percent:+.1f} %"
+            yield (
+                f"Output {masks.model_output.name}: The area of ~{group.name} has a mean bias of {bias_percent:+.1f} %."
+            )

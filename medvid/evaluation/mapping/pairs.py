@@ -88,8 +88,8 @@ class OutputMapping:
     """
 
     can_merge = True
-    model_only_note = "not tested"
-    data_only_note = "not scored"
+    model_only_note = "It is not tested."
+    data_only_note = "It is not scored."
 
     def __init__(
         self, model_output: OutputSpec, data_outputs: Sequence[OutputSpec], rules: Rules, cases: Sequence[Case]
@@ -203,7 +203,7 @@ class OutputMapping:
         return any(rule.is_approximate for rule in group.rules) or one_side_uses_alias
 
     def describe_group(self, group: ClassGroup) -> str:
-        """Return a sentence that names the original classes of a group."""
+        """Return a clause that names the original classes of a group."""
         model_names, data_names = (" + ".join(names) for names in self.get_original_names(group).values())
         return f"{group.name} is the model's {model_names} and the data's {data_names}"
 
@@ -211,14 +211,15 @@ class OutputMapping:
         """Yield a line for each way in which this differs from a plain comparison."""
         if len(self.common_groups) < len(self.groups):
             common_names = [group.name for group in self.common_groups]
-            yield f"scored on {join_truncated(common_names, _MAX_LISTED_CLASSES)} only"
+            yield f"The scores cover only {join_truncated(common_names, _MAX_LISTED_CLASSES)}."
             numbered_names = [name for name in common_names if _NUMBERED_NAME.fullmatch(name)]
             if numbered_names:
-                yield f"{join_truncated(numbered_names)}: matched by number alone; check that both sides mean the same"
+                names = join_truncated(numbered_names)
+                yield f"Only numbers are matched for {names}: check that both sides mean the same."
         yield from self.describe_renamed()
         data_order = [group.data_indices[0] for group in self.common_groups]
         if data_order != sorted(data_order):
-            yield "the data's classes are in another order; they are matched by name"
+            yield "The data's classes are in another order; they are matched by name."
         yield from self._describe_unmatched(MODEL, self.model_only_note)
         yield from self._describe_unmatched(DATA, self.data_only_note)
 
@@ -226,18 +227,18 @@ class OutputMapping:
         """Yield a line for the classes that only this side has, and one for those that were dropped from it."""
         one_sided_names = self.list_unmatched(side)
         if one_sided_names:
-            yield f"{join_truncated(one_sided_names, _MAX_LISTED_CLASSES)} (only in the {side}): {note}"
+            yield f"Only in the {side}: {join_truncated(one_sided_names, _MAX_LISTED_CLASSES)}. {note}"
         dropped_names = self.list_unmatched(side, dropped=True)
         if dropped_names:
-            yield f"{join_truncated(dropped_names, _MAX_LISTED_CLASSES)} (dropped from the {side}): {note}"
+            yield f"Dropped from the {side}: {join_truncated(dropped_names, _MAX_LISTED_CLASSES)}. {note}"
 
     def describe_renamed(self) -> Iterator[str]:
         """Yield a line for each class that was renamed or merged, and for each that is approximate."""
         for group in self.common_groups:
             if any(names != [group.name] for names in self.get_original_names(group).values()):
-                yield self.describe_group(group)
+                yield f"Here, {self.describe_group(group)}."
             if self.is_approximate(group):
-                yield f"~{group.name} is defined differently on the two sides: even a perfect model would disagree"
+                yield f"The two sides define ~{group.name} differently: even a perfect model would disagree."
 
     def list_extra_metrics(self) -> Sequence[str]:
         """Return the metrics that show how far the definitions differ."""

@@ -155,7 +155,8 @@ def find_unit_conversion(
         if not values.has_explicit_units
     )
     notes = [
-        f"{data.name} of {counted(unit_counts[unit], 'case')} is converted from {unit} to {model_unit}{inference_note}"
+        f"In {counted(unit_counts[unit], 'case')}, {data.name} is converted from {unit} to {model_unit}"
+        f"{inference_note}."
         for unit in units_to_convert
     ]
     return factors, notes
@@ -168,5 +169,9 @@ def _describe_unit_assumptions(model: NumberValues, data: NumberValues, unit: st
     advice = f"name the units with the rules model/{model.name}@UNIT and data/{data.name}@UNIT"
     are_positive = bool(values) and mean > 0 and min(values) > 0
     if are_positive and not 1 / _MAX_MEAN_RATIO < np.mean(values) / mean < _MAX_MEAN_RATIO:
-        return [f"{data.name} averages {np.mean(values):.3g} here, but {mean:.3g} in training; to convert it, {advice}"]
-    return [f"{data.name} is taken to be in {unit} on both sides; if not, {advice}"] if unit and values else []
+        return [
+            f"The value {data.name} averages {np.mean(values):.3g} here, but {mean:.3g} in training; "
+            f"to convert it, {advice}."
+        ]
+    note = f"The value {data.name} is taken to be in {unit} on both sides; if not, {advice}."
+    return [note] if unit and values else []

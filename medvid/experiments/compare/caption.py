@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.experiments.compare.compare import ComparisonResults, ComparisonRow
-from medvid.experiments.presentation import merge_row_notes
+from medvid.experiments.presentation import merge_row_phrases
 from medvid.formatting import counted, joined
 from medvid.reports.result_tables import describe_cases
 
@@ -49,7 +49,7 @@ def list_caption_sentences(comparison: ComparisonResults) -> Iterator[str]:
     if topics := _name_topics(key for key in comparison.differing_settings if key not in _WITHOUT_EFFECT_ON_SCORES):
         yield f"The rows differ in {joined(topics)}."
     deviations = {row.name: _describe_deviation(row.trained) for row in comparison.rows}
-    yield from merge_row_notes(deviations, "All rows")
+    yield from merge_row_phrases(deviations, "All rows")
     if cost := next((row.cost for row in comparison.rows if row.cost), None):
         machine = f"{cost.device}, {counted(cost.threads, 'thread')}{', not idle' if cost.was_busy else ''}"
         yield f"Operations and speed are those of a whole video ({machine})."

@@ -223,9 +223,9 @@ def _list_row_warnings(
     """Yield the warnings about one row: no clear lead over a baseline, alarm thresholds, and withheld values."""
     if unbeaten := row.unbeaten_baseline:
         baseline_text = f"{unbeaten.baseline} ({metric_name(unbeaten.metric)} {number(unbeaten.baseline_value)})"
-        yield f"no result: the {baseline_text} is at least as good in the run's own test"
+        yield f"There is no result, since the {baseline_text} is at least as good in the run's own test."
     elif (baseline := comparison.strongest_baseline) and (warning := comparison.describe_weak_lead(row, baseline)):
-        yield f"{warning} the {baseline.label} ({number(baseline[comparison.headline].value)})"
+        yield f"The model {warning} the {baseline.label} ({number(baseline[comparison.headline].value)})."
     for run in row.runs:
         for fold in run.training_runs:
             thresholds = fold.record.get("alarm_thresholds") or {}

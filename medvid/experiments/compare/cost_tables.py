@@ -11,7 +11,7 @@ from decimal import Decimal
 
 from medvid.experiments.compare.cost import Cost
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
-from medvid.experiments.presentation import merge_row_notes
+from medvid.experiments.presentation import merge_row_phrases
 from medvid.formatting import UNDEFINED, counted
 from medvid.reports.render.tables import TextTable
 
@@ -75,7 +75,7 @@ def tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[TextTable]:
     )
     yield _tabulate_columns(costs, "Cost of a video", VIDEO_COLUMNS, lead=lead)
     lead = "The network alone, on one clip in memory, or several for clips/s. A multiply-add counts as two FLOP."
-    conditions = merge_row_notes({label: _describe_conditions(cost) for label, cost in costs.items()}, "All rows")
+    conditions = merge_row_phrases({label: _describe_conditions(cost) for label, cost in costs.items()}, "All rows")
     yield _tabulate_columns(costs, "Cost, measured", MEASURED_COLUMNS, lead=lead, footnote=" ".join(conditions))
     yield from _tabulate_spiking(costs)
 

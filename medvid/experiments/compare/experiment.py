@@ -238,7 +238,7 @@ class _Experiment:
                 )
             except MedvidError as error:
                 cost = None
-                note = f"operations and speed were not measured. {error}"
+                note = f"Operations and speed were not measured. {error}"
                 notes_by_row[row.name] = [note]
                 self.progress.note(f"{row.name}: {note}")
             measured_rows.append(replace(row, cost=cost))

@@ -80,7 +80,7 @@ def write_figures(
         try:
             draw(pdf)
         except Exception as error:  # plugin code may draw it, and a failed figure must not prevent the tables
-            log(f"note     {pdf.name} could not be drawn. {error}")
+            log(f"note     The figure {pdf.name} could not be drawn. {error}")
             return PaperFigure(heading, pdf, str(error))
         return PaperFigure(heading, pdf)
 

@@ -10,7 +10,7 @@ from medvid.experiments.compare.compare import ComparisonResults
 from medvid.experiments.compare.differing import summarise_settings
 from medvid.experiments.compare.figures import PaperFigure
 from medvid.experiments.compare.tables import list_csv_lines, list_tables, serialise_comparison, tabulate_headline
-from medvid.experiments.presentation import log_table, log_warnings, merge_row_notes, plot_intervals
+from medvid.experiments.presentation import log_table, log_warnings, merge_row_phrases, plot_intervals
 from medvid.formatting import counted, metric_name
 from medvid.prediction.colours import palette, to_hex
 from medvid.reports.render.latex import as_latex
@@ -33,7 +33,7 @@ def write_comparison(comparison: ComparisonResults, out: Path, figures: Sequence
     _background, *row_colours = palette(len(comparison.rows) + 1)
     colours = [to_hex(colour) for colour in row_colours]
     variants_by_row = {row.name: [row.trained.variant] if row.trained.variant else [] for row in comparison.rows}
-    variants = merge_row_notes(variants_by_row, "All rows")
+    variants = merge_row_phrases(variants_by_row, "All rows")
     page = render(
         "medvid/experiments/templates/comparison.html",
         comparison=comparison,

@@ -25,7 +25,7 @@ from medvid.experiments.compare.cost_tables import (
 )
 from medvid.experiments.compare.differing import tabulate_settings
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
-from medvid.experiments.presentation import describe_data, merge_row_notes
+from medvid.experiments.presentation import describe_data, merge_row_phrases
 from medvid.formatting import UNDEFINED, format_with_interval, metric_name, number
 from medvid.reports.render.tables import TextTable
 from medvid.reports.result_tables import (
@@ -199,7 +199,7 @@ def _tabulate_training(comparison: ComparisonResults) -> TextTable:
         for label, training in trainings.items()
     ]
     differences = {label: training["differences"] for label, training in trainings.items() if training["method"]}
-    sentences = merge_row_notes(differences, "Every row that has one")
+    sentences = merge_row_phrases(differences, "Every row that has one")
     footnote = " ".join(["Differences from the method.", *sentences]) if sentences else ""
     has_seeds_or_folds = any(len(row.runs) > 1 or len(row.runs[0].training_runs) > 1 for row in comparison.rows)
     lead = "These are the first runs. Other folds and seeds may differ in length." if has_seeds_or_folds else ""

@@ -307,7 +307,7 @@ def _reuse_final(trainer: _FoldTrainer, point: GridPoint, fold_runs: Sequence[Fi
         resolved = _restore_defaults_silently(requested_configs)[directory]
         has_valid_scores = trainer.check(directory, resolved, fold=None)
     except MedvidError as error:
-        trainer.log(f"note     the final model is excluded from the report: {error}")
+        trainer.log(f"note     The final model is excluded from the report. {error}")
         return None
     if not has_valid_scores:  # the run has finished, so it is only scored again
         name = _name_final_run(final_model.epochs, resolved.config.train.max_steps)

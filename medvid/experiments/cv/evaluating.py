@@ -157,7 +157,7 @@ def _write_pooled(cv: StoredRun, folds: Sequence[_ScoredFold], out: Path, progre
     data = CurrentData(replace(folds[0].index, cases=videos), runs[0].info.outputs)
     pooled = pool_folds(runs, FoldedData(Folds.read(cv.folds_file), data=data), out, RESAMPLES, folds[0].index)
     breakdowns = [_break_down_folds(column, folds, pooled.joined) for column in folds[0].columns]
-    mapping_notes = dict.fromkeys(f"{note}." for fold in folds for note in fold.mapping_notes)
+    mapping_notes = dict.fromkeys(note for fold in folds for note in fold.mapping_notes)
     notes = [
         *make_remarks("note", list(mapping_notes)),
         *pooled.notes,

@@ -200,7 +200,7 @@ def _log_folds(progress: Progress, folds: Folds, contents: Mapping[str, CaseCont
     training_only = f"; {len(folds.training_only)} are only trained on" if folds.training_only else ""
     progress.say(f"folds    {sizes} test cases: {path}{held_out}{training_only}")
     for fold, class_names in find_missing_classes(folds, contents, "test").items():
-        progress.note(f"no test case of fold {fold} holds {', '.join(class_names)}")
+        progress.note(f"No test case of fold {fold} holds {', '.join(class_names)}.")
 
 
 def _write_folds(path: Path, folds: Folds) -> None:

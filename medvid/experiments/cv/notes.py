@@ -46,7 +46,9 @@ def list_notes(
     notes = [*_describe_untested(runs, cv_data), *_list_common_notes(runs)]
     if excluded_outputs is None:
         notes.append("Every patient has one case, as far as is known: results per case and per patient are the same.")
-    notes += [f"{name} has no result per patient: {reason}." for name, reason in (excluded_outputs or {}).items()]
+    notes += [
+        f"The output {name} has no result per patient: {reason}." for name, reason in (excluded_outputs or {}).items()
+    ]
     missing_classes = find_missing_classes(cv_data.folds, cv_data.contents, "test")
     fold_notes = {
         name: _list_fold_notes(run, missing_classes.get(fold, []))
@@ -64,16 +66,16 @@ def _list_fold_warnings(run: FinishedRun, metrics: Metrics) -> Iterator[str]:
         yield threshold_warning
     test_results = run.record.get("results") or {}
     if as_float(test_results.get("events-found")) < _MIN_EVENT_SENSITIVITY:
-        yield "its threshold finds fewer than half of the events. See its report"
+        yield "The threshold finds fewer than half of the events. See its report."
     if unscored := [case_id for case_id in run.test_ids if case_id not in run.rows]:
-        yield f"{len(unscored)} test case(s) were not scored, e.g. {unscored[0]!r}"
+        yield f"{len(unscored)} test case(s) were not scored, e.g. {unscored[0]!r}."
 
 
 def _list_fold_notes(run: FinishedRun, absent_classes: Sequence[str]) -> Iterator[str]:
     if absent_classes:
-        yield f"no test case holds {', '.join(absent_classes)}; its own values say nothing about that"
+        yield f"No test case holds {', '.join(absent_classes)}; its own values say nothing about that."
     if run.best_epoch is None and run.splits.get("val"):
-        yield "validation cases chose no checkpoint; no evaluation was better than another"
+        yield "The validation cases chose no checkpoint, since no evaluation was better than another."
 
 
 def _describe_untested(runs: Sequence[FinishedRun], cv_data: FoldedData) -> Iterator[str]:
@@ -110,4 +112,4 @@ def _list_common_notes(runs: Sequence[FinishedRun]) -> list[str]:
     described = {note for flaw in (*_LEAKS, Flaw.SKIPPED_CASES) for note in flaws.get(flaw, ())}
     first, *others = [run.record.get("notes") or () for run in runs]
     common = [note for note in first if note not in described and all(note in notes for notes in others)]
-    return [f"All folds: {note.rstrip('.')}." for note in common]
+    return [f"All folds: {note}" for note in common]

@@ -119,8 +119,10 @@ def log_cv_result(progress: Progress, result: CrossValidation, models: Path) -> 
             progress.say(f"also     {row.label}: {metric_name(headline)} {number(row[headline].value)}")
 
     weak_lead = strongest_baseline and result.describe_weak_lead(result.pooled, strongest_baseline)
-    warnings = [f"the model {weak_lead} this baseline"] if weak_lead else []
-    warnings += [result.pooled[headline].note, *tables.list_warnings(result), tables.describe_unbeaten_rivals(result)]
+    warnings = [f"The model {weak_lead} this baseline."] if weak_lead else []
+    if interval_note := result.pooled[headline].note:
+        warnings.append(f"The pooled {headline} is uncertain ({interval_note}).")
+    warnings += [*tables.list_warnings(result), tables.describe_unbeaten_rivals(result)]
     log_warnings(progress, [*result.notes, *make_remarks("caution", warnings)])
     progress.say(f"wrote    {result.joined.directory / 'cv.html'}")
     progress.say(f"predict  medvid-run predict {shell_quote(models)} VIDEO")

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from medvid_core.models.info import ModelInfo
     from medvid_core.specs import OutputSpec
 
-STRIDE_STEP = "read at the pace of the training videos"
+STRIDE_STEP = "resampled to the frame rate of the training videos"
 """The entry of `Adaptation.steps` for a changed stride."""
 
 UPRIGHT = np.eye(2)
@@ -231,13 +231,13 @@ class NormalisationCandidate:
             return ()
         steps = []
         if self._needs_reframing:
-            steps.append("cut to its ultrasound sector" if self._is_trained_on_sectors else "cut to its image area")
+            steps.append("cropped to the imaging area")
         if self._needs_grey:
-            steps.append("made grey")
+            steps.append("converted to greyscale")
         if self._tone_correction:
             steps.append("matched in brightness")
         if (self._zoom_out < 1).any():
-            steps.append("cropped")
+            steps.append("cropped to a smaller field of view")
         is_scaled = self._input_size != self.info.size or (self._zoom_out != 1).any()
         if is_scaled:
             has_other_spacing = (self._field_of_view_ratio != 1).any()
@@ -476,9 +476,9 @@ def _describe_rotation(rotation: Floats) -> list[str]:
     steps = []
     swaps_axes = abs(x_from_y) > abs(x_from_x)
     if swaps_axes:
-        steps.append("turned by a quarter")
+        steps.append("rotated by 90 degrees")
     elif y_from_y < 0:
-        steps.append("turned upside down")
+        steps.append("flipped vertically")
     is_mirrored = np.linalg.det(rotation) < 0 if swaps_axes else x_from_x < 0
     if is_mirrored:
         steps.append("mirrored")

@@ -59,7 +59,7 @@ _NEAR_PLANE_COSINE = 0.5
 STANDARD_PLANES = (((1, 0, 0), (0, 1, 0)), ((1, 0, 0), (0, 0, -1)), ((0, 1, 0), (0, 0, -1)))
 """The standard DICOM directions of transverse, coronal and sagittal slices. Used for planes that training lacked."""
 
-_TURNED_STEP = "turned into the orientation of the training videos"
+_TURNED_STEP = "reoriented to match the training videos"
 
 
 def get_storage_statistics(info: ModelInfo) -> StorageStatistics:
@@ -172,7 +172,7 @@ def harmonise_video(info: ModelInfo, video: Case) -> tuple[Case, Warp | None]:
     rows = to_rows(np.column_stack([turn, shift]))
     warp = Warp(source_size=size, rows=rows, canvas=(height, width), size=(height, width))
     spacing = video.spacing and (video.spacing if order == 1 else (video.spacing[1], video.spacing[0]))
-    notes = (*video.notes, f"the header states another orientation, so the video is {_TURNED_STEP}")
+    notes = (*video.notes, f"The header states another orientation, so the video is {_TURNED_STEP}.")
     return replace(warp.move_case(scaled), spacing=spacing, pixel_aspect=video.pixel_aspect**order, notes=notes), warp
 
 

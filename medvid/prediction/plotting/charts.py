@@ -83,7 +83,7 @@ def make_frame_chart(
         lines.append(ChartLine("the image changes", "grey", np.subtract(cuts, 0.5), width=2))
     _, starts, ends = find_segments(np.bincount(np.array(unreliable_frames, int)), excluded_class=0)
     spans = list(zip(starts - 0.5, ends - 0.5, strict=True))
-    return Chart("frame", label, lines, {"doubtful": spans} if spans else {})
+    return Chart("frame", label, lines, {"unreliable": spans} if spans else {})
 
 
 def _mark_frames(name: str, frames: Sequence[int], dashes: Dashes) -> ChartLine:

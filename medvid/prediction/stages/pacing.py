@@ -102,7 +102,7 @@ class LiveSubsampler(PipelineStep[LiveFrame]):
         """
         if frame.time_s is None and not frame.number:
             assumed = f"{self._info.assumed_fps:.3g} fps"
-            self._report(Remark("note", f"the frames have no times, and are taken to be recorded at {assumed}"))
+            self._report(Remark("note", f"The frames have no times, and are taken to be recorded at {assumed}."))
         time_s = frame.time_s
         if time_s is None or math.isnan(time_s):
             time_s = self._first_s + frame.number / self._info.assumed_fps

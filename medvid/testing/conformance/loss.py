@@ -169,7 +169,9 @@ def test_sums_and_counts_add_up(under_test: LossUnderTest) -> None:
         assert ratio != pytest.approx(0.5, 0.01), f"sums: term {term!r} is a mean, which its count would divide again"
         assert ratio != pytest.approx(2, 0.01), f"counts: that of term {term!r} does not grow with the batch"
         if not torch.allclose(two_micro_batches.get(term, value), value, rtol=1e-4, atol=1e-5, equal_nan=True):
-            warnings.warn(f"term {term!r} depends on train.accumulate and on the number of processes", stacklevel=1)
+            warnings.warn(
+                f"The term {term!r} depends on train.accumulate and on the number of processes.", stacklevel=1
+            )
 
 
 def test_nothing_annotated_costs_nothing(under_test: LossUnderTest) -> None:

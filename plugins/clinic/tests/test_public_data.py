@@ -290,7 +290,7 @@ def test_a_new_operation_is_predicted_at_one_frame_a_second(made, tmp_path, name
     assert len(list(read_rows(tmp_path / "out/monday/frames.csv"))) == 5
     assert "was trained at" not in capsys.readouterr().err
     run("predict", tmp_path / "run", tmp_path / "new", "--no-video", "--out", tmp_path / "all")
-    assert "read at the pace of the training videos" in capsys.readouterr().err
+    assert "resampled to the frame rate of the training videos" in capsys.readouterr().err
     run("predict", tmp_path / "run", tmp_path / "new", "clip.adapt=false", "--no-video", "--out", tmp_path / "plain")
     assert "trained at 1 fps, far from the rate of monday (30)" in capsys.readouterr().err
 

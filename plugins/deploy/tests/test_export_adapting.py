@@ -168,11 +168,11 @@ def test_masks_are_those_of_predict_however_the_video_is_adapted(of_masks):
     steps = {step for each in found.values() for step in each.adaptation.steps}
     assert steps >= {
         "matched in brightness",
-        "made grey",
-        "cut to its ultrasound sector",
+        "converted to greyscale",
+        "cropped to the imaging area",
         "divided into temporal segments",
     }
-    assert steps >= {"mirrored", "turned upside down", "turned by a quarter", "straightened"}
+    assert steps >= {"mirrored", "flipped vertically", "rotated by 90 degrees", "straightened"}
     assert "pace" in compare(of_masks, film(0, 30), fps=75).adaptation.summary
 
 

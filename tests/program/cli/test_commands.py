@@ -157,7 +157,7 @@ def test_cases_of_the_run_are_known_wherever_they_lie(medvid, refused, table_run
     record = json.loads((folder / "summary.json").read_text("utf-8"))
     learnt = splits["train"] + splits["val"]
     assert sorted(record["dataset"]["learnt_by_the_run"]) == sorted(learnt)
-    assert f"note     the model was trained or validated on {len(learnt)} of these cases, " in (capsys.readouterr().err)
+    assert f"note     The model was trained or validated on {len(learnt)} of these cases, " in (capsys.readouterr().err)
     assert refused("evaluate", run, "--data", copy, "split.seed=3") == (
         "split.* cannot be set here: the cases are divided as when the model was trained."
     )
@@ -587,7 +587,7 @@ def test_names_of_others_do_not_steer_the_terminal(medvid, refused, tmp_path, ca
     save_model(create_model("unet", outputs=(output,), preset="tiny"), file)
     medvid("evaluate", file, "--data", "echo-phantom", "dataset.cases=2", "dataset.size=[32,32]", "dataset.frames=2")
     said = "".join(capsys.readouterr())
-    assert f"wall{shown} (only in the model)" in said
+    assert f"Only in the model: wall{shown}." in said
     assert not set(said) & set("\x1b\x07\u202e")
     Progress().say(f"left out {CLEAR}")
     assert capsys.readouterr().err == f"left out {shown}\n"

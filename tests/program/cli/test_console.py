@@ -69,7 +69,7 @@ def test_training_ends_with_the_table_the_report_and_the_next_command(on_termina
     expected = [record["results"]["dice/lv"], *record["intervals"]["dice/lv"], best["dice/lv"]]
     assert [float(cell) for cell in row.split()[-4:]] == pytest.approx(expected, abs=1e-3)
     assert f"watch    {run.report}\n" in text
-    assert "caution  the model does not beat this baseline\n" in text
+    assert "caution  The model does not beat this baseline.\n" in text
     assert text.rstrip().endswith(f'report   {run.report}\npredict  medvid-run predict "my run" VIDEO')
     for detail in ("test dice ", "validation dice ", "output   "):
         assert detail not in text
@@ -111,7 +111,7 @@ def test_cross_validation_has_a_line_for_each_fold_and_one_table(on_terminal, tm
     text = on_terminal("cv", *QUICK, "--folds", "2", "--resamples", "100", "--out", "cv")
     assert [text.count(part) for part in ("test dice", "watch  ", "device  ", "medvid-run predict")] == [2, 2, 1, 1]
     assert re.search(r"7 cases of 7 patients +result +95 % interval +baseline\nDice .*\n.*lv", text)
-    assert text.count("caution  the model does not beat this baseline") == 1
+    assert text.count("caution  The model does not beat this baseline") == 1
     assert "| ---" not in text
     assert "device  " in (tmp_path / "cv" / "fold1" / "log.txt").read_text("utf-8")
 
@@ -194,7 +194,7 @@ def test_warnings_and_the_first_notes_are_shown_and_each_once(capsys, tmp_path, 
         show_notes(Progress(), ["add patients", *notes, leak, "add patients", *notes])
     shown = ["add patients", *texts[:num_shown], "a leak (1 case: a)"]
     if num_shown < num_notes:
-        shown.append("the report and the log have 2 more notes")
+        shown.append("The report and the log have 2 more notes.")
     assert capsys.readouterr().err.splitlines() == [f"note     {line}" for line in shown]
     log = (tmp_path / "log.txt").read_text("utf-8")
     assert all(text in log for text in texts)

@@ -152,7 +152,7 @@ def read(root, *words):
 
 
 def list_unread(index):
-    return [note for note in map(str, index.notes) if "masks not read" in note]
+    return [note for note in map(str, index.notes) if "not read, as" in note]
 
 
 def test_every_layout_is_tried():
@@ -207,7 +207,7 @@ def test_a_misplaced_file_is_named(tmp_path, layout, stray):
     save(root / stray)
     (remark,) = list_unread(read(root))
     assert remark.startswith("1 file ")
-    assert remark.endswith(stray)
+    assert remark.endswith(f"{stray}.")
 
 
 def test_a_skipped_case_and_a_chosen_part_explain_their_files(tmp_path):
@@ -264,7 +264,7 @@ def test_files_that_may_be_called_after_patients_are_not_named(tmp_path, columns
     root = write(tmp_path, "v#.avi", **{"manifest.csv": (f"file,label,{columns}\n", f"v#.avi,l#,{cells}\n")})
     save(root / stray)
     (remark,) = list_unread(read(root))
-    assert remark.endswith(f": {shown}")
+    assert remark.endswith(f": {shown}.")
 
 
 def test_a_layout_gives_its_own_reasons_on_the_console(tmp_path, capsys):
@@ -275,11 +275,11 @@ def test_a_layout_gives_its_own_reasons_on_the_console(tmp_path, capsys):
     left_out = {"Edge/*": "", "old": "they are old", str(tmp_path / "b.avi"): ""}
     remarks = describe_unread_files(Index(cases=(case,), outputs=(), left_out=left_out), tmp_path, "mine")
     assert [remark.text.partition(", as ")[2] for remark in remarks] == [
-        "the layout mine finds no case for them: a2.avi",
-        "they are old: old/1.avi, old/2.avi",
+        "the layout mine finds no case for them: a2.avi.",
+        "they are old: old/1.avi, old/2.avi.",
     ]
     Progress().note(remarks[0])
-    assert "finds no case for them: a2.avi" in capsys.readouterr().err
+    assert "finds no case for them: a2.avi." in capsys.readouterr().err
 
 
 def test_the_search_of_unrelated_folders_ends(tmp_path, monkeypatch):
@@ -289,7 +289,7 @@ def test_the_search_of_unrelated_folders_ends(tmp_path, monkeypatch):
         (root / f"albums/{number}/1.png").touch()
     save(root / "clips/3.avi")
     monkeypatch.setattr(media_files, "MAX_UNRELATED_NAMES", 35)
-    assert list_unread(read(root))[0].startswith("at least 6 files")  # five pictures, and the video among the cases
+    assert list_unread(read(root))[0].startswith("At least 6 files")  # five pictures, and the video among the cases
 
 
 @pytest.mark.parametrize("layout", PUBLISHED)
@@ -398,7 +398,7 @@ def test_a_run_counts_the_preview_too(tmp_path):
     write(tmp_path / "data", "", **{"manifest.csv": ("file,label\n", "ill/#.avi,a\nwell/#.avi,b\n")})
     save(tmp_path / "figures/1.png")
     (remark,) = list_unread(index_data(resolve_config(registry(), "cnn", str(tmp_path), ["preset=tiny"])))
-    assert remark.endswith("outside the data set's folder: figures/1.png")
+    assert remark.endswith("outside the data set's folder: figures/1.png.")
 
 
 def test_a_part_of_a_part_leads_to_the_whole(tmp_path):
@@ -428,7 +428,7 @@ def test_prediction_names_what_it_passes_over(tmp_path, info, layout, stray):
     root = make(tmp_path, layout)
     save(root / stray)
     (remark,) = map(str, find_videos(info, root, (), None).notes)
-    assert remark.endswith(stray)
+    assert remark.endswith(f"{stray}.")
 
 
 @pytest.mark.parametrize(("stills", "count"), [("true", 2), ("false", 1)])
@@ -450,4 +450,4 @@ def test_a_folder_of_annotations_counts_its_stray_files(tmp_path):
     save(folder.path / "3.avi")
     save(folder.mask_path("1", 2))
     (remark,) = list_unread(read(folder.path))
-    assert remark.endswith("3.avi, masks/1/000002.png")
+    assert remark.endswith("3.avi, masks/1/000002.png.")

@@ -62,14 +62,15 @@ def test_a_copy_with_another_title_is_the_same_recording(tmp_path):
     assert video_fingerprint(case(tmp_path / "gone.mp4")) == ""
 
 
-def test_copies_count_as_one_patient_and_are_named(tmp_path):
+def test_copies_count_as_one_patient_and_are_named(tmp_path, assert_mentions):
     one, *others = [write_video(tmp_path / f"{name}.mp4", seed=ord(name)) for name in "abcd"]
     copy = Path(shutil.copy(one, tmp_path / "z.mp4"))
     found = identify_patients(
         index_of(case(one), *map(case, others), case(copy), case(copy, case_id="y", group_id="z"))
     )
     assert [each.group_id for each in found.cases] == ["a", "b", "c", "d", "a", "a"]
-    assert tuple(map(str, found.notes)) == ("a and z are the same recording: they count as one patient",)
+    (note,) = found.notes
+    assert_mentions(note, "a and z", "same recording", "one patient")
 
 
 def test_uncompressed_recordings_with_the_same_margin_are_not_copies(tmp_path):

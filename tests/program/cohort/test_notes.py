@@ -26,9 +26,9 @@ def test_a_note_is_said_once_with_its_cases():
     assert list(map(str, collect_case_notes(cases))) == ["the rate varies (2 cases: a, b)"]
 
 
-def test_many_notes_that_differ_only_in_numbers_are_said_once():
+def test_many_notes_that_differ_only_in_numbers_are_said_once(assert_mentions):
     cases = [CineInfo(1, notes=(f"{n} frames repeat",)).case(case_id=f"c{n}", streams={}) for n in range(2, 6)]
     assert len(collect_case_notes(cases[:3])) == 3
     (remark,) = collect_case_notes(cases)
-    assert remark.text == "2 frames repeat; the numbers are the first case's"
+    assert_mentions(remark.text, "2 frames repeat", "first case")
     assert remark.cases == ("c2", "c3", "c4", "c5")

@@ -1,6 +1,5 @@
 """Train, val and test: whole patients, every class where that can be, what the data set fixes is obeyed."""
 
-import re
 from collections import Counter
 from dataclasses import replace
 
@@ -233,31 +232,30 @@ def test_patients_who_all_differ_cannot_be_tested(assert_mentions):
     assert split_cases(diagnosed([2, 1, 1]), SplitConfig(), outputs=(DIAGNOSIS,))["test"]
 
 
-def test_what_parts_lack_is_told_with_what_helps():
+def test_what_parts_lack_is_told_with_what_helps(assert_mentions):
     """Each advice is followed, after which nothing is left to tell of that part."""
     lone = diagnosed([9, 9, 1])
     outputs = (OutputSpec(name="dx", task="classification", classes=("a", "b", "c")),)
     splits = split_cases(lone, SplitConfig(val=0.2), outputs=outputs)
-    assert told(lone, splits, outputs) == [
-        "no test case holds dx: c: the result says nothing about it. Add patients who have it"
-    ]
+    (note,) = told(lone, splits, outputs)
+    assert_mentions(note, "No test case", "dx: c", "result", "Add patients")
     more = diagnosed([9, 9, 3])
     assert told(more, split_cases(more, SplitConfig(val=0.2), outputs=outputs), outputs) == []
 
     few = diagnosed([4, 4, 4])
     said = told(few, split_cases(few, SplitConfig(test=0.1, val=0.3), outputs=outputs), outputs)
-    assert said[0].endswith("the result says nothing about it. Hold out more patients (split.test)")
+    assert_mentions(said[0], "result", "more patients", "split.test")
     assert told(few, split_cases(few, SplitConfig(test=0.3, val=0.3), outputs=outputs), outputs) == []
 
 
-def test_parts_that_the_data_fix_are_obeyed_and_what_they_lack_is_told():
+def test_parts_that_the_data_fix_are_obeyed_and_what_they_lack_is_told(assert_mentions):
     outputs = (OutputSpec(name="dx", task="classification", classes=("a", "b", "c")),)
     cases = diagnosed([4, 2, 2], a0="test", a1="val", c0="test", c1="test", b0="val")
     splits = split_cases(cases, SplitConfig(), outputs=outputs)
     assert ids(splits)["test"] == ["a0", "c0", "c1"]
     untrained, untested = told(cases, splits, outputs, drawn=False)
-    assert re.fullmatch(r"no training case holds dx: c: .* training split", untrained)
-    assert re.fullmatch(r"no test case holds dx: b: .* test split", untested)
+    assert_mentions(untrained, "No training case", "dx: c", "training split")
+    assert_mentions(untested, "No test case", "dx: b", "test split")
 
 
 def test_a_model_of_anomalies_may_learn_from_normal_videos_alone():
@@ -267,8 +265,8 @@ def test_a_model_of_anomalies_may_learn_from_normal_videos_alone():
     ]
     said = told(cases, split_cases(cases, SplitConfig()), (STALL,), drawn=False)
     assert [line.partition(":")[0] for line in said] == [
-        "no test case holds stall",
-        "no validation case holds stall",
+        "No test case holds stall",
+        "No validation case holds stall",
     ]
     assert "stall: normal: the result" in said[0]
     contents = {one.case_id: CaseContent(find_classes(one, (STALL,))) for one in cases}
@@ -291,7 +289,7 @@ def test_one_label_too_many_in_a_small_cohort_is_told():
     splits = split_cases(cases, SplitConfig(val=0), outputs=(SIGNS,))
     lost = splits["test"][0].case_id[-1]
     note = told(cases, splits, (SIGNS,))[0]
-    assert note.startswith(f"no training case holds signs: {'abcd'[int(lost)]}: ")
+    assert note.startswith(f"No training case holds signs: {'abcd'[int(lost)]}: ")
     assert "split.test=0 split.val=0" in note
     assert told(cases, split_cases(cases, SplitConfig(val=0, test=0), outputs=(SIGNS,)), (SIGNS,)) == []
 

@@ -161,11 +161,10 @@ def test_data_at_their_place_are_the_runs_own_though_saved_anew(medvid, trained,
 
 
 @pytest.mark.slow
-def test_a_model_without_its_run_does_not_know_whom_it_has_seen(medvid, trained, tmp_path, capsys):
+def test_a_model_without_its_run_does_not_know_whom_it_has_seen(medvid, trained, tmp_path, capsys, assert_mentions):
     file = shutil.copy(trained / "run" / "model.safetensors", tmp_path / "m.safetensors")
     medvid("evaluate", file, "--data", trained / "data", "--out", tmp_path / "e")
-    said = "note     there is no record of the recordings the model was trained on: these may be among them\n"
-    assert said in capsys.readouterr().err
+    assert_mentions(capsys.readouterr().err, "note", "no record of the recordings", "may be among them")
     medvid(
         "evaluate",
         trained / "run" / "checkpoints" / "best.safetensors",

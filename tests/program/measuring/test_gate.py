@@ -10,10 +10,12 @@ from medvid.measuring import gate
 from medvid.measuring.beat import beat_obstacle
 from medvid.measuring.mask_quality import ClassQuality
 from medvid.measuring.reasons import Reason
+from medvid.media.subsampling import FrameSubsampling
 from medvid.prediction.withholding import Withheld
-from medvid_core import Case, OutputSpec
+from medvid_core import Case, OutputSpec, Source
 from medvid_core.inference.scored_cases import make_case_columns, make_scored_case
 from medvid_core.tasks import task_of
+from medvid_standard.formats import stored
 from medvid_standard.phantoms.heart import volume_curve
 from medvid_standard.shards.layout import deserialise_case, serialise_case
 
@@ -45,6 +47,19 @@ def beating(column=72, length=20):
 )
 def test_views(values, reason):
     assert gate.measure_lv_function(case(**values), beating()).function.ef.reason == reason
+
+
+@pytest.mark.parametrize(
+    "source",
+    [Source(reader="video", paths=("a.avi",)), Source(reader="frames", paths=tuple(f"{n}.png" for n in range(12)))],
+)
+def test_missing_frames_are_blamed_on_their_cause(source):
+    video = case(streams={"video": source})
+    assert gate.view_obstacle(video) == ""
+    subsampled = FrameSubsampling.choose(video, rate=10, assumed_fps=20).apply(video)
+    assert gate.view_obstacle(subsampled) == Reason.SUBSAMPLED
+    prepared = video.select_frames([0, 2], [0.0, 0.1], {"video": Source(reader=stored.READER, paths=("crops.npy",))})
+    assert gate.view_obstacle(prepared) == Reason.PREPARED
 
 
 def test_a_round_ventricle_needs_a_stated_view():

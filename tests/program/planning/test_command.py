@@ -126,10 +126,10 @@ def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, refus
 @pytest.mark.slow
 def test_offline_the_run_says_what_it_could_not_get(medvid, capsys, vtus, offline, tmp_path):
     medvid("--model", "unet", "--data", vtus(), *QUICK, "--out", tmp_path / "run")
-    note = "could not get the weights resnet18, so expect a worse model. resnet18 cannot be downloaded: no connection."
+    note = "expect a worse model. resnet18 cannot be downloaded: no connection."
     assert note in capsys.readouterr().err
     report = (tmp_path / "run" / "report.html").read_text("utf-8")
-    assert note[1:] in report
+    assert note in report
     assert "none, and the last weights are kept" in report
     assert json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))["plan"]["weights"] == ""
 

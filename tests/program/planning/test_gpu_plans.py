@@ -169,7 +169,7 @@ def test_timed_scoring_replaces_the_costs_of_a_core():
     assert plan.timings["expected"]["run_s"] <= 300
 
 
-def test_the_network_that_stands_in_for_lacking_weights_is_timed(monkeypatch, tmp_path, vtus):
+def test_the_network_that_stands_in_for_lacking_weights_is_timed(monkeypatch, tmp_path, vtus, assert_mentions):
     rehearsed = []
 
     def rehearse(composed, cases, seconds):
@@ -192,7 +192,7 @@ def test_the_network_that_stands_in_for_lacking_weights_is_timed(monkeypatch, tm
     plan = Planner(TrainingRequest(model="unet", data=str(vtus()), settings=[f"cache={tmp_path}"])).resolve().plan
     assert (rehearsed[0], rehearsed[-1], plan.weights) == ("resnet50", "resnet18", "resnet18")
     assert plan.timings["expected"]["step_s"] == pytest.approx(1.05 * 32e-4, rel=0.1)
-    assert plan.notes[0].startswith("could not get the weights resnet50")
+    assert_mentions(plan.notes[0], "resnet50", "not available")
 
 
 @pytest.mark.parametrize(

@@ -290,10 +290,10 @@ def test_more_time_buys_more():
     assert planned(MASKS)[0].weights == "resnet18"
 
 
-def test_a_budget_that_is_too_small_is_said():
+def test_a_budget_that_is_too_small_is_said(assert_mentions):
     plan, config = planned(MASKS, machine=replace(LAPTOP, minutes=0.2))
     assert config.train.max_steps < 100
-    assert plan.notes[0].endswith("give it more with train.minutes")
+    assert_mentions(plan.notes[0], "train.minutes=0.2", "steps", "train.minutes")
     assert plan.weights == "resnet18"
 
 
@@ -303,7 +303,7 @@ def test_a_tight_budget_keeps_pretrained_weights_or_says_what_they_need(assert_m
     assert planned(replace(many, videos=300_000), model="probe")[0].weights == "dinov2-small"
     plan, _ = planned(replace(many, videos=300_000), *READ_ALL, model="probe")
     assert plan.weights == ""
-    assert_mentions(plan.notes[0], "too little", "pretrained network", "train.minutes=")
+    assert_mentions(plan.notes[0], "too small", "pretrained network", "train.minutes=")
     assert "make this run take about" in plan.notes[-1]
 
 
@@ -503,12 +503,11 @@ def test_the_users_settings_win_and_the_plan_follows_them():
     assert config.train.epochs > planned(MASKS)[1].train.epochs or config.train.max_steps > 1000
 
 
-def test_weights_that_cannot_be_had_are_named():
+def test_weights_that_cannot_be_had_are_named(assert_mentions):
     plan, config = planned(MASKS, lacking=("resnet18",))
     assert (plan.weights, config.model.config.encoder) == ("", "resnet18")
-    assert plan.notes == (
-        "could not get the weights resnet18, so expect a worse model. No connection to get resnet18.",
-    )
+    (note,) = plan.notes
+    assert_mentions(note, "resnet18", "worse model", "No connection to get resnet18.")
 
 
 def test_another_encoder_does_not_get_these_weights():
@@ -526,10 +525,10 @@ def test_another_variant_gets_its_own_weights(variant, name, words):
     assert not planned(MASKS, *words, model="medivista-sam", chooses_weights=False)[0].weights
 
 
-def test_another_variant_starts_at_random_with_a_note_if_its_weights_cannot_be_had():
+def test_another_variant_starts_at_random_with_a_note_if_its_weights_cannot_be_had(assert_mentions):
     plan = planned(MASKS, "preset=auto", "model.variant=vit_l", model="medivista-sam", lacking=("sam-vit-large",))[0]
     assert not plan.weights
-    assert plan.notes[0].startswith("could not get the weights sam-vit-large")
+    assert_mentions(plan.notes[0], "sam-vit-large", "not available")
 
 
 @pytest.mark.parametrize("name", ["sam-vit-base", "sam-vit-b"])
@@ -637,10 +636,10 @@ def test_a_gpu_gets_bf16_and_keeps_its_usual_kernels(machine, words, precision):
     assert (train.precision, train.cudnn_benchmark, train.tf32) == (precision, None, None)
 
 
-def test_a_plan_says_if_the_memory_rules_out_pretrained_networks():
+def test_a_plan_says_if_the_memory_rules_out_pretrained_networks(assert_mentions):
     plan, _ = planned(MASKS, machine=replace(LAPTOP, memory_gb=0.5))
     assert not plan.weights
-    assert "no pretrained network fits into 0.5 GB, so expect a worse model" in plan.notes
+    assert_mentions(" ".join(plan.notes), "No pretrained network", "0.5 GB", "worse model")
 
 
 def test_without_a_probe_a_plan_does_not_claim_to_weigh_it():

@@ -71,7 +71,7 @@ def test_a_run_gives_masks_in_silence_and_leaves_no_file(tiny_run, tmp_path, mon
     assert repr(found) == f"Prediction(masks=[5, 36, 44], {estimate}, cautions={len(found.cautions)})"
 
 
-def test_probabilities_numbers_values_of_frames_and_decisions(tmp_path):
+def test_probabilities_numbers_values_of_frames_and_decisions(tmp_path, assert_mentions):
     model = built("cnn", SICK, EF, PHASE)
     half, cuts = (0.5, 0.5), {"ill": {"sensitive": 0.0}}
     fit = Calibration(output="sick", slope=half, intercept=(0, 9), prior=half, cases="9", answers="x", thresholds=cuts)
@@ -81,7 +81,7 @@ def test_probabilities_numbers_values_of_frames_and_decisions(tmp_path):
     assert (found.labels, found.numbers) == ({"sick": "ill"}, {"ef": found.row["predicted/ef"]})
     assert (found.per_frame["phase"].shape, found.points, found.classes["phase"]) == ((5, 2), {}, PHASE.classes)
     assert [(each.label, each.positive) for each in found.decisions] == [("ill", True)]
-    assert found.notes[0].startswith("sick was calibrated on 9")
+    assert_mentions(found.notes[0], "sick", "calibrated on 9")
     assert repr(found).startswith("Prediction(sick=ill (ill 1.00, normal 0.00), ef=")
 
 

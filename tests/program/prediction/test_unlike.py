@@ -136,14 +136,14 @@ def test_predict_cautions_in_console_and_table(assert_mentions, sectors, tmp_pat
     assert capsys.readouterr().err.splitlines()[-2:] == said.splitlines()[-2:]  # for the cases that are kept, too
 
 
-def test_a_run_names_its_calibrated_file(tmp_path):
+def test_a_run_names_its_calibrated_file(tmp_path, assert_mentions):
     save_model(model(), tmp_path / "model.safetensors")
     save_model(model(), tmp_path / "copy.safetensors")
     assert note_unused_calibrations(tmp_path) == []
     ones = (1.0, 1.0)
     fit = Calibration(output="label", slope=ones, intercept=ones, prior=ones, cases="", answers="single videos")
     save_model(model(calibration=(fit,)), file := tmp_path / "screening.safetensors")
-    assert note_unused_calibrations(tmp_path)[0].endswith(f"name {file}")
+    assert_mentions(note_unused_calibrations(tmp_path)[0], "calibrate", file)
     assert note_unused_calibrations(file) == note_unused_calibrations(tmp_path / "model.safetensors") == []
 
 

@@ -95,15 +95,15 @@ def test_each_remark_is_said_once(run_files):
     run_files.rows = run_files.log = []
     caution = MODEL_LABELLED_NOTE.text
     run_files.record |= {"flaws": {"model_labelled": [caution]}, "notes": [caution, "an odd case", "an odd case"]}
-    words = report(run_files)[1].lower()
+    words = report(run_files)[1]
     assert words.count(caution) == words.count("an odd case") == 1
     run_files.record["results"] = {}
-    assert report(run_files)[1].lower().count(caution) == 1
+    assert report(run_files)[1].count(caution) == 1
 
 
 def test_notes_that_do_not_fit_are_counted(run_files):
     run_files.rows = run_files.log = []
-    run_files.record["notes"] = [f"note {number}" for number in range(23)]
+    run_files.record["notes"] = [f"Note {number}" for number in range(23)]
     assert "Note 19 The JSON record beside this page has 3 further notes." in report(run_files)[1]
 
 

@@ -20,7 +20,7 @@ def test_an_unreadable_test_case_costs_that_case(medvid, vtus, tmp_path):
     medvid("--model", "unet", "--data", root, "preset=tiny", "train.max_steps=2", "--out", run)
     record = json.loads((run / "run.json").read_text("utf-8"))
     assert record["status"] == "done"
-    (note,) = [note for note in record["notes"] if note.startswith("excluded d: ")]
+    (note,) = [note for note in record["notes"] if note.startswith("The case d is excluded: ")]
     assert str(torn) in note
     rows = {row["case_id"]: row for row in csv.DictReader((run / "cases.csv").open())}
     assert (rows["d"]["scored_frames"], rows["d"]["dice"]) == ("0", "")

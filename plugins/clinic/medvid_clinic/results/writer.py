@@ -95,7 +95,7 @@ class DicomWriter:
     def __init__(self, request: PredictRequest) -> None:
         _check_request(request)
         self.request = request
-        self.comments = [f"{note}." for note in request.notes]
+        self.comments = list(request.notes)
         self.model_identity = _identify_model(request)
         # `predict` may hand back prepared copies of the videos, but the headers must be read from the originals.
         self.original_cases = {self._get_video_key(video): case for case, _ in request.cases for video in case.videos}

@@ -160,7 +160,7 @@ def _build_result(
     num_unscored = num_requested - len(patients)
     is_model_labelled = Flaw.MODEL_LABELLED in read_flaws(record)
     caveats = {
-        f"{MODEL_LABELLED_NOTE.text.capitalize()}.": is_model_labelled,
+        MODEL_LABELLED_NOTE.text: is_model_labelled,
         f"{num_unscored} more could not be scored.": num_unscored > 0,
         **caveats,
     }

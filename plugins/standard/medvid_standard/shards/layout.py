@@ -41,8 +41,11 @@ READER = "medvid_standard.shards.reader:read_packed"
 _CODE_BY_NOTE_PREFIX = {
     "the pictures are read as separate stills": "stills",
     "the pictures may be separate stills": "guessed_frames",
+    "The images may be separate stills": "guessed_frames",
     "the PatientID is a placeholder": "placeholder_patient",
+    "The PatientID is a placeholder": "placeholder_patient",
     "a tag marks the video as slow motion": "slow_motion",
+    "A tag marks the video as slow motion": "slow_motion",
 }
 """The beginning of a stored note → its code, which shards do not store. If a note is reworded, keep its old entry."""
 

@@ -568,7 +568,7 @@ def test_stored_runs_keep_their_empty_images_and_the_header_counts_masks(tmp_pat
         (tmp_path / "config.yaml").write_text(text)
         return open_data(resolve_config(registry(), overrides=settings, config_file=tmp_path / "config.yaml")).notes
 
-    assert notes(written)[-1] == "12 of 30 frames have masks; the others are unlabelled"
+    assert notes(written)[-1] == "12 of 30 frames have masks; the others are unlabelled."
     earlier = re.sub(r" *(mask_empty|mask_first_frame|format):.*\n", "", written)
     assert notes(earlier)[-1].startswith("18 of 30 masks are empty")
     assert notes(earlier, "dataset.mask_empty=unlabelled") == notes(written)

@@ -163,7 +163,7 @@ def test_one_class_is_a_test_set_but_no_training_set(plan, new, task):
     write(new / "stray.mkv")
     found = plan(OutputSpec(name="label", task=task, classes=LABEL.classes), "class-folders", classes=LABEL.classes)
     assert [case.targets for case in found.cases] == [{"label": 1}]
-    assert "excluded stray" in str(found.notes)
+    assert "excludes stray" in str(found.notes)
     with pytest.raises(ConfigError, match="No data set knows"):
         open_dataset(new)
 
@@ -183,7 +183,7 @@ def test_tables_as_people_save_them(plan, new, file, text):
     (new / file).write_bytes(text.encode())
     found = plan(LABEL, "manifest", labels=LABEL.classes, label_column="dx", group_column="mrn", covariates=["bmi"])
     assert [case.targets for case in found.cases] == [{"label": 1}]
-    assert "excluded 1 video: b" in map(str, found.notes)
+    assert "The evaluation excludes 1 video: b." in map(str, found.notes)
     assert ("dataset.label_column=dx" in str(found.notes)) == ("dx" in text.lower())
 
 

@@ -201,7 +201,7 @@ def test_remarks_are_shortened_only_where_a_record_holds_them(tmp_path):
     record = prepared([drawn(f"{number}", number) for number in range(7)], lambda _: None, tmp_path).record
     assert format_preparation_lines(record)[-2:] == [
         "note     4: a remark",
-        "note     … and 2 more such remarks, see the record",
+        "note     The JSON record has 2 more such notes.",
     ]
     assert format_preparation_lines(record, max_remarks=None)[-1] == "note     6: a remark"
     assert len(format_preparation_lines(record, max_remarks=None)) == 8

@@ -50,7 +50,7 @@ def test_patients_count_and_no_gap_gives_a_small_group_away():
     _, small, large = list_breakdown_rows(found)
     assert small == {"site": "a", "cases": 18, "patients": 9, "too_few": True}
     assert ("dice" in large, "dice:gap" in large) == (True, False)
-    assert "Too few: fewer than 10 patients (a)" in tabulate_breakdown(found).after
+    assert "there are fewer than 10 patients (a)" in tabulate_breakdown(found).after
     assert describe_multiple_comparisons([found, found])[0].startswith("4 groups looked at, 0 compared")
 
 

@@ -120,7 +120,7 @@ def test_a_coarser_model_merges_the_truth(drawn, classes, predicted):
 
 
 def test_epicardium_is_near_the_myocardium_unless_the_data_have_both():
-    assert "~myo is defined differently" in said(matched(CAMUS, masks("epicardium")))
+    assert "define ~myo differently" in said(matched(CAMUS, masks("epicardium")))
     both = matched(CAMUS, masks("bg epicardium myo")).record()["outputs"]["mask"]["classes"]
     assert both == {"myo": {"model": ["myo"], "data": ["myo"], "approximate": False}}
 
@@ -150,7 +150,7 @@ def test_the_model_keeps_its_classes_and_strange_cases_are_left_out():
     found = matched(ours, theirs, known=known)
     assert (found.outputs, truths(found), found.record()["left_out"]) == ((ours,), [1, 0], ["1", "3"])
     assert converted(found, [0.1, 0.2, 0.7]) == [0.1, 0.2, 0.7]
-    assert "excluded 2 videos (plax: 2)" in said(found)
+    assert "excludes 2 videos (plax: 2)" in said(found)
     assert "one of a2c, a4c" in said(found)
     assert truths(matched(ours, theirs, "plax:other", known)) == [1, 2, 0, 2]
     with pytest.raises(ConfigError, match="no class that both"):
@@ -174,7 +174,7 @@ def test_numbers_as_names_and_rules_for_one_side():
     three, known = output("classification", "0 1 2"), cases("label", [0, 1, 2])
     assert truths(matched(three, three, "data/0:1, data/label/1:0", known)) == [1, 0, 2]
     assert truths(matched(three, three, "2:1", known)) == [0, 1, 1]  # YAML reads 2:1 as 121
-    assert "0, 1: matched by number alone" in said(matched(three, output("classification", "0 1")))
+    assert "numbers are matched for 0, 1:" in said(matched(three, output("classification", "0 1")))
 
 
 def test_two_findings_are_not_matched_by_yes_and_no():
@@ -205,7 +205,7 @@ def test_frames_of_a_strange_class_are_unknown():
     found = matched(ours, theirs, "cut+clip:work", [case(frame_targets={"label": (0.0, 1.0, 2.0)})])
     np.testing.assert_equal(found.cases[0].frame_targets["label"], (1, NAN, 0))
     assert converted(found, [[0.3, 0.3, 0.4]]) == [[0.6, 0.4]]
-    assert "excluded 1 frame (sew: 1)" in said(found)
+    assert "excludes 1 frame (sew: 1)" in said(found)
 
 
 def test_points():
@@ -229,8 +229,8 @@ def test_numbers_are_found_in_any_output():
     ours = (output("regression", "edv mass ejection_fraction", "lv"), CAMUS)
     found = matched(ours, (number("EF"), number("lvedv_ml")), known=[case(targets={"EF": 50, "lvedv_ml": 120})])
     assert (truths(found), converted(found, [1, 2, 3])) == ([(120, 50)], [1, 3])
-    assert "mass: not tested" in said(found)
-    assert "mask: not tested" in said(found)
+    assert "no match for mass. It is not tested" in said(found)
+    assert "mask is not tested" in said(found)
 
 
 def test_a_number_by_another_method_gets_limits_of_agreement():

@@ -740,7 +740,7 @@ def test_runs_whose_code_is_absent_are_compared_without_their_speed(tmp_path):
     run = finish(tmp_path / "run", cases(0.9), record={"model": {"parameters": 84}})
     command(run, "--out", tmp_path / "out", "--resamples", 100)
     shown = read(tmp_path / "out", "md")
-    assert "cnn: operations and speed were not measured. " in shown
+    assert "cnn: Operations and speed were not measured. " in shown
     assert " | 0.000084 |\n" in shown
     assert "frames/s" not in shown
 
@@ -777,7 +777,7 @@ def test_a_row_that_learnt_nothing_is_marked_and_is_still_compared(tmp_path):
     second = compare([runs[1], runs[0]], tmp_path / "second").rows
     assert second[1].label == "blind (no result)"
     assert second[1].differences["accuracy"].difference == -found.rows[1].differences["accuracy"].difference < 0
-    assert found.notes[1].text == "lucky: does not beat the constant prediction (0.340)."
+    assert found.notes[1].text == "lucky: The model does not beat the constant prediction (0.340)."
     for kind in ("md", "tex", "html"):
         assert "blind (no result)" in (tmp_path / "out" / f"comparison.{kind}").read_text("utf-8")
     for kind in ("csv", "json"):
@@ -813,7 +813,7 @@ def test_the_console_gives_each_row_one_line_and_says_a_shared_doubt_once(tmp_pa
     assert legend.startswith("12 cases of 6 patients of views; in brackets the 95 % interval. Differences are from m0")
     assert printed.err.splitlines()[:-1] == [
         "differ   only in model",
-        "caution  All rows: may be no better than the constant prediction (0.550).",
+        "caution  All rows: The model may be no better than the constant prediction (0.550).",
     ]
 
 

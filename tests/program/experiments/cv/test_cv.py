@@ -327,7 +327,7 @@ def test_a_grid_is_chosen_by_validation_and_the_final_model_trained(medvid, caps
     edit(out / "final" / "run.json", lambda data: data.update(begun_from={"file": "w", "sha256": "ab"}))
     medvid(*words, "--max-folds", 2, "--out", out)
     assert record(out / "cv.json")["final"] is None
-    assert "the final model is excluded from the report: " in capsys.readouterr().err
+    assert "final model is excluded" in capsys.readouterr().err
     assert Folds.read(out / "folds.json").test == tuple(tuple(fold["test"]) for fold in folds)
 
 

@@ -183,9 +183,9 @@ def test_evaluations_that_are_all_the_same_choose_nothing(tmp_path, second, epoc
     run = read_finished(directory)
     folds = Folds(test=(tuple(run.test_ids), ("z",)), val=(("v",), ("v",)))
     notes = list(map(str, pool_folds([run], FoldedData(folds), tmp_path, 100).notes))
-    assert ("Fold 0: validation cases chose no checkpoint; no evaluation was better than another." in notes) is (
-        epoch is None
-    )
+    assert (
+        "Fold 0: The validation cases chose no checkpoint, since no evaluation was better than another." in notes
+    ) is (epoch is None)
 
 
 def test_every_fold_has_intervals_of_its_own(found):
@@ -221,8 +221,8 @@ def test_what_was_left_out_and_noted_is_told(tmp_path):
     lost = {"lost": frozenset({"gait: healthy"}), "lost1": frozenset({"gait: healthy"})}
     notes = list(map(str, pool_folds(runs, FoldedData(folds, contents, lost), tmp_path, 100).notes))
     assert "3 case(s) are excluded (2 × gait: healthy): they cannot be used, e.g. 'lost': no person is seen." in notes
-    assert "All folds: patient names 4 for 9 cases." in notes
-    assert "Fold 0: no test case holds gait: ill; its own values say nothing about that." in notes
+    assert "All folds: patient names 4 for 9 cases" in notes
+    assert "Fold 0: No test case holds gait: ill; its own values say nothing about that." in notes
     assert not any("only of fold" in note or "shows nobody" in note for note in notes)
 
 
@@ -250,7 +250,7 @@ def test_what_holds_for_all_folds_is_said_once(tmp_path):
     notes = [str(note) for note in pool_folds(runs, FoldedData(folds), tmp_path, 100).notes]
     assert notes == [
         "Fold 0 and Fold 1: 1 test case(s) were not scored, e.g. 'unreadable'.",
-        "All folds: validation cases chose no checkpoint; no evaluation was better than another.",
+        "All folds: The validation cases chose no checkpoint, since no evaluation was better than another.",
     ]
 
 

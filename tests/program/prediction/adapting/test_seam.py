@@ -94,7 +94,11 @@ def test_a_tinted_tilted_sector_is_found_on_any_screen(seed):
     frames, masks = (np.stack([Image.fromarray(x).rotate(angle, expand=True) for x in xs]) for xs in (frames, masks))
     frames, masks = put_on_screen((frames * (1, 0.9, 0.7)).astype(np.uint8), masks, seed)
     found = predictor(frames)
-    assert found.adaptation.steps == ("cut to its ultrasound sector", "made grey", *["straightened"] * bool(angle))
+    assert found.adaptation.steps == (
+        "cropped to the imaging area",
+        "converted to greyscale",
+        *["straightened"] * bool(angle),
+    )
     assert dice(found.masks > 0, masks) > 0.96
     assert not found.masks[:, :20].any()
     assert all(torch.equal(batch["video"][:, :, 0], batch["video"][:, :, 2]) for batch in predictor.model.batches)
@@ -228,7 +232,7 @@ def test_predict_agrees_with_the_predictor_and_an_ensemble_and_lists_doubtful_vi
     assert np.array_equal(written, api.Predictor.load(Ensemble([build().model, build().model]))(videos["a"]).masks)
     rows = list(csv.DictReader((tmp_path / "out" / "predictions.csv").read_text("utf-8-sig").splitlines()))
     assert [(row["case_id"], row["doubtful"]) for row in rows] == [("b", "yes"), ("a", "no")]
-    assert rows[1]["adapted"] == "cut to its ultrasound sector and mirrored"
+    assert rows[1]["adapted"] == "cropped to the imaging area and mirrored"
     assert json.loads((folder / "made.json").read_text())["adaptation"]["matrix"][0][0] < 0
 
 
@@ -260,6 +264,6 @@ def test_the_sector_is_found_despite(around):
         frames = frames.clip(screen)
         frames[:, -12:] = frames[:, :2] = frames[:, :, :12] = frames[:, :, -12:] = margin
     found = build()(frames)
-    assert "cut to its ultrasound sector" in found.adaptation.steps
+    assert "cropped to the imaging area" in found.adaptation.steps
     assert not found.masks[:, :20].any()
     assert (found.masks > 0)[masks].mean() > 0.95

@@ -151,7 +151,7 @@ def test_each_stretch_is_adapted_by_itself_and_no_window_spans_a_cut(tmp_path):
     )
     found = predictor(frames)
     steps = [each.steps for each in found.adaptation.segment_adaptations]
-    assert steps == [(), ("cut to its image area",), ("matched in brightness",)]
+    assert steps == [(), ("cropped to the imaging area",), ("matched in brightness",)]
     assert np.array_equal(found.masks[:11], masks[:11])
     assert np.array_equal(found.masks[22:], masks[22:])
     assert dice(found.masks[11:22], masks[11:22]) > 0.95
@@ -219,7 +219,7 @@ def test_healthy_tissue_is_not_brightened_and_fluid_is_not_cut_off():
 
 
 def test_a_smaller_picture_at_the_top_of_the_screen_is_found():
-    assert build()(np.roll(put_on_screen(draw()[0]), -14, 1)).adaptation.steps == ("cut to its image area",)
+    assert build()(np.roll(put_on_screen(draw()[0]), -14, 1)).adaptation.steps == ("cropped to the imaging area",)
 
 
 @pytest.mark.parametrize(

@@ -173,7 +173,7 @@ def test_a_patient_named_in_one_row_holds_for_the_study(words):
 def test_views_are_never_ignored_in_silence(words, medvid, refused):
     assert "study.views needs one prediction" in refused(*words, "study.views=[A]", "study.pool=none")
     medvid(*words, "study.views=[a,BB]", "--out", "run")
-    assert "no video has the view 'BB'" in notes("run/run.json")
+    assert "No video has the view 'BB'" in notes("run/run.json")
     assert "the view 'a'" not in notes("run/run.json")
     medvid("evaluate", "run", "study.pool=none", "--split", "all", "--out", "videos")
     assert "8 video(s) name no such view" in notes("videos/summary.json")

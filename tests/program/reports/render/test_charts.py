@@ -55,9 +55,9 @@ def test_the_legend_names_all_marks_and_names_stay_text():
     name = "</text><script>$x$ & \x00"
     frames = make_frame_chart("area", {name: np.arange(9.0)}, beats=[(1, 4)], unreliable_frames=[2, 3, 7], cuts=[6])
     forecast = make_forecast_chart("next_size", Forecast(((-30, 2), (0, 3)), 30, 4, (3.5, 4.5)))
-    assert frames.spans == {"doubtful": [(1.5, 3.5), (6.5, 7.5)]}
+    assert frames.spans == {"unreliable": [(1.5, 3.5), (6.5, 7.5)]}
     texts = find_texts(parse(frames, forecast))
-    assert {"end diastole (1)", "end systole (4)", "doubtful", "the image changes"} < set(texts)
+    assert {"end diastole (1)", "end systole (4)", "unreliable", "the image changes"} < set(texts)
     assert {"size", "measured", "forecast", "90 % interval"} < set(texts)
     assert any(text.startswith("</text><script>$x$ & ") for text in texts)
 
