@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from medvid.audience import for_commands
 from medvid.prediction.windows import Windows
+from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case, Sample
 from medvid_core.errors import DataError
 from medvid_core.inference.sliding_windows import WindowBatch
@@ -112,7 +113,8 @@ def track_frames(
         frame_logits = network.track_video(read_frame, case.frames, sample["video"].shape[-2:], video_prompts)
     except DataError as error:
         subject = for_commands(f"Clip {case.case_id}: ")
-        advice = for_commands(" For predict, use --prompts FILE.") if prompts is None else ""
+        option = spell_option("prompts", "FILE")
+        advice = for_commands(f" To predict, give them with {option}.") if prompts is None else ""
         raise DataError(f"{subject}{error}{advice}") from error
     for index, logits in zip(range(case.frames), frame_logits, strict=True):
         yield WindowBatch([index], [sample], {output.name: logits[None, None]}, index + 1)

@@ -77,4 +77,4 @@ def _back_up_if_changed(out: Path, progress: Progress) -> None:
     if not _hash_files(out).items() <= read_json(out / _HASHES_FILE).items():
         backup = next(path for n in count(1) if not (path := out.with_name(f"{out.name}-changed-{n}")).exists())
         out.rename(backup)
-        progress.note(f"the last export has changed, and is kept as {backup}. Put corrections beside the videos")
+        progress.note(f"The last export has changed, and is kept as {backup}. Put corrections beside the videos.")

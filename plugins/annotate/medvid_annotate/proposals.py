@@ -99,7 +99,7 @@ class Proposer:
         is_single_unmatched_class = len(names) == len(folder.classes) == 1 and not self.labels[1]
         if is_single_unmatched_class:
             self.labels[1] = 1
-            self.notes.append(f"the model's only class, {names[0]}, is taken for {folder.classes[0]}")
+            self.notes.append(f"The model's only class, {names[0]}, is taken for {folder.classes[0]}.")
         if not any(self.labels):
             raise ConfigError(
                 f"{run} predicts {join_truncated(names)}, "
@@ -109,10 +109,10 @@ class Proposer:
         self._predictor.write_lineage(folder.path)
         if extra_classes := [name for name, label in zip(names, self.labels[1:], strict=True) if not label]:
             self.notes.append(
-                f"this project has no class for the model's {join_truncated(extra_classes)}, which is ignored"
+                f"This project has no class for the model's {join_truncated(extra_classes)}, which is ignored."
             )
         if missing := [name for label, name in enumerate(folder.classes, 1) if label not in self.labels]:
-            self.notes.append(f"the model does not know {join_truncated(missing)}, which its masks therefore lack")
+            self.notes.append(f"The model does not know {join_truncated(missing)}, which its masks therefore lack.")
 
     def is_unfamiliar(self, case: Case) -> bool:
         """Return whether a video is out of the model's training distribution."""

@@ -59,17 +59,21 @@ def propose_all(project: Project, run: Path) -> None:
         raise StoppedError("Stopped. To resume, repeat the command.") from None
     progress.say(f"proposed masks for {counted(num_proposed, 'more video')}, by {run}")
     for warning, names in videos_by_warning.items():
-        progress.say(f"{warning}: {join_truncated(names)}")
+        progress.say(f"{warning} This concerns {join_truncated(names)}.")
     _raise_failures(failed, "got no masks from the model")
 
 
 def _list_warnings(proposer: Proposer, case: Case) -> list[str]:
     """Return the notes and warnings about the video of the latest proposal."""
-    warnings = [f"note     {proposer.normalisation_summary} for the model"] if proposer.normalisation_summary else []
+    warnings = (
+        [f"note     The video was {proposer.normalisation_summary} for the model."]
+        if proposer.normalisation_summary
+        else []
+    )
     if proposer.quality and proposer.quality.doubt:
-        warnings.append(f"caution  the masks cannot be trusted, because {proposer.quality.doubt}")
+        warnings.append(f"caution  The masks cannot be trusted, because {proposer.quality.doubt}.")
     elif proposer.quality is None and proposer.is_unfamiliar(case):
-        warnings.append("caution  unlike the images that the model was trained on")
+        warnings.append("caution  The video is unlike the model's training images.")
     return warnings
 
 
@@ -135,7 +139,7 @@ def _find_pending_work(project: Project, progress: Progress, failed: dict[str, s
             "exported beside them, give --prompts FILE or --model RUN, or draw in your browser with --page."
         )
     if unannotated:
-        progress.note(f"nothing was drawn on {counted(len(unannotated), 'video')}: {join_truncated(unannotated)}")
+        progress.note(f"Nothing is annotated in {counted(len(unannotated), 'video')}: {join_truncated(unannotated)}.")
     num_up_to_date = len(project.videos) - len(pending_frames) - len(unannotated) - len(failed)
     progress.say(f"videos   {len(pending_frames)} to propagate, {num_up_to_date} up to date")
     return pending_frames
@@ -147,9 +151,8 @@ def _adopt_and_report_edits(project: Project, name: str, progress: Progress) -> 
         progress.say(f"edited   {name}, frame {join_truncated(list(map(str, edited)))}: now counted as drawn")
     if conflicts := project.list_conflicts(name):
         progress.note(
-            f"{name}, frame {join_truncated(list(map(str, conflicts)))}: "
-            "drawn both in your files and here. What was drawn here counts, "
-            f"until you delete its file in {project.out / 'drawn' / name}"
+            f"Frame {join_truncated(list(map(str, conflicts)))} of {name} is annotated both in your files and here. "
+            f"The annotation made here counts, until you delete its file in {project.out / 'drawn' / name}."
         )
 
 
@@ -195,4 +198,4 @@ def _report_summary(project: Project, progress: Progress, names: list[str]) -> N
         worst_videos = ", ".join(rank.video for rank in ranked[:_MAX_LISTED])
         progress.say(f"first    correct {worst_videos}; all proposed videos are ranked in {project.out / VIDEOS_TABLE}")
     if names and not num_drawn:
-        progress.note("validation and test score drawn frames only: accept or correct some with --page")
+        progress.note("Validation and test score only annotated frames: accept or correct some with --page.")

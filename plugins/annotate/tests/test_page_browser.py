@@ -241,7 +241,7 @@ def test_from_videos_without_annotations_to_a_data_set(browser, tmp_path):
         tab.keys("r")
         worst = tab.get("state")["review"][0]["frame"]
         tab.shows(0, worst)
-        tab.expect("#origin").to_contain_text("Doubtful")
+        tab.expect("#origin").to_contain_text("Unreliable")
         tab.keys("n")
         tab.expect("#origin").to_contain_text("Drawn: nothing here")
         timeline = page.locator("#timeline").bounding_box()

@@ -65,7 +65,7 @@ def fill_cache(session: Session) -> None:
         )
     require_shared(accelerator, features.cache.root, "cache=DIR")
     if session.training_clip_plan.features is None:
-        progress.note("training clips are not cached: they are augmented, unless augment.preset=none")
+        progress.note("Training clips are not cached: they are augmented, unless augment.preset=none.")
     group = create_waiting_group(accelerator.num_processes)
     with progress:  # reading a clip or a window fills the cache as a side effect
         failures = _read_training_clips(session)

@@ -187,11 +187,11 @@ def _describe_view_usage(study_cases: Sequence[Case], views: tuple[str, ...], vi
     studies: list[Study] = [case.streams["video"].options for case in study_cases]
     num_used = sum(len({slot.source for slot in study.slots if slot}) for study in studies)
     videos_per_view = ", ".join(f"{view}: {view_counts[view]}" for view in views)
-    notes = [f"{num_used} of {view_counts.total()} videos are used; {videos_per_view}"]
+    notes = [f"The studies use {num_used} of {view_counts.total()} videos ({videos_per_view})."]
     unused_views = set(view_counts) - set(views)
     for view in views:
         if view not in view_counts:
-            notes.append(f"no study has the view {view!r}.{did_you_mean(view, unused_views)}")
+            notes.append(f"No study has the view {view!r}.{did_you_mean(view, unused_views)}")
     return notes
 
 

@@ -335,7 +335,7 @@ def _load_sam(
     report = _load_state(state, model, file_format)
     if keeps_sam_intact:
         return report
-    warning = f"model.wiring={wiring} {WIRING_WARNINGS[wiring]}. model.wiring=sam keeps SAM intact."
+    warning = f"The setting model.wiring={wiring} {WIRING_WARNINGS[wiring]}. To keep SAM intact, set model.wiring=sam."
     return replace(report, caveat=warning)
 
 

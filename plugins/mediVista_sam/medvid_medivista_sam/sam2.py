@@ -26,6 +26,7 @@ from scipy.ndimage import distance_transform_edt
 from torch import Tensor, nn
 from torchvision.transforms.v2.functional import normalize, resize
 
+from medvid_core.caller import spell_option
 from medvid_core.data.cases import UNLABELLED, Batch
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
@@ -201,7 +202,7 @@ class SAM2Video(nn.Module):
             masks = _get_annotated_masks(batch, clip_index, frames)
             if masks:
                 return make_prompts_from_masks(masks, list_foreground_classes(self.classes), self.prompt_from)
-        raise DataError(f"{_NO_PROMPT_MESSAGE} For predict, use --prompts FILE.")
+        raise DataError(f"{_NO_PROMPT_MESSAGE} To predict, give them with {spell_option('prompts', 'FILE')}.")
 
     def _segment(self, clip: Tensor, frames: Sequence[int], prompts: Sequence[Prompt]) -> Tensor:
         """Logits [T,K,H,W] of one clip."""

@@ -61,10 +61,10 @@ HEADER_FILE = "annotated.json"
 LAYOUT = "the folder that medvid-run annotate wrote"
 INCOMPLETE_MASKS_WARNING = Remark(
     "doubt",
-    "the masks that were made without a class are excluded, because other frames show that class",
+    "The masks that were made without a class are excluded, because other frames show that class.",
     code="incomplete_masks",
 )
-_STALE_MASKS_NOTE = "the annotations have changed since the masks were propagated: repeat medvid-run annotate"
+_STALE_MASKS_NOTE = "The annotations have changed since the masks were propagated: repeat medvid-run annotate."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -426,7 +426,9 @@ class AnnotatedFolder:
         are_masks_current = bool(record.get("key"))
         notes: list[Note] = [] if are_masks_current else [_STALE_MASKS_NOTE]
         for name in (self.classes[label - 1] for label in unknown_labels):
-            notes.append(f"{name} has not been annotated, so it is neither trained on as background nor scored")
+            notes.append(
+                f"The class {name} has not been annotated, so it is neither trained on as background nor scored."
+            )
         if usable_frames != frames_with_masks:
             notes.append(INCOMPLETE_MASKS_WARNING)
         return replace(

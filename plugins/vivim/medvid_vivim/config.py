@@ -322,7 +322,10 @@ def from_upstream(arguments: Mapping[str, Any]) -> VivimConfig:
         if default is not None and values.get(name, default) != default
     ]
     if ignored_names:
-        warnings.warn(f"Without effect in the original Vivim, so ignored: {', '.join(ignored_names)}.", stacklevel=2)
+        warnings.warn(
+            f"These settings have no effect in the original Vivim, and are ignored: {', '.join(ignored_names)}.",
+            stacklevel=2,
+        )
     widths = tuple(int(width) for width in arguments.get("feat_size", ()))
     default_widths = VARIANTS["mit_b3"].widths
     return VivimConfig(

@@ -133,7 +133,7 @@ def _build_rows(predictions: Predictions, table_format: TableFormat, results: Re
             row[VIEW] = view
         rows.append(row)
     if len(rows) < len(predictions):
-        results.notes.append("the prediction for a patient is the mean over the patient's videos")
+        results.notes.append("The prediction for a patient is the mean over the patient's videos.")
     return rows
 
 
@@ -142,7 +142,7 @@ def _describe_coverage(rows: Rows, table_format: TableFormat, truth: Path | None
     if table_format.num_test_rows and len(rows) != table_format.num_test_rows:
         yield (
             f"CardioBench tests {table_format.num_test_rows} rows, not {len(rows)}. It skips missing ones: report how "
-            "many it scored"
+            "many it scored."
         )
     if truth is None:
         return
@@ -157,8 +157,8 @@ def _describe_coverage(rows: Rows, table_format: TableFormat, truth: Path | None
             f"No {table_format.key} ({join_truncated(sorted(keys), 2)}) is among the test rows of {truth} "
             f"({join_truncated(sorted(test_keys), 2)}). Score the test cases, with these names as case_id."
         )
-    missing = f"; missing: {join_truncated(sorted(test_keys - keys))}" if test_keys - keys else ""
-    yield f"{len(keys & test_keys)} of the {len(test_keys)} test keys of {truth.name} have a prediction{missing}"
+    missing = f". These have none: {join_truncated(sorted(test_keys - keys))}" if test_keys - keys else ""
+    yield f"{len(keys & test_keys)} of the {len(test_keys)} test keys of {truth.name} have a prediction{missing}."
 
 
 def _build_file_list(results: ResultTable, truth: Path | None, copy_path: Path) -> Mapping[Path, Rows]:
@@ -169,11 +169,13 @@ def _build_file_list(results: ResultTable, truth: Path | None, copy_path: Path) 
     """
     root = results.record.get("dataset", {}).get("root")
     table = truth or (Path(root) / copy_path.name if root else None)
-    reason = "CardioBench finds no test rows unless the Split of FileList.csv is in lower case"
+    reason = "CardioBench finds no test rows unless the Split of FileList.csv is in lower case."
     if copy_path.exists() or table is None or not table.is_file():
-        results.notes.append(reason if copy_path.exists() else f"{reason}: --truth FileList.csv writes such a copy")
+        results.notes.append(
+            reason if copy_path.exists() else f"{reason} With --truth FileList.csv, such a copy is written."
+        )
         return {}
-    results.notes.append(f"{reason}: give it {copy_path}")
+    results.notes.append(f"{reason} Give it {copy_path}.")
     header, *lines = (cells for _, cells in read_lines(table, {}, []))
     rows = []
     for line in lines:

@@ -93,7 +93,7 @@ def read_results(folder: Path, is_per_study: bool) -> ResultTable:
         video_rows = [row for path in video_tables if path.is_file() for row in read_rows(path)]
     record = run.evaluation_record or run.training_record
     if video_rows:
-        note = "each video has its own, uncalibrated prediction, not that of its study"
+        note = "Each video has its own, uncalibrated prediction, not that of its study."
         return ResultTable(folder, record, video_rows, is_unpooled=True, notes=[note])
     return ResultTable(folder, record, rows, is_unpooled=False)
 
@@ -130,7 +130,7 @@ def get_numeric_predictions(results: ResultTable, task: str, columns: Sequence[s
         num_implausible = sum(bool(gate.validate_value(known_quantity.name, value).reason) for value in values.values())
     if num_implausible:
         results.notes.append(
-            f"{num_implausible} of {len(values)} predictions are implausible; they stay, so that they are scored"
+            f"{num_implausible} of {len(values)} predictions are implausible; they stay, so that they are scored."
         )
     return {case_id: {f"{task}_pred": value} for case_id, value in values.items()}
 
@@ -141,7 +141,7 @@ def _convert_units(results: ResultTable, task: str, values: Mapping[str, float])
     unit, factor = infer_unit_from_range(task, median)
     if factor != 1:
         results.notes.append(
-            f"judged by their median, {median:.3g}, the predictions' unit is {unit}: multiplied by {factor:g}"
+            f"Judged by their median, {median:.3g}, the predictions' unit is {unit}: they are multiplied by {factor:g}."
         )
     return {case_id: value * factor for case_id, value in values.items()}
 
@@ -150,7 +150,7 @@ def _measure_lengths(results: ResultTable, line: str) -> dict[str, float]:
     """Return the length in cm of a line between predicted points, in the first annotated frame of each case."""
     if not results.record:
         raise DataError("Predicted points do not say in which frame to measure. Use the folder that evaluate writes.")
-    results.notes.append("lengths are measured between predicted points; frame and scale come from the annotation")
+    results.notes.append("Lengths are measured between predicted points; frame and scale come from the annotation.")
     lengths_cm = {}
     for case in read_scored(results.folder, [POINTS]):
         predicted = compute_line_lengths(POINTS, case, case.predicted[POINTS.name])[line]
@@ -175,7 +175,7 @@ def get_binary_predictions(
         raise ConfigError(f"--column: {' + '.join(columns)} is not between 0 and 1, so it is no probability.")
     origin = f"{YOUDEN} on validation cases" if threshold is None else "--threshold"
     cutoff = _find_calibrated_threshold(results, columns) if threshold is None else threshold
-    results.notes.append(f"positive if {' + '.join(columns)} is at least {cutoff:.4g} ({origin})")
+    results.notes.append(f"A prediction is positive if {' + '.join(columns)} is at least {cutoff:.4g} ({origin}).")
     column_name = task.lower()
     return {
         case_id: {f"{column_name}_pred": int(p >= cutoff), f"prob_{column_name}": min(p, 1.0)}
@@ -240,7 +240,7 @@ def get_view_predictions(results: ResultTable, columns: Sequence[str]) -> Predic
         column for column, view in view_by_column.items() if not view and _get_output_name(column) == view_output
     ]
     if other_columns:
-        results.notes.append(f"counted as Other: {', '.join(other_columns)}")
+        results.notes.append(f"These classes count as Other: {', '.join(other_columns)}.")
 
     probabilities_by_view = {}  # view → case id → probability
     for view in VIEWS:

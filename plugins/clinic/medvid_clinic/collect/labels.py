@@ -159,8 +159,8 @@ def _warn_of_ignored_dates(table: ParsedTable, unused_columns: Sequence[str]) ->
         is_date_column = re.search("date|datum", column_key(name)) or (cells and all(map(parse_date_candidates, cells)))
         if is_date_column and not re.search("birth|born|dob|geb|naiss", column_key(name)):
             return [
-                "dates were not compared: a row labels every study of its patient, whatever its date. If "
-                f"{name} is the day of the study, add --on patient {shell_quote(f'date={name}')}"
+                f"Dates were not compared: a row labels every study of its patient, whatever its date. If {name} is "
+                f"the day of the study, add --on patient {shell_quote(f'date={name}')}."
             ]
     return []
 
@@ -292,21 +292,21 @@ def _describe_join(
     labels: LabelTable, units_by_key: Mapping[JoinKey, Mapping[str, str]], file_keys: Sequence[JoinKey]
 ) -> list[str]:
     """Return notes on unmatched rows, rows that label several studies, and unused columns."""
-    notes = [f"labels joined on {' and '.join(labels.join_columns.values())}"]
+    notes = [f"The labels were joined on {' and '.join(labels.join_columns.values())}."]
     unmatched_keys = [key for key in labels.rows if key not in units_by_key]
     if unmatched_rows := sorted(row.number for key in unmatched_keys for row in labels.rows[key]):
         row_list = join_truncated([str(number) for number in unmatched_rows])
-        notes.append(f"no file fits {counted(len(unmatched_rows), 'row')} of the table ({row_list})")
+        notes.append(f"No file fits {counted(len(unmatched_rows), 'row')} of the table ({row_list}).")
     if list(labels.join_columns) == ["patient", "date"]:
         exported_patients = {patient for patient, _ in file_keys if patient}
         wrong_day_keys = [(patient, date) for patient, date in unmatched_keys if patient in exported_patients]
         wrong_day_rows = [row.number for key in wrong_day_keys for row in labels.rows[key]]
         if wrong_day_rows:
-            notes.append(f"the export has the patient of {format_rows(wrong_day_rows)}, but no study of that day")
+            notes.append(f"The export has the patient of {format_rows(wrong_day_rows)}, but no study of that day.")
     if num_shared_rows := sum(len(units) > 1 for units in units_by_key.values()):
-        notes.append(f"several studies of a patient share the labels of {counted(num_shared_rows, 'row')}")
+        notes.append(f"Several studies of a patient share the labels of {counted(num_shared_rows, 'row')}.")
     if labels.unused_columns:
-        notes.append(f"these columns were not copied (see --columns): {join_truncated(labels.unused_columns, 40)}")
+        notes.append(f"These columns were not copied (see --columns): {join_truncated(labels.unused_columns, 40)}.")
     return notes
 
 
@@ -317,7 +317,7 @@ def _describe_loose_matches(joined_row_numbers: list[int], unjoined_row_numbers:
         (unjoined_row_numbers, "they were not joined, since other rows keep their zeros"),
     )
     return [
-        f"ids in {format_rows(rows)} of the table differ from the export's only in case or leading zeros: {outcome}"
+        f"Ids in {format_rows(rows)} of the table differ from the export's only in case or leading zeros: {outcome}."
         for rows, outcome in outcomes
         if rows
     ]

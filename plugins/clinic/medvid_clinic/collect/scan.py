@@ -116,7 +116,7 @@ def _open_cache(root: Path, stack: ExitStack, progress: Progress) -> TextIO | No
                 stack.enter_context(hold_lock(path.with_suffix(".lock"), wait=True))
         return stack.enter_context(path.open("a+", encoding="utf-8", errors="replace", buffering=1))
     except OSError, ConfigError:
-        progress.note("headers are not cached: set XDG_CACHE_HOME to a folder that you can write")
+        progress.note("Headers are not cached: set XDG_CACHE_HOME to a folder that you can write.")
         return None
 
 

@@ -187,36 +187,38 @@ def list_identity_warnings(files: Sequence[ExportFile]) -> list[str]:
     """Return one-line warnings about uncertain patients and studies."""
     used = [file for file in files if not file.exclusion_reason]
     study_of = {file.name: file.study for file in files}
-    # Each check is (the affected items, the noun by which they are counted, the rest of the warning).
+    # Each check is (the affected items, the noun by which they are counted, the warning with {} for their count).
     checks = (
         (
             [file for file in files if file.record.is_mr and file.include_option == "other"],
             "MR file",
-            "excluded, as the export also holds ultrasound: for a row for each slice, add --include other --overwrite",
+            "The export also holds ultrasound, so the manifest omits {}. For a row for each slice, add "
+            "--include other --overwrite.",
         ),
         (
             {file.patient_id for file in files if file.record.patient not in ("", file.patient_id)},
             "patient",
-            "with several ids or issuers: joined by study, recording, or id",
+            "Several ids or issuers were found for {}, and were joined by study, recording, or id.",
         ),
         (
             [file for file in used if file.study != file.record.study],
             "cine",
-            "whose StudyInstanceUID is missing or shared by many patients: grouped by patient and day, or by folder",
+            "The StudyInstanceUID of {} is missing or shared by many patients: such cines are grouped by patient and "
+            "day, or by folder.",
         ),
         (
             [file for file in used if file.patient_id == file.study],
             "cine",
-            "without PatientID: each study counts as a patient, so correct group_id if somebody came twice",
+            "There is no PatientID in {}: each study counts as a patient, so correct group_id if somebody came twice.",
         ),
         (
             [file for file in files if file.copy_of and study_of[file.copy_of] != file.study],
             "cine",
-            "also found in another study: check in files.csv (copy_of) that the right one was kept",
+            "Another study also holds {}: check in files.csv (copy_of) that the right one was kept.",
         ),
     )
     slice_notes = Counter(note for file in used if file.cine_slice for note in file.cine_slice.notes)
     return [
-        *(f"{counted(len(affected), noun)} {problem}" for affected, noun, problem in checks if affected),
-        *(f"{note} ({counted(count, 'cine')})" for note, count in slice_notes.items()),
+        *(warning.format(counted(len(affected), noun)) for affected, noun, warning in checks if affected),
+        *(f"{note} This concerns {counted(count, 'cine')}." for note, count in slice_notes.items()),
     ]

@@ -50,7 +50,7 @@ def describe_counts(files: Sequence[ExportFile], rows: Sequence[Cells]) -> Itera
         measurement.unusable for file in files for measurement in file.record.measured if measurement.unusable
     )
     for reason, count in unusable.items():
-        yield f"note     excluded {counted(count, 'measurement')} of reports: {reason}"
+        yield f"note     The reports have {counted(count, 'measurement')} that cannot be used: {reason}."
 
 
 def describe_label_coverage(rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
@@ -66,7 +66,10 @@ def describe_label_coverage(rows: Sequence[Cells], columns: Sequence[str]) -> It
             source = "the table" if name in columns else "reports"
             yield f"labels   {name}: {len(values)} of {total} studies, from {source}"
         elif len(methods := Counter(values)) > 1:
-            yield f"note     {name} varies: {', '.join(f'{count} {method}' for method, count in methods.most_common())}"
+            yield (
+                f"note     The method of measuring {name} varies: "
+                f"{', '.join(f'{count} {method}' for method, count in methods.most_common())}."
+            )
         # Classes are listed with the rarest first, so that a misspelt one is seen even if the list is cut off.
         if name == "label":
             classes = Counter(row[name] for row in rows if row.get(name)).most_common()[::-1]
@@ -75,7 +78,7 @@ def describe_label_coverage(rows: Sequence[Cells], columns: Sequence[str]) -> It
             median_value = median(map(float, values))
             low, high = quantity.typical_range
             if not low <= median_value <= high:
-                yield f"note     the median {name} is {median_value:g}: is it in {quantity.unit}?"
+                yield f"note     The median {name} is {median_value:g}: is it in {quantity.unit}?"
 
 
 def suggest_next_steps(root: Path, out: Path, rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:

@@ -102,8 +102,8 @@ def index(root: Path | None, config: NoSettings) -> Index:
         if not line.fits_video(case.frames)
     ]
     note = (
-        f"no points for {counted(len(without_points), 'measurement')} without ends, or past the last frame: "
-        f"{join_truncated(without_points)}"
+        f"There are no points for {counted(len(without_points), 'measurement')} without ends, or past the last frame: "
+        f"{join_truncated(without_points)}."
     )
     if without_points:
         listing.notes.append(note)

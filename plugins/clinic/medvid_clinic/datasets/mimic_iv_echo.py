@@ -111,7 +111,7 @@ def index(root: Path | None, config: MimicConfig) -> Index:
     for name in target_names:
         measurements = {study: get_measurement(report, name) for study, report in reports.items()}
         origin_counts = Counter(origin for _, origin in measurements.values())
-        notes.append(f"{name} of studies: {_format_counts(origin_counts)}")
+        notes.append(f"The studies have their {name} from these sources: {_format_counts(origin_counts)}.")
         for study, (value, _) in measurements.items():
             if value is not None:
                 targets_by_study[study][name] = value
@@ -124,7 +124,7 @@ def index(root: Path | None, config: MimicConfig) -> Index:
     labelled_names = {name for study_targets in targets_by_study.values() for name in study_targets}
     if empty_outputs := [spec.name for spec in outputs if spec.name not in labelled_names]:
         raise DataError(
-            f"No study in {root} has a {empty_outputs[0]}: {'; '.join(notes)}. For text fields, use dataset.label."
+            f"No study in {root} has a {empty_outputs[0]}. {' '.join(notes)} For text fields, use dataset.label."
         )
     cine_index = _index_cines(root, config, targets_by_study)
     cases = tuple(_add_labels(case, targets_by_study, reports) for case in cine_index.cases)
@@ -172,7 +172,7 @@ def _read_reports(root: Path, config: MimicConfig, required_fields: Collection[s
             exclusion_counts[f"of type {test_type} (see dataset.test_types)"] += 1
         else:
             reports[study] = measurements.results_by_report[report_id]
-    notes = [f"studies excluded: {_format_counts(exclusion_counts)}"] if exclusion_counts else []
+    notes = [f"Some studies are excluded: {_format_counts(exclusion_counts)}."] if exclusion_counts else []
     return reports, notes
 
 
@@ -222,22 +222,21 @@ def _build_class_labels(reports: Reports, config: MimicConfig) -> tuple[OutputSp
     text_by_study = {study: report[config.label] for study, report in reports.items() if config.label in report}
     class_by_text = {text: text for text in sorted(text_by_study.values())}
     note = (
-        f"{config.label} is filled in for {len(text_by_study)} of {len(reports)} reports; an empty field is unknown, "
-        "not normal, so negatives are selected"
+        f"The field {config.label} is filled in for {len(text_by_study)} of {len(reports)} reports; an empty field is "
+        "unknown, not normal, so negatives are selected."
     )
     if config.grades:
         grades = open_table(Path(config.grades), ("result", "label"))
         class_names = grades.column("label").classes()
         class_by_text = {row["result"]: class_names.get(row["label"], "") for _, row in grades.rows}
-        note = "; ".join([note, *map(str, grades.notes)])
+        note = " ".join([note, *map(str, grades.notes)])
         if unknown := sorted({*text_by_study.values()} - {*class_by_text}):
             raise DataError(f"{config.grades} lacks {unknown}. Add a row for each; an empty label leaves it out.")
-        note += "; " + ", ".join(f"{text} → {label or 'excluded'}" for text, label in class_by_text.items())
+        mapping = ", ".join(f"{text} → {label or 'excluded'}" for text, label in class_by_text.items())
+        note += f" Its texts are mapped to classes as follows: {mapping}."
     classes = tuple(dict.fromkeys(filter(None, class_by_text.values())))
     if len(classes) < 2:
-        raise DataError(
-            f"There must be two classes or more, not {list(classes)}: {note}. Choose another dataset.label."
-        )
+        raise DataError(f"There must be two classes or more, not {list(classes)}. {note} Choose another dataset.label.")
     output = OutputSpec(name="label", task="ordinal" if config.ordinal else "classification", classes=classes)
     class_by_study = {study: class_by_text[text] for study, text in text_by_study.items()}
     class_index_by_study = {study: classes.index(name) for study, name in class_by_study.items() if name}
@@ -284,9 +283,9 @@ def _index_cines(root: Path, config: MimicConfig, studies: Collection[str] | Non
     exclusion_counts = Counter(
         f"({file.exclusion_reason})" for file in files if file.exclusion_reason and file.record.kind != "damaged"
     )
-    note = f"files excluded: {_format_counts(exclusion_counts)}"
+    note = f"Some files are excluded: {_format_counts(exclusion_counts)}."
     if not cases and not skipped:
-        raise DataError(f"No usable cine in {root}; {note}. Download more of files/.")
+        raise DataError(f"No usable cine in {root}. {note} Download more of files/.")
     # The selected files get an empty reason, since the note above counts their reasons.
     reason_by_file = dict.fromkeys(all_files, "their studies have no label") | dict.fromkeys(selected_files, "")
     cine_index = make_index(cases, (), skipped, root, LAYOUT, left_out=reason_by_file)

@@ -189,8 +189,8 @@ def index_operations(
         if any(count > LABEL_TOLERANCE_S for count in unlabelled_seconds):
             videos_with_gaps.append(case.case_id)
     note = (
-        f"seconds without a label are neither trained on nor scored, in {counted(len(videos_with_gaps), 'video')}: "
-        f"{join_truncated(videos_with_gaps)}"
+        f"Seconds without a label are neither trained on nor scored, in {counted(len(videos_with_gaps), 'video')}: "
+        f"{join_truncated(videos_with_gaps)}."
     )
     if videos_with_gaps:
         listing.inform(note)

@@ -110,8 +110,8 @@ class DicomWriter:
             self._check_earlier_report(name)
         for mode, count in self.skipped_modes.items():
             request.progress.note(
-                f"no DICOM results for {counted(count, 'case')} of {mode}. If the model is made for that, "
-                f"write {mode!r} in the column view of a manifest"
+                f"No DICOM results are written for {counted(count, 'case')} of {mode}. If the model is made for that, "
+                f"write {mode!r} in the column view of a manifest."
             )
 
     def write(self, predicted: Predicted) -> None:
@@ -153,7 +153,7 @@ class DicomWriter:
                     )
                     num_reports += 1
         for reason, count in num_cines_by_unmeasured_reason.items():
-            progress.note(f"left ventricle not measured in {counted(count, 'cine')}: {reason}")
+            progress.note(f"The left ventricle was not measured in {counted(count, 'cine')}: {reason}.")
         folder = self.request.out / FOLDER
         progress.say(f"dicom    {counted(num_reports, 'report')} in {folder}; the files there identify patients")
 
@@ -219,7 +219,7 @@ class DicomWriter:
                 "several patients. Predict on each patient's videos separately, each with its own --out."
             )
         self.request.progress.note(
-            f"study {name} has {len(study.patient_ids)} patient ids; its report takes the most frequent one"
+            f"Study {name} has {len(study.patient_ids)} patient ids; its report takes the most frequent one."
         )
 
     def _check_earlier_report(self, name: str) -> None:
@@ -304,7 +304,8 @@ def _check_request(request: PredictRequest) -> None:
     ]
     if uncoded:
         request.progress.note(
-            f"reported without a standard code, as meaning or unit is unknown: {join_truncated(uncoded)}"
+            "These values are reported without a standard code, as their meaning or unit is unknown: "
+            f"{join_truncated(uncoded)}."
         )
 
 

@@ -46,7 +46,7 @@ def export_model(run_or_file: Path, out: Path, tolerance: float = TOLERANCE) -> 
     print(f"graph    within {exported.graph_difference:.1e} of PyTorch at {lengths} frames")
     print(f"script   within {exported.script_difference:.1e} of medvid-run predict on a synthetic video")
     requirements = (
-        ["The script needs OpenCV: pip install opencv-python-headless"] if exported.metadata["adapting"] else []
+        ["The script needs OpenCV (pip install opencv-python-headless)."] if exported.metadata["adapting"] else []
     )
     if exported.metadata["preparation"]:
         requirements.append(

@@ -80,7 +80,7 @@ def fetch_model(address: str) -> Path:
         raise PluginError(f"{address} needs plugins, which are code. If you trust them: {install_command(*missing)}")
     _check_description(out, address)
     for restriction in manifest.restrictions:
-        warnings.warn(f"{address} is subject to the terms of {restriction}", stacklevel=2)
+        warnings.warn(f"{address} is subject to the terms of {restriction}.", stacklevel=2)
     return out
 
 

@@ -90,9 +90,9 @@ def _prepare_files(folder: Path, arguments: argparse.Namespace) -> tuple[str, ..
     lines = [f"terms    of {restriction}" for restriction in manifest.restrictions]
     lines += [f"note     {note}" for note in (*manifest.needs, *notes)]
     if not manifest.intended_use:
-        lines.append("note     no intended use is stated: see --intended-use")
+        lines.append("note     No intended use is stated: see --intended-use.")
     if NO_RESULT.encode() in (folder / bundle.CARD).read_bytes():
-        lines.append("note     no result is known to belong to these weights: see --evaluation")
+        lines.append("note     No result is known to belong to these weights: see --evaluation.")
     for line in lines:
         print(escape_control_characters(line), flush=True)
     return manifest.restrictions

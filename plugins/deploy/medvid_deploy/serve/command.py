@@ -21,7 +21,7 @@ from medvid_standard.hosting import listen
 PASSWORD_VARIABLE = "MEDVID_SERVE_PASSWORD"
 _LIBRARIES = ("fastapi", "uvicorn", "python_multipart", "pycocotools")
 _EXPOSURE_WARNING = (
-    "Other machines can reach this page, and nothing is encrypted. For patients' clips, use an SSH tunnel instead"
+    "Other machines can reach this page, and nothing is encrypted. For patients' clips, use an SSH tunnel instead."
 )
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
+from medvid.formatting import counted
 from medvid.settings.composition import resolve_dataset_config
 from medvid.settings.datasets import find_matching_datasets
 from medvid_core.arrays import Floats
@@ -102,7 +103,10 @@ def index(root: Path | str | None, config: UnlabelledConfig) -> Index:
     )
     notes: tuple[str, ...] = ()
     if held_out_patients:
-        notes = (f"{len(held_out_patients)} patient(s) of the data's validation and test splits are excluded",)
+        notes = (
+            f"Pretraining excludes {counted(len(held_out_patients), 'patient')} of the data's validation and test "
+            "splits.",
+        )
     return Index(
         cases=unlabelled_cases,
         outputs=(OUTPUT,),

@@ -49,9 +49,9 @@ _RLE_CONTINUATION_BIT = 0b100000
 MODEL_LABELLED = "model_labelled"
 """A key of images and of the ``attributes`` of annotations: true if a model made them."""
 
-_COUNTED_FROM_0_NOTE = "the COCO file lists no frame 0: its frame numbers are taken to count from 0 nevertheless"
+_COUNTED_FROM_0_NOTE = "The COCO file lists no frame 0: its frame numbers are taken to count from 0 nevertheless."
 _AFTER_LAST_KEYFRAME = Remark(
-    "note", "a track stands still after its last keyframe, where nobody drew it: those frames are unlabelled"
+    "note", "A track stands still after its last keyframe, where nobody drew it: those frames are unlabelled."
 )
 
 

@@ -52,7 +52,7 @@ from medvid_standard.annotations.video_annotation import Tag, VideoAnnotation
 _FILE_START = re.compile(rb"<annotations(\s[^>]*)?>\s*(<!--.*?-->\s*)*<(version|meta|track|image)\b", re.DOTALL)
 _TYPES_WITHOUT_AREA = ("tag", "polyline", "cuboid", "skeleton", "rectangle", "points")
 """Label types and elements that define no mask class."""
-_MODEL_TAGS_SKIPPED = Remark("note", "tags that a model has set are ignored")
+_MODEL_TAGS_SKIPPED = Remark("note", "Tags that a model has set are ignored.")
 _IS_VIDEO_BY_MODE = {"interpolation": True, "annotation": False}
 """CVAT's ``mode`` of a task → whether it was made of a video file, and not of images."""
 
@@ -261,7 +261,7 @@ def _read_track(file: AnnotationFile, track: Element, task: CvatTask) -> list[Fr
 
 
 def _describe_skipped_shape(element: Element, label: str | None) -> Remark:
-    return Remark("note", f"the {element.tag}s of {label!r} enclose no pixels, and are ignored")
+    return Remark("note", f"The {element.tag}s of {label!r} enclose no pixels, and are ignored.")
 
 
 def _read_image(file: AnnotationFile, image: Element, task: CvatTask) -> VideoAnnotation | None:

@@ -33,10 +33,10 @@ FRAME_IMAGE_NAME = re.compile(r"frame_([0-9]{6,9})(\.png)?", re.IGNORECASE)
 """The name of a frame that CVAT has exported as an image: ``frame_000012.png``."""
 _AFTER_LAST_KEYFRAME = Remark(
     "note",
-    "a track runs on after its last keyframe, where nobody drew it: those frames are unlabelled, unless something else "
-    "was annotated on them. Set a keyframe on the last frame on which the shape is right",
+    "A track runs on after its last keyframe, where nobody drew it: those frames are unlabelled, unless something else "
+    "was annotated on them. Set a keyframe on the last frame on which the shape is right.",
 )
-_PARTIAL_COVERAGE = Remark("note", "the CVAT task or job covers a part of the video only")
+_PARTIAL_COVERAGE = Remark("note", "The CVAT task or job covers a part of the video only.")
 
 
 class FrameShape(NamedTuple):

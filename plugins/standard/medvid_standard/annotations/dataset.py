@@ -56,11 +56,11 @@ _MAX_FILES_TO_PROBE = 1000
 """How many files `can_read` opens, upper folders first. It is limited because it is called for every data folder."""
 _NOT_ANNOTATED_REASON = "no frame is annotated"
 _UNUSABLE_SPLITS_NOTE = (
-    "the folders train, valid and test are no splits, since a video or patient lies in two of them or in none"
+    "The folders train, valid and test are no splits, since a video or patient lies in two of them or in none."
 )
 _UNTRACKED_CLASSES_NOTE = (
-    "frames with an interpolated outline count as showing no class that is drawn only on other frames ({}): if it is "
-    "visible there, draw it as a track too, or set dataset.interpolated=false"
+    "Frames with an interpolated outline count as showing no class that is drawn only on other frames ({}): if it is "
+    "visible there, draw it as a track too, or set dataset.interpolated=false."
 )
 
 
@@ -100,7 +100,7 @@ def index_class_folders(root: Path | None, config: class_folders.ClassFoldersCon
     class_index = class_folders.index(root, config)
     if not root or not _has_annotations(root):
         return class_index
-    text = "the folders are taken for classes; to learn from the annotation files, set dataset=annotations"
+    text = "The folders are taken for classes; to learn from the annotation files, set dataset=annotations."
     return replace(class_index, notes=(*class_index.notes, Remark("finding", text)))
 
 
@@ -176,7 +176,7 @@ def _add_labels_if_usable(
         wants_tags = config.tags or config.labels or config.untagged
         if wants_tags or not has_masks:
             raise
-        listing.notes.append(Remark("finding", f"the tags are ignored. {str(error).rstrip('.')}"))
+        listing.notes.append(Remark("finding", f"The tags are ignored. {error}"))
         return videos, []
 
 
@@ -229,8 +229,8 @@ def _index_landmarks(root: Path, config: AnnotationsConfig, is_requested: bool) 
     if not is_requested and len(names) < 2:  # a single point is probably a prompt for segmentation
         return None
     if not names:
-        causes = "; ".join([f"The annotations of {root} have no landmarks", *map(str, listing.notes)])
-        raise DataError(f"{causes}. {WHAT_LANDMARKS_ARE}")
+        sentences = [f"The annotations of {root} have no landmarks.", *map(str, listing.notes), WHAT_LANDMARKS_ARE]
+        raise DataError(" ".join(sentences))
     if config.classes:
         raise ConfigError("dataset.classes chooses masks, but these points are read as landmarks. Leave it out.")
     listing.notes += describe_unused(config, "masks or tags", *MASK_SETTINGS, *TAG_SETTINGS)
@@ -241,7 +241,7 @@ def _index_landmarks(root: Path, config: AnnotationsConfig, is_requested: bool) 
     if len(cases) == 1:
         cases = _split_single_recording(cases[0], listing)
     if not is_requested:
-        listing.inform("the points are read as landmarks; if they mark objects, make masks with medvid-run annotate")
+        listing.inform("The points are read as landmarks; if they mark objects, make masks with medvid-run annotate.")
     return listing.make_index(cases, [OutputSpec(name="points", task="points", classes=tuple(names.values()))])
 
 

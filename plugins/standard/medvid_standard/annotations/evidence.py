@@ -79,7 +79,9 @@ def match_by_pixels(matches: Sequence[AnnotationMatch], case: Case, trusts_numbe
         match.image_clip_match for match in matches if match.is_frame_from_name and not match.annotation.is_blank
     )
     if can_form_image_clip:
-        note = f"its images differ from the frames of the video {case.case_id}, so they are a clip of their own"
+        note = (
+            f"The annotated images differ from the frames of the video {case.case_id}, so they are a clip of their own."
+        )
         clip_matches = [match.image_clip_match for match in (*comparable_matches, *number_only_matches)]
         return [*already_assigned, *(replace(match, notes=(note,)) for match in clip_matches if match)]
     if trusts_numbers:

@@ -127,8 +127,8 @@ def _warn_of_hidden_shapes(frames: Mapping[int, Sequence[Shape]], size: Size) ->
                 pixels = _union_mask([shape], size)
                 if pixels.any() and not (pixels & ~_union_mask(in_front, size)).any():
                     return [
-                        f"on frame {frame}, an outline of {shape.label!r} is hidden behind one of "
-                        f"{in_front[0].label!r}: bring it to the front in the annotation tool"
+                        f"On frame {frame}, an outline of {shape.label!r} is hidden behind one of "
+                        f"{in_front[0].label!r}: bring it to the front in the annotation tool."
                     ]
     return []
 

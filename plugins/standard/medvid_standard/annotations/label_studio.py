@@ -35,10 +35,10 @@ from medvid_standard.annotations.video_annotation import Tag, VideoAnnotation
 from medvid_standard.formats.detect import reader_by_name
 
 _SEVERAL_ANNOTATIONS_NOTE = (
-    "a task of Label Studio has several annotations: the ground truth is used, or else the latest"
+    "A task of Label Studio has several annotations: the ground truth is used, or else the latest."
 )
 _TEXT_REGIONS_NOTE = (
-    "Label Studio's regions in texts and time series are not read: mark the timeline or the sound track"
+    "Label Studio's regions in texts and time series are not read: mark the timeline or the sound track."
 )
 _REGION_KEYS = frozenset(("x", "points", "rle", "imageDataURL", "vertices", "sequence", "start"))
 """Keys of results that are regions: located in an image, a sound track, a text or a time series."""
@@ -185,7 +185,7 @@ def _read_regions(results: Sequence[JsonObject], is_prediction: bool) -> tuple[l
         label, *other_labels = dict.fromkeys(names or ["object"])
         if other_labels:
             skipped = f"the choice or label {other_labels[0]!r} of {label!r} is ignored"
-            notes.append(Remark("note", f"a region has one class: {skipped}"))
+            notes.append(Remark("note", f"A region has one class: {skipped}."))
         is_by_model = is_prediction or all(result.get("origin") == "prediction" for result in region_results)
         regions.append(Region(region_results[0], merged_value, label, "model" if is_by_model else "drawn"))
     return regions, notes
@@ -213,7 +213,7 @@ def _iter_tag_annotations(
         if belongs_to_region:
             continue
         if not labels:
-            note = Remark("note", f"Label Studio's results of type {result.get('type')} are not read")
+            note = Remark("note", f"Label Studio's results of type {result.get('type')} are not read.")
             yield replace(base, notes=(note,))
             continue
         names = _list_media(data, result.get("to_name", ""), uploads)

@@ -47,7 +47,7 @@ from medvid_standard.annotations.video_annotation import VideoAnnotation
 JsonObject = Mapping[str, Any]
 
 _BOX_KEYS = ("x", "y", "width", "height")
-_VECTOR_REGIONS_NOTE = "vector regions of Label Studio are ignored: draw polygons or use the brush"
+_VECTOR_REGIONS_NOTE = "Vector regions of Label Studio are ignored: draw polygons or use the brush."
 _SEEK_OFFSET_S = 0.002
 """The player seeks to just after the start of a frame."""
 
@@ -213,7 +213,9 @@ def read_video_tracks(
             rate = _find_mismatched_rate(file, track.value, case)
             keyframes = sorted(track.value["sequence"], key=lambda keyframe: parse_number(keyframe["frame"]))
         if rate:
-            notes.append(f"Label Studio counted {rate:.4g} frames a second, unlike the video: boxes are placed by time")
+            notes.append(
+                f"Label Studio counted {rate:.4g} frames a second, unlike the video: boxes are placed by time."
+            )
         if any("vertices" in keyframe for keyframe in keyframes):
             notes.append(_VECTOR_REGIONS_NOTE)
         keyframe_by_frame = _read_keyframes(file, base, keyframes, rate, case)

@@ -30,7 +30,7 @@ from medvid_standard.annotations.video_annotation import Tag, VideoAnnotation
 
 _LINE_TYPES = ("line", "linestrip")
 _EMPTY_FILE_NOTE = (
-    "a labelme file without shapes means that its frame shows no object: delete it if the frame is unlabelled"
+    "A labelme file without shapes means that its frame shows no object: delete it if the frame is unlabelled."
 )
 
 
@@ -56,7 +56,7 @@ def read(file: AnnotationFile) -> Iterator[VideoAnnotation]:
             label = str(entry["label"])
             group = entry.get("group_id")
             if entry.get("shape_type") in _LINE_TYPES:
-                notes.append(f"the lines of {label!r} enclose no pixels, and are ignored")
+                notes.append(f"The lines of {label!r} enclose no pixels, and are ignored.")
                 continue
             shapes.append(Shape(label, _read_geometry(file, entry), track="" if group is None else str(group)))
     frames = {0: tuple(shapes)} if shapes or is_empty else {}

@@ -19,7 +19,7 @@ from medvid_standard.datasets.manifest_parts.points import drop_points_outside
 
 WHAT_LANDMARKS_ARE = "Landmarks are skeletons, named keypoints, or single points with a label each."
 _PREDICTED_POINTS_NOTE = (
-    "points that a model has placed are trained on and scored like all others: check them in the annotation tool"
+    "Points that a model has placed are trained on and scored like all others: check them in the annotation tool."
 )
 
 
@@ -35,8 +35,8 @@ def name_landmarks(videos: Sequence[AnnotatedVideo], is_requested: bool, notes: 
     point_labels = {label for label, _ in click_counts} - prompt_labels
     if prompt_labels:
         notes.append(
-            f"the label {join_truncated(sorted(prompt_labels))} is no landmark, since not all of its shapes are single "
-            "points"
+            f"The label {join_truncated(sorted(prompt_labels))} is no landmark, since not all of its shapes are single "
+            "points."
         )
     has_skeleton = any(SEPARATOR in label for label in point_labels)
     may_be_prompts = prompt_labels and not is_requested and not has_skeleton

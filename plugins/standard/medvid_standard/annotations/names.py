@@ -42,9 +42,9 @@ from medvid_standard.annotations.video_finder import (
     split_path,
 )
 
-_MATCHED_BY_FILE = "the annotation file does not name this video: it was matched by its own name or location"
+_MATCHED_BY_FILE = "The annotation file does not name this video: it was matched by its own name or location."
 _OTHER_FOLDER = Remark(
-    "note", "the annotation file names another folder for this video: it was matched by the file's name"
+    "note", "The annotation file names another folder for this video: it was matched by the file's name."
 )
 _EXPORTED_FRAMES_FOLDER = "images"
 """The folder into which annotation tools export the frames of a video."""

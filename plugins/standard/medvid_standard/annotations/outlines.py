@@ -28,7 +28,7 @@ from medvid_standard.annotations.videos import AnnotatedVideo
 from medvid_standard.datasets.listing import Listing
 
 _BOXES_NOTE = (
-    "frames with a box or clicks in place of an outline are unlabelled: medvid-run annotate makes masks of them"
+    "Frames with a box or clicks in place of an outline are unlabelled: medvid-run annotate makes masks of them."
 )
 
 
@@ -64,11 +64,8 @@ def choose_classes(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig, 
     if new_data and has_frames and not shapes:  # a model may be tested on frames that were all marked as empty
         return {name: name for name in declared_labels or new_data.list_classes("segmentation") if name != BACKGROUND}
     if not declared_labels or (listing.notes and not has_frames):
-        notes_text = "; ".join(map(str, listing.notes))
-        advice = (
-            f"This was found: {notes_text}" if notes_text else "Name the exported file with dataset.annotations=PATH"
-        )
-        raise DataError(f"The videos at {listing.root} have no annotated outline or label. {advice}.")
+        advice = " ".join(map(str, listing.notes)) or "Name the exported file with dataset.annotations=PATH."
+        raise DataError(f"The videos at {listing.root} have no annotated outline or label. {advice}")
 
     class_by_label = map_requested_labels(config, declared_labels, outlined_labels)
     if not class_by_label and not config.mask_nonzero:
@@ -77,11 +74,11 @@ def choose_classes(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig, 
         }
         if unused_labels := [label for label in class_by_label if label not in outlined_labels]:
             listing.inform(
-                f"nothing was outlined for the label {join_truncated(unused_labels)}: choose with dataset.classes=[…]"
+                f"Nothing was outlined for the label {join_truncated(unused_labels)}: choose with dataset.classes=[…]."
             )
         if box_only_labels := [label for label in declared_labels if label not in class_by_label]:
             listing.inform(
-                f"the label {join_truncated(box_only_labels)} has boxes or clicks only, and is no class of the masks"
+                f"The label {join_truncated(box_only_labels)} has boxes or clicks only, and is no class of the masks."
             )
     if len(set(class_by_label.values())) >= UNLABELLED:
         raise ConfigError(

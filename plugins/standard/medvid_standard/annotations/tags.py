@@ -43,13 +43,13 @@ from medvid_standard.datasets.unused_settings import describe_unused
 
 _TAGS_LABEL_VIDEO = Remark(
     "note",
-    "the tags of each video stand on one frame or on all, so they are the label of the video. For labels of frames, "
-    "set dataset.tags=frames",
+    "The tags of each video stand on one frame or on all, so they are the label of the video. For labels of frames, "
+    "set dataset.tags=frames.",
 )
 _UNKNOWN_PLAYER_RATE = Remark(
     "guess",
     "Label Studio counts the frames of a timeline at the frameRate of the labelling configuration, 24 by default, and "
-    "does not export it. Give it with dataset.timeline_fps; the guess, 0, is each video's own rate",
+    "does not export it. Give it with dataset.timeline_fps; the guess, 0, is each video's own rate.",
 )
 _DEFAULT_FPS = 24.0  # Label Studio's frameRate if the labelling configuration sets none
 _TEMPLATE_FPS = 25.0  # that of its templates

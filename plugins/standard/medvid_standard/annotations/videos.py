@@ -227,8 +227,8 @@ def _choose_spellings(
 
 def _describe_spellings(variants: Sequence[str], name: str) -> str:
     return (
-        f"{list_spellings(sorted(variants))} are treated as one name, {name!r}; if they are separate classes, list all "
-        "in dataset.classes, or tags in dataset.labels"
+        f"The labels {list_spellings(sorted(variants))} are treated as one name, {name!r}; if they are separate "
+        "classes, list all in dataset.classes, or tags in dataset.labels."
     )
 
 
@@ -360,7 +360,7 @@ def _find_files(paths: Iterable[Path], listing: Listing) -> list[RecognisedFile]
         description = (
             f"{len(unknown_format_paths)} file(s)" if pseudonymises_names else join_truncated(unknown_format_paths)
         )
-        listing.inform(f"{description}: not read, since they are in no known format of annotations")
+        listing.inform(f"Some files are not read, since they are in no known annotation format: {description}.")
     return files
 
 

@@ -35,7 +35,7 @@ from medvid_standard.formats.dicom_frames import Frame
 _SEGMENTATION_ERROR = (
     "This is a DICOM Segmentation: it holds masks, and is no clip. Name it in the column mask of a manifest."
 )
-_LONE_FRAME_NOTE = "a frame of a cine is used alone: no other file of its folder has its SeriesInstanceUID and slice"
+_LONE_FRAME_NOTE = "A frame of a cine is used alone: no other file of its folder has its SeriesInstanceUID and slice."
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ from medvid_standard.formats import class_masks
 
 _READER = f"{__name__}:read_selected_masks"
 _DIVIDED_NOTE = Remark(
-    "note", "the names of the frame files show several recordings in one folder: each is a video of that patient"
+    "note", "The names of the frame files show several recordings in one folder: each is a video of that patient."
 )
 _SEPARATOR = re.compile(r"[-_. ]+")
 

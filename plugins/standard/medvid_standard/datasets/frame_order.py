@@ -61,13 +61,14 @@ _MINUTE_CARRY_STEP = 41
 """The step from a time that ends in 59 to the next that ends in 00, if both are read as integers."""
 
 _GAPS_WARNING = (
-    "the numbers of its frame files have gaps: the frames that exist are treated as consecutive and evenly spaced"
+    "The numbers of the frame files have gaps: the frames that exist are treated as consecutive and evenly spaced."
 )
 _AMBIGUOUS_ORDER_WARNING = (
-    "the names of its frame files can be sorted in more than one order: number the files 1, 2, 3 … to be sure"
+    "The names of the frame files can be sorted in more than one order: number the files 1, 2, 3 … to be sure."
 )
 RESTART_WARNING = (
-    "the numbers of its frame files start again, as if there were several sequences: these are read one after the other"
+    "The numbers of the frame files start again, as if there were several sequences: these are read one after the "
+    "other."
 )
 
 

@@ -34,7 +34,7 @@ from medvid_standard.datasets.recordings import drop_other_streams
 
 BESIDE_CINE = Remark(
     "note",
-    "DICOM files next to the cine that belong to no cine, such as localisers or damaged files, are not used",
+    "DICOM files next to the cine that belong to no cine, such as localisers or damaged files, are not used.",
     code="beside_cine",
 )
 
@@ -134,7 +134,9 @@ class Listing:
 
     def _describe_unwanted(self) -> Iterator[Remark]:
         for reason in merge_remarks((name, [text]) for name, text in self.excluded.items()):
-            text = f"{counted(len(reason.cases), 'clip')} excluded, as {reason.text}: {join_truncated(reason.cases)}"
+            count = counted(len(reason.cases), "clip")
+            verb = "is" if len(reason.cases) == 1 else "are"
+            text = f"{count} {verb} excluded, as {reason.text}: {join_truncated(reason.cases)}."
             yield Remark("note", text, code=UNANNOTATED if self.unannotated.issuperset(reason.cases) else "")
 
 

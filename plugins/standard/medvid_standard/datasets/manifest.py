@@ -284,7 +284,9 @@ def _read_manifest(
         config = choose_columns(path, config, trained_model)
     rows, table = read_rows(path, config, annotated)
     if newer_names := [other.name for other in candidates[1:] if other.stat().st_mtime > path.stat().st_mtime]:
-        table.notes.append(f"{path.name} was read, but {newer_names[0]} is newer: to read that, name it with --data")
+        table.notes.append(
+            f"The table {path.name} was read, but {newer_names[0]} is newer: to read that, name it with --data."
+        )
     return rows, table, config
 
 
@@ -296,5 +298,5 @@ def _append_notes_to_errors(table: ParsedTable) -> Iterator[None]:
     except DataError as error:
         if not table.notes:
             raise
-        notes = [f"Note: {note}." for note in table.notes[:_MAX_NOTES_IN_ERROR]]
+        notes = [f"Note: {note}" for note in table.notes[:_MAX_NOTES_IN_ERROR]]
         raise type(error)("\n".join([str(error), *notes])) from None

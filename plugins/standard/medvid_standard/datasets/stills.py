@@ -39,21 +39,21 @@ from medvid_standard.datasets.name_words import Words, split_words
 
 STILLS_NOTE = Remark(
     "note",
-    "the pictures are read as separate stills; if they are frames of a video, set dataset.stills=false",
+    "The images are read as separate stills; if they are frames of a video, set dataset.stills=false.",
     code="stills",
 )
 FRAMES_NOTE = Remark(
     "note",
-    "the pictures are read as frames of a video; if they are separate stills, set dataset.stills=true",
+    "The images are read as frames of a video; if they are separate stills, set dataset.stills=true.",
     code="frames",
 )
 DECISION_CODES = (STILLS_NOTE.code, FRAMES_NOTE.code, GUESSED_FRAMES.code)
 _SAME_PATIENT_NOTE = Remark(
-    "note", "numbered folders of the same name are treated as one patient, whose clips all stay in one split"
+    "note", "Numbered folders of the same name are treated as one patient, whose clips all stay in one split."
 )
 _SEPARATE_PATIENTS_WARNING = (
-    "numbered folders of the same name are treated as different patients: if they are one patient, the result may be "
-    "too optimistic"
+    "Numbered folders of the same name are treated as different patients: if they are one patient, the result may be "
+    "too optimistic."
 )
 BY_NAME: Final = "by-name"
 Stills = bool | Literal["by-name"] | None

@@ -13,7 +13,7 @@ def describe_unused(config: object, missing_input: str, *settings: str) -> list[
     """
     values = {} if NewData.get_current() else {name: getattr(config, name) for name in settings}
     return [
-        f"dataset.{name} has no effect, since no {missing_input} are read"
+        f"The setting dataset.{name} has no effect, since no {missing_input} are read."
         for name, value in values.items()
         if value not in (getattr(type(config), name), []) and (name, value) not in _STORED_DEFAULTS
     ]

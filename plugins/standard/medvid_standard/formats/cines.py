@@ -76,19 +76,19 @@ _T1_MAPPING_FAULT = (
     "The frames of this slice differ in InversionTime: they are a T1 mapping or an inversion time scout, and no cine."
 )
 _JOINED_SERIES_NOTE = (
-    "each phase has a series of its own: they are joined by study, description, slice and trigger time"
+    "Each phase has a series of its own: they are joined by study, description, slice and trigger time."
 )
-_DRIFT_NOTE = "the position varies from frame to frame by less than a slice's thickness: the frames count as one slice"
-_UNTIMED_NOTE = "the DICOM files state no trigger time, phase or time of day: frames follow InstanceNumber"
-_DUPLICATES_NOTE = "some DICOM frames are there twice: each is used once"
+_DRIFT_NOTE = "The position varies from frame to frame by less than a slice's thickness: the frames count as one slice."
+_UNTIMED_NOTE = "The DICOM files state no trigger time, phase or time of day: frames follow InstanceNumber."
+_DUPLICATES_NOTE = "Some DICOM frames are there twice: each is used once."
 _GAP_NOTE = Remark(
-    "doubt", "frames seem to be missing: there is a gap in the trigger times or phase numbers", code="gap"
+    "doubt", "Frames seem to be missing: there is a gap in the trigger times or phase numbers.", code="gap"
 )
 _TOO_FEW_FRAMES_NOTE = (
-    "frames seem to be missing: there are fewer than CardiacNumberOfImages, or than in the other slices"
+    "Frames seem to be missing: there are fewer than CardiacNumberOfImages, or than in the other slices."
 )
-_CONTRADICTION_NOTE = "trigger times and phase numbers give different orders: frames follow the trigger times"
-_REPEATED_SLICE_NOTE = "the series holds this slice more than once: each acquisition is a cine of its own"
+_CONTRADICTION_NOTE = "Trigger times and phase numbers give different orders: frames follow the trigger times."
+_REPEATED_SLICE_NOTE = "The series holds this slice more than once: each acquisition is a cine of its own."
 
 
 @dataclass(frozen=True)

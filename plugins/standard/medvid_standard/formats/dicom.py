@@ -80,7 +80,7 @@ _MAGIC = b"DICM"  # follows the preamble
 _MAX_SIDE_WITHOUT_TEXT = 32  # pixels
 _FIRST_ELEMENT = re.compile(rb"[\x02\x08]\0.\0[A-Z]{2}|\x08\0.\0.\0\0\0", re.DOTALL)  # of a file without preamble
 _MISSING_FILE_ERROR = "The DICOM file does not exist. Restore it, or remove its case from the data."
-_PLACEHOLDER_ID_NOTE = "the PatientID is a placeholder, such as ANONYMOUS, so all who have it count as one patient"
+_PLACEHOLDER_ID_NOTE = "The PatientID is a placeholder, such as ANONYMOUS, so all who have it count as one patient."
 _ERRORS_INCLUDE_SIZES = ContextVar("gives_sizes", default=True)
 
 
@@ -238,9 +238,9 @@ def _read_cine_info(dataset: Dataset, file: BinaryIO, path: str, file_size: int)
     calibration = ultrasound.read_calibration(dataset)
     notes = [*calibration.pop("notes", ()), *timing.notes]
     if num_stored > num_frames:
-        notes.append("the DICOM file holds more frames than its NumberOfFrames says: the further ones are not read")
+        notes.append("The DICOM file holds more frames than its NumberOfFrames says: the further ones are not read.")
     if header.is_placeholder(dataset):
-        advice = for_commands(". Name the patients in the column group_id of a manifest")
+        advice = for_commands(" Name the patients in the column group_id of a manifest.")
         notes.append(Remark("doubt", _PLACEHOLDER_ID_NOTE + advice, code=CineInfo.PLACEHOLDER))
     info = replace(
         timing, patient=header.patient_pseudonym(dataset), study=header.study_pseudonym(dataset), **calibration

@@ -189,16 +189,16 @@ def read_timing(dataset: Dataset, num_frames: int) -> CineInfo:
     notes = []
     has_time_vector = num_frames > 1 and any(parse_numbers(dataset.get("FrameTimeVector")))
     if has_time_vector and "FrameTimeVector" not in timings:
-        notes.append("FrameTimeVector does not give a time for every frame and is ignored")
+        notes.append("FrameTimeVector does not give a time for every frame and is ignored.")
     if not timings:
         return CineInfo(num_frames, notes=tuple(notes))
     used_keyword, (fps, times_s) = next(iter(timings.items()))
     if used_keyword == _PLAYBACK_RATE:
-        notes.append(f"the only frame rate is {_PLAYBACK_RATE}, which may not be that of the recording")
+        notes.append(f"The only frame rate is {_PLAYBACK_RATE}, which may not be that of the recording.")
     tolerance_fps = max(0.1 * fps, 1.0)  # CineRate is a whole number
     for keyword, timing in timings.items():
         if keyword != _PLAYBACK_RATE and abs(timing.fps - fps) > tolerance_fps:
-            notes.append(f"{used_keyword} and {keyword} give different frame rates: {used_keyword} is used")
+            notes.append(f"{used_keyword} and {keyword} give different frame rates: {used_keyword} is used.")
     warnings = tuple(notes) if num_frames > 1 else ()
     return CineInfo(num_frames, fps, times_s=times_s, notes=warnings, has_playback_rate=used_keyword == _PLAYBACK_RATE)
 

@@ -41,8 +41,8 @@ def notes(cases: Sequence[Case], black_out: bool) -> list[str]:
     lines = text_notes(marks_by_case)
     if not black_out and any(marks.fraction for marks in marks_by_case.values()):
         lines.append(
-            "clip.black_out=false: the model's own preprocessing starts from the frames as recorded, unless it reads "
-            "prepared videos, which are always blacked out"
+            "With clip.black_out=false, the model's own preprocessing starts from the frames as recorded, unless it "
+            "reads prepared videos, which are always blacked out."
         )
     return [*lines, *patient_id_notes(sample)]
 
@@ -56,9 +56,9 @@ def patient_id_notes(cases: Sequence[Case]) -> list[str]:
             if is_issued and case.group_id == header.patient_pseudonym(dataset):
                 cases_by_id.setdefault(str(dataset.PatientID).strip(), {}).setdefault(case.group_id, case.case_id)
     return [
-        f"{join_truncated(list(case_by_patient.values()))} have the same PatientID but differ in "
-        "IssuerOfPatientID, and count as different patients. If they are one, "
-        "name the patients in the column group_id of a manifest"
+        f"The cases {join_truncated(list(case_by_patient.values()))} have the same PatientID but differ in "
+        "IssuerOfPatientID, and count as different patients. If they are one, name the patients in the column group_id "
+        "of a manifest."
         for case_by_patient in cases_by_id.values()
         if len(case_by_patient) > 1
     ][:1]
@@ -71,14 +71,14 @@ def text_notes(marks_by_case: Mapping[str, BurnedInMarks]) -> list[str]:
     num_with_text = sum(marks.text_outside for marks in marks_by_case.values())
     if percentages and len(marks_by_case) == 1:
         lines.append(
-            f"burned-in annotations outside the sector are blacked out. They cover {percentages[0]:.1f} % of the image"
-            + (", and include text" if num_with_text else "")
+            f"Burned-in annotations outside the sector are blacked out. They cover {percentages[0]:.1f} % of the image"
+            + (", and include text." if num_with_text else ".")
         )
     elif percentages:
         lines.append(
-            f"burned-in annotations outside the sector are blacked out in {len(percentages)} of "
+            f"Burned-in annotations outside the sector are blacked out in {len(percentages)} of "
             f"{counted(len(marks_by_case), 'ultrasound clip')} inspected. They cover "
             f"{statistics.mean(percentages):.1f} % of the image on average, and at most {max(percentages):.1f} %"
-            + (f". They include text in {counted(num_with_text, 'clip')}" if num_with_text else "")
+            + (f". They include text in {counted(num_with_text, 'clip')}." if num_with_text else ".")
         )
     return lines

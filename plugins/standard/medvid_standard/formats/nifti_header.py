@@ -24,7 +24,7 @@ from medvid_core.remarks import Note, Remark
 _MM_PER_UNIT = {"mm": 1.0, "meter": 1000.0, "micron": 0.001, "unknown": 1.0}
 _SECONDS_PER_UNIT = {"sec": 1.0, "msec": 1e-3, "usec": 1e-6, "unknown": 1.0}
 _DEFAULT_SPACING_NOTE = (
-    "the pixel size is unknown: the NIfTI header has 1 mm and no position, which converters write by default"
+    "The pixel size is unknown: the NIfTI header has 1 mm and no position, which converters write by default."
 )
 _MAX_SPACING_MM = 20
 """A larger pixel spacing, in mm, indicates a wrong unit."""
@@ -119,14 +119,14 @@ def find_data_end(header: Any) -> int:
 
 def read_spacing_mm(header: Any) -> tuple[tuple[float, float] | None, list[Note]]:
     """Return the pixel spacing (between rows, between columns); or None, with a note if the header's is implausible."""
-    advice = for_commands(". For lengths and volumes, give spacing_mm in a manifest")
+    advice = for_commands(" For lengths and volumes, give spacing_mm in a manifest.")
     if has_default_spacing(header):
         return None, [Remark("note", _DEFAULT_SPACING_NOTE + advice, code=CineInfo.UNSCALED)]
     spacing = _read_stated_spacing_mm(header)
     if spacing and max(spacing) > _MAX_SPACING_MM:
         text = (
-            f"the pixel size is unknown: the NIfTI header gives pixels of more than {_MAX_SPACING_MM} mm, so its "
-            f"unit is probably wrong{advice}"
+            f"The pixel size is unknown: the NIfTI header gives pixels of more than {_MAX_SPACING_MM} mm, so its unit "
+            f"is probably wrong.{advice}"
         )
         return None, [Remark("doubt", text, code=CineInfo.UNSCALED)]
     return spacing, []
@@ -156,13 +156,13 @@ def read_frame_rate(header: Any, num_frames: int) -> tuple[float | None, list[No
         return 1 / interval_s, []
     if unit == "unknown":
         note = (
-            "the NIfTI header gives the time between frames without a unit, and it may be ms: the frame rate "
-            f"counts as unknown{for_commands('. Give fps in a manifest')}"
+            "The NIfTI header gives the time between frames without a unit, and it may be ms: the frame rate counts as "
+            f"unknown.{for_commands(' Give fps in a manifest.')}"
         )
         return None, [note]
     note = (
-        f"the NIfTI header gives {MAX_FRAME_INTERVAL_S} s or more between frames, which is used; if it means "
-        f"ms, correct its unit{for_commands(' or give fps in a manifest')}"
+        f"The NIfTI header gives {MAX_FRAME_INTERVAL_S} s or more between frames, which is used; if it means ms, "
+        f"correct its unit{for_commands(' or give fps in a manifest')}."
     )
     return 1 / interval_s, [note]
 

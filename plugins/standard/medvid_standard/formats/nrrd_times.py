@@ -32,11 +32,11 @@ _FINGERPRINTED_UNITS = ("s", "sec", "ms")
 _TICK_S = 1e-6
 _MAX_DURATION_S = 1e9
 _BACKWARDS_NOTE = (
-    "the time stamps of its frames run backwards, as in joined recordings, so its times are unknown. Give the rate in "
-    "a table's column fps"
+    "The time stamps of the frames run backwards, as in joined recordings, so their times are unknown. Give the rate "
+    "in a table's column fps."
 )
 _INVALID_FRAMES_NOTE = (
-    "the recorder has marked some frames as having no valid image; they are read as stored, mostly black"
+    "The recorder has marked some frames as having no valid image; they are read as stored, mostly black."
 )
 
 

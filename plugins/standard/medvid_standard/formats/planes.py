@@ -70,10 +70,10 @@ def describe_volume(affine: Array) -> list[Remark]:
     if is_default or not length > 0:
         return []
     text = (
-        "the header places the third axis in space, so the file may be a volume and no video: its slices are taken for "
-        "frames, and results are those of single slices"
+        "The header places the third axis in space, so the file may be a volume and no video: its slices are taken for "
+        "frames, and results are those of single slices."
     )
-    advice = for_commands(". If that axis is time, give fps in a manifest")
+    advice = for_commands(" If that axis is time, give fps in a manifest.")
     return [Remark("doubt", text + advice, code=CineInfo.VOLUME)]
 
 

@@ -39,9 +39,9 @@ READER = f"{__name__}:read_series"
 DICOM_READERS = ("dicom", READER)
 
 _MOVING_PLANE_NOTE = (
-    "the DICOM file states a frame rate, but each frame lies in another plane, like the slices of a volume"
+    "The DICOM file states a frame rate, but each frame lies in another plane, like the slices of a volume."
 )
-_SPACINGS_DIFFER_NOTE = "the frames differ in PixelSpacing or in the scale of their regions, so no spacing is used"
+_SPACINGS_DIFFER_NOTE = "The frames differ in PixelSpacing or in the scale of their regions, so no spacing is used."
 
 
 class StoredIndices(tuple[int, ...]):

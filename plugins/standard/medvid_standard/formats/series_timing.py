@@ -27,7 +27,7 @@ type _Timing = tuple[float, tuple[float, ...]]
 """The frame rate, and the time of each frame in seconds; there are no times if the rate is constant."""
 
 _ROUNDING_MS = 2.5  # scanners round trigger times to this
-_RATES_DISAGREE_NOTE = "the trigger times and the header's frame rate disagree: the trigger times are used"
+_RATES_DISAGREE_NOTE = "The trigger times and the header's frame rate disagree: the trigger times are used."
 
 
 def add_frame_timing(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:

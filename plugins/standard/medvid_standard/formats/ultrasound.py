@@ -229,4 +229,4 @@ def read_stage(dataset: Dataset) -> tuple[str, bool]:
 
 def _unknown_spacing_fields(reason: str) -> dict[str, Any]:
     alternative = for_commands(", or give spacing_mm in a manifest")
-    return {"notes": (Remark("doubt", f"the pixel size is unknown: {reason}{alternative}", code=CineInfo.UNSCALED),)}
+    return {"notes": (Remark("doubt", f"The pixel size is unknown: {reason}{alternative}.", code=CineInfo.UNSCALED),)}

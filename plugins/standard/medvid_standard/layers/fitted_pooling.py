@@ -178,7 +178,7 @@ def fit_views(session: Session) -> str:
     """Fit the weights of the views on the validation studies, and return them encoded as text."""
     state = fit_view_scores(_predict_validation_studies(session), session.info.outputs)
     if len(state) == 1:
-        session.note("all videos have the same view (column view), so study.pool=views gives the mean")
+        session.note("All videos have the same view (column view), so study.pool=views gives the mean.")
     return _encode_state(state)
 
 
@@ -231,7 +231,7 @@ def fit_attention(session: Session) -> str:
     state = fit_attention_state(studies, session.info.outputs, session.config.seed)
     if not state["w"].any():
         session.note(
-            "attention did not beat the mean, so all videos get the same weight. It may need a larger split.val"
+            "Attention did not beat the mean, so all videos get the same weight. It may need a larger split.val."
         )
     return _encode_state(state)
 

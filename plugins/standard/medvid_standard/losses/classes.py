@@ -204,8 +204,9 @@ def check_anomaly_labels(output: OutputSpec, model: nn.Module, cases: Sequence[C
     if longest_video <= clip_span:
         return []
     return [
-        f"{output.name}: videos of up to {longest_video} frames are labelled as a whole, and each clip of {clip_span} "
-        "frames is trained on its video's label, whatever it shows. Let clip.frames times clip.stride cover a video."
+        f"For the output {output.name}, videos of up to {longest_video} frames are labelled as a whole, and each clip "
+        f"of {clip_span} frames is trained on its video's label, whatever it shows. Let clip.frames times clip.stride "
+        "cover a video."
     ]
 
 

@@ -226,7 +226,7 @@ class Cache:
             entry_folder.parent.mkdir(parents=True, exist_ok=True)
             os.replace(unfinished, entry_folder)
             _sync(entry_folder.parent)
-        remark = f"the cached result {entry_folder} was damaged ({damage}) and has been recomputed" if damage else ""
+        remark = f"The cached result {entry_folder} was damaged ({damage}) and has been recomputed." if damage else ""
         return Entry(entry_folder, record["content"], seconds, computed=True, remark=remark, failure=failure)
 
     @contextmanager

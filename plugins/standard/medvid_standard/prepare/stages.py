@@ -300,8 +300,13 @@ def prepare_case(
 
 def _list_notes(entry: Entry) -> list[str]:
     """Return what a stage's result reports to the user: cache damage, its note, its rejection and its warnings."""
-    notes = [note for note in (entry.remark, entry.content["note"], entry.content.get("refusal")) if note]
+    notes = [note for note in (entry.remark, _format_note(entry.content), entry.content.get("refusal")) if note]
     return [*notes, *entry.content.get("cautions", ())]
+
+
+def _format_note(result: Mapping[str, Any]) -> str:
+    """Return the note of a stage's result as the user sees it; empty if it has none."""
+    return f"Preparation: {result['note']}." if result["note"] else ""
 
 
 def _gather_assessment(original_case: Case, entries: Sequence[Entry]) -> Assessment | None:
@@ -321,7 +326,7 @@ def _gather_assessment(original_case: Case, entries: Sequence[Entry]) -> Assessm
         cautions += result.get("cautions", ())
         values += [Value(**fields) for fields in result.get("values", ())]
         tables.update(result.get("tables", {}))
-    findings += [f"Preparation: {result['note']}." for result in results if result["note"]]
+    findings += filter(None, map(_format_note, results))
     refusal = next((result["refusal"] for result in results if result.get("refusal")), "")
     if refusal:
         cautions.insert(0, refusal)

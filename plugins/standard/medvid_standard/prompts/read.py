@@ -151,7 +151,7 @@ def read_prompts(
         except DataError as error:
             raise DataError(f"{path}, case {case_id}: {error}") from None
         if notes is not None and may_be_percent([point for prompt in prompts for point in prompt.coordinates], size):
-            notes[case_id] = "no prompt has an x or y above 100: they must be pixels, not percent of width and height"
+            notes[case_id] = "No prompt has an x or y above 100: they must be pixels, not percent of width and height."
     return prompts_by_case
 
 

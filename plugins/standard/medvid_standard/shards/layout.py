@@ -39,15 +39,17 @@ READER = "medvid_standard.shards.reader:read_packed"
 """The reader named in the `Source` of a packed stream."""
 
 _CODE_BY_NOTE_PREFIX = {
+    "the images are read as separate stills": "stills",
+    "the images may be separate stills": "guessed_frames",
     "the pictures are read as separate stills": "stills",
     "the pictures may be separate stills": "guessed_frames",
-    "The images may be separate stills": "guessed_frames",
-    "the PatientID is a placeholder": "placeholder_patient",
-    "The PatientID is a placeholder": "placeholder_patient",
+    "the patientid is a placeholder": "placeholder_patient",
     "a tag marks the video as slow motion": "slow_motion",
-    "A tag marks the video as slow motion": "slow_motion",
 }
-"""The beginning of a stored note → its code, which shards do not store. If a note is reworded, keep its old entry."""
+"""The beginning of a stored note, in lower case → its code, which shards do not store.
+
+If a note is reworded, keep its old entry: existing shards hold the old text.
+"""
 
 _INTERN_BELOW_LENGTH = 10  # short strings, such as views and vendors, recur in many cases
 _CONTAINER_TYPES = frozenset((list, dict))
@@ -161,7 +163,7 @@ def restore_notes(texts: Sequence[str], informational: Sequence[str]) -> tuple[N
     """Return stored notes with their kinds and codes."""
     notes: list[Note] = []
     for text in texts:
-        code = next((code for start, code in _CODE_BY_NOTE_PREFIX.items() if text.startswith(start)), "")
+        code = next((code for start, code in _CODE_BY_NOTE_PREFIX.items() if text.lower().startswith(start)), "")
         kind: Kind = "note" if text in informational else "doubt"
         notes.append(Remark(kind, text, code=code) if code or kind == "note" else text)
     return tuple(notes)

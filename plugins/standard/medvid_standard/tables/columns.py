@@ -15,7 +15,7 @@ import re
 import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from medvid.cohort.identifiers import is_identifying
@@ -125,6 +125,7 @@ class TableColumn:
         texts: row number → cell; empty cells are omitted.
         notes: the list to which warnings are added.
         get_decimal_mark: returns the decimal mark that the whole table uses; empty if unknown.
+        table_description: what notes call the table; empty for the name of its file.
     """
 
     table: Path
@@ -132,14 +133,17 @@ class TableColumn:
     texts: Mapping[int, str]
     notes: list[Note] = field(default_factory=list)
     get_decimal_mark: Callable[[], str] = str
+    table_description: str = ""
 
     def format_location(self, row: int) -> str:
         """Return file, row and column, as the prefix of an error message."""
         return f"{self.table}, row {row}, column {self.name}"
 
     def add_note(self, text: Note) -> None:
-        """Add a warning about this column, unless it is already there."""
-        if (note := reword(text, f"{self.table.name}, column {self.name}: {text}")) not in self.notes:
+        """Add a warning, unless it is already there. ``text`` completes the sentence "In FILE, column NAME, …"."""
+        title = self.table_description or self.table.name
+        note = reword(text, f"In {title}, column {self.name}, {text}.")
+        if note not in self.notes:
             self.notes.append(note)
 
     def drop_placeholders(self, is_unknown: Callable[[str], bool] = is_placeholder) -> dict[int, str]:
@@ -267,7 +271,7 @@ class TableColumn:
         """
         clock_times = {row: time for row, text in self.texts.items() if (time := clock_seconds(text)) is not None}
         other_texts = {row: text for row, text in self.texts.items() if row not in clock_times}
-        other_cells = TableColumn(self.table, self.name, other_texts, self.notes, self.get_decimal_mark)
+        other_cells = replace(self, texts=other_texts)
         seconds = clock_times | other_cells.numbers("s")
         return dict(sorted(seconds.items()))
 

@@ -65,8 +65,10 @@ def find_header(lines: Sequence[Line], expected_columns: Synonyms) -> HeaderLine
     return max(candidates, key=lambda line: (line.num_matches, widths[line.line_index] >= min(typical_width, 2)))
 
 
-def read_lines(path: Path, expected_columns: Synonyms, notes: list[Note]) -> list[Line]:
+def read_lines(path: Path, expected_columns: Synonyms, notes: list[Note], title: str = "") -> list[Line]:
     """Return the lines that are not empty, of the sheet or with the separator that gives the best header.
+
+    The notes call the table ``title``, or else by the name of its file.
 
     Raises:
         DataError: the file is missing, too large or no table.
@@ -85,14 +87,15 @@ def read_lines(path: Path, expected_columns: Synonyms, notes: list[Note]) -> lis
             f"{path} is in a format that medvid does not read (.xls, .xlsb, .ods, .numbers, HTML, RTF, PDF, or a "
             "workbook with a password). Save it as .xlsx or CSV."
         )
+    title = title or path.name
     if data.startswith(_ZIP_SIGNATURE):
-        lines = _read_best_sheet(path, data, expected_columns, notes)
+        lines = _read_best_sheet(path, data, expected_columns, notes, title)
     else:
-        lines = _parse_text(path, decode(path, data, notes), expected_columns, notes)
-    return _split_single_column(path, lines, expected_columns, notes)
+        lines = _parse_text(path, decode(path, data, notes, title), expected_columns, notes, title)
+    return _split_single_column(path, lines, expected_columns, notes, title)
 
 
-def _read_best_sheet(path: Path, data: bytes, expected_columns: Synonyms, notes: list[Note]) -> list[Line]:
+def _read_best_sheet(path: Path, data: bytes, expected_columns: Synonyms, notes: list[Note], title: str) -> list[Line]:
     """Return the lines of the sheet that has most of the expected columns; in a tie, the first that has data rows."""
     from medvid_standard.tables.workbooks import read_sheets  # openpyxl is slow to import
 
@@ -109,20 +112,22 @@ def _read_best_sheet(path: Path, data: bytes, expected_columns: Synonyms, notes:
     ]
     if other_sheet_names:
         notes.append(
-            f"{path.name}: the sheet {sheet.name!r} was read, not {join_truncated(other_sheet_names)}: "
-            "keep all rows in one sheet"
+            f"In {title}, the sheet {sheet.name!r} was read, not {join_truncated(other_sheet_names)}: keep all rows in "
+            "one sheet."
         )
     if sheet.hidden_rows:
         notes.append(
-            Remark("note", f"{path.name}: hidden or filtered rows are read too: {format_rows(sheet.hidden_rows)}")
+            Remark("note", f"In {title}, hidden or filtered rows are read too: {format_rows(sheet.hidden_rows)}.")
         )
     if sheet.struck_out_rows:
-        cause = f"{path.name}: cells that are struck out are read too: {format_rows(sheet.struck_out_rows)}"
-        notes.append(Remark("guess", f"{cause}. Delete them if they should not be used"))
+        cause = f"In {title}, cells that are struck out are read too: {format_rows(sheet.struck_out_rows)}"
+        notes.append(Remark("guess", f"{cause}. Delete them if they should not be used."))
     return sheet.lines
 
 
-def _split_single_column(path: Path, lines: list[Line], expected_columns: Synonyms, notes: list[Note]) -> list[Line]:
+def _split_single_column(
+    path: Path, lines: list[Line], expected_columns: Synonyms, notes: list[Note], title: str
+) -> list[Line]:
     """Split lines that are entirely in one cell, as a spreadsheet saves them if it expected another separator."""
     is_single_column = bool(lines) and not any(any(cells[1:]) for _, cells in lines)
     if not is_single_column or not expected_columns or find_header(lines, expected_columns).num_matches:
@@ -132,11 +137,12 @@ def _split_single_column(path: Path, lines: list[Line], expected_columns: Synony
     if not re.search("[,;\t]", text) or has_multiline_cells:
         return lines
     row_numbers = [number for number, _ in lines]
-    split_rows = _parse_text(path, text, expected_columns, notes)  # numbered from 1, without the file's empty lines
+    # These rows are numbered from 1, without the file's empty lines.
+    split_rows = _parse_text(path, text, expected_columns, notes, title)
     return [(row_numbers[position - 1], cells) for position, cells in split_rows]
 
 
-def _parse_text(path: Path, text: str, expected_columns: Synonyms, notes: list[Note]) -> list[Line]:
+def _parse_text(path: Path, text: str, expected_columns: Synonyms, notes: list[Note], title: str) -> list[Line]:
     """Split a text at the separator that its first line declares (``sep=;``), or else at the one that fits best."""
     if declaration := _NAMED_SEPARATOR.match(text):
         separator = declaration[1]
@@ -147,8 +153,8 @@ def _parse_text(path: Path, text: str, expected_columns: Synonyms, notes: list[N
         text = re.sub(r"(?<!;);+(?=\r?$)", "", text, flags=re.MULTILINE)  # a spreadsheet's padding for empty columns
     lines = split_lines(path, text, separator)
     if '"' in text and (merged_rows := [number for number, cells in lines if _has_rows_in_cell(cells, separator)]):
-        cause = f"{path.name}: quotation marks join several lines into one cell in {format_rows(merged_rows)}"
-        notes.append(Remark("guess", f"{cause}: remove them if these are separate rows"))
+        cause = f"In {title}, quotation marks join several lines into one cell in {format_rows(merged_rows)}"
+        notes.append(Remark("guess", f"{cause}: remove them if these are separate rows."))
     return lines
 
 

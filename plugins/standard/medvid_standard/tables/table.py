@@ -68,6 +68,7 @@ class ParsedTable:
         rows: number and cells of each row. Requested columns have the requested name, others their name in the file.
             Unknown cells are empty.
         notes: what was skipped or guessed, for `Index.notes`. The table's columns add to it.
+        description: what notes call the table; empty for the name of its file.
     """
 
     path: Path
@@ -75,11 +76,18 @@ class ParsedTable:
     found: dict[str, str]
     rows: list[tuple[int, Cells]]
     notes: list[Note] = field(default_factory=list)
+    description: str = ""
+
+    @property
+    def title(self) -> str:
+        """The table's name in notes."""
+        return self.description or self.path.name
 
     def column(self, name: str) -> TableColumn:
         """Return a column by its name in `rows`; it has no cells if the table lacks it."""
         cells = {number: row[name] for number, row in self.rows if row.get(name)}
-        return TableColumn(self.path, self.found.get(name, name), cells, self.notes, lambda: self._decimal_mark)
+        header = self.found.get(name, name)
+        return TableColumn(self.path, header, cells, self.notes, lambda: self._decimal_mark, self.description)
 
     def format_columns(self) -> str:
         """Return the names of the columns, for an error."""
@@ -110,6 +118,7 @@ def open_table(
     keep: Mapping[str, Collection[str]] | None = None,
     literal: bool = False,
     decimals: Collection[str] = (),
+    description: str = "",
 ) -> ParsedTable:
     """Read a table. Its header is the line near the top that has most of the given columns, in any case or spacing.
 
@@ -122,6 +131,7 @@ def open_table(
         keep: column → texts that are values there although they are among `UNKNOWN`.
         literal: match only a column's synonyms, and not its own name unless that is among them.
         decimals: columns of measurements, in which a number that was split at its decimal comma gets a note.
+        description: see `ParsedTable`.
 
     Raises:
         DataError: the file is missing, too large or no table, or a column is missing or there twice.
@@ -131,12 +141,14 @@ def open_table(
     only_optional = {name: synonyms for name, synonyms in optional_columns.items() if name not in required_columns}
     expected_columns = required_columns | only_optional
     notes: list[Note] = []
-    lines = read_lines(path, expected_columns, notes)
+    lines = read_lines(path, expected_columns, notes, description)
 
     header_index = find_header(lines, expected_columns).line_index
     header, body = _split_off_header(lines[header_index:])
     found = _find_columns(path, header, expected_columns)
-    table = ParsedTable(path, header=[name for name in header if name], found=found, rows=[], notes=notes)
+    table = ParsedTable(
+        path, header=[name for name in header if name], found=found, rows=[], notes=notes, description=description
+    )
     _require_columns(table, required_columns)
     _note_rows_above_header(table, lines[:header_index])
 
@@ -162,7 +174,9 @@ def _note_rows_above_header(table: ParsedTable, lines: Sequence[Line]) -> None:
     """Note the skipped lines above the header that have as many cells as data, unlike a title."""
     min_cells = max(3, len(table.header))
     if row_numbers := [number for number, cells in lines if sum(map(bool, cells)) >= min_cells]:
-        table.notes.append(Remark("note", f"{table.path.name}: skipped above the header: {format_rows(row_numbers)}"))
+        table.notes.append(
+            Remark("note", f"In {table.title}, lines above the header are skipped: {format_rows(row_numbers)}.")
+        )
 
 
 def _add_synonyms(names: Names, synonyms_only: bool) -> dict[str, Sequence[str]]:
@@ -208,7 +222,7 @@ def _drop_non_data_rows(table: ParsedTable, body: Sequence[Line]) -> list[Line]:
     dropped_indices = find_non_data_lines(body, len(table.header), table.path.parent)
     if dropped_indices:
         rows = format_rows(body[index][0] for index in dropped_indices)
-        table.notes.append(Remark("note", f"{table.path.name}: skipped as totals or comments: {rows}"))
+        table.notes.append(Remark("note", f"In {table.title}, totals or comments are skipped: {rows}."))
     return [line for index, line in enumerate(body) if index not in dropped_indices]
 
 
@@ -323,7 +337,7 @@ def _note_unnamed_columns(table: ParsedTable, header: Sequence[str], body: Seque
             unnamed_positions.append(str(index + 1))
     if unnamed_positions:
         table.notes.append(
-            f"{table.path.name}: skipped for lack of a name in the header: column {join_truncated(unnamed_positions)}"
+            f"In {table.title}, column {join_truncated(unnamed_positions)} is skipped for lack of a name in the header."
         )
 
 
@@ -335,7 +349,7 @@ def _note_split_numbers(
         if name not in table.found:
             continue
         if rows := find_split_numbers(table.path, header, body, header.index(table.found[name])):
-            text = f"in {format_rows(rows)} a decimal comma seems to split the number into two cells: write a point"
+            text = f"a decimal comma seems to split the number into two cells in {format_rows(rows)}: write a point"
             table.column(name).add_note(Remark("guess", text))
 
 

@@ -58,12 +58,13 @@ def read_label_file(path: Path, notes: list[Note] | None = None) -> str:
     return decode(path, path.read_bytes(), [] if notes is None else notes)
 
 
-def decode(path: Path, data: bytes, notes: list[Note]) -> str:
-    """Return the text of a file. An encoding that had to be guessed is noted.
+def decode(path: Path, data: bytes, notes: list[Note], title: str = "") -> str:
+    """Return the text of a file. A guessed encoding gets a note, which calls the file ``title``, or else by its name.
 
     Raises:
         DataError: it is not text, or has too many lines.
     """
+    title = title or path.name
     check_size(path, rows=max(data.count(b"\n"), data.count(b"\r")) - 1)
     encoding = json.detect_encoding(data)  # UTF-8, -16 or -32, with or without a byte order mark
     # That detects UTF-16 without a mark only if it begins with ASCII, so compare the zeros at odd and even offsets.
@@ -74,23 +75,23 @@ def decode(path: Path, data: bytes, notes: list[Note]) -> str:
         text = data.decode(encoding).rstrip("\0")
     except UnicodeDecodeError:
         is_binary = b"\0" in data or not encoding.startswith("utf-8")
-        text = "\0" if is_binary else _decode_code_page(path, data.removeprefix(codecs.BOM_UTF8), notes)
+        text = "\0" if is_binary else _decode_code_page(path, data.removeprefix(codecs.BOM_UTF8), notes, title)
     if "\0" in text:  # no path may contain it
         raise DataError(f"{path} cannot be read as a CSV table (it contains zero bytes). Save it as CSV in UTF-8.")
     return text.lstrip("\ufeff").removeprefix("ï»¿")  # a byte order mark, also one that was misread as Windows-1252
 
 
-def _decode_code_page(path: Path, data: bytes, notes: list[Note]) -> str:
+def _decode_code_page(path: Path, data: bytes, notes: list[Note], title: str) -> str:
     """Decode what is not UTF-8. No byte is replaced: two names that differ in such a byte would become one."""
     lines = data.splitlines(keepends=True)
     texts = [_try_decode_utf8(line) for line in lines]
     encoding = _guess_code_page(b"".join(line for line, text in zip(lines, texts, strict=True) if text is None))
-    message = f"{path.name} is not in UTF-8 and was read as {_WESTERN_CODE_PAGES.get(encoding, encoding)}"
+    message = f"The text of {title} is not in UTF-8 and was read as {_WESTERN_CODE_PAGES.get(encoding, encoding)}"
     if any(text and not text.isascii() for text in texts):
-        warning = f"{message}, but some rows look like UTF-8: check that no patient or class is read in two spellings"
+        warning = f"{message}, but some rows look like UTF-8: check that no patient or class is read in two spellings."
         notes.append(Remark("doubt", warning))
     else:
-        notes.append(Remark("note", f"{message}: if letters look wrong, save it as CSV UTF-8"))
+        notes.append(Remark("note", f"{message}: if letters look wrong, save it as CSV UTF-8."))
     if encoding in _WESTERN_CODE_PAGES:  # rows may have been appended in UTF-8
         return "".join(text or line.decode(encoding) for line, text in zip(lines, texts, strict=True))
     try:

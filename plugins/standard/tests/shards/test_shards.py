@@ -21,6 +21,7 @@ from PIL import Image
 
 from medvid import open_dataset
 from medvid.cohort.index import open_data
+from medvid.cohort.notes import GUESSED_FRAMES
 from medvid.media.fan import check_fans, fan_box
 from medvid.settings.composition import resolve_config
 from medvid.system.hashes import hash_json_items, hash_value, to_canonical_json, to_plain_data
@@ -32,6 +33,7 @@ from medvid_core.errors import ConfigError, DataError
 from medvid_core.plugins import registry
 from medvid_core.remarks import Remark
 from medvid_standard.baselines import trivial as baselines
+from medvid_standard.datasets.stills import FRAMES_NOTE, STILLS_NOTE
 from medvid_standard.shards import dataset, layout, reader, store, writer
 from medvid_standard.shards.times import frame_times
 from medvid_standard.tools.pack import pack as packing
@@ -132,6 +134,24 @@ def test_each_case_keeps_its_notes_and_their_kind(tmp_path):
     copy, original = open_dataset(tmp_path / "shards"), open_dataset(tmp_path / "manifest.csv")
     assert (copy.notes, copy.cases[0].notes) == (original.notes, original.cases[0].notes)
     assert [type(note) for note in copy.cases[0].notes] == [str, Remark]
+
+
+@pytest.mark.parametrize(
+    ("text", "code"),
+    [
+        (STILLS_NOTE.text, STILLS_NOTE.code),
+        (GUESSED_FRAMES.text, GUESSED_FRAMES.code),
+        (FRAMES_NOTE.text, ""),
+        # As existing shards hold them:
+        ("the pictures are read as separate stills; if they are frames of a video, set dataset.stills=false", "stills"),
+        ("the pictures may be separate stills, but are read as frames of a video", "guessed_frames"),
+        ("the PatientID is a placeholder, such as ANONYMOUS", "placeholder_patient"),
+        ("The PatientID is a placeholder, such as ANONYMOUS", "placeholder_patient"),
+        ("a tag marks the video as slow motion or time lapse", "slow_motion"),
+    ],
+)
+def test_a_stored_note_is_recognised_in_each_of_its_wordings(text, code):
+    assert layout.restore_notes([text], [text]) == (Remark("note", text, code=code),)
 
 
 def everything(folder):

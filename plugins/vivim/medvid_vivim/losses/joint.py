@@ -68,8 +68,8 @@ class EdgeLoss:
             )
         if self.regressor is None:
             return [
-                f"loss.edge={self.form} without loss.regressor: its affine term is switched off, the others stay. It "
-                "needs the pretrained regressor of InverseForm (distance_measures_regressor.pth)."
+                f"With loss.edge={self.form} and no loss.regressor, the affine term is switched off, and the others "
+                "stay. It needs the pretrained regressor of InverseForm (distance_measures_regressor.pth)."
             ]
         return []
 
@@ -151,7 +151,8 @@ class ReleasedEdgeLoss(EdgeLoss):
         """
         warnings = super().check_training(model, cases)
         no_gradient_warning = (
-            "loss.edge=released: the affine term is constant, without gradient. loss.edge=paper gives it one."
+            "With loss.edge=released, the affine term is constant and has no gradient. Set loss.edge=paper to give it "
+            "one."
         )
         return warnings or [no_gradient_warning]
 

@@ -137,7 +137,7 @@ function go(wanted) {
   return loadFrame();
 }
 
-/** Show a video; a proposed one at its most doubtful frame. */
+/** Show a video; a proposed one at its least reliable frame. */
 function openVideo(video) {
   const frame = project.ranked.find((ranked) => ranked.video === video)?.frame ?? 0;
   if (video !== undefined && (video !== chosen.video || !shown)) go({ video, frame });
@@ -242,7 +242,7 @@ function describeOrigin(origin, layer, classes) {
     return { chip: "prompted", title: "Partly drawn", note };
   }
   const [title, note] = ORIGINS[origin];
-  if (origin === "model" && shown.doubt) return { chip: "doubtful", title, note: `Doubtful: ${shown.doubt}.` };
+  if (origin === "model" && shown.doubt) return { chip: "doubtful", title, note: `Unreliable: ${shown.doubt}.` };
   return { chip: origin, title, note: layer?.pending ? "" : note };
 }
 

@@ -27,7 +27,9 @@ LAYOUT = "rawframes/benign|malignant/<case>/*.png, perhaps with masks/benign|mal
 DIAGNOSES = ("benign", "malignant")
 _DIAGNOSIS = OutputSpec(name="diagnosis", task="classification", classes=DIAGNOSES)
 _UNLISTED_REASON = "the lists of the split do not name them"
-_CONFLICTING_LABELS_WARNING = "the same frames are filed as benign and as malignant, so one of these diagnoses is wrong"
+_CONFLICTING_LABELS_WARNING = (
+    "The same frames are filed as benign and as malignant, so one of these diagnoses is wrong."
+)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -44,8 +44,8 @@ VIEWS = ("2CH", "4CH")
 MASK = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myo", "la"))
 
 _EF_FORMULA_NOTE = (
-    "the ejection fraction in the cfg files uses one long axis for both phases, and is about 8 points below that of "
-    "the guideline formula, which medvid uses. The metric ejection-fraction-camus follows the files"
+    "The ejection fraction in the cfg files uses one long axis for both phases, and is about 8 points below that of "
+    "the guideline formula, which medvid uses. The metric ejection-fraction-camus follows the files."
 )
 _PATIENT = re.compile(r"patient\d+", re.IGNORECASE)
 _SPLITS = {"subgroup_training.txt": "train", "subgroup_validation.txt": "val", "subgroup_testing.txt": "test"}

@@ -191,7 +191,10 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
 
 def _describe_ignored_masks(masks: Sequence[Path], root: Path, config: ClassFoldersConfig) -> Remark:
     examples = _format_examples(masks, root)
-    text = f"{counted(len(masks), 'mask')} found among the clips and ignored ({examples}); each folder is a class"
+    text = (
+        f"The class folders hold {counted(len(masks), 'mask')} among the clips ({examples}). Masks are ignored, since "
+        "each folder is a class"
+    )
     return Remark("note" if config.classes else "doubt", f"{text}. {_MASKS_ADVICE}")
 
 

@@ -32,8 +32,8 @@ _UNREAD_FILES = {
 NUM_PSEUDO_PATIENTS = 10
 """The number of blocks into which a single recording is divided, so that it can be split at all."""
 SINGLE_RECORDING_WARNING = (
-    "all images lie in one recording's folder, so blocks of consecutive images stand in for patients: the test "
-    "score holds for this recording, and says nothing about other subjects. For that, label several videos"
+    "All images lie in one recording's folder, so blocks of consecutive images stand in for patients: the test score "
+    "holds for this recording, and says nothing about other subjects. For that, label several videos."
 )
 
 

@@ -41,9 +41,9 @@ _ENDPOINT_COLUMNS = ("x1", "y1", "x2", "y2")
 _NUMERIC_COLUMNS = ("ef", "fps", "numberofframes", "frameheight", "framewidth")
 _MIN_TRACING_ROWS = 3  # the long axis and two chords: four corners
 _PUBLISHED_SIZE = (112, 112)
-_RESIZED_NOTE = "the video has a different size from the image that was traced, so the tracings were scaled to it"
+_RESIZED_NOTE = "The video has a different size from the image that was traced, so the tracings were scaled to it."
 _FRAME_COUNT_WARNING = (
-    "NumberOfFrames in FileList.csv differs from the video: if frames were dropped, the tracings are on the wrong ones"
+    "NumberOfFrames in FileList.csv differs from the video: if frames were dropped, the tracings are on the wrong ones."
 )
 
 Chord = tuple[float, float, float, float]
@@ -100,7 +100,9 @@ def index(root: Path | None, config: NoSettings) -> Index:
                 with listing.skip_on_error(name):
                     cases.append(_make_case(name, videos.get(name), video_row, traces.get(name, ())))
     if orphans := sorted(traces.keys() - videos.keys() - listing.skipped.keys()):
-        listing.inform(f"VolumeTracings.csv traces videos that are not in the folder Videos: {join_truncated(orphans)}")
+        listing.inform(
+            f"VolumeTracings.csv traces videos that are not in the folder Videos: {join_truncated(orphans)}."
+        )
     outputs = []
     if any("mask" in case.streams for case in cases):
         outputs.append(MASK)

@@ -23,9 +23,11 @@ from medvid_standard.datasets.masks.matching import resolve_masks
 from medvid_standard.datasets.name_words import has_mask_word
 from medvid_standard.datasets.stills import DECISION_CODES
 
-_HEALTHY_NOTE = "clips without masks in a folder called healthy or normal are assumed to have empty masks in all frames"
+_HEALTHY_NOTE = (
+    "Clips without masks in a folder called healthy or normal are assumed to have empty masks in all frames."
+)
 _ORGAN_ADVICE = (
-    'That is wrong for an organ: rename the folder then. For a lesion, confirm it with "dataset.classes=[lesion]"'
+    'That is wrong for an organ: rename the folder then. For a lesion, confirm it with "dataset.classes=[lesion]".'
 )
 
 
@@ -104,6 +106,6 @@ def _find_patient(case: Case, patients_by_name: Mapping[str, set[str]]) -> str:
 def declare_healthy(case: Case, classes: tuple[str, ...]) -> Case:
     """Return the case with empty masks in all frames, and a note about this assumption."""
     is_lesion_task = any(map(is_lesion_name, classes))
-    note = Remark("note", _HEALTHY_NOTE) if is_lesion_task else f"{_HEALTHY_NOTE}. {_ORGAN_ADVICE}"
+    note = Remark("note", _HEALTHY_NOTE) if is_lesion_task else f"{_HEALTHY_NOTE} {_ORGAN_ADVICE}"
     mask_plan = make_mask_plan(MaskConfig(classes=classes))
     return join_masks(replace(case, notes=(*case.notes, note)), [], mask_plan)

@@ -47,11 +47,11 @@ from medvid_standard.datasets.masks.model_masks import are_numbered, are_predict
 LAYOUT = "what medvid-run predict wrote: a folder for each video, with masks/ and made.json"
 _ONLY_IMAGES_NOTE = Remark(
     "note",
-    "only the files in masks/ are read: to train on corrections made in an annotation tool, put its export beside "
-    "the videos, and train on their folder",
+    "Only the files in masks/ are read: to train on corrections made in an annotation tool, put its export beside the "
+    "videos, and train on their folder.",
 )
 _LEGACY_MASKS_WARNING = (
-    "an earlier release predicted the masks, so manual corrections cannot be detected: all count as model-labelled"
+    "An earlier release predicted the masks, so manual corrections cannot be detected: all count as model-labelled."
 )
 
 

@@ -109,7 +109,7 @@ def find_loose(path: Path, stills: bool | None = None, chosen: Sequence[Path] = 
         top_level_index = list_videos_at(path, divide=divide)
     except DataError:
         return list_videos_at(path, nested=True, divide=divide)
-    note = f"the videos in {counted(len(subfolders), 'subfolder')} are skipped; predict finds them with dataset=videos"
+    note = f"The videos in {counted(len(subfolders), 'subfolder')} are skipped; predict finds them with dataset=videos."
     return replace(top_level_index, notes=(note,))
 
 

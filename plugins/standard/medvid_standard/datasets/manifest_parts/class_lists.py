@@ -124,7 +124,8 @@ def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[Man
     rows = _make_rows(lines, lists, list_folder)
     if num_repeats := len(lines) - len(rows):
         text = (
-            f"each video is used once, preferably in the test split, then validation ({counted(num_repeats, 'repeat')})"
+            "Each video is used once, preferably in the test split, then validation "
+            f"({counted(num_repeats, 'repeat')})."
         )
         table.notes.append(Remark("note", text))
     return _name_classes(rows, table, config)

@@ -59,10 +59,10 @@ def match_frame_class(label: str, spellings: Mapping[str, str], notes: list[Note
     """Return the class of a frame label, or "" if it means unlabelled. A variant spelling adds a warning."""
     name = spellings.get(label, label)
     if not name:
-        notes.append(f"frames labelled {label!r} are treated as unlabelled")
+        notes.append(f"Frames labelled {label!r} are treated as unlabelled.")
     elif strip_decimal_zeros(name) != strip_decimal_zeros(label):
         notes.append(
-            f"the frame labels {quote_spellings([name, label])} are treated as one class; if they are two, list all in "
-            "dataset.frame_classes"
+            f"The frame labels {quote_spellings([name, label])} are treated as one class; if they are two, list all in "
+            "dataset.frame_classes."
         )
     return name

@@ -35,13 +35,13 @@ _NO_INDIVIDUAL = "single"  # DeepLabCut's name of the pseudo-individual for keyp
 _VISIBLE = 2  # COCO's flag for a visible point
 
 
-def open_body_parts(path: Path) -> tuple[dict[str, ParsedTable], dict[int, Path]]:
+def open_body_parts(path: Path, description: str) -> tuple[dict[str, ParsedTable], dict[int, Path]]:
     """Return a table of points for each body part, and the image of each row; both empty for any other kind of table.
 
-    If the rows refer to images, the row number takes the place of the frame number.
+    If the rows refer to images, the row number takes the place of the frame number. For ``description``, see `ParsedTable`.
     """
     notes: list[Note] = []
-    lines = read_lines(path, {name: (name,) for name in ("coords", "x", "y")}, notes)
+    lines = read_lines(path, {name: (name,) for name in ("coords", "x", "y")}, notes, description)
     titles = [column_key(next(filter(None, cells))) for _, cells in lines]
     if not {"bodyparts", "coords"} <= set(titles):
         return {}, {}
@@ -61,7 +61,8 @@ def open_body_parts(path: Path) -> tuple[dict[str, ParsedTable], dict[int, Path]
             images[row] = path.parent / (Path(name).name if is_next_to_images else name)
 
     tables = {
-        name: ParsedTable(path, [], {"x": f"{name} x", "y": f"{name} y"}, [], notes) for name in columns_by_body_part
+        name: ParsedTable(path, [], {"x": f"{name} x", "y": f"{name} y"}, [], notes, description)
+        for name in columns_by_body_part
     }
     for row, cells in body:
         check_width(path, len(coords), row, cells)

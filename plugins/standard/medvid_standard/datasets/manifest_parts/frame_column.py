@@ -30,7 +30,7 @@ from medvid_standard.datasets.manifest_parts.events.marks import (
     convert_track_to_marks,
 )
 from medvid_standard.datasets.manifest_parts.events.outputs import FRAME_LABEL, label_frames
-from medvid_standard.datasets.manifest_parts.events.spans import Span, list_table_notes
+from medvid_standard.datasets.manifest_parts.events.spans import Span
 from medvid_standard.datasets.manifest_parts.events.table_formats import TimeTable, read_cell, read_time_table
 from medvid_standard.datasets.manifest_parts.events.unmarked import MarkedVideo
 from medvid_standard.datasets.manifest_parts.frame_labels import check_label_units
@@ -130,13 +130,13 @@ class _CellReader:
     ) -> Iterator[tuple[ManifestVideo, EventTrack]]:
         """Yield the tracks of the videos whose cells hold the same text. A table is read once for all of them."""
         if is_table_path(text):
-            table = read_time_table(self._manifest_path.parent / text)
+            table = read_time_table(self._manifest_path.parent / text, "the table of frame labels")
             self._compare_units(table, videos)
             for setting, names in self._names_by_setting.items():
                 names.update(table.column(find_choice_column(table, setting)).texts.values())
             yield from read_table(table, videos, self._config)
             for video in videos:
-                video.notes += list_table_notes(table, "the table of frame labels")
+                video.notes += table.notes
         elif text == UNKNOWN:
             yield from ((video, EventTrack([Span(0, video.clip.frames - 1, UNKNOWN, "")])) for video in videos)
         else:

@@ -88,8 +88,8 @@ def check_label_units(cases: Sequence[Case]) -> tuple[Note, ...]:
         )
         has_evidence = any(extent.last > 1 and extent.num_frames >= _MIN_DURATION_S * extent.fps for extent in extents)
         if fit_as_seconds and has_evidence:
-            text = f"{column} names only the first few frames of every clip, no more than it has seconds"
-            notes.append(Remark("guess", f"{text}: if seconds are meant, write them as 4s-9s or 0:04-0:09"))
+            text = f"The column {column} names only the first few frames of every clip, no more than it has seconds"
+            notes.append(Remark("guess", f"{text}: if seconds are meant, write them as 4s-9s or 0:04-0:09."))
         elif name != "anomaly" and len(extents) > 2 and all(extent.first == 1 for extent in extents):
-            notes.append(f"{column} starts at frame 1 in every clip, but frames count from 0")
+            notes.append(f"The column {column} starts at frame 1 in every clip, but frames count from 0.")
     return tuple(notes)

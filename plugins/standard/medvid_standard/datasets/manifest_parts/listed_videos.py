@@ -98,7 +98,8 @@ def _is_time_table(table: ParsedTable, config: ManifestConfig) -> bool:
         return True
     if len(time_columns) == 2:
         table.column(event_columns["start"]).add_note(
-            "it is not used: each label holds for its whole video. For frame labels, set dataset.unmarked=background"
+            "the values are not used: each label holds for its whole video. For frame labels, set "
+            "dataset.unmarked=background"
         )
     return False
 

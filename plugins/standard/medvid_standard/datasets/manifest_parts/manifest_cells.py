@@ -46,8 +46,8 @@ def complete_files(table: ParsedTable) -> None:
                 completed_rows.append(number)
     if completed_rows:
         table.column("file").add_note(
-            f"in {format_rows(completed_rows)} the only file with that name, apart from extension, case and leading "
-            "zeros, was taken"
+            f"a name fits no file exactly in {format_rows(completed_rows)}, so the only file with that name, apart "
+            "from extension, case and leading zeros, was taken"
         )
 
 

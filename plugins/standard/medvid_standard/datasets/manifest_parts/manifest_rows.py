@@ -157,7 +157,7 @@ def _note_untested_columns(table: ParsedTable, path: Path) -> None:
     """Add a note if there are too many extra columns to test whether each predicts the label (shortcut learning)."""
     num_extra_columns = len(table.header) - len(table.found)
     if num_extra_columns > MAX_COLUMNS:
-        text = f"{path.name}: only the {MAX_COLUMNS} columns with the fewest values are tested as shortcuts"
+        text = f"In {path.name}, only the {MAX_COLUMNS} columns with the fewest values are tested as shortcuts."
         table.notes.append(Remark("note", text))
 
 
@@ -253,14 +253,19 @@ def _demote_misleading_column(table: ParsedTable, name: str) -> None:
     column = table.column(name)
     if name == "case_id":
         column.add_note(
-            Remark("note", "the clips are named by their files; to name them by this column, call it case_id")
+            Remark(
+                "note",
+                "the values are not used: the clips are named by their files. To name them by this column, call it "
+                "case_id",
+            )
         )
     elif name == "group_id" and is_trial_arm(table):
         column.add_note(
-            "it seems to name groups of patients, and is not used; if it names the patient, call it group_id"
+            "the values seem to name groups of patients, and are not used; if they name the patient, call the column "
+            "group_id"
         )
     elif name == "study_id" and len(column.texts) > 2 and len(set(column.texts.values())) == 1:
-        column.add_note(f"it is the same in every row, and is not taken for {name}")
+        column.add_note(f"every row has the same value, so the column is not taken for {name}")
     else:
         return
     del table.found[name]
@@ -293,7 +298,7 @@ def _note_excluded(table: ParsedTable) -> None:
             column = table.column(name)
             if marked_rows := [row for row, text in column.texts.items() if text.lower() in _TRUE_WORDS]:
                 message = (
-                    f"it marks {format_rows(marked_rows)} as excluded, but medvid uses every row. Remove rows to "
+                    f"the cells mark {format_rows(marked_rows)} as excluded, but medvid uses every row. Remove rows to "
                     "exclude them"
                 )
                 column.add_note(Remark("guess", message))
@@ -333,10 +338,14 @@ def _drop_duplicate_rows(table: ParsedTable, checked_columns: Sequence[str]) -> 
             contradictions.append(f"rows {file_row} and {number} ({table.found[differing[0]]})")
     if duplicate_rows:
         table.notes.append(
-            Remark("note", f"{table.path.name}: repeats of earlier rows are excluded: {format_rows(duplicate_rows)}")
+            Remark(
+                "note", f"In {table.path.name}, repeats of earlier rows are excluded: {format_rows(duplicate_rows)}."
+            )
         )
     if contradictions:
-        table.notes.append(f"{table.path.name}: the same file has different values in {join_truncated(contradictions)}")
+        table.notes.append(
+            f"In {table.path.name}, the same file has different values in {join_truncated(contradictions)}."
+        )
     return list(first_row_by_case.values())
 
 

@@ -67,7 +67,7 @@ def read_folder(root: Path, config: ManifestConfig) -> tuple[list[ManifestRow], 
         patients |= {case: row["group_id"] for case, row in case_rows.items() if row["group_id"]}
     else:
         count = counted(len(set(patients.values())), "patient")
-        text = f"judging by their names, the cases come from {count}; if not, name the patients in cases.csv"
+        text = f"Judging by their names, the cases come from {count}; if not, name the patients in cases.csv."
         table.notes.append(Remark("note", text))
     rows = [cells | {"case_id": case, "group_id": patients[case]} for case, cells in cases.items()]
     return [ManifestRow(number, cells) for number, cells in enumerate(rows, 1)], table, config
@@ -118,7 +118,9 @@ def _name_classes(labels: dict[str, Any], config: ManifestConfig, notes: list[No
     if config.classes or config.mask_values or config.mask_nonzero or len(values) < 2:
         return config
     if any(len(region) > 1 for region in regions.values()):
-        notes.append(Remark("note", "each value of the masks is a class, and regions of several values are not scored"))
+        notes.append(
+            Remark("note", "Each value of the masks is a class, and regions of several values are not scored.")
+        )
     names = {0: "background"} | {region[0]: name for name, region in regions.items() if len(region) == 1}
     classes = tuple(names.get(value, f"class{value}") for value in values)
     return replace(config, classes=classes if len(classes) > 2 else classes[1:], mask_values=tuple(values))

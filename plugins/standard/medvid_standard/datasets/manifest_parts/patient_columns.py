@@ -9,6 +9,7 @@ All clips of a patient must be in one split, or the test results are too optimis
 from collections.abc import Sequence
 
 from medvid.cohort.identity import names_patients
+from medvid.formatting import counted
 from medvid.measuring.names import id_key
 from medvid.settings.parsing import quote_setting
 from medvid_core.data.cases import Case
@@ -48,8 +49,8 @@ def check_patient_ids(table: ParsedTable, cases: Sequence[Case]) -> list[str]:
     if patient_ids and unassigned:
         header = table.found["group_id"]  # NA may be a gap, but also somebody's initials
         notes.append(
-            f"{header} is empty or NA for {len(unassigned)} case(s), each of which counts as a separate patient: "
-            f"{join_truncated(unassigned)}"
+            f"The column {header} is empty or NA for {counted(len(unassigned), 'case')}, each of which counts as a "
+            f"separate patient: {join_truncated(unassigned)}."
         )
     if not patient_ids:
         notes += _check_other_id_columns(table.header, cases)
@@ -67,8 +68,8 @@ def _check_other_id_columns(headers: Sequence[str], cases: Sequence[Case]) -> li
             has_gaps = 0 < len(_list_filled_cells(cases, header)) < len(cases)
             if has_one_clip_per_patient and has_gaps:
                 return [
-                    f"{header} is empty for some clips, each of which counts as a patient. If an empty cell means the "
-                    "patient above, fill it in"
+                    f"The column {header} is empty for some clips, each of which counts as a patient. If an empty cell "
+                    "means the patient above, fill it in."
                 ]
         elif column_key(header) in _AMBIGUOUS_ID_COLUMNS:
             id_patient_pairs = {(id_key(text), patient) for text, patient in _list_filled_cells(cases, header)}
@@ -76,8 +77,8 @@ def _check_other_id_columns(headers: Sequence[str], cases: Sequence[Case]) -> li
             may_be_trial_arm = column_key(header) == "group" and num_ids <= _MAX_TRIAL_ARMS
             if num_ids < len(id_patient_pairs) and not may_be_trial_arm:
                 return [
-                    f"clips with the same {header} count as different patients: the result may be too optimistic. "
-                    f"Keep them together with {quote_setting('dataset.group_column', header)}"
+                    f"Clips with the same {header} count as different patients: the result may be too optimistic. Keep "
+                    f"them together with {quote_setting('dataset.group_column', header)}."
                 ]
     return []
 

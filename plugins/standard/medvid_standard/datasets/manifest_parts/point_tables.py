@@ -29,7 +29,6 @@ from medvid_standard.datasets.manifest_parts.events.files import COLUMNS, group_
 from medvid_standard.datasets.manifest_parts.events.spans import (
     CLIP_COLUMN,
     FRAME_COLUMN,
-    list_table_notes,
     read_frame_numbers,
 )
 from medvid_standard.datasets.manifest_parts.video_rows import ManifestVideo, match_videos
@@ -90,8 +89,11 @@ def read_point_table(
     path: Path, videos: Sequence[ManifestVideo], min_likelihood: float
 ) -> Iterator[tuple[int, PointFile]]:
     """Read a table, and yield (row number in the manifest, keypoints) for each of the videos that refer to it."""
-    table_by_body_part, image_by_row = open_body_parts(path)  # both are empty unless it is DeepLabCut's format
-    tables = list(table_by_body_part.values()) or [open_table(path, _REQUIRED_COLUMNS, _OPTIONAL_COLUMNS)]
+    description = "the table of points"  # not its file name, so that the notes are the same for all cases
+    table_by_body_part, image_by_row = open_body_parts(path, description)  # empty unless it is DeepLabCut's format
+    tables = list(table_by_body_part.values())
+    if not tables:
+        tables = [open_table(path, _REQUIRED_COLUMNS, _OPTIONAL_COLUMNS, description=description)]
     notes: list[Note] = []
     keypoints_by_row: dict[int, list[_Keypoint]] = {}
     for table in tables:
@@ -148,9 +150,9 @@ def _collect_points(
                     f"{table.path}, row {row}: the point {name!r} of frame {frame} is listed twice. Remove one."
                 )
     if len(coordinates) < len(listed_points):
-        notes.append(Remark("note", "the table of points repeats rows, which count once"))
+        notes.append(Remark("note", "The table of points repeats rows, which count once."))
     _check_pixel_units(table.path, listed_points, notes)
-    notes += list_table_notes(table, "the table of points")
+    notes += table.notes
     return PointFile(table.path, coordinates, _read_image_size(table), notes)
 
 
@@ -169,7 +171,7 @@ def _check_pixel_units(path: Path, points: Sequence[tuple[int, Point]], notes: l
             "fractions of its width and height."
         )
     if normalised_rows:
-        notes.append("some points lie inside the first pixel: they must be pixels, not fractions of width and height")
+        notes.append("Some points lie inside the first pixel: they must be pixels, not fractions of width and height.")
 
 
 def _read_positions(table: ParsedTable, min_likelihood: float, notes: list[Note]) -> dict[int, Point]:
@@ -177,11 +179,13 @@ def _read_positions(table: ParsedTable, min_likelihood: float, notes: list[Note]
     x_by_row = table.column("x").numbers("px")
     y_by_row = table.column("y").numbers("px")
     if x_by_row.keys() != y_by_row.keys():
-        notes.append("points with only one of x and y are excluded")
+        notes.append("Points with only one of x and y are excluded.")
     visibilities, likelihoods = _read_visibilities_and_likelihoods(table, notes)
     outside_flags = _read_flags(table, "outside", notes)
     if min_likelihood and x_by_row and not likelihoods:
-        notes.append("dataset.min_likelihood has no effect on a table of points without a column likelihood")
+        notes.append(
+            "The setting dataset.min_likelihood has no effect on a table of points without a column likelihood."
+        )
 
     positions = {}
     for row, x in x_by_row.items():
@@ -190,9 +194,9 @@ def _read_positions(table: ParsedTable, min_likelihood: float, notes: list[Note]
             continue
         y = y_by_row[row]
         if _is_placeholder(x, y, is_flagged_visible=row in visibilities):
-            notes.append(f"points at {x:g},{y:g} are treated as missing, and are excluded")
+            notes.append(f"Points at {x:g},{y:g} are treated as missing, and are excluded.")
         elif min_likelihood and likelihoods.get(row, math.inf) < min_likelihood:
-            notes.append(f"points with a likelihood below {min_likelihood:g} are excluded (dataset.min_likelihood)")
+            notes.append(f"Points with a likelihood below {min_likelihood:g} are excluded (dataset.min_likelihood).")
         else:
             positions[row] = x, y
     if not min_likelihood:
@@ -211,8 +215,8 @@ def _describe_low_likelihoods(
         return []
     header = table.found.get("likelihood") or table.found.get("visibility", "likelihood")
     warning = (
-        f"points with a low likelihood (column {header}) are used like all others: to exclude them, add "
-        f"dataset.min_likelihood={low_likelihood:g}"
+        f"Points with a low likelihood (column {header}) are used like all others: to exclude them, add "
+        f"dataset.min_likelihood={low_likelihood:g}."
     )
     return [warning]
 
@@ -250,7 +254,9 @@ def _read_flags(table: ParsedTable, column_name: str, notes: list[Note]) -> dict
         elif (number := parse_number_cell(text)) is not None:
             values[row] = number.value
         else:
-            notes.append(f"the column {column.name} has cells that are no number, true or false: their points are used")
+            notes.append(
+                f"The column {column.name} has cells that are no number, true or false: their points are used."
+            )
     return values
 
 

@@ -102,7 +102,7 @@ class PointColumn:
         others_use_pixels = self.largest_coordinate > 100
         if not may_be_percent(point_file.coordinates.values(), annotated_size, is_only_video=others_use_pixels):
             return []
-        text = "no point has an x or y above 100: they must be pixels, not percent of the image"
+        text = "No point has an x or y above 100: they must be pixels, not percent of the image."
         return [text if others_use_pixels else Remark("guess", text)]
 
 
@@ -139,7 +139,7 @@ def _rescale_points(
             f"but the clip has {width} x {height}: it is rotated, cropped or stretched. Give the points in pixels of "
             "the clip."
         )
-    text = "the points were placed on an image of another size, as their table says, and are scaled to the clip"
+    text = "The points were placed on an image of another size, as their table says, and are scaled to the clip."
     notes.append(Remark("note", text))
     # Coordinate 0 is the centre of the first pixel, so the image's edge, which scaling keeps in place, is at -0.5.
     return {
@@ -173,7 +173,7 @@ def drop_points_outside(
             f"{explain_outside_points([point for _, point in known_points], size)}"
         )
     notes.append(
-        "some points lie outside the image, and those far outside are excluded: were they placed on a video that was "
+        "Some points lie outside the image, and those far outside are excluded: were they placed on a video that was "
         "resized, cropped or rotated since, or are x and y swapped?"
     )
     inliers_by_frame = {}
@@ -206,7 +206,7 @@ def find_points(
     canonical_names = _unify_point_names(point_files, names)
     if not canonical_names:
         if causes := [note for file in point_files for note in file.notes]:
-            raise DataError(f"{manifest_path}, column points: no point is left in any table, since {causes[0]}.")
+            raise DataError(f"{manifest_path}, column points: no point is left in any table. {causes[0]}")
         return None
     names = names or _order_point_names(point_files, canonical_names)
     return PointColumn(
@@ -275,8 +275,8 @@ def _group_by_frame(file: PointFile, canonical_names: Mapping[str, str], names: 
             )
         if canonical_names[name] != name:
             file.notes.append(
-                f"the spellings {quote_spellings([canonical_names[name], name])} are treated as one point; "
-                "if they are two, list both in dataset.points"
+                f"The spellings {quote_spellings([canonical_names[name], name])} are treated as one point; if they are "
+                "two, list both in dataset.points."
             )
     coordinates = {(frame, canonical_names[name]): point for (frame, name), point in file.coordinates.items()}
     if len(coordinates) < len(file.coordinates):

@@ -44,10 +44,10 @@ from medvid_standard.datasets.masks.matching import attach_masks, require_readab
 from medvid_standard.datasets.media import has_slice_positions, locate_all, locate_masks
 
 _FRAME_INTERVAL_WARNING = Remark(
-    "guess", "the column fps seems to hold the seconds between two frames: give frames per second"
+    "guess", "The column fps seems to hold the seconds between two frames: give frames per second."
 )
 _REORDERED_NOTE = (
-    "the DICOM file does not store its frames in time order: annotations are assumed to number them in time order"
+    "The DICOM file does not store its frames in time order: annotations are assumed to number them in time order."
 )
 
 

@@ -101,7 +101,7 @@ def read_table(
     listed_videos = {video for matches in videos_by_name.values() for video in matches}
     observed_videos = {video for name in table_by_name for video in videos_by_name[name]}
     for video in listed_videos - observed_videos:
-        video.notes.append("none of dataset.observers has marked the video, so it is unlabelled")
+        video.notes.append("None of dataset.observers has marked the video, so it is unlabelled.")
         yield video, EventTrack([Span(0, video.clip.frames - 1, UNKNOWN, "")])
     for name, video_table in table_by_name.items():
         if videos_by_name[name]:
@@ -147,7 +147,7 @@ def select_rows[AnyTable: ParsedTable](table: AnyTable, setting: str, names: Col
             f"{table.format_columns()}."
         )
     if not all(cells[column] for _, cells in table.rows):
-        table.column(column).add_note(f"dataset.{setting} excludes the rows in which it is empty")
+        table.column(column).add_note(f"rows with an empty cell are excluded by dataset.{setting}")
     keys = set(map(id_key, names))
     return replace(table, rows=[(number, cells) for number, cells in table.rows if id_key(cells[column]) in keys])
 
@@ -180,10 +180,10 @@ def match_videos(table: ParsedTable, videos: Sequence[ManifestVideo]) -> dict[st
         _report_unmatched_rows(column, videos_by_name, len(videos))
         return videos_by_name
     if column.texts and not has_match:
-        column.add_note("it names another video than the manifest does: check that the two belong together")
+        column.add_note("another video is named than in the manifest: check that the two belong together")
     elif len(by_file) > 1 and table.rows and not column.texts:
         _reject_misnamed_video_column(table, finder)
-        column.add_note("it is missing or empty, so every row labels all the videos that name this table")
+        column.add_note("no video is named, so every row labels all the videos that name this table")
     return {name: list(videos) for name in table_by_name}
 
 
@@ -261,6 +261,6 @@ def _shift_to_video(
     if not offset_s and interval_s is None:
         return track
     if offset_s and any(isinstance(span.start, float) and span.start < offset_s for span in track.spans):
-        video.notes.append("what is marked before the time offset lies outside the video, and is excluded")
+        video.notes.append("What is marked before the time offset lies outside the video, and is excluded.")
     start_s, end_s = interval_s or (0.0, math.inf)
     return cut_track(track, offset_s + start_s, offset_s + end_s)

@@ -43,8 +43,8 @@ from medvid_standard.formats.joined import join
 from medvid_standard.tables import TableColumn
 
 _NO_HORIZON_NOTE = (
-    "to forecast a visit that has not happened, add dataset.horizon=6months or a date, or a row with only its "
-    "group_id and visit_time"
+    "To forecast a visit that has not happened, add dataset.horizon=6months or a date, or a row with only its group_id "
+    "and visit_time."
 )
 
 
@@ -151,7 +151,8 @@ def _report_single_visits(series_names: Sequence[str], listing: Listing, *, has_
         listing.skipped |= dict.fromkeys(series_names, "the patient (group_id) has only one visit")
     elif series_names:
         listing.inform(
-            f"there is no later visit to forecast for {len(series_names)} of the series: {join_truncated(series_names)}"
+            f"There is no later visit to forecast for {len(series_names)} of the series: "
+            f"{join_truncated(series_names)}."
         )
 
 

@@ -23,7 +23,7 @@ from medvid_standard.formats.placed_masks import MaskStack
 
 READER = f"{__name__}:read_mask_union"
 _UNION_NOTE = Remark(
-    "note", "several mask files of one image are joined: if they are versions of one outline, keep only one"
+    "note", "Several mask files of one image are joined: if they are versions of one outline, keep only one."
 )
 
 
@@ -57,10 +57,10 @@ def join_masks(case: Case, masks: Sequence[Sequence[Path]], plan: MaskPlan, all_
         used_suffixes = {"", *class_by_suffix}
         frame_by_path = {path: frame for path, frame in frame_by_path.items() if suffixes[path] in used_suffixes}
         if unused := " and ".join(sorted(set(suffixes.values()) - used_suffixes)):
-            notes.append(Remark("note", f"the masks called {unused} match no class, and are excluded"))
+            notes.append(Remark("note", f"The masks called {unused} match no class, and are excluded."))
     elif len(kinds := sorted({suffix or "mask" for suffix in suffixes.values()})) > 1:
         notes.append(
-            f"the masks called {' and '.join(kinds)} are joined: name those that are classes in dataset.classes"
+            f"The masks called {' and '.join(kinds)} are joined: name those that are classes in dataset.classes."
         )
     repeats_suffix = len({(frame, suffixes[path]) for path, frame in frame_by_path.items()}) < len(frame_by_path)
     if repeats_suffix:

@@ -30,8 +30,8 @@ from medvid_standard.formats.planes import (
 )
 
 _NO_POSITION_WARNING = (
-    "the NIfTI mask or its clip gives no position in the patient, so the mask's orientation is assumed: x runs right "
-    "and y down, from the top left pixel. Look at the masks on the page of data check"
+    "The NIfTI mask or its clip gives no position in the patient, so the mask's orientation is assumed: x runs right "
+    "and y down, from the top left pixel. Look at the masks on the page of data check."
 )
 SINGLE_PHASE_ADVICE = (
     "For NIfTI masks of one phase each, name each file after its frame, as in frame12_gt.nii.gz, give their folder or "
@@ -39,9 +39,9 @@ SINGLE_PHASE_ADVICE = (
 )
 _MIRRORED_WARNING = Remark(
     "guess",
-    "the clip gives no position in the patient, and the affine of its NIfTI mask is mirrored or rotated, as after "
+    "The clip gives no position in the patient, and the affine of its NIfTI mask is mirrored or rotated, as after "
     "dcm2niix: the mask is used as it is stored, and may be upside down. Save it as the frames are shown, with the "
-    "identity as its affine",
+    "identity as its affine.",
 )
 
 

@@ -19,7 +19,7 @@ from medvid_standard.formats.planes import InPlaneTransform, find_alignment
 if TYPE_CHECKING:
     from medvid_standard.datasets.clips import Media
 
-_TRIGGER_TIME_WARNING = "the masks have other trigger times than the frames of their clip: they are paired in order"
+_TRIGGER_TIME_WARNING = "The masks have other trigger times than the frames of their clip: they are paired in order."
 
 
 def is_one_per_frame(masks: Media, num_frames: int = 0) -> bool:

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
 _FRAME_RATE_TOLERANCE = 0.01
 _FRAME_RATE_NOTE = Remark(
-    "note", "the video of masks has as many frames as its clip, but another frame rate: they are paired frame by frame"
+    "note", "The video of masks has as many frames as its clip, but another frame rate: they are paired frame by frame."
 )
 
 

@@ -18,7 +18,7 @@ from medvid_standard.formats.placed_masks import DICOM_FILES, NIFTI_FILES, SEGME
 _MAX_SPECK_PIXELS = 8  # a speck is a mark too small to be an outline
 _MIN_OUTLINE_TO_SPECK_RATIO = 30  # of their areas
 _MAX_OUTLINE_AREA_RATIO = 4  # of the largest outline in a clip to the smallest, for specks to count as stray
-_SHARED_MASKS_WARNING = "clips of different patients have the very same mask files: give each clip its own"
+_SHARED_MASKS_WARNING = "Clips of different patients have the very same mask files: give each clip its own."
 
 
 def has_image_masks(case: Case) -> bool:

@@ -69,9 +69,9 @@ def describe_foreign_masks(images: Sequence[Path], masks: Mapping[Path, Iterable
             if is_named_like_an_image:
                 foreign.append(f"{mask.name} to {image.name}")
     text = (
-        "masks that are named after another image would be given to one with a shorter name: "
-        f"{join_truncated(foreign, 3)}. Remove them, or give them their own images. "
-        "A further mask of NAME.png can be called NAME_mask_2.png"
+        "Masks that are named after another image would be given to one with a shorter name: "
+        f"{join_truncated(foreign, 3)}. Remove them, or give them their own images. A further mask of NAME.png can be "
+        "called NAME_mask_2.png."
     )
     return [Remark("guess", text)] if foreign else []
 
@@ -89,8 +89,8 @@ def describe_spare_masks(masks: Mapping[Path, Sequence[Path]]) -> list[Note]:
         if has_unnumbered_mask:
             spare += [mask.name for mask in numbered]
     text = (
-        "masks with a further number may belong to a removed image, and would be joined to another: "
-        f"{join_truncated(spare, 3)}. Remove them, or call a further mask of NAME.png NAME_mask_2.png"
+        "Masks with a further number may belong to a removed image, and would be joined to another: "
+        f"{join_truncated(spare, 3)}. Remove them, or call a further mask of NAME.png NAME_mask_2.png."
     )
     return [Remark("guess", text)] if spare else []
 

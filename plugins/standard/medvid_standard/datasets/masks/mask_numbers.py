@@ -18,23 +18,23 @@ from medvid_standard.datasets.folders import make_sparse_error, parse_frame_numb
 
 COUNTED_FROM_0 = Remark(
     "guess",
-    "the numbers of the masks may count frames from 0 or from 1, and are taken to count from 0: say which with "
-    "dataset.mask_first_frame=0 or 1",
+    "The numbers of the masks may count frames from 0 or from 1, and are taken to count from 0: say which with "
+    "dataset.mask_first_frame=0 or 1.",
     code="counted_from_0",
 )
 _GAPS_WARNING = Remark(
     "guess",
-    "there are as many masks as frames, but the numbers in their names have gaps: they are paired in order, which is "
-    "wrong if a mask is missing and another is left over. Name each mask after the number of its frame",
+    "There are as many masks as frames, but the numbers in their names have gaps: they are paired in order, which is "
+    "wrong if a mask is missing and another is left over. Name each mask after the number of its frame.",
 )
 _RENUMBERED_WARNING = Remark(
     "guess",
-    "the masks are numbered without a gap and end in the first half of their clip. If they are its first frames, set "
+    "The masks are numbered without a gap and end in the first half of their clip. If they are its first frames, set "
     "dataset.mask_first_frame=0 or 1; if only every Nth frame was annotated, name each mask after the number of its "
-    "frame",
+    "frame.",
 )
 _UNNUMBERED_WARNING = (
-    "the names of the masks hold no frame number: they are paired with the frames in the order of their names"
+    "The names of the masks hold no frame number: they are paired with the frames in the order of their names."
 )
 _NUMBER = re.compile(r"[0-9]+")
 _DECIMAL = re.compile(r"[0-9]+\.[0-9]+")

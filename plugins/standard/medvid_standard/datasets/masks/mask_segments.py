@@ -26,13 +26,13 @@ from medvid_standard.formats.placed_masks import SEGMENTS, SegmentationFrame, Se
 from medvid_standard.formats.planes import InPlaneTransform, Plane, find_alignment
 
 _UNREFERENCED_WARNING = (
-    "frames that the DICOM Segmentation does not refer to are unlabelled: set dataset.mask_sparse=true if they were "
-    "not annotated, or dataset.mask_empty=absent if they were omitted because they are empty"
+    "Frames that the DICOM Segmentation does not refer to are unlabelled: set dataset.mask_sparse=true if they were "
+    "not annotated, or dataset.mask_empty=absent if they were omitted because they are empty."
 )
-_IN_ORDER_WARNING = "the DICOM Segmentation does not name its source frames: its frames are paired with them in order"
+_IN_ORDER_WARNING = "The DICOM Segmentation does not name its source frames: its frames are paired with them in order."
 _UNCHECKED_WARNING = (
-    "the clip is not the DICOM file that its Segmentation refers to: it is taken to hold the same frames, in the same "
-    "order and orientation"
+    "The clip is not the DICOM file that its Segmentation refers to: it is taken to hold the same frames, in the same "
+    "order and orientation."
 )
 
 

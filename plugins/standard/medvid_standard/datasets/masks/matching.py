@@ -52,18 +52,18 @@ if TYPE_CHECKING:
     from medvid_standard.datasets.clips import Media
 
 _EXIF_WARNING = (
-    "the frames are rotated or mirrored by their EXIF orientation and the masks are not: masks made in a program that "
-    "ignores EXIF are not aligned with them. Look at the masks on the page of data check"
+    "The frames are rotated or mirrored by their EXIF orientation and the masks are not: masks made in a program that "
+    "ignores EXIF are not aligned with them. Look at the masks on the page of data check."
 )
-_NOT_ON_SLICE_NOTE = Remark("note", "the masks of the stack do not cover this slice, so it is unlabelled")
+_NOT_ON_SLICE_NOTE = Remark("note", "The masks of the stack do not cover this slice, so it is unlabelled.")
 _EMPTY_FILES_NOTE = Remark(
     "note",
-    "every frame has a mask file, so dataset.mask_sparse=true makes the empty ones unlabelled: set "
-    "dataset.mask_empty=absent if they mean that the object is absent",
+    "Every frame has a mask file, so dataset.mask_sparse=true makes the empty ones unlabelled: set "
+    "dataset.mask_empty=absent if they mean that the object is absent.",
 )
 _EMPTY_SCORED_WARNING = (
-    "empty masks are scored as frames without the object. If nobody annotated these frames, set "
-    "dataset.mask_sparse=true"
+    "Empty masks are scored as frames without the object. If nobody annotated these frames, set "
+    "dataset.mask_sparse=true."
 )
 
 
@@ -218,6 +218,6 @@ def _may_be_sparse(case: Case, trained_model: NewData) -> bool:
 def label_outlined_frames(case: Case, marked: Collection[int], strays: Collection[int]) -> Case:
     """Return a case in which the marked frames are labelled, except those that hold only a stray mark."""
     labelled = tuple(frame for frame in marked if frame not in strays)
-    note = Remark("note", f"a stray mark alone counts as unlabelled, which affects {counted(len(strays), 'frame')}")
+    note = Remark("note", f"A stray mark alone counts as unlabelled, which affects {counted(len(strays), 'frame')}.")
     notes = (*case.notes, note) if strays else case.notes
     return replace(case, labelled=None if len(labelled) == case.frames else labelled, notes=notes)

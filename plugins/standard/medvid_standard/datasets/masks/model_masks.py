@@ -44,8 +44,8 @@ _CHUNK_TYPE = b"mdVD"
 _FIRST_CHUNK_OFFSET = 33  # bytes of a PNG file before the chunk that follows its header
 _COLOURS = palette(1).tobytes()
 _UNMARKED_WARNING = (
-    "the masks have the colours that predict gives them, but were saved by another program or an earlier release: they "
-    "count as manual annotations"
+    "The masks have the colours that predict gives them, but were saved by another program or an earlier release: they "
+    "count as manual annotations."
 )
 
 Classes = tuple[str, ...]

@@ -34,11 +34,11 @@ from medvid_standard.formats.placed_masks import SEGMENTS, SegmentationFrame, Se
 from medvid_standard.formats.planes import InPlaneTransform
 
 _OVERLAP_WARNING = (
-    "segments of the DICOM Segmentation overlap, and a pixel has only one class: it gets that of the smaller one"
+    "Segments of the DICOM Segmentation overlap, and a pixel has only one class: it gets that of the smaller one."
 )
 _DUPLICATE_WARNING = (
-    "several DICOM Segmentations give the same class to the same pixels, as two readers would: their union is used. "
-    "To use one of them, name only its file"
+    "Several DICOM Segmentations give the same class to the same pixels, as two readers would: their union is used. To "
+    "use one of them, name only its file."
 )
 
 
@@ -84,8 +84,8 @@ def assign_segment_classes(
         mask_plan = make_mask_plan(replace(config, classes=classes))
         if len(foreground) > 1 and all(len(labels) == 1 for labels in labels_by_file):
             notes.append(
-                "the DICOM Segmentations have one segment each, and each label is a class: "
-                f"{join_truncated(foreground)}. If they all mean the same, set dataset.mask_nonzero=true"
+                "The DICOM Segmentations have one segment each, and each label is a class: "
+                f"{join_truncated(foreground)}. If they all mean the same, set dataset.mask_nonzero=true."
             )
     class_map = _map_segments_to_classes(segments, label_by_key, mask_plan, bool(config.mask_values), notes)
     return [_apply_class_map(case, class_map, mask_plan, config, notes) for case in cases], mask_plan
@@ -120,7 +120,7 @@ def _map_segments_to_classes(
     labels_fit_classes = label_by_key.keys() <= class_by_key.keys() or class_by_key.keys() <= label_by_key.keys()
     if labels_fit_classes:
         if unused := [label for key, label in label_by_key.items() if key not in class_by_key and key != "background"]:
-            text = f"segments that dataset.classes does not name count as background: {join_truncated(unused)}"
+            text = f"Segments that dataset.classes does not name count as background: {join_truncated(unused)}."
             notes.append(Remark("note", text))
         return {segment: class_by_key.get(term_key(segment.label), 0) for segment in segments}
     if len(label_by_key) == 1 and num_classes == 2:
@@ -141,7 +141,7 @@ def _map_segments_to_classes(
         )
     labels_share_a_number = len({segment.number for segment in segments}) < len(label_by_key)
     if not has_mask_values or labels_share_a_number:
-        notes.append(f"segments are assigned to classes by their numbers, whatever their labels: {segment_list}")
+        notes.append(f"Segments are assigned to classes by their numbers, whatever their labels: {segment_list}.")
     return {segment: class_by_number[segment.number] for segment in segments}
 
 

@@ -41,7 +41,7 @@ from medvid_standard.tools.check.remarks import (
     describe_unusual_clips,
 )
 
-_QUICK_NOTE = "at most three frames of each video were checked"
+_QUICK_NOTE = "At most three frames of each video were checked."
 
 
 @dataclass(frozen=True)
@@ -209,16 +209,18 @@ def _describe_training_setup(index: Index, inspections: Sequence[CaseInspection]
     mask_output = find_mask_output(index.outputs)
     if mask_output and not quick and (lesion_classes := find_lesion_classes(mask_output, cases)):
         notes.append(
-            f"training takes these classes for lesions, unless you set train.lesions: {join_truncated(lesion_classes)}"
+            f"Training takes these classes for lesions, unless you set train.lesions: {join_truncated(lesion_classes)}."
         )
         if not has_empty_frames(replace(mask_output, lesions=lesion_classes), contents.values()):
             notes.append(NO_HEALTHY_FRAMES)
     if names := [name for name in index.skipped if name in index.unannotated]:
         notes.append(
-            f"{counted(len(names), 'video')} without masks, which a planned run can learn from: "
-            f"{join_truncated(names)}. The check has not read them"
+            f"A planned run can learn from {counted(len(names), 'video')} without masks: {join_truncated(names)}. The "
+            "check has not read them."
         )
     if unannotated_ids := [case.case_id for case in cases if not has_target(case, *index.outputs)]:
-        notes.append(f"{counted(len(unannotated_ids), 'case')} without annotation: {join_truncated(unannotated_ids)}")
+        notes.append(
+            f"There is no annotation for {counted(len(unannotated_ids), 'case')}: {join_truncated(unannotated_ids)}."
+        )
     masks_were_sampled = quick and bool(mask_output)
     return [*notes, *try_splitting(cases, index.outputs, contents, masks_were_sampled)]

@@ -37,7 +37,7 @@ def describe_empty_masks(inspections: Sequence[CaseInspection], config: object) 
     empty_ids = _find_cases_without_object(inspections)
     empty_means_absent = getattr(config, "mask_empty", "") == "absent"
     if empty_ids and not empty_means_absent:
-        notes.append(f"{counted(len(empty_ids), 'case')} with nothing but empty masks: {join_truncated(empty_ids)}")
+        notes.append(f"All masks are empty in {counted(len(empty_ids), 'case')}: {join_truncated(empty_ids)}.")
     return notes
 
 
@@ -73,7 +73,8 @@ def describe_unused_masks(cases: Sequence[Case]) -> list[str]:
     if not names:
         return []
     return [
-        f"further masks seem to be unused: {join_truncated(names)}. To use them, write a pattern such as NAME_mask*.png"
+        f"Further masks seem to be unused: {join_truncated(names)}. To use them, write a pattern such as "
+        "NAME_mask*.png."
     ]
 
 
@@ -87,9 +88,8 @@ def describe_mask_like_frames(inspections: Sequence[CaseInspection]) -> list[str
     if not names:
         return []
     return [
-        f"frames of {counted(len(names), 'case')} look like masks, by their content or names: "
-        f"{join_truncated(names)}. If they are, remove them from the clips, "
-        "or name them in the column mask of a manifest"
+        f"Frames of {counted(len(names), 'case')} look like masks, by their content or names: {join_truncated(names)}. "
+        "If they are, remove them from the clips, or name them in the column mask of a manifest."
     ]
 
 
@@ -128,7 +128,10 @@ def _describe_short_clips(cases: Sequence[Case]) -> list[str]:
     if not short_clips:
         return []
     names = join_truncated([f"{case.case_id} ({counted(case.frames, 'frame')})" for case in short_clips])
-    return [f"{counted(len(short_clips), 'very short clip')}, where {median_frames} frames are usual: {names}"]
+    return [
+        f"The data have {counted(len(short_clips), 'very short clip')}, where {median_frames} frames are usual: "
+        f"{names}."
+    ]
 
 
 def _describe_copied_masks(inspections: Sequence[CaseInspection]) -> list[str]:
@@ -136,9 +139,9 @@ def _describe_copied_masks(inspections: Sequence[CaseInspection]) -> list[str]:
     if not case_ids:
         return []
     return [
-        f"{counted(len(case_ids), 'case')} whose masks are identical although the frames differ: "
-        f"{join_truncated(case_ids)}. That is right only if the object stands still; "
-        "otherwise keep only the mask of the frame that was annotated"
+        f"In {counted(len(case_ids), 'case')}, the masks are identical although the frames differ: "
+        f"{join_truncated(case_ids)}. That is right only if the object stands still; otherwise keep only the mask of "
+        "the frame that was annotated."
     ]
 
 
@@ -150,7 +153,7 @@ def describe_duplicate_masks(inspections: Sequence[CaseInspection]) -> list[str]
             recordings.setdefault(inspection.content.digest, {})[inspection.case.recording] = inspection.case.case_id
     duplicate_groups = [list(case_ids.values()) for case_ids in recordings.values() if len(case_ids) > 1]
     return [
-        f"{join_truncated(case_ids)} have identical masks, although their videos differ"
+        f"The cases {join_truncated(case_ids)} have identical masks, although their videos differ."
         for case_ids in duplicate_groups[:_MAX_DUPLICATE_NOTES]
     ]
 

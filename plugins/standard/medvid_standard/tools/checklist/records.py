@@ -95,7 +95,7 @@ def read_records(directory: Path, extra_folders: Sequence[Path]) -> RunEvidence:
         elif folder in requested_folders:
             raise DataError(f"{folder} records no evaluation of the weights of {directory}. Evaluate that run again.")
         else:
-            progress.note(f"excluded {folder}: it records no evaluation of the run's final weights")
+            progress.note(f"The folder {folder} is excluded: it records no evaluation of the run's final weights.")
     return RunEvidence(run, evaluations)
 
 

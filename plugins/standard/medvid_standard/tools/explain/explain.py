@@ -372,20 +372,20 @@ def list_map_warnings(explanation: Explanation) -> list[str]:
     are_maps_empty = not any(bool(maps.any()) for maps in explanation.maps.values())
     if explanation.coarse_sizes:
         lines.append(
-            f"maps of {' and '.join(explanation.coarse_sizes)} cells (height x width) are too coarse to say where. "
-            "Train with a larger clip.size, or use --method integrated-gradients"
+            f"Maps of {' and '.join(explanation.coarse_sizes)} cells (height x width) are too coarse to say where. "
+            "Train with a larger clip.size, or use --method integrated-gradients."
         )
     if are_maps_empty:
         opposite = replace(explanation.target, negated=not explanation.target.negated)
         opposite_option = shell_quote(f"--class={opposite.label}")  # a class such as -ve must not become an option
         lines.append(
-            f"nothing speaks for {explanation.target.label}; ask what speaks against it with {opposite_option}"
+            f"Nothing speaks for {explanation.target.label}; ask what speaks against it with {opposite_option}."
         )
     elif is_incomplete:
         lines.append(
-            f"the maps of a window add up to {explanation.completeness_error:.3g} more or less than they should "
-            f"(the mean is {explanation.expected_sum:.3g}): "
-            "gradients vary too much between baseline and clip to be reliable"
+            f"The maps of a window add up to {explanation.completeness_error:.3g} more or less than they should (the "
+            f"mean is {explanation.expected_sum:.3g}): gradients vary too much between baseline and clip to be "
+            "reliable."
         )
     return lines
 

@@ -169,7 +169,7 @@ def _list_videos(resolved: ResolvedConfig, unlabelled: _UnlabelledVideos | None,
         index: Index = resolve(resolved.dataset.unlabelled)(
             Path(resolved.config.data_root), resolved.config.dataset.config
         )
-        progress.note(f"the videos are read without labels, which only training needs: {error}")
+        progress.note(f"The videos are read without labels, which only training needs. {error}")
         return pseudonymise_index(replace(index, outputs=()), Path(resolved.config.data_root))
 
 

@@ -93,13 +93,13 @@ class Streamer:
     def list_notes(self) -> Iterator[str]:
         """Yield what a user should know about the frames that the model reads."""
         if not self._capabilities.is_causal and self._capabilities.temporal_stage is not None:
-            yield "each frame is segmented alone, since the temporal stage needs later ones (model.causal)"
+            yield "Each frame is segmented alone, since the temporal stage needs later ones (model.causal)."
         elif not self._capabilities.is_causal:
-            yield "each frame is segmented alone, as in training"
+            yield "Each frame is segmented alone, as in training."
         if rate := self.info.rate / self.clip.stride:
-            yield f"the model analyses the stream at {rate:.3g} fps, and skips the other frames"
+            yield f"The model analyses the stream at {rate:.3g} fps, and skips the other frames."
         elif self.pacer.stride > 1:
-            yield f"the model was trained on every {self.clip.stride}th frame, and uses only these"
+            yield f"The model was trained on every {self.clip.stride}th frame, and uses only these."
 
     def warm_up(self) -> None:
         """Predict on one black frame and forget it, so that the first real one need not wait for kernel compilation."""

@@ -37,8 +37,8 @@ def compare_recordings(table: ParsedTable, clip: CineInfo) -> list[Note]:
         tolerance = margin + _RELATIVE_TOLERANCE * actual
         if any(abs(stated - actual) > tolerance for stated in read_player_values(table, column)):
             notes.append(
-                f"the labels were made on a recording of another length or frame rate, according to their column "
-                f"{table.found[column]}: check that they belong to this video"
+                "The labels were made on a recording of another length or frame rate, according to their column "
+                f"{table.found[column]}: check that they belong to this video."
             )
     return notes
 

@@ -58,11 +58,11 @@ def read_corrected_segments(
     row_by_frame = _assign_frames(segments, num_frames)
     _check_corrected_borders(table, segments, row_by_frame)
 
-    notes.append("the frame labels were predicted by a model: scores on them mean little unless all rows were checked")
+    notes.append("The frame labels were predicted by a model: scores on them mean little unless all rows were checked.")
     if labels.keys() - set(np.unique(row_by_frame).tolist()):
-        notes.append("a row of the segments is excluded, because corrected rows cover all of its frames")
+        notes.append("A row of the segments is excluded, because corrected rows cover all of its frames.")
     if kind == "phase" and (row_by_frame == _NO_ROW).any():
-        notes.append("the corrected segments leave gaps, whose frames are unlabelled")
+        notes.append("The corrected segments leave gaps, whose frames are unlabelled.")
     rows, starts, stops = find_segments(row_by_frame)
     return [(int(row), int(start), int(stop) - 1) for row, start, stop in zip(rows, starts, stops, strict=True)]
 

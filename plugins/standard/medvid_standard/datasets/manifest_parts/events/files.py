@@ -99,15 +99,15 @@ def group_rows[AnyTable: ParsedTable](table: AnyTable, column: str) -> dict[str,
     return {text: replace(table, rows=rows) for text, rows in groups.items()}
 
 
-def open_time_table(path: Path) -> ParsedTable:
+def open_time_table(path: Path, description: str = "") -> ParsedTable:
     """Read an event table. Raises `DataError` if it is unreadable, or its columns cannot be identified."""
     top_lines = read_lines(path, expected_columns={"time": _TIME_COLUMN_NAMES}, notes=[])[:_MAX_HEADER_SEARCH_LINES]
     header = _find_header(top_lines)
     if not header:
-        headerless_table = _open_without_header(path)
+        headerless_table = _open_without_header(path, description)
         if headerless_table:
             return headerless_table
-    table = open_table(path, optional=_choose_columns(header), literal=True)
+    table = open_table(path, optional=_choose_columns(header), literal=True, description=description)
     if "label" in table.found and not find_time_columns(table.found):
         raise DataError(
             f"{path} has no column 'frame'. Beside label, it must have frame, or start and end, or time. Columns "
@@ -163,10 +163,10 @@ def _choose_columns(header: Sequence[str]) -> dict[str, Sequence[str]]:
     return columns
 
 
-def _open_without_header(path: Path) -> ParsedTable | None:
+def _open_without_header(path: Path, description: str) -> ParsedTable | None:
     """Read ELAN's export without a header, or one label per line; None for any other file."""
     notes: list[Note] = []  # `read_lines` appends its remarks for the user
-    lines = read_lines(path, expected_columns={}, notes=notes)
+    lines = read_lines(path, expected_columns={}, notes=notes, title=description)
     if not lines:
         return None
     if path.suffix.lower() in (".csv", ".tsv", ".txt"):
@@ -175,10 +175,10 @@ def _open_without_header(path: Path) -> ParsedTable | None:
     # Rows of ELAN have at least three cells (begin, end and annotation), among them a time.
     wide_lines = [(number, cells) for number, cells in lines if _count_filled(cells) >= 3]
     if wide_lines and all(_has_number_or_time(cells) for _, cells in wide_lines):
-        return _read_headerless_elan(path, wide_lines, notes)
+        return _read_headerless_elan(path, wide_lines, notes, description)
     has_second_column = any(any(cells[1:]) for _, cells in lines)
     if lines and not has_second_column:
-        return _read_label_lines(path, lines, notes)
+        return _read_label_lines(path, lines, notes, description)
     return None
 
 
@@ -192,7 +192,7 @@ def _correct_separator(path: Path, lines: list[Line]) -> list[Line]:
     return lines
 
 
-def _read_label_lines(path: Path, lines: Sequence[Line], notes: list[Note]) -> ParsedTable:
+def _read_label_lines(path: Path, lines: Sequence[Line], notes: list[Note], description: str) -> ParsedTable:
     """Read one label on each line, as in the ground truth files of MS-TCN. An empty line is a frame too."""
     texts = {number: cells[0] for number, cells in lines}
     # Distinct lines such as "12 walk" and "13 walk" are two columns that a space separates, and not labels.
@@ -210,10 +210,10 @@ def _read_label_lines(path: Path, lines: Sequence[Line], notes: list[Note]) -> P
     first_row = first_number + 1 if has_header else 1
     rows = [(row, {"label": labels.get(row, "")}) for row in range(first_row, last_number + 1)]
     found = {"label": "label"}
-    return ParsedTable(path, ["label"], found, rows, notes)
+    return ParsedTable(path, ["label"], found, rows, notes, description)
 
 
-def _read_headerless_elan(path: Path, lines: Sequence[Line], notes: list[Note]) -> ParsedTable:
+def _read_headerless_elan(path: Path, lines: Sequence[Line], notes: list[Note], description: str) -> ParsedTable:
     """Read ELAN's export without a header; see `_locate_elan_columns`."""
     columns = list(itertools.zip_longest(*(cells for _, cells in lines), fillvalue=""))
     positions = _locate_elan_columns(path, columns)
@@ -223,7 +223,7 @@ def _read_headerless_elan(path: Path, lines: Sequence[Line], notes: list[Note]) 
     ]
     # The table gets made-up column names, of which "start_s" and "end_s" state the unit.
     found = {name: name for name in positions} | {"start": "start_s", "end": "end_s"}
-    return ParsedTable(path, list(found.values()), found, rows, notes)
+    return ParsedTable(path, list(found.values()), found, rows, notes, description)
 
 
 def _locate_elan_columns(path: Path, columns: Sequence[Sequence[str]]) -> dict[str, int]:

@@ -34,17 +34,17 @@ _MAX_DRIFT = 0.02  # of the times in a table against the frames, as a fraction o
 _MAX_OFFSET_FRAMES = 1.5
 _TIME_UNITS_S = (1, 1e-3, 1e-6, 1e-9)  # a table's times may be in seconds, milli-, micro- or nanoseconds
 _SLIP_WARNING = (
-    "ranges overlap in one frame or two, where one ends and the next starts: these frames get the next label"
+    "Labelled ranges overlap in one frame or two, where one ends and the next starts: these frames get the next label."
 )
-_REPEATED_LABEL_NOTE = Remark("note", "ranges or rows overlap, so some frames are given the same label twice")
+_REPEATED_LABEL_NOTE = Remark("note", "Ranges or rows overlap, so some frames are given the same label twice.")
 _NESTED_WARNING = (
-    "ranges overlap where one lies inside another: its frames get the label of the inner one. If both happen at once, "
-    "set dataset.unmarked=background"
+    "Labelled ranges overlap where one lies inside another: its frames get the label of the inner one. If both happen "
+    "at once, set dataset.unmarked=background."
 )
 _FRAME_RATE_WARNING = Remark(
     "guess",
-    "the times in the table of frame labels disagree with its frame numbers, which are used: were the labels made at "
-    "another frame rate? To use the times, remove the frame numbers",
+    "The times in the table of frame labels disagree with its frame numbers, which are used: were the labels made at "
+    "another frame rate? To use the times, remove the frame numbers.",
 )
 
 Kind = Literal["range", "single", "bout", "action", "instant", "flag", "phase", "start", "line"]
@@ -126,7 +126,7 @@ def _fit_lines(spans: list[Span], num_frames: int, location: str, notes: list[No
             "were made at another frame rate, give the table the columns time and label."
         )
     if len(spans) != num_frames:
-        notes.append("the lines of labels are not quite as many as the frames: the first line is taken for frame 0")
+        notes.append("The lines of labels are not quite as many as the frames: the first line is taken for frame 0.")
     return spans[:num_frames]
 
 
@@ -310,7 +310,7 @@ def _convert_time_spans(
             distance_s, nearest_frame = min((abs(times[frame] - span.start), frame) for frame in neighbours)
             moments.append(_Moment(span, nearest_frame, distance_s))
         else:
-            notes.append("a labelled range of times lies between two frames, and labels neither")
+            notes.append("A labelled range of times lies between two frames, and labels neither.")
     marks += _mark_moments(moments)
     if not marks:
         raise DataError(

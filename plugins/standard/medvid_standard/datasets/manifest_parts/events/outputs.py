@@ -73,7 +73,7 @@ def label_frames(
     if all(len({mark.tier for mark in video.marks if mark.name}) <= 1 for video in videos):
         return _label_tier(videos, classes, "", unmarked, model_outputs, notes)
     tier_names = join_truncated(sorted(tier or join_truncated(sorted(names)) for tier, names in tiers.items()))
-    notes.append(f"each tier is an output: {tier_names}. If they are observers or subjects, keep only one")
+    notes.append(f"Each tier is an output: {tier_names}. If they are observers or subjects, keep only one.")
     outputs = []
     for tier, names in sorted(tiers.items()):
         tier_videos = []
@@ -173,7 +173,7 @@ def _fill_targets(videos: Sequence[MarkedVideo], output: OutputSpec, has_backgro
     output_has_background = has_background or is_instant
     for video in videos:
         if is_instant and video.is_blank and unmarked == "auto":
-            video.notes.append(Remark("note", "a video without marks is unlabelled for instants"))
+            video.notes.append(Remark("note", "A video without marks is unlabelled for instants."))
         elif video.marks or output_has_background:
             _paint_video(video, output, output_has_background)
 
@@ -196,8 +196,8 @@ def _paint_video(video: MarkedVideo, output: OutputSpec, has_background: bool) -
     """Store a video's per-frame targets for one output: class indices, or NaN for unlabelled frames."""
     if not video.marks:
         video.notes.append(
-            "a video without marks is background throughout: if nobody has labelled it, exclude it or write ? as its "
-            "frame_labels"
+            "A video without marks is background throughout: if nobody has labelled it, exclude it or write ? as its "
+            "frame_labels."
         )
     # Class 0 is not painted if it is the background: it is the default, and must not conflict with other marks.
     values = {name: float(index) for index, name in enumerate(output.classes) if index or not has_background}
@@ -220,11 +220,13 @@ def _describe_gaps(
     if has_background:
         names = join_truncated([output.name for output in outputs])
         return [
-            Remark("note", f"{prefix} background in {names}; if nobody has labelled them, set dataset.unmarked=unknown")
+            Remark(
+                "note", f"{prefix} background in {names}; if nobody has labelled them, set dataset.unmarked=unknown."
+            )
         ]
-    line = f"{prefix} unlabelled; if nothing happens in them, set dataset.unmarked=background"
+    line = f"{prefix} unlabelled; if nothing happens in them, set dataset.unmarked=background."
     if unmarked == "auto" and all(map(_ends_early, videos)):
-        return [f"{line}. The labels of every video end early: were they made at another frame rate?"]
+        return [f"{line} The labels of every video end early: were they made at another frame rate?"]
     return [Remark("note", line)]
 
 

@@ -15,12 +15,10 @@ import re
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from medvid.cohort.notes import reword
 from medvid.measuring.names import normalise_characters
 from medvid.media.frames import SUFFIXES
 from medvid_core.errors import DataError
-from medvid_core.remarks import Note
-from medvid_standard.tables import ParsedTable, TableColumn
+from medvid_standard.tables import TableColumn
 from medvid_standard.tables.columns import MAX_QUOTED_CHARACTERS
 from medvid_standard.tables.dates import clock_seconds
 from medvid_standard.tables.numbers import conversion_factor, parse_number_cell
@@ -176,8 +174,3 @@ def read_frame_numbers(column: TableColumn) -> dict[int, int]:
 def is_image_name(text: str) -> bool:
     """Return whether a cell is the name of an image file, which may be one frame of a clip."""
     return text.lower().endswith(tuple(SUFFIXES))
-
-
-def list_table_notes(table: ParsedTable, description: str) -> list[Note]:
-    """Return a table's notes for `Case.notes`, with its file name replaced by a description."""
-    return [reword(note, str(note).replace(table.path.name, description, 1)) for note in table.notes]

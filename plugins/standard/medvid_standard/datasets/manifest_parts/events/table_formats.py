@@ -70,10 +70,13 @@ class TimeTable(ParsedTable):
     actions: Mapping[str, bool] = field(default_factory=dict)
 
 
-def read_time_table(path: Path) -> TimeTable:
-    """Read an event table, and infer its format and its unit. Raises `DataError` if it is unreadable."""
-    opened = open_time_table(path)
-    table = TimeTable(path, opened.header, opened.found, opened.rows, opened.notes)
+def read_time_table(path: Path, description: str) -> TimeTable:
+    """Read an event table, and infer its format and its unit. Raises `DataError` if it is unreadable.
+
+    Its notes call it ``description`` and not by its file name, so that they are the same for all cases.
+    """
+    opened = open_time_table(path, description)
+    table = TimeTable(path, opened.header, opened.found, opened.rows, opened.notes, description)
     if _is_predicted(table):
         return table
     _label_by_tier(table)
@@ -135,7 +138,7 @@ def read_cell(text: str, location: str, notes: list[Note]) -> EventTrack:
     """Return the ranges in a cell of ``frame_labels``. Raises `DataError` if it cannot be parsed."""
     spans = parse_spans(text, location, has_labels=True)
     if any(is_spreadsheet_error(span.name) for span in spans):
-        notes.append("frames labelled with a spreadsheet error such as #REF! are treated as unlabelled")
+        notes.append("Frames labelled with a spreadsheet error such as #REF! are treated as unlabelled.")
     return EventTrack([span for span in spans if not is_spreadsheet_error(span.name)])
 
 
@@ -195,7 +198,7 @@ def _describe_unlabelled(table: ParsedTable, labels: Sequence[TableColumn]) -> l
     rows = set(table.column("start").texts).difference(*(column.texts for column in labels))
     tiers = {tier for row, tier in table.column("tier").texts.items() if row in rows}
     names = join_truncated(sorted(tiers or (column.name for column in labels)))
-    return [f"ranges without a text ({names}) are excluded: fill {format_rows(rows)} of their table"] if rows else []
+    return [f"Ranges without a text ({names}) are excluded: fill {format_rows(rows)} of their table."] if rows else []
 
 
 def _read_spans(table: TimeTable, labels: Mapping[int, str], are_instants: bool = False) -> list[Span]:
@@ -306,7 +309,7 @@ def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo
         )
     for column in columns:
         if column not in actions and len(set(column.texts.values())) > 1:
-            column.add_note("it holds values other than 0 and 1, so it is not treated as an action")
+            column.add_note("some values are neither 0 nor 1, so the column is not treated as an action")
     rows = dict.fromkeys(dict(table.rows), BACKGROUND)
     # Every row first gets a background span, which records that its frames were annotated even if no action is set.
     span_by_row = dict(zip(rows, _read_spans(table, rows), strict=True))

@@ -51,7 +51,9 @@ def _are_times(columns: Sequence[TableColumn], keys: Sequence[str]) -> bool:
     if cells_have_unit or headers_have_unit or names_suggest_time:
         return True
     if "frame" not in names[0] and any(not number.value.is_integer() for number in numbers):
-        columns[0].add_note("it has decimals, so start and end are taken for seconds: name them start_s and end_s")
+        columns[0].add_note(
+            "the numbers have decimals, so start and end are taken for seconds: name them start_s and end_s"
+        )
         return True
     return False
 
