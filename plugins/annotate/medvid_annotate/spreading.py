@@ -65,11 +65,9 @@ def propose_all(project: Project, run: Path) -> None:
 
 def _list_warnings(proposer: Proposer, case: Case) -> list[str]:
     """Return the notes and warnings about the video of the latest proposal."""
-    warnings = (
-        [f"note     The video was {proposer.normalisation_summary} for the model."]
-        if proposer.normalisation_summary
-        else []
-    )
+    warnings = []
+    if proposer.normalisation_summary:
+        warnings.append(f"note     The video was {proposer.normalisation_summary} for the model.")
     if proposer.quality and proposer.quality.doubt:
         warnings.append(f"caution  The masks cannot be trusted, because {proposer.quality.doubt}.")
     elif proposer.quality is None and proposer.is_unfamiliar(case):

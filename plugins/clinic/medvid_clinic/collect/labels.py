@@ -160,7 +160,7 @@ def _warn_of_ignored_dates(table: ParsedTable, unused_columns: Sequence[str]) ->
         if is_date_column and not re.search("birth|born|dob|geb|naiss", column_key(name)):
             return [
                 f"Dates were not compared: a row labels every study of its patient, whatever its date. If {name} is "
-                f"the day of the study, add --on patient {shell_quote(f'date={name}')}."
+                f"the day of the study, add --on patient {shell_quote(f'date={name}')} to the command."
             ]
     return []
 

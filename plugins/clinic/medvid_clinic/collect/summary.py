@@ -66,10 +66,8 @@ def describe_label_coverage(rows: Sequence[Cells], columns: Sequence[str]) -> It
             source = "the table" if name in columns else "reports"
             yield f"labels   {name}: {len(values)} of {total} studies, from {source}"
         elif len(methods := Counter(values)) > 1:
-            yield (
-                f"note     The method of measuring {name} varies: "
-                f"{', '.join(f'{count} {method}' for method, count in methods.most_common())}."
-            )
+            method_counts = ", ".join(f"{count} {method}" for method, count in methods.most_common())
+            yield f"note     The method of measuring {name} varies: {method_counts}."
         # Classes are listed with the rarest first, so that a misspelt one is seen even if the list is cut off.
         if name == "label":
             classes = Counter(row[name] for row in rows if row.get(name)).most_common()[::-1]

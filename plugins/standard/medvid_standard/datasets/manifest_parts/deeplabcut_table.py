@@ -38,7 +38,8 @@ _VISIBLE = 2  # COCO's flag for a visible point
 def open_body_parts(path: Path, description: str) -> tuple[dict[str, ParsedTable], dict[int, Path]]:
     """Return a table of points for each body part, and the image of each row; both empty for any other kind of table.
 
-    If the rows refer to images, the row number takes the place of the frame number. For ``description``, see `ParsedTable`.
+    If the rows refer to images, the row number takes the place of the frame number.
+    For ``description``, see `ParsedTable`.
     """
     notes: list[Note] = []
     lines = read_lines(path, {name: (name,) for name in ("coords", "x", "y")}, notes, description)
