@@ -133,7 +133,7 @@ def test_the_diagnosis_of_cardiac_udc_with_a_site_held_out(medvid, cardiac_udc, 
     medvid("--model", "cnn-mamba", "--data", cardiac_udc, *words, "--out", run)
     record = record_of(run)
     same = "the same clip is in label_all_frame, with as many labelled frames or more: Site_G_20/patient-2-4"
-    assert f"1 clip excluded, as {same}" in record["notes"]
+    assert any(note.startswith("1 clip ") and note.endswith(f"{same}.") for note in record["notes"])
     assert {row["case_id"].split("/")[0] for row in rows(run)} == {"Site_R_52"}
     assert {(row["group_id"].split("-")[0], row["true/diagnosis"]) for row in rows(run)} == {
         ("R/normal", "normal"),

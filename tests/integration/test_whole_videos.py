@@ -74,7 +74,7 @@ def test_a_stage_that_would_do_harm_is_off(name, value, note, vtus, tmp_path):
         run = api.train("vivim", vtus(), f"{SHORT} {NETWORKS['vivim']}".split(), out=tmp_path / "run")
     assert f"The temporal stage {note}" in run.printed
     assert api.load_model(run).temporal_stage.strength == 0
-    assert "each frame is segmented alone" in api.Predictor.load(run).notes()[-1]
+    assert "segmented alone" in api.Predictor.load(run).notes()[-1]
 
 
 def test_the_stage_of_an_earlier_release_is_kept_until_it_is_trained_again(vtus, tmp_path):

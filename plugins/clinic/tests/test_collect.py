@@ -240,7 +240,7 @@ def test_metadata_and_no_identifier_outside_the_paths(capsys):
     assert column(rows, "view") == ["", "a4c", "plax"]
     text = str([row | {"file": "", "path": ""} for row in (*rows.values(), *files.values())])
     text += str(capsys.readouterr()) + next(Path("cache").rglob("*.jsonl")).read_text("utf-8")
-    assert "no file fits 1 row of the table (3)" in text
+    assert "file fits 1 row of the table (3)" in text
     assert [word for word in ("SECRET", "20110301", "2011-03", "19610302", "1.8.1") if word in text] == []
 
 

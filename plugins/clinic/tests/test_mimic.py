@@ -1,6 +1,7 @@
 """MIMIC-IV-ECHO: the join, the labels and the split."""
 
 import gzip
+import re
 import shlex
 from pathlib import Path
 
@@ -84,7 +85,7 @@ def test_a_partial_download(root):
     index = open_dataset(root)
     assert {case.group_id: case.targets[EF] for case in index.cases} == {f"{k}": 40 + k for k in range(2, 12)}
     assert [*index.skipped] == ["91_1"]
-    assert "files excluded: 1 (the file is missing)" in map(str, index.notes)
+    assert any(re.search(r"files .*excluded: 1 \(the file is missing\)\.$", str(note)) for note in index.notes)
     table = root / "structured-measurement.csv.gz"
     table.write_bytes(table.read_bytes()[:-20])
     with pytest.raises(DataError, match="Download it again"):

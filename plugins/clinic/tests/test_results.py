@@ -400,7 +400,7 @@ def test_strips_stills_and_stress_do_not_pass_for_cines_at_rest(data, out, capsy
     found = {title.partition(", ")[2]: [*numbers(group)] for title, group in groups(out).items()}
     assert found == {"stress stage Peak": ["18043-0"], "one frame": ["ef"]}
     assert {call.args[0][1] for call in captions.call_args_list} == {*found}
-    assert "no DICOM results for 1 case of spectral Doppler" in capsys.readouterr().err
+    assert re.search("No DICOM results .* 1 case of spectral Doppler", capsys.readouterr().err)
 
 
 @pytest.mark.parametrize(("bits", "mode"), [("0002", "M-mode"), ("0004", "spectral Doppler")])

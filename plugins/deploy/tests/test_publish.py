@@ -134,7 +134,7 @@ def test_the_card_holds_the_recorded_numbers_and_invents_nothing(capsys):
         assert words in text
     assert "`medvid-cnn-mamba>=0.10.0`" in text
     assert licence() == "unknown"
-    assert "no intended use is stated" in capsys.readouterr().out
+    assert "--intended-use" in capsys.readouterr().out
     run("push run stated --license MIT --data-license 'internal use' --intended-use 'Teaching only.'")
     assert licence("stated") == "mit"
     assert "Teaching only." in card("stated")
@@ -477,5 +477,5 @@ def test_a_layer_that_is_fitted_after_the_best_checkpoint_keeps_the_results_of_i
     final, best = (checkpoint.read(Path(f"probed/{name}.safetensors"))[0] for name in ("model", "checkpoints/best"))
     assert not all(torch.equal(final[name], best[name]) for name in final)
     run("push probed shared --license mit")
-    assert "no result is known" not in "".join(capsys.readouterr())
+    assert "No result is known" not in "".join(capsys.readouterr())
     assert ModelCard.load("shared/README.md").data.license == "mit"

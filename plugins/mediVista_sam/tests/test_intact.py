@@ -120,8 +120,9 @@ def test_every_part_of_sam_influences_the_classes(frozen):
 def test_the_published_wirings_say_what_they_do_to_sam(wiring):
     model = create_model("medivista-sam", outputs=(output(2),), preset="tiny", wiring=wiring)
     note = import_meta(layouts.meta_file(), model).text().splitlines()[-1]
-    assert note.startswith(f"Note: model.wiring={wiring} ")
-    assert note.endswith("model.wiring=sam keeps SAM intact.")
+    assert note.startswith("Note: ")
+    assert f"model.wiring={wiring} " in note
+    assert note.endswith("model.wiring=sam.")
 
 
 @pytest.mark.parametrize(

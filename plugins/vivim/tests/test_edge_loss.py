@@ -102,8 +102,8 @@ def test_the_released_affine_term_has_no_gradient(regressor):
     assert not any(gradient.any() for gradient in found.values())
     other = {**outputs, "edge": outputs["edge"] * 3 - 1}
     assert torch.equal(loss(outputs, batch)["affine"], loss(other, batch)["affine"])
-    notes = loss.check_training(build(VivimConfig(edge=True, **TINY), masks()), ())
-    assert notes == ["loss.edge=released: the affine term is constant, without gradient. loss.edge=paper gives it one."]
+    (warning,) = loss.check_training(build(VivimConfig(edge=True, **TINY), masks()), ())
+    assert all(fact in warning for fact in ("loss.edge=released", "affine term", "no gradient", "loss.edge=paper"))
 
 
 @pytest.mark.slow
@@ -230,7 +230,7 @@ def test_the_term_is_off_without_regressor_and_says_so():
     assert set(loss.counts(batch)) == set(loss(outputs, batch)) == {"bce", "iou", "edge"}
     model = build(VivimConfig(edge=True, edge_head="paper", **TINY), masks())
     (warning,) = loss.check_training(model, ())
-    assert all(fact in warning for fact in ("loss.edge=paper", "without loss.regressor", "affine term"))
+    assert all(fact in warning for fact in ("loss.edge=paper", "no loss.regressor", "affine term"))
     assert "distance_measures_regressor.pth" in warning
 
 

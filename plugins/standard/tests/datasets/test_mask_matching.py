@@ -619,7 +619,7 @@ def test_empty_slices_of_a_drawn_stack_are_no_doubt(tmp_path):
     nibabel.save(volume(np.stack([255 * np.uint8(truth() > 0), 0 * truth()])), tmp_path / "m.nii")
     opened(tmp_path, "a.dcm,m.nii")
     assert "cases       2 of" in (text := checked(tmp_path))
-    assert "nothing but empty" not in text
+    assert "masks are empty" not in text
 
 
 def test_only_doubts_change_the_verdict(tmp_path):
@@ -632,7 +632,7 @@ def test_only_doubts_change_the_verdict(tmp_path):
     assert text.endswith("Training is safe.")
     nibabel.save(nibabel.Nifti1Image(255 * np.uint8(truth() > 0).T, np.eye(4)), tmp_path / "m.nii")
     opened(tmp_path, *rows[:5], "f.mkv,m.nii")
-    assert "good to know\n  the NIfTI mask or its clip gives no position" in (text := checked(tmp_path))
+    assert "good to know\n  The NIfTI mask or its clip gives no position" in (text := checked(tmp_path))
     assert "check the first note" in text
 
 

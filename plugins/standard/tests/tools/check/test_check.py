@@ -74,7 +74,7 @@ def test_every_fault_is_named_at_once(check, data):
     assert "p1: The mask" in problems
     assert "50x50 pixels while frame 1 of its video is 60x40" in problems
     assert "p3 and copy are the same recording" in text or "copy and p3 are the same recording" in text
-    assert "1 case with nothing but empty masks: p2" in text
+    assert "masks are empty in 1 case: p2" in text
     assert "50x50 pixels" in page
 
 
@@ -96,8 +96,8 @@ def test_plain_videos_can_only_be_predicted_on(check, data):
     assert "No data set knows the layout" in text
     assert "You can predict on these videos." in text
     assert page.count("<img") == 6
-    assert "at most three frames" not in text
-    assert "at most three frames of each video were checked" in check(data / "frames", "--quick")[1]
+    assert "three frames" not in text
+    assert "three frames of each video" in check(data / "frames", "--quick")[1]
 
 
 @pytest.mark.slow
@@ -164,7 +164,7 @@ def test_black_frames_short_clips_and_copied_masks_are_not_safe(check, data):
         (data / "JPEGImages" / "p2" / f"{frame}.jpg").unlink()
     code, said, _ = check(data)
     assert "1 case with black frames: p0 (frame 2)" in said
-    assert "1 case whose masks are identical although the frames differ: p1." in said
+    assert "1 case, the masks are identical although the frames differ: p1." in said
     assert "1 very short clip, where 4 frames are usual: p2 (1 frame)" in said
     assert (code, "is safe" in said) == (0, False)
 

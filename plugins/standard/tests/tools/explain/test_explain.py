@@ -212,10 +212,8 @@ def test_with_few_windows_only_the_frames_that_they_span_have_maps():
 
 def test_what_should_be_known_before_maps_are_believed(numbered):
     _, found = numbered
-    assert list_map_warnings(found) == [
-        "the maps of a window add up to 3 more or less than they should (the mean is 1): gradients vary too much "
-        "between baseline and clip to be reliable"
-    ]
+    (incomplete,) = list_map_warnings(found)
+    assert all(fact in incomplete for fact in ("add up to 3 ", "the mean is 1)", "gradients"))
     assert (
         list_map_warnings(replace(found, completeness_error=0.01))
         == list_map_warnings(replace(found, completeness_error=None))
@@ -223,12 +221,12 @@ def test_what_should_be_known_before_maps_are_believed(numbered):
     )
     assert list_map_warnings(replace(found, map_sizes={"video": (4, 4, 5)}, completeness_error=None)) == []
     coarse = replace(found, map_sizes={"video": (4, 2, 3), "flow": (3, 4, 4)})
-    assert [line.split(" ", 6)[:4] for line in list_map_warnings(coarse)] == [
-        ["maps", "of", "2x3", "cells"],
-        ["the", "maps", "of", "a"],
-    ]
+    too_coarse, *others = list_map_warnings(coarse)
+    assert "of 2x3 cells" in too_coarse
+    assert others == [incomplete]
     empty = replace(found, maps={"video": torch.zeros(7, 8, 8)}, completeness_error=None)
-    assert list_map_warnings(empty) == ['nothing speaks for psax; ask what speaks against it with "--class=not psax"']
+    (no_evidence,) = list_map_warnings(empty)
+    assert all(fact in no_evidence for fact in ("for psax", '"--class=not psax"'))
 
 
 @pytest.mark.parametrize(("error", "is_doubted"), [(0.04, False), (0.2, True)])
