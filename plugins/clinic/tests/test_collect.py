@@ -226,7 +226,7 @@ def test_an_anonymisers_placeholders_join_nobody(capsys):
         write(f"bare{study}/a", StudyInstanceUID="", PatientID="")
     rows, _ = collect()
     assert [len({*column(rows, name)}) for name in ("case_id", "study_id", "group_id")] == [8, 8, 8]
-    assert "4 cines without PatientID" in capsys.readouterr().out
+    assert "no PatientID in 4 cines" in capsys.readouterr().out
 
 
 def test_metadata_and_no_identifier_outside_the_paths(capsys):
@@ -470,7 +470,7 @@ def test_slices_of_cardiac_mr_read_back_as_they_were_listed(capsys):
     collect()
     said = capsys.readouterr().out
     assert "9 other modality: not ultrasound (--include other)" in said
-    assert "9 MR files excluded" in said
+    assert "omits 9 MR files" in said
     assert "--include other" in said
     Path("labels.csv").write_text("PatientID,label\nSECRET1,a\nSECRET2,b\nSECRET3,a\n")
     main(["data", "collect", "export", "--overwrite", "--include", "other", "--labels", "labels.csv"])

@@ -157,7 +157,7 @@ def _describe_coverage(rows: Rows, table_format: TableFormat, truth: Path | None
             f"No {table_format.key} ({join_truncated(sorted(keys), 2)}) is among the test rows of {truth} "
             f"({join_truncated(sorted(test_keys), 2)}). Score the test cases, with these names as case_id."
         )
-    missing = f". These have none: {join_truncated(sorted(test_keys - keys))}" if test_keys - keys else ""
+    missing = f". These are missing: {join_truncated(sorted(test_keys - keys))}" if test_keys - keys else ""
     yield f"{len(keys & test_keys)} of the {len(test_keys)} test keys of {truth.name} have a prediction{missing}."
 
 

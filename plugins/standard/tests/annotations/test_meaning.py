@@ -36,7 +36,7 @@ def test_a_stated_order_wins_and_what_it_hides_is_named(exports, root):
     shapes = exports.polygon(GLAND[1], label="gland", z_order=1), exports.polygon(NODULE[1], label="nodule")
     exports.write(root, exports.xml(exports.describe_task("a.mkv", 8), exports.image(2, *shapes)))
     assert exports.areas(root) == {("a", 2): {"gland": 900}}
-    assert "on frame 2, an outline of 'nodule' is hidden behind one of 'gland'" in str(
+    assert "frame 2, an outline of 'nodule' is hidden behind one of 'gland'" in str(
         open_dataset(root).cases[0].notes[0]
     )
 
@@ -76,7 +76,8 @@ def test_files_that_are_skipped_are_named_with_their_cause(exports, root):
     exports.write(root, {"b.mkv": "cut short", "voc.xml": "<annotation/>"})
     index = open_dataset(root)
     assert "whose video cannot be read" in index.skipped["b_0.png in instances.json"]
-    assert tuple(map(str, index.notes)) == ("voc.xml: not read, since they are in no known format of annotations",)
+    (note,) = map(str, index.notes)
+    assert all(fact in note for fact in ("not read", "format: voc.xml."))
 
 
 def test_a_mask_from_before_march_2023_has_its_pixels(exports, root):
@@ -239,7 +240,7 @@ def test_a_choice_in_label_studio_is_the_label_of_its_video(exports, root):
 def test_lines_are_called_what_they_are(exports, root):
     line = '<polyline label="pleura" points="5,5;20,8"/>'
     exports.write(root, exports.xml(exports.describe_task("a.mkv", 8), exports.image(3, line)))
-    with pytest.raises(DataError, match="the polylines of 'pleura' enclose no pixels"):
+    with pytest.raises(DataError, match="polylines of 'pleura' enclose no pixels"):
         open_dataset(root)
 
 

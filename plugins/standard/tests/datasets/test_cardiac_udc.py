@@ -86,7 +86,7 @@ def test_people_sites_and_views(root):
     }
     assert not found.skipped
     (note,) = map(str, found.notes)
-    assert note.startswith("1 clip excluded")
+    assert note.startswith("1 clip is excluded")
     assert "label_all_frame" in note
     assert note.endswith(": Site_R_52/patient-2-4")
     assert [(output.name, output.task, output.classes) for output in found.outputs] == [
@@ -194,7 +194,7 @@ def test_a_site_held_out(root, name):
         "Site_R_52/patient-10-4": "test",
     }
     reason = f"the patient is also in the held-out site {name}"
-    assert f"1 clip excluded, as {reason}: Site_R_126/patient-10-4" in map(str, found.notes)
+    assert f"1 clip is excluded, as {reason}: Site_R_126/patient-10-4." in map(str, found.notes)
     assert {case.split for case in index(root).cases} == {None}
 
 
@@ -230,7 +230,7 @@ def test_a_stray_mark_labels_no_frame(tmp_path):
     found = index(tmp_path)
     assert [case.labelled for case in found.cases] == [(0, 1), (0, 1)]
     first, second = (str(case.notes[-1]) for case in found.cases)
-    assert re.search(r"stray mark.* 2 frames$", first)
+    assert re.search(r"stray mark.* 2 frames\.$", first)
     assert re.search(r"stray mark.* 1 frame$", second)
     assert found.skipped == {"Site_R_52/patient-3-4": "no frame is labelled"}
 

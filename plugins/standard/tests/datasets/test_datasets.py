@@ -563,7 +563,7 @@ def test_words_for_unknown_are_empty_cells(clips, unknown):
     assert found.cases[1].frame_targets["frame_label"] == pytest.approx((1, np.nan, 0, np.nan), nan_ok=True)
     # they may be initials: then this patient's clips could lie on both sides of a split
     (note,) = map(str, found.notes)
-    assert note.startswith("group_id is empty or NA for 1 case")
+    assert "group_id is empty or NA for 1 case" in note
     assert note.endswith(": in/c")
 
 
@@ -748,7 +748,7 @@ def test_manifest_of_visits(visits):
     found = read_table(visits, *lines, progression="EF")
     assert [(o.name, o.task, o.classes) for o in found.outputs] == [("next_EF", "regression", ("next_EF",))]
     assert not found.skipped
-    assert "there is no later visit to forecast for 1 of the series: p2" in map(str, found.notes)
+    assert any("no later visit" in note and note.endswith(" 1 of the series: p2.") for note in map(str, found.notes))
     second, third = found.cases
     day = 86_400.0
     assert (second.case_id, second.group_id, second.split, second.frames) == ("p1/visit-2", "p1", "train", 3)

@@ -125,7 +125,8 @@ def test_videos_without_tracings_and_tracings_without_a_video(tmp_path):
     files = ["0XA,55,,,16,16,,12,TRAIN", "0XB,60,,,768,1024,,12,TEST"]
     found = index(write(tmp_path, files, tracing("0XA.avi", 3) + tracing("0XF.avi", 3)))
     assert [(case.case_id, case.mask_count) for case in found.cases] == [("0XA", 1), ("0XB", 0)]
-    assert tuple(map(str, found.notes)) == ("VolumeTracings.csv traces videos that are not in the folder Videos: 0XF",)
+    (note,) = map(str, found.notes)
+    assert all(fact in note for fact in ("VolumeTracings.csv", "not in the folder Videos", ": 0XF."))
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ import csv
 import itertools
 import math
 import random
+import re
 
 import av
 import numpy as np
@@ -382,7 +383,7 @@ def test_a_choice_of_rows_is_applied_or_refused(root, column):
 )
 def test_a_setting_without_its_column_is_named(root, setting):
     notes = [note for note in map(str, read(root, "5-9:a", **setting).notes) if "no effect" in note]
-    assert [note.split()[0] for note in notes] == [f"dataset.{name}" for name in setting]
+    assert [re.findall(r"dataset\.(\w+)", note) for note in notes] == [[name] for name in setting]
 
 
 @pytest.mark.parametrize("header", ["tier,start_ms,end_ms,label", "tier,start_ms,end_ms"])

@@ -17,10 +17,10 @@ def read(folder, header, cells, separator=","):
 @pytest.mark.parametrize(
     ("header", "cells", "note"),
     [
-        ("score,comment", ["50,", "55,5", "52,"], "row 3 a decimal comma"),
-        ("score,", ["50,", "55,5", "52,"], "row 3 a decimal comma"),
-        ("score,site,age", ["50,north,", "55,5,south", "52,north,", "53,south,"], "row 3 a decimal comma"),
-        ("score,age", ["50,61", "55,5,", "52,"], "row 3 a decimal comma"),
+        ("score,comment", ["50,", "55,5", "52,"], "two cells in row 3:"),
+        ("score,", ["50,", "55,5", "52,"], "two cells in row 3:"),
+        ("score,site,age", ["50,north,", "55,5,south", "52,north,", "53,south,"], "two cells in row 3:"),
+        ("score,age", ["50,61", "55,5,", "52,"], "two cells in row 3:"),
         ("score,grade", ["50,", "55,5", "52,"], ""),
         ("score,age", ["50,61,", "55,5,", "52,70,"], ""),
         ("fps", ["29.97", "2997", "29.97"], "2997 in row 3 is far from the usual 29.97"),

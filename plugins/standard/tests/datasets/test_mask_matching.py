@@ -470,7 +470,7 @@ def test_stray_marks_in_a_sparse_volume(tmp_path, areas, labelled, is_at_edge):
     (tmp_path / "manifest.csv").write_text("file,mask\na.nii,m.nii\n")
     (case,) = manifest.index(tmp_path, manifest.ManifestConfig(mask_sparse=True)).cases
     assert case.labelled == labelled
-    has_note = any(re.search(r"stray mark.* 2 frames$", str(note)) for note in case.notes)
+    has_note = any(re.search(r"stray mark.* 2 frames\.$", str(note)) for note in case.notes)
     assert has_note == (labelled == (0, 3))
     assert manifest.index(tmp_path, manifest.ManifestConfig()).cases[0].labelled is None
 
@@ -590,7 +590,7 @@ def test_the_check_doubts_mostly_empty_masks(tmp_path):
     assert text.endswith("Training is safe.")
     assert said("dataset.mask_empty=absent").endswith("Training is safe.")
     video(tmp_path / "a.mkv", 255 * np.uint8(truth() > 0))
-    assert "frames of 1 case look like masks" in said("dataset.mask_empty=absent")
+    assert "of 1 case look like masks" in said("dataset.mask_empty=absent")
 
 
 # --- masks among clips ---------------------------------------------------------------------------------------------
@@ -608,7 +608,7 @@ def test_masks_are_not_taken_for_clips(tmp_path):
         class_folders.index(tmp_path, class_folders.ClassFoldersConfig())
     found = class_folders.index(tmp_path, class_folders.ClassFoldersConfig(classes=("patient01", "patient02")))
     assert len(found.cases) == 4
-    assert "6 masks found among the clips" in str(found.notes[0])
+    assert "6 masks among the clips" in str(found.notes[0])
 
 
 # --- the verdict ---------------------------------------------------------------------------------------------------

@@ -107,7 +107,7 @@ def test_masks_in_any_layout_get_the_models_classes(plan, new, layout, output, v
     names_its_classes = layout in ("vtus", "buv", "polyps", "ovarian")  # unless the run has renamed them
     found = plan(output, layout if names_its_classes else "videos", classes=output.classes, mask_sparse=True)
     assert (found.outputs, name_stripes(found, 1), found.cases[0].mask_count) == ((output,), names, 3)
-    assert "empty masks are scored" in str(found.notes)
+    assert "masks are scored as frames without the object" in str(found.notes)
     assert "bare: no mask" in str(found.notes) or found.cases[1].mask_count == 0
 
 

@@ -220,7 +220,7 @@ def test_davis_is_read_as_downloaded_with_its_split(tmp_path, lists, line):
         assert get_splits(index) == {"bear": "train", "boat": "train", "camel": "val"}
         assert Path(index.cases[0].streams["mask"].paths[0]).match("Annotations/480p/bear/00000.png")
         (note,) = map(str, index.notes)
-        assert note.startswith("1 clip excluded")
+        assert note.startswith("1 clip is excluded")
         assert note.endswith("names them: unlisted")
 
 

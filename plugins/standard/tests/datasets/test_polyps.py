@@ -108,7 +108,7 @@ def test_the_layout_of_sun_seg(tmp_path):
         "TestHardDataset/Unseen/case8_1": ("case8", "test", 1),
     }
     (note,) = map(str, found.notes)
-    assert note.startswith("2 clips excluded")
+    assert note.startswith("2 clips are excluded")
     assert note.endswith("were used in training: TestEasyDataset/Seen/case1_2, TestHardDataset/Seen/case1_4")
 
 
@@ -117,7 +117,7 @@ def test_seen_polyps_can_be_tested_on(tmp_path):
     tests = [case for case in found.cases if case.split == "test"]
     assert [case.case_id for case in tests] == ["TestEasyDataset/Seen/case1_2", "TestHardDataset/Seen/case1_4"]
     assert {case.group_id for case in found.cases} == {case.case_id for case in found.cases}
-    assert re.match(r"2 clips excluded.* not used in training", str(found.notes[0]))
+    assert re.match(r"2 clips are excluded.* not used in training", str(found.notes[0]))
 
 
 def test_frames_without_a_mask_are_unlabelled_and_folders_without_frames_skipped(tmp_path):
@@ -171,7 +171,7 @@ def test_the_download_of_pns_net(tmp_path, above):
         "VPS-TestSet/CVC-ClinicDB-612-Valid/3": ("test", 2),
     }
     assert len({case.group_id for case in found.cases}) == 4
-    assert re.match(r"2 clips excluded.* repeat the frames", str(found.notes[0]))
+    assert re.match(r"2 clips are excluded.* repeat the frames", str(found.notes[0]))
 
 
 def test_without_the_training_videos_their_frames_are_stills_that_stay_together(tmp_path):

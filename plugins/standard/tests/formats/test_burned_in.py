@@ -54,7 +54,7 @@ def test_text_goes_tissue_stays_and_the_share_is_told(tmp_path):
     assert np.array_equal(read(case), cine() * SECTOR)
     share = 1 - dicom.find_marks(case.streams["video"].paths).black_out(np.ones((1, 240, 320, 3))).mean()
     (note,) = notes([case], True)
-    assert note.endswith(f"They cover {100 * share:.1f} % of the image, and include text")
+    assert note.endswith(f"They cover {100 * share:.1f} % of the image, and include text.")
     assert "clip.black_out=false" in notes([case], False)[1]
 
 

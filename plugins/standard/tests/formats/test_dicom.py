@@ -342,9 +342,7 @@ def test_spacing(tmp_path, tags, spacing):
 
 def test_a_scale_that_does_not_fit_the_picture_is_named(tmp_path):
     info = dicom.probe(str(write(tmp_path / "a.dcm", ramp(), SequenceOfUltrasoundRegions=[region((0, 0, 640, 480))])))
-    assert any(
-        "the pixel size is unknown: the ultrasound regions extend beyond" in note for note in map(str, info.notes)
-    )
+    assert any("pixel size is unknown: the ultrasound regions extend beyond" in note for note in map(str, info.notes))
 
 
 def test_patients_are_told_apart_by_a_pseudonym(tmp_path):

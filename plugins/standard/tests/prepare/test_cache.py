@@ -85,7 +85,7 @@ def test_a_second_run_computes_nothing(cache):
     assert (first.ran, second.ran) == (["half", "light"], [])
     assert (made.computed, again.computed, again.seconds) == (2, 0, 0.0)
     assert again.case == made.case
-    assert again.notes == ("a remark",)
+    assert again.notes == ("Preparation: a remark.",)
     case = again.case
     assert (case.frames, case.fps, case.source_frames) == (3, 5.0, (0, 2, 4))
     assert case.times_s == (0.0, 0.2, 0.4)

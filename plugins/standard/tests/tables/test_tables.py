@@ -298,7 +298,7 @@ def test_workbooks_of_other_programs(changes):
 def test_struck_and_damaged_workbooks():
     path = workbook([["file"], ["a"]], lambda sheet: setattr(sheet["A2"], "font", openpyxl.styles.Font(strike=True)))
     (note,) = map(str, open_table(path).notes)
-    assert re.match(r"manifest\.xlsx: .*struck out.*: row 2\.", note)
+    assert re.match(r"In manifest\.xlsx, .*struck out.*: row 2\.", note)
     with pytest.raises(DataError, match="is damaged"):
         open_table(edited(path, ("</sheetData>", "")))
 
@@ -321,7 +321,7 @@ def test_tables_as_other_programs_print_them(text, row):
 
 
 def test_missing_names_in_the_header():
-    assert str(open_table(written("file,\na,p\nb,p"), ("file",)).notes[0]).endswith("name in the header: column 2")
+    assert re.search("column 2 .*lack of a name", str(open_table(written("file,\na,p\nb,p"), ("file",)).notes[0]))
     with pytest.raises(DataError, match=r"no column 'file'.*a\.avi, x, p"):
         read_rows(written("a.avi,x,p\nb.avi,x,p"), ManifestConfig())
 
@@ -332,7 +332,7 @@ def test_files_without_their_ending_or_in_another_case():
     rows, table = read_rows(written("file,label\na,x\nB.AVI,y\nc,x"), ManifestConfig())
     ignores_case = Path("B.AVI").exists()  # as Windows and macOS do
     assert [row.cells["file"] for row in rows] == ["a.avi", "B.AVI" if ignores_case else "b.avi", "c"]
-    assert f"in {'row 2' if ignores_case else 'rows 2, 3'} the only file" in str(table.notes[0])
+    assert f"in {'row 2' if ignores_case else 'rows 2, 3'}, so the only file" in str(table.notes[0])
 
 
 @pytest.mark.parametrize(
@@ -362,7 +362,7 @@ def test_classes_that_may_be_none_of_their_own(cells, note):
         ("ID", "1 1 2 2 3 3", 6, "group_column=ID"),
         ("MRN;x", "1; ; 2; ; 3; ;", 6, "MRN is empty for some clips"),
         ("group_id", "1001 1,001 2 2 3 3", 4, "are treated as different"),
-        ("Group ID;Subject", "x;1 x;2 x;3 y;4 y;5 y;6", 6, "seems to name groups of patients"),
+        ("Group ID;Subject", "x;1 x;2 x;3 y;4 y;5 y;6", 6, "name groups of patients"),
         ("Group ID;MRN", "p;1 p;1 q;2 q;2 r;3 r;3", 3, ""),
         ("Group;Patient age", "x;1 x;1 x;1 y;2 y;2 y;2", 6, ""),
     ],
