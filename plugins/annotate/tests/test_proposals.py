@@ -178,5 +178,5 @@ def test_the_estimate_of_quality_decides_on_the_caution(videos, tmp_path, monkey
     monkeypatch.setattr(medvid.Predictor, "unlike", lambda *_: "unlike")
     annotate(videos, "--model", save(tmp_path / "a.safetensors"))
     said = capsys.readouterr().err
-    assert "because the model is unsure: faint\n" in said
+    assert "because the model is unsure. This concerns faint.\n" in said
     assert (said.count("mirrored for the model"), said.count("unlike")) == (1, 0)

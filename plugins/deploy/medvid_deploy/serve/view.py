@@ -30,7 +30,6 @@ from medvid.reports.render.timeline import choose_cards, render_cards, render_ti
 from medvid.reports.render.video import VideoWriter, choose_display_fps, compute_timestamps_ms
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
-from medvid_core.remarks import Remark
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 
@@ -57,7 +56,6 @@ def render_result(
     """
     case = predicted.case
     card = make_card(predicted.prediction)
-    remarks = [_punctuate(remark) for remark in card.remarks]
     height, width = image_size(case.streams["video"])
     display_size = compute_display_size(height, width, MIN_SIDE_PX, MAX_SIDE_PX, case.shown_aspect)
     video, fps = _render_video(predicted, display_size)
@@ -67,7 +65,7 @@ def render_result(
     colours = {name: to_hex(palette(len(classes))[label]) for label, name in name_foreground_classes(classes).items()}
     return render(
         "medvid_deploy/serve/result.html",
-        card=replace(card, remarks=remarks),
+        card=card,
         case=case,
         height=height,
         width=width,
@@ -82,12 +80,6 @@ def render_result(
         playback=compute_frame_times(case, range(case.frames)) if is_playable else None,
         curves=_plot_curves(predicted),
     )
-
-
-def _punctuate(remark: Remark) -> Remark:
-    """Return a remark with a capital and a full stop, which notes for the console lack."""
-    text = remark.text[:1].upper() + remark.text[1:]
-    return replace(remark, text=text if text.endswith((".", "?", "!")) else f"{text}.")
 
 
 def _render_segments(case: Case, timeline: Timeline, warning: str) -> Markup:

@@ -114,7 +114,7 @@ def test_the_download_gives_its_diagnoses_on_the_published_split(tmp_path):
     }
     (note,) = map(str, found.notes)
     assert note.startswith("1 clip is excluded")
-    assert note.endswith("do not name them: benign/e")
+    assert note.endswith("do not name them: benign/e.")
     shutil.rmtree(tmp_path / "rawframes/benign/c")
     assert index(tmp_path).skipped == {"benign/c": f"there is no folder {tmp_path / 'rawframes/benign/c'}"}
 

@@ -88,7 +88,7 @@ def test_people_sites_and_views(root):
     (note,) = map(str, found.notes)
     assert note.startswith("1 clip is excluded")
     assert "label_all_frame" in note
-    assert note.endswith(": Site_R_52/patient-2-4")
+    assert note.endswith(": Site_R_52/patient-2-4.")
     assert [(output.name, output.task, output.classes) for output in found.outputs] == [
         ("mask", "segmentation", ("background", "lv", "la", "ra", "rv")),
         ("diagnosis", "classification", ("normal", "patient")),
@@ -231,7 +231,7 @@ def test_a_stray_mark_labels_no_frame(tmp_path):
     assert [case.labelled for case in found.cases] == [(0, 1), (0, 1)]
     first, second = (str(case.notes[-1]) for case in found.cases)
     assert re.search(r"stray mark.* 2 frames\.$", first)
-    assert re.search(r"stray mark.* 1 frame$", second)
+    assert re.search(r"stray mark.* 1 frame\.$", second)
     assert found.skipped == {"Site_R_52/patient-3-4": "no frame is labelled"}
 
 

@@ -564,7 +564,7 @@ def test_words_for_unknown_are_empty_cells(clips, unknown):
     # they may be initials: then this patient's clips could lie on both sides of a split
     (note,) = map(str, found.notes)
     assert "group_id is empty or NA for 1 case" in note
-    assert note.endswith(": in/c")
+    assert note.endswith(": in/c.")
 
 
 def test_a_class_may_be_called_na(clips):

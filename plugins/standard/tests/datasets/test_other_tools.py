@@ -221,7 +221,7 @@ def test_davis_is_read_as_downloaded_with_its_split(tmp_path, lists, line):
         assert Path(index.cases[0].streams["mask"].paths[0]).match("Annotations/480p/bear/00000.png")
         (note,) = map(str, index.notes)
         assert note.startswith("1 clip is excluded")
-        assert note.endswith("names them: unlisted")
+        assert note.endswith("names them: unlisted.")
 
 
 def test_a_raw_folder_without_masks_is_only_predicted_on(tmp_path):

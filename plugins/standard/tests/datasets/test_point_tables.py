@@ -71,7 +71,7 @@ def test_unlikely_points_are_named_and_left_out_on_request(tmp_path, column, hig
     assert list(case.points["points"]) == [0, 1]
     assert str(case.notes[0]).endswith(f"add dataset.min_likelihood={least}.")
     assert list(read(tmp_path, lines, min_likelihood=least).cases[0].points["points"]) == [0]
-    with pytest.raises(DataError, match="no point is left in any table, since points with a likelihood below 99"):
+    with pytest.raises(DataError, match=r"no point is left.* likelihood below 99"):
         read(tmp_path, lines, min_likelihood=99)
 
 

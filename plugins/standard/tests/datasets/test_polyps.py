@@ -109,7 +109,7 @@ def test_the_layout_of_sun_seg(tmp_path):
     }
     (note,) = map(str, found.notes)
     assert note.startswith("2 clips are excluded")
-    assert note.endswith("were used in training: TestEasyDataset/Seen/case1_2, TestHardDataset/Seen/case1_4")
+    assert note.endswith("were used in training: TestEasyDataset/Seen/case1_2, TestHardDataset/Seen/case1_4.")
 
 
 def test_seen_polyps_can_be_tested_on(tmp_path):

@@ -200,10 +200,10 @@ def test_without_helpers_nothing_is_lost(tmp_path, monkeypatch):
 def test_remarks_are_shortened_only_where_a_record_holds_them(tmp_path):
     record = prepared([drawn(f"{number}", number) for number in range(7)], lambda _: None, tmp_path).record
     assert format_preparation_lines(record)[-2:] == [
-        "note     4: a remark",
+        "note     4: Preparation: a remark.",
         "note     The JSON record has 2 more such notes.",
     ]
-    assert format_preparation_lines(record, max_remarks=None)[-1] == "note     6: a remark"
+    assert format_preparation_lines(record, max_remarks=None)[-1] == "note     6: Preparation: a remark."
     assert len(format_preparation_lines(record, max_remarks=None)) == 8
 
 
