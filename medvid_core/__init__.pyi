@@ -19,13 +19,13 @@ from .measurements import Measurements as Measurements
 from .measurements import Value as Value
 from .metrics.base import CaseMetric as CaseMetric
 from .metrics.base import Metric as Metric
-from .metrics.base import ScoredFrames as ScoredFrames
+from .metrics.scored_frames import ScoredFrames as ScoredFrames
 from .models.build import config_from_upstream as config_from_upstream
 from .models.build import create_model as create_model
-from .models.build import import_weights as import_weights
 from .models.build import list_models as list_models
-from .models.build import load_model as load_model
-from .models.build import save_model as save_model
+from .models.loading import import_weights as import_weights
+from .models.loading import load_model as load_model
+from .models.saving import save_model as save_model
 from .runs.stored import StoredRun as StoredRun
 from .runtime.transfers import on_host as on_host
 from .runtime.transfers import send as send

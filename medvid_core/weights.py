@@ -1,6 +1,6 @@
 """Import of pretrained weights: files are read without executing code, and loaded with a report on every key.
 
-An import has three steps, which `medvid_core.models.build.import_weights` puts together:
+An import has three steps, which `medvid_core.models.loading.import_weights` puts together:
 
 1. `read_state` reads a file, and finds the state dict in whatever a training script has saved around it.
 2. An *importer*, a function of the model's plugin, renames the keys to those of its network.

@@ -51,7 +51,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> None:
     """Run the ``import`` command: find the model for the weights, load them strictly, and write a model file."""
     from medvid.system.header import format_weights_lines
-    from medvid_core.models.build import build_model, import_weights
+    from medvid_core.models.build import build_model
+    from medvid_core.models.loading import import_weights
     from medvid_core.weights import MisfitError
 
     model_settings = _parse_model_settings(arguments.settings)
@@ -120,7 +121,7 @@ def _save_imported_model(model: nn.Module, out: Path, origin: dict[str, str]) ->
     from medvid.own.fingerprints import fingerprint_trained_model
     from medvid.system.abandoned import remove_abandoned
     from medvid.system.folder import hold_write_lock
-    from medvid_core.models.build import save_model
+    from medvid_core.models.saving import save_model
 
     fingerprints = fingerprint_trained_model(model)
     out.parent.mkdir(parents=True, exist_ok=True)
@@ -138,7 +139,8 @@ def _detect_source(path: Path, spec: ModelSpec, info: ModelInfo) -> str:
     Raises:
         ConfigError: several load the same number of entries.
     """
-    from medvid_core.models.build import build_model, import_weights
+    from medvid_core.models.build import build_model
+    from medvid_core.models.loading import import_weights
 
     default_source = "upstream" if "upstream" in spec.importers else next(iter(spec.importers), "upstream")
     num_loaded = {}

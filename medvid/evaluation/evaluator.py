@@ -74,7 +74,7 @@ from medvid_core.caller import spell_invocation, spell_option
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_core.evaluation.scoring import CaseRow, list_unreadable_cases, score_cases, summarise
-from medvid_core.models.build import MODEL_FILE
+from medvid_core.models.loading import MODEL_FILE
 from medvid_core.plugins import Observers, registry
 from medvid_core.remarks import Note
 from medvid_core.runs.stored import StoredRun

@@ -12,7 +12,7 @@ from medvid.prediction.batching.masks import compute_within_memory, decide_class
 from medvid_core.arrays import Array, Integers
 from medvid_core.evaluation.masks import FrameScorer, MaskScores
 from medvid_core.inference.mask_block import MaskBlock
-from medvid_core.metrics.base import ScoredFrames
+from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_core.runtime.transfers import PendingCopy, send
 
 

@@ -46,7 +46,8 @@ from medvid_core.errors import ConfigError, DataError, did_you_mean, shell_quote
 from medvid_core.io import checkpoint
 from medvid_core.metrics import ScoredCase
 from medvid_core.models.build import get_model_info
-from medvid_core.models.info import Calibration, ModelInfo
+from medvid_core.models.calibration import Calibration
+from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 

@@ -28,8 +28,8 @@ from medvid_core.data.sampling import ClipItem, RankBatchSampler
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.losses.base import Loss
-from medvid_core.models.build import FrozenWeightsFile
 from medvid_core.models.info import ModelInfo
+from medvid_core.models.saving import FrozenWeightsFile
 from medvid_core.plugins import Registry
 from medvid_core.specs import MetricSpec
 from medvid_core.training.trainer import RunContext

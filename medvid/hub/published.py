@@ -38,8 +38,8 @@ from medvid_core.caller import for_caller, spell_argument
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean, join_truncated, shell_quote
 from medvid_core.io import checkpoint
 from medvid_core.io.files import NoLocksError, hold_lock, sha256
-from medvid_core.models.build import MODEL_FILE, find_model_file
 from medvid_core.models.info import ModelInfo
+from medvid_core.models.loading import MODEL_FILE, find_model_file
 from medvid_core.remedies import advise_on_path
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec, Settings, Weights, resolve

@@ -80,8 +80,9 @@ from medvid_core.config.sections import build_section
 from medvid_core.errors import CheckpointError, MedvidError
 from medvid_core.io import checkpoint
 from medvid_core.losses.base import Loss, build_loss
-from medvid_core.models.build import build_model, get_model_info, load_model
+from medvid_core.models.build import build_model, get_model_info
 from medvid_core.models.info import ModelInfo
+from medvid_core.models.loading import load_model
 from medvid_core.plugins import normalise_name, registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import LossSpec, MetricSpec, ModelSpec, OutputSpec

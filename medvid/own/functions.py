@@ -33,7 +33,8 @@ from medvid.own.probing import copy_for_trial
 from medvid.own.specs import get_registered_object, set_direction
 from medvid_core.data.cases import UNLABELLED, Batch
 from medvid_core.errors import ConfigError, PluginError
-from medvid_core.metrics.base import CaseMetric, Metric, ScoredFrames
+from medvid_core.metrics.base import CaseMetric, Metric
+from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_core.optional_methods import find_optional_methods
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import find_mask_output, task_of

@@ -48,7 +48,7 @@ from medvid.own.conventions import is_from_library, list_arguments, takes_truth_
 from medvid.own.loss_forms import encode_one_hot
 from medvid.own.probing import preserve_random_state
 from medvid_core.errors import ConfigError
-from medvid_core.metrics.base import to_classes
+from medvid_core.metrics.scored_frames import to_classes
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 

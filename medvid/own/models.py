@@ -30,7 +30,7 @@ from medvid.own.reloading import require_tensor_state
 from medvid.own.specs import DISTRIBUTION, is_custom_name, register_temporarily
 from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
-from medvid_core.models import build
+from medvid_core.models import build, loading, saving
 from medvid_core.plugins import normalise_name, registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec
@@ -164,7 +164,7 @@ def save_model(
     model: nn.Module,
     path: Path | str,
     extra: Mapping[str, Any] | None = None,
-    base: build.FrozenWeightsFile | None = None,
+    base: saving.FrozenWeightsFile | None = None,
 ) -> None:
     """Write weights and description to one safetensors file that `load_model` reads, without what ``base`` holds.
 
@@ -174,7 +174,7 @@ def save_model(
     network = wrap_plain_module(model)
     if isinstance(network, nn.Module):
         require_tensor_state(network)
-    build.save_model(network, path, {**fingerprint_model(network), **(extra or {})}, base)
+    saving.save_model(network, path, {**fingerprint_model(network), **(extra or {})}, base)
 
 
 def load_model(run_or_file: os.PathLike[str] | str, model: Network | None = None) -> nn.Module:
@@ -192,6 +192,6 @@ def load_model(run_or_file: os.PathLike[str] | str, model: Network | None = None
         for note in warn_if_unfinished(Path(run_or_file)):
             warnings.warn(f"{run_or_file}: {note}", stacklevel=2)
             run_or_file = choose_model_file(run_or_file)
-        network = build.load_model(run_or_file)
-        require_same_network(network, build.find_model_file(run_or_file))
+        network = loading.load_model(run_or_file)
+        require_same_network(network, loading.find_model_file(run_or_file))
         return network

@@ -24,8 +24,9 @@ from medvid.runs.weights import read_initial_weights
 from medvid.system.hashes import hash_value
 from medvid_core.errors import CheckpointError
 from medvid_core.io import checkpoint
-from medvid_core.models.build import MODEL_FILE, find_model_file, get_model_info, load_model, update_model_info
+from medvid_core.models.build import get_model_info, update_model_info
 from medvid_core.models.info import ModelInfo
+from medvid_core.models.loading import MODEL_FILE, find_model_file, load_model
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import CommandSpec, load_module

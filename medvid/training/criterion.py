@@ -33,7 +33,8 @@ from medvid_core.cases import UNLABELLED, Case
 from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import CaseRow, summarise
 from medvid_core.io import checkpoint
-from medvid_core.metrics.base import CaseMetric, Metric, Row, ScoredFrames, compute_frame_values, mean
+from medvid_core.metrics.base import CaseMetric, Metric, Row, compute_frame_values, mean
+from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import task_of
 from medvid_core.tasks.scored_case import ScoredCase

@@ -40,7 +40,8 @@ from medvid.training.setup import assemble_session, build_learner
 from medvid.training.weights import PlanAndWeights
 from medvid_core.errors import StoppedError
 from medvid_core.io.files import write_text
-from medvid_core.models.build import get_model_info, load_model, update_model_info
+from medvid_core.models.build import get_model_info, update_model_info
+from medvid_core.models.loading import load_model
 from medvid_core.plugins import Observers
 from medvid_core.runs.stored import StoredRun
 

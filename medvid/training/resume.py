@@ -35,8 +35,8 @@ from medvid_core.data.cases import Array, Case, Index, Source
 from medvid_core.data.sampling import ClipItem
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.io import checkpoint
-from medvid_core.models.build import FrozenWeightsFile
 from medvid_core.models.info import INFERENCE_FLAG_FIELDS, ModelInfo, restore_outputs, restore_statistics
+from medvid_core.models.saving import FrozenWeightsFile
 from medvid_core.models.training_videos import TrainingStatistics
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM

@@ -47,7 +47,8 @@ from medvid_core.data.batches import collate, to_device
 from medvid_core.errors import CheckpointError, ConfigError, MedvidError, PluginError, join_truncated
 from medvid_core.evaluation.scoring import score_cases
 from medvid_core.metrics.base import Metric
-from medvid_core.models.build import build_model, load_model
+from medvid_core.models.build import build_model
+from medvid_core.models.loading import load_model
 
 _BATCHES_TO_TRY = 10
 """How many batches are searched for one that has a label."""

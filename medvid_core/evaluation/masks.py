@@ -26,7 +26,8 @@ from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.data.geometry import recover_crop_box, resample_to_source
 from medvid_core.data.readers import read_case_masks
 from medvid_core.inference.mask_block import MaskBlock
-from medvid_core.metrics.base import Metric, ScoredFrames, compute_frame_values
+from medvid_core.metrics.base import Metric, compute_frame_values
+from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_core.runtime.transfers import send
 
 _MAX_CHUNK_PIXELS = 2**24

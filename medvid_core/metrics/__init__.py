@@ -3,8 +3,9 @@
 The metrics themselves come from plugins.
 """
 
-from medvid_core.metrics.base import CaseMetric, Metric, ScoredFrames, compute_confusion_matrix, mean, to_classes
+from medvid_core.metrics.base import CaseMetric, Metric, compute_confusion_matrix, mean
 from medvid_core.metrics.pixels import argmax_classes
+from medvid_core.metrics.scored_frames import ScoredFrames, to_classes
 from medvid_core.tasks.scored_case import LOCATION_SUFFIX, WEIGHTED_SUFFIX, ScoredCase
 
 __all__ = [

@@ -7,10 +7,11 @@ A `Metric` gets a few frames at a time (`ScoredFrames`), and its values are redu
 A `CaseMetric` gets all predictions of a case at once (`ScoredCase`), and has only ``per_case`` and ``summarise``.
 medvid's evaluation calls these methods. In a user's own loop, both kinds can also be called on batches.
 
+A *case* is one video, and its *row* holds its values by column, such as ``{"dice": 0.91, "dice/lv": 0.93}``.
+
 Reports import this module, so it imports torch only where tensors are made.
 """
 
-import functools
 import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -18,15 +19,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from medvid_core.arrays import Array
 from medvid_core.arrays import Floats as Floats
 from medvid_core.arrays import Integers as Integers
-from medvid_core.box import Box
 from medvid_core.cases import UNLABELLED, Batch, Case
 from medvid_core.contract import check_arguments, require_mapping
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.metrics.batches import PredictedClip, split_into_clips
-from medvid_core.metrics.pixels import argmax_classes, count_values
+from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks.scored_case import ScoredCase
 
@@ -35,135 +34,6 @@ if TYPE_CHECKING:
 
 Row = Mapping[str, float]
 """The values of one case, by the name of their column."""
-
-
-class ScoredFrames:
-    """The predicted probabilities and the annotated masks of some frames of a case.
-
-    A metric reads whichever form suits it. Each is computed once, and shared by all metrics:
-
-                      long tensor    uint8 array
-        annotation    `mask`         `mask_array`
-        prediction    `predicted`    `predicted_array`
-
-    Overlap metrics need only the counts of pixels in `confusion` or `pairs`.
-
-    Args:
-        probabilities: the class probabilities, [T,K,H,W]. For K = 1, they are those of the foreground.
-        mask: the annotated class of each pixel, long or uint8 [T,H,W]; 255 where it is unlabelled.
-        labelled: which frames are annotated, bool [T].
-        spacing: mm per pixel (row, column) of these arrays; None if unknown.
-        indices: the index of each frame in its video.
-        case: the video; None if unknown.
-        window: the rectangle of the video's frames that these arrays show; None for the whole frame at its own size.
-
-    Attributes:
-        detections: as in `MaskBlock`, with the affine from the pixels of these arrays.
-    """
-
-    def __init__(
-        self,
-        probabilities: Tensor,
-        mask: Tensor,
-        labelled: Tensor,
-        spacing: tuple[float, float] | None = None,
-        indices: Sequence[int] = (),
-        case: Case | None = None,
-        window: Box | None = None,
-    ) -> None:
-        self.probabilities = probabilities
-        self._mask = mask
-        self.labelled = labelled
-        self.spacing = spacing
-        self.indices = tuple(indices)
-        self.case = case
-        self.window = window
-        self.detections: Mapping[int, tuple[Tensor, Array]] = {}
-
-    @functools.cached_property
-    def mask(self) -> Tensor:
-        """Annotated class of each pixel, long [T,H,W]; 255 = unlabelled."""
-        return self._mask.long()
-
-    @functools.cached_property
-    def mask_array(self) -> Array:
-        """`mask` as a uint8 array, with which large frames are compared many times faster."""
-        mask = self.mask if self._is_overridden("mask") else self._mask
-        return mask.byte().cpu().numpy()
-
-    @functools.cached_property
-    def predicted_array(self) -> Array:
-        """`predicted` as a uint8 array."""
-        classes = self.predicted if self._is_overridden("predicted") else self._argmax_classes
-        return classes.byte().cpu().numpy()
-
-    @functools.cached_property
-    def _argmax_classes(self) -> Tensor:
-        return _to_uint8_classes(self.probabilities)
-
-    def _is_overridden(self, name: str) -> bool:
-        """Return whether ``mask`` or ``predicted`` may have been assigned, or overridden by a subclass.
-
-        A metric of postprocessed masks does that. The faster uint8 arrays must then be made from that attribute, and
-        not from the original tensors.
-        """
-        return name in vars(self) or getattr(type(self), name) is not getattr(ScoredFrames, name)
-
-    @functools.cached_property
-    def foreground(self) -> range:
-        """The class indices that are not background."""
-        return range(1, max(2, self.probabilities.shape[1]))
-
-    @functools.cached_property
-    def predicted(self) -> Tensor:
-        """Predicted class of each pixel, long [T,H,W]."""
-        return self._argmax_classes.long()
-
-    @functools.cached_property
-    def valid(self) -> Tensor:
-        """Annotated pixels, bool [T,H,W]."""
-        import torch
-
-        return torch.from_numpy(self.mask_array != UNLABELLED).to(self._mask.device)
-
-    def get_tensors(self) -> tuple[Tensor, Tensor]:
-        """Return the probabilities and the annotation as bytes, on the device where they are cheapest to use."""
-        mask = self.mask if self._is_overridden("mask") else self._mask
-        return self.probabilities, mask.byte()
-
-    @functools.cached_property
-    def pairs(self) -> Integers:
-        """The confusion matrix of each frame's annotated pixels, [T,K,K], with the true class in the rows."""
-        num_classes = self.foreground.stop
-        counts = []
-        for true, predicted in zip(self.mask_array, self.predicted_array, strict=True):
-            # Each pair of classes gets a number below K². Unlabelled pixels (255) get larger ones, and are not counted.
-            pair_codes = true * np.uint16(num_classes) + predicted
-            counts.append(count_values(pair_codes, num_classes**2))
-        return np.array(counts, np.int64).reshape(-1, num_classes, num_classes)
-
-    @functools.cached_property
-    def confusion(self) -> Tensor:
-        """Pixels that are true positive, false positive, false negative and true negative, double [T,classes,4].
-
-        The second axis holds the foreground classes only, each against all others.
-        """
-        import torch
-
-        counts = np.empty((len(self.mask_array), len(self.foreground), 4))
-        valid_masks = self.valid.cpu().numpy()
-        frames = zip(self.mask_array, self.predicted_array, valid_masks, strict=True)
-        for frame, (true_classes, predicted_classes, is_valid) in enumerate(frames):
-            num_valid = np.count_nonzero(is_valid)
-            for position, class_index in enumerate(self.foreground):
-                is_predicted = (predicted_classes == class_index) & is_valid
-                is_true = (true_classes == class_index) & is_valid
-                tp = np.count_nonzero(is_predicted & is_true)
-                fp = np.count_nonzero(is_predicted) - tp
-                fn = np.count_nonzero(is_true) - tp
-                tn = num_valid - tp - fp - fn
-                counts[frame, position] = tp, fp, fn, tn
-        return torch.from_numpy(counts).to(self._mask.device)
 
 
 class _BatchMetric:
@@ -268,22 +138,6 @@ class CaseMetric(_BatchMetric):
         return self.summarise(scored)
 
 
-def to_classes(probabilities: Tensor) -> Tensor:
-    """Return the predicted class, long [T,H,W], of probabilities [T,K,H,W]: p > 0.5 for K = 1, else the largest."""
-    if probabilities.shape[1] == 1:
-        return (probabilities[:, 0] > 0.5).long()
-    return probabilities.max(1).indices  # the same as argmax, which is slow along any axis but the last
-
-
-def _to_uint8_classes(probabilities: Tensor) -> Tensor:
-    """Return `to_classes` as uint8."""
-    import torch
-
-    if probabilities.is_cpu and probabilities.dtype in (torch.float32, torch.float64):
-        return torch.from_numpy(argmax_classes(probabilities.detach().numpy().swapaxes(0, 1)))
-    return to_classes(probabilities).to(torch.uint8)
-
-
 class Metric(_BatchMetric):
     """A metric of masks, such as Dice. It is computed per frame, then per case, and then over all cases.
 
@@ -336,15 +190,21 @@ class Metric(_BatchMetric):
         import torch
 
         mask = clip.sample["mask"].long()
-        real = clip.sample["frame_real"]
+        is_real = clip.sample["frame_real"]  # false for the frames that pad a short video
         has_labelled_pixels = (mask != UNLABELLED).flatten(1).any(1)
-        labelled = real & clip.sample["mask_labelled"] & has_labelled_pixels
-        if not labelled.any():
+        is_labelled = is_real & clip.sample["mask_labelled"] & has_labelled_pixels
+        if not is_labelled.any():
             return None
-        is_scored = real if self.every_frame else labelled
-        indices = clip.sample.get("frame_index", torch.arange(len(mask)))[is_scored].tolist()
-        probabilities = clip.predicted[self.outputs[0].name][is_scored]
-        frames = ScoredFrames(probabilities, mask[is_scored], labelled[is_scored], clip.compute_spacing(), indices)
+
+        is_scored = is_real if self.every_frame else is_labelled
+        frame_indices = clip.sample.get("frame_index", torch.arange(len(mask)))
+        frames = ScoredFrames(
+            probabilities=clip.predicted[self.outputs[0].name][is_scored],
+            mask=mask[is_scored],
+            labelled=is_labelled[is_scored],
+            spacing=clip.compute_spacing(),
+            indices=frame_indices[is_scored].tolist(),
+        )
         values = {name: column.double().numpy() for name, column in compute_frame_values(self, frames).items()}
         return self.per_case(values), clip.case
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -28,13 +28,10 @@ from medvid_core.config.values import flatten
 from medvid_core.errors import CheckpointError
 from medvid_core.io.json import restore_dataclass
 from medvid_core.io.versions import upgrade_header
+from medvid_core.models.calibration import Calibration
 from medvid_core.models.training_videos import OodStatistics, TrainingStatistics
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Weights, resolve
 from medvid_core.tasks import task_of
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
 
 CLIP_FIELDS = ("frames", "size", "stride", "padding", "fan_crop", "blend", "black_out", "windows", "rate")
 """The clip settings that a model is trained with and stores; fields of both `ModelInfo` and `ClipConfig`."""
@@ -59,49 +56,14 @@ TRAINING_FIELDS = (
 )
 """Fields of `ModelInfo` about its training. A file has them under ``training``, which older versions ignore."""
 
+_FIELDS_OMITTED_IF_EMPTY = ("windows", "rate", "shrinkage")
+"""Fields under ``model`` that were introduced later, and that `ModelInfo.to_dict` includes only if they are set."""
+
 _FIELD_BY_SECTION = {"model": "config", "preprocess": "preprocess"}
 """Section of the settings → the field of `ModelInfo` that holds it."""
 
 DEFAULT_FPS = 25.0
 """The frame rate that is assumed if no file states one."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Calibration:
-    """The calibration of an output's K probabilities, applied after pooling: ``activate(slope * logits + intercept)``.
-
-    Attributes:
-        output: the name of the output.
-        slope: the factors on the logits, [K]; 1 / T for temperature scaling with a temperature T.
-        intercept: the offsets of the logits, [K].
-        prior: the prevalences that the calibrated probabilities assume, [K].
-        cases: a description of the cases on which it was fitted.
-        answers: text that says whether these predictions were for videos or for studies.
-        unfitted: the labels for which these cases allowed no fit.
-        thresholds: by label and decision rule, the calibrated probability from which a case counts as positive.
-    """
-
-    output: str
-    slope: tuple[float, ...]
-    intercept: tuple[float, ...]
-    prior: tuple[float, ...]
-    cases: str
-    answers: str
-    unfitted: tuple[str, ...] = ()
-    thresholds: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
-
-    def apply(self, output: OutputSpec, probabilities: Tensor) -> Tensor:
-        """Return the corrected probabilities [...,K] of its output, float64."""
-        logits = task_of(output).logits(probabilities.double())
-        return task_of(output).activate(logits * logits.new_tensor(self.slope) + logits.new_tensor(self.intercept))
-
-    def is_valid_for(self, output: OutputSpec) -> bool:
-        """Return whether it belongs to this output, and has finite values of the right length and range."""
-        num_labels = len(task_of(output).labels(output))
-        vectors = (self.slope, self.intercept, self.prior)
-        has_valid_vectors = all(len(vector) == num_labels and np.isfinite(vector).all() for vector in vectors)
-        has_valid_thresholds = all(0 <= value <= 1 for rules in self.thresholds.values() for value in rules.values())
-        return self.output == output.name and has_valid_vectors and has_valid_thresholds
 
 
 @dataclass(frozen=True)
@@ -240,21 +202,24 @@ class ModelInfo:
 
     def uses_test_time_normalisation(self, setting: bool | None) -> bool:
         """Return whether videos get test-time normalisation, given the setting ``clip.adapt`` (None: automatic)."""
-        return bool(self.form) if setting is None else setting
+        has_training_statistics = bool(self.form)
+        return has_training_statistics if setting is None else setting
 
     def thresholds(self, output: OutputSpec) -> dict[str, Mapping[str, float]]:
         """Return an output's decision thresholds by label and rule, for findings only (not a class like ``normal``)."""
-        return {
-            label: calibration.thresholds[label]
-            for calibration in self.calibration
-            if calibration.output == output.name
-            for label in task_of(output).list_findings(output)
-            if label in calibration.thresholds
-        }
+        thresholds_by_label = {}
+        for calibration in self.calibration:
+            if calibration.output != output.name:
+                continue
+            for label in task_of(output).list_findings(output):
+                if label in calibration.thresholds:
+                    thresholds_by_label[label] = calibration.thresholds[label]
+        return thresholds_by_label
 
     def clip_config(self, defaults: ClipConfig | None = None, **changes: Any) -> ClipConfig:
         """Return the model's clip settings as a `ClipConfig`. Settings that it does not store keep their defaults."""
-        return dataclasses.replace(defaults or ClipConfig(), **{**self.clip_settings, "patch": (), **changes})
+        settings = {**self.clip_settings, "patch": (), **changes}  # whole frames, even if `defaults` has a patch size
+        return dataclasses.replace(defaults or ClipConfig(), **settings)
 
     # -- Conversion to and from a model file's header ------------------------------------------------------------------
 
@@ -264,26 +229,32 @@ class ModelInfo:
         data["outputs"] = tuple(output.to_dict() for output in self.outputs)
         # Stored predictions identify their model by a hash of this dict. To keep old hashes valid, fields and settings
         # that were introduced later are included only if the file had them.
-        for key in data.pop("added_settings"):
-            section, _, name = key.partition(".")
-            data[_FIELD_BY_SECTION[section]].pop(name, None)
-        omitted_if_empty = ("windows", "rate", "shrinkage")
-        return {name: value for name, value in data.items() if value or name not in omitted_if_empty}
+        del data["added_settings"]
+        for key in self.added_settings:
+            field_name, setting = _locate_setting(key)
+            data[field_name].pop(setting, None)
+        for name in _FIELDS_OMITTED_IF_EMPTY:
+            if not data[name]:
+                del data[name]
+        return data
 
     def to_header(self) -> dict[str, Any]:
         """Return the entries of a model file's header that describe the model."""
+        training = self._collect_training_fields()
+        # A new file holds all settings, including those that were filled in when an older one was read.
+        with_all_settings = dataclasses.replace(self, added_settings=())
+        header: dict[str, Any] = {"model": with_all_settings.to_dict(), "settings_format": legacy_defaults.FORMAT}
+        if training:
+            header["training"] = training
+        return header
+
+    def _collect_training_fields(self) -> dict[str, Any]:
+        """Return the `TRAINING_FIELDS` that are set, as plain data."""
         values = vars(self) | {"pictures": self.pictures.to_dict(), "form": self.form.to_dict()}
         training = {name: values[name] for name in TRAINING_FIELDS if values[name]}
-        if self.depends_on_position is False:  # empty values were left out above, but False is the result of a check
+        if self.depends_on_position is False:  # here, None means unset, and False is the result of a check
             training["depends_on_position"] = False
-        header = {
-            # A new file holds all settings, including those that were filled in when an older one was read.
-            "model": dataclasses.replace(self, added_settings=()).to_dict(),
-            "settings_format": legacy_defaults.FORMAT,
-        }
-        if training:
-            return header | {"training": training}
-        return header
+        return training
 
     @staticmethod
     def from_header(header: Mapping[str, Any]) -> ModelInfo:
@@ -295,9 +266,7 @@ class ModelInfo:
         info = ModelInfo.from_dict(header["model"] | training_fields)
         if "settings_format" not in header:
             return _add_legacy_settings(info)
-        # This is called only to reject settings that a later version has written.
-        settings_header = {"format": header["settings_format"]}
-        upgrade_header("settings", settings_header, legacy_defaults.FORMAT, "The model", CheckpointError)
+        _reject_newer_settings(header["settings_format"])
         return info
 
     @staticmethod
@@ -308,50 +277,93 @@ class ModelInfo:
             CheckpointError: a field is missing, unknown or of the wrong type. ConfigError: no clip can have its size.
         """
         try:
-            values = dict(data)
-            values["outputs"] = restore_outputs(values["outputs"])
-            # Files of plugin API 1 have the obsolete field any_frames.
-            clip_fields = {name: value for name, value in values["clip"].items() if name != "any_frames"}
-            values["clip"] = restore_dataclass(ClipSpec, clip_fields)
-            values["calibration"] = [restore_dataclass(Calibration, fit) for fit in values.get("calibration", ())]
-            values["pictures"] = restore_statistics(OodStatistics, values.get("pictures", {}))
-            values["form"] = restore_statistics(TrainingStatistics, values.get("form", {}))
-            info = restore_dataclass(ModelInfo, values)
-            _check_fitted_values(info)
-            info.clip_config(mean=info.clip.mean, std=info.clip.std, overlap=info.overlap)  # rejects impossible clips
+            info = restore_dataclass(ModelInfo, _restore_nested_fields(data))
+            _check_calibration(info)
+            _check_thresholds(info)
+            _check_shrinkage(info)
+            _check_class_weights(info)
+            _check_clip_settings(info)
             return info
         except (KeyError, TypeError, AttributeError) as error:
             raise CheckpointError(f"The model file's description is incomplete or unknown: {error}.") from error
+
+
+# -- Files of other versions -------------------------------------------------------------------------------------------
 
 
 def _add_legacy_settings(info: ModelInfo) -> ModelInfo:
     """Add the settings that were introduced after an older file was written, with the values that applied then."""
     stored = flatten({"model": {"name": info.name, **info.config}, "preprocess": info.preprocess})
     missing_settings = legacy_defaults.list_missing_settings(stored)
-    fields: dict[str, Any] = {field_name: dict(getattr(info, field_name)) for field_name in _FIELD_BY_SECTION.values()}
+    fields: dict[str, Any] = {"config": dict(info.config), "preprocess": dict(info.preprocess)}
     for key, value in missing_settings.items():
-        section, _, name = key.partition(".")
-        fields[_FIELD_BY_SECTION[section]][name] = value
+        field_name, setting = _locate_setting(key)
+        fields[field_name][setting] = value
     return dataclasses.replace(info, added_settings=tuple(missing_settings), **fields)
 
 
-def _check_fitted_values(info: ModelInfo) -> None:
-    """Raise TypeError if the calibration, thresholds, shrinkage or class weights do not fit a model's outputs."""
+def _locate_setting(key: str) -> tuple[str, str]:
+    """Return the field of `ModelInfo` that holds a setting, and its key there: model.width → config, width."""
+    section, _, setting = key.partition(".")
+    return _FIELD_BY_SECTION[section], setting
+
+
+def _reject_newer_settings(settings_format: Any) -> None:
+    """Raise CheckpointError if a later version of medvid has written the settings."""
+    upgrade_header("settings", {"format": settings_format}, legacy_defaults.FORMAT, "The model", CheckpointError)
+
+
+# -- Checks of a restored `ModelInfo`. `from_dict` turns their TypeError into a CheckpointError ------------------------
+
+
+def _check_calibration(info: ModelInfo) -> None:
     for calibration in info.calibration:
         if not any(calibration.is_valid_for(output) for output in info.outputs):
             raise TypeError("its calibration does not suit its outputs")
+
+
+def _check_thresholds(info: ModelInfo) -> None:
     for thresholds in (*info.alarms.values(), info.lesions):
         if not all(np.isfinite(value) for value in thresholds.values()):
             raise TypeError("its alarm thresholds are not finite")
+
+
+def _check_shrinkage(info: ModelInfo) -> None:
     for output in info.outputs:
-        if output.name in info.shrinkage:
-            is_fraction = [0 <= value <= 1 for value in info.shrinkage[output.name]["shares"]]
-            if len(is_fraction) != len(output.center) or not all(is_fraction):
-                raise TypeError("its shrinkage does not suit its outputs")
+        if output.name not in info.shrinkage:
+            continue
+        is_fraction = [0 <= weight <= 1 for weight in info.shrinkage[output.name]["shares"]]
+        num_regressed_values = len(output.center)
+        if len(is_fraction) != num_regressed_values or not all(is_fraction):
+            raise TypeError("its shrinkage does not suit its outputs")
+
+
+def _check_class_weights(info: ModelInfo) -> None:
     num_classes = {output.name: len(output.classes) for output in info.outputs}
     for name, weights in info.class_weights.items():
         if len(weights) != num_classes[name] or not all(0 < weight < np.inf for weight in weights):
             raise TypeError("its class weights do not suit its outputs")
+
+
+def _check_clip_settings(info: ModelInfo) -> None:
+    """Make a `ClipConfig`, whose constructor raises ConfigError if no clip can have these settings."""
+    info.clip_config(mean=info.clip.mean, std=info.clip.std, overlap=info.overlap)
+
+
+# -- Fields that hold dataclasses --------------------------------------------------------------------------------------
+
+
+def _restore_nested_fields(data: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the stored fields of a `ModelInfo`, with the nested dicts converted to their dataclasses."""
+    values = dict(data)
+    values["outputs"] = restore_outputs(values["outputs"])
+    # Files of plugin API 1 have the obsolete field any_frames.
+    clip_fields = {name: value for name, value in values["clip"].items() if name != "any_frames"}
+    values["clip"] = restore_dataclass(ClipSpec, clip_fields)
+    values["calibration"] = [restore_dataclass(Calibration, fit) for fit in values.get("calibration", ())]
+    values["pictures"] = restore_statistics(OodStatistics, values.get("pictures", {}))
+    values["form"] = restore_statistics(TrainingStatistics, values.get("form", {}))
+    return values
 
 
 def restore_statistics[Record: (OodStatistics, TrainingStatistics)](

@@ -24,7 +24,7 @@ from medvid_core.data.sampling import RankBatchSampler
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.evaluation.scoring import BaseScorer
 from medvid_core.losses.base import Loss
-from medvid_core.models.build import FrozenWeightsFile
+from medvid_core.models.saving import FrozenWeightsFile
 from medvid_core.optional_methods import OptionalMethods
 from medvid_core.plugins import Observers
 from medvid_core.remarks import Note, Remark

@@ -13,7 +13,7 @@ from torch import nn
 from medvid_core.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import BaseScorer, CaseRow, score_cases
-from medvid_core.models.build import save_model
+from medvid_core.models.saving import save_model
 from medvid_core.runs.stored import StoredRun
 from medvid_core.training.trainer import RunContext, Trainer
 

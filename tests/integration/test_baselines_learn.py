@@ -13,7 +13,7 @@ from medvid.testing.samples import ModelUnderTest, compute_total_loss, run_witho
 from medvid.testing.subject import make_test_outputs
 from medvid_core import create_model, plugins
 from medvid_core.data.cases import Batch
-from medvid_core.metrics.base import ScoredFrames
+from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_core.specs import OutputSpec
 
 BASELINES = {

@@ -17,7 +17,7 @@ from medvid.settings.split import SplitConfig
 from medvid.testing.parity import load_module
 from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows, write_rows
-from medvid_core.models.build import load_model
+from medvid_core.models.loading import load_model
 from medvid_core.training import checkpoint
 from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 from medvid_standard.formats import dicom

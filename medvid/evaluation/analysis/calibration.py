@@ -30,7 +30,7 @@ from medvid.statistics.intervals import bootstrap_indices, compute_wilson_interv
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.metrics import ScoredCase
 from medvid_core.models.build import get_model_info
-from medvid_core.models.info import Calibration
+from medvid_core.models.calibration import Calibration
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 

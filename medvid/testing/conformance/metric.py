@@ -28,7 +28,8 @@ from medvid.testing.samples import DiscScene
 from medvid.testing.subject import get_plugin_under_test, make_test_outputs
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.errors import ConfigError
-from medvid_core.metrics.base import CaseMetric, Floats, ScoredFrames
+from medvid_core.metrics.base import CaseMetric, Floats
+from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_core.specs import MetricSpec, OutputSpec
 from medvid_core.tasks.scored_case import ScoredCase
 

@@ -36,8 +36,10 @@ from medvid_core.contract import check_logits
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError, join_truncated
 from medvid_core.losses.base import Loss
-from medvid_core.models.build import build_model, create_model, get_model_info, load_model, save_model
+from medvid_core.models.build import build_model, create_model, get_model_info
 from medvid_core.models.info import ModelInfo
+from medvid_core.models.loading import load_model
+from medvid_core.models.saving import save_model
 from medvid_core.optional_methods import find_optional_methods
 from medvid_core.specs import ModelSpec, OutputSpec
 from medvid_core.tasks import task_of

@@ -14,7 +14,8 @@ from medvid.training.trial import verify_model_file
 from medvid_core.cases import Case
 from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
-from medvid_core.models.build import get_model_info, update_model_info, write_model
+from medvid_core.models.build import get_model_info, update_model_info
+from medvid_core.models.saving import write_model
 from medvid_core.runs.stored import StoredRun
 from medvid_core.training.trainer import Strategy
 

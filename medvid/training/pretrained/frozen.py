@@ -15,9 +15,7 @@ from medvid_core.errors import (
     join_truncated,
 )
 from medvid_core.io.files import sha256
-from medvid_core.models.build import (
-    FrozenWeightsFile,
-)
+from medvid_core.models.saving import FrozenWeightsFile
 from medvid_core.optional_methods import find_optional_methods
 from medvid_core.weights import ImportReport
 

@@ -26,10 +26,8 @@ from medvid.training.transfer import TransferReport, are_outputs_equivalent
 from medvid_core.errors import (
     ConfigError,
 )
-from medvid_core.models.build import (
-    read_model_info,
-)
 from medvid_core.models.info import INFERENCE_FLAG_FIELDS, ModelInfo
+from medvid_core.models.loading import read_model_info
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import find_mask_output
 from medvid_core.weights import ImportReport

@@ -27,15 +27,9 @@ from medvid_core.errors import (
     join_truncated,
 )
 from medvid_core.io import checkpoint
-from medvid_core.models.build import (
-    build_model,
-    derive_model,
-    get_model_info,
-    holds_base_model_weights,
-    import_weights,
-    load_model,
-)
+from medvid_core.models.build import build_model, derive_model, get_model_info
 from medvid_core.models.info import ModelInfo
+from medvid_core.models.loading import holds_base_model_weights, import_weights, load_model
 from medvid_core.weights import MAX_EXAMPLE_KEYS, ImportReport, compare, load_strictly, read_state
 
 

@@ -32,8 +32,10 @@ from medvid_clinic.results.writer import DicomWriter
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import ConfigError, DataError, PluginError, StoppedError
 from medvid_core.io.tables import read_rows
-from medvid_core.models.build import create_model, make_model_info, save_model
-from medvid_core.models.info import Calibration, ModelInfo
+from medvid_core.models.build import create_model, make_model_info
+from medvid_core.models.calibration import Calibration
+from medvid_core.models.info import ModelInfo
+from medvid_core.models.saving import save_model
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets import manifest
 from medvid_standard.datasets.layouts import predicted

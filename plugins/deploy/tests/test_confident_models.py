@@ -10,7 +10,7 @@ import torch.nn.functional as F
 
 from medvid import Predictor
 from medvid_core import OutputSpec, create_model
-from medvid_core.models.info import Calibration
+from medvid_core.models.calibration import Calibration
 from medvid_core.tasks import task_of
 from medvid_deploy.export import predict
 from medvid_deploy.export.graph import convert_to_onnx

@@ -21,8 +21,9 @@ from medvid.prediction.cautions import DistributionShift
 from medvid.runs.model_warnings import SYNTHETIC_WARNING
 from medvid.testing.installed import install
 from medvid_core import plugins
-from medvid_core.models.build import create_model, save_model
-from medvid_core.models.info import Calibration
+from medvid_core.models.build import create_model
+from medvid_core.models.calibration import Calibration
+from medvid_core.models.saving import save_model
 from medvid_core.models.training_videos import FeatureDistribution, OodStatistics
 from medvid_core.specs import OutputSpec
 from medvid_deploy.export import predict, write

@@ -24,8 +24,9 @@ from medvid_core.data.geometry import make_resize_affine
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows
-from medvid_core.models.build import create_model, save_model
-from medvid_core.models.info import Calibration
+from medvid_core.models.build import create_model
+from medvid_core.models.calibration import Calibration
+from medvid_core.models.saving import save_model
 from medvid_core.specs import ClipSpec, OutputSpec
 from medvid_deploy.export import predict
 from medvid_deploy.export.golden import make_graph_inputs

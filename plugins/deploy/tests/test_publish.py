@@ -26,8 +26,9 @@ from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
 from medvid_core.io.files import sha256
 from medvid_core.io.tables import read_rows, write_rows
-from medvid_core.models.build import FrozenWeightsFile, get_model_spec, make_model_info
+from medvid_core.models.build import get_model_spec, make_model_info
 from medvid_core.models.info import ModelInfo, describe_weights
+from medvid_core.models.saving import FrozenWeightsFile
 from medvid_deploy.publish import header, results
 from medvid_deploy.publish.bundle import create_folder_atomically
 from medvid_deploy.serve.page import SYNTHETIC_WARNING, render_heading
@@ -384,7 +385,7 @@ def test_frozen_weights_stay_out_only_if_the_receiver_can_get_them(listed, monke
     whole = {name: tensor.clone() for name, tensor in model.state_dict().items()}
     torch.save(whole, "run/Zyxwell.pth")
     monkeypatch.setattr(
-        "medvid_core.models.build.import_weights", lambda to, file, _: to.load_state_dict(torch.load(file))
+        "medvid_core.models.loading.import_weights", lambda to, file, _: to.load_state_dict(torch.load(file))
     )
     base = FrozenWeightsFile("Zyxwell.pth", sha256(Path("run/Zyxwell.pth")), "timm", tuple(whole)[:3])
     medvid_core.save_model(model, "run/model.safetensors", base=base)

@@ -31,7 +31,7 @@ from medvid.runs.model_warnings import SYNTHETIC_WARNING
 from medvid.testing.parity import load_module
 from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows
-from medvid_core.models.info import Calibration
+from medvid_core.models.calibration import Calibration
 from medvid_core.plugins import registry
 from medvid_deploy.serve import workspace
 from medvid_deploy.serve.api import masks, routes, schema

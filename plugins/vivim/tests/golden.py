@@ -33,7 +33,7 @@ from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.sampling import get_window_indices
 from medvid_core.losses import Loss
-from medvid_core.metrics.base import ScoredFrames
+from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_core.specs import OutputSpec
 from medvid_scan import SpatioTemporalMixer, selective_scan
 from medvid_scan.mamba import spatio_temporal_orders

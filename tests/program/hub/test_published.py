@@ -15,7 +15,8 @@ from medvid.hub.download import explain_manual_download
 from medvid.hub.published import find_weights
 from medvid_core import Card, CheckpointError, ConfigError, ModelSpec, OutputSpec, Weights, create_model, load_model
 from medvid_core.io.files import sha256
-from medvid_core.models.build import get_model_spec, save_model
+from medvid_core.models.build import get_model_spec
+from medvid_core.models.saving import save_model
 from medvid_core.weights import MisfitError, get_download_folder, load_strictly
 
 

@@ -22,7 +22,8 @@ from medvid_core import plugins
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.loader import ClipPlan
 from medvid_core.io.files import sha256
-from medvid_core.models.build import FrozenWeightsFile, get_model_spec
+from medvid_core.models.build import get_model_spec
+from medvid_core.models.saving import FrozenWeightsFile
 from medvid_standard.tools import Streamer
 
 MASK = OutputSpec(name="mask", task="segmentation", classes=("background", "a"))

@@ -12,7 +12,7 @@ from medvid.prediction.ensemble import Ensemble
 from medvid.runs.model_warnings import list_model_warnings
 from medvid_core import create_model
 from medvid_core.io.tables import read_rows
-from medvid_core.models.info import Calibration
+from medvid_core.models.calibration import Calibration
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 

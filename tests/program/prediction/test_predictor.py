@@ -17,7 +17,7 @@ from medvid.prediction.ensemble import Ensemble
 from medvid.runs.model_warnings import SYNTHETIC_WARNING
 from medvid_core import ConfigError, DataError, MedvidError, OutputSpec, create_model, load_model
 from medvid_core.io.tables import write_rows
-from medvid_core.models.info import Calibration
+from medvid_core.models.calibration import Calibration
 from medvid_core.runs.stored import StoredRun
 
 FRAMES = np.random.default_rng(0).integers(0, 256, (5, 36, 44, 3), np.uint8)

@@ -26,7 +26,8 @@ from medvid_core.errors import CheckpointError
 from medvid_core.io import checkpoint
 from medvid_core.io.json import write_json
 from medvid_core.io.tables import read_rows, write_rows
-from medvid_core.models.info import Calibration, ModelInfo
+from medvid_core.models.calibration import Calibration
+from medvid_core.models.info import ModelInfo
 from medvid_core.models.training_videos import FeatureDistribution, OodStatistics
 from medvid_core.specs import OutputSpec
 

@@ -16,7 +16,8 @@ from medvid.training.criterion import count_failures
 from medvid_core import Case, CaseMetric, Metric, MetricSpec, OutputSpec, plugins
 from medvid_core.evaluation.scoring import CaseRow, _add_cross_case_values, summarise
 from medvid_core.io import checkpoint
-from medvid_core.metrics.base import ScoredFrames, compute_confusion_matrix
+from medvid_core.metrics.base import compute_confusion_matrix
+from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_core.training import loop
 
 MASKS = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "la"))

@@ -25,7 +25,8 @@ from safetensors.torch import load
 from medvid.runs.weights import index_by_name
 from medvid_core.config.sections import build_section
 from medvid_core.errors import ConfigError, did_you_mean
-from medvid_core.models.info import Calibration, ModelInfo
+from medvid_core.models.calibration import Calibration
+from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.specs import PreprocessorSpec, Settings, Weights, resolve
 

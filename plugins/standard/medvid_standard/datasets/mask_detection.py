@@ -10,7 +10,7 @@ from medvid.media.formats import strip_media_suffix
 from medvid.media.frames import SUFFIXES
 from medvid_core.arrays import Array
 from medvid_core.data.readers import read_images
-from medvid_core.data.readers.masks import find_flat_blocks
+from medvid_core.data.readers.grey_edges import find_flat_blocks
 from medvid_core.errors import DataError
 from medvid_standard.datasets.clips import Media, group_into_clips
 from medvid_standard.datasets.folders import list_files

@@ -14,7 +14,7 @@ from medvid.reports.ranking import select_best_and_worst
 from medvid.statistics.agreement import compute_agreement
 from medvid_core import Case, ConfigError, OutputSpec, Source
 from medvid_core.evaluation.scoring import CaseRow
-from medvid_core.metrics.base import ScoredFrames
+from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_standard.metrics.ejection_fraction import QUANTITIES
 from medvid_standard.phantoms.echo import EchoPhantomConfig, render_case, sample_echo_case
 

@@ -8,7 +8,7 @@ import torch
 
 from medvid import create_metric
 from medvid_core import OutputSpec
-from medvid_core.metrics.base import ScoredFrames
+from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_standard.metrics.saliency import (
     adaptive_alignment,
     alignment_curve,

@@ -13,7 +13,8 @@ from monai.metrics.confusion_matrix import compute_confusion_matrix_metric
 
 from medvid import create_metric
 from medvid_core import OutputSpec
-from medvid_core.metrics.base import ScoredFrames, mean, to_classes
+from medvid_core.metrics.base import mean
+from medvid_core.metrics.scored_frames import ScoredFrames, to_classes
 
 BINARY = OutputSpec(name="mask", task="segmentation", classes=("lesion",))
 MULTI = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myocardium"))

@@ -14,7 +14,7 @@ from monai.metrics import compute_average_surface_distance, compute_hausdorff_di
 
 from medvid import create_metric
 from medvid_core import Case, OutputSpec
-from medvid_core.metrics.base import ScoredFrames
+from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_standard.metrics.surface import surface_distances
 
 BINARY = OutputSpec(name="mask", task="segmentation", classes=("lesion",))

@@ -7,7 +7,7 @@ import torch
 
 from medvid import create_metric
 from medvid_core import OutputSpec
-from medvid_core.metrics.base import ScoredFrames
+from medvid_core.metrics.scored_frames import ScoredFrames
 
 OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("background", "myo", "lv"))
 

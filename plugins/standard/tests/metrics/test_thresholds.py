@@ -9,7 +9,8 @@ import torch
 from medvid import create_metric
 from medvid.evaluation.best_threshold import at_best_thresholds
 from medvid_core import OutputSpec
-from medvid_core.metrics.base import Metric, ScoredFrames
+from medvid_core.metrics.base import Metric
+from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_standard.metrics.thresholds import count_confusion_at_thresholds, min_max_normalise
 
 BINARY = OutputSpec(name="mask", task="segmentation", classes=("lesion",))

@@ -11,7 +11,7 @@ from PIL import Image
 from medvid.evaluation.scorer import Scorer
 from medvid_core import OutputSpec, create_model, save_model
 from medvid_core.io.tables import read_rows, write_rows
-from medvid_core.models.build import MODEL_FILE
+from medvid_core.models.loading import MODEL_FILE
 from medvid_standard.prompts.follow import Prompted
 
 

@@ -14,8 +14,9 @@ from medvid_core.data.cases import Case, Source
 from medvid_core.data.geometry import make_crop_affine, resample_to_source
 from medvid_core.data.loader import ClipPlan
 from medvid_core.evaluation import masks as scored_masks
-from medvid_core.metrics.base import Metric, ScoredFrames, compute_confusion_matrix, to_classes
+from medvid_core.metrics.base import Metric, compute_confusion_matrix
 from medvid_core.metrics.pixels import count_values
+from medvid_core.metrics.scored_frames import ScoredFrames, to_classes
 from medvid_core.runtime.transfers import look_ahead
 from medvid_core.specs import ClipSpec
 

@@ -15,7 +15,7 @@ import numpy as np
 
 from medvid.media.frames import is_lossy
 from medvid_core.arrays import Array
-from medvid_core.data.readers.masks import find_flat_blocks
+from medvid_core.data.readers.grey_edges import find_flat_blocks
 from medvid_core.errors import DataError
 from medvid_standard.datasets.masks.masks import MaskConfig
 
