@@ -437,10 +437,7 @@ class ModelSpec:
         methods: the methods of its papers.
         tables: the comparisons of its papers, by name.
 
-    Set only by ``medvid.derive``, which makes a variation of an installed model.
-
-    Attributes:
-        base: the full name of the installed model that this one is derived from.
+        base: the full name of the installed model that ``medvid.derive`` has derived this one from.
         change: a function that returns the changed network, given the network of ``base`` and the values of the
             ``added_settings``. If it is None, runs and model files name ``base`` as their model.
         overrides: the recipe of the derived model, which overrides all settings but the user's.
