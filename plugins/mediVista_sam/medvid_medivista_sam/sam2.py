@@ -12,34 +12,25 @@ memory use that does not grow with the length of the clip. Meta's repository: fa
     follow         chosen frames of a video        a `TrackedFrame` for each of them   one
 """
 
-import itertools
-from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import replace
-from functools import lru_cache
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
-import numpy as np
 import torch
 import torch.nn.functional as F
-from scipy.ndimage import distance_transform_edt
 from torch import Tensor, nn
-from torchvision.transforms.v2.functional import normalize, resize
 
 from medvid_core.caller import spell_option
-from medvid_core.data.cases import UNLABELLED, Batch
+from medvid_core.data.cases import Batch
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam import wrapping
-from medvid_medivista_sam.network.prompting import Prompt, check_prompt, check_prompts, list_foreground_classes
+from medvid_medivista_sam.network.prompting import Prompt, check_prompts, list_foreground_classes
 from medvid_medivista_sam.sam2_config import RANDOM_WEIGHTS, SAM2Config
+from medvid_medivista_sam.sam2_following import follow_objects
 from medvid_medivista_sam.sam2_network import build_network
-from medvid_medivista_sam.sam2_tracking import MAX_CONDITIONING_FRAMES, SAM2Tracker, TrackedFrame, reorder_by_frame
+from medvid_medivista_sam.sam2_prompts import get_annotated_masks, make_prompts_from_masks, reject_mixed_prompts
+from medvid_medivista_sam.sam2_reordering import reorder_by_frame
+from medvid_medivista_sam.sam2_tracking import MAX_CONDITIONING_FRAMES, SAM2Tracker, TrackedFrame
 from medvid_medivista_sam.wrapping import ABSENT_LOGIT, LazyResizedFrames, Network
-
-# ImageNet statistics
-_MEAN = (0.485, 0.456, 0.406)
-_STD = (0.229, 0.224, 0.225)
 
 _NO_PROMPT_MESSAGE = (
     "it has neither a prompt nor an annotated frame, and sam2-video segments only prompted objects. Give it "
@@ -138,36 +129,7 @@ class SAM2Video(nn.Module):
             DataError: there is no prompt or an invalid one, ``frames`` are out of order, or a frame has another type
                 or shape.
         """
-        if not prompts:
-            raise DataError("SAM 2 follows only prompted objects. Give it a mask, a box or a point.")
-        reverse = _is_descending(frames)
-        prompted_frames = {prompt["frame"] for prompt in prompts}
-        earliest = min([*prompted_frames, *frames])
-        if earliest < 0:
-            raise DataError(f"The video has no frame {earliest}.")
-        if not len(frames):
-            return iter(())
-        read_frame = lru_cache(1)(lambda frame: _to_channels_first(image(frame), frame))
-        nearest_prompted = min(prompted_frames, key=lambda frame: abs(frame - frames[0]))
-        size = read_frame(nearest_prompted).shape[-2:]
-        _check_object_prompts(prompts, size)
-
-        # The tracker needs consecutive indices, so it works with positions in this timeline instead of frame numbers.
-        timeline = _build_timeline(frames, prompted_frames, self.net.config.max_object_pointers_in_encoder)
-        side = self.net.image_size
-        images = LazyResizedFrames(
-            lambda frame: _resize_and_normalise(read_frame(frame), side), timeline, side, self.net.dtype
-        )
-        timeline_prompts = [{**prompt, "frame": bisect_left(timeline, prompt["frame"])} for prompt in prompts]
-        tracker = SAM2Tracker(self.net, images, timeline_prompts, size, MAX_CONDITIONING_FRAMES)
-        step = torch.inference_mode()(tracker.step)
-
-        def track_frame(frame: int) -> TrackedFrame:
-            all_objects = list(tracker.first_prompted_frame)
-            result = step(bisect_left(timeline, frame), all_objects, reverse)
-            return replace(result, frame=frame)
-
-        return (track_frame(frame) for frame in frames)
+        return follow_objects(self.net, image, frames, prompts, MAX_CONDITIONING_FRAMES)
 
     def track_video(
         self, frame: Callable[[int], Tensor], length: int, size: Sequence[int], prompts: Sequence[Prompt] | None
@@ -176,18 +138,24 @@ class SAM2Video(nn.Module):
 
         Unlike in a clip, a frame attends to at most `MAX_CONDITIONING_FRAMES` prompted frames of an object.
 
+        Args:
+            frame: returns the normalised frame [3,H,W] at an index.
+            length: the number of frames.
+            size: H and W.
+            prompts: as for a clip. An empty list means that all objects are absent; None is an error.
+
         Raises:
             DataError: no prompts are given, or an invalid one.
         """
         if prompts is None:
             raise DataError(_NO_PROMPT_MESSAGE)
         if not prompts:
-            return (self._assemble_logits({}, size) for _ in range(length))
+            return (self._assemble_logits(logits_by_class={}, size=size) for _ in range(length))
         check_prompts(prompts, self.classes, range(length), size)
-        _reject_mixed_prompts(prompts)
+        reject_mixed_prompts(prompts)
         images = LazyResizedFrames(frame, range(length), self.net.image_size, self.net.dtype)
         tracker = SAM2Tracker(self.net, images, prompts, size, MAX_CONDITIONING_FRAMES)
-        num_objects = len(tracker.first_prompted_frame)
+        num_objects = len(tracker.objects)
         ordered_logits = reorder_by_frame(tracker.track_both_directions(length), num_objects)
         return (self._assemble_logits(logits_by_class, size) for logits_by_class in ordered_logits)
 
@@ -196,24 +164,26 @@ class SAM2Video(nn.Module):
         if "prompts" in batch and batch["prompts"][clip_index]:
             prompts: Sequence[Prompt] = batch["prompts"][clip_index]
             check_prompts(prompts, self.classes, frames, batch["video"].shape[-2:])
-            _reject_mixed_prompts(prompts)
+            reject_mixed_prompts(prompts)
             return prompts
         if "prompts" not in batch and "mask" in batch:
-            masks = _get_annotated_masks(batch, clip_index, frames)
+            masks = get_annotated_masks(batch, clip_index, frames)
             if masks:
                 return make_prompts_from_masks(masks, list_foreground_classes(self.classes), self.prompt_from)
         raise DataError(f"{_NO_PROMPT_MESSAGE} To predict, give them with {spell_option('prompts', 'FILE')}.")
 
     def _segment(self, clip: Tensor, frames: Sequence[int], prompts: Sequence[Prompt]) -> Tensor:
-        """Logits [T,K,H,W] of one clip."""
+        """Return the logits [T,K,H,W] of one clip [T,3,H,W], of which ``frames`` are not padding."""
         size = clip.shape[-2:]
         frame_logits: list[dict[int, Tensor]] = [{} for _ in clip]
         if prompts:
             images = LazyResizedFrames(clip, frames, self.net.image_size, self.net.dtype)
+            # The tracker skips the padding: its frame numbers are positions in `frames`.
             indexed_prompts = [{**prompt, "frame": frames.index(prompt["frame"])} for prompt in prompts]
             tracker = SAM2Tracker(self.net, images, indexed_prompts, size, max_conditioning_frames=len(frames))
             for result in tracker.track_both_directions(len(frames)):
-                frame_logits[frames[result.frame]].update(zip(result.objects, result.logits, strict=True))
+                frame = frames[result.frame]
+                frame_logits[frame].update(zip(result.objects, result.logits, strict=True))
         return torch.stack([self._assemble_logits(logits_by_class, size) for logits_by_class in frame_logits])
 
     def _assemble_logits(self, logits_by_class: Mapping[int, Tensor], size: Sequence[int]) -> Tensor:
@@ -229,103 +199,3 @@ class SAM2Video(nn.Module):
             return torch.stack(maps)
         background = torch.zeros_like(maps[0])
         return torch.stack([background, *maps])
-
-
-def _is_descending(frames: Sequence[int]) -> bool:
-    """Return whether the frame indices descend. Raise a `DataError` unless they strictly ascend or strictly descend."""
-    is_descending = len(frames) > 1 and frames[1] < frames[0]
-    for previous, current in itertools.pairwise(frames):
-        changes_direction = (current < previous) != is_descending
-        if current == previous or changes_direction:
-            raise DataError("The frames to follow must rise or fall. Follow each direction in a call of its own.")
-    return is_descending
-
-
-def _get_annotated_masks(batch: Batch, clip_index: int, frames: Sequence[int]) -> dict[int, Tensor]:
-    """Return the masks [H,W] of those of a clip's frames that have at least one annotated pixel, by frame index."""
-    if "mask_labelled" in batch:
-        is_labelled = batch["mask_labelled"][clip_index].tolist()
-        frames = [frame for frame in frames if is_labelled[frame]]
-    masks = {frame: batch["mask"][clip_index, frame] for frame in frames}
-    return {frame: mask for frame, mask in masks.items() if (mask != UNLABELLED).any()}
-
-
-def _to_channels_first(image: Tensor, frame: int) -> Tensor:
-    """Check that a frame is uint8 [H,W,3], and return it as [3,H,W]."""
-    image = torch.as_tensor(image)
-    if image.dtype != torch.uint8 or image.ndim != 3 or image.shape[2] != 3:
-        raise DataError(f"Frame {frame} is {image.dtype} {list(image.shape)}; SAM 2 follows uint8 [H, W, 3].")
-    return image.permute(2, 0, 1)
-
-
-def _resize_and_normalise(image: Tensor, side: int) -> Tensor:
-    """Turn a uint8 frame [3,H,W] into the network's input [3,side,side]."""
-    resized = resize(image, [side, side]).contiguous().float()
-    mean = [255 * value for value in _MEAN]
-    std = [255 * value for value in _STD]
-    normalised: Tensor = normalize(resized, mean, std)
-    return normalised
-
-
-def _build_timeline(frames: Sequence[int], prompted: Collection[int], extra_frames: int) -> Sequence[int]:
-    """Return the video's frame indices without those that ``frames`` skips over, in ascending order.
-
-    The length of the video is unknown, so ``extra_frames`` more indices are appended. Frames 2, 4, 6 with a prompt on
-    frame 3 and two extra frames → 0, 1, 2, 3, 4, 6, 7, 8.
-    """
-    low, high = sorted((frames[0], frames[-1]))
-    end = max(high, *prompted) + 1 + extra_frames
-    if high - low + 1 == len(frames):
-        return range(end)
-    return sorted({*range(low), *frames, *prompted, *range(high, end)})
-
-
-def _check_object_prompts(prompts: Sequence[Prompt], size: Sequence[int]) -> None:
-    """Raise a `DataError` for an invalid prompt. Unlike in a clip, any ``class`` and any frame is allowed."""
-    prompted_pairs: set[tuple[int, int]] = set()  # `check_prompt` fills it, to detect duplicates
-    for prompt in prompts:
-        check_prompt(prompt, size, prompted_pairs)
-    _reject_mixed_prompts(prompts)
-
-
-def _reject_mixed_prompts(prompts: Sequence[Prompt]) -> None:
-    for prompt in prompts:
-        has_points_or_box = any(prompt.get(key) is not None for key in ("points", "labels", "box"))
-        if prompt.get("mask") is not None and has_points_or_box:
-            raise DataError(
-                f"The prompt of class {prompt['class']} on frame {prompt['frame']}: SAM 2 takes a mask by itself, "
-                "without points and box. Leave out either."
-            )
-
-
-def make_prompts_from_masks(masks: Mapping[int, Tensor], classes: Sequence[int], kind: str) -> list[Prompt]:
-    """Return a prompt for each object, on the first of the annotated frames that shows it.
-
-    Args:
-        masks: frame index, in ascending order → class of each pixel [H,W].
-        classes: classes to prompt; those that no frame shows get no prompt.
-        kind: ``mask``; ``box``, of the outermost pixels; or ``point``, the pixel furthest from the edges of the mask
-            and of the frame, like the first click in SAM's evaluation.
-    """
-    prompts: list[Prompt] = []
-    for class_value in classes:
-        frame = next((frame for frame, mask in masks.items() if (mask == class_value).any()), None)
-        if frame is not None:
-            prompts.append(
-                {"class": class_value, "frame": frame, **_describe_object(masks[frame] == class_value, kind)}
-            )
-    return prompts
-
-
-def _describe_object(mask: Tensor, kind: str) -> dict[str, Any]:
-    """Return the entries of a prompt of this kind for an object, given its bool mask [H,W]."""
-    if kind == "mask":
-        return {"mask": mask}
-    if kind == "box":
-        rows = mask.any(1).nonzero()
-        columns = mask.any(0).nonzero()
-        return {"box": [float(edge) for edge in (columns[0], rows[0], columns[-1], rows[-1])]}
-    # The padding makes the border of the frame count as an edge.
-    distance_to_edge = distance_transform_edt(np.pad(mask.cpu().numpy(), 1))[1:-1, 1:-1]
-    row, column = np.unravel_index(distance_to_edge.argmax(), distance_to_edge.shape)
-    return {"points": [[float(column), float(row)]], "labels": [1]}

@@ -17,6 +17,9 @@ from medvid_medivista_sam.sam2_importer import import_hf, import_meta
 from medvid_medivista_sam.sam2_savings import remove_redundant_work
 from medvid_medivista_sam.wrapping import CHECKPOINT_FILES, Network
 
+_TINY_SIDE = 64
+"""The default input size of the tiny network, in pixels."""
+
 _ADVICE = (
     "Use --weights medsam2, --weights sam2.1-tiny or --weights FILE.pt (in Python: weights=…); "
     "or set model.weights=FOLDER, with config.json and model.safetensors (no pickled weights), "
@@ -31,24 +34,26 @@ def build_network(config: SAM2Config) -> Network:
         ConfigError: no weights are given.
         CheckpointError: the weights are missing or damaged.
     """
-    side = None if config.image_size == SAM2Config.image_size else config.image_size
+    # If model.image_size is left at its default, the weights decide the size.
+    custom_side = None if config.image_size == SAM2Config.image_size else config.image_size
     matching_weights = [weights for weights in SAM2_WEIGHTS if weights.name == config.weights]
     if config.variant:
         net = _build_untrained(HIERA_SIZES[config.variant], config.image_size)
     elif config.weights == RANDOM_WEIGHTS:
-        net = _build_tiny(side or 64)
+        net = _build_tiny(custom_side or _TINY_SIDE)
     elif matching_weights and not Path(config.weights).is_dir():
-        net = _load_published(matching_weights[0], side)
+        net = _load_published(matching_weights[0], custom_side)
     else:
         folder = wrapping.require_weights_folder(CHECKPOINT_FILES, config.weights, _ADVICE)
-        edit_config = partial(_set_image_size, side=side) if side else None
+        edit_config = partial(_set_image_size, side=custom_side) if custom_side else None
         model_class = wrapping.import_modeling("sam2_video").Sam2VideoModel
         net = wrapping.load_pretrained(model_class, folder, "SAM 2 for video", _ADVICE, edit_config)
     return remove_redundant_work(net)
 
 
-def _load_published(weights: Weights, side: int | None) -> Network:
+def _load_published(weights: Weights, custom_side: int | None) -> Network:
     """Load published weights from the download folder, in Meta's or transformers' layout, whichever is there."""
+    # sam2.1-tiny and sam2.1-hiera-tiny, for example, are the same weights in the two layouts.
     equivalents = [
         other for other in SAM2_WEIGHTS if other.name.replace("hiera-", "") == weights.name.replace("hiera-", "")
     ]
@@ -58,11 +63,13 @@ def _load_published(weights: Weights, side: int | None) -> Network:
             f"model.weights={weights.name} has not been downloaded to {get_download_folder()}. "
             f"Use --weights {weights.name} instead (in Python: weights={weights.name!r}), which downloads it."
         )
-    side = side or weights.settings.get("model.image_size", SAM2Config.image_size)
+    side = custom_side or weights.settings.get("model.image_size", SAM2Config.image_size)
     net = _build_untrained(HIERA_SIZES[weights.settings["model.variant"]], side)
     if torch.get_default_device().type != "meta":
-        load = import_hf if downloaded[0].source == "hf" else import_meta
-        load(read_state(get_download_folder() / downloaded[0].file), nn.ModuleDict({"net": net}))
+        checkpoint = downloaded[0]
+        state = read_state(get_download_folder() / checkpoint.file)
+        load = import_hf if checkpoint.source == "hf" else import_meta
+        load(state, nn.ModuleDict({"net": net}))  # the importers expect a model that holds the network as `net`
     return net
 
 

@@ -24,6 +24,9 @@ from medvid_medivista_sam.wrapping import ABSENT_LOGIT, CHECKPOINT_FILES, LazyRe
 MAX_TEXT_TOKENS = 32
 """The length of SAM 3's text prompts."""
 
+_MasksByClass = list[list[Tensor]]
+"""The result for one frame: for each class, the low-resolution logits [1,h,w] of each of its objects."""
+
 _ADVICE = (
     "Accept Meta's terms at https://huggingface.co/facebook/sam3, download its .json files and model.safetensors, and "
     "name their folder with model.weights=FOLDER."
@@ -63,14 +66,15 @@ class SAM3Video(nn.Module):
     def forward(self, batch: Batch) -> dict[str, Tensor]:
         """Segment the objects that match the text prompts in each clip."""
         video = batch["video"]
-        logits = torch.full((*video.shape[:2], len(self.words), *video.shape[-2:]), ABSENT_LOGIT, device=video.device)
+        size = video.shape[-2:]
+        logits = torch.full((*video.shape[:2], len(self.words), *size), ABSENT_LOGIT, device=video.device)
         segment = self._detect if self.training else self._track
         for clip_index, clip in enumerate(video):
             frames = wrapping.list_real_frames(batch, clip_index)
-            session = self._create_session(clip, frames, clip.shape[-2:])
+            session = self._create_session(clip, frames, size)
             for frame, masks_by_class in zip(frames, segment(session), strict=True):
                 for channel, masks in enumerate(masks_by_class):
-                    logits[clip_index, frame, channel] = _merge_masks(masks, clip.shape[-2:])
+                    logits[clip_index, frame, channel] = _merge_masks(masks, size)
         if self.has_background:
             logits = torch.cat([torch.zeros_like(logits[:, :, :1]), logits], 2)
         return {self.output_name: logits}
@@ -95,8 +99,8 @@ class SAM3Video(nn.Module):
         session.video_height, session.video_width = size
         return self.processor.add_text_prompt(session, self.words)
 
-    def _track(self, session: Any) -> Iterator[list[list[Tensor]]]:
-        """Yield for each frame, per class, the logits [1,h,w] of the objects that remain after postprocessing."""
+    def _track(self, session: Any) -> Iterator[_MasksByClass]:
+        """Track objects, and yield for each frame the masks of those that remain after postprocessing."""
         for output in self.net.propagate_in_video_iterator(session):
             objects_by_phrase = self.processor.postprocess_outputs(session, output)["prompt_to_obj_ids"]
             yield [
@@ -110,28 +114,29 @@ class SAM3Video(nn.Module):
         config = self.net.tracker_model.config
         oldest_needed = frame - max(config.num_maskmem, config.max_object_pointers_in_encoder)
         for object_index, outputs in session.output_dict_per_obj.items():
-            conditioning = outputs["cond_frame_outputs"]
             _delete_frames_before(oldest_needed, outputs["non_cond_frame_outputs"])
             _delete_frames_before(oldest_needed, session.mask_inputs_per_obj[object_index])
             if config.max_cond_frame_num > 0:
-                old_frames = sorted(other for other in conditioning if other < oldest_needed)
-                for old_frame in old_frames[: -config.max_cond_frame_num]:
-                    conditioning[old_frame] = {"object_pointer": conditioning[old_frame]["object_pointer"]}
+                conditioning = outputs["cond_frame_outputs"]
+                _reduce_to_object_pointers(conditioning, before=oldest_needed, num_kept=config.max_cond_frame_num)
         # The scores are small, but transformers copies all of them in every frame.
         _delete_frames_before(oldest_needed, session.obj_id_to_tracker_score_frame_wise)
 
-    def _detect(self, session: Any) -> Iterator[list[list[Tensor]]]:
-        """Like `_track`, but from the detector alone and with gradients."""
+    def _detect(self, session: Any) -> Iterator[_MasksByClass]:
+        """Like `_track`, but from the detector alone and with gradients. A class has one map for all its objects."""
         detector = self.net.detector_model
-        texts = [
-            {"text_embeds": detector.get_text_features(tokens, mask, return_dict=True), "attention_mask": mask}
-            for tokens, mask in zip(
-                session.prompt_input_ids.values(), session.prompt_attention_masks.values(), strict=True
-            )
-        ]
+        class_texts = []
+        token_ids = session.prompt_input_ids.values()
+        for tokens, mask in zip(token_ids, session.prompt_attention_masks.values(), strict=True):
+            embedding = detector.get_text_features(tokens, mask, return_dict=True)
+            class_texts.append({"text_embeds": embedding, "attention_mask": mask})
         for position in range(session.num_frames):
             features = detector.get_vision_features(session.get_frame(position)[None])
-            yield [[_compute_best_detection_logits(detector(vision_embeds=features, **text))] for text in texts]
+            masks_by_class = []
+            for text in class_texts:
+                logits = _compute_best_detection_logits(detector(vision_embeds=features, **text))
+                masks_by_class.append([logits])
+            yield masks_by_class
 
 
 def _delete_frames_before(first_kept_frame: int, by_frame: dict[int, Any]) -> None:
@@ -140,10 +145,18 @@ def _delete_frames_before(first_kept_frame: int, by_frame: dict[int, Any]) -> No
             del by_frame[frame]
 
 
+def _reduce_to_object_pointers(memories: dict[int, Any], before: int, num_kept: int) -> None:
+    """Keep only the object pointer of the memories ``before`` a frame, except for the latest ``num_kept`` of them."""
+    old_frames = sorted(frame for frame in memories if frame < before)
+    for frame in old_frames[:-num_kept]:
+        memories[frame] = {"object_pointer": memories[frame]["object_pointer"]}
+
+
 def _compute_best_detection_logits(detections: Any) -> Tensor:
     """Logits [1,h,w] of each pixel's likeliest detection: P(class present) x P(detection right) x P(pixel inside)."""
     score = F.logsigmoid(detections.presence_logits.float()) + F.logsigmoid(detections.pred_logits.float())
-    log_p = (score[..., None, None] + F.logsigmoid(detections.pred_masks.float())).amax(1).clamp(max=-1e-7)
+    log_p_by_detection = score[..., None, None] + F.logsigmoid(detections.pred_masks.float())
+    log_p = log_p_by_detection.amax(1).clamp(max=-1e-7)  # p < 1 keeps the logit finite
     return log_p - torch.log(-torch.expm1(log_p))  # log(p) - log(1 - p)
 
 
@@ -158,7 +171,8 @@ def _resolve_phrases(configured_phrases: Sequence[str], classes: Sequence[str]) 
     """Return a distinct text prompt for each class: the configured phrases, or else the class names."""
     names = [name.replace("_", " ") for name in classes]
     phrases = [phrase.strip().lower() for phrase in configured_phrases or names]
-    if len(phrases) != len(classes) or len(set(phrases) - {""}) != len(phrases):
+    has_repeats = len(set(phrases)) != len(phrases)
+    if len(phrases) != len(classes) or has_repeats or "" in phrases:
         raise ConfigError(
             f"model.words needs a different phrase for each of these classes, in this order: {', '.join(classes)}. "
             f"For example: {quote_setting('model.words', names)}"

@@ -35,16 +35,12 @@ from medvid_medivista_sam.importer import (
     rename_key,
 )
 from medvid_medivista_sam.network import MediViSTA, build
-from medvid_medivista_sam.network.attention import (
-    ClipLayout,
-    TemporalFusionAttention,
-    compute_temporal_kernel,
-    split_heads,
-)
+from medvid_medivista_sam.network.attention import ClipLayout, split_heads
 from medvid_medivista_sam.network.blocks import SpatioTemporalBlock
 from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.encoder import SAM_MEAN, SAM_STD, SamEncoder
 from medvid_medivista_sam.network.fusion import FusionBlock, WaveletBranch
+from medvid_medivista_sam.network.fusion_attention import TemporalFusionAttention, compute_temporal_kernel
 from medvid_medivista_sam.network.layers import MLP, compute_sinusoidal_positions, resize_positions
 from medvid_medivista_sam.network.model import normalise_clips
 from medvid_medivista_sam.network.prompt_encoder import PromptEncoder

@@ -180,15 +180,15 @@ def test_jitter_moves_frames_and_features_alike_and_logits_back():
     y, x = torch.meshgrid(torch.linspace(0, 1, 64), torch.linspace(0, 1, 96), indexing="ij")
     ramps = torch.stack([x, y]).expand(4, -1, -1, -1)
     jitter = Jitter.sample(torch.tensor([1.0, 0.0]), 2, 96 / 64)
-    frames = jitter.frames(ramps[:, :1]) ** (1 / jitter.gamma)
+    frames = jitter.warp_frames(ramps[:, :1]) ** (1 / jitter.gamma)
     assert torch.equal(frames[0], frames[1])
     assert (frames[0] - x).abs().max() > 0.05
     torch.testing.assert_close(frames[2, 0], x)
-    features = 0.9 * jitter.features(F.avg_pool2d(ramps[:, :1], 4).expand(-1, 16, -1, -1)).amax(1, keepdim=True)
+    features = 0.9 * jitter.warp_features(F.avg_pool2d(ramps[:, :1], 4).expand(-1, 16, -1, -1)).amax(1, keepdim=True)
     middle = (..., slice(6, -6), slice(6, -6))
     torch.testing.assert_close(features[middle], F.avg_pool2d(frames, 4)[middle], rtol=0, atol=1e-4)
     middle = (..., slice(24, -24), slice(32, -32))
-    torch.testing.assert_close(jitter.invert(frames, x.shape)[middle], ramps[:, :1][middle], rtol=0, atol=1e-4)
+    torch.testing.assert_close(jitter.unwarp_logits(frames, x.shape)[middle], ramps[:, :1][middle], rtol=0, atol=1e-4)
 
 
 @pytest.mark.slow

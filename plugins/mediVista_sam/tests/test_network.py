@@ -15,15 +15,11 @@ from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import VARIANTS, WIRINGS, MediViSTAConfig, Variant
 from medvid_medivista_sam.network import build
-from medvid_medivista_sam.network.attention import (
-    ClipLayout,
-    CrossFrameAttention,
-    FrameAttention,
-    TemporalFusionAttention,
-    compute_temporal_kernel,
-)
+from medvid_medivista_sam.network.attention import ClipLayout, CrossFrameAttention
 from medvid_medivista_sam.network.encoder import SamEncoder
+from medvid_medivista_sam.network.frame_attention import FrameAttention
 from medvid_medivista_sam.network.fusion import DetailGate, compute_wavelet_detail, normalise_min_max
+from medvid_medivista_sam.network.fusion_attention import TemporalFusionAttention, compute_temporal_kernel
 from medvid_medivista_sam.network.layers import resize_positions
 from medvid_medivista_sam.network.model import normalise_clips
 from medvid_medivista_sam.plugin import PROMPT_ONLY_PARAMETERS, TRAINABLE

@@ -13,13 +13,11 @@ from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.prompting import (
     MAX_MASK_LOGIT,
     check_prompts,
-    compute_log_odds,
     compute_mask_logits,
     find_box,
-    make_propagated_prompt,
-    plan_propagation,
     sample_prompts,
 )
+from medvid_medivista_sam.network.propagation import compute_log_odds, make_propagated_prompt, plan_propagation
 
 POINT = {"points": [[9.0, 5.0]], "labels": [1]}
 
@@ -109,8 +107,8 @@ def test_carried_prompt():
     assert prompt["box"].tolist() == [5, 2, 6, 3]
     assert prompt["odds"].min() == -MAX_MASK_LOGIT
     assert prompt["odds"].max() == 3
-    assert prompt["boxed"]
-    assert not make_propagated_prompt(-odds.abs())["boxed"]
+    assert prompt["box_is_valid"]
+    assert not make_propagated_prompt(-odds.abs())["box_is_valid"]
     assert torch.equal(find_box(odds > 0), prompt["box"])
     assert find_box(odds.isnan()) is None
 

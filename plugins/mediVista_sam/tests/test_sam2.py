@@ -11,8 +11,9 @@ import torch.nn.functional as F
 from medvid_core.errors import CheckpointError, ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam import sam2_tracking, wrapping
-from medvid_medivista_sam.sam2 import ABSENT_LOGIT, SAM2Video, make_prompts_from_masks
+from medvid_medivista_sam.sam2 import ABSENT_LOGIT, SAM2Video
 from medvid_medivista_sam.sam2_config import SAM2Config
+from medvid_medivista_sam.sam2_prompts import make_prompts_from_masks
 
 pytest.importorskip("transformers")
 

@@ -1,14 +1,16 @@
-"""Checkpoint import: Kinetics and ImageNet weights for the trunks, and checkpoints of the original implementation.
+"""Import of pretrained Kinetics and ImageNet weights into the backbones of a model.
 
 A model has one or more streams, each a backbone (trunk) with a classifier. A trunk's first convolution is its stem.
-"Slow" trunks are the 3D ResNets of SlowFast's slow pathway. Keys are renamed like this:
+"Slow" trunks are the 3D ResNets of SlowFast's slow pathway. "The original" is the two-stream paper's code, which
+``model.compat`` reproduces; `upstream_importer` loads its checkpoints.
+
+Each importer selects the trunks that a file fits, and `_load_trunks` copies the file into all of them:
 
 | importer | key in the file | key in the model |
 | --- | --- | --- |
 | `import_slow` | ``blocks.0.conv.weight`` | ``streams.rgb.blocks.0.conv.weight`` |
 | `import_torchvision` | ``conv1.weight`` | ``streams.rgb.body.conv1.weight`` |
 | `import_timm`, into a slow trunk | ``conv1.weight`` | ``streams.rgb.blocks.0.conv.weight`` |
-| `import_upstream` | ``model_flow.blocks.0.conv.weight`` | ``streams.flow.blocks.0.conv.weight`` |
 """
 
 import re
@@ -44,8 +46,15 @@ from medvid_two_stream.network.two_stream import TwoStream
 BATCH_COUNTER_KEYS = "*.num_batches_tracked"
 """Batch normalisation's count of batches. Old files lack it, and nothing here reads it."""
 
-_RESNET_LAYOUT = CheckpointLayout("conv1.weight", "fc", "", *IMAGENET_NORMALISATION)
-_UPSTREAM_STREAMS = ("model_rgb.", "model_flow.")
+UPSTREAM_PREFIXES = ("model_rgb.", "model_flow.")
+"""The key prefixes of the two streams in a checkpoint of the original."""
+
+_IMAGENET_MEAN, _IMAGENET_STD = IMAGENET_NORMALISATION
+_RESNET_LAYOUT = CheckpointLayout(
+    stem="conv1.weight", classifier="fc", key_prefix="", mean=_IMAGENET_MEAN, std=_IMAGENET_STD
+)
+"""The layout of a 2D ResNet's checkpoint."""
+
 _SLOW_STEM_NAMES = {"conv1": "blocks.0.conv", "bn1": "blocks.0.norm"}
 _SLOW_BLOCK_NAMES = {
     "conv1": "branch2.conv_a",
@@ -68,7 +77,7 @@ class _TrunkInfo:
         trunk: the architecture's name.
         prefix: the prefix of its keys in the model's state dict.
         input_name: the name of its input, such as ``rgb``.
-        layout: the layout of this architecture's published checkpoints.
+        layout: how this architecture's published checkpoints name the stem and the classifier, and normalise images.
         is_slow: whether it is a slow 3D ResNet.
         classifier_keys: a pattern for the keys of its classifier, which keeps its random initialisation.
         keeps_stem: whether the pretrained first convolution is loaded.
@@ -148,7 +157,7 @@ def import_slow(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
     if not targets:
         raise CheckpointError("The model has no slow network. Set model.trunk=slow_r50, slow_r101 or slow_r152.")
     hint = 'model.trunk must name the depth of the file, with model.width=64 "model.blocks=[]" model.scratch=false.'
-    return _load_trunks(state, model, targets, "PyTorchVideo SLOW", hint)
+    return _load_trunks(state, model, targets, source="PyTorchVideo SLOW", hint=hint, file_layout=targets[0].layout)
 
 
 def import_torchvision(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
@@ -164,7 +173,8 @@ def import_torchvision(state: Mapping[str, Tensor], model: nn.Module) -> ImportR
     targets = [target for target in _list_trunks(model) if not target.is_slow and target.layout.stem in state]
     if not targets:
         raise CheckpointError("No network of the model fits this torchvision file. Set model.trunk.")
-    return _load_trunks(state, model, targets, "torchvision", "model.trunk must name the network of the file.")
+    hint = "model.trunk must name the network of the file."
+    return _load_trunks(state, model, targets, source="torchvision", hint=hint, file_layout=targets[0].layout)
 
 
 def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
@@ -177,7 +187,7 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
     Raises:
         CheckpointError: the file fits no stream, or holds several such networks; the model is unchanged.
     """
-    if any(key.startswith(_UPSTREAM_STREAMS) for key in state):
+    if any(key.startswith(UPSTREAM_PREFIXES) for key in state):
         raise CheckpointError(
             "This is a checkpoint of the original two-stream network. Add --source upstream, or take one of its image "
             "networks with --source timm:model_rgb (in Python: source=…)"
@@ -186,21 +196,24 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
         "Set model.trunk=resnet18 for a ResNet-18; resnet50, or slow_r50 with model.width=64, for a ResNet-50; and "
         "timm's name for any other network."
     )
-    targets = [target for target in _list_trunks(model) if target.is_slow or is_image_trunk(target.trunk)]
-    if not targets:
+    candidates = [target for target in _list_trunks(model) if target.is_slow or is_image_trunk(target.trunk)]
+    if not candidates:
         raise CheckpointError(f"No network of the model fits this file. {hint}")
-    matches = {target.trunk: match_backbone(state, _build_reference(target, model)) for target in targets}
-    closest = min(targets, key=lambda target: matches[target.trunk].num_mismatches)
-    match = matches[closest.trunk]
+
+    # For each architecture: the part of the file that resembles it most, and how many keys or shapes still differ.
+    matches = {target.trunk: match_backbone(state, _build_2d_equivalent(target, model)) for target in candidates}
+    closest = min(candidates, key=lambda target: matches[target.trunk].num_mismatches)
     # The closest trunk is kept even if it does not fit, so that loading reports what differs.
-    targets = [target for target in targets if target is closest or matches[target.trunk].num_mismatches == 0]
+    targets = [target for target in candidates if target is closest or matches[target.trunk].num_mismatches == 0]
+
+    backbone = matches[closest.trunk]
     is_resnet = closest.is_slow or closest.trunk in TORCHVISION_IMAGE
     file_layout = _RESNET_LAYOUT if is_resnet else closest.layout
-    report = _load_trunks(match.tensors, model, targets, source="timm", hint=hint, file_layout=file_layout)
-    return replace(report, dropped=(*match.dropped.items(), *report.dropped))
+    report = _load_trunks(backbone.tensors, model, targets, source="timm", hint=hint, file_layout=file_layout)
+    return replace(report, dropped=(*backbone.dropped.items(), *report.dropped))
 
 
-def _build_reference(target: _TrunkInfo, model: nn.Module) -> nn.Module:
+def _build_2d_equivalent(target: _TrunkInfo, model: nn.Module) -> nn.Module:
     """Build, on the meta device, the 2D RGB network whose weights a trunk can load."""
     with torch.device("meta"):
         if target.is_slow:
@@ -212,30 +225,13 @@ def _build_reference(target: _TrunkInfo, model: nn.Module) -> nn.Module:
     return net
 
 
-def _inflate_entry(key: str, value: Tensor, model_state: Mapping[str, Tensor], prefix: str) -> tuple[str, Tensor]:
-    """Convert one entry of a 2D ResNet's state dict to its key and value in the slow network under ``prefix``.
-
-    ``layer1.0.conv1.weight`` [O,I,h,w] becomes ``blocks.1.res_blocks.0.branch2.conv_a.weight`` [O,I,t,h,w].
-    """
-    module, _, entry = key.rpartition(".")
-    if block_match := re.fullmatch(r"layer(\d)\.(\d+)\.(.+)", module):
-        stage, block, layer = block_match.groups()
-        module = f"blocks.{stage}.res_blocks.{block}.{_SLOW_BLOCK_NAMES.get(layer, layer)}"
-    key = f"{_SLOW_STEM_NAMES.get(module, module)}.{entry}"
-    is_conv_weight = value.ndim == 4
-    if not is_conv_weight or prefix + key not in model_state:
-        return key, value
-    temporal_padding = model_state[prefix + key].shape[2] // 2
-    return key, F.pad(value[:, :, None], (0, 0, 0, 0, temporal_padding, temporal_padding))
-
-
 def _load_trunks(
     state: Mapping[str, Tensor],
     model: nn.Module,
     targets: Sequence[_TrunkInfo],
     source: str,
     hint: str,
-    file_layout: CheckpointLayout | None = None,
+    file_layout: CheckpointLayout,
 ) -> ImportReport:
     """Load one pretrained state dict into several trunks. The rest of the model keeps its initial weights.
 
@@ -245,10 +241,9 @@ def _load_trunks(
         targets: the trunks of the model to load.
         source: the name of the file's format, for the report.
         hint: the advice to give if the keys do not match.
-        file_layout: how the file names its stem and classifier; None: as the trunks' own checkpoints do.
+        file_layout: how the file names its stem and classifier, and how its images were normalised.
     """
-    file_layout = file_layout or targets[0].layout
-    keeps_stem = targets[0].keeps_stem
+    keeps_stem = targets[0].keeps_stem  # the same for all trunks of a model
     model_state = model.state_dict()
     trunk_prefixes = tuple(target.prefix for target in targets)
     unloaded_keys = [key for key in model_state if not key.startswith(trunk_prefixes)]
@@ -279,75 +274,30 @@ def _convert_pretrained_entry(
     """Convert one entry of a pretrained state dict to its key in the model, and its value for one trunk."""
     if key == file_layout.stem:
         value = fit_stem_to_input(value, target.input_name)
-    needs_inflation = target.is_slow and file_layout is _RESNET_LAYOUT
-    if needs_inflation:
-        key, value = _inflate_entry(key, value, model_state, target.prefix)
-    return target.prefix + key, value
+    is_2d_file_for_3d_trunk = target.is_slow and file_layout is _RESNET_LAYOUT
+    if not is_2d_file_for_3d_trunk:
+        return target.prefix + key, value
+    model_key = target.prefix + _rename_resnet_key(key)
+    is_conv_weight = value.ndim == 4
+    if is_conv_weight and model_key in model_state:
+        value = _inflate_kernel(value, num_frames=model_state[model_key].shape[2])
+    return model_key, value
 
 
-def import_upstream(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
-    """Load both streams from a checkpoint of the original; RAFT, which each of them also contains, is dropped.
+def _rename_resnet_key(key: str) -> str:
+    """Return a 2D ResNet's key as a slow network names it.
 
-    Its one logit z becomes that of the second class: with two logits, the pair (0, z). The model's classes must be in
-    its order, ASD before non-ASD.
-
-    Raises:
-        CheckpointError: the model is not a ``two-stream`` with separate or summed logits and two classes, or keys are
-            missing, unexpected or of another shape; the model is unchanged.
+    ``layer1.0.conv1.weight`` becomes ``blocks.1.res_blocks.0.branch2.conv_a.weight``.
     """
-    if not isinstance(model, TwoStream) or model.config.fusion == "concat" or len(model.output.classes) != 2:
-        raise CheckpointError(
-            "Checkpoints of the original are for the model two-stream with two classes and model.fusion=separate, sum "
-            "or learnt."
-        )
-    input_by_prefix = _match_upstream_streams(model)
-    unused_keys = {"optical_flow_model.*": "RAFT, which preprocessing runs, not the network"}
-    for upstream_prefix in _UPSTREAM_STREAMS:
-        if upstream_prefix not in input_by_prefix:
-            unused_keys[f"{upstream_prefix}*"] = "the model has no such stream"
-    converted_state: dict[str, Tensor] = {}
-    for key, value in state.items():
-        key_prefix = next((prefix for prefix in input_by_prefix if key.startswith(prefix)), None)
-        if key_prefix is None:
-            converted_state[key] = value
-            continue
-        input_name = input_by_prefix[key_prefix]
-        name, weight = _convert_upstream_entry(key.removeprefix(key_prefix), value, model.stream(input_name))
-        converted_state[f"streams.{input_name}.{name}"] = weight
-    hint = (
-        "model.trunk and model.flow_trunk must be those of the checkpoint: slow_r50 for 3D, resnet50 for 2D; "
-        "model.scratch=true if it was trained from scratch."
-    )
-    return load_strictly(
-        model,
-        converted_state,
-        source="Two_Stream_PyTorch",
-        dead=unused_keys,
-        fresh=[BATCH_COUNTER_KEYS, "weights"],
-        hint=hint,
-    )
+    module, _, parameter = key.rpartition(".")
+    block_match = re.fullmatch(r"layer(\d)\.(\d+)\.(.+)", module)
+    if block_match is None:
+        return f"{_SLOW_STEM_NAMES.get(module, module)}.{parameter}"
+    stage, block, layer = block_match.groups()
+    return f"blocks.{stage}.res_blocks.{block}.{_SLOW_BLOCK_NAMES.get(layer, layer)}.{parameter}"
 
 
-def _match_upstream_streams(model: TwoStream) -> dict[str, str]:
-    """Map the key prefix of each of the original's streams to the input name of the model's stream, if it has one."""
-    appearance_inputs = [name for name in model.streams if name != "flow"]
-    if len(appearance_inputs) > 1:
-        raise CheckpointError(
-            f"The original has one stream beside flow, and the model has {', '.join(appearance_inputs)}."
-        )
-    input_by_prefix = {}
-    if appearance_inputs:
-        input_by_prefix["model_rgb."] = appearance_inputs[0]
-    if "flow" in model.streams:
-        input_by_prefix["model_flow."] = "flow"
-    return input_by_prefix
-
-
-def _convert_upstream_entry(key: str, value: Tensor, stream: Stream) -> tuple[str, Tensor]:
-    """Convert one entry of the original's state dict to its key within a stream, and its value."""
-    classifier = f"{stream.published.classifier}."
-    if not key.startswith(classifier):
-        return stream.published.key_prefix + key, value
-    if not stream.classifier.one_logit:
-        value = torch.cat([torch.zeros_like(value), value])
-    return f"{stream.head_name}.proj.{key.removeprefix(classifier)}", value
+def _inflate_kernel(weight: Tensor, num_frames: int) -> Tensor:
+    """Turn a 2D kernel [O,I,h,w] into a 3D one [O,I,num_frames,h,w] that is zero except in its middle frame."""
+    frames_per_side = num_frames // 2
+    return F.pad(weight[:, :, None], (0, 0, 0, 0, frames_per_side, frames_per_side))

@@ -206,7 +206,7 @@ def _make_two_stream_spec(base: ModelSpec) -> ModelSpec:
         variant=f"{_CONFIG_MODULE}:describe_variant",
         streams=f"{_CONFIG_MODULE}:list_two_stream_inputs",
         tables=TABLES,
-        importers={**_TRUNK_IMPORTERS, "upstream": "medvid_two_stream.importer:import_upstream"},
+        importers={**_TRUNK_IMPORTERS, "upstream": "medvid_two_stream.upstream_importer:import_upstream"},
         upstream_config=f"{_CONFIG_MODULE}:from_upstream",
         trainable={"heads": ("streams.*.head.*", "streams.*.blocks.5.*", "joint", "weights")},
         card=Card(

@@ -12,12 +12,13 @@ from medvid_core.errors import CheckpointError
 from medvid_core.specs import OutputSpec
 from medvid_core.weights import read_state
 from medvid_two_stream.config import AttentionBranchConfig, CNNLSTMConfig, TwoStreamConfig, from_upstream
-from medvid_two_stream.importer import fit_stem_to_input, import_slow, import_timm, import_torchvision, import_upstream
+from medvid_two_stream.importer import fit_stem_to_input, import_slow, import_timm, import_torchvision
 from medvid_two_stream.network.attention import AttentionBranch
 from medvid_two_stream.network.recurrent import CNNLSTM
 from medvid_two_stream.network.slow import SlowResNet
 from medvid_two_stream.network.stream import PooledClassifier
 from medvid_two_stream.network.two_stream import TwoStream
+from medvid_two_stream.upstream_importer import import_upstream
 
 ASD = (OutputSpec(name="asd", task="classification", classes=("ASD", "non-ASD")),)
 NARROW = {"width": 2, "blocks": (1, 1, 1, 1)}

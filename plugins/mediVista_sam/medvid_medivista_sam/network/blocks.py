@@ -7,7 +7,8 @@ from timm.layers import Mlp
 from torch import Tensor, nn
 
 from medvid_medivista_sam.config import MediViSTAConfig
-from medvid_medivista_sam.network.attention import ClipLayout, CrossFrameAttention, FrameAttention, TemporalAttention
+from medvid_medivista_sam.network.attention import ClipLayout, CrossFrameAttention, TemporalAttention
+from medvid_medivista_sam.network.frame_attention import FrameAttention
 from medvid_standard.layers import AliasedModule
 
 MLP_RATIO = 4
@@ -113,7 +114,7 @@ class SpatioTemporalBlock(SamBlock, AliasedModule):
         """[M,h,w,D] -> [M,h,w,D]."""
         if self.temporal_attn is not None or self.cross_frame:
             x = x + self.attend_across_frames(x.flatten(1, 2), clip).view_as(x)
-        x = x + self.attn(self.norm1(x), None, self.window)
+        x = x + self.attn(self.norm1(x), window=self.window)
         y = self.mlp(self.norm2(x))
         if self.adapter is not None:
             y = y + ADAPTER_SCALE * self.adapter(x)

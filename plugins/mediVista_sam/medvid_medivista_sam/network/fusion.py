@@ -15,8 +15,9 @@ import torch.nn.functional as F
 from timm.layers import LayerNorm2d
 from torch import Tensor, nn
 
-from medvid_medivista_sam.network.attention import ClipLayout, TemporalFusionAttention, TokenCrossAttention
+from medvid_medivista_sam.network.attention import ClipLayout
 from medvid_medivista_sam.network.blocks import SamBlock
+from medvid_medivista_sam.network.fusion_attention import TemporalFusionAttention, TokenCrossAttention
 from medvid_medivista_sam.network.layers import conv_norm, double_conv, run_module
 
 BRANCH_WIDTHS = (64, 128, 256, 512)

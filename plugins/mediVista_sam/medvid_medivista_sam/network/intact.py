@@ -7,106 +7,35 @@ A frame passes through SAM's encoder and mask decoder, and through these optiona
 - `DetailPath` corrects the logits at the frame's full resolution.
 - `AttentionStage` refines the logits over time.
 
+The *encoder features* of a frame are two outputs of SAM's encoder, concatenated as channels: its embedding (256) and
+its tokens from halfway through the blocks (D). If the encoder is frozen, they are computed once and cached.
+
 Shapes: B clips of T frames, M = B*T frames of H x W pixels, K classes, and D channels of the encoder's tokens.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Any, cast
+from typing import Any
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
 from medvid_core import send
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import MediViSTAConfig, count_channels
 from medvid_medivista_sam.network.attention import AttentionStage, ClipLayout
-from medvid_medivista_sam.network.blocks import SAM_EPS
-from medvid_medivista_sam.network.branch import PixelBranch, UpscalingRefinement
-from medvid_medivista_sam.network.decoder import MaskDecoder
+from medvid_medivista_sam.network.branch import PixelBranch
 from medvid_medivista_sam.network.detail import DetailPath
 from medvid_medivista_sam.network.encoder import EMBEDDING_DIM, SamEncoder, normalise_for_sam
+from medvid_medivista_sam.network.intact_decoder import IntactDecoder
 from medvid_medivista_sam.network.jitter import Jitter
 from medvid_medivista_sam.network.layers import run_module
 from medvid_medivista_sam.network.model import DecoderInputs, MediViSTA
 from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
 from medvid_medivista_sam.network.prompting import Prompt, find_box
-from medvid_medivista_sam.network.stem import Skips
-from medvid_medivista_sam.network.up_path import make_transposed_convs
 from medvid_standard.layers import resized
 from medvid_standard.prepare import CachedFeatures, ClipPlan
-
-NUM_SAM_MASK_TOKENS = 4
-"""The first token gives SAM's single mask. The three multi-mask tokens are kept only because it attends to them."""
-
-UPSCALED_CHANNELS = EMBEDDING_DIM // 8
-"""Channels of SAM's upscaled embedding."""
-
-CLASS_FILTER_GAIN = 3.0
-"""Factor of the classes' filters, which start at 0 and must reach confident logits within a few hundred steps."""
-
-
-class IntactDecoder(MaskDecoder):
-    """SAM's decoder with its pretrained mask head, extended to predict all classes in one pass.
-
-    In that pass, a learned token for each class replaces the prompt. SAM's hypernetwork turns each token into a filter,
-    which a zero-initialised linear layer of that class then transforms.
-
-    Args:
-        num_classes: K.
-        mlp_dim: hidden width of the feed-forward layers.
-        refine: whether features of `PixelBranch` correct both stages of the upscaling.
-    """
-
-    def __init__(self, num_classes: int, mlp_dim: int, refine: bool) -> None:
-        upsampler = make_transposed_convs(EMBEDDING_DIM, num_steps=2)
-        super().__init__(NUM_SAM_MASK_TOKENS, EMBEDDING_DIM, mlp_dim, upsampler, UPSCALED_CHANNELS)
-        del self.output_hypernetworks_mlps[1:]  # only SAM's single-mask output is used
-        for module in self.transformer.layers.modules():
-            if isinstance(module, nn.LayerNorm):
-                module.eps = SAM_EPS  # as in transformers
-        self.class_tokens = nn.Parameter(0.5 * torch.randn(num_classes, EMBEDDING_DIM))
-        self.class_norm = nn.GroupNorm(1, UPSCALED_CHANNELS)
-        self.class_weight = nn.Parameter(torch.zeros(num_classes, UPSCALED_CHANNELS, UPSCALED_CHANNELS))
-        self.class_bias = nn.Parameter(torch.zeros(num_classes, UPSCALED_CHANNELS))
-        self.refine = (
-            nn.ModuleList([UpscalingRefinement(2 * UPSCALED_CHANNELS), UpscalingRefinement(UPSCALED_CHANNELS)])
-            if refine
-            else None
-        )
-
-    def predict_classes(self, features: DecoderInputs, image_positions: Tensor, dense: Tensor) -> Tensor:
-        """Logits [M,K,H/4,W/4] of all classes; the other arguments are those of `attend`."""
-        class_queries = (self.mask_tokens.weight[0] + self.class_tokens)[None]
-        tokens, image = self.attend(features.image, image_positions, class_queries, dense)
-        class_tokens = tokens[:, 1 + NUM_SAM_MASK_TOKENS :]  # after the IoU token and SAM's mask tokens
-        filters = self.output_hypernetworks_mlps[0](class_tokens)
-        filters = torch.einsum("mkc,kcd->mkd", F.normalize(filters, dim=2), self.class_weight) + self.class_bias
-        pixels = self.class_norm(self._upscale(image, features.skips))
-        return torch.einsum("mkc,mchw->mkhw", CLASS_FILTER_GAIN * filters, pixels)
-
-    def predict_mask(
-        self,
-        features: DecoderInputs,
-        image_positions: Tensor,
-        sparse: Tensor,
-        dense: Tensor,
-        use_sparse: Tensor | None = None,
-    ) -> Tensor:
-        """Logits [M,1,H/4,W/4] of SAM's single mask for a prompt."""
-        tokens, image = self.attend(features.image, image_positions, sparse, dense, use_sparse)
-        single_mask_token = tokens[:, 1:2]  # after the IoU token
-        filters = self.output_hypernetworks_mlps[0](single_mask_token)
-        return torch.einsum("mkc,mchw->mkhw", filters, self._upscale(image, features.skips))
-
-    def _upscale(self, image: Tensor, skips: Skips | None) -> Tensor:
-        first_conv, norm, activation, second_conv, _ = cast(nn.Sequential, self.output_upscaling)
-        x = activation(norm(first_conv(image)))
-        if self.refine is None or skips is None:
-            return cast(Tensor, activation(second_conv(x)))
-        x = activation(second_conv(self.refine[0](x, skips.eighth)))
-        return cast(Tensor, self.refine[1](x, skips.quarter))
 
 
 class IntactSam(MediViSTA):
@@ -128,51 +57,59 @@ class IntactSam(MediViSTA):
             temporal=attends_within_clip and trains_encoder,
             low_rank=config.low_rank if trains_encoder else 0,
         ).requires_grad_(trains_encoder)
-        decoder = IntactDecoder(len(output.classes), config.shape.decoder_mlp, config.cross_branch)
+        decoder = IntactDecoder(len(output.classes), config.shape.decoder_mlp, refine=config.cross_branch)
         super().__init__(config, output, encoder, PromptEncoder(EMBEDDING_DIM), decoder)
         channels = count_channels(config)
         self.pixel_branch: PixelBranch | None = None
         if config.cross_branch:
-            self.pixel_branch = PixelBranch(config.shape.dim, EMBEDDING_DIM, attends_within_clip, channels)
+            self.pixel_branch = PixelBranch(
+                config.shape.dim, EMBEDDING_DIM, temporal=attends_within_clip, channels=channels
+            )
         self.detail: DetailPath | None = None
         if config.full_resolution:
-            self.detail = DetailPath(len(output.classes), config.pixel_attention and attends_within_clip, channels)
+            across_frames = config.pixel_attention and attends_within_clip
+            self.detail = DetailPath(len(output.classes), across_frames, channels)
         self.temporal_stage = AttentionStage() if config.temporal_stage else None
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Segment clips, as `MediViSTA.forward`. If the batch has cached ``features``, the encoder is skipped."""
         video: Tensor = batch["video"]
-        frames, embedding, clip = self._embed_batch(batch)
+        frames, encoder_features, clip = self._get_encoder_features(batch)
         prompts = self._get_prompts(batch)
+        has_prompts = any(prompts)
+        temporal_stage = None if has_prompts else self.temporal_stage
 
-        # Augment the features rather than the encoder's input, so that they can come from the cache.
+        # Augment the encoder's output rather than its input, so that the output can come from the cache.
         jitter = self._sample_jitter(video, prompts, clip)
         if jitter is not None:
-            frames = jitter.frames(frames)
-            embedding = jitter.features(embedding)
-        temporal_stage = None if any(prompts) else self.temporal_stage
-        if temporal_stage is not None:  # test-time warps; the identity, except for stages trained by release 0.5.0
-            warp = temporal_stage.choose_views(batch)
-            frames = warp.warp(frames)
-            embedding = warp.warp(embedding)
+            frames = jitter.warp_frames(frames)
+            encoder_features = jitter.warp_features(encoder_features)
+        # Test-time augmentation. It is the identity, except for stages that were trained by release 0.5.0.
+        views = None if temporal_stage is None else temporal_stage.choose_views(batch)
+        if views is not None:
+            frames = views.warp(frames)
+            encoder_features = views.warp(encoder_features)
 
-        features = self._add_branch(frames, embedding, clip)
+        decoder_inputs = self._make_decoder_inputs(frames, encoder_features, clip)
         if self.config.checkpointing and torch.is_grad_enabled():
-            coarse_logits = checkpoint(self._predict_classes, features, use_reentrant=False)
+            coarse_logits = checkpoint(self._predict_classes, decoder_inputs, use_reentrant=False)
         else:
-            coarse_logits = self._predict_classes(features)
+            coarse_logits = self._predict_classes(decoder_inputs)
 
         # Return to the size and the coordinates of the original frames.
-        logits = resized(coarse_logits, video) if jitter is None else jitter.invert(coarse_logits, video.shape[3:])
-        if temporal_stage is not None:
-            logits = warp.unwarp(logits)
+        if jitter is not None:
+            logits = jitter.unwarp_logits(coarse_logits, size=video.shape[3:])
+        else:
+            logits = resized(coarse_logits, video)
+        if views is not None:
+            logits = views.unwarp(logits)
 
         if self.detail is not None:
             logits = run_module(self.detail, self.config.checkpointing, video.flatten(0, 1), logits, clip)
         logits = torch.unflatten(logits, 0, video.shape[:2])
-        if any(prompts):
-            logits = self._apply_prompts(logits, features, prompts, clip)
-        elif temporal_stage is not None:
+        if has_prompts:
+            logits = self._apply_prompts(logits, decoder_inputs, prompts, clip)
+        if temporal_stage is not None:
             logits = temporal_stage(video, logits, clip.is_real)
         return {self.output_name: logits}
 
@@ -187,21 +124,21 @@ class IntactSam(MediViSTA):
         return Jitter.sample(strength, clip.num_frames, width / height)
 
     def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[DecoderInputs, ClipLayout]:
-        frames, image, clip = self._embed_batch(batch)
-        return self._add_branch(frames, image, clip), clip
+        frames, encoder_features, clip = self._get_encoder_features(batch)
+        return self._make_decoder_inputs(frames, encoder_features, clip), clip
 
-    def _embed_batch(self, batch: Mapping[str, Any]) -> tuple[Tensor, Tensor, ClipLayout]:
-        """Return the frames [M,C,H,W], their encoder features (see `embed`), and the clip layout."""
+    def _get_encoder_features(self, batch: Mapping[str, Any]) -> tuple[Tensor, Tensor, ClipLayout]:
+        """Return the frames [M,C,H,W], the cached or computed encoder features [M,256+D,H/16,W/16] and the layout."""
         video, clip = self._read_video(batch)
-        image = batch["features"] if "features" in batch else self.embed(video, clip.is_real)
-        return video.flatten(0, 1), image.flatten(0, 1), clip
+        encoder_features = batch["features"] if "features" in batch else self.embed(video, clip.is_real)
+        return video.flatten(0, 1), encoder_features.flatten(0, 1), clip
 
-    def _add_branch(self, frames: Tensor, image: Tensor, clip: ClipLayout) -> DecoderInputs:
-        """Return the inputs of the decoder, given the results of `_embed_batch`."""
-        embedding = image[:, :EMBEDDING_DIM]
+    def _make_decoder_inputs(self, frames: Tensor, encoder_features: Tensor, clip: ClipLayout) -> DecoderInputs:
+        """Return SAM's embedding, plus the residual and the skip features of the pixel branch if there is one."""
+        embedding = encoder_features[:, :EMBEDDING_DIM]
         if self.pixel_branch is None:
             return DecoderInputs(embedding, skips=None)
-        halfway_tokens = image[:, EMBEDDING_DIM:]
+        halfway_tokens = encoder_features[:, EMBEDDING_DIM:]
         residual, skips = run_module(self.pixel_branch, self.config.checkpointing, frames, halfway_tokens, clip)
         return DecoderInputs(embedding + residual, skips)
 
@@ -209,16 +146,19 @@ class IntactSam(MediViSTA):
         """Run SAM's encoder on frames [B,T,C,H,W] in 0..1; `real` [B,T] is False for padding.
 
         Returns:
-            [B,T,256+D,H/16,W/16]: the embedding, then the normalised tokens from halfway through the encoder.
+            The encoder features [B,T,256+D,H/16,W/16]: the embedding, then the normalised halfway tokens.
         """
         clip = ClipLayout(video.shape[0], video.shape[1], real)
         frames = normalise_for_sam(video.flatten(0, 1))
-        tokens, image = self.image_encoder.compute_levels(frames, clip, checkpointing=self.config.checkpointing)
+        tokens, embedding = self.image_encoder.compute_levels(frames, clip, checkpointing=self.config.checkpointing)
         halfway = F.layer_norm(tokens, tokens.shape[3:]).permute(0, 3, 1, 2)
-        return torch.unflatten(torch.cat([image, halfway], 1), 0, video.shape[:2])
+        return torch.unflatten(torch.cat([embedding, halfway], 1), 0, video.shape[:2])
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:
-        """Take the embedding from the cache if the encoder is frozen; see `ClipPlan.adapt_to`."""
+        """Return a plan for loading clips whose batches have cached ``features``, if the encoder is frozen.
+
+        `ClipPlan.adapt_to` calls this hook.
+        """
         encoder = self.image_encoder
         if not self.config.frozen or any(parameter.requires_grad for parameter in encoder.parameters()):
             return clips
@@ -236,9 +176,12 @@ class IntactSam(MediViSTA):
     def _decode_with_prompt(
         self, frame_features: DecoderInputs, prompt: Prompt, channel: int, unprompted: Tensor
     ) -> Tensor:
+        """Return a class's ``unprompted`` logits [H,W] plus those of SAM's mask for the prompt."""
         if prompt.get("mask") is not None and prompt.get("box") is None:  # SAM follows a mask alone poorly
             prompt = {**prompt, "box": find_box(torch.as_tensor(prompt["mask"]).float() >= 0.5)}
         image_positions = self.prompt_encoder.embed_grid(*frame_features.image.shape[2:])
         sparse, dense = self._encode_prompt(frame_features, prompt)
-        mask = self.mask_decoder.predict_mask(frame_features, image_positions, sparse, dense, prompt.get("boxed"))
+        mask = self.mask_decoder.predict_mask(
+            frame_features, image_positions, sparse, dense, use_sparse=prompt.get("box_is_valid")
+        )
         return unprompted + resized(mask, unprompted)[0, 0]

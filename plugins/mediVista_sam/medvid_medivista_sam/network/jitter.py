@@ -50,6 +50,7 @@ class Jitter(NamedTuple):
         scale_x = (MAX_LOG_ZOOM * (zoom + stretch_x / 2)).exp()
         scale_y = (MAX_LOG_ZOOM * (zoom + stretch_y / 2)).exp()
         zero = torch.zeros_like(scale_x)
+        # Scale, rotate, then shift. A frame spans 2 units, and the aspect ratio makes the rotation one of pixels.
         rows = (
             (scale_x * cos, -scale_y * sin / aspect, 2 * MAX_SHIFT * shift_x),
             (scale_x * sin * aspect, scale_y * cos, 2 * MAX_SHIFT * shift_y),
@@ -58,26 +59,23 @@ class Jitter(NamedTuple):
         matrix = torch.stack([torch.stack(row, 1) for row in rows], 1)
         return cls(matrix, (MAX_LOG_GAMMA * gamma).exp()[:, None, None, None])
 
-    def frames(self, transform_frames: Tensor) -> Tensor:
+    def warp_frames(self, frames: Tensor) -> Tensor:
         """Warp frames [M,C,H,W] in 0..1, and apply the gamma."""
-        return (
-            _resample(transform_frames, _make_sampling_grid(self.matrix, transform_frames.shape[2:])).clamp(min=0)
-            ** self.gamma
-        )
+        grid = _make_sampling_grid(self.matrix, frames.shape[2:])
+        return _resample(frames, grid).clamp(min=0) ** self.gamma
 
-    def features(self, transform_features: Tensor) -> Tensor:
+    def warp_features(self, features: Tensor) -> Tensor:
         """Warp features [M,D,h,w], and apply channel dropout."""
-        return F.dropout2d(
-            _resample(transform_features, _make_sampling_grid(self.matrix, transform_features.shape[2:])), DROPOUT
-        )
+        grid = _make_sampling_grid(self.matrix, features.shape[2:])
+        return F.dropout2d(_resample(features, grid), DROPOUT)
 
-    def invert(self, logits: Tensor, size: torch.Size) -> Tensor:
+    def unwarp_logits(self, logits: Tensor, size: torch.Size) -> Tensor:
         """Warp logits [M,K,h,w] back, to [M,K,*size]. Pixels that had left the frame give no gradient."""
-        grid = _make_sampling_grid(
-            torch.linalg.inv_ex(self.matrix).inverse, size
-        )  # unlike inv, it does not wait for a GPU
+        inverse = torch.linalg.inv_ex(self.matrix).inverse  # unlike inv, inv_ex does not wait for a GPU
+        grid = _make_sampling_grid(inverse, size)
         restored = _resample(logits, grid)
-        return torch.where((grid.abs() <= 1).all(-1)[:, None], restored, restored.detach())
+        stayed_in_frame = (grid.abs() <= 1).all(-1)[:, None]
+        return torch.where(stayed_in_frame, restored, restored.detach())
 
 
 def _make_sampling_grid(matrix: Tensor, size: torch.Size) -> Tensor:

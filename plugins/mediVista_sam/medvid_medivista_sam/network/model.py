@@ -2,14 +2,16 @@
 
     video -> `encode` -> features -> `decode` -> logits of all classes, without prompts
 
-If a class has prompts, its logits are then replaced by decoding each frame again, with a prompt. With one box on
-frame 1 of 4, frame 1 is decoded with the box. Frames 0 and 2 are prompted with the predicted mask of frame 1, and
-frame 3 with that of frame 2. This is called propagation.
+If a class has prompts, its logits are then replaced by decoding each frame again, with a prompt. A frame without a
+prompt of its own is prompted with the mask predicted for its neighbour; see `propagation`.
+
+A *wiring* (``model.wiring``) is one of the published architectures: ``released`` and ``paper`` have a `VideoEncoder`,
+and ``fusion`` a `SamEncoder`. The subclass `IntactSam` implements the fourth, ``sam``.
 
 Shapes: B clips of T frames, M = B*T frames of H x W pixels, and K classes.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -24,15 +26,8 @@ from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.encoder import SamEncoder, VideoEncoder
 from medvid_medivista_sam.network.layers import use_running_statistics
 from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
-from medvid_medivista_sam.network.prompting import (
-    Prompt,
-    check_prompts,
-    compute_log_odds,
-    compute_mask_logits,
-    make_propagated_prompt,
-    plan_propagation,
-    sample_prompts,
-)
+from medvid_medivista_sam.network.prompting import Prompt, check_prompts, compute_mask_logits, sample_prompts
+from medvid_medivista_sam.network.propagation import plan_passes
 from medvid_medivista_sam.network.stem import Skips
 from medvid_standard.layers import Video, as_batch
 
@@ -56,32 +51,6 @@ class DecoderInputs(NamedTuple):
         frame_slice = slice(index, index + 1)
         skips = None if self.skips is None else Skips(*(level[frame_slice] for level in self.skips))
         return DecoderInputs(self.image[frame_slice], skips)
-
-
-class _PromptedPass(NamedTuple):
-    """One run of the decoder, for one class in one frame of a clip.
-
-    Attributes:
-        channel: the channel of the class in the logits.
-        frame: the frame's index in the clip.
-        prompt: the prompt, if the frame has one.
-        source_frame: otherwise, the neighbouring frame whose predicted mask is the prompt.
-    """
-
-    channel: int
-    frame: int
-    prompt: Prompt | None = None
-    source_frame: int | None = None
-
-    def make_prompt(self, clip_logits: Tensor) -> Prompt:
-        """Return the decoder's prompt, given the clip's logits [T,K,H,W] after all earlier passes."""
-        if self.prompt is None:
-            neighbour_logits = clip_logits[self.source_frame].detach()
-        elif "neighbour" in self.prompt:  # the logits of a frame in the adjacent window of a long video
-            neighbour_logits = self.prompt["neighbour"].to(clip_logits.device)
-        else:
-            return self.prompt
-        return make_propagated_prompt(compute_log_odds(neighbour_logits, self.channel))
 
 
 def normalise_clips(video: Tensor, real: Tensor | None = None) -> Tensor:
@@ -216,10 +185,15 @@ class MediViSTA(nn.Module):
         batch_prompts: Sequence[Sequence[Prompt]] = batch.get("prompts") or ()
         for prompts in batch_prompts:
             check_prompts(prompts, self.classes, range(video.shape[1]), video.shape[-2:])
-        samples_prompts = self.training and self.config.prompt_rate and "mask" in batch
-        if any(batch_prompts) or not samples_prompts:
+        if any(batch_prompts):
             return batch_prompts
-        is_usable = torch.ones(video.shape[:2], dtype=torch.bool, device="cpu")
+        if self.training and self.config.prompt_rate and "mask" in batch:
+            return self._sample_training_prompts(batch)
+        return batch_prompts
+
+    def _sample_training_prompts(self, batch: Mapping[str, Any]) -> list[list[Prompt]]:
+        """Sample prompts on the CPU, from the target masks of frames that are labelled and are not padding."""
+        is_usable = torch.ones(batch["video"].shape[:2], dtype=torch.bool, device="cpu")
         for name in ("frame_real", "mask_labelled"):
             if name in batch:
                 is_usable = is_usable & on_host(batch[name])
@@ -234,31 +208,22 @@ class MediViSTA(nn.Module):
         with use_running_statistics(self.mask_decoder):  # a single frame gives no useful statistics
             for clip_index, clip_prompts in enumerate(prompts):
                 frames = range(clip.num_frames) if is_real is None else is_real[clip_index].nonzero()[:, 0].tolist()
-                for prompted_pass in self._plan_passes(clip_prompts, frames):
+                for prompted_pass in plan_passes(clip_prompts, frames, self.classes):
                     prompt = prompted_pass.make_prompt(prompted_logits[clip_index])
-                    frame_features = features.select_frame(clip_index * clip.num_frames + prompted_pass.frame)
-                    map_index = (clip_index, prompted_pass.frame, prompted_pass.channel)
-                    prompted_logits[map_index] = self._decode_with_prompt(
-                        frame_features, prompt, prompted_pass.channel, logits[map_index]
+                    frame = prompted_pass.frame
+                    channel = prompted_pass.channel
+                    frame_features = features.select_frame(clip_index * clip.num_frames + frame)
+                    prompted_logits[clip_index, frame, channel] = self._decode_with_prompt(
+                        frame_features, prompt, channel, unprompted=logits[clip_index, frame, channel]
                     )
         return prompted_logits
-
-    def _plan_passes(self, clip_prompts: Sequence[Prompt], frames: Sequence[int]) -> Iterator[_PromptedPass]:
-        """Yield the passes of a clip, class by class: first the prompted frames, then the others, outwards."""
-        for class_value in sorted({prompt["class"] for prompt in clip_prompts}):
-            channel = class_value if self.classes > 1 else 0
-            prompt_by_frame = {prompt["frame"]: prompt for prompt in clip_prompts if prompt["class"] == class_value}
-            for frame, prompt in prompt_by_frame.items():
-                yield _PromptedPass(channel, frame, prompt=prompt)
-            for frame, source_frame in plan_propagation(list(prompt_by_frame), frames):
-                yield _PromptedPass(channel, frame, source_frame=source_frame)
 
     def _decode_with_prompt(
         self, frame_features: DecoderInputs, prompt: Prompt, channel: int, unprompted: Tensor
     ) -> Tensor:
         """Return the logits [H,W] of one class in one frame, given a prompt. Only subclasses need `unprompted`."""
         sparse, dense = self._encode_prompt(frame_features, prompt)
-        logits = self.decode(frame_features, sparse, dense, use_sparse=prompt.get("boxed"))
+        logits = self.decode(frame_features, sparse, dense, use_sparse=prompt.get("box_is_valid"))
         return logits[0, channel]
 
     def _encode_prompt(self, frame_features: DecoderInputs, prompt: Prompt) -> tuple[Tensor, Tensor]:

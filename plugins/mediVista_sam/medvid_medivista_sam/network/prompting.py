@@ -1,6 +1,6 @@
-"""Prompts (points, boxes and masks): validation, random sampling for training, and propagation between frames."""
+"""Prompts (points, boxes and masks): validation, random sampling for training, and conversion to SAM's inputs."""
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -13,10 +13,15 @@ from medvid_core.errors import DataError
 Prompt = Mapping[str, Any]
 """A prompt for one class in one frame.
 
-It has ``class`` (its value in masks: 1 to K-1, and 1 where K = 1), ``frame`` (index in the clip), and any of ``points``
-[N,2] (x and y in pixels of the tensor) with ``labels`` [N] (1 inside, 0 outside), ``box`` [4] (x0, y0, x1, y1) and
-``mask`` [H,W] (inside from 0.5). Prompts that are propagated between frames have two internal keys, ``odds`` and
-``boxed``; see `make_propagated_prompt`.
+    {"class": 1, "frame": 0, "points": [[40, 25]], "labels": [1], "box": [30, 10, 60, 45]}
+
+- ``class``: its value in masks, from 1 to K-1; 1 if the network has only one output channel (K = 1).
+- ``frame``: the index in the clip.
+- ``points`` [N,2] (x and y in pixels of the tensor), with ``labels`` [N] (1 inside, 0 outside).
+- ``box``: x0, y0, x1, y1.
+- ``mask`` [H,W]: inside from 0.5.
+
+It needs at least one of the last three. `propagation` makes internal prompts, with ``odds`` in place of ``mask``.
 """
 
 MAX_MASK_LOGIT = 10.0
@@ -44,7 +49,7 @@ def check_prompts(prompts: Sequence[Prompt], num_classes: int, frames: Collectio
     foreground_classes = list_foreground_classes(num_classes)
     prompted_pairs: set[tuple[int, int]] = set()
     for prompt in prompts:
-        subject = f"The prompt of class {prompt['class']} on frame {prompt['frame']}"
+        subject = describe_prompt(prompt)
         if prompt["class"] not in foreground_classes:
             raise DataError(
                 f"{subject}: no such class. Classes for prompts: {', '.join(map(str, foreground_classes))}."
@@ -52,15 +57,20 @@ def check_prompts(prompts: Sequence[Prompt], num_classes: int, frames: Collectio
         if prompt["frame"] not in frames:
             raise DataError(f"{subject}: no such frame. The clip has {', '.join(map(str, frames))}.")
         check_prompt(prompt, size, prompted_pairs)
+        prompted_pairs.add((prompt["class"], prompt["frame"]))
 
 
-def check_prompt(prompt: Prompt, size: Sequence[int], prompted_pairs: set[tuple[int, int]]) -> None:
-    """Validate one prompt, and add its (class, frame) to ``prompted_pairs``, which must not contain it yet."""
-    subject = f"The prompt of class {prompt['class']} on frame {prompt['frame']}"
+def describe_prompt(prompt: Prompt) -> str:
+    """Return the name of a prompt in error messages."""
+    return f"The prompt of class {prompt['class']} on frame {prompt['frame']}"
+
+
+def check_prompt(prompt: Prompt, size: Sequence[int], prompted_pairs: Collection[tuple[int, int]]) -> None:
+    """Raise a `DataError` if a prompt is malformed, or its (class, frame) is among the earlier ``prompted_pairs``."""
+    subject = describe_prompt(prompt)
     mask, points, labels, box = (prompt.get(key) for key in ("mask", "points", "labels", "box"))
     if (prompt["class"], prompt["frame"]) in prompted_pairs:
         raise DataError(f"{subject} is given twice. Merge the two prompts into one.")
-    prompted_pairs.add((prompt["class"], prompt["frame"]))
     if mask is None and points is None and box is None:
         raise DataError(f"{subject} is empty: it needs points with labels, a box or a mask.")
     if mask is not None and np.shape(mask) != tuple(size):
@@ -98,61 +108,25 @@ def sample_prompts(mask: Tensor, is_usable: Tensor, num_classes: int, rate: floa
             prompts.append([])
             continue
         frame, class_index = candidates[int(torch.randint(len(candidates), ()))]
-        inside = mask[clip, frame] == foreground_classes[class_index]
-        prompt: dict[str, Any] = {"class": foreground_classes[class_index], "frame": frame}
-        if torch.rand(()) < 0.5:
-            pixel = inside.nonzero()[int(torch.randint(int(inside.sum()), ()))]  # row, column
-            prompt |= {"points": pixel.flip(0)[None].float(), "labels": torch.ones(1, dtype=torch.long)}
-        else:
-            prompt["box"] = _compute_box(inside)
-        prompts.append([prompt])
+        class_value = foreground_classes[class_index]
+        inside = mask[clip, frame] == class_value
+        prompts.append([{"class": class_value, "frame": frame, **_sample_point_or_box(inside)}])
     return prompts
 
 
-def plan_propagation(prompted: Sequence[int], frames: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Yield each unprompted frame, with the neighbouring frame whose prediction provides its prompt.
-
-    The order runs outwards from the prompted frames, so that the neighbour always comes first. The neighbour lies
-    towards the nearest prompted frame, or the earlier one of two equally near.
-
-    Args:
-        prompted: frames with a prompt, at least one.
-        frames: real frames, in ascending order.
-    """
-    order = sorted({*prompted, *frames})
-    position_by_frame = {frame: position for position, frame in enumerate(order)}
-
-    def find_nearest_prompt(frame: int) -> int:
-        return min(sorted(prompted), key=lambda other: abs(position_by_frame[other] - position_by_frame[frame]))
-
-    def measure_distance(frame: int) -> int:
-        return abs(position_by_frame[find_nearest_prompt(frame)] - position_by_frame[frame])
-
-    for frame in sorted(set(position_by_frame) - set(prompted), key=measure_distance):
-        direction = 1 if find_nearest_prompt(frame) > frame else -1
-        yield frame, order[position_by_frame[frame] + direction]
-
-
-def compute_log_odds(logits: Tensor, channel: int) -> Tensor:
-    """Logits [K,H,W] of all classes -> logits of one class against all others [H,W]."""
-    if len(logits) == 1:
-        return logits[0]
-    return logits[channel] - torch.cat([logits[:channel], logits[channel + 1 :]]).logsumexp(0)
-
-
-def make_propagated_prompt(odds: Tensor) -> Prompt:
-    """Make the next frame's prompt from this frame's log odds [H,W]: the logits and the box around positive values.
-
-    The logits are clipped to `MAX_MASK_LOGIT`. To avoid a GPU synchronisation, the prompt always has a box, and the
-    bool scalar ``boxed`` indicates whether it is valid.
-    """
-    inside = odds > 0
-    return {"odds": odds.clamp(-MAX_MASK_LOGIT, MAX_MASK_LOGIT), "box": _compute_box(inside), "boxed": inside.any()}
+def _sample_point_or_box(inside: Tensor) -> dict[str, Tensor]:
+    """Return, with equal probability, a random point in a bool mask [H,W] or the box around the mask."""
+    if torch.rand(()) < 0.5:
+        pixel_index = int(torch.randint(int(inside.sum()), ()))
+        row_and_column = inside.nonzero()[pixel_index]
+        x_and_y = row_and_column.flip(0)
+        return {"points": x_and_y[None].float(), "labels": torch.ones(1, dtype=torch.long)}
+    return {"box": compute_box(inside)}
 
 
 def find_box(inside: Tensor) -> Tensor | None:
     """Return the box [4] around the pixels of a mask, bool [H,W]; None if it is empty."""
-    return _compute_box(inside) if inside.any() else None
+    return compute_box(inside) if inside.any() else None
 
 
 def compute_mask_logits(prompt: Prompt, size: tuple[int, int], device: torch.device) -> Tensor | None:
@@ -160,13 +134,13 @@ def compute_mask_logits(prompt: Prompt, size: tuple[int, int], device: torch.dev
     odds = prompt.get("odds")
     if prompt.get("mask") is not None:
         inside = torch.as_tensor(prompt["mask"], device=device).float() >= 0.5
-        odds = inside.float().mul(2).sub(1) * MAX_MASK_LOGIT
+        odds = (2 * inside.float() - 1) * MAX_MASK_LOGIT
     if odds is None:
         return None
     return F.interpolate(odds[None, None].float(), size, mode="bilinear", align_corners=False, antialias=True)
 
 
-def _compute_box(inside: Tensor) -> Tensor:
+def compute_box(inside: Tensor) -> Tensor:
     """Return the bounding box (x0, y0, x1, y1) of a bool mask [H,W], without a GPU synchronisation."""
     projections = inside.any(0).int(), inside.any(1).int()
     first_pixels = [projection.argmax() for projection in projections]
