@@ -3,7 +3,7 @@
 `train_step` does the following:
 
 1. It calls ``before_step`` of the network and the loss, and lets the trainer's `TrainingMethod` change the clips. It
-   drops those that could not be read, and counts the labels in what remains, over all processes.
+   drops those that could not be read, and counts the labels in what remains (`medvid_core.training.counting`).
 2. It passes each micro-batch forward and backward, so that the gradients accumulate. If the GPU's memory runs out,
    `Trainer.run_passes` may begin again with smaller micro-batches.
 3. It clips the gradients if that is configured, and updates the weights and their exponential moving average (EMA).
@@ -28,7 +28,6 @@ normalisation, if a network has it, still sees one micro-batch at a time.)
 
 import contextlib
 import math
-import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
@@ -41,32 +40,25 @@ from torch import Tensor, nn
 from torch.optim.swa_utils import get_ema_multi_avg_fn
 
 from medvid_core.cases import Batch
-from medvid_core.contract import check_logits, check_loss_terms, describe_batch_on_error, require_mapping
-from medvid_core.data.batches import drop_clips
-from medvid_core.errors import PluginError
+from medvid_core.contract import check_logits, check_loss_terms, describe_batch_on_error
 from medvid_core.runtime.transfers import copy_tensors, send
+from medvid_core.training.counting import MicroBatch, prepare_batch, sum_over_processes
 from medvid_core.training.trainer import Trainer
-from medvid_core.training.unreadable import list_readability_changes, record_readability_changes
 from medvid_core.training.values import StepValues
 
 
-class MicroBatch(NamedTuple):
-    """A micro-batch without its unreadable clips.
+class PassResults(NamedTuple):
+    """The results of the forward and backward passes of a step, apart from the gradients.
 
-    If no clip is left, ``is_usable`` is false and ``batch`` holds the clips as they were loaded. They still pass
-    through the network, with a loss of zero, because the other processes wait for this one's gradients.
+    Attributes:
+        losses: this process's contribution to each loss term.
+        counts: the label count of each term, over all processes.
+        is_stop_requested: whether any process was asked to stop.
     """
 
-    batch: Batch
-    is_usable: bool
-
-
-class _Consensus(NamedTuple):
-    """What all processes must know about each other before the forward pass."""
-
+    losses: dict[str, Tensor]
+    counts: dict[str, Tensor]
     is_stop_requested: bool
-    has_readability_changed: bool
-    have_same_terms: bool
 
 
 def train_step(trainer: Trainer, micro_batches: list[Batch], lr: float, stop: bool) -> tuple[StepValues, bool]:
@@ -86,8 +78,11 @@ def train_step(trainer: Trainer, micro_batches: list[Batch], lr: float, stop: bo
     for listener in trainer.listeners:
         listener.call_before_step(step, trainer.batches.last_step)
     micro_batches = [_change_batch(trainer, batch, index) for index, batch in enumerate(micro_batches)]
-    losses, counts, stop_requested = trainer.run_passes(partial(compute_gradients, trainer, stop=stop), micro_batches)
+
+    forward_and_backward = partial(compute_gradients, trainer, stop=stop)
+    losses, counts, stop_requested = trainer.run_passes(forward_and_backward, micro_batches)
     trainer.strategy.sync_gradients()
+
     gradient_norm = trainer.run_update(update_weights, trainer, lr)
     values = _collect_logged_values(trainer, losses, list(counts), gradient_norm, micro_batches)
     trainer.optimizer.zero_grad()
@@ -98,20 +93,11 @@ def train_step(trainer: Trainer, micro_batches: list[Batch], lr: float, stop: bo
     return values, stop_requested
 
 
-def compute_gradients(
-    trainer: Trainer, micro_batches: list[Batch], stop: bool = False
-) -> tuple[dict[str, Tensor], dict[str, Tensor], bool]:
-    """Accumulate the gradients of a step.
-
-    Returns:
-        This process's contribution to each loss term; the terms' label counts; and whether any process must stop.
-    """
-    cleaned, counts, stop_requested = _synchronize_batches(trainer, micro_batches, stop)
-    losses = trainer.run_accumulation(_accumulate_gradients, trainer, cleaned, counts)
-    return losses, counts, stop_requested
-
-
-# -- 1. Agreeing on the clips and their counts -------------------------------------------------------------------------
+def compute_gradients(trainer: Trainer, micro_batches: list[Batch], stop: bool = False) -> PassResults:
+    """Drop unreadable clips, and accumulate the gradients of the others. ``stop`` is as in `train_step`."""
+    prepared = prepare_batch(trainer, micro_batches, is_stop_requested=stop)
+    losses = trainer.run_accumulation(_accumulate_gradients, trainer, prepared.micro_batches, prepared.counts)
+    return PassResults(losses, prepared.counts, prepared.is_stop_requested)
 
 
 def _change_batch(trainer: Trainer, batch: Batch, micro_batch_index: int) -> Batch:
@@ -123,112 +109,16 @@ def _change_batch(trainer: Trainer, batch: Batch, micro_batch_index: int) -> Bat
     return trainer.method.change_batch(batch, step)
 
 
-def _synchronize_batches(
-    trainer: Trainer, micro_batches: list[Batch], is_stop_requested: bool
-) -> tuple[list[MicroBatch], dict[str, Tensor], bool]:
-    """Let all processes drop the clips of the same damaged cases, and add up their loss counts.
-
-    Returns:
-        The cleaned micro-batches; the count of each loss term over the whole batch, at least 1; and whether any
-        process was asked to stop.
-    """
-    accelerator = trainer.accelerator
-    changes = list_readability_changes(trainer, micro_batches)
-    cleaned = _drop_damaged_clips(trainer, micro_batches)
-    local_counts = _count_labels(trainer, cleaned)
-    consensus = _reach_consensus(trainer, is_stop_requested, len(changes), sorted(local_counts))
-    # Another process may have found a damaged case of which this one has clips too, so drop and count again.
-    if consensus.has_readability_changed:
-        record_readability_changes(trainer, changes)
-        cleaned = _drop_damaged_clips(trainer, micro_batches)
-        local_counts = _count_labels(trainer, cleaned)
-    may_terms_differ = consensus.has_readability_changed or not consensus.have_same_terms
-    if may_terms_differ:
-        terms_by_process = accelerator.gather_objects(list(local_counts))
-        terms = sorted({term for process_terms in terms_by_process for term in process_terms})
-    else:
-        terms = sorted(local_counts)
-    return cleaned, _sum_counts(trainer, local_counts, terms), consensus.is_stop_requested
-
-
-def _reach_consensus(trainer: Trainer, is_stop_requested: bool, num_changes: int, terms: list[str]) -> _Consensus:
-    """Combine the state of all processes, with a single max-reduction on the CPU.
-
-    Args:
-        trainer: gives access to the other processes.
-        is_stop_requested: whether this process was asked to stop.
-        num_changes: the number of cases that it has found newly unreadable, or readable again.
-        terms: the sorted names of its loss terms. A loss may omit a term for which a batch has no labels.
-    """
-    # All processes have the same terms if the largest checksum equals the smallest, and min(x) is -max(-x).
-    checksum = zlib.crc32(repr(terms).encode())
-    with trainer.stop.waiting():  # for the slowest process to load its clips
-        any_stop, max_changes, max_checksum, negated_min_checksum = trainer.accelerator.reduce_max(
-            [int(is_stop_requested), num_changes, checksum, -checksum]
-        )
-    return _Consensus(
-        is_stop_requested=bool(any_stop),
-        has_readability_changed=bool(max_changes),
-        have_same_terms=max_checksum == -negated_min_checksum,
-    )
-
-
-def _sum_counts(trainer: Trainer, local_counts: Mapping[str, Tensor], terms: Sequence[str]) -> dict[str, Tensor]:
-    """Return the label count of each loss term over all processes, at least 1."""
-    zero = torch.zeros((), device=trainer.accelerator.device)
-    # `torch.stack` needs at least one tensor. If there is no term, the `zip` below drops that placeholder.
-    stacked_counts = torch.stack([local_counts.get(term, zero) for term in terms] or [zero])
-    counts = _sum_over_processes(trainer, stacked_counts).clamp(min=1)
-    return dict(zip(terms, counts.unbind(), strict=False))
-
-
-def _drop_damaged_clips(trainer: Trainer, micro_batches: Sequence[Batch]) -> list[MicroBatch]:
-    """Remove the clips that failed to load, and all clips of cases that are known to be damaged.
-
-    A case that is only ``unavailable`` may recover, so those of its clips that did load are kept.
-    """
-    cleaned = []
-    damaged_ids = trainer.state.damaged.keys() - trainer.state.unavailable
-    for batch in micro_batches:
-        readable = drop_clips(batch, damaged_ids)
-        if readable is None:
-            cleaned.append(MicroBatch(batch, is_usable=False))
-        else:
-            cleaned.append(MicroBatch(readable, is_usable=True))
-    return cleaned
-
-
-def _count_labels(trainer: Trainer, micro_batches: Sequence[MicroBatch]) -> dict[str, Tensor]:
-    """Return the label count of each loss term, summed over this process's micro-batches, on the device.
-
-    Raises:
-        PluginError: the loss does not return a dict of single numbers.
-    """
-    total: dict[str, Tensor] = {}
-    method = f"counts(batch) of the loss {trainer.loss_name!r}"
-    expected = "the number of labels that each loss term is averaged over, {'term': tensor []}"
-    for batch, is_usable in micro_batches:
-        for term, returned in require_mapping(trainer.loss.counts(batch), method, expected).items():
-            count = send(returned, trainer.accelerator.device, torch.float32)
-            if count.numel() != 1:
-                raise PluginError(f"{method} returned {term!r} as {list(count.shape)}; it must be a scalar.")
-            count = count.reshape(()) if is_usable else count.new_zeros(())
-            total[term] = total[term] + count if term in total else count
-    return total
-
-
-def _sum_over_processes(trainer: Trainer, numbers: Tensor) -> Tensor:
-    accelerator = trainer.accelerator
-    return numbers if accelerator.num_processes == 1 else cast(Tensor, accelerator.reduce(numbers.float(), "sum"))
-
-
-# -- 2. Forward and backward -------------------------------------------------------------------------------------------
+# -- Forward and backward ----------------------------------------------------------------------------------------------
 
 
 def _accumulate_gradients(
     trainer: Trainer, micro_batches: Sequence[MicroBatch], counts: Mapping[str, Tensor]
 ) -> dict[str, Tensor]:
-    """Pass each micro-batch forward and backward, and return this process's contribution to each loss term."""
+    """Pass each micro-batch forward and backward, and return this process's contribution to each loss term.
+
+    A micro-batch is not ``is_usable`` if none of its clips could be read. It then contributes a loss of zero.
+    """
     total: dict[str, Tensor] = {}
     for index, (batch, is_usable) in enumerate(micro_batches):
         batch_norm_context = prepare_pass(trainer, batch, is_usable, index)
@@ -254,8 +144,8 @@ def prepare_pass(
     accelerator = trainer.accelerator
     seed = compute_step_seed(trainer.seed, trainer.state.step, micro_batch_index, accelerator.process_index)
     _set_seed(seed, accelerator.device)
-    is_single_survivor = len(batch["case_id"]) == 1 and trainer.batches.micro_batch_size > 1  # the others were dropped
-    if not is_usable or is_single_survivor:
+    has_shrunk_to_one_clip = len(batch["case_id"]) == 1 and trainer.batches.micro_batch_size > 1
+    if not is_usable or has_shrunk_to_one_clip:
         return freeze_batch_norms(trainer.model)
     return contextlib.nullcontext()
 
@@ -265,8 +155,10 @@ def backpropagate(
 ) -> dict[str, Tensor]:
     """Add the gradients of one micro-batch, and return its contribution to each term of the loss."""
     sums = _compute_loss(trainer, batch, counts)
-    # An unusable micro-batch is multiplied by 0 instead of skipped: the backward pass must still run; see `MicroBatch`.
-    losses = {term: value / counts[term] if is_usable else 0 * value for term, value in sums.items()}
+    if is_usable:
+        losses = {term: loss_sum / counts[term] for term, loss_sum in sums.items()}
+    else:  # the backward pass must run even so, because the other processes wait for this one's gradients
+        losses = {term: 0 * loss_sum for term, loss_sum in sums.items()}
     # The gradients of the processes will be averaged. Multiply by their number to get the sum.
     total_loss = torch.stack(list(losses.values())).sum()
     trainer.strategy.backward(total_loss * trainer.accelerator.num_processes)
@@ -288,7 +180,7 @@ def freeze_batch_norms(network: nn.Module) -> Iterator[list[nn.Module]]:
 
     The block must include the backward pass, in which gradient checkpointing repeats the forward pass.
     """
-    norms = [
+    norms: list[nn.Module] = [
         module
         for module in network.modules()
         if isinstance(module, nn.modules.batchnorm._BatchNorm)
@@ -297,7 +189,9 @@ def freeze_batch_norms(network: nn.Module) -> Iterator[list[nn.Module]]:
         and not isinstance(module, nn.SyncBatchNorm)
     ]
     try:
-        yield [norm.eval() for norm in norms]
+        for norm in norms:
+            norm.eval()
+        yield norms
     finally:
         for norm in norms:
             norm.train()
@@ -318,7 +212,7 @@ def _set_seed(seed: int, device: torch.device) -> None:
         torch.manual_seed(seed)
 
 
-# -- 3. The update -----------------------------------------------------------------------------------------------------
+# -- The update --------------------------------------------------------------------------------------------------------
 
 
 def update_weights(trainer: Trainer, lr: float | Tensor) -> Tensor:
@@ -359,7 +253,7 @@ def _collect_logged_values(
 ) -> StepValues:
     """Add up the terms of the loss over all processes, and send them to the host with the gradient norm."""
     zero = torch.zeros((), device=trainer.accelerator.device)
-    summed = _sum_over_processes(trainer, torch.stack([losses.get(term, zero) for term in terms]))
+    summed = sum_over_processes(trainer, torch.stack([losses.get(term, zero) for term in terms]))
     numbers = torch.cat([summed, send(gradient_norm, summed.device)[None]])
     case_ids = [case_id for batch in micro_batches for case_id in batch["case_id"]]
     values = StepValues(trainer, numbers, terms, local_terms=list(losses), case_ids=case_ids)

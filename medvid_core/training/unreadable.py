@@ -5,7 +5,7 @@ Their clips are still sampled, and are dropped after loading, so that the order 
 `TrainingState.damaged` lists every case that has failed. Most are excluded for the rest of the run. If the file system
 was at fault, the case is also listed in ``unavailable``, and is trained on again as soon as one of its clips loads.
 
-`medvid_core.training.step` calls both functions here, so that all processes of a distributed run keep the same lists.
+`medvid_core.training.counting` calls both functions here, so that all processes of a run keep the same lists.
 """
 
 from collections.abc import Sequence

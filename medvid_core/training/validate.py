@@ -2,7 +2,13 @@
 
 The first of the run's metrics decides which weights are the best. They are written to the model file
 ``checkpoints/best.safetensors``. If nothing can decide, because there are no validation cases or none can be scored,
-that file gets the latest weights instead, so that a run always ends with a model.
+that file gets the latest weights instead, so that a run always ends with a model. With ``trainer.keeps_last``, it
+always gets the latest weights, and the scores are only reported.
+
+Scoring gives one *row* for each case, and a *summary* of all rows::
+
+    rows       [{"case_id": "a", "dice": 0.91}, {"case_id": "b", "problem": "…why it cannot be read…"}]
+    summary    {"dice": 0.91}
 """
 
 import math
@@ -15,7 +21,7 @@ from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import BaseScorer, CaseRow, score_cases
 from medvid_core.models.saving import save_model
 from medvid_core.runs.stored import StoredRun
-from medvid_core.training.trainer import RunContext, Trainer
+from medvid_core.training.trainer import RunContext, Trainer, TrainingState
 
 
 def score_and_record(
@@ -28,9 +34,10 @@ def score_and_record(
         )
     for line in scorer.list_problems(cases, rows):
         context.note(line)
-    # Update the run's list of unreadable cases. One that training has excluded stays on it, even if it was read here.
-    readable = {row["case_id"] for row in rows} - context.state.damaged.keys()
-    context.run.add_damaged({row["case_id"]: row["problem"] for row in rows if "problem" in row}, readable)
+    problem_by_case = {row["case_id"]: row["problem"] for row in rows if "problem" in row}
+    # A case that training has excluded stays on the run's list of unreadable cases, even if it was read here.
+    ids_to_clear = {row["case_id"] for row in rows} - context.state.damaged.keys()
+    context.run.add_damaged(problem_by_case, readable=ids_to_clear)
     return rows
 
 
@@ -57,11 +64,7 @@ def _score_validation_cases(trainer: Trainer, network: nn.Module) -> dict[str, f
         rows = score_and_record(trainer, trainer.scorer, network, cases, "validation")
         summary = trainer.scorer.summarise(rows)
     except DataError as error:  # training goes on, but no checkpoint can be selected
-        has_best_weights = not math.isnan(state.best) and not trainer.keeps_last
-        consequence = "those of earlier steps stay the best" if has_best_weights else "the last weights are kept"
-        trainer.note(f"Validation is not possible, so {consequence}: {error}")
-        if not has_best_weights:
-            save_best_weights(trainer, network)
+        _continue_without_scores(trainer, network, error)
         return None
     trainer.run.log(kind="evaluation", split="val", step=state.step, **summary)
     trainer.observers.notify(
@@ -70,31 +73,56 @@ def _score_validation_cases(trainer: Trainer, network: nn.Module) -> dict[str, f
     return summary
 
 
+def _continue_without_scores(trainer: Trainer, network: nn.Module, error: DataError) -> None:
+    """Report a failed validation. Save the current weights, unless an earlier validation has selected others."""
+    if _has_best_score(trainer.state) and not trainer.keeps_last:
+        trainer.note(f"Validation is not possible, so those of earlier steps stay the best: {error}")
+    else:
+        trainer.note(f"Validation is not possible, so the last weights are kept: {error}")
+        save_best_weights(trainer, network)
+
+
 def _compare_with_best(trainer: Trainer, network: nn.Module, summary: dict[str, float]) -> None:
     """Keep the weights if the first metric has improved; otherwise, count towards an early stop."""
     state = trainer.state
     metric = trainer.scorer.metrics[0]
-    name = metric.name
-    value = metric.criterion(summary)
-    if math.isnan(value):
-        consequence = "the last is kept" if math.isnan(state.best) else "the best so far is kept"
+    score = metric.criterion(summary)  # the metric's value, with a penalty if it failed on some cases
+    if math.isnan(score):
+        consequence = "the best so far is kept" if _has_best_score(state) else "the last is kept"
         trainer.note(
-            f"The {name} of the validation cases is not defined, so it cannot choose a checkpoint: {consequence}. "
-            "Choose another first metric (metrics=[…]), or more validation cases (split.val)."
+            f"The {metric.name} of the validation cases is not defined, so it cannot choose a checkpoint: "
+            f"{consequence}. Choose another first metric (metrics=[…]), or more validation cases (split.val)."
         )
-    has_improved = value > state.best if trainer.higher_is_better else value < state.best
-    if has_improved or math.isnan(state.best) or trainer.keeps_last:
-        state.best = value
+    if _replaces_best(trainer, score):
+        state.best = score
         state.best_step = state.step
         state.without_improvement = 0
         save_best_weights(trainer, network)
     else:
         state.without_improvement += 1
-    # The criterion differs from the reported metric if it has a penalty for cases on which the metric failed.
-    penalty_text = " with failed cases" if abs(value - summary.get(name, math.nan)) > 0 else ""
+    _show_score(trainer, metric.name, score, unpenalised_score=summary.get(metric.name, math.nan))
+
+
+def _has_best_score(state: TrainingState) -> bool:
+    return not math.isnan(state.best)
+
+
+def _replaces_best(trainer: Trainer, score: float) -> bool:
+    """Return whether weights with this score replace the stored ones. A score of NaN beats no other."""
+    if trainer.keeps_last or not _has_best_score(trainer.state):
+        return True
+    best = trainer.state.best
+    return score > best if trainer.higher_is_better else score < best
+
+
+def _show_score(trainer: Trainer, name: str, score: float, unpenalised_score: float) -> None:
+    """Show a line such as ``step 200: validation dice 0.8912 (best 0.9034 at step 150)``."""
+    state = trainer.state
+    has_penalty = abs(score - unpenalised_score) > 0  # unlike !=, this is false if either is NaN
+    penalty_text = " with failed cases" if has_penalty else ""
     best_text = f"best {state.best:.4f} at step {state.best_step}"
-    trainer.progress.say(f"step {state.step}: validation {name} {value:.4f}{penalty_text} ({best_text})", "detail")
-    trainer.progress.show_score(name, value)
+    trainer.progress.say(f"step {state.step}: validation {name} {score:.4f}{penalty_text} ({best_text})", "detail")
+    trainer.progress.show_score(name, score)
 
 
 def save_best_weights(trainer: Trainer, network: nn.Module) -> None:

@@ -21,7 +21,7 @@ import torchvision.transforms.v2  # noqa: F401
 
 from medvid.cli.main import main
 from medvid.training import finish
-from medvid_core.training import feeder, loop, step
+from medvid_core.training import counting, feeder, loop, step
 
 CAPTURING = re.compile(r"(replay|graphs)\.py")
 
@@ -36,9 +36,10 @@ class Observer:
         self._wrap(patch, feeder.BatchFeeder, "load_next_step", before=self._begin)
         self._wrap(patch, loop._StepScheduler, "finish_step", after=self._end)
         # several processes hand these numbers to NCCL
-        self._wrap(
-            patch, step, "_sum_over_processes", before=lambda _, numbers: self.summed_on.add(numbers.device.type)
-        )
+        for module in (counting, step):
+            self._wrap(
+                patch, module, "sum_over_processes", before=lambda _, numbers: self.summed_on.add(numbers.device.type)
+            )
 
     @staticmethod
     def _wrap(patch, owner, name, before=None, after=None):

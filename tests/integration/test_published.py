@@ -14,7 +14,7 @@ from medvid.training.request import TrainingRequest
 from medvid_core import OutputSpec, create_model, load_model, plugins, save_model
 from medvid_core.errors import ConfigError
 from medvid_core.io.tables import read_rows
-from medvid_vivim.candidates import describe_variant
+from medvid_vivim.upstream import describe_variant
 
 MASK = OutputSpec(name="mask", task="segmentation", classes=("a",))
 LABEL = OutputSpec(name="label", task="classification", classes=("a", "b"))

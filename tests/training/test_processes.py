@@ -163,7 +163,7 @@ from medvid_standard.losses.segmentation import WeightedSum
 def watch(name):
     def watched(*given, real=getattr(distributed, name), **named):
         callers = {frame.name for frame in traceback.extract_stack()}
-        expected = callers & {"_sum_over_processes", "gather_weights"}
+        expected = callers & {"sum_over_processes", "gather_weights"}
         assert named.get("group") is not None or expected, f"{name} would go through NCCL"
         return real(*given, **named)
     setattr(distributed, name, watched)

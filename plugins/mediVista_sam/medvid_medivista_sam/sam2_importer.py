@@ -18,7 +18,7 @@ from medvid_core.errors import CheckpointError
 from medvid_core.specs import Weights
 from medvid_core.weights import ImportReport, load_strictly
 from medvid_medivista_sam import wrapping
-from medvid_medivista_sam.importer import RenameRule, rename_key
+from medvid_medivista_sam.renaming import RenameRule, rename_key
 from medvid_medivista_sam.sam2_config import HIERA_SIZES, SAM2Config
 
 _DOWNSAMPLER_PREFIX = r"(?<=mask_downsampler\.)encoder\."

@@ -11,10 +11,10 @@ from medvid_core.errors import CheckpointError
 from medvid_core.specs import Weights
 from medvid_core.weights import get_download_folder, read_state
 from medvid_medivista_sam import wrapping
-from medvid_medivista_sam.plugin import SAM2_WEIGHTS
 from medvid_medivista_sam.sam2_config import HIERA_SIZES, RANDOM_WEIGHTS, HieraSize, SAM2Config
 from medvid_medivista_sam.sam2_importer import import_hf, import_meta
 from medvid_medivista_sam.sam2_savings import remove_redundant_work
+from medvid_medivista_sam.weights import SAM2_WEIGHTS
 from medvid_medivista_sam.wrapping import CHECKPOINT_FILES, Network
 
 _TINY_SIDE = 64

@@ -26,14 +26,7 @@ from medvid.testing.parity import (
 )
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import MediViSTAConfig, Variant
-from medvid_medivista_sam.importer import (
-    FIRST_VERSION_RULES,
-    SECOND_VERSION_RULES,
-    _resize_position_embedding,
-    import_meta,
-    import_v1,
-    rename_key,
-)
+from medvid_medivista_sam.importer import import_meta, import_v1
 from medvid_medivista_sam.network import MediViSTA, build
 from medvid_medivista_sam.network.attention import ClipLayout, split_heads
 from medvid_medivista_sam.network.blocks import SpatioTemporalBlock
@@ -45,6 +38,8 @@ from medvid_medivista_sam.network.layers import MLP, compute_sinusoidal_position
 from medvid_medivista_sam.network.model import normalise_clips
 from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
 from medvid_medivista_sam.network.up_path import UpLevel, make_transposed_convs
+from medvid_medivista_sam.renaming import FIRST_VERSION_RULES, SECOND_VERSION_RULES, rename_key
+from medvid_medivista_sam.reshaping import _resize_position_embedding
 
 GRADIENT = 1e-4
 """Largest error of a parameter's gradient, of the L2 norm of the tensor."""

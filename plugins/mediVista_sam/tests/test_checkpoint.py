@@ -12,7 +12,7 @@ from safetensors.torch import save_file
 import medvid
 from medvid.training.request import TrainingRequest
 from medvid_core.models import build
-from medvid_medivista_sam import plugin
+from medvid_medivista_sam.weights import _describe_hub_sam, _describe_meta_sam, _describe_timm_encoder, _PinnedFile
 
 _SPEC = importlib.util.spec_from_file_location("medivista_layouts", Path(__file__).with_name("layouts.py"))
 assert _SPEC is not None
@@ -28,9 +28,9 @@ SAM = build.get_model_spec("medivista-sam")
 def tiny_card(monkeypatch, tmp_path):
     """List the three layouts for the variant ``tiny``, on a machine that has downloaded nothing."""
     tiny = (
-        plugin._describe_meta_sam("tiny", "sam_tiny.pth", width=32, megabytes=1),
-        plugin._describe_hub_sam("tiny", "mini", width=32, megabytes=1, pinned=plugin._PinnedFile("", "")),
-        plugin._describe_timm_encoder("tiny", "tiny", width=32),
+        _describe_meta_sam("tiny", "sam_tiny.pth", width=32, megabytes=1),
+        _describe_hub_sam("tiny", "mini", width=32, megabytes=1, pinned=_PinnedFile("", "")),
+        _describe_timm_encoder("tiny", "tiny", width=32),
     )
     monkeypatch.setattr(TrainingRequest, "model_spec", replace(SAM, card=replace(SAM.card, weights=tiny)))
     monkeypatch.setenv("TORCH_HOME", str(tmp_path / "torch"))

@@ -17,22 +17,14 @@ from medvid_core.errors import CheckpointError
 from medvid_core.specs import OutputSpec
 from medvid_core.weights import read_state
 from medvid_medivista_sam.config import PATCH_SIZE, MediViSTAConfig
-from medvid_medivista_sam.importer import (
-    FIRST_VERSION_RULES,
-    UNUSED_BLOCK_REASON,
-    convert_patch_embedding_to_grey,
-    import_hf,
-    import_meta,
-    import_timm,
-    import_v1,
-    import_v2,
-    rename_key,
-)
+from medvid_medivista_sam.importer import UNUSED_BLOCK_REASON, import_hf, import_meta, import_timm, import_v1, import_v2
 from medvid_medivista_sam.network import build
 from medvid_medivista_sam.network.attention import ClipLayout
 from medvid_medivista_sam.network.encoder import SAM_MEAN, SAM_STD
 from medvid_medivista_sam.network.layers import resize_positions
 from medvid_medivista_sam.plugin import PROMPT_ONLY_PARAMETERS, TRAINABLE
+from medvid_medivista_sam.renaming import FIRST_VERSION_RULES, rename_key
+from medvid_medivista_sam.reshaping import convert_patch_embedding_to_grey
 
 _SPEC = importlib.util.spec_from_file_location("medivista_layouts", Path(__file__).with_name("layouts.py"))
 assert _SPEC is not None

@@ -1,48 +1,31 @@
-"""Vivim's pretrained weights, and the candidate networks that ``preset=auto`` chooses from. Imports no torch.
+"""The candidate networks that ``preset=auto`` chooses from. Imports no torch.
 
-A `Candidate` is a network configuration with its training settings and its estimated cost in time and memory. The
-planner picks one that fits the data and the budget. Its fields are documented in `Candidate`; in particular, ``sides``
-are the frame sizes to choose from, and ``if_still`` holds extra settings for structures that do not move.
+There are three kinds: two ConvNeXts for lesions, the published network on SegFormer, and the standard U-Nets. The
+ConvNeXts and the U-Nets get Mamba layers added.
+
+A `Candidate` is a network configuration with its training settings. The planner picks one that fits the data and the
+time budget, by these fields:
+
+    sides, patches    the side lengths of the frames, or of the patches, that it can train on
+    frames, span_s    the longest useful clip, and a clip's duration in seconds (0: the planner chooses it)
+    cost, memory      CPU seconds and gigabytes of a training step, per million input pixels
+    least_…           the training steps and the patients that it needs
+    if_still          extra settings for structures that do not move
+    select, inspect   the functions that decide whether it is eligible, and that choose its remaining settings
 """
 
 from dataclasses import dataclass, replace
 
 from medvid.planning.authors import MIN_VALIDATION_PATIENTS, SpecialCandidate
-from medvid_core.specs import Candidate, Settings, Weights
+from medvid_core.specs import Candidate, Settings
 from medvid_standard.unet import CANDIDATES as UNET_CANDIDATES
-from medvid_standard.unet import WEIGHTS as TIMM_WEIGHTS
-from medvid_vivim.config import VARIANTS, VivimConfig
 from medvid_vivim.learning_rates import CONVNEXT_LR_SCALE, SEGFORMER_FINE_TUNING_LR, SHORT_RUN_LR
 from medvid_vivim.methods import PUBLISHED_NETWORK
-
-_SEGFORMER_REPOSITORY = "nvidia/segformer-b3-finetuned-ade-512-512"
-
-WEIGHTS = (
-    Weights(
-        name="segformer-b3",
-        source="segformer",
-        file="segformer-b3-finetuned-ade-512-512.bin",
-        repository=_SEGFORMER_REPOSITORY,
-        repository_file="pytorch_model.bin",
-        page=f"https://huggingface.co/{_SEGFORMER_REPOSITORY}",
-        megabytes=190,
-        terms="NVIDIA's licence for SegFormer: non-commercial use only",
-        restricted=True,
-        trained_on="photographs (ImageNet-1k, ADE20K)",
-        keys={
-            r".*(encoder\.block\.2\.17\.layer_norm_1|stages\.2\.blocks\.17\.layernorm_before)\.weight": (320,),
-            r".*(block\.2|stages\.2\.blocks)\.18\..*": None,
-        },
-        settings={"model.encoder": "", "model.variant": "mit_b3"},
-    ),
-    *TIMM_WEIGHTS,
-)
-"""The published Vivim is initialised from SegFormer-B3, which is no default here because of its licence."""
 
 _LIGHT_MAMBA: Settings = {"model.state_size": 8, "model.expansion": 1}
 
 _LOSS_SETTINGS: Settings = {"loss": "dice-ce", "loss.structure.frames": "all"}
-"""These networks predict all frames of a clip, so the paper's loss must train them all if a user chooses it."""
+"""The loss is Dice plus cross-entropy. If the user chooses the structure loss instead, that trains all frames too."""
 
 _CLIP_SPAN_S = 0.8
 """Without a temporal stage, a clip spans about one heartbeat. Frames that are closer together are mostly redundant."""
@@ -62,28 +45,35 @@ class PublishedCandidate(SpecialCandidate):
     select: str = "medvid_vivim.choices:select_candidates"
 
 
-def _add_mamba_layers(base: Candidate, mamba_settings: Settings, num_frames: int, extra_memory: float) -> Candidate:
-    """Return a U-Net candidate with Mamba layers added, and with clips of ``num_frames`` frames."""
+def _add_mamba_layers(unet: Candidate) -> Candidate:
+    """Turn a U-Net candidate into a Vivim. Only a U-Net with a whole encoder gets Mamba layers of the default size."""
+    if unet.patches:
+        return _add_mamba_for_patches(unet)
+    has_truncated_encoder = "model.coarsest" in unet.settings
+    if has_truncated_encoder:
+        return _derive_candidate(unet, _LIGHT_MAMBA, num_frames=4, span_s=_CLIP_SPAN_S, extra_memory=0.7)
+    return _derive_candidate(unet, mamba_settings={}, num_frames=5, span_s=_CLIP_SPAN_S, extra_memory=2.52)
+
+
+def _add_mamba_for_patches(unet: Candidate) -> Candidate:
+    """Add one Mamba layer at the coarsest level. For the other candidates, ``choices.py`` positions the layers."""
+    mamba_settings = {**_LIGHT_MAMBA, "model.mamba_depths": (0, 0, 0, 1), "model.mamba_start": "identity"}
+    candidate = _derive_candidate(unet, mamba_settings, num_frames=8, span_s=0.0, extra_memory=0.98)
+    return replace(candidate, cost=unet.cost + 0.7, if_still={"model.clip_maximum": True})
+
+
+def _derive_candidate(
+    unet: Candidate, mamba_settings: Settings, *, num_frames: int, span_s: float, extra_memory: float
+) -> Candidate:
     return replace(
-        base,
-        summary=f"Mamba layers on {base.summary}",
-        settings={**base.settings, **_LOSS_SETTINGS, **mamba_settings},
+        unet,
+        summary=f"Mamba layers on {unet.summary}",
+        settings={**unet.settings, **_LOSS_SETTINGS, **mamba_settings},
         frames=num_frames,
-        span_s=0.0 if base.patches else _CLIP_SPAN_S,
-        memory=base.memory + extra_memory,  # for the plain PyTorch scan, which stores the most activations
+        span_s=span_s,
+        memory=unet.memory + extra_memory,  # for the plain PyTorch scan, which stores the most activations
         inspect="medvid_vivim.choices:choose_settings",
     )
-
-
-def _extend_unet(base: Candidate) -> Candidate:
-    """Add Mamba layers to a U-Net. Unless it trains on patches, ``choices.py`` positions them to suit the data."""
-    if base.patches:
-        mamba_settings = {**_LIGHT_MAMBA, "model.mamba_depths": (0, 0, 0, 1), "model.mamba_start": "identity"}
-        patch_candidate = _add_mamba_layers(base, mamba_settings, num_frames=8, extra_memory=0.98)
-        return replace(patch_candidate, cost=base.cost + 0.7, if_still={"model.clip_maximum": True})
-    if "model.coarsest" in base.settings:
-        return _add_mamba_layers(base, _LIGHT_MAMBA, num_frames=4, extra_memory=0.7)
-    return _add_mamba_layers(base, {}, num_frames=5, extra_memory=2.52)
 
 
 _PARTIAL_CONVNEXT = LesionCandidate(
@@ -110,6 +100,8 @@ _PARTIAL_CONVNEXT = LesionCandidate(
 )
 
 _CPU_SAVING_KEYS = ("model.coarsest", "train.trainable")
+"""The settings that remove ConvNeXt's last stage and freeze some of its layers."""
+
 _FULL_CONVNEXT = replace(
     _PARTIAL_CONVNEXT,
     summary="ConvNeXt-T pretrained on ImageNet, all of it trained",
@@ -123,7 +115,7 @@ _FULL_CONVNEXT = replace(
 )
 
 _SEGFORMER_CANDIDATE = replace(
-    PublishedCandidate(**vars(PUBLISHED_NETWORK)),
+    PublishedCandidate(**vars(PUBLISHED_NETWORK)),  # the same fields, in the class that `select` recognises
     settings={
         **_LOSS_SETTINGS,
         "optimizer.name": "adamw",
@@ -137,31 +129,8 @@ _SEGFORMER_CANDIDATE = replace(
 """The published network with medvid's training settings, for users who select its weights."""
 
 CANDIDATES = (
-    *map(_extend_unet, (_FULL_CONVNEXT, _PARTIAL_CONVNEXT)),
+    _add_mamba_layers(_FULL_CONVNEXT),
+    _add_mamba_layers(_PARTIAL_CONVNEXT),
     _SEGFORMER_CANDIDATE,
-    *map(_extend_unet, UNET_CANDIDATES),
+    *map(_add_mamba_layers, UNET_CANDIDATES),
 )
-
-_PUBLISHED_SIZES = {
-    **VARIANTS[VivimConfig.variant]._asdict(),
-    **{
-        name: getattr(VivimConfig, name)
-        for name in ("variant", "heads", "reductions", "mamba_depths", "state_size", "conv_width", "expansion")
-    },
-}
-
-
-def describe_variant(config: Settings) -> str:
-    """Describe how a network differs from the published Vivim, or return "" if it does not; see `ModelSpec.variant`."""
-    nonempty_settings = {
-        name: tuple(value) if isinstance(value, list) else value for name, value in config.items() if value
-    }
-    if config.get("encoder"):
-        difference = f"a U-Net on {config['encoder']} with Mamba layers"
-    elif config.get("details"):
-        difference = "with a detail branch"
-    elif any(nonempty_settings.get(name, size) != size for name, size in _PUBLISHED_SIZES.items()):
-        difference = "of another size"
-    else:
-        return ""
-    return f"medvid's variant of Vivim, {difference}. The published method is train.method=paper"

@@ -1,13 +1,22 @@
 """Vivim's data-dependent choices under ``preset=auto``: the candidate network, and the position of its Mamba layers.
 
-The planner calls these functions through `SpecialCandidate.select` and `Candidate.inspect`.
+The planner takes two steps:
+
+1. `select_candidates` narrows down the networks of ``candidates.py``. Its `Demand` holds the statistics of the data,
+   and the weights and settings that the user has given.
+2. `choose_settings` completes one candidate. It reads the draft plan (`Outline`), and yields each decision as a
+   ``Choice(topic, reason, settings)``.
+
+The *published* network is built on SegFormer; all other candidates are *variants* on a timm encoder. In a variant,
+Mamba either scans the encoder's features, or runs in a *temporal stage*: a small network that refines the masks of a
+frame-by-frame network over time.
 """
 
 from collections.abc import Iterator
 
 from medvid.planning.authors import Demand, Outline, choose_temporal_stage
 from medvid_core.plan import Choice
-from medvid_core.specs import Candidate
+from medvid_core.specs import Candidate, Settings
 from medvid_standard.unet import choose_common_exposure
 from medvid_vivim.candidates import LesionCandidate, PublishedCandidate
 
@@ -16,61 +25,93 @@ _CLIP_ONLY_SETTINGS = ("model.clip_statistics", "model.clip_maximum", "model.shu
 
 
 def select_candidates(candidates: list[Candidate], demand: Demand) -> list[Candidate]:
-    """Return the published network if the user names its weights, and otherwise the others that suit the data."""
+    """Return the published network if the user names its weights, and otherwise the variants that suit the data."""
     published: list[Candidate] = [candidate for candidate in candidates if isinstance(candidate, PublishedCandidate)]
     variants = [candidate for candidate in candidates if not isinstance(candidate, PublishedCandidate)]
-    published_weights = {candidate.weights for candidate in published}
-    published_only_weights = published_weights - {candidate.weights for candidate in variants}
-    if not variants or (demand.weights and demand.weights.name in published_only_weights):
+    if not variants:
         return published
-    if demand.is_trained:
+    if _uses_requested_weights(published, demand) and not _uses_requested_weights(variants, demand):
+        return published
+    if demand.is_trained:  # the user's trained model determines the network
         return variants
-    applicable = [
-        candidate
-        for candidate in variants
-        if not isinstance(candidate, LesionCandidate) or _is_applicable(candidate, demand)
-    ]
-    return applicable or variants
+    eligible = [candidate for candidate in variants if _is_eligible(candidate, demand)]
+    return eligible or variants
 
 
-def _is_applicable(candidate: LesionCandidate, demand: Demand) -> bool:
-    """Return whether a lesion network may be chosen.
-
-    If the user names weights, they must belong to this network. Otherwise the data must contain lesions, the planner
-    must be free to choose the weights, and the user's model settings must agree with the candidate's.
-    """
-    requested_settings = demand.weights.settings if demand.weights else demand.given
-    common_keys = [key for key in candidate.settings if key.startswith("model.") and key in requested_settings]
-    if any(requested_settings[key] != candidate.settings[key] for key in common_keys):
+def _uses_requested_weights(candidates: list[Candidate], demand: Demand) -> bool:
+    """Return whether the user has named weights from which one of the candidates starts."""
+    if not demand.weights:
         return False
+    return demand.weights.name in {candidate.weights for candidate in candidates}
+
+
+def _is_eligible(candidate: Candidate, demand: Demand) -> bool:
+    """Return whether a variant may be chosen. Only the networks for lesions have conditions."""
+    if not isinstance(candidate, LesionCandidate):
+        return True
     if demand.weights:
-        return bool(common_keys)
-    return demand.data.has_lesions and demand.chooses_weights
+        # Weights come with the settings of their network, such as {"model.encoder": "convnext_tiny"}.
+        weights_settings = demand.weights.settings
+        has_shared_settings = bool(_list_shared_model_keys(candidate, weights_settings))
+        return has_shared_settings and _agrees_with(candidate, weights_settings)
+    may_choose_weights = demand.chooses_weights  # false if the user asks for random ones
+    return _agrees_with(candidate, demand.given) and demand.data.has_lesions and may_choose_weights
+
+
+def _agrees_with(candidate: Candidate, settings: Settings) -> bool:
+    """Return whether none of the candidate's ``model.…`` settings has another value in ``settings``."""
+    return all(settings[key] == candidate.settings[key] for key in _list_shared_model_keys(candidate, settings))
+
+
+def _list_shared_model_keys(candidate: Candidate, settings: Settings) -> list[str]:
+    return [key for key in candidate.settings if key.startswith("model.") and key in settings]
 
 
 def choose_settings(outline: Outline) -> Iterator[Choice]:
-    """Choose the exposure normalisation, and whether Mamba runs in a temporal stage or before the decoder.
-
-    The temporal stage is a small temporal refinement network that corrects the masks of a frame-by-frame network.
-    """
+    """Choose the exposure normalisation, and whether Mamba runs in a temporal stage or on the encoder's features."""
     yield from choose_common_exposure(outline)
     settings = outline.settings
-    if not settings["model.encoder"]:
+    is_on_segformer = not settings["model.encoder"]
+    if is_on_segformer:
         return
-    is_stage_required = settings["model.causal"] or settings["model.temporal_stage"]
-    needs_clips = not is_stage_required and any(settings[key] for key in _CLIP_ONLY_SETTINGS)
-    # The temporal stage works on coarse masks, so it does not suit a full-resolution network.
-    is_too_fine = not is_stage_required and settings["model.full_resolution"]
-    stage_choices = [] if needs_clips or is_too_fine else list(choose_temporal_stage(outline, is_stage_required))
+
+    stage_choices = _choose_stage(outline)
     yield from stage_choices
-    if settings["clip.patch"] and settings["model.full_resolution"]:  # that candidate has its own clips and layers
+
+    is_patch_candidate = settings["clip.patch"] and settings["model.full_resolution"]
+    if is_patch_candidate:  # it sets its own clip length and Mamba layers
         return
-    if stage_choices:
+    has_temporal_stage = bool(stage_choices)
+    if has_temporal_stage:
         reason = "Mamba scans only in the temporal stage, which leaves time for more training steps"
         yield Choice("layers", reason, {"model.mamba_depths": (0, 0, 0, 0)})
-        return
-    depths = (1, 1, 1, 1) if settings["model.coarsest"] == 32 else (0, 0, 1, 1)
-    yield Choice("layers", "Mamba scans the encoder's features, before the decoder", {"model.mamba_depths": depths})
-    if not needs_clips and outline.data.length <= 2:
+    else:
+        yield from _choose_encoder_scans(outline)
+
+
+def _choose_stage(outline: Outline) -> list[Choice]:
+    """Return the choice that turns the temporal stage on, or an empty list if the network gets none."""
+    settings = outline.settings
+    if settings["model.causal"] or settings["model.temporal_stage"]:
+        return list(choose_temporal_stage(outline, is_required=True))
+    if _needs_clips(settings):  # with a temporal stage, the rest of the network sees only single frames
+        return []
+    if settings["model.full_resolution"]:  # the temporal stage works on coarse masks
+        return []
+    return list(choose_temporal_stage(outline, is_required=False))
+
+
+def _choose_encoder_scans(outline: Outline) -> Iterator[Choice]:
+    """Choose the Mamba layers of the encoder's levels, and the clip length, for a network without a temporal stage."""
+    has_whole_encoder = outline.settings["model.coarsest"] == 32  # its last level has a stride of 32 pixels
+    layers_per_level = (1, 1, 1, 1) if has_whole_encoder else (0, 0, 1, 1)  # from fine to coarse
+    reason = "Mamba scans the encoder's features, before the decoder"
+    yield Choice("layers", reason, {"model.mamba_depths": layers_per_level})
+
+    if not _needs_clips(outline.settings) and outline.data.length <= 2:
         reason = "the network is trained on single frames: in a clip of two, their order would bias the masks"
         yield Choice("motion", reason, {"clip.frames": 1})
+
+
+def _needs_clips(settings: Settings) -> bool:
+    return any(settings[key] for key in _CLIP_ONLY_SETTINGS)

@@ -11,14 +11,13 @@ A *level* is one of the encoder's four resolutions. "The original" is Vivim's re
 is a version of that code for several classes.
 """
 
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from medvid_core.config.settings import check_setting, require_choice
-from medvid_core.errors import ConfigError, did_you_mean
+from medvid_core.errors import ConfigError
 
 NUM_LEVELS = 4
 PYRAMID_WIDTH = 32
@@ -136,6 +135,7 @@ class VivimConfig:
             fused kernel, attention's memory grows linearly with the clip, and only its time quadratically.
     """
 
+    # SegFormer and the input
     variant: str = "mit_b3"
     in_channels: int = 3
     depths: tuple[int, ...] = ()
@@ -143,21 +143,31 @@ class VivimConfig:
     heads: tuple[int, ...] = (1, 2, 5, 8)
     reductions: tuple[int, ...] = (8, 4, 2, 1)
     decoder_width: int | None = None
+
+    # The Mamba layers
     mamba_depths: tuple[int, ...] = (2, 2, 2, 2)
     state_size: int = 16
     conv_width: int = 4
     expansion: int = 2
+
+    # Regularisation
     encoder_drop_path: float = 0.1
     mamba_drop_path: float = 0.0
     mamba_drop_path_by: str = "layer"
     map_dropout: float = 0.0
     decoder_dropout: float = 0.1
     channel_dropout: float = 0.0
+
+    # Optional branches
     edge: bool = False
     edge_head: str = "released"
     details: int = 0
+
+    # The computation of the scan
     frames: int | None = None
     scan_backend: str = "auto"
+
+    # The network on a timm encoder
     encoder: str = ""
     coarsest: int = 32
     standardise: bool = False
@@ -167,8 +177,12 @@ class VivimConfig:
     mamba_start: str = "published"
     shuffle_frames: bool = False
     clip_statistics: bool = False
+
+    # Its temporal stage
     temporal_stage: bool = False
     causal: bool = False
+
+    # Initialisation and ablations
     start: str = "published"
     scans: tuple[str, ...] = SCANS
     mixer: str = "mamba"
@@ -184,7 +198,8 @@ class VivimConfig:
         """Reject settings that do not apply to the chosen encoder, which is either SegFormer or a timm network."""
         check_setting(self.coarsest in (8, 16, 32), "model.coarsest", self.coarsest, "8, 16 or 32")
         for name in _TIMM_ONLY_SETTINGS:
-            if not self.encoder and getattr(self, name) != getattr(VivimConfig, name):
+            default = getattr(VivimConfig, name)
+            if not self.encoder and getattr(self, name) != default:
                 raise ConfigError(
                     f"model.{name} needs a timm network, and the published Vivim is built on SegFormer. Leave "
                     f"model.{name} out. Or, for medvid's variant, {VARIANT_ADVICE}."
@@ -202,8 +217,11 @@ class VivimConfig:
 
     def _check_sizes(self) -> None:
         require_choice("model.variant", self.variant, tuple(VARIANTS))
-        for name in ("depths", "widths", "heads", "reductions", "mamba_depths"):
-            self._check_per_level(name, getattr(self, name), minimum=0 if name in ("depths", "mamba_depths") else 1)
+        _check_per_level("depths", self.depths, minimum=0, may_be_empty=True)
+        _check_per_level("widths", self.widths, minimum=1, may_be_empty=True)
+        _check_per_level("heads", self.heads, minimum=1)
+        _check_per_level("reductions", self.reductions, minimum=1)
+        _check_per_level("mamba_depths", self.mamba_depths, minimum=0)
         for width, heads in zip(self.level_widths, self.heads, strict=True):
             if width % heads:
                 raise ConfigError(
@@ -226,16 +244,6 @@ class VivimConfig:
         require_choice("model.mamba_start", self.mamba_start, ("published", "identity"))
         require_choice("model.start", self.start, ("published", "quick"))
 
-    def _check_per_level(self, name: str, values: tuple[int, ...], minimum: int) -> None:
-        is_optional = name in ("depths", "widths")
-        if is_optional and not values:
-            return
-        if len(values) != NUM_LEVELS or min(values) < minimum:
-            raise ConfigError(
-                f"model.{name}={tuple(values)} must hold {NUM_LEVELS} numbers of at least {minimum}, one per stage"
-                + (", or be empty to follow model.variant." if is_optional else ".")
-            )
-
     @property
     def level_depths(self) -> tuple[int, ...]:
         """The number of SegFormer blocks in each encoder level."""
@@ -249,7 +257,21 @@ class VivimConfig:
     @property
     def fused_width(self) -> int:
         """The number of channels in the decoder."""
-        return self.decoder_width or (PYRAMID_WIDTH if self.encoder else VARIANTS[self.variant].decoder_width)
+        if self.decoder_width:
+            return self.decoder_width
+        return PYRAMID_WIDTH if self.encoder else VARIANTS[self.variant].decoder_width
+
+
+def _check_per_level(name: str, values: tuple[int, ...], *, minimum: int, may_be_empty: bool = False) -> None:
+    """Check a setting that has one number for each encoder level."""
+    if may_be_empty and not values:
+        return
+    if len(values) != NUM_LEVELS or min(values) < minimum:
+        alternative = ", or be empty to follow model.variant" if may_be_empty else ""
+        raise ConfigError(
+            f"model.{name}={tuple(values)} must hold {NUM_LEVELS} numbers of at least {minimum}, one per stage"
+            f"{alternative}."
+        )
 
 
 @dataclass
@@ -281,55 +303,3 @@ class StructureLossConfig:
                 "loss.regressor has no effect with loss.edge=none. Leave it out, or set loss.edge=paper, "
                 "model.edge=true and model.edge_head=paper."
             )
-
-
-UNUSED_UPSTREAM_ARGUMENTS: Mapping[str, Any] = MappingProxyType(
-    {
-        "in_chans": 3,
-        "depths": (2, 2, 2, 2),
-        "drop_path_rate": 0,
-        "layer_scale_init_value": 1e-6,
-        "hidden_size": 768,
-        "norm_name": None,
-        "conv_block": None,
-        "res_block": None,
-        "spatial_dims": None,
-    }
-)
-"""Arguments of the original's constructor that have no effect, with their defaults if known."""
-
-
-def from_upstream(arguments: Mapping[str, Any]) -> VivimConfig:
-    """Translate the original's constructor arguments into the configuration of the same network.
-
-    `out_chans` becomes the number of classes of the output, which is not part of this configuration. Arguments
-    without effect in the original are accepted and named in a warning when they differ from their default.
-
-    Raises:
-        ConfigError: an argument that the original does not have.
-    """
-    valid_names = ("out_chans", "feat_size", "with_edge", *UNUSED_UPSTREAM_ARGUMENTS)
-    for name in arguments:
-        if name not in valid_names:
-            raise ConfigError(
-                f"The original Vivim has no argument {name!r}.{did_you_mean(name, valid_names)} "
-                f"It has: {', '.join(valid_names)}."
-            )
-    values = {name: tuple(value) if isinstance(value, list) else value for name, value in arguments.items()}
-    ignored_names = [
-        name
-        for name, default in UNUSED_UPSTREAM_ARGUMENTS.items()
-        if default is not None and values.get(name, default) != default
-    ]
-    if ignored_names:
-        warnings.warn(
-            f"These settings have no effect in the original Vivim, and are ignored: {', '.join(ignored_names)}.",
-            stacklevel=2,
-        )
-    widths = tuple(int(width) for width in arguments.get("feat_size", ()))
-    default_widths = VARIANTS["mit_b3"].widths
-    return VivimConfig(
-        widths=() if widths == default_widths else widths,
-        edge=bool(arguments.get("with_edge", False)),
-        frames=5,  # the original's spatial-first scan always uses five chunks
-    )

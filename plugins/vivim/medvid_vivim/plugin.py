@@ -79,9 +79,10 @@ _EDGE_BRANCH = Head(
 def medvid_models() -> list[ModelSpec]:
     """Register Vivim."""
     from medvid_standard.pretrained import FOR_PYRAMID, IMPORT_TIMM
-    from medvid_vivim.candidates import CANDIDATES, WEIGHTS
+    from medvid_vivim.candidates import CANDIDATES
     from medvid_vivim.methods import FULL, METHODS, RECIPE
     from medvid_vivim.tables import TABLES
+    from medvid_vivim.weights import WEIGHTS
 
     return [
         ModelSpec(
@@ -101,7 +102,7 @@ def medvid_models() -> list[ModelSpec]:
             },
             recognises=FOR_PYRAMID,
             inherits_clips=False,
-            upstream_config="medvid_vivim.config:from_upstream",
+            upstream_config="medvid_vivim.upstream:from_upstream",
             trainable={
                 "decoder": _DECODER_LAYERS,
                 "temporal": ("encoder.stages.", "stages.", *_DECODER_LAYERS),
@@ -113,7 +114,7 @@ def medvid_models() -> list[ModelSpec]:
             capturable=True,
             streaming=True,
             tables=TABLES,
-            variant="medvid_vivim.candidates:describe_variant",
+            variant="medvid_vivim.upstream:describe_variant",
             shard_units=(
                 "SegformerLayer",
                 "MambaLayer",

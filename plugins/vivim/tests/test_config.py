@@ -9,7 +9,8 @@ import pytest
 from medvid.settings.composition import resolve_config
 from medvid_core.errors import ConfigError
 from medvid_core.plugins import registry
-from medvid_vivim.config import VARIANTS, VivimConfig, from_upstream
+from medvid_vivim.config import VARIANTS, VivimConfig
+from medvid_vivim.upstream import from_upstream
 
 
 def test_defaults_are_the_original_s():

@@ -14,10 +14,10 @@ from medvid.hub.published import _has_keys
 from medvid_core.errors import CheckpointError
 from medvid_core.specs import OutputSpec
 from medvid_core.weights import ImportReport, read_state
-from medvid_vivim.candidates import WEIGHTS
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.importer import import_segformer, import_upstream
 from medvid_vivim.network import build
+from medvid_vivim.weights import WEIGHTS
 
 
 def vivim(classes=1, seed=0, **config):

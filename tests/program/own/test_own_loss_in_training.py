@@ -8,7 +8,7 @@ from torch import nn
 
 import medvid
 from medvid.own.loss_forms import LossProbe
-from medvid_core.training import step
+from medvid_core.training import counting, step
 
 QUICK = {"preset": "tiny", "train.max_steps": 3, "train.batch_size": 4, "evaluate.overlays": 0, "metrics": "dice"}
 QUICK |= {"optimizer.name": "sgd", "optimizer.lr": 0.5, "train.evaluate_every": 99}
@@ -146,11 +146,11 @@ def test_a_rate_that_is_too_high_is_not_blamed_on_the_loss(train):
 
 @pytest.mark.slow
 def test_unreadable_clips_are_left_out_of_the_whole_batch(train, monkeypatch):
-    def drop_clips(batch, lost, real=step.drop_clips):
+    def drop_clips(batch, lost, real=counting.drop_clips):
         return real(batch, {case_id for case_id in batch["case_id"] if case_id.endswith("a")})
 
     complete = train("complete", pooled_dice)
-    monkeypatch.setattr(step, "drop_clips", drop_clips)
+    monkeypatch.setattr(counting, "drop_clips", drop_clips)
     whole = train("whole", pooled_dice)
     torch.testing.assert_close(train("accumulated", pooled_dice, {"train.accumulate": 4}), whole)
     assert any(not value.allclose(complete[name]) for name, value in whole.items())

@@ -4,11 +4,20 @@ Vivim's edge branch predicts the outlines of the masks. It is trained with a cro
 from InverseForm (Borse et al., CVPR 2021): a pretrained `Regressor` estimates the affine transform between predicted
 and annotated outlines, and the term is that transform's distance from the identity.
 
+    term         weight    `ReleasedEdgeLoss`                `PaperEdgeLoss`
+    bce, iou     1         the structure loss of the masks   the same
+    edge         0.3       edges by distance, one logit      edges by Sobel filters, two logits
+    affine       0.3       a constant                        the distance to the annotated outlines
+    attention/…  0.1       see the class                     none
+
+A pixel is *known* if the annotation decides whether it lies on an edge, which it does not near unlabelled pixels.
+
 A loss returns the sum of each term, and ``counts`` returns the denominators by which the trainer divides the sums.
 Shapes: B clips of T frames, of which M frames are supervised, with H x W pixels.
 """
 
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -31,6 +40,22 @@ FIRST_FRAME_WEIGHT = 0.01
 """Weight of the distance to the first frame's outline, relative to the distance to the frame's own outline."""
 
 
+class EdgeMaps(NamedTuple):
+    """The predicted and the annotated edges of the supervised frames.
+
+    Attributes:
+        frames: which M of the batch's frames these are.
+        logits: the output of the edge head, [M,C,H,W].
+        edges: the annotated edges, bool [M,H,W].
+        is_known: the pixels at which ``edges`` is known, bool [M,H,W].
+    """
+
+    frames: FrameSelection
+    logits: Tensor
+    edges: Tensor
+    is_known: Tensor
+
+
 class EdgeLoss:
     """Base class of both edge losses: the structure loss plus a class-balanced cross-entropy of the edge map.
 
@@ -51,7 +76,7 @@ class EdgeLoss:
     def __init__(self, structure: StructureLoss, regressor: Regressor | None) -> None:
         self.structure = structure
         self.regressor = regressor
-        self.num_classes = max(2, structure.num_classes)
+        self.num_classes = max(2, structure.num_classes)  # masks of one class also have a background
 
     def check_training(self, model: nn.Module, cases: Sequence[Case]) -> list[str]:
         """Check the network's edge head, and return a warning if the affine term is switched off.
@@ -95,7 +120,7 @@ class EdgeLoss:
         cross_entropy = compute_balanced_cross_entropy(edge_logit, edges, is_known, frames.clips, num_clips)
         terms["edge"] = EDGE_WEIGHT * cross_entropy
         if self.regressor is not None:
-            frame_losses = self.compute_affine_term(self.regressor, logits, edges, is_known, batch, frames)
+            frame_losses = self.compute_affine_term(self.regressor, EdgeMaps(frames, logits, edges, is_known), batch)
             has_known_pixels = is_known.flatten(1).any(1)
             terms["affine"] = AFFINE_WEIGHT * (frame_losses * has_known_pixels).sum()
         return terms
@@ -108,15 +133,7 @@ class EdgeLoss:
         """Return the logit of being on an edge, [M,H,W]."""
         raise NotImplementedError
 
-    def compute_affine_term(
-        self,
-        regressor: Regressor,
-        logits: Tensor,
-        edges: Tensor,
-        is_known: Tensor,
-        batch: Batch,
-        frames: FrameSelection,
-    ) -> Tensor:
+    def compute_affine_term(self, regressor: Regressor, maps: EdgeMaps, batch: Batch) -> Tensor:
         """Return the affine term of each supervised frame, [M]."""
         raise NotImplementedError
 
@@ -150,11 +167,12 @@ class ReleasedEdgeLoss(EdgeLoss):
             ConfigError: the network has no edge head, or another one.
         """
         warnings = super().check_training(model, cases)
-        no_gradient_warning = (
+        if self.regressor is None:  # there is no affine term, as these warnings say
+            return warnings
+        return [
             "With loss.edge=released, the affine term is constant and has no gradient. Set loss.edge=paper to give it "
             "one."
-        )
-        return warnings or [no_gradient_warning]
+        ]
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """As in `EdgeLoss`, plus the counts of the attention term."""
@@ -163,6 +181,11 @@ class ReleasedEdgeLoss(EdgeLoss):
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """As in `EdgeLoss`, plus the attention term."""
+        attention_terms = self._compute_attention_terms(outputs, batch)
+        return super().__call__(outputs, batch) | attention_terms
+
+    def _compute_attention_terms(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
+        """Return ``attention/bce`` and ``attention/iou``: the structure loss against the altered mask."""
         frames = self.structure.select_supervised(batch)
         mask = frames.take_masks(batch["mask"])
         logits = frames.take(outputs[self.structure.output_name]).float()
@@ -171,8 +194,7 @@ class ReleasedEdgeLoss(EdgeLoss):
         target = torch.where(is_predicted_edge, self.structure.make_targets(mask), 1.0)
         is_labelled = (mask != UNLABELLED)[:, None].float()
         attention = self.structure.compute_terms(logits, target, is_labelled)
-        weighted = {f"attention/{name}": ATTENTION_WEIGHT * total for name, total in attention.items()}
-        return super().__call__(outputs, batch) | weighted
+        return {f"attention/{name}": ATTENTION_WEIGHT * total for name, total in attention.items()}
 
     def find_edges(self, mask: Tensor) -> tuple[Tensor, Tensor]:
         """Find edges by their distance to another class."""
@@ -182,17 +204,10 @@ class ReleasedEdgeLoss(EdgeLoss):
         """Return the logit of the only channel."""
         return logits[:, 0]
 
-    def compute_affine_term(
-        self,
-        regressor: Regressor,
-        logits: Tensor,
-        edges: Tensor,
-        is_known: Tensor,
-        batch: Batch,
-        frames: FrameSelection,
-    ) -> Tensor:
-        """Return the distance of a map that is 0 everywhere."""
-        return regressor.compute_distance(logits.log_softmax(1), (edges & is_known)[:, None])
+    def compute_affine_term(self, regressor: Regressor, maps: EdgeMaps, batch: Batch) -> Tensor:
+        """Return the distance between the annotated edges and a prediction that is 0 everywhere."""
+        zeros = maps.logits.log_softmax(1)  # over a single channel
+        return regressor.compute_distance(zeros, (maps.edges & maps.is_known)[:, None])
 
 
 class PaperEdgeLoss(EdgeLoss):
@@ -219,25 +234,25 @@ class PaperEdgeLoss(EdgeLoss):
         """Return the logit of the class "edge" against the class "no edge"."""
         return logits[:, 1] - logits[:, 0]
 
-    def compute_affine_term(
-        self,
-        regressor: Regressor,
-        logits: Tensor,
-        edges: Tensor,
-        is_known: Tensor,
-        batch: Batch,
-        frames: FrameSelection,
-    ) -> Tensor:
+    def compute_affine_term(self, regressor: Regressor, maps: EdgeMaps, batch: Batch) -> Tensor:
         """Return the distance to the frame's own outlines, minus a small fraction of that to the first frame's."""
-        predicted = logits.log_softmax(1)
-        own_frame_distance = _compute_edge_distance(regressor, predicted, edges, is_known)
-        is_annotated = batch["frame_real"] & batch["mask_labelled"]  # [B,T]; padding frames are not real
-        first_index = is_annotated.int().argmax(1)[frames.clips]  # [M]: the first annotated frame of each frame's clip
-        index_in_clip = frames.indices % frames.clip_length
-        is_later = index_in_clip != first_index
-        first_edges, is_known_in_first = self.find_edges(batch["mask"][frames.clips, first_index])
-        first_frame_distance = _compute_edge_distance(regressor, predicted, first_edges, is_known_in_first & is_known)
-        return own_frame_distance - FIRST_FRAME_WEIGHT * first_frame_distance * is_later
+        predicted = maps.logits.log_softmax(1)
+        own_frame_distance = _compute_edge_distance(regressor, predicted, maps.edges, maps.is_known)
+
+        first_masks, is_first_frame = _find_first_annotated(batch, maps.frames)
+        first_edges, is_known_in_first = self.find_edges(first_masks)
+        is_known_in_both = is_known_in_first & maps.is_known
+        first_frame_distance = _compute_edge_distance(regressor, predicted, first_edges, is_known_in_both)
+        return own_frame_distance - FIRST_FRAME_WEIGHT * first_frame_distance * ~is_first_frame
+
+
+def _find_first_annotated(batch: Batch, frames: FrameSelection) -> tuple[Tensor, Tensor]:
+    """Return, for each frame, the first annotated mask of its clip [M,H,W], and whether that mask is its own [M]."""
+    is_annotated = batch["frame_real"] & batch["mask_labelled"]  # [B,T]; padding frames are not real
+    first_position_by_clip = is_annotated.int().argmax(1)  # [B]
+    first_positions = first_position_by_clip[frames.clips]  # [M]; ``clips`` is the clip index of each frame
+    own_positions = frames.indices % frames.clip_length  # [M]; ``indices`` count through all B*T frames
+    return batch["mask"][frames.clips, first_positions], own_positions == first_positions
 
 
 def _compute_edge_distance(regressor: Regressor, predicted: Tensor, edges: Tensor, is_known: Tensor) -> Tensor:
@@ -258,6 +273,8 @@ def compute_balanced_cross_entropy(
     zeros = logits.new_zeros(num_clips)
     clip_edge_counts = zeros.index_add(0, clip_indices, edge_counts.float())
     clip_pixel_counts = zeros.index_add(0, clip_indices, (edge_counts + non_edge_counts).float())
-    edge_fraction = (clip_edge_counts / clip_pixel_counts.clamp(min=1))[clip_indices]
-    weight = torch.where(edges, 1 - edge_fraction[:, None, None], edge_fraction[:, None, None]) * is_known
+    clip_edge_fractions = clip_edge_counts / clip_pixel_counts.clamp(min=1)  # [B]
+
+    edge_fraction = clip_edge_fractions[clip_indices][:, None, None]  # [M,1,1]: that of each frame's clip
+    weight = torch.where(edges, 1 - edge_fraction, edge_fraction) * is_known
     return (F.binary_cross_entropy_with_logits(logits, edges.float(), reduction="none") * weight).sum()
