@@ -12,7 +12,7 @@ from measuring import machine, seconds, table
 from medvid.media.augmenting.clips import RandomAugmentation
 from medvid.media.augmenting.settings import AUGMENT_PRESETS, AugmentConfig
 from medvid_core.box import Box
-from medvid_core.data.loader import Clip, DecodedClip
+from medvid_core.data.clip import Clip, DecodedClip
 
 CPU, FRAMES, SIDE = torch.device("cpu"), 16, 224
 CHANGES = {

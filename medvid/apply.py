@@ -77,7 +77,8 @@ from medvid_core.io.json import write_json
 from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.models.build import get_model_info, update_model_info
 from medvid_core.models.info import ModelInfo
-from medvid_core.plugins import Observers, guard_report, registry
+from medvid_core.observers import Observers, guard_report
+from medvid_core.plugins import registry
 from medvid_core.remarks import Remark, make_remarks
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import create_waiting_group, gather_results

@@ -22,8 +22,9 @@ And where to look for the rest:
 
 - ``inference/`` runs a model over the windows of a whole video, and ``evaluation/`` scores it, one row for each case.
 - ``plugins.py`` finds plugins and isolates their failures, and ``contract.py`` checks what they return.
+- ``plugin_checks.py`` checks a plugin while it is loaded, and ``observers.py`` notifies plugins of events.
 - ``config/`` defines the settings of clips and of the loop. ``plan.py`` has the record in which a model chooses some.
-- ``models/`` builds, saves and loads models, and ``weights.py`` reads the weights of others.
+- ``models/`` builds, saves and loads models, and ``weights.py`` imports the weights of others (``weight_files.py``).
 - ``runs/`` reads and writes the folder of a run, and ``io/`` has atomic files, JSON, CSV and safetensors.
 - ``runtime/`` deals with distributed processes, console output, copies to and from the GPU, and requests to stop.
 """

@@ -5,7 +5,7 @@ It implements pluggy hooks (`medvid_core.hookspecs`), which are of two main sort
 
 - A *provider* hook, such as ``medvid_models``, returns *specs*: descriptions of models, losses and other *components*.
   `load_registry` calls each of these once, and keeps the specs in a `Registry`.
-- An *observer* hook, such as ``medvid_step_ended``, is notified of events while a command runs; see `Observers`.
+- An *observer* hook, such as ``medvid_step_ended``, is notified of events; see `medvid_core.observers`.
 
 The rest of medvid finds a component by its name, to which the distribution can be added if the name is ambiguous::
 
@@ -13,18 +13,16 @@ The rest of medvid finds a component by its name, to which the distribution can 
     registry().get(ModelSpec, "my-plugin/my-model")
 
 Loading has five stages: ``import`` the module, check its ``api`` version, check the names of its ``hooks``,
-``register`` it with pluggy, and call its provider hooks. A plugin that fails affects only itself: any error but Ctrl-C
-becomes a `PluginProblem` that names the distribution, the stage and the cause.
+``register`` it with pluggy, and call its provider hooks. The checks are in `medvid_core.plugin_checks`. A plugin that
+fails affects only itself: any error but Ctrl-C becomes a `PluginProblem` that names the distribution, stage and cause.
 """
 
-import contextlib
 import functools
 import importlib.metadata
-import inspect
 import itertools
 import multiprocessing
 import warnings
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -33,10 +31,10 @@ from typing import Any, NamedTuple, cast
 
 import pluggy
 
-from medvid_core import hookspecs, specs
-from medvid_core.errors import ConfigError, MedvidError, PluginError, ReportError, did_you_mean, find_remedy
+from medvid_core import hookspecs, plugin_checks, specs
+from medvid_core.errors import ConfigError, MedvidError, PluginError, did_you_mean
 from medvid_core.remedies import MAX_LISTED_NAMES
-from medvid_core.specs import PLUGIN_API, Card, ModelSpec, Spec, resolve
+from medvid_core.specs import Card, ModelSpec, Spec, resolve
 
 ENTRY_POINT_GROUP = "medvid.plugins"
 
@@ -63,16 +61,6 @@ KINDS: Mapping[str, ComponentKind] = {
     "baseline": ComponentKind("medvid_baselines", specs.BaselineSpec),
 }
 """Every kind of component that a plugin can offer, by name."""
-
-REPORT_HOOKS = ("medvid_scored", "medvid_predicted")
-"""The observer hooks that write reports. Unlike those of other observers, their errors end the command."""
-
-_HOOK_NAMES = [name for name in vars(hookspecs) if name.startswith("medvid_")]
-
-_HOOKIMPL_ATTRIBUTE = f"{hookspecs.PROJECT}_impl"
-"""Where ``@hookimpl`` leaves its options on a function."""
-
-UPGRADE_ADVICE = "Upgrade the plugin; its author finds what changed in medvid's changelog."
 
 is_loading = ContextVar("is_loading", default=False)
 """Whether plugins are being loaded, in which case the registry cannot be queried yet."""
@@ -121,8 +109,9 @@ class Registry:
             names = " or ".join(sorted(entry.full_name for entry in candidates))
             raise PluginError(f"The {kind} {name!r} is offered by several plugins. Say which: {names}.")
         # No plugin lists the name, but one may still resolve it, such as that of a network passed to the Python API.
-        if (unlisted := self.manager.hook.medvid_unlisted(kind=kind, name=normalised_name)) is not None:
-            return RegistryEntry("python", "", unlisted)
+        unlisted_spec = self.manager.hook.medvid_unlisted(kind=kind, name=normalised_name)
+        if unlisted_spec is not None:
+            return RegistryEntry(distribution="python", version="", spec=unlisted_spec)
         raise PluginError(self._describe_unknown_name(kind, name))
 
     def _describe_unknown_name(self, kind: str, name: str) -> str:
@@ -156,7 +145,7 @@ class Registry:
 
     def record_problem(self, distribution: str, stage: str, error: BaseException) -> PluginProblem:
         """Record what went wrong with a plugin, once, and return it."""
-        problem = PluginProblem(distribution, stage, _summarise_error(error))
+        problem = PluginProblem(distribution, stage, summarise_error(error))
         if problem not in self.problems:
             self.problems.append(problem)
         return problem
@@ -246,7 +235,8 @@ class PluginProblem:
         return f"Plugin {self.distribution} failed at stage '{self.stage}': {self.cause}"
 
 
-def _summarise_error(error: BaseException) -> str:
+def summarise_error(error: BaseException) -> str:
+    """Return an error's type and the first line of its message, as in ``ValueError: bad size``."""
     text = str(error).strip().splitlines()
     return f"{type(error).__name__}: {text[0]}" if text else type(error).__name__
 
@@ -258,7 +248,7 @@ def load_registry(entry_points: Sequence[importlib.metadata.EntryPoint] | None =
     """Load the given entry points, or all installed ones of the group ``medvid.plugins``."""
     if entry_points is None:
         entry_points = list(importlib.metadata.entry_points(group=ENTRY_POINT_GROUP))
-    registry = Registry(_create_manager())
+    registry = Registry(create_manager())
     with is_loading.set(True):
         for entry_point in sorted(entry_points, key=lambda ep: (ep.dist.name if ep.dist else "", ep.name)):
             _load_plugin(registry, entry_point)
@@ -267,7 +257,8 @@ def load_registry(entry_points: Sequence[importlib.metadata.EntryPoint] | None =
     return registry
 
 
-def _create_manager() -> pluggy.PluginManager:
+def create_manager() -> pluggy.PluginManager:
+    """Return a pluggy manager that knows medvid's hooks, and has no plugins yet."""
     manager = pluggy.PluginManager(hookspecs.PROJECT)
     manager.add_hookspecs(hookspecs)
     return manager
@@ -282,9 +273,9 @@ def _load_plugin(registry: Registry, entry_point: importlib.metadata.EntryPoint)
     try:
         module = entry_point.load()
         stage = "api"
-        _check_api(module)
+        plugin_checks.check_api(module)
         stage = "hooks"
-        _check_hooks(module)
+        plugin_checks.check_hooks(module)
         stage = "register"
         registry.manager.register(module, name=f"{distribution}:{entry_point.name}")
     except KeyboardInterrupt:
@@ -309,9 +300,7 @@ def _collect_specs(registry: Registry, module: ModuleType, distribution: str, ve
         if not implementations:
             continue
         try:
-            if any(impl.wrapper or impl.hookwrapper for impl in implementations):
-                raise PluginError("wraps what others offer; only observers can be wrapped")
-            offered = [spec for impl in implementations for spec in _require_list(impl.function(), spec_type)]
+            offered = plugin_checks.call_providers(implementations, spec_type)
             _check_offered_specs(registry, kind, offered, distribution)
         except KeyboardInterrupt:
             raise
@@ -322,25 +311,47 @@ def _collect_specs(registry: Registry, module: ModuleType, distribution: str, ve
             registry.provided[kind] += [RegistryEntry(distribution, version, spec, formerly) for spec in offered]
 
 
+def _check_offered_specs(registry: Registry, kind: str, offered: Sequence[Any], distribution: str) -> None:
+    """Reject specs of the wrong type, and a name that a distribution offers twice."""
+    spec_type = KINDS[kind].spec_type
+    registered = [entry.spec for entry in registry.provided[kind] if entry.distribution == distribution]
+    taken_names = {normalise_name(spec.name) for spec in registered}
+    for spec in offered:
+        if not isinstance(spec, spec_type):
+            raise TypeError(f"returned a {type(spec).__name__}, expected {spec_type.__name__}")
+        plugin_checks.check_spec_fields(spec)
+        if normalise_name(spec.name) in taken_names:
+            raise PluginError(f"offers the {kind} {spec.name!r} twice")
+        taken_names.add(normalise_name(spec.name))
+
+
 def _complete_derived_models(registry: Registry) -> None:
-    """Complete the specs of derived models. This comes last, since a base model may belong to any other plugin."""
-    models = []
+    """Complete the specs of derived models. Drop those whose base model is unknown or unusable.
+
+    This runs after all plugins are loaded, since a base model may belong to any of them.
+    """
+    usable_models = []
     for entry in registry.provided["model"]:
         spec = cast(ModelSpec, entry.spec)
         is_draft = bool(spec.base) and not spec.build  # a derived model that has not inherited from its base yet
+        if not is_draft:
+            usable_models.append(entry)
+            continue
         try:
-            models.append(replace(entry, spec=inherit_from_base(registry, spec)) if is_draft else entry)
+            usable_models.append(replace(entry, spec=inherit_from_base(registry, spec)))
         except MedvidError as error:
             registry.record_problem(entry.distribution, KINDS["model"].hook, error)
-    registry.provided["model"] = models
+    registry.provided["model"] = usable_models
 
 
 def inherit_from_base(registry: Registry, draft: ModelSpec) -> ModelSpec:
     """Complete the spec of a derived model (see ``medvid.derive``) with the fields of its base model.
 
-    The ``draft`` is the spec as the user's plugin offers it, with only the name and the changes. The base model's
-    published results and citation do not apply to the changed model. So the result has no ``tables``, and its card
-    keeps only what concerns the pretrained weights.
+    A *derived* model is another model, its *base*, with a changed network or other default settings. The ``draft`` is
+    the spec as the user's plugin offers it, with only the name and the changes.
+
+    The base model's published results and citation do not apply to the changed model. So the result has no ``tables``,
+    and its ``card`` (the description for users) keeps only what concerns the pretrained weights.
     """
     base_entry = registry.find("model", draft.base)
     base = cast(ModelSpec, base_entry.spec)
@@ -359,90 +370,6 @@ def require_underived_base(base: ModelSpec) -> None:
         raise ConfigError(f"{base.name} is derived itself. Derive from {base.base}, and make both changes in one.")
 
 
-# -- Checking a plugin and its specs -----------------------------------------------------------------------------------
-
-
-def _check_api(module: ModuleType) -> None:
-    """Require the plugin's API version (major, minor) to have this core's major number, and no later minor one."""
-    api: Any = getattr(module, "MEDVID_PLUGIN_API", None)
-    is_pair_of_integers = isinstance(api, tuple) and len(api) == 2 and all(isinstance(number, int) for number in api)
-    if not is_pair_of_integers:
-        raise PluginError(f"MEDVID_PLUGIN_API is {api!r}; it must be a pair of integers such as {PLUGIN_API!r}.")
-    if api > PLUGIN_API:
-        raise PluginError(f"it needs plugin API {api}, but this core has {PLUGIN_API}. Upgrade medvid-core.")
-    plugin_major, _ = api
-    core_major, _ = PLUGIN_API
-    if plugin_major < core_major:
-        raise PluginError(f"it was written for plugin API {api}, but this core has {PLUGIN_API}. {UPGRADE_ADVICE}")
-
-
-def _check_hooks(module: ModuleType) -> None:
-    """Reject a plugin with an unknown hook, or with a function that is named like a hook but lacks ``@hookimpl``."""
-    check_hook_names(module)
-    for name, value in vars(module).items():
-        is_undecorated_function = inspect.isroutine(value) and not hasattr(value, _HOOKIMPL_ATTRIBUTE)
-        if not is_undecorated_function:
-            continue
-        if name in _HOOK_NAMES:
-            raise PluginError(f"{name!r} is not called: write @hookimpl above it.")
-        if name.startswith("medvid_") and (suggestion := did_you_mean(name, _HOOK_NAMES)):
-            raise PluginError(f"{name!r} is no hook.{suggestion} Write @hookimpl above it, too.")
-
-
-def check_hook_names(plugin: object) -> None:
-    """Raise `PluginError` if a plugin, tracker or callback implements a hook that does not exist."""
-    for _, function, hook in _list_hooks(plugin):
-        is_unknown_hook = hook not in _HOOK_NAMES
-        if is_unknown_hook and not getattr(function, _HOOKIMPL_ATTRIBUTE)["optionalhook"]:
-            raise PluginError(f"there is no hook {hook!r}.{did_you_mean(hook, _HOOK_NAMES)}")
-
-
-def _list_hooks(plugin: object) -> Iterator[tuple[str, Callable[..., Any], str]]:
-    """Yield the name of each ``@hookimpl`` function of a module or object, the function, and its hook's name.
-
-    The two names differ only if the function is decorated with ``@hookimpl(specname=...)``.
-    """
-
-    def is_hook_implementation(value: object) -> bool:
-        return inspect.isroutine(value) and hasattr(value, _HOOKIMPL_ATTRIBUTE)
-
-    for name, function in inspect.getmembers(plugin, is_hook_implementation):
-        options = getattr(function, _HOOKIMPL_ATTRIBUTE)
-        yield name, function, options["specname"] or name
-
-
-def _require_list(returned: Any, spec_type: type[Spec]) -> list[Any]:
-    if not isinstance(returned, Iterable):
-        description = "None" if returned is None else f"a {type(returned).__name__}"
-        raise TypeError(f"returned {description}, expected a list of {spec_type.__name__}")
-    return list(returned)
-
-
-def _check_offered_specs(registry: Registry, kind: str, offered: Sequence[Any], distribution: str) -> None:
-    """Reject specs of the wrong type, and a name that a distribution offers twice."""
-    spec_type = KINDS[kind].spec_type
-    registered = [entry.spec for entry in registry.provided[kind] if entry.distribution == distribution]
-    taken_names = {normalise_name(spec.name) for spec in registered}
-    for spec in offered:
-        if not isinstance(spec, spec_type):
-            raise TypeError(f"returned a {type(spec).__name__}, expected {spec_type.__name__}")
-        _check_spec_fields(spec)
-        if normalise_name(spec.name) in taken_names:
-            raise PluginError(f"offers the {kind} {spec.name!r} twice")
-        taken_names.add(normalise_name(spec.name))
-
-
-def _check_spec_fields(spec: Spec) -> None:
-    """Reject fields of the wrong type, which would break listing or look-up for all plugins."""
-    if not isinstance(spec.name, str) or not spec.name:
-        raise TypeError(f"name={spec.name!r} of a {type(spec).__name__}; it must be text")
-    if not isinstance(spec.card, Card):
-        raise TypeError(f"card={spec.card!r} of {spec.name!r}; it must be a Card")
-    tasks = getattr(spec, "tasks", ())
-    if not isinstance(tasks, tuple | list) or not all(isinstance(task, str) for task in tasks):
-        raise TypeError(f"tasks={tasks!r} of {spec.name!r}; it must be a tuple of names")
-
-
 def _record_unknown_tasks(registry: Registry) -> None:
     """Record a problem for each component whose tasks no plugin offers, since no data could ever fit it."""
     known_tasks = [entry.spec.name for entry in registry.provided["task"]]
@@ -457,140 +384,3 @@ def _record_unknown_tasks(registry: Registry) -> None:
                     f"{did_you_mean(spec_tasks[0], known_tasks)} Known: {', '.join(known_tasks)}."
                 )
                 registry.record_problem(entry.distribution, KINDS[kind].hook, error)
-
-
-# -- Notifying observers -----------------------------------------------------------------------------------------------
-
-type _Handler = Callable[[BaseException], None]
-"""Is called with the exception that an observer has raised."""
-
-
-class Observers:
-    """Notifies the observers of a run or a result, and isolates their errors.
-
-    An error in an observer has one of three effects:
-
-    - If the observer has an entry in ``handlers``, that function gets the error, and the observer stays active.
-    - Otherwise, in one of the `REPORT_HOOKS`, it is raised as a `ReportError`.
-    - In any other hook, it gives a warning, and this hook of the observer is not called again.
-
-    pluggy calls the hooks, so ``tryfirst``, ``wrapper`` and the like work as its documentation says.
-
-    Args:
-        installed_plugins: the registry; None to call only ``run_observers``.
-        run_observers: additional observers of this run only, by name.
-        enabled: false on all but the main process.
-        handlers: exception handlers, by the name of an observer.
-    """
-
-    def __init__(
-        self,
-        installed_plugins: Registry | None,
-        run_observers: Mapping[str, object] | None = None,
-        enabled: bool = True,
-        handlers: Mapping[str, _Handler] | None = None,
-    ) -> None:
-        self._manager = _create_manager()
-        run_observers = run_observers or {}
-        handlers = handlers or {}
-        for observer in run_observers.values():
-            check_hook_names(observer)
-        if not enabled:
-            return
-        installed = installed_plugins.manager.list_name_plugin() if installed_plugins else ()
-        for name, plugin in (*installed, *run_observers.items()):
-            self._manager.register(_guard_hooks(plugin, name, handlers.get(name)), name)
-
-    def notify(self, hook: str, **arguments: Any) -> None:
-        """Call every implementation of ``hook`` that has not failed before.
-
-        Raises:
-            ReportError: one of `REPORT_HOOKS` failed.
-        """
-        getattr(self._manager.hook, hook)(**arguments)
-
-
-def _guard_hooks(plugin: object, name: str, handler: _Handler | None) -> ModuleType:
-    """Return a substitute for the plugin that pluggy can register: its hooks, with errors handled as in `Observers`."""
-    guarded = ModuleType(name)
-    for function_name, function, hook_name in _list_hooks(plugin):
-        is_fatal_on_error = not handler and hook_name in REPORT_HOOKS
-        if not is_fatal_on_error:
-            function = _guard_observer(function, name, function_name, handler)
-        elif not inspect.isgeneratorfunction(function):  # a hook wrapper must stay a generator function
-            function = guard_report(f"Plugin {name}")(function)
-        setattr(guarded, function_name, function)
-    return guarded
-
-
-def _guard_observer(
-    function: Callable[..., Any], plugin: str, hook: str, handler: _Handler | None
-) -> Callable[..., Any]:
-    """Wrap an observer in an `_ObserverGuard`.
-
-    An observer that is a generator is one of pluggy's hook wrappers: it runs up to its ``yield`` before the other
-    observers, and to its end after them. Both halves are guarded.
-    """
-    guard = _ObserverGuard(plugin, hook, handler)
-
-    @functools.wraps(function)
-    def observer(*arguments: Any, **keywords: Any) -> Any:
-        return guard.call(function, *arguments, **keywords)
-
-    @functools.wraps(function)
-    def wrapper(*arguments: Any, **keywords: Any) -> Generator[None, Any, Any]:
-        generator = function(*arguments, **keywords)
-        guard.call(next, generator, None)  # run it up to its `yield`
-        result = yield
-        guard.call(_finish_wrapper, generator, result)
-        return result
-
-    return wrapper if inspect.isgeneratorfunction(function) else observer
-
-
-@dataclass
-class _ObserverGuard:
-    """Catches the errors of one observer. The first gives a warning, and later calls then do nothing.
-
-    With a ``handler``, every error is passed to that function instead, and the observer stays active.
-    """
-
-    plugin: str
-    hook: str
-    handler: _Handler | None
-    has_failed: bool = False
-
-    def call(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-        """Return the result of the function; None if it raises, or if an earlier call has failed."""
-        if self.has_failed:
-            return None
-        try:
-            return function(*arguments, **keywords)
-        except KeyboardInterrupt:
-            raise
-        except BaseException as error:  # panics in Rust code are not subclasses of Exception
-            if self.handler:
-                return self.handler(error)
-            self.has_failed = True
-            problem = f"the observer {self.hook} raised {_summarise_error(error)}"
-            warnings.warn(f"Plugin {self.plugin}: {problem}; it is not called again.", stacklevel=2)
-            return None
-
-
-def _finish_wrapper(wrapper: Generator[None, Any, Any], result: Any) -> None:
-    """Run the code after the ``yield`` of a hook wrapper, and discard what it returns."""
-    with contextlib.suppress(StopIteration):
-        wrapper.send(result)
-
-
-@contextlib.contextmanager
-def guard_report(author: str) -> Iterator[None]:
-    """Turn an unexpected error of a report into a `ReportError`, which says that the result itself is safe."""
-    try:
-        yield
-    except BaseException as error:
-        if isinstance(error, MedvidError | KeyboardInterrupt | SystemExit) or find_remedy(error):
-            raise  # these explain themselves; and after a full disk, it would be wrong to say that the result is safe
-        raise ReportError(
-            f"{author} cannot show the result: {_summarise_error(error)}. Tables, masks and model are written."
-        ) from error

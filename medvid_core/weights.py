@@ -2,57 +2,32 @@
 
 An import has three steps, which `medvid_core.models.loading.import_weights` puts together:
 
-1. `read_state` reads a file, and finds the state dict in whatever a training script has saved around it.
+1. `read_state` reads a file, and finds the state dict in whatever a training script has saved around it. For
+   pickled files, `medvid_core.weight_files` does that work.
 2. An *importer*, a function of the model's plugin, renames the keys to those of its network.
 3. The importer calls `load_strictly`, which loads them only if everything fits, and returns an `ImportReport`.
-
-PyTorch's ``weights_only=True`` rejects a whole pickle if it holds any unknown object, such as a script's options. To
-read the tensors of such a file, the classes of these objects are replaced by harmless placeholders, and not imported.
 """
 
 import fnmatch
-import pickle
 import re
-import zipfile
-from collections import Counter, OrderedDict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import torch
-from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from medvid_core import limits
-from medvid_core.errors import CheckpointError, raise_if_unavailable
+from medvid_core import weight_files
+from medvid_core.errors import CheckpointError
 
 PICKLE_SUFFIXES = (".pth", ".pt", ".ckpt", ".bin", ".pyth")
-STATE_DICT_KEYS = ("state_dict", "model", "model_state", "module", "weights")
-"""Keys under which training scripts keep a state dict beside other things."""
-_MIN_MAPPED_BYTES = 2**30
-"""A larger file is memory-mapped. Most of it is usually an optimiser's state, which is then never read."""
-
 
 MAX_EXAMPLE_KEYS = 3
 """An error names this many keys for each kind of misfit."""
 
 MAX_LISTED_KEYS = 12
 """Up to this many keys are listed one by one; more are listed as modules with their number of keys."""
-
-_CLASS_NAME = re.compile(
-    r".*\.[A-Z]\w*|(collections|datetime)\.\w+|builtins\.(dict|list|tuple|int|float|bool|str|object)"
-)
-"""Matches the full name of a class: a capitalised name, or a known type of the standard library.
-
-In a pickle, only the spelling distinguishes a class from a function.
-"""
-
-_NUMPY_CONSTRUCTORS = [
-    f"numpy.{core}.multiarray.{name}" for core in ("core", "_core") for name in ("scalar", "_reconstruct")
-]
-"""The functions with which NumPy 1 and 2 store numbers, such as a loss, and arrays."""
 
 
 def get_download_folder() -> Path:
@@ -84,13 +59,12 @@ def read_state(path: Path | str, part: str = "") -> dict[str, Tensor]:
     if not path.is_file():
         raise CheckpointError(f"The weights file {path} does not exist.")
     if path.suffix == ".safetensors":
-        with _translate_read_errors(path, "cannot be read as safetensors"):
-            path.open("rb").close()  # the library would call a forbidden file missing
-            state = dict(load_file(path))
+        state = weight_files.read_safetensors(path)
     elif path.suffix in PICKLE_SUFFIXES:
-        # The named network may lie outside the usual containers, so search the whole file for it.
-        containers = () if part else STATE_DICT_KEYS
-        state = _extract_state_dict(_read_pickled(path), path, containers)
+        checkpoint = weight_files.unpickle_safely(path)
+        # A named part may lie outside the usual keys, such as "state_dict", so then the whole file is searched.
+        wrapper_keys = () if part else weight_files.STATE_DICT_KEYS
+        state = weight_files.extract_state_dict(checkpoint, path, wrapper_keys)
     else:
         raise CheckpointError(
             f"{path} is not a weights file medvid reads: .safetensors and {', '.join(PICKLE_SUFFIXES)}."
@@ -110,135 +84,11 @@ def _select_submodule(state: Mapping[str, Tensor], submodule: str, path: Path) -
     return selected
 
 
-def _read_pickled(path: Path) -> Any:
-    """Unpickle a file of PyTorch, with placeholders for all objects other than tensors and plain containers."""
-    _check_archive(path)
-    with _translate_read_errors(path, "cannot be read as PyTorch weights"):
-        is_archive = zipfile.is_zipfile(path)
-        # Only a zip archive can be scanned for the classes that it names. For PyTorch's older format, allow the usual
-        # class of a script's options.
-        names = torch.serialization.get_unsafe_globals_in_checkpoint(path) if is_archive else ["argparse.Namespace"]
-        placeholders = dict.fromkeys(filter(_CLASS_NAME.fullmatch, names), _ObjectPlaceholder)
-        placeholders |= dict.fromkeys(("numpy.dtype", "numpy.ndarray", *_NUMPY_CONSTRUCTORS), _NumpyPlaceholder)
-        with torch.serialization.safe_globals([(kind, name) for name, kind in placeholders.items()]):
-            is_large = is_archive and path.stat().st_size > _MIN_MAPPED_BYTES
-            return torch.load(path, map_location="cpu", weights_only=True, mmap=is_large)
-
-
-def _check_archive(path: Path) -> None:
-    """Reject a zip bomb, or an archive with a damaged member: PyTorch does not verify the checksums."""
-    with _translate_read_errors(path, "is damaged"), open(path, "rb") as file:
-        if file.read(2) != b"PK":  # every zip archive begins with these bytes; the older format has no checksums
-            return
-        if not zipfile.is_zipfile(path):
-            raise zipfile.BadZipFile("its end is missing, as after an interrupted download")
-        with zipfile.ZipFile(path) as archive:
-            unpacked_bytes = sum(member.file_size for member in archive.infolist())
-            if unpacked_bytes > limits.PACKING * path.stat().st_size:
-                raise zipfile.BadZipFile(f"it unpacks to more than {limits.PACKING} times its size, which is the limit")
-            if (damaged := archive.testzip()) is not None:
-                raise zipfile.BadZipFile(f"the checksum of {damaged} is wrong")
-
-
-@contextmanager
-def _translate_read_errors(path: Path, fault: str) -> Iterator[None]:
-    """Turn a library's error into a `CheckpointError`. ``fault`` follows the path in its text, as in "is damaged"."""
-    try:
-        yield
-    except pickle.UnpicklingError as error:
-        forbidden_import = re.search(r"GLOBAL (\S+)", str(error))
-        problem = (
-            f"asks to import {forbidden_import[1]}"
-            if forbidden_import
-            else "holds more than tensors and plain containers, or is damaged"
-        )
-        raise CheckpointError(
-            f"{path} {problem}, and was not loaded; nothing was executed. "
-            "Save the bare state dict as .safetensors where you trust the file, and import that."
-        ) from error
-    except Exception as error:  # damaged files fail in many ways: zip, end of file, key and runtime errors
-        raise_if_unavailable(error, f"The weights file {path}", CheckpointError)
-        reason = (str(error).strip() or type(error).__name__).splitlines()[0]
-        raise CheckpointError(f"{path} {fault}: {reason.rstrip('.')}. Fetch or save it again.") from error
-
-
-class _NumpyPlaceholder:
-    """A placeholder for a pickled NumPy scalar, array or dtype. These are ignored, since only tensors are needed."""
-
-    def __init__(self, *_: object) -> None: ...
-
-    def __setstate__(self, _: object) -> None: ...
-
-
-class _ObjectPlaceholder:
-    """A placeholder for a pickled object of any other class. It becomes a mapping, as pickle may fill it like one."""
-
-    def __new__(cls, *_: object) -> Any:
-        return OrderedDict()
-
-
-# -- Finding the state dict in what was read ---------------------------------------------------------------------------
-
-
-def _extract_state_dict(loaded: Any, path: Path, containers: Sequence[str]) -> dict[str, Tensor]:
-    """Find the names and tensors in what a training script saved.
-
-    ========================================  ===============  ===============================================
-    saved                                     resulting key    rule
-    ========================================  ===============  ===============================================
-    ``{"epoch": 9, "model": {"w": …}}``       ``w``            descend into any of the ``containers`` keys
-    ``{"epoch": 9, "encoder": {"w": …}}``     ``encoder.w``    merge the mappings that hold only tensors
-    ``{"epoch": 9, "w": …}``                  ``w``            if there is no such mapping, take all tensors
-    ========================================  ===============  ===============================================
-    """
-    for key in containers:
-        child = loaded.get(key) if isinstance(loaded, Mapping) else None
-        if isinstance(child, Mapping) and _collect_tensors(child):
-            loaded = child
-    state = _flatten_state_dicts(loaded)
-    if not state:
-        state = {key.removeprefix("."): tensor for key, tensor in _collect_tensors(loaded).items() if key}
-    if not state:
-        raise CheckpointError(f"{path} holds no state dict (names with tensors). Save network.state_dict() instead.")
-    return state
-
-
-def _is_state_dict(loaded: Any) -> bool:
-    if not isinstance(loaded, Mapping):
-        return False
-    return all(isinstance(key, str) and isinstance(value, Tensor) for key, value in loaded.items())
-
-
-def _flatten_state_dicts(loaded: Any, depth: int = 2) -> dict[str, Tensor]:
-    """Return a state dict unchanged, or merge those in a mapping or list, prefixed with their names or indices."""
-    if _is_state_dict(loaded):
-        return dict(loaded)
-    return {
-        f"{name}.{key}": tensor
-        for name, child in _list_children(loaded, depth)
-        for key, tensor in _flatten_state_dicts(child, depth - 1).items()
-    }
-
-
-def _collect_tensors(loaded: Any, depth: int = 5) -> dict[str, Tensor]:
-    """Return all tensors in nested containers, ignoring other values. Keys are paths such as ``.encoder.weight``."""
-    if isinstance(loaded, Tensor):
-        return {"": loaded}
-    return {
-        f".{name}{key}": tensor
-        for name, child in _list_children(loaded, depth)
-        for key, tensor in _collect_tensors(child, depth - 1).items()
-    }
-
-
-def _list_children(loaded: Any, depth: int) -> Iterable[tuple[object, Any]]:
-    """Return the items of a mapping, list or tuple; none for any other value, or at a ``depth`` of 0."""
-    children = dict(enumerate(loaded)) if isinstance(loaded, list | tuple) else loaded
-    return children.items() if depth and isinstance(children, Mapping) else ()
-
-
 def unwrap_state(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return a state dict without what ``DataParallel`` and ``torch.compile`` add to its keys, unless two clash."""
+    """Remove what ``DataParallel`` and ``torch.compile`` add to keys: ``module._orig_mod.conv`` becomes ``conv``.
+
+    If two keys would become the same, all keys are left as they are.
+    """
     unwrapped = {re.sub(r"^(module\.)+", "", key.replace("_orig_mod.", "")): value for key, value in state.items()}
     return unwrapped if len(unwrapped) == len(state) else dict(state)
 
@@ -282,11 +132,16 @@ def compare(
 ) -> ImportReport:
     """Return the report that `load_strictly` would give, without loading or refusing anything."""
     model_state = model.state_dict()
-    extra_keys = [key for key in state if key not in model_state]
     common_keys = tuple(key for key in model_state if key in state)
-    absent_keys = [key for key in model_state if key not in state]
+
+    # A key that only the file has is dropped if it matches `dead`, and is otherwise unexpected.
+    extra_keys = [key for key in state if key not in model_state]
     drop_reasons = {key: reason for key in extra_keys if (reason := _find_drop_reason(key, dead))}
+
+    # A key that only the model has stays as initialised if it matches `fresh`, and is otherwise missing.
+    absent_keys = [key for key in model_state if key not in state]
     initialised = tuple(key for key in absent_keys if any(fnmatch.fnmatchcase(key, pattern) for pattern in fresh))
+
     mismatched = tuple(
         (key, tuple(state[key].shape), tuple(model_state[key].shape))
         for key in common_keys
@@ -344,7 +199,6 @@ class ImportReport:
 
     def problems(self, most: int | None = None) -> list[str]:
         """Return a line for each mismatch between file and model; with ``most``, only that many keys of each kind."""
-
         lines = []
         if self.missing:
             lines.append(f"  missing from the file: {_abbreviate_keys(self.missing, most)}")
@@ -391,10 +245,10 @@ def _abbreviate_keys(keys: Sequence[str], max_keys: int | None) -> str:
 
 
 def _summarise_keys(keys: Sequence[str]) -> str:
-    """List keys for people: by name, or by module if there are many."""
+    """List keys for people: by name, or by module if there are many, as in ``blocks.*.attn (24), head (2)``."""
     if len(keys) <= MAX_LISTED_KEYS:
         return ", ".join(keys)
-    depth = 3
+    depth = 3  # the number of components in a module's name; with fewer, more keys fall into one module
     while depth > 1 and len({_get_module_pattern(key, depth) for key in keys}) > MAX_LISTED_KEYS:
         depth -= 1
     counts = Counter(_get_module_pattern(key, depth) for key in keys)

@@ -75,7 +75,8 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_core.evaluation.scoring import CaseRow, list_unreadable_cases, score_cases, summarise
 from medvid_core.models.loading import MODEL_FILE
-from medvid_core.plugins import Observers, registry
+from medvid_core.observers import Observers
+from medvid_core.plugins import registry
 from medvid_core.remarks import Note
 from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import find_mask_output

@@ -17,7 +17,7 @@ from medvid.statistics.forecasting import COVERAGE, DAY_S, Forecaster, fit_mixed
 from medvid.statistics.mixed_model import Course
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
-from medvid_core.data.loader import pack_history
+from medvid_core.data.sample_entries import pack_history
 
 _NUM_FOLDS = 5
 

@@ -9,7 +9,8 @@ from typing import Any
 from medvid.own.callback_fingerprints import track_callbacks
 from medvid_core.errors import ConfigError
 from medvid_core.hookspecs import hookimpl
-from medvid_core.plugins import check_hook_names, registry
+from medvid_core.plugin_checks import check_hook_names
+from medvid_core.plugins import registry
 from medvid_core.runs.record import Run
 from medvid_core.specs import read_signature
 

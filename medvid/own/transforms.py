@@ -30,7 +30,7 @@ from medvid.own.sketches import ProbeResults, draw_noise, sum_buckets
 from medvid.own.specs import get_registered_object
 from medvid.own.stored_fingerprints import VALUES
 from medvid_core.cases import UNLABELLED
-from medvid_core.data.loader import Clip
+from medvid_core.data.clip import Clip
 from medvid_core.errors import ConfigError
 from medvid_core.models.info import ModelInfo
 from medvid_core.tasks import find_mask_output

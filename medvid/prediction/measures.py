@@ -8,7 +8,8 @@ from medvid.prediction.lesions.sizes import measure_lesions
 from medvid.system.helper_threads import map_on_cores
 from medvid_core import Measurements, PredictedMasks, Value
 from medvid_core.errors import PluginError
-from medvid_core.plugins import UPGRADE_ADVICE, registry
+from medvid_core.plugin_checks import UPGRADE_ADVICE
+from medvid_core.plugins import registry
 
 
 def _measure_scale(masks: PredictedMasks) -> Measurements:

@@ -54,7 +54,7 @@ from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.io.files import write_text
 from medvid_core.models.build import get_model_info
-from medvid_core.plugins import guard_report
+from medvid_core.observers import guard_report
 from medvid_core.runs.record import Run
 
 _NUM_WORST_CASES = 5

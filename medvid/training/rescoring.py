@@ -42,7 +42,7 @@ from medvid_core.errors import StoppedError
 from medvid_core.io.files import write_text
 from medvid_core.models.build import get_model_info, update_model_info
 from medvid_core.models.loading import load_model
-from medvid_core.plugins import Observers
+from medvid_core.observers import Observers
 from medvid_core.runs.stored import StoredRun
 
 _OPTIONAL_RESULTS = ("live", "frames_alone", "changed_cases")

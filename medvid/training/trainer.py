@@ -50,8 +50,9 @@ from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import count_steps_per_epoch
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.losses.base import Loss, segmentation_output
+from medvid_core.observers import Observers
 from medvid_core.optional_methods import find_optional_methods
-from medvid_core.plugins import Observers, registry
+from medvid_core.plugins import registry
 from medvid_core.specs import TrackerSpec, resolve
 from medvid_core.training.checkpoint import flatten_optimizer
 from medvid_core.training.method import TrainingMethod

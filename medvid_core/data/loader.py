@@ -4,8 +4,8 @@
 
 1. Decode the frames and their masks, and crop and resize them.
 2. Augment them, in training. With ``clip.patch``, that includes cropping a random patch of the frames.
-3. Normalise the pixels.
-4. Attach the targets, and what else is known about the clip.
+3. Normalise the pixels. This step and the previous one are in `medvid_core.data.clip`.
+4. Attach the targets and the metadata (`medvid_core.data.sample_entries`).
 
 Training, evaluation and prediction all come through here, with the settings in a `ClipPlan`. `Batch`, in
 `medvid_core.cases`, lists the entries of the result.
@@ -21,10 +21,9 @@ A network with a frozen encoder may have that encoder's features cached. They ar
 If the network needs nothing else, steps 1 to 3 are skipped.
 """
 
-import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -32,17 +31,16 @@ from torch import Tensor
 
 from medvid_core.arrays import Array, Bools, Integers
 from medvid_core.box import Box
-from medvid_core.cases import HISTORY_LENGTH, UNLABELLED, Case, Sample
+from medvid_core.cases import UNLABELLED, Case, Sample
 from medvid_core.config.settings import ClipConfig
-from medvid_core.data import geometry, transforms
+from medvid_core.data import sample_entries, transforms
+from medvid_core.data.clip import Augmentation, Clip, DecodedClip, augment_and_normalise
 from medvid_core.data.extra_streams import read_extra_streams
-from medvid_core.data.readers import image_size, iterate_images, read_case_masks, read_numbers, split_into_chunks
+from medvid_core.data.readers import image_size, iterate_images, read_case_masks, split_into_chunks
 from medvid_core.data.sampling import get_window_indices
 from medvid_core.errors import ConfigError
 from medvid_core.optional_methods import find_optional_methods
 from medvid_core.specs import ClipSpec
-
-_SECONDS_PER_DAY = 86_400
 
 
 def load_sample(
@@ -76,10 +74,10 @@ def load_sample(
     needs_pixels = clip_plan.pixels
     if needs_pixels:
         case_to_read = case if masks else replace(case, labelled=())
-        clip = _decode(case_to_read, indices, real, clip_plan)
+        clip = _read_clip(case_to_read, indices, real, clip_plan)
         stays_compact = compact and not clip_plan.has_preprocessors
-        _augment_and_normalise(clip, clip_plan.spec, augment, compact=stays_compact)
-        sample, target_points = _collect_entries(clip, clip_plan.config)
+        augment_and_normalise(clip, clip_plan.spec, augment, compact=stays_compact)
+        sample, target_points = sample_entries.convert_clip(clip, clip_plan.config)
     else:  # the network needs only its cached features
         empty_video = torch.empty(len(indices), clip_plan.spec.channels, 0, 0)
         sample = {"video": empty_video, "frame_real": torch.from_numpy(real)}
@@ -90,15 +88,43 @@ def load_sample(
         sample |= clip_plan.augmented_features(sample)
     elif clip_plan.features is not None:
         sample |= clip_plan.features(case, indices, real)
-    sample |= _read_covariates(case, indices, clip_plan.spec)
-    sample |= _collect_targets(case, indices, real, target_points)
-    sample |= _describe_clip(case, indices)
+
+    sample |= sample_entries.read_covariates(case, indices, clip_plan.spec)
+    sample |= sample_entries.collect_targets(case, indices, real, target_points)
+    sample |= sample_entries.collect_metadata(case, indices)
     for preprocessor in clip_plan.steps:
         sample = preprocessor(sample)
 
     if test_time_normalisation is not None:  # map the sample's geometry from the corrected video back to the original
         sample = test_time_normalisation.locate(sample)
     return sample
+
+
+def _read_clip(case: Case, indices: Integers, real: Bools, plan: ClipPlan) -> Clip:
+    """Read the frames, masks, other streams and points of a clip, all cropped and resized alike."""
+    config = plan.config
+    if not config.black_out:  # keep the burned-in text, which readers otherwise cover
+        case = replace(case, streams={**case.streams, "video": replace(case.streams["video"], as_recorded=True)})
+    if plan.frame_cache is None:
+        decoded = plan.decode(case, indices, real)
+    else:
+        decoded = plan.frame_cache.decode(plan, case, indices, real)
+    box = decoded.box
+    streams = read_extra_streams(case, indices, config, plan.spec, box, decoded.source_size)
+    stream_kinds: dict[str, str] = {name: case.streams[name].kind for name in streams}
+    points = {
+        name: transforms.to_centred_pixels(case.positions(name)[indices], box, config.size) for name in case.points
+    }
+    is_labelled = np.array([case.is_labelled(frame) for frame in indices.tolist()], dtype=bool)
+    return Clip(
+        video=decoded.video,
+        mask=decoded.mask,
+        streams=streams,
+        kinds=stream_kinds,
+        points=points,
+        labelled=is_labelled,
+        decoded=decoded,
+    )
 
 
 # -- How clips are made ------------------------------------------------------------------------------------------------
@@ -175,8 +201,12 @@ class ClipPlan:
         """
         if self.framing is None:
             return self._decode_in_chunks(case, indices, real)
+        return self._decode_with_framing(self.framing, case, indices, real)
+
+    def _decode_with_framing(self, framing: Framing, case: Case, indices: Integers, real: Bools) -> DecodedClip:
+        """Let the model's own function read and crop the frames, and crop the masks to the rectangle that it chose."""
         size = self.config.size
-        frames, real, box = self.framing(case, indices, real, self.config)
+        frames, real, box = framing(case, indices, real, self.config)
         video = transforms.resize_frames(frames, size)
         source_size = image_size(case.streams["video"])
         mask = _read_resized_masks(case, indices.tolist(), source_size, box, size)
@@ -192,7 +222,7 @@ class ClipPlan:
             crop = self._choose_crop(case)
             images = iterate_images(source, frames)
             video, source_size = transforms.resize_each(images, len(frames), crop, size, self.map_images)
-            box = crop or Box(0, 0, *source_size)
+            box = crop or Box(0, 0, *source_size)  # without a crop, the whole frame
             mask = _read_resized_masks(case, frames, source_size, box, size)
             chunks.append(DecodedClip(video, mask, real, box, source_size))
         return _join_chunks(chunks)
@@ -206,24 +236,6 @@ class ClipPlan:
                 f"clip.fan_crop={self.config.fan_crop} needs a ClipPlan with find_crop, or set it to none."
             )
         return self.find_crop(case, self.config)
-
-
-class DecodedClip(NamedTuple):
-    """The cropped and resized frames and masks of a clip, before augmentation.
-
-    Attributes:
-        video: RGB, uint8 [T,3,H,W].
-        mask: the class of each pixel, uint8 [T,H,W]; 255 where it is unlabelled.
-        real: false for frames that are padding, [T].
-        box: the rectangle of the video that the clip shows.
-        source_size: the height and width of the video.
-    """
-
-    video: Tensor
-    mask: Tensor
-    real: Bools
-    box: Box
-    source_size: tuple[int, int]
 
 
 def _read_resized_masks(
@@ -243,6 +255,9 @@ def _join_chunks(chunks: Sequence[DecodedClip]) -> DecodedClip:
     video = torch.cat([chunk.video for chunk in chunks]).contiguous()
     mask = torch.cat([chunk.mask for chunk in chunks]).contiguous()
     return chunks[-1]._replace(video=video, mask=mask)
+
+
+# -- The optional parts of a ClipPlan ----------------------------------------------------------------------------------
 
 
 class Framing(Protocol):
@@ -274,198 +289,3 @@ class FrameCache(Protocol):
 
     def remark(self) -> str:
         """Return a message for the user that was not returned before, such as that the cache is full, or ``""``."""
-
-
-class Augmentation(Protocol):
-    """The random changes of a training clip. They depend only on a seed, and are pickled for the loader's workers."""
-
-    @property
-    def pad(self) -> int:
-        """The largest distance by which `shift` moves a clip, in pixels; 0 if `shift` need not be called."""
-
-    def change(self, clip: Clip, seed: int) -> None:
-        """Change a clip before it is normalised. With ``clip.patch``, that includes cropping a patch."""
-
-    def shift(self, clip: Clip, seed: int) -> None:
-        """Move a clip after it is normalised, so that the uncovered border is 0 in normalised units."""
-
-    def keep_only_patch(self) -> Augmentation | None:
-        """Return an augmentation that only crops a patch; None without ``clip.patch``."""
-
-
-# -- 1. Decoding -------------------------------------------------------------------------------------------------------
-
-
-@dataclass
-class Clip:
-    """Everything that must be cropped, resized and augmented together. The steps below change it in place.
-
-    Attributes:
-        video: the frames, [T,C,H,W].
-        mask: the class of each pixel, [T,H,W].
-        streams: the model's other inputs, such as optical flow or joints.
-        kinds: the kind of each of these streams: ``image``, ``mask``, ``vector`` or ``points``.
-        points: the points to be predicted, in pixels from the middle of the clip, [T,K,2].
-        labelled: which frames have a mask, [T].
-        decoded: the result of decoding, which says where in the video the clip lies.
-    """
-
-    video: Tensor
-    mask: Tensor
-    streams: dict[str, Tensor]
-    kinds: dict[str, str]
-    points: dict[str, Tensor]
-    labelled: Bools
-    decoded: DecodedClip
-
-    @property
-    def size(self) -> tuple[int, int]:
-        """The height and width of the frames."""
-        return self.video.shape[-2], self.video.shape[-1]
-
-    def list_image_streams(self) -> list[str]:
-        """Return the names of the streams that have a value for each pixel, [T,C,H,W]. The others hold points."""
-        return [name for name, kind in self.kinds.items() if kind != "points"]
-
-
-def _decode(case: Case, indices: Integers, real: Bools, plan: ClipPlan) -> Clip:
-    """Read the frames, masks, other streams and points of a clip, all cropped and resized alike."""
-    config = plan.config
-    if not config.black_out:  # keep the burned-in text, which readers otherwise cover
-        case = replace(case, streams={**case.streams, "video": replace(case.streams["video"], as_recorded=True)})
-    if plan.frame_cache is None:
-        decoded = plan.decode(case, indices, real)
-    else:
-        decoded = plan.frame_cache.decode(plan, case, indices, real)
-    box = decoded.box
-    streams = read_extra_streams(case, indices, config, plan.spec, box, decoded.source_size)
-    stream_kinds: dict[str, str] = {name: case.streams[name].kind for name in streams}
-    points = {
-        name: transforms.to_centred_pixels(case.positions(name)[indices], box, config.size) for name in case.points
-    }
-    is_labelled = np.array([case.is_labelled(frame) for frame in indices.tolist()], dtype=bool)
-    return Clip(
-        video=decoded.video,
-        mask=decoded.mask,
-        streams=streams,
-        kinds=stream_kinds,
-        points=points,
-        labelled=is_labelled,
-        decoded=decoded,
-    )
-
-
-# -- 2. and 3. Augmenting and normalising ------------------------------------------------------------------------------
-
-
-def _augment_and_normalise(clip: Clip, spec: ClipSpec, augment: tuple[Augmentation, int] | None, compact: bool) -> None:
-    """Augment and normalise a clip in place. For ``augment`` and ``compact``, see `load_sample`."""
-    if augment is None:
-        _normalise(clip, spec, compact_video=compact, compact_mask=compact)
-        return
-    augmentation, seed = augment
-    augmentation.change(clip, seed)
-    # A shift fills the uncovered border with 0 in normalised units, so the video cannot stay uint8 then.
-    has_shift = bool(augmentation.pad)
-    _normalise(clip, spec, compact_video=compact and not has_shift, compact_mask=compact)
-    if has_shift:
-        augmentation.shift(clip, seed)
-
-
-def _normalise(clip: Clip, spec: ClipSpec, compact_video: bool, compact_mask: bool) -> None:
-    """Normalise the video with the model's mean and std, scale other images to [0, 1], and make the mask long.
-
-    With ``compact_video`` and ``compact_mask``, these stay uint8 for `medvid_core.data.batches.expand_batch`.
-    """
-    # `expand_batch` handles only uint8 RGB. A video that is float already, or that must become grey, is normalised now.
-    stays_uint8 = compact_video and clip.video.dtype == torch.uint8 and spec.channels == 3
-    if not stays_uint8:
-        clip.video = transforms.normalise(clip.video, spec)
-    clip.mask = clip.mask.to(torch.uint8 if compact_mask else torch.long)
-    clip.streams |= {name: transforms.to_float(clip.streams[name]) for name in clip.list_image_streams()}
-
-
-# -- 4. The entries of the sample --------------------------------------------------------------------------------------
-
-
-def _collect_entries(clip: Clip, config: ClipConfig) -> tuple[Sample, dict[str, Tensor]]:
-    """Return the clip as entries of a sample, and the points to be predicted.
-
-    All points become fractions of the clip's width and height, and NaN in frames that are padding.
-    """
-    real = torch.from_numpy(clip.decoded.real)
-    images = {"video": clip.video, **{name: clip.streams[name] for name in clip.list_image_streams()}}
-    if config.padding == "zero":
-        # A compact (uint8) video is skipped: `expand_batch` sets its padding to 0 after normalising it.
-        for image in filter(torch.is_floating_point, images.values()):
-            image[~real] = 0
-
-    def to_fractions(points: Tensor) -> Tensor:
-        return transforms.to_unit_coordinates(points, clip.size).masked_fill(~real[:, None, None], math.nan)
-
-    sample = {
-        **images,
-        **{name: to_fractions(points) for name, points in clip.streams.items() if name not in images},
-        "frame_real": real,
-        "mask": clip.mask,
-        "mask_labelled": torch.from_numpy(clip.labelled) & real,
-        "affine": geometry.make_crop_affine(clip.decoded.box, config.size),
-        "source_size": torch.tensor(clip.decoded.source_size),
-    }
-    return sample, {name: to_fractions(points) for name, points in clip.points.items()}
-
-
-def _read_covariates(case: Case, indices: Integers, spec: ClipSpec) -> Sample:
-    """Return the streams of plain numbers that the model reads, such as the patient's age or an ECG."""
-    names = [name for name in spec.streams if name in case.streams and case.streams[name].kind == "numbers"]
-    return {name: torch.from_numpy(read_numbers(case.streams[name], indices.tolist())) for name in names}
-
-
-def _collect_targets(case: Case, indices: Integers, real: Bools, points: dict[str, Tensor]) -> Sample:
-    """Return the targets of the whole video and of the clip's frames.
-
-    Unknown values of frames become 0 and are marked as not present. Unknown targets of the video are left out here, and
-    `medvid_core.data.batches.collate` fills them in likewise.
-    """
-    frame_targets = {name: select_frame_values(values, indices, real) for name, values in case.frame_targets.items()}
-    frame_targets |= points
-    return {
-        "targets": {name: torch.as_tensor(value) for name, value in case.targets.items()},
-        "targets_present": {name: torch.tensor(True) for name in case.targets},
-        "frame_targets": {name: values.nan_to_num(0) for name, values in frame_targets.items()},
-        "frame_targets_present": {name: ~values.isnan() for name, values in frame_targets.items()},
-    }
-
-
-def _describe_clip(case: Case, indices: Integers) -> Sample:
-    """Return the clip's metadata: its case and patient, timing, pixel spacing, and measurements at earlier visits."""
-    frame_index = np.asarray(case.source_frames)[indices] if case.source_frames else indices
-    # For a forecast from earlier visits, times count from the visit that is to be forecast.
-    time_origin_s = float(case.visit_time) if case.history else 0.0
-    return {
-        "history": {name: pack_history(visits, float(case.visit_time)) for name, visits in case.history.items()},
-        "frame_index": torch.from_numpy(frame_index),
-        "case_id": case.case_id,
-        "group_id": case.group_id,
-        "fps": torch.tensor(case.fps if case.fps is not None else math.nan, dtype=torch.float32),
-        "time_s": torch.from_numpy(case.times_of(indices)) - time_origin_s,
-        "spacing": torch.tensor(case.spacing or (math.nan, math.nan), dtype=torch.float32),
-    }
-
-
-def pack_history(measurements: Sequence[tuple[float, float]], forecast_time_s: float) -> Tensor:
-    """Return the latest measurements of earlier visits as float [8,2]; see ``history`` in `Batch`.
-
-    Args:
-        measurements: the time in seconds and the value of each measurement, the oldest first.
-        forecast_time_s: the time of the visit whose value is to be forecast.
-    """
-    history = torch.full((HISTORY_LENGTH, 2), math.nan)
-    for row, (time_s, value) in enumerate(reversed(measurements[-HISTORY_LENGTH:])):
-        history[row] = torch.tensor([value, (forecast_time_s - time_s) / _SECONDS_PER_DAY])
-    return history
-
-
-def select_frame_values(values: Sequence[float], indices: Integers, real: Bools) -> Tensor:
-    """From one value for each frame of a video, return those of a clip as float [T], with NaN for padding."""
-    return torch.from_numpy(np.where(real, np.asarray(values, np.float32)[indices], np.float32(math.nan)))

@@ -32,7 +32,8 @@ from medvid_core.arrays import Bools, Integers
 from medvid_core.cases import Batch, Case, Sample
 from medvid_core.data import PREFETCH, sampling
 from medvid_core.data.batches import collate
-from medvid_core.data.loader import Augmentation, ClipPlan, load_sample
+from medvid_core.data.clip import Augmentation
+from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import (
     ChosenClip,
     ClipItem,

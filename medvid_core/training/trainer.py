@@ -25,8 +25,8 @@ from medvid_core.data.training_clips import TrainingClips
 from medvid_core.evaluation.scoring import BaseScorer
 from medvid_core.losses.base import Loss
 from medvid_core.models.saving import FrozenWeightsFile
+from medvid_core.observers import Observers
 from medvid_core.optional_methods import OptionalMethods
-from medvid_core.plugins import Observers
 from medvid_core.remarks import Note, Remark
 from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun

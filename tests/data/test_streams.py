@@ -14,7 +14,8 @@ from medvid.media.augmenting.settings import AugmentConfig
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data import transforms
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.loader import Clip, ClipPlan, load_sample
+from medvid_core.data.clip import Clip
+from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import get_window_indices
 from medvid_core.errors import DataError
 from medvid_core.specs import ClipSpec

@@ -18,7 +18,7 @@ from medvid_core.config.settings import ClipConfig
 from medvid_core.errors import ConfigError
 from medvid_core.hookspecs import hookimpl
 from medvid_core.io.tables import read_rows
-from medvid_core.plugins import Observers
+from medvid_core.observers import Observers
 from medvid_core.runs.record import Run
 from medvid_core.training import validate
 from medvid_core.training.trainer import Trainer

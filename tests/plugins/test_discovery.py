@@ -10,7 +10,8 @@ from medvid.own.callbacks import register_callbacks
 from medvid_core import hookspecs, plugins
 from medvid_core.config.settings import ClipConfig
 from medvid_core.errors import DataError, MedvidError, PluginError
-from medvid_core.plugins import Observers, load_registry, normalise_name
+from medvid_core.observers import Observers
+from medvid_core.plugins import load_registry, normalise_name
 from medvid_core.specs import ModelSpec, resolve
 
 FAULTS = {

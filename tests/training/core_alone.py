@@ -17,7 +17,8 @@ from medvid_core.hookspecs import hookimpl
 from medvid_core.metrics.base import CaseMetric
 from medvid_core.models.build import create_model, get_model_info
 from medvid_core.models.loading import load_model
-from medvid_core.plugins import Observers, registry
+from medvid_core.observers import Observers
+from medvid_core.plugins import registry
 from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import Accelerator

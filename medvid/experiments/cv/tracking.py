@@ -12,7 +12,8 @@ from medvid.runs.experiment import describe_experiment
 from medvid.settings.composition import resolve_config
 from medvid.settings.parsing import format_override
 from medvid.training.trainer import build_trackers
-from medvid_core.plugins import Observers, registry
+from medvid_core.observers import Observers
+from medvid_core.plugins import registry
 from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun
 

@@ -16,7 +16,7 @@ from medvid.media.augmenting.on_host import apply_change
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED
-from medvid_core.data.loader import Clip
+from medvid_core.data.clip import Clip
 from medvid_core.errors import ConfigError
 
 _FOREGROUND_PATCH_PROBABILITY = 1 / 3
@@ -44,7 +44,7 @@ def build_augmentation(
 
 @dataclass(frozen=True)
 class RandomAugmentation:
-    """The built-in implementation of `medvid_core.data.loader.Augmentation`.
+    """The built-in implementation of `medvid_core.data.clip.Augmentation`.
 
     Attributes:
         config: the settings ``augment.…``.

@@ -21,7 +21,7 @@ from medvid.media.augmenting.changes import ImageOperations, Pixels, Values
 from medvid_core.arrays import Floats
 from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED
-from medvid_core.data.loader import Clip
+from medvid_core.data.clip import Clip
 
 _PLANES_PER_WARP = 4
 """OpenCV warps planes fastest in groups of this many, as the channels of one image."""

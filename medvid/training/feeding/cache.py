@@ -28,7 +28,8 @@ from medvid.training.feeding import chunks
 from medvid.training.feeding.budget import Budget, create_exclusively
 from medvid_core.arrays import Bools, Integers
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.loader import ClipPlan, DecodedClip
+from medvid_core.data.clip import DecodedClip
+from medvid_core.data.loader import ClipPlan
 from medvid_core.data.readers import unwrap_subsampled
 from medvid_core.errors import ConfigError, DataError
 

@@ -25,7 +25,7 @@ import torch
 from medvid.training.feeding.budget import Budget
 from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED
-from medvid_core.data.loader import DecodedClip
+from medvid_core.data.clip import DecodedClip
 
 BLOCK_FRAMES = 64
 SEGMENT_FRAMES = 8 * BLOCK_FRAMES

@@ -23,7 +23,8 @@ from medvid.media.augmenting.settings import AugmentConfig
 from medvid.training.feeding.cache import is_stored
 from medvid_core.arrays import Bools, Integers
 from medvid_core.cases import Case, Sample
-from medvid_core.data.loader import Augmentation, ClipPlan
+from medvid_core.data.clip import Augmentation
+from medvid_core.data.loader import ClipPlan
 from medvid_core.data.training_clips import TrainingClips
 
 CHANGES = "drawn_changes"

@@ -23,7 +23,7 @@ from medvid.training.finish.model import save_model
 from medvid.training.finish.scores import FinalScores
 from medvid_core.cases import Case
 from medvid_core.models.build import get_model_info, update_model_info
-from medvid_core.plugins import Observers
+from medvid_core.observers import Observers
 from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import drop_unneeded_masks
 

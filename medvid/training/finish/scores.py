@@ -25,7 +25,7 @@ from medvid_core.errors import MedvidError
 from medvid_core.evaluation.scoring import CaseRow, score_cases
 from medvid_core.inference.running import Answers
 from medvid_core.models.build import build_model, get_model_info
-from medvid_core.plugins import Observers
+from medvid_core.observers import Observers
 
 FRAMES_PER_VIDEO = 8
 """When frames are scored without context, a video-level prediction is the mean over this many evenly spaced frames."""

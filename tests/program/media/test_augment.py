@@ -16,7 +16,7 @@ from medvid.media.augmenting.on_host import apply_change
 from medvid.media.augmenting.settings import AUGMENT_PRESETS, AugmentConfig
 from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED
-from medvid_core.data.loader import Clip
+from medvid_core.data.clip import Clip
 
 
 def make_clip(video, **streams):

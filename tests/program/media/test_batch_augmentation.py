@@ -13,7 +13,7 @@ from medvid.media.augmenting.settings import AugmentConfig
 from medvid.training.feeding.augmenter import BatchAugmenter
 from medvid.training.feeding.deferred import _UnaugmentedClip
 from medvid_core.data.cases import UNLABELLED
-from medvid_core.data.loader import Clip
+from medvid_core.data.clip import Clip
 
 Y, X = np.indices((48, 64))
 SECTOR, DISC = (np.hypot(X - 32, Y) < 46) & (abs(X - 32) < 0.8 * Y), np.hypot(X - 32, Y - 28) < 8

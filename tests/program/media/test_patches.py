@@ -6,7 +6,7 @@ import torch
 from medvid.media.augmenting.clips import RandomAugmentation
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid_core.data.cases import UNLABELLED
-from medvid_core.data.loader import Clip
+from medvid_core.data.clip import Clip
 
 HEIGHT, WIDTH = 60, 80
 

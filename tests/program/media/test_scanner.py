@@ -11,7 +11,7 @@ from medvid.cohort.training_clips import build_training_clips
 from medvid.media.augmenting.clips import RandomAugmentation
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid_core.data.cases import UNLABELLED
-from medvid_core.data.loader import Clip
+from medvid_core.data.clip import Clip
 from medvid_core.data.sampling import ClipKey
 from medvid_standard.prepare import CachedFeatures
 
