@@ -16,6 +16,8 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import BrokenExecutor
 
+from medvid_core.windows_quoting import quote_for_windows
+
 
 class MedvidError(Exception):
     """Something the user can fix: the text says what was wrong, where, and what to do."""
@@ -70,6 +72,9 @@ class CheckpointError(MedvidError):
     """A model file or training checkpoint that cannot be used."""
 
 
+# -- Errors of the operating system ------------------------------------------------------------------------------------
+
+# A remedy is the sentence of advice that ends a message. The following remedies also identify the kind of a failure.
 _CHECK_DRIVE = "Check the drive and the connection to it"
 _CHECK_DRIVE_OR_CLOSE_FILE = f"{_CHECK_DRIVE}, or close the program that has the file open"
 _FREE_DISK_SPACE = "Make room"
@@ -82,6 +87,8 @@ _FAILED_ALLOCATION = re.compile(
 
 Whole phrases are matched, since a message may also contain the name of a user's file. GPU memory is not covered.
 """
+_NUMPY_DISK_FULL = re.compile(r"\d+ requested and \d+ written|Not enough free space")
+"""How NumPy reports a full disk. Its error has no ``errno``."""
 _ERRNO_NAMES_BY_REMEDY = {
     _FREE_DISK_SPACE: "ENOSPC EDQUOT",
     _FREE_MEMORY: "ENOMEM",
@@ -94,8 +101,6 @@ _ERRNO_NAMES_BY_REMEDY = {
 }
 _TRANSIENT_WINDOWS_ERRORS = (21, 32, 33, 51, 53, 54, 55, 59, 64, 121, 1231)
 """Codes for a drive that is not ready, a file that is in use, and the faults of a network."""
-_RETRY_DELAYS_S = (0.02, 0.2, 1.0)
-"""The pause before each retry of a failed read."""
 _MEMORY_PROBE_BYTES = 128 * 2**20
 """If this much cannot be allocated, a failed read is blamed on the memory."""
 
@@ -103,9 +108,10 @@ _MEMORY_PROBE_BYTES = 128 * 2**20
 def find_remedy(error: BaseException) -> str:
     """Return advice for a file system error or a lack of memory; an empty string for any other error."""
     text = str(getattr(error, "strerror", None) or error)  # without the name of the file
-    if isinstance(error, MemoryError | BrokenExecutor) or _FAILED_ALLOCATION.search(text):
-        return _FREE_MEMORY  # the system kills an executor's worker if the memory runs out
-    if re.match(r"\d+ requested and \d+ written|Not enough free space", text):  # NumPy gives no code
+    has_lost_worker = isinstance(error, BrokenExecutor)  # the system kills a worker if the memory runs out
+    if isinstance(error, MemoryError) or has_lost_worker or _FAILED_ALLOCATION.search(text):
+        return _FREE_MEMORY
+    if _NUMPY_DISK_FULL.match(text):
         return _FREE_DISK_SPACE
     if getattr(error, "winerror", None) in _TRANSIENT_WINDOWS_ERRORS:
         return _CHECK_DRIVE_OR_CLOSE_FILE
@@ -131,14 +137,22 @@ def raise_if_unavailable(error: BaseException, subject: str, error_type: type[Me
 
     Readers call this first when they catch an error, and report the file as damaged only if it returns.
 
-    ``subject`` names the file, as the beginning of a sentence. If the memory has run out, `NoMemoryError` is raised.
+    The first case that applies decides:
+
+    1. The memory has run out: `NoMemoryError`, whatever ``error_type`` is.
+    2. The file is missing, or the file system has refused it: ``error_type``. If the drive or the network is at fault,
+       the default type becomes `TransientError`, which is retried more often.
+    3. Otherwise the function returns.
+
+    ``subject`` names the file, as the beginning of a sentence: ``"The video a.avi"``.
     """
     # When memory is short, decoders such as H.264's and OpenJPEG report a damaged file instead.
     error = _probe_memory() or error
     remedy = find_remedy(error)
     if remedy == _FREE_MEMORY:
         raise NoMemoryError(f"{subject} cannot be loaded: there is not enough memory. {_FREE_MEMORY}.") from error
-    if error_type is UnavailableError and remedy in (_CHECK_DRIVE, _CHECK_DRIVE_OR_CLOSE_FILE):
+    is_drive_fault = remedy in (_CHECK_DRIVE, _CHECK_DRIVE_OR_CLOSE_FILE)
+    if error_type is UnavailableError and is_drive_fault:
         error_type = TransientError
     is_missing = isinstance(error, FileNotFoundError | NotADirectoryError)
     # Windows also reports an unreachable network share as a missing file.
@@ -160,6 +174,12 @@ def _probe_memory() -> OSError | None:
     return None
 
 
+# -- Retrying a failed read --------------------------------------------------------------------------------------------
+
+_RETRY_DELAYS_S = (0.02, 0.2, 1.0)
+"""The pause before each retry of a failed read."""
+
+
 def wait_for_retry(error: UnavailableError, failures: int) -> None:
     """Pause before a read is repeated, or raise its error. A missing or forbidden file gets only one more try."""
     max_retries = len(_RETRY_DELAYS_S) if isinstance(error, TransientError) else 1
@@ -178,9 +198,17 @@ def retry_reads[**P, T](read: Callable[P, T]) -> Callable[P, T]:
                 return read(*arguments, **keywords)
             except UnavailableError as error:
                 wait_for_retry(error, failures)
-        raise AssertionError
+        raise AssertionError  # unreachable: `wait_for_retry` raises after the last retry
 
     return read_with_retries
+
+
+# -- Parts of messages -------------------------------------------------------------------------------------------------
+
+_NEEDS_NO_QUOTES = re.compile(r"(?![=@])[\w./:=@+-]+")
+"""An argument that every shell leaves alone, such as ``runs/a-1`` or ``train.epochs=5``, but not ``=ls``."""
+_SPECIAL_WITHIN_DOUBLE_QUOTES = '$`\\"!'
+"""The characters that a POSIX shell interprets even between double quotes."""
 
 
 def did_you_mean(name: str, known_names: Iterable[str]) -> str:
@@ -195,36 +223,15 @@ def shell_quote(argument: object) -> str:
     Most arguments get a form that works on every system: no quotes, or double quotes. `shlex.quote` uses single
     quotes, which cmd.exe does not understand, and the commands in a report are also pasted on other machines.
     """
-    text = f"./{argument}" if isinstance(argument, os.PathLike) and str(argument).startswith("-") else str(argument)
-    if _NEEDS_NO_QUOTES.fullmatch(text.replace("\\", "/") if sys.platform == "win32" else text):
-        return text
+    looks_like_option = isinstance(argument, os.PathLike) and str(argument).startswith("-")
+    text = f"./{argument}" if looks_like_option else str(argument)
     if sys.platform == "win32":
-        return _quote_for_windows(text)
-    return shlex.quote(text) if set(text) & set('$`\\"!') else f'"{text}"'  # double quotes do not protect these
-
-
-def _quote_for_windows(text: str) -> str:
-    """Quote an argument for both cmd.exe and PowerShell, as far as they have a common form.
-
-    `subprocess.list2cmdline` does not quote for a shell: it leaves ``R&D``, ``budget$2026`` and ``[a,b]`` bare.
-
-    There is no common form for a backtick or a typographic double quote, so PowerShell's is used. Nor is there one for
-    an argument that begins with a special character and has ``$``, two ``%`` or a final backslash: cmd.exe's is used.
-    """
-    text = re.sub("([`\u201c-\u201e])", r"`\1", text)  # PowerShell's escape
-    text = re.sub(r'(\\*)"', r'\1\1""', text)  # a quote is doubled, and so are the backslashes before it
-    needs_segment_quotes = "$" in text or text.count("%") > 1 or text.endswith("\\")
-    return re.sub(_SEGMENT_START + _SEGMENT_REST, r'"\g<0>"', text) if needs_segment_quotes else f'"{text}"'
-
-
-_NEEDS_NO_QUOTES = re.compile(r"(?![=@])[\w./:=@+-]+")
-_SEGMENT_START = r"(?:(?<=[$%])|(?=\\*[^\w./:=\\$%]))"  # after $ or %, or at the first sign that needs quotes
-_SEGMENT_REST = r"[^$%]*(?<!\\)"  # up to the next $ or %, without backslashes at the end
-"""On Windows, each such segment of an argument is quoted separately, as in ``budget$"2026"``.
-
-PowerShell expands ``$name`` within double quotes, and cmd.exe ``%name%``, but neither if a quote follows the sign.
-A backslash would escape a closing quote, and PowerShell ends a word that begins with a quote at the next one.
-"""
+        is_plain = _NEEDS_NO_QUOTES.fullmatch(text.replace("\\", "/"))  # a backslash is an ordinary character there
+        return text if is_plain else quote_for_windows(text)
+    if _NEEDS_NO_QUOTES.fullmatch(text):
+        return text
+    needs_single_quotes = any(character in text for character in _SPECIAL_WITHIN_DOUBLE_QUOTES)
+    return shlex.quote(text) if needs_single_quotes else f'"{text}"'
 
 
 def join_truncated(names: Sequence[str], max_count: int = 5) -> str:

@@ -102,21 +102,20 @@ class Measurements:
 
     @property
     def sentences(self) -> list[str]:
-        """The findings, followed by the reasons for withheld values and the warnings that they do not yet mention.
+        """The findings, then the reasons for withheld values, then the values' warnings.
 
-        Only values with a title are considered.
+        Only values with a title are considered, and what the findings already say is not repeated.
         """
         titled_values = [value for value in self.values if value.title]
         findings_text = " ".join(self.findings)
+
+        def is_new(text: str) -> bool:
+            return bool(text) and text not in findings_text
+
         titles_by_reason: dict[str, list[str]] = {}
         for value in titled_values:
-            titles_by_reason.setdefault(value.withheld, []).append(value.title)
-        # An empty reason or warning is contained in any text, so it adds no sentence.
-        additions = [
-            f"{'; '.join(titles)}: withheld, because {reason}."
-            for reason, titles in titles_by_reason.items()
-            if reason not in findings_text
-        ]
-        for value in titled_values:
-            additions += [warning for warning in (value.caution, *value.caveats) if warning not in findings_text]
-        return [*self.findings, *dict.fromkeys(additions)]
+            if is_new(value.withheld):
+                titles_by_reason.setdefault(value.withheld, []).append(value.title)
+        reasons = [f"{'; '.join(titles)}: withheld, because {reason}." for reason, titles in titles_by_reason.items()]
+        warnings = [text for value in titled_values for text in (value.caution, *value.caveats) if is_new(text)]
+        return [*self.findings, *dict.fromkeys(reasons + warnings)]

@@ -15,35 +15,41 @@ _COMMAND_OPTIONS = ("config", "data", "device", "out", "resume", "weights")
 """Command-line options that are easily mistaken for settings."""
 _SETTING_SYNONYMS = {"learning_rate": "lr", "num_workers": "workers"}
 """What other programs call a setting."""
+_TYPE_DESCRIPTIONS = {int: "an integer", float: "a number", bool: "true or false", str: "a word", type(None): "null"}
+_EXAMPLE_ITEMS: dict[object, str] = {int: "64", float: "0.5"}
 
 MAX_LISTED_NAMES = 12
 """A longer list of names is not shown in an error."""
 _MAX_SCANNED_ENTRIES = 2000
 """Entries of a folder among which a similar name is looked for."""
+_WINDOWS_DRIVE = re.compile("(?P<letter>[A-Za-z]):(?P<slash>/?)(?P<rest>.*)", re.DOTALL)
+"""A path that begins with a drive, such as ``C:/data`` or ``C:data``."""
 
 
 def advise_on_path(path: Path | str, default_advice: str) -> str:
     """Suggest the intended path, or explain why this one is wrong. Return ``default_advice`` if neither is possible."""
     text = str(path)
-    if "*" in text:  # Windows' shells leave it to the program
+    if "*" in text:  # an unexpanded wildcard: Windows' shells pass it on as it is
         return "The wildcards match nothing, or this command takes none: give the folder itself."
     # Undo what Windows' shells do to a path: they do not expand ~, and they read "folder\" as folder" with a quote.
     repaired = os.path.expanduser(text.strip("\"' ").replace("\\", "/"))
-    # A path such as C:/data on another system. The groups are the drive's letter and the slash after it, if any.
-    drive = re.match("([A-Za-z]):(/?)", repaired) if os.name != "nt" else None
-    if drive:
-        repaired = f"/mnt/{drive[1].lower()}/{repaired[drive.end() :]}"  # as WSL mounts it
-    if os.path.exists(repaired):
-        suggestion = repaired
-    elif drive:
-        suggestion = ""
-    else:
-        suggestion = _find_similar_path(Path(repaired))
+    drive = _WINDOWS_DRIVE.match(repaired)
+    if drive and os.name != "nt":
+        return _advise_on_windows_path(drive, text)
+    suggestion = repaired if os.path.exists(repaired) else _find_similar_path(Path(repaired))
     if suggestion and Path(suggestion) != Path(text):
         return f"Did you mean {shell_quote(suggestion)}?"
-    if drive and not drive[2]:  # C:\data has arrived as C:data
+    return default_advice
+
+
+def _advise_on_windows_path(drive: re.Match[str], typed_path: str) -> str:
+    """Return advice for a path such as ``C:/data`` on a system other than Windows."""
+    wsl_path = f"/mnt/{drive['letter'].lower()}/{drive['rest']}"  # where the Windows Subsystem for Linux mounts it
+    if os.path.exists(wsl_path) and Path(wsl_path) != Path(typed_path):
+        return f"Did you mean {shell_quote(wsl_path)}?"
+    if not drive["slash"]:  # C:\data has arrived as C:data
         return "Write the path with / in place of \\, which the shell removes."
-    return "Give a path of this machine, not of Windows." if drive else default_advice
+    return "Give a path of this machine, not of Windows."
 
 
 def _find_similar_path(path: Path) -> str:
@@ -78,7 +84,11 @@ def advise_on_key(key: str, value: object, known_keys: Collection[str]) -> str:
 
 
 def _find_similar_key(key: str, known_keys: Collection[str]) -> str:
-    """Return the known key that a mistaken one stands for; empty if none is close."""
+    """Return the known key that a mistaken one stands for; empty if none is close.
+
+    Three kinds of mistakes are recognised: a typo within a section (``train.epoch``), a wrong or forgotten section
+    (``epochs``), and, failing these, a typo anywhere in the key (``trian.epoch``).
+    """
     section, _, name = key.replace("-", "_").rpartition(".")
     name = _SETTING_SYNONYMS.get(name, name)
     siblings = {}  # the keys of the same section, by their last component
@@ -100,18 +110,23 @@ def _find_similar_key(key: str, known_keys: Collection[str]) -> str:
 
 def describe_type(annotation: object) -> str:
     """Describe a setting's type in words that follow "it must be"; return an empty string for an unusual type."""
-    descriptions = {int: "an integer", float: "a number", bool: "true or false", str: "a word", type(None): "null"}
-    origin = typing.get_origin(annotation)
+    origin = typing.get_origin(annotation)  # such as `tuple` for `tuple[int, int]`
     type_arguments = typing.get_args(annotation)
     if origin is None:
-        return next((text for plain_type, text in descriptions.items() if plain_type is annotation), "")
+        return next((text for plain_type, text in _TYPE_DESCRIPTIONS.items() if plain_type is annotation), "")
     if origin in (tuple, list):
-        example = {int: "64", float: "0.5"}.get(type_arguments[0], "a") if type_arguments else "a"
-        has_fixed_length = origin is tuple and type_arguments and ... not in type_arguments
-        length = len(type_arguments) if has_fixed_length else 2
-        size = f" of {length}" if has_fixed_length else ""
-        return f"a list{size} in brackets, such as [{','.join([example] * length)}]"
+        return _describe_list(origin, type_arguments)
     if origin is dict:
         return "a mapping in braces, such as {name: 0.5}"
-    alternatives = [describe_type(member) for member in type_arguments]  # of a union
+    alternatives = [describe_type(member) for member in type_arguments]  # the members of a union
     return " or ".join(alternatives) if all(alternatives) else ""
+
+
+def _describe_list(container: object, item_types: tuple[object, ...]) -> str:
+    """Describe a list or tuple: ``tuple[int, int]`` gives "a list of 2 in brackets, such as [64,64]"."""
+    example = _EXAMPLE_ITEMS.get(item_types[0], "a") if item_types else "a"
+    has_fixed_length = container is tuple and item_types and ... not in item_types
+    if not has_fixed_length:
+        return f"a list in brackets, such as [{example},{example}]"
+    length = len(item_types)
+    return f"a list of {length} in brackets, such as [{','.join([example] * length)}]"

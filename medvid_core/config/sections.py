@@ -23,76 +23,8 @@ from medvid_core.config.values import convert_value, explain_type_mismatch, map_
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.specs import Settings, resolve
 
-
-@functools.cache
-def _build_schema(config_class: type) -> Any:
-    """Return OmegaConf's typed node for a section. Callers change a copy, which is four times faster than a new one."""
-    return OmegaConf.structured(config_class)
-
-
-def _validate(node: Any, key: str, value: Any) -> Any:
-    """Return a value as OmegaConf accepts it for the type of its setting.
-
-    OmegaConf accepts ``${…}`` (interpolation) and ``???`` (missing) for any type. To prevent that, a NUL character is
-    inserted into them before validation, and removed afterwards.
-    """
-    escaped = map_strings(value, lambda text: re.sub(r"\$(?=\{)|\?(?=\?\?$)", "\\g<0>\0", text))
-    OmegaConf.update(node, key, escaped)
-    plain = typing.cast("dict[str, Any]", OmegaConf.to_container(node))[key]
-    return map_strings(plain, lambda text: re.sub("([$?])\0", r"\1", text))
-
-
-def build_typed_section[C](config_class: type[C], section: str, values: Mapping[str, tuple[Any, str]]) -> C:
-    """Build a section's dataclass. ``values`` maps each key to its value and, for error messages, its origin."""
-    without_default = [
-        item.name
-        for item in dataclasses.fields(config_class)  # type: ignore[arg-type]
-        if item.default is dataclasses.MISSING and item.default_factory is dataclasses.MISSING
-    ]
-    if without_default:
-        reference = f"{config_class.__module__}:{config_class.__qualname__}"
-        raise PluginError(f"Every setting needs a default, and {', '.join(without_default)} of {reference} has none.")
-    if not values:
-        return config_class()
-    types = typing.get_type_hints(config_class)
-    node = copy.deepcopy(_build_schema(typing.cast("type", config_class)))
-    OmegaConf.set_readonly(node, False)
-    arguments: dict[str, Any] = {}
-    for key, (value, origin) in values.items():
-        # `key=` with nothing after it is parsed as None. For a text whose default is empty, it means the empty text.
-        if types[key] is str and value is None and getattr(config_class, key, None) == "":
-            value = ""
-        value = convert_value(value, types[key])
-        if types[key] is bool and value not in (True, False):  # OmegaConf takes any number for true
-            raise ConfigError(
-                f"{section}.{key}={value!r} ({spell_origin(origin)}) cannot be used: it must be true or false."
-            )
-        try:
-            plain = _validate(node, key, value)
-        except OmegaConfBaseException as error:
-            type_description = remedies.describe_type(types[key])
-            reason = (
-                f"it must be {type_description}" if type_description else str(error).strip().splitlines()[0].rstrip(".")
-            )
-            if value == "???":
-                reason = "it stands for a missing value. Give the value itself"
-            cause = explain_type_mismatch(value, types[key])
-            raise ConfigError(
-                f"{section}.{key}={value!r} ({spell_origin(origin)}) cannot be used: {reason}.{cause}"
-            ) from error
-        if _contains_nan(plain):
-            raise ConfigError(f"{section}.{key}={value!r} ({spell_origin(origin)}) cannot be used: it is not a number.")
-        needs_tuple = isinstance(plain, list) and typing.get_origin(types[key]) is tuple
-        arguments[key] = tuple(plain) if needs_tuple else plain
-    return config_class(**arguments)
-
-
-def _contains_nan(value: Any) -> bool:
-    """Return whether a value, or an item of a list or dict, is NaN."""
-    if isinstance(value, dict):
-        value = list(value.values())
-    items = value if isinstance(value, list) else [value]
-    return any(isinstance(item, float) and math.isnan(item) for item in items)
+_OMEGACONF_SYNTAX = re.compile(r"\$(?=\{)|\?(?=\?\?$)")
+"""Matches the ``$`` of ``${``, and the first sign of a ``???`` at the end of a text."""
 
 
 def build_section(reference: str, section: str, values: Settings) -> Any:
@@ -115,3 +47,107 @@ def build_section(reference: str, section: str, values: Settings) -> Any:
             )
             raise ConfigError(f"Unknown setting {section}.{key}. {remedy if field_names else 'Leave it out.'}")
     return build_typed_section(config_class, section, {key: (value, "given") for key, value in values.items()})
+
+
+def build_typed_section[C](config_class: type[C], section: str, values: Mapping[str, tuple[Any, str]]) -> C:
+    """Build a section's dataclass.
+
+    Args:
+        config_class: the dataclass.
+        section: its name in error messages, such as ``model``.
+        values: for each field to set, its value and its origin: where the user has set it, for error messages.
+    """
+    _require_defaults(config_class)
+    if not values:
+        return config_class()
+    field_types = typing.get_type_hints(config_class)
+    schema = copy.deepcopy(_build_schema(typing.cast("type", config_class)))
+    OmegaConf.set_readonly(schema, False)
+    arguments: dict[str, Any] = {}
+    for key, (value, origin) in values.items():
+        field_type = field_types[key]
+        # `key=` with nothing after it is parsed as None. For a text whose default is empty, it means the empty text.
+        if field_type is str and value is None and getattr(config_class, key, None) == "":
+            value = ""
+        setting = _Setting(section, key, convert_value(value, field_type), field_type, origin)
+        arguments[key] = _validate(setting, schema)
+    return config_class(**arguments)
+
+
+def _require_defaults(config_class: type) -> None:
+    """Raise a `PluginError` if a field of the dataclass has no default."""
+    without_default = [
+        item.name
+        for item in dataclasses.fields(config_class)
+        if item.default is dataclasses.MISSING and item.default_factory is dataclasses.MISSING
+    ]
+    if without_default:
+        reference = f"{config_class.__module__}:{config_class.__qualname__}"
+        raise PluginError(f"Every setting needs a default, and {', '.join(without_default)} of {reference} has none.")
+
+
+@functools.cache
+def _build_schema(config_class: type) -> Any:
+    """Return OmegaConf's typed node for a section. Callers change a copy, which is four times faster than a new one."""
+    return OmegaConf.structured(config_class)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Setting:
+    """A value that the user has given for the field ``key`` of a section."""
+
+    section: str
+    key: str
+    value: Any
+    field_type: Any
+    origin: str
+
+    def make_error(self, reason: str, hint: str = "") -> ConfigError:
+        """Return the error that rejects this value."""
+        assignment = f"{self.section}.{self.key}={self.value!r}"
+        return ConfigError(f"{assignment} ({spell_origin(self.origin)}) cannot be used: {reason}.{hint}")
+
+
+def _validate(setting: _Setting, schema: Any) -> Any:
+    """Return a setting's value as its field stores it, or raise a `ConfigError`."""
+    if setting.field_type is bool and setting.value not in (True, False):  # OmegaConf takes any number for true
+        raise setting.make_error("it must be true or false")
+    try:
+        value = _pass_through_schema(schema, setting.key, setting.value)
+    except OmegaConfBaseException as error:
+        hint = explain_type_mismatch(setting.value, setting.field_type)
+        raise setting.make_error(_explain_rejection(setting, error), hint) from error
+    if _contains_nan(value):
+        raise setting.make_error("it is not a number")
+    needs_tuple = isinstance(value, list) and typing.get_origin(setting.field_type) is tuple
+    return tuple(value) if needs_tuple else value
+
+
+def _pass_through_schema(schema: Any, key: str, value: Any) -> Any:
+    """Store a value in OmegaConf's typed node, which checks and converts it, and read it back.
+
+    OmegaConf accepts ``${…}`` (interpolation) and ``???`` (missing) for any type. To prevent that, a NUL character is
+    inserted after their first sign before the value is stored, and removed afterwards.
+    """
+    escaped = map_strings(value, lambda text: _OMEGACONF_SYNTAX.sub("\\g<0>\0", text))
+    OmegaConf.update(schema, key, escaped)
+    stored = typing.cast("dict[str, Any]", OmegaConf.to_container(schema))[key]
+    return map_strings(stored, lambda text: re.sub("([$?])\0", r"\1", text))
+
+
+def _explain_rejection(setting: _Setting, error: OmegaConfBaseException) -> str:
+    """Say why OmegaConf has rejected a value; for an unusual type, in the first line of its own message."""
+    if setting.value == "???":
+        return "it stands for a missing value. Give the value itself"
+    type_description = remedies.describe_type(setting.field_type)
+    if type_description:
+        return f"it must be {type_description}"
+    return str(error).strip().splitlines()[0].rstrip(".")
+
+
+def _contains_nan(value: Any) -> bool:
+    """Return whether a value, or an item of a list or dict, is NaN."""
+    if isinstance(value, dict):
+        value = list(value.values())
+    items = value if isinstance(value, list) else [value]
+    return any(isinstance(item, float) and math.isnan(item) for item in items)

@@ -23,9 +23,9 @@ from typing import Any
 MAPPING_KEYS = ("optimizer.lr_scale",)
 """Keys whose value is a mapping, set as a whole: its entries are not configuration keys."""
 
-_BOOLEAN_WORDS = dict.fromkeys(("true", "yes", "on", "y", "1"), True) | dict.fromkeys(
-    ("false", "no", "off", "n", "0"), False
-)
+_TRUE_WORDS = ("true", "yes", "on", "y", "1")
+_FALSE_WORDS = ("false", "no", "off", "n", "0")
+_NULL_WORDS = ("null", "none", "~")
 
 
 def convert_value(value: Any, annotation: Any) -> Any:
@@ -34,28 +34,42 @@ def convert_value(value: Any, annotation: Any) -> Any:
     Numbers and booleans may be given as text, also inside lists and mappings. If a setting takes a number or a word,
     ``"4"`` is the number.
     """
-    origin = typing.get_origin(annotation)
+    if isinstance(value, list | tuple | Mapping):
+        return _convert_container(value, annotation)
+    is_union = typing.get_origin(annotation) is typing.Union
+    allowed_types = typing.get_args(annotation) if is_union else (annotation,)
+    if isinstance(value, str):
+        return _parse_scalar(value, allowed_types)
+    if isinstance(value, bool):  # a parser has read `true` as a boolean, but the setting may take only text
+        needs_text = str in allowed_types and bool not in allowed_types
+        return str(value).lower() if needs_text else value
+    if isinstance(value, float):
+        needs_integer = int in allowed_types and float not in allowed_types
+        return int(value) if needs_integer and value.is_integer() else value
+    return value
+
+
+def _convert_container(value: list[Any] | tuple[Any, ...] | Mapping[Any, Any], annotation: Any) -> Any:
+    """Convert the items of a list, tuple or mapping, if the annotation gives their types."""
+    origin = typing.get_origin(annotation)  # such as `tuple` for `tuple[int, int]`
     type_arguments = typing.get_args(annotation)
-    if origin in (tuple, list) and type_arguments and isinstance(value, list | tuple):
-        has_variable_length = origin is list or ... in type_arguments
-        item_types = type_arguments[:1] * len(value) if has_variable_length else type_arguments
-        items = list(map(convert_value, value, item_types, strict=True)) if len(item_types) == len(value) else value
-        return tuple(items) if isinstance(value, tuple) else items
-    if origin in (dict, Mapping) and type_arguments and isinstance(value, Mapping):
+    if not type_arguments:
+        return value
+    if origin is typing.Union:  # such as `list[int] | None`; with several container types, the choice is ambiguous
+        container_types = [member for member in type_arguments if typing.get_origin(member)]
+        return _convert_container(value, container_types[0]) if len(container_types) == 1 else value
+    if origin in (dict, Mapping) and isinstance(value, Mapping):
         return {
             convert_value(key, type_arguments[0]): convert_value(item, type_arguments[1]) for key, item in value.items()
         }
-    allowed_types = type_arguments if origin is typing.Union else (annotation,)
-    if isinstance(value, list | tuple | Mapping):
-        container_types = [allowed for allowed in allowed_types if typing.get_origin(allowed)]
-        if len(container_types) == 1 and len(allowed_types) > 1:  # a union with a single container type
-            return convert_value(value, container_types[0])
-        return value
-    if isinstance(value, bool):  # a parser has read `true` as a boolean, but the setting may take only text
-        return str(value).lower() if str in allowed_types and bool not in allowed_types else value
-    if isinstance(value, float) and float not in allowed_types and int in allowed_types:
-        return int(value) if value.is_integer() else value
-    return _parse_scalar(value, allowed_types) if isinstance(value, str) else value
+    if origin in (tuple, list) and isinstance(value, list | tuple):
+        has_variable_length = origin is list or ... in type_arguments
+        item_types = (type_arguments[0],) * len(value) if has_variable_length else type_arguments
+        if len(item_types) != len(value):
+            return value
+        items = [convert_value(item, item_type) for item, item_type in zip(value, item_types, strict=True)]
+        return tuple(items) if isinstance(value, tuple) else items
+    return value
 
 
 def _parse_scalar(text: str, allowed_types: tuple[Any, ...]) -> Any:
@@ -68,20 +82,22 @@ def _parse_scalar(text: str, allowed_types: tuple[Any, ...]) -> Any:
         return float(number)
     if int in allowed_types and isinstance(number, float) and number.is_integer():
         return int(number)
-    if bool in allowed_types and word in _BOOLEAN_WORDS:
-        return _BOOLEAN_WORDS[word]
-    if type(None) in allowed_types and str not in allowed_types and word in ("null", "none", "~"):
+    if bool in allowed_types and word in _TRUE_WORDS + _FALSE_WORDS:
+        return word in _TRUE_WORDS
+    if type(None) in allowed_types and str not in allowed_types and word in _NULL_WORDS:
         return None
     return text
 
 
 def _parse_number(word: str) -> int | float | None:
-    """Parse a number, or return None if the word is none. Leading zeros do not make it octal."""
+    """Parse ``12``, ``1e3`` or ``0x1f``; return None for NaN and other words. Leading zeros do not mean octal."""
+    is_hex_or_binary = re.match("[-+]?0[xb]", word)
+    has_only_digits = re.fullmatch(r"[-+]?[0-9_]+", word)
     try:
-        number = int(word, 0) if re.match("[-+]?0[xb]", word) else float(word)
+        number = int(word, 0) if is_hex_or_binary else float(word)
         if math.isnan(number):
             return None
-        return int(word) if re.fullmatch(r"[-+]?[0-9_]+", word) and math.isfinite(number) else number
+        return int(word) if has_only_digits and math.isfinite(number) else number
     except ValueError, OverflowError:
         return None
 
@@ -114,9 +130,9 @@ def explain_type_mismatch(value: Any, annotation: Any) -> str:
         return ""
     items = value if isinstance(value, list) else [value]
     for text in map(str, items):
-        if re.fullmatch(r"[-+]?[0-9]+,[0-9]+(e[-+]?[0-9]+)?", text, re.IGNORECASE):
+        if re.fullmatch(r"[-+]?[0-9]+,[0-9]+(e[-+]?[0-9]+)?", text, re.IGNORECASE):  # such as 0,5 or 1,5e-3
             return " Write it without a comma: decimals take a point."
-        if re.fullmatch(r"[0-9.,]+\s*%", text):
+        if re.fullmatch(r"[0-9.,]+\s*%", text):  # such as 5 %
             return " Write a fraction, such as 0.05 for 5 %."
     return ""
 

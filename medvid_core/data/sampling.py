@@ -277,21 +277,38 @@ class RankBatchSampler:
 
     def __iter__(self) -> Iterator[list[ClipKey]]:
         epoch_steps = count_steps_per_epoch(self.items, self.batch_size)
-        clips_per_process = self.batch_size // self.processes
-        # An epoch is a table with a row for each step, and a column for each clip of the step's batch. Each process
-        # takes a range of columns, and divides it into its micro-batches.
-        first_column = self.rank * clips_per_process
-        micro_batch_starts = range(first_column, first_column + clips_per_process, clips_per_process // self.accumulate)
+        micro_batch_columns = self._list_micro_batch_columns()
+        # An epoch is a table with a row for each step, and a column for each clip of the step's batch.
         for step in range(self.first_step, self.last_step):
             epoch, row = divmod(step, epoch_steps)
             if row == 0 or step == self.first_step:
-                order = shuffle_epoch(self.seed, epoch, self.items, self.batch_size)  # one row for each step
-                if self.choose_items is not None:
-                    order = self.choose_items(self.seed, epoch)[order]
+                item_table = self._make_item_table(epoch)
             chosen_clips = self.choose_clips(step) if self.choose_clips else {}
-            for start in micro_batch_starts:
-                columns = [(start + offset) % self.batch_size for offset in range(self.micro_batch_size)]
+            for columns in micro_batch_columns:
                 yield [
-                    ClipKey(epoch, row * self.batch_size + column, int(order[row, column]), chosen_clips.get(column))
+                    ClipKey(
+                        epoch=epoch,
+                        position=row * self.batch_size + column,
+                        item=int(item_table[row, column]),
+                        chosen=chosen_clips.get(column),
+                    )
                     for column in columns
                 ]
+
+    def _make_item_table(self, epoch: int) -> Integers:
+        """Return the index of the `ClipItem` at each place of an epoch, [steps, batch_size]."""
+        order = shuffle_epoch(self.seed, epoch, self.items, self.batch_size)
+        if self.choose_items is None:
+            return order
+        return self.choose_items(self.seed, epoch)[order]
+
+    def _list_micro_batch_columns(self) -> list[list[int]]:
+        """Return which clips of a step's batch are in each micro-batch of this process.
+
+        With a batch of 8 clips, 2 processes and ``accumulate=2``, the process of rank 1 gets [[4, 5], [6, 7]].
+        """
+        clips_per_process = self.batch_size // self.processes
+        first_column = self.rank * clips_per_process
+        starts = range(first_column, first_column + clips_per_process, clips_per_process // self.accumulate)
+        # With an `overlap`, the last micro-batch of a step wraps around to the first clip.
+        return [[(start + offset) % self.batch_size for offset in range(self.micro_batch_size)] for start in starts]

@@ -17,7 +17,6 @@ Two settings combine augmentation with such a cache:
   replaced by zeros, so that only the layers which read the frames directly see that clip.
 """
 
-import contextlib
 import math
 import signal
 import threading
@@ -39,7 +38,6 @@ from medvid_core.data.sampling import (
     ClipItem,
     ClipKey,
     RankBatchSampler,
-    draw_random_start,
     get_window_indices,
     make_sample_rng,
 )
@@ -50,6 +48,10 @@ _MAX_SUBSTITUTE_ATTEMPTS = 20
 """Number of other clips to try before concluding that the fault does not lie with a single case."""
 _NUM_SEEDS = 2**31
 """The seed of an augmentation is sampled below this number."""
+
+
+type _SeededAugmentation = tuple[Augmentation, int]
+"""An augmentation with the seed of its random choices."""
 
 
 class TrainingClips(Dataset[Sample]):
@@ -88,7 +90,8 @@ class TrainingClips(Dataset[Sample]):
         self.seed = seed
         self.augmentation = augmentation
         self.variants = variants
-        self.skip_encoder = skip_encoder if clips.augmented_features else 0
+        has_encoder_to_skip = bool(clips.augmented_features)
+        self.skip_encoder = skip_encoder if has_encoder_to_skip else 0
         self.compact = compact
         self.blank_features: Sample = {}  # zeros in the shape of a sample's features; made when they are first needed
 
@@ -112,12 +115,20 @@ class TrainingClips(Dataset[Sample]):
         rng = make_sample_rng(self.seed, key)
         if key.chosen is not None:
             return self._load_chosen(key.chosen, replace(key, chosen=None), rng)
-        item = self.items[key.item]
+        return self._load_regular(key.item, rng)
+
+    def _load_regular(self, item_index: int, rng: np.random.Generator) -> Sample:
+        """Load one of the epoch's clips."""
+        item = self.items[item_index]
         case = self.cases[item.case]
         # These random choices come from one generator, so their order determines the sample.
         start = self._sample_start(item, rng)
         skips_encoder = self.skip_encoder > 0 and rng.random() < self.skip_encoder
-        augment = self._draw_augmentation(key.item, rng, skips_encoder)
+        has_feature_cache = bool(self.variants or self.skip_encoder)
+        if has_feature_cache and not skips_encoder:
+            augment = self._draw_variant(item_index, rng)
+        else:
+            augment = _seed_augmentation(self.augmentation, rng)
 
         # A clip that skips the encoder loads the features of its unaugmented frames, only to get their shape.
         clip_plan = replace(self.clip_plan, augmented_features=None) if skips_encoder else self.clip_plan
@@ -135,17 +146,27 @@ class TrainingClips(Dataset[Sample]):
         case = self.cases[item.case]
         config = self.clip_plan.config
         rare_class_probability = config.rare_share
+        # This is drawn even for a fixed start, and so affects the later random choices of every clip.
         oversamples_rare_class = bool(rare_class_probability) and rng.random() < rare_class_probability
         if item.start is not None:
             return item.start
         if oversamples_rare_class:
             return sampling.draw_rare_start(case, config, rng)
-        if item.is_balanced:
+        if item.is_balanced:  # show the labelled frames at every position of the clip
             return sampling.draw_balanced_start(case, config, rng)
-        return draw_random_start(case, config, rng)
+        return sampling.draw_random_start(case, config, rng)
+
+    def _draw_variant(self, item_index: int, rng: np.random.Generator) -> _SeededAugmentation | None:
+        """Pick one of a clip's ``variants`` fixed augmentations, or None for the unchanged clip, all equally likely."""
+        variant = int(rng.integers(self.variants + 1))
+        if variant == 0:
+            return None
+        # The epoch is not part of this seed, so the variant recurs and its cached features can be used again.
+        variant_rng = np.random.default_rng((self.seed, item_index, variant))
+        return _seed_augmentation(self.augmentation, variant_rng)
 
     def _read_mirrored_window(
-        self, case: Case, start: int, clip_plan: ClipPlan, augment: tuple[Augmentation, int] | None
+        self, case: Case, start: int, clip_plan: ClipPlan, augment: _SeededAugmentation | None
     ) -> Sample:
         """Read a window with reflection padding in time. Frames beyond the video count as real, not as padding."""
         _, is_in_video = get_window_indices(start, case.frames, clip_plan.config)
@@ -159,6 +180,8 @@ class TrainingClips(Dataset[Sample]):
     def _load_chosen(self, chosen: ChosenClip, replaced_key: ClipKey, rng: np.random.Generator) -> Sample:
         """Load a clip that a `TrainingMethod` has chosen in place of the regular one of ``replaced_key``.
 
+        A training method is a plugin's way of choosing clips and changing batches.
+
         No features are cached for such a clip. If ``augment.skip_encoder`` is set, it gets zeros in their place.
         """
         requested = np.array(chosen.frames, np.int64)
@@ -168,22 +191,24 @@ class TrainingClips(Dataset[Sample]):
         augmentation = self.augmentation
         if augmentation is not None and not chosen.is_augmented:
             augmentation = augmentation.keep_only_patch()
-        augment = None if augmentation is None else (augmentation, int(rng.integers(_NUM_SEEDS)))
+        augment = _seed_augmentation(augmentation, rng)
+
         clip_plan = self.clip_plan
         if self.skip_encoder:
             clip_plan = replace(clip_plan, features=None, augmented_features=None)
             if not self.blank_features:  # load a regular sample once, for the shape of its features
-                self.blank_features = {"features": torch.zeros_like(self[replaced_key]["features"])}
+                regular_sample = self[replaced_key]
+                self.blank_features = {"features": torch.zeros_like(regular_sample["features"])}
         indices = requested.clip(0, chosen.case.frames - 1)
         real = indices == requested
         return self._read(chosen.case, indices, real, clip_plan, augment) | self.blank_features
 
     def _read(
-        self, case: Case, indices: Integers, real: Bools, clips: ClipPlan, augment: tuple[Augmentation, int] | None
+        self, case: Case, indices: Integers, real: Bools, clip_plan: ClipPlan, augment: _SeededAugmentation | None
     ) -> Sample:
         """Call `load_sample`, and add the case and the frames to the message of an unexpected error."""
         try:
-            return load_sample(case, indices, real, clips, augment, compact=self.compact)
+            return load_sample(case, indices, real, clip_plan, augment, compact=self.compact)
         except MedvidError:
             raise
         except Exception as error:
@@ -192,31 +217,26 @@ class TrainingClips(Dataset[Sample]):
                 + (describe_system_error(error) or f"{type(error).__name__}: {error}")
             ) from error
 
-    def _draw_augmentation(
-        self, item: int, rng: np.random.Generator, skips_encoder: bool
-    ) -> tuple[Augmentation, int] | None:
-        """Return the augmentation with its seed; None for a clip without augmentation.
-
-        A clip whose features come from the cache gets one of its ``variants`` fixed seeds, or no augmentation. Any
-        other clip gets a fresh seed.
-        """
-        has_feature_cache = bool(self.variants or self.skip_encoder)
-        uses_cached_features = has_feature_cache and not skips_encoder
-        if uses_cached_features:
-            variant = int(rng.integers(self.variants + 1))
-            if variant == 0:  # the clip without augmentation
-                return None
-            rng = np.random.default_rng((self.seed, item, variant))  # without the epoch, so that the variant recurs
-        return None if self.augmentation is None else (self.augmentation, int(rng.integers(_NUM_SEEDS)))
-
     def _load_substitute(self, key: ClipKey) -> Sample | None:
         """Return a readable clip of another case than the key's, or None if none is found."""
         failed_case = self.items[key.item].case
-        for item in np.linspace(0, len(self.items) - 1, _MAX_SUBSTITUTE_ATTEMPTS, dtype=int):
-            if key.chosen or self.items[item].case != failed_case:  # if a chosen clip failed, any regular one will do
-                with contextlib.suppress(DataError):
-                    return self.load(replace(key, item=int(item), chosen=None))
+        evenly_spread_items = np.linspace(0, len(self.items) - 1, _MAX_SUBSTITUTE_ATTEMPTS, dtype=int).tolist()
+        for item_index in evenly_spread_items:
+            # If a chosen clip has failed, the key's own item was not read, so any regular clip will do.
+            if key.chosen is None and self.items[item_index].case == failed_case:
+                continue
+            try:
+                return self.load(replace(key, item=item_index, chosen=None))
+            except DataError:
+                continue
         return None
+
+
+def _seed_augmentation(augmentation: Augmentation | None, rng: np.random.Generator) -> _SeededAugmentation | None:
+    """Pair an augmentation with a random seed. Without an augmentation, nothing is drawn from ``rng``."""
+    if augmentation is None:
+        return None
+    return augmentation, int(rng.integers(_NUM_SEEDS))
 
 
 def _unlabel_mirrored_frames(sample: Sample, mirrored: torch.Tensor) -> None:

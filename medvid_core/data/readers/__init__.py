@@ -9,7 +9,8 @@ Each takes a `Source` and the indices of some frames, and distinguishes three fo
     ``module:attribute``    anywhere, or generated              that function: ``(source, frame_indices) -> array``
 
 A *format* is a module with the interface `medvid_core.data.readers.formats.Format`. Plugins offer formats through the
-hook ``medvid_readers``.
+hook ``medvid_readers``. A format may black out text that is burned into the frames, such as a patient's name, unless
+``Source.as_recorded`` is set.
 """
 
 import contextlib
@@ -17,7 +18,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -30,32 +31,11 @@ from medvid_core.data.readers.info import group_positions_by_frame, stack_images
 from medvid_core.errors import DataError, UnavailableError, join_truncated, retry_reads, wait_for_retry
 from medvid_core.specs import resolve
 
-_XY_STREAM_LAYOUTS = {"vector": (4, 1, "[T,2,H,W]"), "points": (3, 2, "[T,K,2]")}
-"""For each kind of stream that holds (x, y) pairs: its number of axes, the axis of the pairs, and its shape as text."""
-
-SUBSAMPLED_READER = "medvid_core.data.readers:read_thinned"
-"""The reader of a source that consists of some frames of another. Its options are that original and their indices."""
+type _PlacedImage = tuple[list[int], Array]
+"""An image with its positions among the requested frames: of the frames [7, 8, 8], frame 8 has the positions [1, 2]."""
 
 
-def unwrap_subsampled(source: Source, frames: Sequence[int]) -> tuple[Source, Sequence[int]]:
-    """Return the original of a subsampled source, and these frames' indices in it. Other sources are unchanged."""
-    if source.reader != SUBSAMPLED_READER:
-        return source, frames
-    original, original_indices = source.options
-    return replace(original, as_recorded=source.as_recorded), [original_indices[frame] for frame in frames]
-
-
-def read_thinned(source: Source, frames: Sequence[int]) -> Array:
-    """Read a temporally subsampled source; see `SUBSAMPLED_READER`."""
-    if source.kind == "image":
-        return read_images(*unwrap_subsampled(source, frames))
-    values = read_stream(*unwrap_subsampled(source, frames))
-    return values[:, 0] if source.kind == "mask" else values  # a reader returns masks without the channel axis
-
-
-def _is_single_file(source: Source) -> bool:
-    """Whether the reader is a format with one file per video, rather than ``frames`` or a ``module:attribute``."""
-    return source.reader != "frames" and ":" not in source.reader
+# -- Images ------------------------------------------------------------------------------------------------------------
 
 
 @retry_reads
@@ -79,7 +59,7 @@ def read_images(source: Source, frames: Sequence[int]) -> Array:
     return images if images.ndim == 4 else np.stack([images] * 3, axis=-1)
 
 
-def iterate_images(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
+def iterate_images(source: Source, frames: Sequence[int]) -> Iterator[_PlacedImage]:
     """Yield the frames of `read_images` one by one, in any order, as ``(positions, image)``; an image is uint8 [H,W,3].
 
     The positions are indices into ``frames``: for the frames [7, 8, 8], the image of frame 8 may come with [1, 2].
@@ -100,7 +80,7 @@ def iterate_images(source: Source, frames: Sequence[int]) -> Iterator[tuple[list
     return (([position], image) for position, image in enumerate(read_images(source, frames)))
 
 
-def _read_each_file(paths: Sequence[str], frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
+def _read_each_file(paths: Sequence[str], frames: Sequence[int]) -> Iterator[_PlacedImage]:
     """Like `iterate_images`, for a source with one file per frame."""
     first_extent = ""
     for frame, positions in group_positions_by_frame(frames).items():
@@ -115,7 +95,7 @@ def _read_each_file(paths: Sequence[str], frames: Sequence[int]) -> Iterator[tup
         yield positions, image
 
 
-def _iterate_with_retries(start: Callable[[], Iterator[tuple[list[int], Array]]]) -> Iterator[tuple[list[int], Array]]:
+def _iterate_with_retries(start: Callable[[], Iterator[_PlacedImage]]) -> Iterator[_PlacedImage]:
     """Yield the frames of a reader. If its file fails for a moment, start it again and skip those already yielded."""
     num_yielded = 0
     for failures in itertools.count(1):
@@ -128,27 +108,6 @@ def _iterate_with_retries(start: Callable[[], Iterator[tuple[list[int], Array]]]
             wait_for_retry(error, failures)
 
 
-def _find_optional_function(source: Source, name: str) -> Callable[..., Any] | None:
-    """Return an optional function of the source's `Format`, such as ``read_each``; None if it has no such function."""
-    return getattr(load_format(source.reader), name, None) if _is_single_file(source) else None
-
-
-@retry_reads
-def _count_frames_per_chunk(source: Source) -> int:
-    """Return how many frames may be read at once, so that together they have at most `limits.FRAME_PIXELS` pixels.
-
-    A tiny compressed file may hold huge frames, which would otherwise fill the memory.
-    """
-    source, _ = unwrap_subsampled(source, ())
-    pixels = 1
-    if frame_pixels := _find_optional_function(source, "frame_pixels"):
-        pixels = frame_pixels(_get_only_path(source))
-    elif source.reader == "frames":
-        with contextlib.suppress(DataError):  # a damaged first frame need not be among those requested
-            pixels = math.prod(image_size(source))
-    return max(1, limits.FRAME_PIXELS // max(1, pixels))
-
-
 def split_into_chunks(source: Source, frames: Sequence[int], max_frames: int | None = None) -> Iterator[Sequence[int]]:
     """Yield the frame indices in chunks to read together: up to ``max_frames``, and fewer if the frames are huge.
 
@@ -157,6 +116,45 @@ def split_into_chunks(source: Source, frames: Sequence[int], max_frames: int | N
     """
     chunk_size = max(1, min(max_frames or len(frames), _count_frames_per_chunk(source)))
     return (frames[first : first + chunk_size] for first in range(0, len(frames), chunk_size))
+
+
+@retry_reads
+def _count_frames_per_chunk(source: Source) -> int:
+    """Return how many frames may be read at once, so that together they have at most `limits.FRAME_PIXELS` pixels.
+
+    A tiny compressed file may hold huge frames, which would otherwise fill the memory.
+    """
+    source, _ = unwrap_subsampled(source, frames=())
+    pixels = 1  # if the size of a frame is unknown, there is practically no limit
+    count_pixels = _find_optional_function(source, "frame_pixels")
+    if count_pixels:
+        pixels = count_pixels(_get_only_path(source))
+    elif source.reader == "frames":
+        with contextlib.suppress(DataError):  # a damaged first frame need not be among those requested
+            pixels = math.prod(image_size(source))
+    return max(1, limits.FRAME_PIXELS // max(1, pixels))
+
+
+@retry_reads
+def image_size(source: Source) -> tuple[int, int]:
+    """Return height and width of the first frame that has a file.
+
+    Raises:
+        DataError: if it cannot be read.
+    """
+    source, _ = unwrap_subsampled(source, frames=())
+    if source.reader == "frames":
+        first = next((path for path in source.paths if path), None)
+        if first is None:
+            raise DataError("A source without any file has no image size.")
+        return load_format("frames").size(first)
+    if _is_single_file(source):
+        return load_format(source.reader).size(_get_only_path(source))
+    shape = read_generated(source, [0]).shape
+    return shape[1], shape[2]
+
+
+# -- Masks -------------------------------------------------------------------------------------------------------------
 
 
 @retry_reads
@@ -183,16 +181,11 @@ def read_masks(source: Source, frames: Sequence[int], size: tuple[int, int] | No
         list(_iterate_raw_masks(source, frames))  # still report a source that cannot be read
         return np.empty((0, *(size or (0, 0))), np.uint8)
 
-    def convert_mask(frame: int, name: str, raw: Array | None) -> Array:
-        if raw is None:
-            return np.full(size or (0, 0), UNLABELLED, np.uint8)
-        return masks.fit_mask_to_frame(masks.to_classes(raw, source, name), size, source, name, frame)
-
-    raw_masks = _iterate_raw_masks(source, frames)
-    positioned_masks = (
-        ([position], convert_mask(frame, name, raw)) for position, (frame, name, raw) in enumerate(raw_masks)
+    placed_masks = (
+        ([position], _convert_mask(raw_mask, source, size))
+        for position, raw_mask in enumerate(_iterate_raw_masks(source, frames))
     )
-    return stack_images(positioned_masks, len(frames))
+    return stack_images(placed_masks, len(frames))
 
 
 def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -> tuple[Array, Bools]:
@@ -200,19 +193,28 @@ def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -
     labelled = np.array([case.is_labelled(frame) for frame in indices], dtype=bool)
     if len(indices) and labelled.all():
         return read_masks(case.streams["mask"], list(indices), size), labelled
-    masks = np.full((len(indices), *size), UNLABELLED, dtype=np.uint8)
+    class_masks = np.full((len(indices), *size), UNLABELLED, dtype=np.uint8)
     if labelled.any():
         frames = [frame for frame, has_mask in zip(indices, labelled, strict=True) if has_mask]
-        masks[labelled] = read_masks(case.streams["mask"], frames, size)
-    return masks, labelled
+        class_masks[labelled] = read_masks(case.streams["mask"], frames, size)
+    return class_masks, labelled
 
 
-def _iterate_raw_masks(source: Source, frames: Sequence[int]) -> Iterator[tuple[int, str, Array | None]]:
-    """Yield each frame's index, the name of its mask for errors, and the stored pixels (None if it has no file)."""
+class _RawMask(NamedTuple):
+    """The mask of one frame as it is stored, before its values become class indices."""
+
+    frame: int
+    name: str  # for error messages
+    pixels: Array | None  # None if the frame has no mask file
+
+
+def _iterate_raw_masks(source: Source, frames: Sequence[int]) -> Iterator[_RawMask]:
+    """Yield the stored mask of each frame."""
     if source.reader == "frames":
         for frame in frames:
             path = source.paths[frame]
-            yield frame, path, load_format("frames").read_raw(path, [0])[0] if path else None
+            pixels = load_format("frames").read_raw(path, [0])[0] if path else None
+            yield _RawMask(frame, path, pixels)
         return
     if _is_single_file(source):
         # A `located` format, such as NIfTI, stores where its pixels lie in the patient. Its source may name the video's
@@ -224,7 +226,18 @@ def _iterate_raw_masks(source: Source, frames: Sequence[int]) -> Iterator[tuple[
         location = join_truncated([path for path in source.paths if path], 2) or source.reader
         stored = read_generated(source, frames)
     for frame, raw in zip(frames, stored, strict=True):
-        yield frame, f"{location} (frame {frame})", masks.reduce_to_grey(raw)
+        yield _RawMask(frame, f"{location} (frame {frame})", masks.reduce_to_grey(raw))
+
+
+def _convert_mask(raw_mask: _RawMask, source: Source, size: tuple[int, int] | None) -> Array:
+    """Return a stored mask as class indices, uint8 [H,W]. For ``size``, see `read_masks`."""
+    if raw_mask.pixels is None:
+        return np.full(size or (0, 0), UNLABELLED, np.uint8)
+    classes = masks.to_classes(raw_mask.pixels, source, raw_mask.name)
+    return masks.fit_mask_to_frame(classes, size, source, raw_mask.name, raw_mask.frame)
+
+
+# -- Other streams -----------------------------------------------------------------------------------------------------
 
 
 def read_stream(source: Source, frames: Sequence[int]) -> Array:
@@ -244,16 +257,23 @@ def read_stream(source: Source, frames: Sequence[int]) -> Array:
     if source.kind == "mask":
         has_files = source.reader == "frames" or _is_single_file(source)
         images = read_images(source, frames) if has_files else read_generated(source, frames)
-        return np.ascontiguousarray((images if images.ndim == 3 else images[..., 0])[:, None])
-    if source.kind not in _XY_STREAM_LAYOUTS:
-        raise DataError(f"A stream is of the kind image, mask, vector, points or numbers, not {source.kind!r}.")
+        grey = images if images.ndim == 3 else images[..., 0]
+        return np.ascontiguousarray(grey[:, None])
+    if source.kind == "vector":
+        return _read_xy_stream(source, frames, axes=("T", "2", "H", "W"))
+    if source.kind == "points":
+        return _read_xy_stream(source, frames, axes=("T", "K", "2"))
+    raise DataError(f"A stream is of the kind image, mask, vector, points or numbers, not {source.kind!r}.")
+
+
+def _read_xy_stream(source: Source, frames: Sequence[int], axes: tuple[str, ...]) -> Array:
+    """Call a reader of (x, y) pairs, and check its result. Among the names of its ``axes``, "2" marks the pairs."""
     values: Array = np.asarray(_call_reader(source, frames))
-    num_axes, xy_axis, shape = _XY_STREAM_LAYOUTS[source.kind]
-    has_right_shape = values.ndim == num_axes and values.shape[xy_axis] == 2 and len(values) == len(frames)
+    has_right_shape = values.ndim == len(axes) and values.shape[axes.index("2")] == 2 and len(values) == len(frames)
     if not has_right_shape or values.dtype != np.float32:
         raise DataError(
             f"The reader {source.reader} gave {values.dtype} of shape {values.shape} for {len(frames)} frames of the "
-            f"kind {source.kind}; it must give float32 {shape}."
+            f"kind {source.kind}; it must give float32 [{','.join(axes)}]."
         )
     return values
 
@@ -271,23 +291,43 @@ def read_numbers(source: Source, frames: Sequence[int]) -> Array:
         raise DataError(f"{source.reader or 'A stream of numbers'} gave {values!r} instead of numbers.") from error
 
 
-@retry_reads
-def image_size(source: Source) -> tuple[int, int]:
-    """Return height and width of the first frame that has a file.
+# -- Subsampled videos -------------------------------------------------------------------------------------------------
 
-    Raises:
-        DataError: if it cannot be read.
-    """
-    source, _ = unwrap_subsampled(source, ())
-    if source.reader == "frames":
-        first = next((path for path in source.paths if path), None)
-        if first is None:
-            raise DataError("A source without any file has no image size.")
-        return load_format("frames").size(first)
-    if _is_single_file(source):
-        return load_format(source.reader).size(_get_only_path(source))
-    shape = read_generated(source, [0]).shape
-    return shape[1], shape[2]
+SUBSAMPLED_READER = "medvid_core.data.readers:read_thinned"
+"""The reader of a source that consists of some frames of another, the original.
+
+Its ``options`` are the original and the indices of those frames: ``(original, (0, 2, 4))`` keeps every second frame.
+"""
+
+
+def unwrap_subsampled(source: Source, frames: Sequence[int]) -> tuple[Source, Sequence[int]]:
+    """Return the original of a subsampled source, and these frames' indices in it. Other sources are unchanged."""
+    if source.reader != SUBSAMPLED_READER:
+        return source, frames
+    original, original_indices = source.options
+    return replace(original, as_recorded=source.as_recorded), [original_indices[frame] for frame in frames]
+
+
+def read_thinned(source: Source, frames: Sequence[int]) -> Array:
+    """Read a temporally subsampled source; see `SUBSAMPLED_READER`."""
+    original, original_frames = unwrap_subsampled(source, frames)
+    if source.kind == "image":
+        return read_images(original, original_frames)
+    values = read_stream(original, original_frames)
+    return values[:, 0] if source.kind == "mask" else values  # a reader returns masks without the channel axis
+
+
+# -- The three forms of Source.reader ----------------------------------------------------------------------------------
+
+
+def _is_single_file(source: Source) -> bool:
+    """Whether the reader is a format with one file per video, rather than ``frames`` or a ``module:attribute``."""
+    return source.reader != "frames" and ":" not in source.reader
+
+
+def _find_optional_function(source: Source, name: str) -> Callable[..., Any] | None:
+    """Return an optional function of the source's `Format`, such as ``read_each``; None if it has no such function."""
+    return getattr(load_format(source.reader), name, None) if _is_single_file(source) else None
 
 
 def _call_reader(source: Source, frames: Sequence[int]) -> Array:

@@ -33,11 +33,11 @@ class CineInfo:
     """
 
     UNSCALED: ClassVar[str] = "unknown_spacing"
-    """The code of a remark that no longer applies if a data set gives the spacing."""
+    """The code of the note that the file states no usable pixel spacing."""
     PLACEHOLDER: ClassVar[str] = "placeholder_patient"
-    """The code of a remark that no longer applies if a data set names the patient."""
+    """The code of the note that the file's patient id is a placeholder, which identifies nobody."""
     VOLUME: ClassVar[str] = "volume"
-    """The code of a remark that no longer applies if a data set gives the frame rate."""
+    """The code of the note that the frames may be the slices of a volume, rather than a sequence in time."""
 
     frames: int
     fps: float | None = None
@@ -62,18 +62,20 @@ class CineInfo:
             fields: the other fields of the case. Those that are None or empty leave the file's value; others replace
                 it, and a given ``fps`` replaces the frame times too. ``notes`` are added to the file's.
         """
+        is_fps_given = bool(fields.get("fps"))
+        is_spacing_given = bool(fields.get("spacing"))
         # A placeholder in the header's patient field does not identify anybody, so it must not link cases as an alias.
         is_identified = self.patient and not has_code(self.notes, self.PLACEHOLDER)
         file_values: dict[str, Any] = {
             "frames": self.frames,
             "group_id": self.patient or fields.get("case_id"),
             "fps": self.fps,
-            "times_s": () if fields.get("fps") else self.times_s,
+            "times_s": () if is_fps_given else self.times_s,
             "spacing": self.spacing,
             "pixel_aspect": self.pixel_aspect,
-            "regions": () if fields.get("spacing") else self.regions,
+            "regions": () if is_spacing_given else self.regions,
             "has_changing_scale": self.has_changing_scale,
-            "has_playback_rate": self.has_playback_rate and not fields.get("fps"),
+            "has_playback_rate": self.has_playback_rate and not is_fps_given,
             "is_still": self.is_still,
             "modality": self.modality,
             "shows": self.shows,
@@ -81,14 +83,18 @@ class CineInfo:
             "aliases": (self.patient, *self.aliases) if is_identified else (),
         }
         merged_values = {name: fields.get(name) or value for name, value in file_values.items()}
+
         # Warnings about the file no longer apply where the data set gives the missing value.
-        is_overruled = {
-            self.UNSCALED: fields.get("spacing"),
-            self.PLACEHOLDER: merged_values["group_id"] != self.patient,
-            self.VOLUME: fields.get("fps"),
-        }
-        notes = [note for note in self.notes if not is_overruled.get(as_remark(note).code)]
-        return Case(**{**fields, **merged_values, "notes": (*notes, *fields.get("notes", ()))})
+        obsolete_codes = set()
+        if is_spacing_given:
+            obsolete_codes.add(self.UNSCALED)
+        if is_fps_given:
+            obsolete_codes.add(self.VOLUME)
+        if merged_values["group_id"] != self.patient:
+            obsolete_codes.add(self.PLACEHOLDER)
+        file_notes = [note for note in self.notes if as_remark(note).code not in obsolete_codes]
+        merged_values["notes"] = (*file_notes, *fields.get("notes", ()))
+        return Case(**(fields | merged_values))
 
 
 def group_positions_by_frame(frames: Sequence[int]) -> dict[int, list[int]]:

@@ -49,6 +49,7 @@ MODULES = (
     "medvid_core.limits",
     "medvid_core.metrics.pixels",
     "medvid_core.models.training_videos",
+    "medvid_core.windows_quoting",
     "medvid_deploy.export.answering",
     "medvid_deploy.export.predict",
     "medvid_deploy.export.stand_ins",
