@@ -5,8 +5,11 @@ spends microseconds on each iteration of a loop, which is more than the arithmet
 sequence with a small state is therefore cut into K chunks of T positions that are scanned in parallel: once from zero,
 which gives the state that enters each chunk, and then from those states.
 
-Sequences are handled with contiguous features, as the mixers hold them, so that the transposes at both ends of an
-operator cancel those of its neighbours. This module needs onnx and onnxscript; the rest of the package does not.
+Shapes: batch B, G groups of R channels, length L, N states; X is R or N. Sizes are tensors of the graph too, of shape
+[1]. In the shape given to ``Reshape``, 0 keeps an axis and -1 takes the rest.
+
+Sequences are handled as [G,B,L,X], as the mixers hold them, so that the transposes at both ends of an operator cancel
+those of its neighbours. This module needs onnx and onnxscript; the rest of the package does not.
 """
 
 from __future__ import annotations
@@ -63,25 +66,27 @@ def _scan(
     keep: bool,
 ) -> tuple[Value, Value, Value]:
     """``medvid::selective_scan``; shapes as in `medvid_scan.scan_op`. No states are kept for a backward pass."""
-    u, delta, B, C = (_swap_layout(x) for x in (u, delta, B, C))
+    u, delta, B, C = (_swap_layout(x) for x in (u, delta, B, C))  # [G,B,L,X]
     if delta_bias is not None:
         delta = op.Add(delta, op.Unsqueeze(delta_bias, [1, 2]))
     if softplus:
         delta = _softplus(delta)
-    if initial_state is None:
+    if initial_state is None:  # h is [G,B,N,R]
         h = op.ConstantOfShape(op.Concat(op.Shape(u, end=2), _get_size(A, 2), _get_size(A, 1), axis=0))
     else:
         h = _swap_layout(initial_state)
-    A = op.Unsqueeze(op.Transpose(A, perm=[0, 2, 1]), [1])
-    chunks = _choose_num_chunks(_get_size(u, 2), op.Size(h))
+    A = op.Unsqueeze(op.Transpose(A, perm=[0, 2, 1]), [1])  # [G,1,N,R]
+    chunks = _choose_num_chunks(length=_get_size(u, 2), state_size=op.Size(h))
     step_indices, position_indices = _make_gather_indices(op.Shape(u, end=3), order, chunks)
-    last, y = _recurrence(h, A, *(_gather_steps(x, step_indices) for x in (delta, op.Mul(delta, u), B, C)))
-    y = op.Gather(op.Flatten(y, axis=-1), position_indices)
+    delta_u = op.Mul(delta, u)
+    chunked_inputs = [_gather_steps(x, step_indices) for x in (delta, delta_u, B, C)]  # [T,G,B,K,X]
+    last, y = _recurrence(h, A, *chunked_inputs)
+    y = op.Gather(op.Flatten(y, axis=-1), position_indices)  # [G,B,L,R]
     if D is not None:
         y = op.Add(y, op.Mul(u, op.Unsqueeze(D, [1, 2])))
     if z is not None:
         y = op.Mul(y, _silu(_swap_layout(z)))
-    return _swap_layout(y), _swap_layout(last), op.ConstantOfShape(_ints(0, 0, 0, 0, 0))
+    return _swap_layout(y), _swap_layout(last), op.ConstantOfShape(_ints(0, 0, 0, 0, 0))  # the saved states: empty
 
 
 def _choose_num_chunks(length: Value, state_size: Value) -> Value:
@@ -96,6 +101,9 @@ def _choose_num_chunks(length: Value, state_size: Value) -> Value:
 def _make_gather_indices(sizes: Value, order: Value, chunks: Value) -> tuple[Value, Value]:
     """Return the Gather indices that bring a sequence into chunked scan order, and those that bring it back.
 
+    One sequence of 5 positions in 2 chunks has the step indices [[0, 3], [1, 4], [2, -1]], and the position indices
+    [0, 2, 4, 1, 3].
+
     Args:
         sizes: G, B and L.
         order: [G,L], or None.
@@ -107,14 +115,17 @@ def _make_gather_indices(sizes: Value, order: Value, chunks: Value) -> tuple[Val
     """
     sequences = op.Slice(sizes, [0], [2])
     length = op.Slice(sizes, [2], [3])
-    steps = op.Div(op.Add(length, op.Sub(chunks, _ints(1))), chunks)
-    rows = _make_index_tensor(sizes)
+    steps = op.Div(op.Add(length, op.Sub(chunks, _ints(1))), chunks)  # T = ceil(L / K)
+    rows = _make_index_tensor(sizes)  # [G,B,L]
+    # Number the steps [T,G,B,K], and line them up by time: [G,B,K,T] -> [G,B,K*T] -> [G,B,L].
     position_indices = op.Transpose(_make_index_tensor(op.Concat(steps, sequences, chunks, axis=0)), perm=[1, 2, 3, 0])
     position_indices = op.Slice(op.Reshape(position_indices, [0, 0, -1]), [0], length, [2])
     if order is not None:
+        # Take the rows in scan order, and move each step's number from its time to its position.
         order = op.Expand(op.Unsqueeze(order, [1]), sizes)
         rows = op.GatherElements(rows, order, axis=2)
         position_indices = op.ScatterElements(position_indices, order, position_indices, axis=2)
+    # Cut the rows into chunks: [G,B,L] -> [G,B,K*T] -> [G,B,K,T] -> [T,G,B,K].
     padding = op.Sub(op.Mul(steps, chunks), length)
     rows = op.Pad(rows, op.Concat(_ints(0, 0, 0, 0, 0), padding, axis=0), op.Constant(value_int=-1))
     step_indices = op.Transpose(op.Reshape(rows, op.Concat(sequences, chunks, steps, axis=0)), perm=[3, 0, 1, 2])
@@ -123,7 +134,8 @@ def _make_gather_indices(sizes: Value, order: Value, chunks: Value) -> tuple[Val
 
 def _gather_steps(x: Value, step_indices: Value) -> Value:
     """[G,B,L,X] -> [T,G,B,K,X]; zeros after the end of the sequence, which leave a state as it is."""
-    return op.Gather(op.Pad(op.Flatten(x, axis=-1), [0, 0, 1, 0]), step_indices)
+    rows = op.Pad(op.Flatten(x, axis=-1), [0, 0, 1, 0])  # index -1 selects the added row of zeros
+    return op.Gather(rows, step_indices)
 
 
 @onnxscript.script(default_opset=op)
@@ -132,6 +144,9 @@ def _recurrence(h: Four, A: Four, delta: Five, drive: Five, B: Five, C: Five) ->
 
     A is [G,1,N,R]; delta, drive (delta u) and y are [T,G,B,K,R]; B and C are [T,G,B,K,N]. It is one function, because
     the exporter loses those that a script calls.
+
+    ``op.Scan(*carried, *sequences, body=f)`` loops over the first axis of the `num_scan_inputs` sequences. f gets the
+    carried values and a slice of each sequence; it returns the new carried values, then outputs that are stacked.
     """
     chunks = op.Shape(delta, start=3, end=4)
     if chunks == 1:
@@ -143,16 +158,16 @@ def _recurrence(h: Four, A: Four, delta: Five, drive: Five, B: Five, C: Five) ->
 
         last, y = op.Scan(h, delta, drive, op.Transpose(B, perm=[0, 1, 2, 4, 3]), C, body=plain, num_scan_inputs=4)
     else:  # states are [N,R,P], with the P = G*B*K chunks last: broadcasting is fast along long rows only
-        start = op.Transpose(h, perm=[2, 3, 0, 1])
+        start = op.Transpose(h, perm=[2, 3, 0, 1])  # [N,R,G,B]
         unflattened_shape = op.Concat(op.Shape(start), chunks, axis=0)  # N,R,G,B,K
-        rates = op.Reshape(
+        rates = op.Reshape(  # A for every chunk, [N,R,P]
             op.Expand(op.Unsqueeze(op.Transpose(A, perm=[2, 3, 0, 1]), [4]), unflattened_shape), [0, 0, -1]
         )
-        deltas = op.Reshape(op.Transpose(delta, perm=[0, 4, 1, 2, 3]), [0, 0, -1])
+        deltas = op.Reshape(op.Transpose(delta, perm=[0, 4, 1, 2, 3]), [0, 0, -1])  # [T,R,P], like drives
         drives = op.Reshape(op.Transpose(drive, perm=[0, 4, 1, 2, 3]), [0, 0, -1])
-        Bs = op.Reshape(op.Transpose(B, perm=[0, 4, 1, 2, 3]), [0, 0, 1, -1])
+        Bs = op.Reshape(op.Transpose(B, perm=[0, 4, 1, 2, 3]), [0, 0, 1, -1])  # [T,N,1,P], like Cs
         Cs = op.Reshape(op.Transpose(C, perm=[0, 4, 1, 2, 3]), [0, 0, 1, -1])
-        ones = op.Expand(op.Constant(value_floats=[1.0]), op.Shape(start, end=1))
+        ones = op.Expand(op.Constant(value_floats=[1.0]), op.Shape(start, end=1))  # [N]
 
         # The bodies of three Scans: `advance` runs each chunk from zero, `carry` passes the state from chunk to chunk,
         # and `step` runs each chunk again from its true initial state, with outputs.
@@ -167,14 +182,18 @@ def _recurrence(h: Four, A: Four, delta: Five, drive: Five, B: Five, C: Five) ->
         @onnxscript.graph()
         def step(before: Three, delta_t: Two, drive_t: Two, B_t: Three, C_t: Three):  # type: ignore[no-untyped-def]  # noqa: ANN202
             after = op.Exp(delta_t * rates) * before + B_t * drive_t
-            return after, op.MatMul(ones, op.Flatten(C_t * after, axis=1))  # faster than ReduceSum
+            return after, op.MatMul(ones, op.Flatten(C_t * after, axis=1))  # sums over N faster than ReduceSum
 
-        zero, zero_delta_sum = op.ConstantOfShape(op.Shape(rates)), op.ConstantOfShape(op.Shape(rates, start=1))
+        # 1. Find each chunk's last state when it starts from zero, and the factor by which it decays a state.
+        zero = op.ConstantOfShape(op.Shape(rates))
+        zero_delta_sum = op.ConstantOfShape(op.Shape(rates, start=1))
         local_state, delta_sums = op.Scan(zero, zero_delta_sum, deltas, drives, Bs, body=advance, num_scan_inputs=3)
         decays = op.Transpose(op.Reshape(op.Exp(delta_sums * rates), unflattened_shape), perm=[4, 0, 1, 2, 3])
         local_states = op.Transpose(op.Reshape(local_state, unflattened_shape), perm=[4, 0, 1, 2, 3])
+        # 2. Loop over the chunks, the first axis of [K,N,R,G,B], to find the state that enters each.
         end, entering = op.Scan(start, decays, local_states, body=carry, num_scan_inputs=2)
-        first = op.Reshape(op.Transpose(entering, perm=[1, 2, 3, 4, 0]), [0, 0, -1])
+        first = op.Reshape(op.Transpose(entering, perm=[1, 2, 3, 4, 0]), [0, 0, -1])  # [N,R,P]
+        # 3. Compute the outputs [T,R*P], and restore the layouts.
         _, outputs = op.Scan(first, deltas, drives, Bs, Cs, body=step, num_scan_inputs=4)
         last = op.Transpose(end, perm=[2, 3, 0, 1])
         y = op.Reshape(op.Transpose(op.Reshape(outputs, op.Shape(deltas)), perm=[0, 2, 1]), op.Shape(delta))
@@ -184,22 +203,25 @@ def _recurrence(h: Four, A: Four, delta: Five, drive: Five, B: Five, C: Five) ->
 def _causal_conv(x: Value, weight: Value, bias: Value, order: Value, backend: str) -> Value:
     """``medvid::causal_conv``: x [B,R,L], weight [G,R,W], bias [G,R] -> [B,G,R,L]."""
     groups, channels, width = weight.shape
-    x = op.Transpose(x, perm=[0, 2, 1])
-    sizes = op.Concat(op.Shape(x, end=2), _ints(groups), axis=0)
+    x = op.Transpose(x, perm=[0, 2, 1])  # [B,L,R]
+    sizes = op.Concat(op.Shape(x, end=2), _ints(groups), axis=0)  # B,L,G
+    # Give each group its own copy of the channels, in its scan order.
     x = op.Tile(x, [1, 1, groups]) if order is None else op.Gather(x, op.Transpose(order), axis=1)
-    y = op.Conv(  # as an image of one row: runtimes have fast kernels for those
-        op.Transpose(op.Unsqueeze(op.Reshape(x, [0, 0, -1]), [1]), perm=[0, 3, 1, 2]),
+    # Convolve as an image of one row, [B,G*R,1,L]: runtimes have fast kernels for those.
+    image = op.Transpose(op.Unsqueeze(op.Reshape(x, [0, 0, -1]), [1]), perm=[0, 3, 1, 2])
+    y = op.Conv(
+        image,
         op.Reshape(weight, [groups * channels, 1, 1, width]),
         op.Reshape(bias, [-1]),
         group=groups * channels,
         pads=[0, width - 1, 0, 0],
     )
-    y = _silu(op.Reshape(op.Transpose(y, perm=[0, 2, 3, 1]), [-1, channels]))
+    y = _silu(op.Reshape(op.Transpose(y, perm=[0, 2, 3, 1]), [-1, channels]))  # [B*L*G,R]
+    # For each position [G,B,L], find its row of y.
     position_indices = op.Transpose(_make_index_tensor(sizes), perm=[2, 0, 1])
     if order is not None:
-        position_indices = op.ScatterElements(
-            position_indices, op.Expand(op.Unsqueeze(order, [1]), op.Shape(position_indices)), position_indices, axis=2
-        )
+        order = op.Expand(op.Unsqueeze(order, [1]), op.Shape(position_indices))
+        position_indices = op.ScatterElements(position_indices, order, position_indices, axis=2)
     return _swap_layout(op.Gather(y, position_indices))
 
 

@@ -506,7 +506,7 @@ def compile_all(monkeypatch: pytest.MonkeyPatch, target: tuple[Any, ...], dtype:
     from triton.backends.compiler import GPUTarget
 
     if target[0] == "hip":  # as with PyTorch's build for ROCm
-        monkeypatch.setattr(mixer_triton, "PRECISION", triton.language.constexpr("ieee"))
+        monkeypatch.setattr(mixer_triton.tiles, "PRECISION", triton.language.constexpr("ieee"))
     log = launches(monkeypatch, dtype, full)
     assert len({kernel for kernel, *_ in log}) == 18
     for kernel, given, options in log:
