@@ -181,7 +181,7 @@ def _make_encoder_spec(
 
 def _make_spiking_spec(name: str, config: str, cost: float, card: Card) -> ModelSpec:
     """Return the spec of a spiking network. ``cost`` is the `Candidate.cost` of its small configuration."""
-    from medvid_cnn_mamba.candidates import make_scratch_candidate
+    from medvid_cnn_mamba.candidates.general import make_scratch_candidate
 
     return ModelSpec(
         name=name,
@@ -200,7 +200,7 @@ def _make_spiking_spec(name: str, config: str, cost: float, card: Card) -> Model
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """Register CNN-Mamba and the baselines that it is compared with."""
-    from medvid_cnn_mamba.candidates import make_scratch_candidate
+    from medvid_cnn_mamba.candidates.general import make_scratch_candidate
     from medvid_cnn_mamba.tables import TABLES
 
     cnn_mamba = _make_encoder_spec(

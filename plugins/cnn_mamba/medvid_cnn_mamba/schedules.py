@@ -10,7 +10,7 @@ from functools import cached_property
 
 from medvid.planning.budget import Schedule
 from medvid.planning.dataset_statistics import DatasetStatistics
-from medvid_cnn_mamba.candidates import CnnCandidate
+from medvid_cnn_mamba.candidates.base import CnnCandidate
 from medvid_core.specs import Candidate, Settings
 
 

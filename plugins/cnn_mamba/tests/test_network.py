@@ -11,7 +11,7 @@ from medvid_cnn_mamba.config import CNNConfig, CNNGRUConfig, CNNMambaConfig, CNN
 from medvid_cnn_mamba.network import build_cnn, build_cnn_gru, build_cnn_mamba, build_cnn_tcn, build_cnn_transformer
 from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch
 from medvid_cnn_mamba.network.frames import FrameEmbedding
-from medvid_cnn_mamba.network.video import _split_into_visits
+from medvid_cnn_mamba.network.visits import _split_into_visits
 from medvid_core.cases import HISTORY_LENGTH
 from medvid_core.contract import OutputHook
 from medvid_core.errors import ConfigError, DataError

@@ -2,8 +2,9 @@
 
 from medvid_cnn_mamba.config import CNNConfig, CNNGRUConfig, CNNMambaConfig, CNNTCNConfig, CNNTransformerConfig
 from medvid_cnn_mamba.network.decoded import DecodedNet
+from medvid_cnn_mamba.network.forecast import ForecastNet
 from medvid_cnn_mamba.network.memory import MemoryNet
-from medvid_cnn_mamba.network.video import ForecastNet, MultiStageNet, VideoNet
+from medvid_cnn_mamba.network.video import MultiStageNet, VideoNet
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers import DilatedStack, GRUStack, MambaStack, NoStack, TransformerStack
 

@@ -1,7 +1,22 @@
 """The embedding of frames as the tokens that the temporal network reads.
 
-Shapes: B clips, T frames, D features of a token, E features of the image encoder. A `ClipPlan` tells the data loader
-what a clip contains; with a frozen encoder, that can be cached features in place of frames.
+Shapes: B clips, T frames, D features of a token, E features of the image encoder.
+
+Motion is read by one of two modules. The *motion branch* (`MotionBranch`) reads differences of downsized frames. With
+``model.motion_size``, the *motion network* (`MotionEncoder`) reads frames and their flow instead.
+
+A `ClipPlan` tells the data loader what a batch holds. The features of a frozen encoder can come from a cache:
+
+==============================  =============================================================================
+model                           its batches hold
+==============================  =============================================================================
+trained encoder                 ``video`` [B,T,C,H,W]
+frozen encoder                  ``features`` [B,T,E]
+frozen encoder, motion branch   ``features``: for each frame, E features and then the downsized frame, flat
+frozen encoder, motion network  ``video`` and ``features``; with ``probe_stride``, those of every n-th frame
+==============================  =============================================================================
+
+If nothing is cached, as in a stream, a batch holds only ``video``.
 """
 
 from collections.abc import Mapping
@@ -23,7 +38,14 @@ class FrameEmbedding(nn.Module):
     """Embeds each frame as one token.
 
     A token is the sum of up to three projections: of the frame's appearance, of the motion since the previous frame,
-    and of the time since that frame.
+    and of the time since that frame. The submodules of an unused part are None.
+
+    Attributes:
+        encoder: the image encoder.
+        project: projects the encoder's features to a token.
+        motion: the motion branch or the motion network.
+        project_motion: projects the motion features to a token.
+        gap: projects the time since the previous frame to a token.
     """
 
     def __init__(self, config: VideoNetConfig) -> None:
@@ -39,7 +61,9 @@ class FrameEmbedding(nn.Module):
             self.motion = MotionBranch(config.motion_width)
         self.gap = nn.Linear(1, config.width) if config.time_gaps else None
         self.project: nn.Sequential | None = None
-        if self.encoder.width and not config.probe_stride:
+        has_encoder = bool(self.encoder.width)
+        only_probe_reads_encoder = bool(config.probe_stride)
+        if has_encoder and not only_probe_reads_encoder:
             self.project = nn.Sequential(nn.LayerNorm(self.encoder.width), nn.Linear(self.encoder.width, config.width))
         self.project_motion = None if self.motion is None else nn.Linear(self.motion.width, config.width)
         if self.project is not None and self.motion is not None:
@@ -81,31 +105,38 @@ class FrameEmbedding(nn.Module):
         """Return the encoder's features of every frame [B,T,E] or, with ``probe_stride``, of every n-th."""
         if "features" in batch:
             return cast(Tensor, batch["features"][..., : self.encoder.width])
-        return cast(Tensor, self.encoder(batch["video"][:, :: self.probe_stride or 1]))
+        stride = self.probe_stride or 1
+        return cast(Tensor, self.encoder(batch["video"][:, ::stride]))
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:
         """Return a plan whose clips hold the features of a frozen encoder, and frames only if they are still needed."""
         if not self.encoder.frozen:
             return clips
-        caches_small_frames = self.motion is not None and not self.motion_size
-        cache_settings = {"encoder": f"timm {self.encoder.name}", "motion": caches_small_frames}
-        if self.motion_size:  # the motion network reads the frames themselves
-            cache = CachedFeatures(self.encoder, self.encoder, clips, cache_settings, every=self.probe_stride)
-            return cache.plan(pixels=True)
-        return CachedFeatures(self.encoder, self._compute_cache_entry, clips, cache_settings).plan()
+        has_motion_network = bool(self.motion_size)
+        has_motion_branch = self.motion is not None and not has_motion_network
+        cache_settings = {"encoder": f"timm {self.encoder.name}", "motion": has_motion_branch}
+        if has_motion_network:
+            cache = CachedFeatures(
+                self.encoder, encode=self.encoder, clips=clips, settings=cache_settings, every=self.probe_stride
+            )
+            return cache.plan(pixels=True)  # the motion network reads the frames themselves
+        cache = CachedFeatures(self.encoder, encode=self._compute_cache_entry, clips=clips, settings=cache_settings)
+        return cache.plan()
 
     def training_clips(self, clips: ClipPlan) -> ClipPlan | None:
         """Return a plan that loads frames at the motion network's size; None if the trained layers need the full size.
 
         Augmentation then changes these frames. Any cached features are computed from the unaugmented ones.
         """
-        if not (self.encoder.frozen and self.motion_size):
+        if not self.encoder.frozen or not self.motion_size:
             return None
-        if not self.probe_stride:  # the temporal network reads the encoder's features, so they must come from the cache
+        tokens_need_encoder = not self.probe_stride
+        if tokens_need_encoder:  # the encoder cannot read the small frames, so its features must come from the cache
             clips = self.cached_clips(clips)
-            if clips.features is None:  # the encoder has been changed, and reads full frames
+            if clips.features is None:  # an encoder that a derived model has modified is never cached
                 return None
-        return replace(clips, config=replace(clips.config, size=(self.motion_size, self.motion_size)))
+        small_clip_config = replace(clips.config, size=(self.motion_size, self.motion_size))
+        return replace(clips, config=small_clip_config)
 
     def _compute_cache_entry(self, video: Tensor) -> Tensor:
         """Return the features of frames [B,T,E], followed by the downsized frames that the motion branch reads."""
@@ -117,7 +148,8 @@ class FrameEmbedding(nn.Module):
 
     def _get_motion_input(self, batch: Mapping[str, Any]) -> Tensor:
         """Return the frames [B,T,C,H,W]; if cached features have replaced them, the downsized ones."""
-        if "features" not in batch or not isinstance(self.motion, MotionBranch):
+        has_cached_small_frames = "features" in batch and isinstance(self.motion, MotionBranch)
+        if not has_cached_small_frames:
             return cast(Tensor, batch["video"])
         small_frames = batch["features"][..., self.encoder.width :]
         return torch.unflatten(small_frames, 2, (-1, MotionBranch.SIDE, MotionBranch.SIDE))
