@@ -6,14 +6,16 @@
 
 x is [B,R,L] (batch, channels, length), weight is [G,R,W] (groups, channels, kernel width), and y is [B,G,R,L].
 
-A *position* indexes the sequence in memory, and a *time* is the step at which a group's order visits it. A Triton
-program computes a tile [TIME, ROWS]: one *span* of times and one *block* of channels. The backward pass takes two
-kernels: the first writes dp and partial sums of dweight and dbias, and the second dx. Sums have a fixed order, so
-results are bit-identical from run to run.
+A *position* indexes the sequence in memory, and a *time* is the step at which a group's order visits it: with the order
+[2, 0, 1], time 0 is position 2. A Triton program computes a tile [BLOCK_T, BLOCK_R]: one *span* of consecutive times
+``t``, and one *block* of consecutive channels ``r``.
+
+The backward pass takes two kernels: the first writes dp and partial sums of dweight and dbias, and the second dx. Sums
+have a fixed order, so results are bit-identical from run to run.
 """
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import triton
@@ -22,9 +24,9 @@ from torch import Tensor
 
 jit: Callable[[Callable[..., Any]], Any] = triton.jit
 
-TIME = 32
+BLOCK_T = 32
 """Positions per program."""
-MAX_ROWS = 64
+MAX_BLOCK_R = 64
 """Largest number of channels per program."""
 
 
@@ -45,14 +47,16 @@ def load_inputs(
     batch: tl.tensor,
     group: tl.tensor,
     t: tl.tensor,
-    rows: tl.tensor,
+    r: tl.tensor,
     length: tl.tensor,
     channels: tl.tensor,
 ) -> tl.tensor:
-    """Load the sequence x [B,R,L] at times t of a group, as a tile [TIME, ROWS]; zero outside the sequence."""
-    x += batch.to(tl.int64) * strides[0]
-    offsets = load_positions(order, group, t, length)[:, None] * strides[2] + rows.to(tl.int64)[None, :] * strides[1]
-    mask = ((t >= 0) & (t < length))[:, None] & (rows < channels)[None, :]
+    """Load the sequence x [B,R,L] at times t of a group, as a tile [BLOCK_T, BLOCK_R]; zero outside the sequence."""
+    batch_stride, channel_stride, position_stride = strides
+    x += batch.to(tl.int64) * batch_stride
+    positions = load_positions(order, group, t, length)
+    offsets = positions[:, None] * position_stride + r.to(tl.int64)[None, :] * channel_stride
+    mask = ((t >= 0) & (t < length))[:, None] & (r < channels)[None, :]
     return tl.load(x + offsets, mask=mask, other=0.0).to(tl.float32)
 
 
@@ -66,29 +70,30 @@ def compute_pre_activation(
     batch: tl.tensor,
     group: tl.tensor,
     t: tl.tensor,
-    rows: tl.tensor,
+    r: tl.tensor,
     length: tl.tensor,
     channels: tl.tensor,
     WIDTH: tl.constexpr,
 ) -> tl.tensor:
-    """Return the convolution at times t, before SiLU, [TIME, ROWS]."""
-    channel_mask = rows < channels
-    channel_index = group * channels + rows
+    """Return the convolution at times t, before SiLU, [BLOCK_T, BLOCK_R]."""
+    channel_mask = r < channels
+    channel_index = group * channels + r
+    # Adding zeros broadcasts a row to the shape of the tile.
     total = tl.load(bias + channel_index, mask=channel_mask, other=0.0)[None, :] + tl.zeros([t.shape[0], 1], tl.float32)
     for j in tl.static_range(WIDTH):
         w = tl.load(weight + channel_index * WIDTH + j, mask=channel_mask, other=0.0)[None, :]
-        value = load_inputs(x, strides, order, batch, group, t - (WIDTH - 1) + j, rows, length, channels)
+        value = load_inputs(x, strides, order, batch, group, t - (WIDTH - 1) + j, r, length, channels)
         total = tl.fma(w + tl.zeros(value.shape, tl.float32), value, total)
     return total
 
 
 @jit
-def split_program_id(program: tl.tensor, groups: tl.tensor, spans: tl.tensor, blocks: tl.tensor) -> tl.tuple:
+def split_program_id(program: tl.tensor, groups: tl.tensor, num_spans: tl.tensor, num_blocks: tl.tensor) -> tl.tuple:
     """Decompose a program id into its batch entry, group, span of times and block of channels."""
-    block = program % blocks
-    program = program // blocks
-    span = program % spans
-    program = program // spans
+    block = program % num_blocks
+    program = program // num_blocks
+    span = program % num_spans
+    program = program // num_spans
     return program // groups, program % groups, span, block
 
 
@@ -104,92 +109,85 @@ def convolve(
     groups: tl.tensor,
     channels: tl.tensor,
     length: tl.tensor,
-    spans: tl.tensor,
-    blocks: tl.tensor,
+    num_spans: tl.tensor,
+    num_blocks: tl.tensor,
     WIDTH: tl.constexpr,
-    TIME: tl.constexpr,
-    ROWS: tl.constexpr,
+    BLOCK_T: tl.constexpr,
+    BLOCK_R: tl.constexpr,
 ) -> None:
     """Forward kernel: write y [B,G,R,L] = silu(causal convolution of x)."""
-    batch, group, span, block = split_program_id(tl.program_id(0), groups, spans, blocks)
-    t = span * TIME + tl.arange(0, TIME)
-    rows = block * ROWS + tl.arange(0, ROWS)
-    pre_activation = compute_pre_activation(
-        x, x_strides, weight, bias, order, batch, group, t, rows, length, channels, WIDTH
-    )
-    y += batch.to(tl.int64) * y_strides[0] + group.to(tl.int64) * y_strides[1]
-    offsets = (
-        load_positions(order, group, t, length)[:, None] * y_strides[3] + rows.to(tl.int64)[None, :] * y_strides[2]
-    )
-    mask = (t < length)[:, None] & (rows < channels)[None, :]
-    tl.store(y + offsets, (pre_activation / (1.0 + tl.exp(-pre_activation))).to(y.dtype.element_ty), mask=mask)
+    batch, group, span, block = split_program_id(tl.program_id(0), groups, num_spans, num_blocks)
+    t = span * BLOCK_T + tl.arange(0, BLOCK_T)
+    r = block * BLOCK_R + tl.arange(0, BLOCK_R)
+    p = compute_pre_activation(x, x_strides, weight, bias, order, batch, group, t, r, length, channels, WIDTH)
+    batch_stride, group_stride, channel_stride, position_stride = y_strides
+    y += batch.to(tl.int64) * batch_stride + group.to(tl.int64) * group_stride
+    positions = load_positions(order, group, t, length)
+    offsets = positions[:, None] * position_stride + r.to(tl.int64)[None, :] * channel_stride
+    mask = (t < length)[:, None] & (r < channels)[None, :]
+    tl.store(y + offsets, (p / (1.0 + tl.exp(-p))).to(y.dtype.element_ty), mask=mask)
 
 
 @jit
 def backpropagate_silu(
-    grad: tl.tensor,
-    grad_strides: tl.tuple,
+    dy: tl.tensor,
+    dy_strides: tl.tuple,
     x: tl.tensor,
     x_strides: tl.tuple,
     weight: tl.tensor,
     bias: tl.tensor,
     order: tl.tensor,
-    pre_activation_grads: tl.tensor,
+    dp_buffer: tl.tensor,
     parameter_grads: tl.tensor,
     inverse_order: tl.tensor,
     groups: tl.tensor,
     channels: tl.tensor,
     length: tl.tensor,
-    spans: tl.tensor,
-    blocks: tl.tensor,
+    num_spans: tl.tensor,
+    num_blocks: tl.tensor,
     WIDTH: tl.constexpr,
-    TIME: tl.constexpr,
-    ROWS: tl.constexpr,
+    BLOCK_T: tl.constexpr,
+    BLOCK_R: tl.constexpr,
 ) -> None:
-    """First backward kernel: write dp to `pre_activation_grads` [B,G,L,R], in scan order.
+    """First backward kernel: write dp to `dp_buffer` [B,G,L,R], in scan order.
 
-    `parameter_grads` [B,G,spans,WIDTH+1,R] gets each span's dweight, then its dbias. `inverse_order` [G,L] gets the
+    `parameter_grads` [B,G,num_spans,WIDTH+1,R] gets each span's dweight, then its dbias. `inverse_order` [G,L] gets the
     time at which each position is visited, for the second kernel.
     """
-    batch, group, span, block = split_program_id(tl.program_id(0), groups, spans, blocks)
-    t = span * TIME + tl.arange(0, TIME)
-    rows = block * ROWS + tl.arange(0, ROWS)
-    channel_mask = rows < channels
+    batch, group, span, block = split_program_id(tl.program_id(0), groups, num_spans, num_blocks)
+    t = span * BLOCK_T + tl.arange(0, BLOCK_T)
+    r = block * BLOCK_R + tl.arange(0, BLOCK_R)
+    channel_mask = r < channels
     mask = (t < length)[:, None] & channel_mask[None, :]
     positions = load_positions(order, group, t, length)
     if order is not None:  # known at compile time  # noqa: SIM102
-        if batch + block == 0:
+        if batch + block == 0:  # all batch entries and blocks share the order, so only the first writes it
             tl.store(inverse_order + group.to(tl.int64) * length + positions, t, mask=t < length)
     # Recompute p, and apply silu'(p) = sigmoid(p) (1 + p (1 - sigmoid(p))).
-    pre_activation = compute_pre_activation(
-        x, x_strides, weight, bias, order, batch, group, t, rows, length, channels, WIDTH
-    )
-    grad += batch.to(tl.int64) * grad_strides[0] + group.to(tl.int64) * grad_strides[1]
-    offsets = positions[:, None] * grad_strides[3] + rows.to(tl.int64)[None, :] * grad_strides[2]
-    sigmoid = 1.0 / (1.0 + tl.exp(-pre_activation))
-    grad_pre_activation = (
-        tl.load(grad + offsets, mask=mask, other=0.0).to(tl.float32)
-        * sigmoid
-        * tl.fma(pre_activation, 1.0 - sigmoid, 1.0)
-    )
-    grad_pre_activation = tl.where(mask, grad_pre_activation, 0.0)
-    sequence = batch.to(tl.int64) * groups + group
+    p = compute_pre_activation(x, x_strides, weight, bias, order, batch, group, t, r, length, channels, WIDTH)
+    batch_stride, group_stride, channel_stride, position_stride = dy_strides
+    dy += batch.to(tl.int64) * batch_stride + group.to(tl.int64) * group_stride
+    offsets = positions[:, None] * position_stride + r.to(tl.int64)[None, :] * channel_stride
+    sigmoid = 1.0 / (1.0 + tl.exp(-p))
+    dp = tl.load(dy + offsets, mask=mask, other=0.0).to(tl.float32) * sigmoid * tl.fma(p, 1.0 - sigmoid, 1.0)
+    dp = tl.where(mask, dp, 0.0)
+    sequence_index = batch.to(tl.int64) * groups + group
     tl.store(
-        pre_activation_grads + (sequence * length + t[:, None]) * channels + rows[None, :],
-        grad_pre_activation,
+        dp_buffer + (sequence_index * length + t[:, None]) * channels + r[None, :],
+        dp,
         mask=mask,
     )
     # Sum dweight and dbias over this span of times.
-    parameter_grads += (sequence * spans + span) * (WIDTH + 1) * channels + rows
+    parameter_grads += (sequence_index * num_spans + span) * (WIDTH + 1) * channels + r
     for j in tl.static_range(WIDTH):
-        value = load_inputs(x, x_strides, order, batch, group, t - (WIDTH - 1) + j, rows, length, channels)
-        tl.store(parameter_grads + j * channels, tl.sum(grad_pre_activation * value, 0), mask=channel_mask)
-    tl.store(parameter_grads + WIDTH * channels, tl.sum(grad_pre_activation, 0), mask=channel_mask)
+        value = load_inputs(x, x_strides, order, batch, group, t - (WIDTH - 1) + j, r, length, channels)
+        tl.store(parameter_grads + j * channels, tl.sum(dp * value, 0), mask=channel_mask)
+    tl.store(parameter_grads + WIDTH * channels, tl.sum(dp, 0), mask=channel_mask)
 
 
 @jit
 def compute_input_gradient(
-    pre_activation_grads: tl.tensor,
+    dp_buffer: tl.tensor,
     weight: tl.tensor,
     inverse_order: tl.tensor,
     dx: tl.tensor,
@@ -197,39 +195,39 @@ def compute_input_gradient(
     groups: tl.tensor,
     channels: tl.tensor,
     length: tl.tensor,
-    spans: tl.tensor,
-    blocks: tl.tensor,
+    num_spans: tl.tensor,
+    num_blocks: tl.tensor,
     WIDTH: tl.constexpr,
-    TIME: tl.constexpr,
-    ROWS: tl.constexpr,
+    BLOCK_T: tl.constexpr,
+    BLOCK_R: tl.constexpr,
 ) -> None:
     """Second backward kernel: write dx [B,R,L], the sum over the groups and taps of weight times dp [B,G,L,R]."""
-    batch, _, span, block = split_program_id(tl.program_id(0), 1, spans, blocks)
-    position = span * TIME + tl.arange(0, TIME)
-    rows = block * ROWS + tl.arange(0, ROWS)
-    channel_mask = rows < channels
+    batch, _, span, block = split_program_id(tl.program_id(0), 1, num_spans, num_blocks)
+    position = span * BLOCK_T + tl.arange(0, BLOCK_T)
+    r = block * BLOCK_R + tl.arange(0, BLOCK_R)
+    channel_mask = r < channels
     mask = (position < length)[:, None] & channel_mask[None, :]
-    total = tl.zeros([TIME, ROWS], tl.float32)
+    total = tl.zeros([BLOCK_T, BLOCK_R], tl.float32)
     for group in range(groups):
-        sequence = batch.to(tl.int64) * groups + group
+        sequence_index = batch.to(tl.int64) * groups + group
         t = load_positions(inverse_order, tl.cast(group, tl.int32), position, length)
         for j in tl.static_range(WIDTH):
-            output_times = t + (WIDTH - 1) - j
-            offsets = pre_activation_grads + (sequence * length + output_times[:, None]) * channels + rows[None, :]
-            w = tl.load(weight + (group * channels + rows) * WIDTH + j, mask=channel_mask, other=0.0)[None, :]
-            value = tl.load(offsets, mask=mask & (output_times < length)[:, None], other=0.0)
-            total = tl.fma(w + tl.zeros(value.shape, tl.float32), value, total)
-    dx += batch.to(tl.int64) * dx_strides[0]
-    offsets = position.to(tl.int64)[:, None] * dx_strides[2] + rows.to(tl.int64)[None, :] * dx_strides[1]
+            output_times = t + (WIDTH - 1) - j  # the outputs whose tap j has read this input
+            dp_pointers = dp_buffer + (sequence_index * length + output_times[:, None]) * channels + r[None, :]
+            w = tl.load(weight + (group * channels + r) * WIDTH + j, mask=channel_mask, other=0.0)[None, :]
+            dp = tl.load(dp_pointers, mask=mask & (output_times < length)[:, None], other=0.0)
+            total = tl.fma(w + tl.zeros(dp.shape, tl.float32), dp, total)
+    batch_stride, channel_stride, position_stride = dx_strides
+    dx += batch.to(tl.int64) * batch_stride
+    offsets = position.to(tl.int64)[:, None] * position_stride + r.to(tl.int64)[None, :] * channel_stride
     tl.store(dx + offsets, total.to(dx.dtype.element_ty), mask=mask)
 
 
 def forward(x: Tensor, weight: Tensor, bias: Tensor, order: Tensor | None, y: Tensor) -> None:
     """Fill y; see `conv.grouped_causal_conv`."""
-    batch, groups, sizes, options = _plan_launch(x, weight)
-    *_, spans, blocks = sizes
+    launch = _plan_launch(x, weight)
     with torch.cuda.device_of(x):  # type: ignore[no-untyped-call]
-        convolve[(batch * groups * spans * blocks,)](
+        convolve[(launch.groups * launch.programs_per_group,)](
             x,
             x.stride(),
             weight.contiguous(),
@@ -237,8 +235,8 @@ def forward(x: Tensor, weight: Tensor, bias: Tensor, order: Tensor | None, y: Te
             _make_contiguous(order),
             y,
             y.stride(),
-            *sizes,
-            **options,
+            *launch.sizes,
+            **launch.options,
         )
 
 
@@ -253,35 +251,68 @@ def backward(
     dbias: Tensor,
 ) -> None:
     """Fill dx, dweight and dbias."""
-    batch, groups, sizes, options = _plan_launch(x, weight)
-    _, channels, length, spans, blocks = sizes
-    weight = weight.contiguous()
-    order = _make_contiguous(order)
-    grad_pre_activation = weight.new_empty(batch, groups, length, channels)
-    parameter_grads = weight.new_empty(batch, groups, spans, weight.shape[-1] + 1, channels)
-    inverse_order = None if order is None else torch.empty_like(order)
-    with torch.cuda.device_of(x):  # type: ignore[no-untyped-call]
-        backpropagate_silu[(batch * groups * spans * blocks,)](
-            *(grad_y, grad_y.stride(), x, x.stride(), weight, bias.contiguous(), order),
-            *(grad_pre_activation, parameter_grads, inverse_order),
-            *sizes,
-            **options,
-        )
-        compute_input_gradient[(batch * spans * blocks,)](
-            grad_pre_activation, weight, inverse_order, dx, dx.stride(), *sizes, **options
-        )
-    total = parameter_grads.sum((0, 2))
-    dweight.copy_(total[:, :-1].transpose(1, 2))
-    dbias.copy_(total[:, -1])
-
-
-def _plan_launch(x: Tensor, weight: Tensor) -> tuple[int, int, tuple[int, ...], dict[str, Any]]:
-    """Return the batch size, the number of groups, the size arguments of all kernels, and their constexprs."""
+    launch = _plan_launch(x, weight)
     batch, channels, length = x.shape
     groups, _, width = weight.shape
-    rows = min(MAX_ROWS, triton.next_power_of_2(channels))
-    sizes = (groups, channels, length, -(-length // TIME), -(-channels // rows))
-    return batch, groups, sizes, {"WIDTH": width, "TIME": TIME, "ROWS": rows, "enable_fp_fusion": True}
+    weight = weight.contiguous()
+    order = _make_contiguous(order)
+    dp_buffer = weight.new_empty(batch, groups, length, channels)
+    parameter_grads = weight.new_empty(batch, groups, launch.num_spans, width + 1, channels)
+    inverse_order = None if order is None else torch.empty_like(order)
+    with torch.cuda.device_of(x):  # type: ignore[no-untyped-call]
+        backpropagate_silu[(groups * launch.programs_per_group,)](
+            grad_y,
+            grad_y.stride(),
+            x,
+            x.stride(),
+            weight,
+            bias.contiguous(),
+            order,
+            dp_buffer,
+            parameter_grads,
+            inverse_order,
+            *launch.sizes,
+            **launch.options,
+        )
+        compute_input_gradient[(launch.programs_per_group,)](
+            dp_buffer, weight, inverse_order, dx, dx.stride(), *launch.sizes, **launch.options
+        )
+    summed = parameter_grads.sum((0, 2))  # over batch entries and spans: [G,W+1,R]
+    dweight.copy_(summed[:, :-1].transpose(1, 2))
+    dbias.copy_(summed[:, -1])
+
+
+class _Launch(NamedTuple):
+    """How the work is divided, and the arguments that all three kernels share.
+
+    Attributes:
+        groups: G.
+        num_spans: the number of spans in a sequence.
+        programs_per_group: one for each batch entry, span and block.
+        sizes: the kernels' arguments ``groups``, ``channels``, ``length``, ``num_spans`` and ``num_blocks``.
+        options: their constexprs and compiler options.
+    """
+
+    groups: int
+    num_spans: int
+    programs_per_group: int
+    sizes: tuple[int, ...]
+    options: dict[str, Any]
+
+
+def _plan_launch(x: Tensor, weight: Tensor) -> _Launch:
+    batch, channels, length = x.shape
+    groups, _, width = weight.shape
+    block_channels = min(MAX_BLOCK_R, triton.next_power_of_2(channels))
+    num_spans = (length + BLOCK_T - 1) // BLOCK_T
+    num_blocks = (channels + block_channels - 1) // block_channels
+    return _Launch(
+        groups=groups,
+        num_spans=num_spans,
+        programs_per_group=batch * num_spans * num_blocks,
+        sizes=(groups, channels, length, num_spans, num_blocks),
+        options={"WIDTH": width, "BLOCK_T": BLOCK_T, "BLOCK_R": block_channels, "enable_fp_fusion": True},
+    )
 
 
 def _make_contiguous(x: Tensor | None) -> Tensor | None:

@@ -196,7 +196,7 @@ def test_nothing_to_do() -> None:
 
 def test_an_interrupt_waits_for_the_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing writes any more when the caller gets the exception: the memory may be gone by then."""
-    monkeypatch.setattr(lanes, "_load_openmp", lambda: None)
+    monkeypatch.setattr(lanes.threads, "_load_openmp", lambda: None)
     running, finished = threading.Event(), []
 
     def run(first: int, last: int) -> None:
@@ -212,8 +212,8 @@ def test_an_interrupt_waits_for_the_threads(monkeypatch: pytest.MonkeyPatch) -> 
         real_wait(futures)
 
     interrupted: list[bool] = []
-    real_wait = lanes.wait
-    monkeypatch.setattr(lanes, "wait", interrupt)
+    real_wait = lanes.threads.wait
+    monkeypatch.setattr(lanes.threads, "wait", interrupt)
     threads = torch.get_num_threads()
     try:
         torch.set_num_threads(2)
