@@ -147,9 +147,9 @@ def _locate_data_row(volume: int, sizes: _Sizes, t: int, row: int) -> int:
 
 
 @kernel
-def _load_padded_volume(x: int, strides: tuple[int, ...], sizes: _Sizes, task: int, volume: int) -> None:
-    """Copy a task's channels of x into the middle of `volume`, which holds zeros."""
-    batch, channel, num_valid = _split_task(task, sizes)
+def _load_padded_volume(x: int, strides: tuple[int, ...], sizes: _Sizes, batch: int, channel: int, volume: int) -> None:
+    """Copy 16 channels of x, from `channel` on, into the middle of `volume`, which holds zeros."""
+    num_valid = min(LANES, sizes.channels - channel)
     batch_stride, frame_stride, row_stride, column_stride = strides
     for t in range(sizes.frames):
         for row in range(sizes.height):
@@ -187,7 +187,7 @@ def _run_forward_tasks(
     frame_bytes = FLOAT_BYTES * sizes.height * sizes.width * sizes.channels
     for task in range(first_task, end_task):
         batch, channel, num_valid = _split_task(task, sizes)
-        _load_padded_volume(x, x_strides, sizes, task, x_volume)
+        _load_padded_volume(x, x_strides, sizes, batch, channel, x_volume)
         load_transposed(weight, channel, num_valid, sizes.taps, tap_vectors)
         load_transposed(bias, channel, num_valid, 1, bias_vector)
         for t in range(sizes.frames):
@@ -265,8 +265,8 @@ def _run_gradient_tasks(
     num_parameters = sizes.taps + 1
     for task in range(first_task, end_task):
         batch, channel, num_valid = _split_task(task, sizes)
-        _load_padded_volume(x, x_strides, sizes, task, x_volume)
-        _load_padded_volume(dy, dy_strides, sizes, task, dy_volume)
+        _load_padded_volume(x, x_strides, sizes, batch, channel, x_volume)
+        _load_padded_volume(dy, dy_strides, sizes, batch, channel, dy_volume)
         for parameter in range(num_parameters):
             store(grad_vectors, parameter * LANES, splat(ZERO))
         for t in range(sizes.frames):
