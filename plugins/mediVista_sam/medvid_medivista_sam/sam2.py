@@ -18,7 +18,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_core.caller import spell_option
 from medvid_core.data.cases import Batch
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
@@ -34,7 +33,7 @@ from medvid_medivista_sam.wrapping import ABSENT_LOGIT, LazyResizedFrames, Netwo
 
 _NO_PROMPT_MESSAGE = (
     "it has neither a prompt nor an annotated frame, and sam2-video segments only prompted objects. Give it "
-    "prompts, or choose a model that needs none."
+    "prompts (--prompts FILE, or prompts=FILE in Python), or choose a model that needs none."
 )
 
 
@@ -170,7 +169,7 @@ class SAM2Video(nn.Module):
             masks = get_annotated_masks(batch, clip_index, frames)
             if masks:
                 return make_prompts_from_masks(masks, list_foreground_classes(self.classes), self.prompt_from)
-        raise DataError(f"{_NO_PROMPT_MESSAGE} To predict, give them with {spell_option('prompts', 'FILE')}.")
+        raise DataError(_NO_PROMPT_MESSAGE)
 
     def _segment(self, clip: Tensor, frames: Sequence[int], prompts: Sequence[Prompt]) -> Tensor:
         """Return the logits [T,K,H,W] of one clip [T,3,H,W], of which ``frames`` are not padding."""
