@@ -61,7 +61,7 @@ from .plain_loss import PlainLoss as PlainLoss
 from .prediction.lesion_list import Lesion as Lesion
 from .prediction.outcome import Prediction as Prediction
 from .prediction.predictor import Predictor as Predictor
-from .prediction.predictor import Videos as Videos
+from .prediction.predictor.opened import Videos as Videos
 from .prediction.segments import Segment as Segment
 from .studies import compare as compare
 from .studies import cross_validate as cross_validate

@@ -47,7 +47,9 @@ from medvid.prediction.frame_table import write_frame_table
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.pipeline import measure_loads
 from medvid.prediction.position_dependence import depends_on_position
-from medvid.prediction.predictor import CLIP_OVERRIDE_PREFIXES, CollectedMasks, Predictor, Videos
+from medvid.prediction.predictor import CLIP_OVERRIDE_PREFIXES, Predictor
+from medvid.prediction.predictor.collected_masks import CollectedMasks
+from medvid.prediction.predictor.opened import Videos
 from medvid.prediction.prompts import Prompts
 from medvid.prediction.results import Predicted, PredictRequest, Writer
 from medvid.prediction.studies import note_unreadable_clips

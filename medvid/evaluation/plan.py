@@ -24,10 +24,10 @@ from medvid.media.formats import collect_format_notes
 from medvid.prediction.capabilities import detect_capabilities
 from medvid.prediction.cautions import (
     describe_calibration,
-    note_frame_rate_mismatch,
     note_inactive_temporal_stage,
     note_pretraining_overlap,
 )
+from medvid.prediction.frame_rates import note_frame_rate_mismatch
 from medvid.prediction.loading import LoadedModel
 from medvid.prediction.studies import describe_pooling, merge_into_studies, use_pooling, warn_of_other_views
 from medvid.prediction.videos import list_videos, resolve_config_for_model

@@ -115,17 +115,20 @@ class CaseFolders:
         if not record:
             return ""  # the folder is a conflict, but without a record there is no difference to name
         expected = self._build_record(case)
-        difference = next((text for key, text in _DIFFERENCES.items() if record.get(key) != expected[key]), None)
-        if difference is None and model_fingerprints_differ(record, self.code_fingerprint):
+        for key, phrase in _DIFFERENCES.items():
+            if record.get(key) != expected[key]:
+                return phrase
+        if model_fingerprints_differ(record, self.code_fingerprint):
             return " made before the network was edited"
-        if difference is None and self._find_files(case).differ_from(record):
+        if self._find_files(case).differ_from(record):
             return " made before the video's files were changed"
-        return difference
+        return None
 
     def _find_files(self, case: Case) -> CaseFiles:
         """Return the files on which the results for a case depend."""
-        uses_fans = self.listing.windows.clips.config.fan_crop in ("mask", "auto")
-        return CaseFiles(case, *(find_fan_mask(video) for video in case.videos if uses_fans))
+        crops_to_ultrasound_sector = self.listing.windows.clips.config.fan_crop in ("mask", "auto")
+        sector_masks = [find_fan_mask(video) for video in case.videos] if crops_to_ultrasound_sector else []
+        return CaseFiles(case, *sector_masks)
 
     def _build_record(self, case: Case) -> dict[str, Any]:
         """Return the provenance record that the folder of a case should hold."""
@@ -148,7 +151,8 @@ class CaseFolders:
             accelerator: the processes.
             progress: shows a bar.
             fill_folder: fills the folder of a case. What it puts into ``made.json`` is kept.
-            measure_loads: returns the loads for `run_in_groups`, if ``fill_folder`` may run for several cases at once.
+            measure_loads: returns the fraction of a GPU batch that each case fills, so that short videos can run at
+                once and share batches. Without it, each case runs alone.
 
         Returns:
             The folders that this process wrote, and the error message for each unreadable video of any process.
@@ -157,46 +161,51 @@ class CaseFolders:
             DataError: another command has written such a folder meanwhile.
             StoppedError: the user interrupts the command.
         """
-        failed = dict(prepared.errors)
-        folders: list[Path] = []
-        errors_by_folder: dict[str, str] = {}
-        original_cases = {name: case for case, name in self.listing.cases}
         make_folder(self.out)
         if prepared.paths and accelerator.is_main_process:
             progress.say(write_paths(self.out, prepared.paths))
-        group = create_waiting_group(accelerator.num_processes)
+        process_group = create_waiting_group(accelerator.num_processes)
         shard = prepared.cases[accelerator.process_index :: accelerator.num_processes]
         cases = [case for case, _ in shard]
-
-        def write_atomically(case: Case, name: str) -> None:
-            with self._open_scratch_folder(name) as folder:
-                inputs = self._find_files(original_cases[name]).describe()
-                try:
-                    fill_folder(case, folder)
-                except DataError as error:
-                    errors_by_folder[name] = str(error)
-                    return
-                provenance = read_json(folder / PROVENANCE_FILE) | self._build_record(original_cases[name]) | inputs
-                write_json(folder / PROVENANCE_FILE, provenance)
-                self._publish(folder, name)
-
-        tasks = [partial(write_atomically, case, name) for case, name in shard]
+        original_cases = {name: case for case, name in self.listing.cases}
+        tasks = [partial(self._write_case, case, original_cases[name], name, fill_folder) for case, name in shard]
         loads = measure_loads(cases) if measure_loads else [math.inf] * len(cases)
+
+        folders: list[Path] = []
+        errors_by_case = dict(prepared.errors)
         try:
             with progress, prefetch_in_order(cases):
                 pending_writes = run_in_groups(tasks, loads)
                 tracked_shard = progress.track(shard, f"{self.result_kind}s")
-                for (case, name), finish in zip(tracked_shard, pending_writes, strict=True):
-                    finish()
-                    if name in errors_by_folder:
-                        failed[case.case_id] = errors_by_folder[name]
-                    else:
+                for (case, name), finish_write in zip(tracked_shard, pending_writes, strict=True):
+                    error_message = finish_write()
+                    if error_message is None:
                         folders.append(self.out / name)
+                    else:
+                        errors_by_case[case.case_id] = error_message
         except KeyboardInterrupt as error:
             done = f"{len(folders)} of {counted(len(shard), 'case')}"
             raise StoppedError(f"Stopped after {done}. The same command goes on from there.") from error
         progress.say(f"wrote    {counted(len(folders), 'case')} to {self.out}")
-        return folders, gather_results(failed, accelerator.num_processes, group)
+        return folders, gather_results(errors_by_case, accelerator.num_processes, process_group)
+
+    def _write_case(
+        self, prepared: Case, original: Case, name: str, fill_folder: Callable[[Case, Path], None]
+    ) -> str | None:
+        """Write the folder of one case atomically. Return None, or the message of a `DataError` from ``fill_folder``.
+
+        The results are for the preprocessed case, but the provenance record describes the original one.
+        """
+        with self._open_scratch_folder(name) as folder:
+            input_files = self._find_files(original).describe()
+            try:
+                fill_folder(prepared, folder)
+            except DataError as error:
+                return str(error)
+            provenance = read_json(folder / PROVENANCE_FILE) | self._build_record(original) | input_files
+            write_json(folder / PROVENANCE_FILE, provenance)
+            self._publish(folder, name)
+        return None
 
     @contextmanager
     def _open_scratch_folder(self, name: str) -> Iterator[Path]:

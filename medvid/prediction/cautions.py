@@ -9,11 +9,12 @@ Each message becomes a `Remark`: a warning has the kind ``caution``, and other i
 - `collect_reliability_remarks` reports what makes the whole prediction unreliable. These warnings have
   ``withholds=True``, so that numbers and measurements are not reported.
 
-The other public functions give notes on a model or on a set of videos, such as on calibration and frame rates.
+The other public functions give notes on a model, such as on its calibration. For frame rates, see ``frame_rates``.
+
+A *case* is one video or a study of several. An `Adaptation` is the test-time normalisation of a video, such as a crop.
 `for_commands` wraps text for users of the command line or of Python, which visitors of a web page are not shown.
 """
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -29,6 +30,7 @@ from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.unusable import list_input_warnings
 from medvid.prediction.capabilities import Capabilities
 from medvid.prediction.forecasts import warn_of_horizon
+from medvid.prediction.frame_rates import warn_of_pace
 from medvid.prediction.out_of_distribution import find_ood_aspects, warn_of_length
 from medvid.prediction.outcome import Prediction
 from medvid.runs.model_warnings import describe_prediction_unit
@@ -44,9 +46,6 @@ from medvid_core.tasks import task_of
 
 MIN_POINT_CONFIDENCE = 0.5
 """A predicted point with a lower confidence gives a warning."""
-
-_PACE_TOLERANCE = 1.15
-"""The factor by which the frame rate may differ from training, for a model that cannot compensate for it."""
 
 
 @dataclass(frozen=True)
@@ -102,7 +101,8 @@ def collect_reliability_remarks(prediction: Prediction, shift: DistributionShift
     if mode := prediction.case.unexpected_mode:
         advice = for_commands(f" If the model is made for that, write {mode!r} in the column view of a manifest.")
         yield Remark("caution", f"The file shows {mode}.{advice}", withholds=True)
-    if shift and prediction.quality and not prediction.scored:  # with only masks, their quality estimate decides
+    has_other_outputs = bool(prediction.scored)
+    if shift and prediction.quality and not has_other_outputs:  # with only masks, their quality estimate decides
         yield Remark("note", shift.note)
     elif shift:
         yield Remark("caution", shift.caution, withholds=True)
@@ -115,7 +115,8 @@ def detect_distribution_shift(info: ModelInfo, case: Case, adaptations: Sequence
 
     With ``adaptations``, one for each of its videos, the videos are compared after test-time normalisation.
     """
-    if not info.pictures:
+    has_image_statistics = bool(info.pictures)
+    if not has_image_statistics:
         return DistributionShift((), _get_subject(case))
     aspects: list[str] = []
     for video, adaptation in zip_longest(case.videos, adaptations):
@@ -130,27 +131,34 @@ def detect_distribution_shift(info: ModelInfo, case: Case, adaptations: Sequence
 def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: Sequence[Adaptation] = ()) -> list[str]:
     """Return warnings about the frames and content of a case that the model does not see, or cannot use."""
     cautions = []
-    # ``clip.windows`` limits the number of windows only for video-level outputs. 0 means no limit.
-    has_window_limit = clip.windows and any(task_of(output).belongs_to == "clip" for output in info.outputs)
     for video, adaptation in zip_longest(case.videos, adaptations):
-        stride = (adaptation or Adaptation()).clip.get("stride", clip.stride)
-        covered_frames = clip.windows * clip.frames * stride
-        # Warn if these windows cover less than half of the frames that remain at the model's frame rate.
-        if has_window_limit and 2 * covered_frames < subsample_videos(info, [video])[0].frames:
-            advice = for_commands(" With clip.windows=0, it sees every frame.")
-            cautions.append(
-                f"The model did not see most of the video: its prediction rests on {counted(clip.windows, 'window')}, "
-                f"{counted(covered_frames, 'frame')} in all.{advice}"
-            )
-        cautions += _warn_of_pace(info, video)
+        cautions += _describe_unseen_frames(info, video, clip, adaptation or Adaptation())
+        cautions += warn_of_pace(info, video)
         with suppress(DataError):  # the prediction reports a video that cannot be read
             cautions += [
                 *list_input_warnings(info, video, info.uses_test_time_normalisation(clip.adapt)),
                 *warn_of_length(info, video),
             ]
-        if has_code(video.notes, GUESSED_FRAMES.code):
+        if has_code(video.notes, GUESSED_FRAMES.code):  # this note of the video counts as a warning
             cautions.append(GUESSED_FRAMES.text)
     return list(dict.fromkeys(cautions))
+
+
+def _describe_unseen_frames(info: ModelInfo, video: Case, clip: ClipConfig, adaptation: Adaptation) -> list[str]:
+    """Return a warning if the windows that the model sees cover less than half of a video."""
+    max_windows = clip.windows  # 0 means no limit. It applies only to outputs for the whole video.
+    if not max_windows or not any(task_of(output).belongs_to == "clip" for output in info.outputs):
+        return []
+    stride = adaptation.clip.get("stride", clip.stride)
+    covered_frames = max_windows * clip.frames * stride
+    (video_at_model_rate,) = subsample_videos(info, [video])
+    if 2 * covered_frames >= video_at_model_rate.frames:
+        return []
+    advice = for_commands(" With clip.windows=0, it sees every frame.")
+    return [
+        f"The model did not see most of the video: its prediction rests on {counted(max_windows, 'window')}, "
+        f"{counted(covered_frames, 'frame')} in all.{advice}"
+    ]
 
 
 def warn_of_points(predicted: Mapping[str, Floats]) -> str:
@@ -163,8 +171,10 @@ def warn_of_points(predicted: Mapping[str, Floats]) -> str:
 
 def describe_adaptation(case: Case, summary: str) -> str:
     """Return a note on a video's test-time normalisation, given `Adaptation.summary`; empty if there was none."""
+    if not summary:
+        return ""
     advice = for_commands("; clip.adapt=false turns that off")
-    return summary and f"{_get_subject(case)} was {summary} for the model{advice}."
+    return f"{_get_subject(case)} was {summary} for the model{advice}."
 
 
 def _get_subject(case: Case) -> str:
@@ -196,8 +206,9 @@ def describe_calibration(info: ModelInfo, prediction_unit: str = "") -> list[str
         note = f"The output {fit.output} was calibrated on {fit.cases}"
         if fit.unfitted:
             note += f", but no fit was possible for {join_truncated(fit.unfitted)}"
-        if fit.answers != current_unit:
-            note += f". These were {fit.answers}: for {current_unit}, the calibration may not hold"
+        calibrated_unit = fit.answers
+        if calibrated_unit != current_unit:
+            note += f". These were {calibrated_unit}: for {current_unit}, the calibration may not hold"
         if is_pooled:
             note += ". The predictions shown for a study's videos and views are not calibrated"
         notes.append(f"{note}.")
@@ -211,90 +222,6 @@ def note_inactive_temporal_stage(capabilities: Capabilities) -> list[str]:
     return [
         "The temporal stage is off, so each frame is segmented alone. Either its run has said why, or this is a "
         "checkpoint: only the model of a finished run has a trained stage."
-    ]
-
-
-def note_frame_rate_mismatch(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False) -> list[str]:
-    """Warn of videos whose frame rate is far from that of every training video.
-
-    Without test-time normalisation (``adapt`` is ``clip.adapt``), that means by more than a factor of three. With it,
-    the stride compensates for any higher rate, and for a lower one until the stride is 1.
-    """
-    if info.rate:
-        return _warn_of_analysed_rates(info, cases)
-    if not info.fps or info.preprocess or _depends_on_frame_rate(info):  # for these, see `_warn_of_pace`
-        return []
-    low = min(info.fps)
-    high = max(info.fps)
-    if info.uses_test_time_normalisation(adapt):
-        # Even a stride of 1 cannot make up for a rate below ``low / stride``. The factor 1.5 is a tolerance.
-        min_fps = low / info.stride / 1.5
-        max_fps = math.inf
-    else:
-        min_fps = low / 3
-        max_fps = 3 * high
-    mismatched = [_format_case_with_rate(case) for case in cases if case.fps and not min_fps <= case.fps <= max_fps]
-    if not mismatched:
-        return []
-    advice = for_commands(
-        " If the training data were read by a data set that skips frames, name it here too: dataset=NAME."
-    )
-    return [
-        f"The model was trained at {_format_training_rates(info)} fps, "
-        f"far from the rate of {join_truncated(mismatched)}: its predictions may be wrong.{advice}"
-    ]
-
-
-def _format_training_rates(info: ModelInfo) -> str:
-    """Return the frame rates of the training videos, such as ``30`` or ``25 to 50``."""
-    low = min(info.fps)
-    high = max(info.fps)
-    return f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
-
-
-def _format_case_with_rate(case: Case) -> str:
-    return f"{for_commands(case.case_id, 'this clip')} ({case.fps:.3g})"
-
-
-def _warn_of_analysed_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]:
-    """For a model that resamples to ``clip.rate``, warn of videos whose frame rate is unknown or far too low."""
-    notes = []
-    required_fps = min((info.rate, *info.fps))
-    if untimed := [case.case_id for case in cases if info.fps and not (case.fps or case.times_s)]:
-        advice = for_commands(" If it is another, give it: in the column fps of a manifest, or with fps=… in Python.")
-        notes.append(
-            f"The frame rate of {for_commands(join_truncated(untimed), 'this clip')} is unknown, and is taken to be "
-            f"{info.assumed_fps:.3g} fps, as in training.{advice}"
-        )
-    if too_slow := [_format_case_with_rate(case) for case in cases if case.fps and 1.5 * case.fps < required_fps]:
-        notes.append(
-            f"The model analyses {required_fps:.3g} frames a second, far more than the rate of "
-            f"{join_truncated(too_slow)}: everything seems faster to it, so its predictions may be wrong."
-        )
-    return notes
-
-
-def _depends_on_frame_rate(info: ModelInfo) -> bool:
-    """Return whether the network gets neighbouring frames, or every n-th, regardless of the frame rate."""
-    return not info.preprocess.get("rate") and ("flow" in info.clip.streams or "stride" in info.preprocess)
-
-
-def _warn_of_pace(info: ModelInfo, video: Case) -> list[str]:
-    """Warn if a video's frame rate is over 15 % off that of training, and the model cannot compensate for it."""
-    if not (info.fps and video.fps and _depends_on_frame_rate(info)):
-        return []
-    frames = video.source_frames
-    fps = video.fps
-    if len(frames) > 1:  # the rate of the recording, before the preprocessor subsampled it
-        fps = video.fps * (frames[-1] - frames[0]) / (len(frames) - 1)
-    low = min(info.fps)
-    high = max(info.fps)
-    if low / _PACE_TOLERANCE <= fps <= _PACE_TOLERANCE * high:
-        return []
-    trained_fps = _format_training_rates(info)
-    return [
-        f"The video has {fps:.3g} frames a second, and the model was trained at {trained_fps}: movements seem "
-        f"{'slower' if fps > high else 'faster'} to it. Convert the video to the rate of training."
     ]
 
 

@@ -7,7 +7,6 @@ weights averaged over all members.
 
 import copy
 import dataclasses
-import functools
 from collections.abc import Mapping, Sequence
 from statistics import fmean, geometric_mean, mean
 
@@ -40,15 +39,7 @@ class Ensemble(nn.ModuleList):
         super().__init__(models)
         infos = [get_model_info(model) for model in models]
         set_model_info(self, _merge_infos(infos))
-        expected = _list_required_matches(self.medvid, self.medvid.weights)
-        for index, info in enumerate(infos):
-            for key, value in _list_required_matches(info, self.medvid.weights).items():
-                if value != expected[key]:
-                    subject = f"{names[0]} and {names[index]}" if names else "These models"
-                    raise CheckpointError(
-                        f"{subject} cannot be averaged: they differ in {key} ({expected[key]} and {value}). Name only "
-                        "runs that agree in this."
-                    )
+        _require_matching_members(self.medvid, infos, names)
 
     def __copy__(self) -> Ensemble:
         """Return an ensemble that shares the weights, but whose `ModelInfo` can be replaced independently."""
@@ -66,20 +57,41 @@ class Ensemble(nn.ModuleList):
         return ["Each model has its own thresholds, which do not hold for their mean: for decisions, name one run."]
 
 
+def _require_matching_members(merged: ModelInfo, infos: Sequence[ModelInfo], names: Sequence[object]) -> None:
+    """Raise `CheckpointError` for the first member that differs from the ensemble in a way that forbids averaging."""
+    expected = _list_required_matches(merged, merged.weights)
+    for index, info in enumerate(infos):
+        for key, value in _list_required_matches(info, merged.weights).items():
+            if value != expected[key]:
+                subject = f"{names[0]} and {names[index]}" if names else "These models"
+                raise CheckpointError(
+                    f"{subject} cannot be averaged: they differ in {key} ({expected[key]} and {value}). Name only "
+                    "runs that agree in this."
+                )
+
+
 def _merge_infos(infos: Sequence[ModelInfo]) -> ModelInfo:
     """Return the `ModelInfo` of an ensemble. If the members' calibrations differ, each member applies its own."""
     first = infos[0]
     alarms = {name: _average_alarms([info.alarms.get(name, {}) for info in infos]) for name in first.alarms}
+    # A member may not name its initial weights, or may lack the statistics of its training videos. These are taken
+    # from the first member that has them.
+    initial_weights: dict[str, str] = {}
+    for info in infos:
+        initial_weights = _fill_missing_entries(initial_weights, info.weights)
+    ood_statistics = next((info.pictures for info in infos if info.pictures), first.pictures)
+    normalisation_statistics = next((info.form for info in infos if info.form), first.form)
+    # ``depends_on_position`` is None if it was not checked, which the first member's value preserves.
+    depends_on_position = any(info.depends_on_position for info in infos) or first.depends_on_position
+    has_same_calibrations = all(info.calibration == first.calibration for info in infos)
     return dataclasses.replace(
         first,
-        weights=functools.reduce(
-            _fill_missing_entries, (info.weights for info in infos), {}
-        ),  # older files may not name them
+        weights=initial_weights,
         synthetic=any(info.synthetic for info in infos),
-        pictures=next((info.pictures for info in infos if info.pictures), first.pictures),
-        form=next((info.form for info in infos if info.form), first.form),
-        depends_on_position=any(info.depends_on_position for info in infos) or first.depends_on_position,
-        calibration=first.calibration if all(info.calibration == first.calibration for info in infos) else (),
+        pictures=ood_statistics,
+        form=normalisation_statistics,
+        depends_on_position=depends_on_position,
+        calibration=first.calibration if has_same_calibrations else (),
         alarms={name: rule for name, rule in alarms.items() if rule},
         alarm_curves={},
         lesions=_average_lesions([info.lesions for info in infos]),
@@ -95,7 +107,9 @@ def _average_alarms(rules: Sequence[Mapping[str, float]]) -> dict[str, float]:
     """
     if not all("threshold" in rule for rule in rules):
         return {}
-    return {key: fmean(rule[key] for rule in rules) for key in ("threshold", "patients")} | {
+    return {
+        "threshold": fmean(rule["threshold"] for rule in rules),
+        "patients": fmean(rule["patients"] for rule in rules),
         "false_alarms_per_hour": sum(rule["false_alarms_per_hour"] for rule in rules),
         "is_armed": all(rule.get("is_armed", True) for rule in rules),
     }
@@ -113,11 +127,13 @@ def _average_lesions(fits: Sequence[Mapping[str, float]]) -> dict[str, float]:
 
 def _average_class_weights(fits: Sequence[Mapping[str, tuple[float, ...]]]) -> dict[str, tuple[float, ...]]:
     """Return `ModelInfo.class_weights` as the geometric mean over the members. Missing weights count as 1."""
-    ones = {name: (1.0,) * len(weights) for fit in fits for name, weights in fit.items()}
-    return {
-        name: tuple(map(geometric_mean, zip(*(fit.get(name, ones[name]) for fit in fits), strict=False)))
-        for name in ones
-    }
+    neutral_weights = {name: (1.0,) * len(weights) for fit in fits for name, weights in fit.items()}
+    averaged = {}
+    for name, ones in neutral_weights.items():
+        weights_by_member = [fit.get(name, ones) for fit in fits]
+        weights_by_class = zip(*weights_by_member, strict=False)
+        averaged[name] = tuple(map(geometric_mean, weights_by_class))
+    return averaged
 
 
 def _fill_missing_entries(entries: Mapping[str, str], others: Mapping[str, str]) -> dict[str, str]:

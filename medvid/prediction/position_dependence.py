@@ -11,15 +11,15 @@ compares their predictions for the frames that they share. With windows of 8 fra
     shifted by 4              4 5 6 7 8 9 10 11      compared with the first in the frames 4 and 7
 
 That gives four *pairs* of positions. The differences of each are pooled over the probes, and the worst pair counts.
+Frames are counted after the clip's stride has been applied.
 """
 
 import functools
-import itertools
-import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -51,6 +51,15 @@ _MIN_CLASS_AREA = 0.004
 """A class counts as covering at least this fraction of the frame, so that a few stray pixels decide nothing."""
 
 
+class _Pair(NamedTuple):
+    """Two predictions of one frame. ``number`` says which of the four pairs of window positions they come from."""
+
+    output: OutputSpec
+    number: int
+    unshifted: Tensor
+    shifted: Tensor
+
+
 def depends_on_position(model: nn.Module | Capabilities, cases: Sequence[Case], windows: Windows) -> bool | None:
     """Return whether shifted windows give different predictions for the same frames; None if none can be shifted."""
     disagreement = measure_disagreement(model, cases, windows)
@@ -64,37 +73,46 @@ def measure_disagreement(model: nn.Module | Capabilities, cases: Sequence[Case],
     """
     capabilities = detect_capabilities(model).members[0]  # all folds were trained alike
     network = capabilities.network
-    clip = windows.clip
     outputs = [output for output in get_model_info(network).outputs if _can_be_compared(output)]
-    follows_video = (
-        capabilities.is_tracker or capabilities.uses_temporal_stage(windows) or capabilities.revises_predictions
-    )
-    # Position cannot matter for single frames, if only each window's centre is used, or if the network links the whole
-    # video itself.
-    if not outputs or clip.frames == 1 or clip.blend == "centre" or follows_video:
+    if not outputs or not _can_depend_on_position(capabilities, windows):
         return None
-    # A model may rightly rely on positions if it keeps a state, or if one window holds the whole video.
-    # It is then checked only on videos with few labels, which leave most positions untrained.
-    min_frames = math.inf if capabilities.carries_state(windows) else clip.frames * clip.stride + 1
-    videos = [video for case in cases for video in case.videos if video.frames >= min_frames or _has_few_labels(video)]
+    videos = _select_videos(capabilities, cases, windows)
     if not videos:
         return None
 
-    @functools.lru_cache(1)
+    @functools.lru_cache(1)  # consecutive probes may lie in the same video
     def prepare_video(index: int) -> RecordedVideo:
         return subsample_and_normalise(get_model_info(network), videos[index], windows)
 
-    differences = defaultdict[tuple[OutputSpec, int], list[Tensor]](list)
+    differences_by_pair = defaultdict[tuple[OutputSpec, int], list[Tensor]](list)
     for probe in range(_NUM_PROBES):
+        video_index = probe * len(videos) // _NUM_PROBES
+        relative_position = (probe + 0.5) / _NUM_PROBES
         with suppress(DataError):  # scoring and prediction report a video that cannot be read
-            recording = prepare_video(probe * len(videos) // _NUM_PROBES)
-            for (output, pair_index), pair in _predict_shifted_pairs(
-                network, outputs, recording, (probe + 0.5) / _NUM_PROBES
-            ):
-                differences[output, pair_index].append(_compare_predictions(output, *pair))
-    # Sum the differences and their largest possible values over the probes, and divide. Masks have one ratio per class.
-    totals = (torch.stack(probes).sum(0) for probes in differences.values())
-    return max((float((difference / weight).max()) for difference, weight in totals), default=None)
+            for pair in _predict_shifted_pairs(network, outputs, prepare_video(video_index), relative_position):
+                differences_by_pair[pair.output, pair.number].append(_compare_predictions(pair))
+    return max(map(_pool_probes, differences_by_pair.values()), default=None)
+
+
+def _can_depend_on_position(capabilities: Capabilities, windows: Windows) -> bool:
+    """Return false for single frames, if only each window's centre is used, or if the network links all frames."""
+    links_whole_video = (
+        capabilities.is_tracker or capabilities.uses_temporal_stage(windows) or capabilities.revises_predictions
+    )
+    return windows.clip.frames != 1 and windows.clip.blend != "centre" and not links_whole_video
+
+
+def _select_videos(capabilities: Capabilities, cases: Sequence[Case], windows: Windows) -> list[Case]:
+    """Return the videos in which a prediction should not depend on position.
+
+    A model may rightly rely on positions if it keeps a state, or if one window holds the whole video. It is then
+    checked only on videos with few labels, which leave most positions untrained.
+    """
+    videos = [video for case in cases for video in case.videos]
+    if capabilities.carries_state(windows):
+        return [video for video in videos if _has_few_labels(video)]
+    window_span = windows.clip.frames * windows.clip.stride
+    return [video for video in videos if video.frames > window_span or _has_few_labels(video)]
 
 
 def _has_few_labels(video: Case) -> bool:
@@ -104,50 +122,85 @@ def _has_few_labels(video: Case) -> bool:
 def _can_be_compared(output: OutputSpec) -> bool:
     """Return whether an output is masks, points or frame classes. Anomaly scores have no scale to compare on."""
     task = task_of(output)
-    return task.belongs_to == "pixel" or (task.belongs_to == "frame" and (task.located or task.exclusive))
+    holds_points_or_classes = task.located or task.exclusive
+    return task.belongs_to == "pixel" or (task.belongs_to == "frame" and holds_points_or_classes)
 
 
 def _predict_shifted_pairs(
     model: nn.Module, outputs: Sequence[OutputSpec], recording: RecordedVideo, relative_position: float
-) -> Iterator[tuple[tuple[OutputSpec, int], tuple[Tensor, Tensor]]]:
-    """Yield two predictions of the same frame from shifted windows, keyed by the output and the index of the pair.
+) -> Iterator[_Pair]:
+    """Yield the four pairs of each output, for a probe at ``relative_position`` (0 to 1) in a video.
 
-    The first window lies at ``relative_position`` (0 to 1) in the video, the second one frame later, and the third half
-    a window later. The first and last frames of their overlaps cover both ends of a window, and its middle.
+    The first and last frames of the windows' overlaps cover both ends of a window, and its middle.
     """
     video = recording.video
     windows = replace(recording.windows, clips=recording.windows.clips.adapt_to(model))
-    clip = windows.clip
-    length = len(range(0, video.frames, clip.stride))
-    window_length = min(length, clip.frames)
+    stride = windows.clip.stride
+    video_length = len(range(0, video.frames, stride))
+    window_length = min(video_length, windows.clip.frames)
     if window_length < 2:
         return
-    slack = length - window_length  # if it is 0, the shifted windows reach beyond the video, and are padded
-    shifts = (1, min(window_length // 2, slack or window_length))
-    start = round(relative_position * max(0, slack - shifts[1]))
-    by_shift = {}
-    for shift in sorted({0, *shifts}):
-        batch = to_device(collate([windows.read(video, clip.stride * (start + shift))]), windows.device)
-        with torch.inference_mode():
-            raw = model(batch)
-            by_shift[shift] = {
-                output: task_of(output).activate(raw[output.name].float())[0].cpu() for output in outputs
-            }
+
+    # The large shift is half a window, or as much as the video has room for. If it has no room at all, the shifted
+    # windows reach beyond the video, and are padded.
+    spare_frames = video_length - window_length
+    large_shift = window_length // 2
+    if spare_frames:
+        large_shift = min(large_shift, spare_frames)
+    start = round(relative_position * max(0, spare_frames - large_shift))
+    predictions_by_shift = {
+        shift: _predict_window(model, outputs, video, windows, first_frame=stride * (start + shift))
+        for shift in sorted({0, 1, large_shift})
+    }
+
     for output in outputs:
-        for pair_index, (shift, end) in enumerate(itertools.product(shifts, (0, -1))):
-            unshifted_overlap = by_shift[0][output][shift:window_length]
-            shifted_overlap = by_shift[shift][output][: window_length - shift]
-            yield (output, pair_index), (unshifted_overlap[end], shifted_overlap[end])
+        pairs = []
+        for shift in (1, large_shift):
+            unshifted_overlap = predictions_by_shift[0][output][shift:window_length]
+            shifted_overlap = predictions_by_shift[shift][output][: window_length - shift]
+            pairs.append((unshifted_overlap[0], shifted_overlap[0]))
+            pairs.append((unshifted_overlap[-1], shifted_overlap[-1]))
+        for number, (unshifted, shifted) in enumerate(pairs):
+            yield _Pair(output, number, unshifted, shifted)
 
 
-def _compare_predictions(output: OutputSpec, first: Tensor, second: Tensor) -> Tensor:
-    """Return the difference between two predictions for a frame, stacked with the largest value it could have."""
-    # Masks: 1 - Dice of each class, as its numerator and denominator. Points: their distance. Classes: the total
-    # variation distance between the two distributions.
-    if task_of(output).belongs_to == "pixel":
-        masks = F.one_hot(to_classes(torch.stack([first, second])).long(), len(output.mask_classes))[..., 1:]
-        areas = masks.sum((0, 1, 2))  # of each class, so that a large one does not hide the failure of a small one
-        return torch.stack([(masks[0] != masks[1]).sum((0, 1)), areas.clamp(min=_MIN_CLASS_AREA * first[0].numel())])
-    if task_of(output).located:
-        return torch.tensor([((first - second).norm(dim=-1) / _MAX_POINT_DISTANCE).clamp(max=1).mean(), 1])
-    return torch.tensor([(first - second).abs().sum() / 2, 1])
+def _predict_window(
+    model: nn.Module, outputs: Sequence[OutputSpec], video: Case, windows: Windows, first_frame: int
+) -> dict[OutputSpec, Tensor]:
+    """Return each output's probabilities or points for the frames of one window, [T,...], on the CPU."""
+    batch = to_device(collate([windows.read(video, first_frame)]), windows.device)
+    with torch.inference_mode():
+        raw = model(batch)
+        return {output: task_of(output).activate(raw[output.name].float())[0].cpu() for output in outputs}
+
+
+def _compare_predictions(pair: _Pair) -> Tensor:
+    """Return the difference within a pair, stacked with its largest possible value: [2], or [2,K] for masks."""
+    task = task_of(pair.output)
+    if task.belongs_to == "pixel":
+        return _compare_masks(pair.unshifted, pair.shifted, num_classes=len(pair.output.mask_classes))
+    if task.located:  # points [K,2]
+        distances = (pair.unshifted - pair.shifted).norm(dim=-1)
+        difference = (distances / _MAX_POINT_DISTANCE).clamp(max=1).mean()
+    else:  # class probabilities [K]: their total variation distance
+        difference = (pair.unshifted - pair.shifted).abs().sum() / 2
+    return torch.tensor([difference, 1])
+
+
+def _compare_masks(first: Tensor, second: Tensor, num_classes: int) -> Tensor:
+    """Return the numerator and denominator of 1 - Dice for each foreground class, given probabilities [C,H,W]."""
+    label_maps = to_classes(torch.stack([first, second])).long()
+    masks = F.one_hot(label_maps, num_classes)[..., 1:]  # [2,H,W,K], without the background
+    differing_pixels = (masks[0] != masks[1]).sum((0, 1))
+    summed_areas = masks.sum((0, 1, 2))
+    pixels_per_frame = first[0].numel()
+    return torch.stack([differing_pixels, summed_areas.clamp(min=_MIN_CLASS_AREA * pixels_per_frame)])
+
+
+def _pool_probes(comparisons: list[Tensor]) -> float:
+    """Return the summed differences of one pair, as a fraction of their largest possible sum.
+
+    For masks, the worst class counts, so that a large class does not hide the failure of a small one.
+    """
+    difference, largest_possible = torch.stack(comparisons).sum(0)
+    return float((difference / largest_possible).max())

@@ -30,7 +30,8 @@ from medvid.prediction.class_order import has_segments, read_orders
 from medvid.prediction.colours import name_foreground_classes
 from medvid.prediction.drawing import overlay_prediction, resize_image
 from medvid.prediction.results import Predicted
-from medvid.prediction.segments import Timeline, make_timelines
+from medvid.prediction.segments import Timeline
+from medvid.prediction.timelines import make_timelines
 from medvid.reports.playback import POSTER, RECORDING, TIMELINE, VIDEO, copy_recording, describe_video, write_playback
 from medvid.reports.predicted_video import write_poster, write_predicted_captions, write_predicted_masks
 from medvid.reports.ranking import select_best_and_worst

@@ -11,7 +11,7 @@ from PIL import Image
 
 from medvid import Predictor
 from medvid.prediction.adapting.form import assume_sectors, get_appearance_statistics
-from medvid.prediction.cautions import _warn_of_pace
+from medvid.prediction.frame_rates import warn_of_pace
 from medvid.prediction.stages.adapting import LiveAdapter
 from medvid.prediction.stages.base import LiveFrame
 from medvid_core import ConfigError, DataError, OutputSpec, create_model, save_model
@@ -136,6 +136,6 @@ def test_the_form_is_published_whole_but_without_identifiers():
 def test_a_caution_says_that_flow_is_not_adapted_to_the_frame_rate(assert_mentions):
     info = make_model().medvid
     info = replace(info, fps=(30, 30), clip=replace(info.clip, streams=("video", "flow")))
-    same, fast, unknown = (_warn_of_pace(info, SimpleNamespace(fps=fps, source_frames=())) for fps in (29.97, 60, None))
+    same, fast, unknown = (warn_of_pace(info, SimpleNamespace(fps=fps, source_frames=())) for fps in (29.97, 60, None))
     assert_mentions(fast[0], "60 frames a second", "trained at 30")
     assert same == unknown == []

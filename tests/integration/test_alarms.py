@@ -14,7 +14,8 @@ from medvid.components import build_metric
 from medvid.fitting.thresholds import AlarmCurve, fit_alarm_curve
 from medvid.prediction.alarm_rule import AlarmRule
 from medvid.prediction.ensemble import Ensemble
-from medvid.prediction.segments import Timeline, make_timelines
+from medvid.prediction.segments import Timeline
+from medvid.prediction.timelines import make_timelines
 from medvid.settings.training import TrainConfig
 from medvid_core.errors import CheckpointError, ConfigError
 from medvid_core.io.tables import read_rows

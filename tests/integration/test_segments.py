@@ -20,7 +20,7 @@ from medvid.media import video as videos
 from medvid.media.remux import copy_for_browser
 from medvid.prediction.class_order import find_order, find_orders, read_orders
 from medvid.prediction.loading import Ensemble
-from medvid.prediction.segments import make_timelines
+from medvid.prediction.timelines import make_timelines
 from medvid.reports.render.previews import compute_frame_times
 from medvid.reports.render.timeline import render_cards, render_timeline
 from medvid_core import Case

@@ -123,7 +123,7 @@ def test_a_shortcut_is_no_accident_and_beats_guessing(monkeypatch, count, preval
 )
 def test_a_bias_of_a_measurement_is_no_accident(monkeypatch, count, bias, words, least, most):
     name = "ejection_fraction_percent"
-    monkeypatch.setattr(agreement, "_read_pairs", lambda folder: folder.pairs)
+    monkeypatch.setattr(agreement, "read_pairs", lambda folder: folder.pairs)
 
     def is_warned(random):
         patients = draw_patients(random, count)

@@ -9,7 +9,7 @@ import medvid
 from medvid.evaluation.mapping.units import NumberValues, find_unit_conversion
 from medvid.prediction.adapting.unusable import list_input_warnings
 from medvid.prediction.arrays import as_case
-from medvid.prediction.cautions import note_frame_rate_mismatch
+from medvid.prediction.frame_rates import note_frame_rate_mismatch
 from medvid.prediction.out_of_distribution import summarise_length, warn_of_length
 from medvid.prediction.studies import StudyConfig, warn_of_other_views, warn_of_pooling_choice
 from medvid_core import Case

@@ -80,7 +80,7 @@ TESTS = {
     "plugins/two_stream/tests/test_cautions.py": ["_warn_of_others", "measure_walk"],
     "plugins/two_stream/tests/test_walk.py::test_what_is_no_walk_gets_its_reason_and_no_cadence": ["explain_no_walk"],
     "plugins/cnn_mamba/tests/test_phases.py": ["_warn_of_analysed_rates"],
-    "plugins/two_stream/tests/test_assessing.py::test_a_model_without_a_rate_cautions_another_one": ["_warn_of_pace"],
+    "plugins/two_stream/tests/test_assessing.py::test_a_model_without_a_rate_cautions_another_one": ["warn_of_pace"],
 }
 """The functions that each test holds. A name that is not unique has its module before it.
 

@@ -12,7 +12,7 @@ from medvid.formatting import escape_control_characters, joined, number
 from medvid.prediction.alarm_rule import AlarmRule
 from medvid.prediction.class_order import find_order
 from medvid.prediction.colours import palette, to_hex
-from medvid.prediction.segments import make_timelines
+from medvid.prediction.timelines import make_timelines
 from medvid.reports.render import figures
 from medvid.reports.render.figures import RocCurve, render_agreement, render_figures
 from medvid.reports.render.tables import TextTable

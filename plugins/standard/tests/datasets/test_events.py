@@ -12,7 +12,7 @@ import pytest
 
 from medvid import open_dataset
 from medvid.cohort.new_data import NewData
-from medvid.prediction.segments import make_timelines
+from medvid.prediction.timelines import make_timelines
 from medvid.settings.composition import resolve_config
 from medvid.settings.run import TOP_LEVEL
 from medvid.system.progress import Progress

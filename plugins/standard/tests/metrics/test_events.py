@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy.optimize import linear_sum_assignment
 
-from medvid.prediction.segments import make_timelines
+from medvid.prediction.timelines import make_timelines
 from medvid.reports.render.timeline import render_cards, render_timeline
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source

@@ -17,7 +17,7 @@ from medvid.formatting import counted, escape_control_characters
 from medvid.media.text import read_redacted_frame
 from medvid.prediction.class_order import has_segments
 from medvid.prediction.drawing import overlay_prediction, resize_image
-from medvid.prediction.segments import make_timelines
+from medvid.prediction.timelines import make_timelines
 from medvid.reports.render.draw import as_webp, compute_display_size, data_uri
 from medvid.reports.render.pages import render
 from medvid.reports.render.tables import TextTable, as_plain_text

@@ -1,4 +1,4 @@
-"""The inference API. `Predictor` loads a trained model and runs it; `Videos` holds the inputs that it has opened.
+"""The inference API: `Predictor` loads a trained model and runs it.
 
 For one video, ``Predictor.load(run)(frames)`` returns a `Prediction`. Commands and plugins take the same steps one at a
 time, so that they can handle many videos::
@@ -12,6 +12,9 @@ time, so that they can handle many videos::
 then predicts all other outputs, and adds warnings and measurements. The command ``predict`` calls the halves itself, so
 that it can write each block to disk instead of keeping it.
 
+The longer steps have their own modules: ``single_video`` (`Predictor.__call__`), ``opened`` (the `Videos` that
+`Predictor.open` returns), ``collected_masks`` (masks in memory) and ``concluding`` (`Predictor.conclude`).
+
 Terms in this file:
 
 - A *case* is one video, or a study whose videos are in ``case.clips``. It is *prepared* once it is preprocessed.
@@ -22,90 +25,67 @@ Terms in this file:
 
 import copy
 import os
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
-from typing import Any, ClassVar, NamedTuple, Self, cast
+from typing import Any, ClassVar, Self, cast
 
 import torch
 from accelerate import Accelerator
 from torch import Tensor, nn
 
 from medvid.cohort.lineage import Lineage
-from medvid.cohort.notes import collect_case_notes
-from medvid.cohort.recordings import video_fingerprint
-from medvid.faults import raise_if_cases_failed
 from medvid.hub.published import warn_if_unfinished
-from medvid.media.formats import collect_format_notes
-from medvid.media.held import cache_frames
 from medvid.own.copying import copy_module
-from medvid.own.fingerprints import fingerprint_model
 from medvid.own.models import register_trained_model, wrap_plain_module
-from medvid.own.network import Network, set_to_evaluation, set_to_prediction
+from medvid.own.network import Network, set_to_prediction
 from medvid.own.stepping import has_exact_steps
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.alarm_rule import describe_alarms
-from medvid.prediction.arrays import Frames, PromptInput, as_case, override_fps_and_spacing, read_prompt_input
-from medvid.prediction.blocks import FrameBlock, TrackedBlocks
-from medvid.prediction.calibration import Decision, without_calibration
+from medvid.prediction.arrays import Frames, PromptInput
+from medvid.prediction.blocks import FrameBlock
+from medvid.prediction.calibration import without_calibration
 from medvid.prediction.capabilities import Capabilities, detect_capabilities
-from medvid.prediction.case_folders import CaseFolders, describe_provenance
 from medvid.prediction.cautions import (
     DistributionShift,
-    collect_reliability_remarks,
-    collect_video_remarks,
     describe_calibration,
     detect_distribution_shift,
-    note_frame_rate_mismatch,
     note_inactive_temporal_stage,
 )
-from medvid.prediction.class_order import read_orders
 from medvid.prediction.ensemble import Ensemble, list_members
 from medvid.prediction.loading import LoadedModel, load, load_ensemble, locate_model, note_unused_calibrations
-from medvid.prediction.outcome import Prediction, gather_masks
-from medvid.prediction.pipeline import predict_case, segment_case, subsample_and_normalise
-from medvid.prediction.plotting.stills import draw_stills, read_stills
-from medvid.prediction.prompts import PromptReader, Prompts
-from medvid.prediction.segments import make_timelines
+from medvid.prediction.outcome import Prediction
+from medvid.prediction.pipeline import predict_case, segment_case
+from medvid.prediction.predictor.collected_masks import CollectedMasks, predict_with_masks
+from medvid.prediction.predictor.concluding import conclude_prediction
+from medvid.prediction.predictor.opened import Videos
+from medvid.prediction.predictor.single_video import predict_single_video
+from medvid.prediction.prompts import Prompts
 from medvid.prediction.stages.adapting import choose_adaptation
 from medvid.prediction.stages.states import stream_step
-from medvid.prediction.studies import (
-    describe_pooling,
-    merge_into_studies,
-    note_unreadable_clips,
-    use_pooling,
-    warn_of_other_views,
-)
 from medvid.prediction.videos import VideoListing, index_videos, plan_clips
 from medvid.prediction.windows import Windows
 from medvid.prediction.withholding import Withheld
-from medvid.runs.model_warnings import describe_prediction_unit, list_model_remarks
+from medvid.runs.model_warnings import list_model_remarks
 from medvid.settings.datasets import require_dataset_overrides
 from medvid.settings.inference_overrides import TEMPORAL_STAGE_KEY, expand_stage_setting, parse_clip_settings
 from medvid.settings.parsing import GivenSettings, to_overrides
-from medvid.system.background import Worker, has_safe_readers
 from medvid.system.bfloat16 import enable_bfloat16, has_bfloat16
 from medvid.system.devices import choose_backends, create_accelerator, create_local_accelerator
 from medvid.system.file_names import make_safe_names
 from medvid.system.header import show_scan_backend
-from medvid.system.open_files import release_files
-from medvid.system.private import open_private_folder
-from medvid.system.progress import Progress
-from medvid_core.caller import spell_option
+from medvid.system.progress import LineKind, Progress
 from medvid_core.config.settings import require_choice
 from medvid_core.data.batches import to_device
-from medvid_core.data.cases import Array, Batch, Case
+from medvid_core.data.cases import Batch, Case
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.inference.scored_cases import make_scored_case
-from medvid_core.metrics.base import Integers
 from medvid_core.models.build import get_model_info, update_model_info
 from medvid_core.models.info import ModelInfo
-from medvid_core.remarks import Note, Remark, make_remarks
+from medvid_core.remarks import Note, Remark
 from medvid_core.runs.stored import StoredRun
-from medvid_core.specs import OutputSpec, load_module
+from medvid_core.specs import OutputSpec
 from medvid_core.tasks import find_mask_output, list_non_mask_outputs
 
 FAN_CROP_KEY = "clip.fan_crop"
@@ -114,14 +94,6 @@ CLIP_OVERRIDE_PREFIXES = tuple(
     f"{key}=" for key in (FAN_CROP_KEY, ADAPT_KEY, TEMPORAL_STAGE_KEY, "clip.windows", "clip.overlap")
 )
 """The ``KEY=`` prefixes of the clip settings that may differ between training and prediction."""
-
-
-class CollectedMasks(NamedTuple):
-    """All masks of a video: the exhausted block iterator, the class pixel counts [T,K], and a reader of one frame."""
-
-    blocks: TrackedBlocks
-    pixel_counts: Integers
-    read: Callable[[int], Array]
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
@@ -190,24 +162,26 @@ class Predictor:
         require_choice("precision", precision, ("float32", "bf16"))
         accelerator = create_accelerator() if device is None or device == "auto" else create_local_accelerator(device)
         path = locate_model(source) if isinstance(source, os.PathLike | str) else None
-        loaded = _load_files(source, path, model)
-        model = loaded.model if loaded else wrap_plain_module(cast(nn.Module, source))
-        get_model_info(model)  # raises for a module that is not medvid's, before it is moved to the device
+        loaded = _load_files(source, path, network=model)
+        module = loaded.model if loaded else wrap_plain_module(cast(nn.Module, source))
+        get_model_info(module)  # raises for a module that is not medvid's, before it is moved to the device
+
         if precision == "bf16":
-            model = _copy_in_bfloat16(model, accelerator.device)
-            loaded = replace(loaded, model=model) if loaded else None
-        set_to_prediction(model.to(accelerator.device))
+            module = _copy_in_bfloat16(module, accelerator.device)
+            loaded = replace(loaded, model=module) if loaded else None
+        set_to_prediction(module.to(accelerator.device))
         if isinstance(progress, bool):
             progress = Progress(progress and accelerator.is_main_process)
-        scan = choose_backends(model, accelerator.device, trained=trained or loaded is not None)
+        is_trained = trained or loaded is not None
+        scan = choose_backends(module, accelerator.device, trained=is_trained)
         return cls(
-            model=model,
+            model=module,
             accelerator=accelerator,
             progress=progress,
             scan=scan,
             loaded=loaded,
             path=path,
-            _loaded_capabilities=detect_capabilities(model),
+            _loaded_capabilities=detect_capabilities(module),
         )
 
     def __call__(
@@ -239,33 +213,17 @@ class Predictor:
             DataError: the frames or prompts cannot be used, or the path holds several videos.
             ConfigError: an argument does not fit the model.
         """
-        if isinstance(frames, str) and not frames:  # an empty path would be taken as the current folder
-            raise DataError("The path is empty. Give frames, or the path of a video.")
-        local_predictor = self
-        # In a multi-process job, this process predicts its video alone, without sharing work with the others.
-        if self.accelerator.num_processes != 1:
-            local_predictor = replace(self, accelerator=create_local_accelerator(self.device))
-        with ExitStack() as stack:
-            stack.enter_context(_use_evaluation_mode(self.model))
-            folder = stack.enter_context(open_private_folder(cache))
-            stack.callback(release_files)
-            source: os.PathLike[str] | str | list[Case]
-            if isinstance(frames, os.PathLike | str):
-                source = frames
-            else:
-                source = [stack.enter_context(as_case(frames, by_content=bool(cache)))]
-            videos = local_predictor.open(source, settings=settings, overlap=overlap, cache=cache or folder / "cache")
-            videos = _override_headers(videos, fps, spacing).by_study()
-            _require_single_video(videos, frames)
-            prompts_by_case: Mapping[str, Prompts] = {}
-            if prompts is not None:
-                prompts_by_case = read_prompt_input(prompts, folder / "prompts.json", videos.read_prompts)
-            (case,) = videos
-            case_prompts = prompts_by_case.get(case.case_id)
-            prediction = videos.predictor.predict(
-                case, videos.windows, case_prompts, mask_probabilities=mask_probabilities
-            )
-        return _prepend_input_notes(prediction, videos, case, case_prompts)
+        return predict_single_video(
+            self,
+            frames,
+            fps=fps,
+            spacing=spacing,
+            prompts=prompts,
+            overlap=overlap,
+            mask_probabilities=mask_probabilities,
+            cache=cache,
+            settings=settings,
+        )
 
     def __repr__(self) -> str:
         outputs = ", ".join(f"{output.name} ({output.task})" for output in self.info.outputs)
@@ -321,15 +279,6 @@ class Predictor:
         """Return a copy of this predictor for a shallow copy of its model: the same weights, but other metadata."""
         return replace(self, model=model, loaded=replace(self.loaded, model=model) if self.loaded else None)
 
-    def _with_clip_settings(self, changes: Mapping[str, Any]) -> Predictor:
-        """Return a predictor with the same weights that crops its videos, or cuts them into windows, in another way."""
-        if self.info.preprocess and changes.get("fan_crop", "none") != "none":
-            raise ConfigError(f"This model's preprocessor crops the videos itself. Leave {FAN_CROP_KEY} out.")
-        other = self._with_model(copy.copy(self.model))
-        for model in (other.model, *other.members):
-            update_model_info(model, **changes)
-        return other
-
     # The steps of a prediction.
 
     def open(
@@ -361,11 +310,8 @@ class Predictor:
         clip_overrides = [override for override in overrides if override.startswith(CLIP_OVERRIDE_PREFIXES)]
         data_overrides = [override for override in overrides if not override.startswith(CLIP_OVERRIDE_PREFIXES)]
 
-        # Apply the clip settings. They are validated first, since the search for videos may take long.
-        has_temporal_stage = self.capabilities.temporal_stage is not None
-        changes = parse_clip_settings(expand_stage_setting(clip_overrides, has_temporal_stage))
-        adapt_setting = changes.pop("adapt", None)  # the only one that is not a field of `ModelInfo`
-        predictor = self._with_clip_settings(changes) if changes else self
+        # The settings are validated first, since the search for videos may take long.
+        predictor, adapt_setting = self._apply_clip_overrides(clip_overrides)
         require_dataset_overrides(data_overrides)
         config_file = StoredRun.of_model(self.loaded.file).config_file if self.loaded else None
         info = predictor.info
@@ -386,6 +332,23 @@ class Predictor:
         )
         return Videos(predictor, listing)
 
+    def _apply_clip_overrides(self, overrides: list[str]) -> tuple[Predictor, bool | None]:
+        """Return a predictor with overrides such as ``clip.windows=0``, and the value of ``clip.adapt``, if given."""
+        has_temporal_stage = self.capabilities.temporal_stage is not None
+        changes = parse_clip_settings(expand_stage_setting(overrides, has_temporal_stage))
+        adapt_setting = changes.pop("adapt", None)  # the only one that is not a field of `ModelInfo`
+        predictor = self._with_clip_settings(changes) if changes else self
+        return predictor, adapt_setting
+
+    def _with_clip_settings(self, changes: Mapping[str, Any]) -> Predictor:
+        """Return a predictor with the same weights that crops its videos, or cuts them into windows, in another way."""
+        if self.info.preprocess and changes.get("fan_crop", "none") != "none":
+            raise ConfigError(f"This model's preprocessor crops the videos itself. Leave {FAN_CROP_KEY} out.")
+        other = self._with_model(copy.copy(self.model))
+        for model in (other.model, *other.members):
+            update_model_info(model, **changes)
+        return other
+
     def predict(
         self, case: Case, windows: Windows, prompts: Prompts | None = None, *, mask_probabilities: bool = False
     ) -> Prediction:
@@ -393,34 +356,12 @@ class Predictor:
         output = find_mask_output(self.info.outputs)
         if output is None:
             return self.conclude(case, windows)
-        num_classes = len(output.classes)
-        blocks = TrackedBlocks(self.masks(case, windows, prompts))
-        with cache_frames(), Worker("medvid-stills") as worker:
-            get_stills = self._start_reading_stills(case, worker)
-            masks, pixel_counts, probability_maps = gather_masks(
-                iter(blocks), case.frames, num_classes, mask_probabilities
-            )
-            prediction = self.conclude(case, windows, CollectedMasks(blocks, pixel_counts, masks.__getitem__))
-            return replace(
-                prediction,
-                masks=masks,
-                mask_probabilities=probability_maps,
-                stills=draw_stills(get_stills(), masks, num_classes),
-            )
-
-    def _start_reading_stills(self, case: Case, worker: Worker) -> Callable[[], dict[int, Array]]:
-        """Return a function that returns the preview frames. With a GPU, the worker begins to read them now.
-
-        Finding the burnt-in text in them takes as long as predicting many frames.
-        """
-        read: Callable[[], dict[int, Array]] = partial(read_stills, case)
-        if self.device.type == "cuda" and has_safe_readers(case):
-            return worker.submit(read).result
-        return read
+        return predict_with_masks(self, output, case, windows, prompts, keeps_probabilities=mask_probabilities)
 
     def masks(self, case: Case, windows: Windows, prompts: Prompts | None = None) -> Iterator[FrameBlock]:
         """Yield the masks of a prepared case in blocks of frames, in fixed memory; none if the model predicts none."""
-        if (output := find_mask_output(self.info.outputs)) is not None:
+        output = find_mask_output(self.info.outputs)
+        if output is not None:
             yield from segment_case(self.capabilities, output, case, windows, prompts)
 
     def conclude(
@@ -438,29 +379,7 @@ class Predictor:
             masks: its masks, after all blocks have been consumed; None if the model predicts none.
             get_shift: returns the result of `detect_distribution_shift`, if the caller computes it in the background.
         """
-        # Everything below uses the normalisation under which the masks were predicted. A study has one for each of its
-        # videos, so no single one is passed on for it.
-        adaptations = [masks.blocks.adaptation] if masks else self.choose_adaptations(case, windows)
-        adaptation = None if case.clips else adaptations[0]
-        prediction = self._start_prediction(case, windows, adaptation)
-        is_normalised = any(video_adaptation.streams for video_adaptation in adaptations)
-        if get_shift and not is_normalised:  # the caller has examined the frames without normalisation
-            shift = get_shift()
-        else:
-            shift = detect_distribution_shift(self.info, case, adaptations)
-        if masks:
-            prediction = _add_mask_statistics(prediction, masks, shift)
-
-        # The order matters: the warnings decide which values are withheld, and decisions use only the remaining ones.
-        prediction = prediction.add_remarks(self.list_remarks_on_model())
-        prediction = prediction.add_remarks(collect_video_remarks(self.model, prediction, windows.clip, adaptations))
-        prediction = prediction.add_remarks(collect_reliability_remarks(prediction, shift))
-        prediction = prediction.withhold_answers(Withheld.for_model(self.model))
-        if prediction.scored:
-            prediction = replace(prediction, decisions=Decision.all_for(self.info, prediction.scored.predicted))
-        if masks:
-            prediction = prediction.add_measurements(masks.read, masks.blocks.tracks)
-        return prediction.add_remarks(make_remarks("caveat", prediction.caveats))
+        return conclude_prediction(self, case, windows, masks, get_shift)
 
     def choose_adaptations(self, case: Case, windows: Windows) -> list[Adaptation]:
         """Return the test-time normalisation of each video of a prepared case, chosen without predicting masks."""
@@ -471,21 +390,6 @@ class Predictor:
             with suppress(DataError):  # a study is predicted from its readable videos
                 adaptations[index] = choose_adaptation(self.info, video, windows)
         return adaptations
-
-    def _start_prediction(self, case: Case, windows: Windows, adaptation: Adaptation | None) -> Prediction:
-        """Return a prediction with the outputs other than masks, and with the preprocessor's measurements."""
-        prediction = Prediction(
-            case=case, outputs=self.info.outputs, adaptation=adaptation, agreement=self.info.agreement
-        )
-        if case.assessment:
-            prediction = replace(prediction, measurements=case.assessment.measurements, values=case.assessment.values)
-        non_mask_outputs = list_non_mask_outputs(self.info.outputs)
-        if not non_mask_outputs:
-            return prediction
-        values = self.answers(case, windows.with_adaptation(adaptation))
-        scored = replace(make_scored_case(case, non_mask_outputs, values), alarms=self.info.alarms)
-        timelines = make_timelines(scored, non_mask_outputs, read_orders(self.model), case.source_frames)
-        return replace(prediction, scored=scored, timelines=timelines)
 
     def answers(self, case: Case, windows: Windows, outputs: Sequence[OutputSpec] = ()) -> dict[str, Tensor]:
         """Return some outputs for a prepared case, by default all but masks, shaped as in `ScoredCase.predicted`."""
@@ -501,15 +405,17 @@ class Predictor:
 
         A student model that is trained on these masks is then never tested on those patients.
         """
-        if self.loaded is not None and find_mask_output(self.info.outputs) and self.accelerator.is_main_process:
-            files = self.loaded.files or [self.loaded.file]
-            try:
-                lineage = Lineage.join([Lineage.from_masks(str(folder)), *map(Lineage.from_weights, files)])
-            except DataError as error:
-                self.say("note", [f"A model that is trained on these masks cannot know this one's patients. {error}"])
-                return
-            if lineage.ancestors and not self.info.synthetic:
-                lineage.write(StoredRun(folder))
+        if self.loaded is None or not find_mask_output(self.info.outputs) or not self.accelerator.is_main_process:
+            return
+        model_files = self.loaded.files or [self.loaded.file]
+        try:
+            lineage_of_earlier_masks = Lineage.from_masks(str(folder))
+            lineage = Lineage.join([lineage_of_earlier_masks, *map(Lineage.from_weights, model_files)])
+        except DataError as error:
+            self.say("note", [f"A model that is trained on these masks cannot know this one's patients. {error}"])
+            return
+        if lineage.ancestors and not self.info.synthetic:
+            lineage.write(StoredRun(folder))
 
     # Notes and warnings.
 
@@ -561,150 +467,9 @@ class Predictor:
 
     def say(self, kind: str, lines: Sequence[Note]) -> None:
         """Print messages, each after a label such as ``note``."""
+        line_kind: LineKind = "once" if kind in ("note", "warning") else "message"
         for line in lines:
-            self.progress.say(f"{kind:<8} {line}", "once" if kind in ("note", "warning") else "message")
-
-
-@dataclass(frozen=True, eq=False)
-class Videos:
-    """Videos that `Predictor.open` has found. Iterating prepares them, and yields each as a `Case`.
-
-    Attributes:
-        predictor: the predictor that opened them.
-        listing: the videos before any preprocessing, with the plan for reading them.
-        study_notes: the notes from `by_study`.
-    """
-
-    predictor: Predictor
-    listing: VideoListing
-    study_notes: tuple[str, ...] = ()
-
-    @property
-    def found(self) -> list[Case]:
-        """The videos before any preparation: for their names and files, not for the model."""
-        return [case for case, _ in self.listing.cases]
-
-    @property
-    def windows(self) -> Windows:
-        """How the videos are cut and read."""
-        return self.listing.windows
-
-    @property
-    def notes(self) -> list[str]:
-        """What a user should know about the predictions for these videos."""
-        frame_rate_notes = note_frame_rate_mismatch(self.predictor.info, self.found, self.windows.clip.adapt)
-        return [*self.study_notes, *self.predictor.notes(), *frame_rate_notes]
-
-    def __iter__(self) -> Iterator[Case]:
-        """Yield the prepared videos. Raises `DataError` at the end if some could not be read."""
-        prepared = self.prepare(self.listing)
-        yield from (case for case, _ in prepared.cases)
-        raise_if_cases_failed(prepared.errors)
-
-    def batches(self, case: Case) -> Iterator[Batch]:
-        """Yield the windows of a prepared video in order, as batches on the model's device."""
-        recording = subsample_and_normalise(self.predictor.info, case.videos[0], self.windows)
-        for _, samples in recording.windows.batches(recording.video):
-            yield recording.windows.upload(samples)
-
-    def by_study(self, settings: GivenSettings = ()) -> Videos:
-        """Group the videos into one case per study, if the model or the settings ``study.KEY=VALUE`` require that.
-
-        The result has a separate predictor, so the caller's model keeps its pooling.
-        """
-        videos = self.found
-        trained_pooling = self.predictor.info.pooling
-        # `use_pooling` changes the metadata of the model that it is given, so it gets a shallow copy.
-        predictor = self.predictor._with_model(copy.copy(self.predictor.model))
-        pooling = use_pooling(predictor.model, videos, to_overrides(settings))
-        notes = (
-            *describe_pooling(videos, pooling),
-            *warn_of_other_views(trained_pooling, merge_into_studies(videos, pooling)),
-        )
-        if not pooling:
-            if trained_pooling and not any(case.study_id for case in videos):
-                notes += (
-                    "There is one prediction per video: for one per study, give a table with the column study_id.",
-                )
-            return Videos(predictor, self.listing, notes)
-        studies = merge_into_studies([replace(case, recording=video_fingerprint(case)) for case in videos], pooling)
-        named_studies = list(zip(studies, make_safe_names([study.case_id for study in studies]), strict=True))
-        return Videos(predictor, replace(self.listing, cases=named_studies), notes)
-
-    def read_prompts(self, file: Path | str) -> Mapping[str, Prompts]:
-        """Read a file of prompts, and return them by case id.
-
-        Raises:
-            ConfigError: the model takes no prompts.
-            DataError: the file cannot be used.
-        """
-        info = self.predictor.info
-        output = find_mask_output(info.outputs)
-        module = info.spec.prompts
-        if output is None or not module:
-            raise ConfigError(
-                f"{info.name} takes no prompts: leave {spell_option('prompts')} out, or choose a model that does."
-            )
-        return cast(PromptReader, load_module(module)).read(Path(file), self.found, output)
-
-    def write_folders(
-        self, out: Path | str, what: str, write: Callable[[Case, Path], None], /, **settings: Any
-    ) -> list[Path]:
-        """Write one folder per video, sharded over the processes. A repeated command resumes where it was stopped.
-
-        Args:
-            out: the parent of the folders.
-            what: what messages call the contents of one folder, such as ``explanation``.
-            write: fills the empty folder of a prepared video; a `DataError` skips only that video.
-            settings: everything besides the model and the video that affects the results, as plain JSON values.
-
-        Returns:
-            The folders that this process wrote.
-
-        Raises:
-            DataError: ``out`` holds other results for these videos; or, at the end, some cannot be read.
-        """
-        predictor = self.predictor
-        folders = self.folders(out, what, settings)
-        remaining = folders.find_remaining(predictor.accelerator)
-        has_studies = any(case.clips for case in self.found)
-        prediction_unit = "" if has_studies else describe_prediction_unit({})  # the model's pooling, or single videos
-        predictor.announce(prediction_unit, uses_thresholds=False)
-        written, unreadable = folders.write(self.prepare(remaining), predictor.accelerator, predictor.progress, write)
-        raise_if_cases_failed(unreadable)
-        return written
-
-    def folders(self, out: Path | str, result_kind: str, settings: Mapping[str, Any]) -> CaseFolders:
-        """Return the `CaseFolders` behind `write_folders`, for a command that needs control over each step."""
-        model = self.predictor.model
-        return CaseFolders(
-            Path(out), result_kind, describe_provenance(model, **settings), self.listing, fingerprint_model(model)
-        )
-
-    def prepare(self, selection: VideoListing) -> VideoListing:
-        """Run the model's preprocessor, if any, on some of the videos. Raises `DataError` if it rejects all."""
-        if not selection.cases:
-            return selection
-        predictor = self.predictor
-        videos = [video for case, _ in selection.cases for video in case.videos]
-        predictor.say(
-            "note",
-            [*selection.notes, *collect_case_notes(videos), *collect_format_notes(videos, self.windows.clip.black_out)],
-        )
-        if selection.preparation is None:
-            return selection
-        result = selection.preparation.prepare(
-            videos, self.windows.clips.cache, predictor.accelerator, predictor.progress
-        )
-        for line in result.format_lines():
-            predictor.progress.say(line, "once")
-        # Put the preprocessed videos back into their cases. A case whose videos were all rejected is dropped.
-        prepared_cases = []
-        for case, name in selection.cases:
-            prepared_videos = result.select(case.videos)
-            if prepared_videos:
-                prepared_cases.append((_replace_with_prepared(case, prepared_videos), name))
-        return replace(selection, cases=prepared_cases, errors={**selection.errors, **result.skipped})
+            self.progress.say(f"{kind:<8} {line}", line_kind)
 
 
 def _load_files(source: object, path: Path | None, network: Network | None) -> LoadedModel | None:
@@ -730,59 +495,8 @@ def _copy_in_bfloat16(model: nn.Module, device: torch.device) -> nn.Module:
     return model
 
 
-@contextmanager
-def _use_evaluation_mode(model: nn.Module) -> Iterator[None]:
-    """Temporarily set evaluation mode, as the user may have trained further. Warn if that switches dropout off."""
-    dropout = [layer for layer in model.modules() if isinstance(layer, nn.modules.dropout._DropoutNd)]
-    active_dropout = [layer for layer in dropout if layer.training and layer.p > 0]
-    with set_to_evaluation(model, keeps_dropout=True):
-        if not all(layer.training for layer in active_dropout):
-            warnings.warn(
-                "The model, or a block of it, is in training mode, so it predicts in evaluation mode, without dropout. "
-                "For Monte Carlo dropout, call model.eval(), and then .train() on each dropout layer.",
-                stacklevel=5,
-            )
-        yield
-
-
-def _override_headers(videos: Videos, fps: float | None, spacing: float | Sequence[float] | None) -> Videos:
-    """Return the videos with the caller's frame rate and pixel spacing, in place of those from the file headers."""
-    named_cases = [(override_fps_and_spacing(case, fps, spacing), name) for case, name in videos.listing.cases]
-    return Videos(videos.predictor, replace(videos.listing, cases=named_cases))
-
-
-def _require_single_video(videos: Videos, source: object) -> None:
-    """Require that ``source`` holds no more than one video or study, whether it is readable or not."""
-    num_videos = len(videos.found) + len(videos.listing.errors)
-    if num_videos > 1:
-        raise DataError(f"{source} holds {num_videos} videos. Name one, or use medvid.predict for all of them.")
-
-
-def _prepend_input_notes(prediction: Prediction, videos: Videos, case: Case, prompts: Prompts | None) -> Prediction:
-    """Return a prediction whose notes begin with those on its input."""
-    prompt_notes = prompts.notes if prompts else ()
-    input_notes = (*videos.notes, *map(str, case.notes), *prompt_notes, *note_unreadable_clips(case, prediction.scored))
-    ordered_notes = (*input_notes, *prediction.notes)  # `add_remarks` alone would put them last
-    return replace(prediction.add_remarks(make_remarks("note", input_notes)), notes=ordered_notes)
-
-
 def _require_valid_overlap(overlap: int, window_frames: int) -> None:
     """Require an integer from 0 to below the window length. A model of single frames has no upper limit."""
     is_natural_number = hasattr(overlap, "__index__") and overlap >= 0
     if not is_natural_number or (window_frames > 1 and overlap >= window_frames):
         raise ConfigError(f"overlap={overlap} cannot be used: it must be from 0 to {window_frames - 1}.")
-
-
-def _add_mask_statistics(prediction: Prediction, masks: CollectedMasks, shift: DistributionShift) -> Prediction:
-    """Return a prediction with the pixel counts and the estimated quality of its masks."""
-    quality = masks.blocks.quality
-    has_other_outputs = bool(prediction.scored)
-    if quality and quality.doubt and shift and has_other_outputs:
-        # Unreliable masks of an out-of-distribution video: drop the per-class estimates, so that none is trusted.
-        quality = replace(quality, classes=())
-    return replace(prediction, pixels=masks.pixel_counts, quality=quality)
-
-
-def _replace_with_prepared(case: Case, prepared_videos: Sequence[Case]) -> Case:
-    """Return a study with its preprocessed videos, or the preprocessed version of a single video."""
-    return replace(case, clips=tuple(prepared_videos)) if case.clips else prepared_videos[0]

@@ -4,8 +4,9 @@ A prediction is immutable. `Predictor.conclude` builds it in steps, each of whic
 `withhold_answers`, `add_measurements`. Most other members are views of the same data:
 
 - for Python users: `probabilities`, `numbers`, `labels`, `per_frame`, `points`, `areas`, `segments`;
-- for CSV files: `row` (one per video), `frame_rows` (one per frame), `event_tables` (one per beat or lesion);
-- for plots and notebooks: `curves`, `frame_charts`, `plot`.
+- for CSV files: `row` (one per video), `frame_rows` (one per frame), `event_tables` (one per beat or lesion); see
+  the module ``tables``;
+- for plots and notebooks: `curves`, `frame_charts`, `plot`; see the module ``display``.
 
 A prediction has four kinds of message, each of which is a `Remark`:
 
@@ -20,36 +21,25 @@ reason why masks or numbers are unreliable, and an empty string if they are not.
 
 from __future__ import annotations
 
-import base64
-import bisect
-import itertools
-import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from importlib.resources import files
 from typing import TYPE_CHECKING, Any
-
-import numpy as np
-import torch
 
 from medvid.measuring.mask_quality import Quality
 from medvid.measuring.reasons import Reason
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.agreement import Agreement, find_biases, warn_of_measurements
-from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.calibration import Decision
-from medvid.prediction.colours import palette, to_hex
 from medvid.prediction.forecasts import Forecast, read_forecasts
-from medvid.prediction.frame_table import iterate_frame_rows
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.lesions.following import LesionTrack
 from medvid.prediction.measures import measure_builtin, measure_with_plugins
-from medvid.prediction.plotting.charts import Chart, make_forecast_chart, make_frame_chart
-from medvid.prediction.segments import Segment, Timeline, make_lesion_timeline
+from medvid.prediction.outcome import display, tables
+from medvid.prediction.plotting.charts import Chart, make_forecast_chart
+from medvid.prediction.segments import Segment, Timeline
+from medvid.prediction.timelines import make_lesion_timeline
 from medvid.prediction.withholding import Withheld
-from medvid.system.background import iterate_until_cancelled, map_in_background
 from medvid_core.data.cases import Array, Case
-from medvid_core.data.geometry import resample_to_source
 from medvid_core.inference.predicted_masks import PredictedMasks
 from medvid_core.inference.running import CONFIDENCE_SUFFIX
 from medvid_core.inference.scored_cases import make_case_columns
@@ -143,7 +133,11 @@ class Prediction:
     @property
     def probabilities(self) -> dict[str, dict[str, float]]:
         """The probability of each class, label or ``>grade`` of the whole video; calibrated if the model is."""
-        return self._get_video_values(numeric=False)
+        return {
+            output.name: _label_values(output, values)
+            for output, values in self._get_arrays("clip")
+            if not task_of(output).numeric
+        }
 
     @property
     def numbers(self) -> dict[str, float]:
@@ -151,11 +145,15 @@ class Prediction:
 
         One that is `withheld` is NaN.
         """
-        return {
-            name if len(values) == 1 else f"{name}/{label}": value
-            for name, values in self._get_video_values(numeric=True).items()
-            for label, value in values.items()
-        }
+        numbers = {}
+        for output, values in self._get_arrays("clip"):
+            if not task_of(output).numeric:
+                continue
+            values_by_label = _label_values(output, values)
+            for label, value in values_by_label.items():
+                name = output.name if len(values_by_label) == 1 else f"{output.name}/{label}"
+                numbers[name] = value
+        return numbers
 
     @property
     def labels(self) -> dict[str, str]:
@@ -171,12 +169,12 @@ class Prediction:
     @property
     def per_frame(self) -> dict[str, Floats]:
         """The values of every frame: probabilities [T,K], numbers or scores."""
-        return {output.name: values for output, values in self._get_arrays("frame") if not task_of(output).located}
+        return {output.name: values for output, values in self._get_arrays("frame") if not _holds_points(output)}
 
     @property
     def points(self) -> dict[str, Floats]:
         """The points of every frame, [T,K,2]: x and y in pixels."""
-        return {output.name: values for output, values in self._get_arrays("frame") if task_of(output).located}
+        return {output.name: values for output, values in self._get_arrays("frame") if _holds_points(output)}
 
     @property
     def confidence(self) -> dict[str, Floats]:
@@ -223,17 +221,9 @@ class Prediction:
         return dict(zip(mask_output.mask_classes[1:], self.pixels.T[1:], strict=True))
 
     def _get_arrays(self, level: str) -> list[tuple[OutputSpec, Floats]]:
-        """Return the outputs with one value per ``frame`` or per ``clip``, each with its predicted array."""
+        """Return the outputs with one value per ``frame`` or per video (``clip``), each with its predicted array."""
         predicted = self.scored.predicted if self.scored else {}
         return [(output, predicted[output.name]) for output in self.outputs if task_of(output).belongs_to == level]
-
-    def _get_video_values(self, numeric: bool) -> dict[str, dict[str, float]]:
-        """Return the video-level values by output and label: those of numeric outputs, or else the probabilities."""
-        return {
-            output.name: dict(zip(task_of(output).labels(output) or (output.name,), values.tolist(), strict=True))
-            for output, values in self._get_arrays("clip")
-            if task_of(output).numeric == numeric
-        }
 
     # How far they can be trusted.
 
@@ -250,7 +240,9 @@ class Prediction:
             return f"the file shows {mode}"
         if self.quality and self.quality.doubt:
             return self.quality.doubt
-        return Reason.UNLIKE.value if self.has_withholding_warning else ""
+        if self.has_withholding_warning:  # the only other such warning is that the video is out of distribution
+            return Reason.UNLIKE.value
+        return ""
 
     @property
     def has_withholding_warning(self) -> bool:
@@ -318,7 +310,8 @@ class Prediction:
         )
         # A measurement that was clearly biased on held-out patients is withheld, whether medvid or a plugin made it.
         biases = Withheld(find_biases(self.agreement))
-        results = [biases.erase_values(result) for result in (measure_builtin(masks), *measure_with_plugins(masks))]
+        raw_results = (measure_builtin(masks), *measure_with_plugins(masks))
+        results = [biases.erase_values(result) for result in raw_results]
         values = [value for result in results for value in result.values]
         events = tuple(event for result in results for event in result.events)
         findings = make_remarks("finding", (text for result in results for text in result.sentences))
@@ -335,67 +328,12 @@ class Prediction:
     @property
     def row(self) -> dict[str, Any]:
         """The video's row of ``prediction.csv``."""
-        row: dict[str, Any] = {"case_id": self.case.case_id, "frames": self.case.frames}
-        row |= self._summarise_masks()
-        row |= self.measurements
-        for column, sentences in (("caveats", self.caveats), ("findings", self.findings)):
-            if sentences:
-                row[column] = " ".join(sentences)
-        if self.scored:
-            row |= make_case_columns(self.scored, list_non_mask_outputs(self.outputs))
-        row |= {f"withheld/{name}": reason for name, reason in self.withheld.items()}
-        for timeline in self.timelines:
-            row |= timeline.alarm_columns | timeline.totals
-        row |= {f"days_ahead/{name}": round(forecast.days_ahead, 3) for name, forecast in self.forecasts.items()}
-        for decision in self.decisions:
-            row |= decision.columns
-        if self.adaptation and self.adaptation.steps:
-            row["adapted"] = self.adaptation.summary
-        if self.cautions:
-            row["cautions"] = " ".join(self.cautions)
-        return row
-
-    def _summarise_masks(self) -> dict[str, Any]:
-        """Return the columns of `row` on the masks: their estimated quality, and each class's frames and areas."""
-        columns: dict[str, Any] = {}
-        if self.quality:
-            columns |= self.quality.columns
-            if self.quality.classes:
-                columns["doubtful_frames"] = len(self.doubtful_frames)
-        for name, pixel_counts in self._get_pixel_counts().items():
-            visible_counts = pixel_counts[pixel_counts > 0]
-            columns[f"frames/{name}"] = len(visible_counts)
-            columns[f"pixels/{name}"] = round(float(visible_counts.mean()), 1) if len(visible_counts) else 0
-        for column, areas in self._tabulate_areas().items():
-            columns[f"largest_{column}"] = float(areas.max())
-            columns[f"smallest_{column}"] = float(areas.min())
-        return columns
+        return tables.make_video_row(self)
 
     @property
     def frame_rows(self) -> list[dict[str, Any]]:
         """The rows of ``frames.csv``; empty if frames have no values."""
-        rows = list(iterate_frame_rows(self.scored, self.outputs)) if self.scored else []
-        areas = self._tabulate_areas()
-        if not areas:
-            return rows
-        rows = rows or [self._identify_frame(frame) for frame in range(self.case.frames)]
-        columns = {name: area.tolist() for name, area in areas.items()}
-        columns |= tabulate_quality(self.quality, list(self.areas))
-        return [row | {name: cells[frame] for name, cells in columns.items()} for frame, row in enumerate(rows)]
-
-    def _identify_frame(self, frame: int) -> dict[str, Any]:
-        """Return the first columns of a frame's row: the case, the frame index and, if it is known, the time."""
-        case = self.case
-        row: dict[str, Any] = {"case_id": case.case_id, "frame": frame}
-        if case.is_timed:
-            time_s = case.times_s[frame] if len(case.times_s) else frame / (case.fps or np.nan)
-            row["time_s"] = round(time_s, 6)
-        return row
-
-    def _tabulate_areas(self) -> dict[str, Floats]:
-        """Return the `areas` by column name, such as ``area_mm2/<class>``."""
-        unit = self.area_unit.replace("²", "2")
-        return {f"area_{unit}/{name}": area.round(4) for name, area in self.areas.items()}
+        return tables.make_frame_rows(self)
 
     @property
     def event_tables(self) -> dict[str, list[dict[str, Any]]]:
@@ -425,30 +363,12 @@ class Prediction:
     @property
     def curves(self) -> dict[str, Mapping[str, Floats]]:
         """What `plot_curves` draws: the label of each axis over time, with its curves by name."""
-        curves: dict[str, Mapping[str, Floats]] = {}
-        if self.areas:
-            curves[f"area ({self.area_unit})"] = self.areas
-        for name, values in self.per_frame.items():
-            curve_names = self.classes[name] or (name,)
-            values_by_class = values.reshape(len(values), -1).T  # [T] or [T,K] becomes [K,T]
-            curves[name] = dict(zip(curve_names, values_by_class, strict=False))
-        for output, points in self._get_arrays("frame"):
-            if not task_of(output).located:
-                continue
-            # Points [T,K,2] get two axes, one for x and one for y, each with a curve per point.
-            for axis, values in zip("xy", points.T, strict=True):
-                curves[f"{axis} of {output.name} (pixels)"] = dict(zip(output.classes, values, strict=True))
-        return curves
+        return display.collect_curves(self)
 
     @property
     def frame_charts(self) -> list[Chart]:
         """A chart for each axis of `curves`."""
-        beats = [(event.start_frame, event.end_frame) for event in self.events if event.label == "beat"]
-        # The frames at which a new temporal segment begins. They are the same for all classes.
-        cuts = self.quality.classes[0].cuts if self.quality and self.quality.classes else ()
-        return [
-            make_frame_chart(label, curves, beats, self.doubtful_frames, cuts) for label, curves in self.curves.items()
-        ]
+        return display.make_frame_charts(self)
 
     @property
     def forecast_charts(self) -> list[Chart]:
@@ -459,48 +379,25 @@ class Prediction:
     def plotted_timelines(self) -> list[Timeline]:
         """The timeline of the lesions, if there are any, and those of the segments."""
         mask_output = find_mask_output(self.outputs)
-        lesion_timelines = (
-            [make_lesion_timeline(self.case, mask_output, self.lesions)] if mask_output and self.lesions else []
-        )
-        return [*lesion_timelines, *self.timelines]
+        if mask_output and self.lesions:
+            return [make_lesion_timeline(self.case, mask_output, self.lesions), *self.timelines]
+        return list(self.timelines)
 
     def __repr__(self) -> str:
-        counts = {"decisions": len(self.decisions), "cautions": len(self.cautions)}
-        texts = {**self._summarise(), **{name: count for name, count in counts.items() if count}}
-        return f"Prediction({', '.join(f'{name}={text}' for name, text in texts.items())})"
+        return display.format_repr(self)
 
     def _repr_html_(self) -> str:
-        from jinja2 import Template
+        return display.render_html(self)
 
-        # Each row of the table is a title, a text, and the colour of a mask class or an empty string.
-        rows = [(name, text, "") for name, text in self._summarise().items()]
-        areas = self.areas
-        for colour, (name, area) in zip(palette(len(areas) + 1)[1:], areas.items(), strict=False):
-            rows.append((name, f"in {np.count_nonzero(area)} of {len(area)} frames", to_hex(colour)))
-        rows += [("measurement", line, "") for line in (*self.findings, *self.caveats)]
-        for kind, lines in (("decision", self.decisions), ("caution", self.cautions), ("note", self.notes)):
-            rows += [(kind, str(line), "") for line in lines]
-        stills = {frame: base64.b64encode(jpeg).decode() for frame, jpeg in (self.stills or {}).items()}
-        source = files("medvid.prediction").joinpath("templates/outcome.html").read_text("utf-8")
-        template: Template = Template(source, autoescape=True)
-        return template.render(rows=rows, stills=stills)
 
-    def _summarise(self) -> dict[str, str]:
-        """Return a short text for each output, for ``repr`` and notebooks."""
-        texts = {}
-        if self.masks is not None:
-            texts["masks"] = str(list(self.masks.shape))
-        if "lesion_count" in self.measurements:
-            texts["lesions"] = str(len(self.lesions))
-        if self.quality:
-            texts["estimated_dice"] = f"{self.quality.dice:.2f}"
-        for name, values in self.probabilities.items():
-            top_three = sorted(values.items(), key=lambda item: -item[1])[:3]
-            listed = ", ".join(f"{label} {probability:.2f}" for label, probability in top_three)
-            texts[name] = f"{self.labels[name]} ({listed})" if name in self.labels else listed
-        texts |= {name: f"{value:.4g}" for name, value in self.numbers.items()}
-        texts |= dict.fromkeys(self.withheld, "withheld")
-        return texts | {output.name: str(list(values.shape)) for output, values in self._get_arrays("frame")}
+def _holds_points(output: OutputSpec) -> bool:
+    return task_of(output).located
+
+
+def _label_values(output: OutputSpec, values: Floats) -> dict[str, float]:
+    """Return the values [K] of a whole video by their labels. A value without a label has the output's name."""
+    labels = task_of(output).labels(output) or (output.name,)
+    return dict(zip(labels, values.tolist(), strict=True))
 
 
 def _describe_implausible_values(columns: Mapping[str, Any]) -> list[str]:
@@ -509,52 +406,3 @@ def _describe_implausible_values(columns: Mapping[str, Any]) -> list[str]:
     return [
         f"Check {column.removeprefix(prefix)}: {cell}." for column, cell in columns.items() if column.startswith(prefix)
     ]
-
-
-def gather_masks(
-    blocks: Iterator[FrameBlock], num_frames: int, num_classes: int, keeps_probabilities: bool
-) -> tuple[Array, Integers, Array | None]:
-    """Collect all blocks into ``masks``, ``pixels`` and, if requested, ``mask_probabilities`` of a `Prediction`."""
-    # The first block gives the frame size. The arrays are allocated once, and each block fills its frames in them.
-    first_block = next(blocks)
-    masks = np.empty((num_frames, *first_block.source_size), np.uint8)
-    probability_maps = None
-    if keeps_probabilities:
-        num_channels = first_block.probabilities.shape[1]
-        probability_maps = np.empty((num_frames, num_channels, *first_block.source_size), np.float32)
-    num_columns = max(2, num_classes)  # a single foreground class also needs a column for the background
-    pixel_counts = np.empty((num_frames, num_columns), np.int64)
-
-    def fill(block: FrameBlock) -> None:
-        for index, (frame, mask, counts) in enumerate(iterate_until_cancelled(block.count_masks())):
-            masks[frame] = mask
-            pixel_counts[frame] = counts
-            if probability_maps is not None:
-                maps = resample_to_source(block.probabilities[index, None], block.affine, block.source_size)
-                torch.from_numpy(probability_maps[frame]).copy_(maps[0])
-
-    map_in_background(fill, itertools.chain([first_block], blocks))
-    return masks, pixel_counts, probability_maps
-
-
-def tabulate_quality(quality: Quality | None, class_names: Sequence[str]) -> dict[str, list[Any]]:
-    """Return the quality columns of ``frames.csv``, given the foreground class names; empty without estimates."""
-    if quality is None or not quality.classes:
-        return {}
-    estimates = dict(zip(class_names, quality.classes, strict=False))
-    columns: dict[str, list[Any]] = {
-        f"estimated_dice/{name}": ["" if math.isnan(dice) else dice for dice in estimate.dice]
-        for name, estimate in estimates.items()
-    }
-    warnings_by_frame = zip(*(estimate.doubts for estimate in estimates.values()), strict=True)
-    columns["doubt"] = [_join_frame_warnings(list(estimates), warnings) for warnings in warnings_by_frame]
-    # ``stretch`` is the index of the frame's temporal segment, which is the number of cuts up to that frame.
-    columns["stretch"] = [bisect.bisect(quality.classes[0].cuts, frame) for frame in range(len(columns["doubt"]))]
-    return columns
-
-
-def _join_frame_warnings(names: Sequence[str], warnings: Sequence[str]) -> str:
-    """Join the per-class warnings for one frame. Each is prefixed with its class, unless all classes have the same."""
-    if len(set(warnings)) == 1:
-        return warnings[0]
-    return "; ".join(f"{name}: {warning}" for name, warning in zip(names, warnings, strict=True) if warning)
