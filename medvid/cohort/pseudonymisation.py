@@ -34,7 +34,7 @@ from medvid.cohort.identifiers import (
     select_repeated,
     split_words,
 )
-from medvid.cohort.identity import is_placeholder_id
+from medvid.cohort.identity.patient_ids import is_placeholder_id
 from medvid.cohort.private_paths import (
     find_paths,
     hide_paths,

@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 
 from medvid.cohort.contents import CaseContent
-from medvid.cohort.identity import name_cases_stably, name_groups_stably
+from medvid.cohort.identity.stable_names import name_cases_stably, name_groups_stably
 from medvid.cohort.split_data import Splits, find_classes
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools, Floats, Integers

@@ -21,7 +21,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from medvid.cohort.file_cache import open_file_cache
-from medvid.cohort.identity import identify_patients, names_patients
+from medvid.cohort.identity import identify_patients
+from medvid.cohort.identity.patient_ids import names_patients
 from medvid.cohort.memory import CaseMemory
 from medvid.cohort.new_data import NewData
 from medvid.cohort.notes import UNANNOTATED

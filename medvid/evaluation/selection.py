@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from medvid.cohort.fingerprints import fingerprint
-from medvid.cohort.index import index_data, scan_contents
+from medvid.cohort.index import index_data
 from medvid.cohort.lineage import Lineage
 from medvid.cohort.memory import CaseMemory
 from medvid.cohort.model_labels import (
@@ -37,6 +37,7 @@ from medvid.cohort.model_labels import (
 )
 from medvid.cohort.recognition import SAME_IDS, Recognition, recognise_patients
 from medvid.cohort.splits.assignment import SPLIT_NAMES, has_predefined_splits, split_cases
+from medvid.cohort.splits.scanning import scan_contents
 from medvid.evaluation.training_overlap import TrainingOverlap, find_training_overlap
 from medvid.prediction.loading import LoadedModel
 from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Mapping, Sequence
 
-from medvid.cohort.identity import keep_alphanumeric
+from medvid.cohort.identity.patient_ids import keep_alphanumeric
 from medvid.evaluation.cells import unify_cells
 from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case, Index

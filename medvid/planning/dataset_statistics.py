@@ -19,8 +19,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from medvid.cohort.index import index_data, scan_contents
+from medvid.cohort.index import index_data
 from medvid.cohort.splits.assignment import has_predefined_splits
+from medvid.cohort.splits.scanning import scan_contents
 from medvid.cohort.strata import list_group_ids
 from medvid.cohort.targets import classify_anomaly_labels, select_normal_cases
 from medvid.cohort.unlabelled import index_unlabelled

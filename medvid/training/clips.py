@@ -26,10 +26,11 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from medvid.cohort.fingerprints import fingerprint
-from medvid.cohort.index import index_data, open_data
+from medvid.cohort.index import index_data
 from medvid.cohort.inheritance import InheritedDatasetSettings
 from medvid.cohort.omitted import choose_omitted
 from medvid.cohort.preparation import prepare_index
+from medvid.cohort.splits.opening import open_data
 from medvid.cohort.training_clips import build_training_clips, restrict_mirroring
 from medvid.evaluation.mapping.match import match
 from medvid.hub.published import choose_model_file

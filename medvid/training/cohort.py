@@ -9,11 +9,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from medvid.cohort.index import check_processes_have_same_data, index_data, open_data
+from medvid.cohort.index import check_processes_have_same_data, index_data
 from medvid.cohort.omitted import choose_omitted
 from medvid.cohort.partial_labels import mark_unknown_classes
 from medvid.cohort.preparation import Preparation, prepare_index
 from medvid.cohort.split_data import SplitData
+from medvid.cohort.splits.opening import open_data
 from medvid.cohort.unlabelled import add_unlabelled, reject_unlabelled_namesakes, uses_unlabelled
 from medvid.prediction.adapting.reading import fit_storage_statistics
 from medvid.training.inputs import plan_model, plan_reading

@@ -113,7 +113,9 @@ class Planner:
     def _check_data(self, resolved: ResolvedConfig) -> PlanRequest:
         """Check that a run could start on the data, and return what `medvid.planning` needs to know about them."""
         from medvid.cohort.folds import require_groups
-        from medvid.cohort.index import check_processes_have_same_data, index_data, open_data, require_readable
+        from medvid.cohort.index import check_processes_have_same_data, index_data
+        from medvid.cohort.splits.checks import require_readable
+        from medvid.cohort.splits.opening import open_data
         from medvid.cohort.strata import list_group_ids
         from medvid.media.fan import check_fans
         from medvid.system.devices import create_accelerator

@@ -20,10 +20,10 @@ from typing import Any
 
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.identity import restore_listed_groups
-from medvid.cohort.index import scan_contents_cached
 from medvid.cohort.memory import SYNTHETIC, CaseMemory
 from medvid.cohort.pseudonyms import key_fingerprint
 from medvid.cohort.split_data import SplitData
+from medvid.cohort.splits.scanning import scan_contents_cached
 from medvid.evaluation.staleness import READER_CHANGED, CurrentData, ResultInputs, check_result
 from medvid.fitting.session import FittingOptions, FittingState
 from medvid.runs.records import read_identities, read_omitted, read_unlabelled, require_resumable

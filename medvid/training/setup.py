@@ -15,7 +15,7 @@ import dataclasses
 from torch import nn
 from torch.optim import Optimizer
 
-from medvid.cohort.index import open_data
+from medvid.cohort.splits.opening import open_data
 from medvid.evaluation.metric_choice import build_metrics, list_run_metrics
 from medvid.evaluation.prompting import load_prompt_module
 from medvid.evaluation.scorer import Scorer

@@ -237,7 +237,7 @@ def read_prepared(path: Path) -> None:
 def read_data(path: Path) -> None:
     """The data set that a file belongs to: a case may be left out with a word that names the file."""
     from medvid import open_dataset
-    from medvid.cohort.index import find_damaged_masks, scan_contents
+    from medvid.cohort.splits.scanning import find_damaged_masks, scan_contents
     from medvid_core.data.readers import read_images, read_masks
 
     index = open_dataset(path)

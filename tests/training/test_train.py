@@ -192,7 +192,7 @@ def test_a_factor_for_nothing_is_refused(assert_mentions, pattern):
 def plain_loop(words):
     """What the engine promises to do, in plain PyTorch."""
     from medvid import create_loss
-    from medvid.cohort.index import open_data
+    from medvid.cohort.splits.opening import open_data
     from medvid.training.epoch import list_training_items
     from medvid_core import create_model
     from medvid_core.data.batches import collate

@@ -17,11 +17,12 @@ from pathlib import Path
 
 from medvid.cohort.contents import CaseContent
 from medvid.cohort.folds import Folds
-from medvid.cohort.index import check_processes_have_same_data, find_damaged_masks, index_data
+from medvid.cohort.index import check_processes_have_same_data, index_data
 from medvid.cohort.lineage import Lineage
 from medvid.cohort.preparation import plan_preparation, prepare_index
 from medvid.cohort.pseudonyms import write_paths
 from medvid.cohort.splits.assignment import has_predefined_splits
+from medvid.cohort.splits.scanning import find_damaged_masks
 from medvid.evaluation.staleness import CurrentData, can_score_new_annotations, list_train_and_val_ids
 from medvid.experiments.cv.make_folds import check_classes, find_missing_classes, get_fold_settings, make_folds
 from medvid.settings.resolved import ResolvedConfig

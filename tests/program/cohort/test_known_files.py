@@ -10,7 +10,8 @@ from PIL import Image
 
 from medvid import open_dataset
 from medvid.cohort import contents, file_cache, recordings
-from medvid.cohort.index import open_data, scan_contents_cached
+from medvid.cohort.splits.opening import open_data
+from medvid.cohort.splits.scanning import scan_contents_cached
 from medvid.media import video
 from medvid.media.files import FileVersion
 from medvid.settings.composition import resolve_config
@@ -97,7 +98,7 @@ def test_what_a_users_reader_has_returned_is_not_kept(vtus, monkeypatch, cache):
     """Its author may correct it, and no file would tell."""
     index = open_dataset(vtus())
     monkeypatch.setattr(
-        "medvid.cohort.index.scan_contents", lambda *_: {"a": contents.CaseContent(frozenset(), key="a")}
+        "medvid.cohort.splits.scanning.scan_contents", lambda *_: {"a": contents.CaseContent(frozenset(), key="a")}
     )
     for reader, is_kept in (("my_reader:read_masks", False), ("frames", True)):
         cases = [replace(case, streams={"mask": replace(case.streams["mask"], reader=reader)}) for case in index.cases]

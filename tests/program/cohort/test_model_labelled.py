@@ -7,8 +7,8 @@ import pytest
 from medvid.cohort.contents import CaseContent
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.folds import Folds
-from medvid.cohort.index import try_splitting
 from medvid.cohort.splits.assignment import split_cases
+from medvid.cohort.splits.opening import try_splitting
 from medvid.evaluation.staleness import CurrentData, ResultInputs, check_result
 from medvid.experiments.cv.make_folds import make_folds
 from medvid.settings.split import SplitConfig

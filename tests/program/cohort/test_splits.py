@@ -8,10 +8,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from medvid.cohort.contents import CaseContent
-from medvid.cohort.index import index_data, open_data
+from medvid.cohort.index import index_data
 from medvid.cohort.split_data import find_classes
 from medvid.cohort.splits.assignment import restore_splits, split_cases
 from medvid.cohort.splits.missing_classes import describe_missing_classes
+from medvid.cohort.splits.opening import open_data
 from medvid.cohort.splits.overlap import has_patient_overlap
 from medvid.runs.flaws import collect_flaws
 from medvid.settings.composition import resolve_config

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageDraw
 
-from medvid.cohort.index import open_data
+from medvid.cohort.splits.opening import open_data
 from medvid.planning.dataset_statistics import compute_dataset_statistics
 from medvid.settings.composition import resolve_config
 from medvid.settings.plan import Plan

@@ -22,7 +22,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 
-from medvid.cohort.identity import MAX_PATIENT_IDS_PER_STUDY
+from medvid.cohort.identity.patient_ids import MAX_PATIENT_IDS_PER_STUDY
 from medvid.cohort.pseudonyms import pseudonym
 from medvid.formatting import counted
 from medvid_clinic.collect.records import Record

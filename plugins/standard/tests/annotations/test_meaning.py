@@ -7,7 +7,7 @@ import pytest
 
 from medvid import open_dataset
 from medvid.cohort.contents import warn_of_empty_masks
-from medvid.cohort.index import scan_contents
+from medvid.cohort.splits.scanning import scan_contents
 from medvid_core.errors import DataError
 
 TOOLS = ["coco", "cvat", "labelme", "label_studio"]

@@ -13,7 +13,7 @@ from PIL import Image
 from pydicom.dataset import Dataset, FileMetaDataset
 from pydicom.uid import DeflatedExplicitVRLittleEndian, ExplicitVRLittleEndian, generate_uid
 
-from medvid.cohort.index import open_data
+from medvid.cohort.splits.opening import open_data
 from medvid.settings.composition import resolve_config
 from medvid.settings.stored import format_config
 from medvid.system.hashes import hash_value

@@ -15,11 +15,12 @@ from medvid import open_dataset
 from medvid.cli.main import main
 from medvid.cohort.folds import Folds
 from medvid.cohort.identity import identify_patients
-from medvid.cohort.index import index_data, open_data
+from medvid.cohort.index import index_data
 from medvid.cohort.memory import CaseMemory
 from medvid.cohort.pseudonymisation import name_frames, pseudonymise_id, pseudonymise_index
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.recognition import recognise_patients
+from medvid.cohort.splits.opening import open_data
 from medvid.cohort.unlabelled import add_unlabelled
 from medvid.prediction.videos import list_videos
 from medvid.settings.composition import resolve_config

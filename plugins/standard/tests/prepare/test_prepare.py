@@ -10,7 +10,7 @@ import psutil
 import pytest
 import torch
 
-from medvid.cohort.index import open_data
+from medvid.cohort.splits.opening import open_data
 from medvid.settings.evaluation import EvaluateConfig
 from medvid.settings.split import SplitConfig
 from medvid.settings.training import TrainConfig

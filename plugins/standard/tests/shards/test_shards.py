@@ -20,8 +20,8 @@ from fsspec.implementations.local import LocalFileSystem
 from PIL import Image
 
 from medvid import open_dataset
-from medvid.cohort.index import open_data
 from medvid.cohort.notes import GUESSED_FRAMES
+from medvid.cohort.splits.opening import open_data
 from medvid.media.fan import check_fans, fan_box
 from medvid.settings.composition import resolve_config
 from medvid.system.hashes import hash_json_items, hash_value, to_canonical_json, to_plain_data

@@ -8,7 +8,7 @@ All clips of a patient must be in one split, or the test results are too optimis
 
 from collections.abc import Sequence
 
-from medvid.cohort.identity import names_patients
+from medvid.cohort.identity.patient_ids import names_patients
 from medvid.formatting import counted
 from medvid.measuring.names import id_key
 from medvid.settings.parsing import quote_setting

@@ -14,8 +14,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from medvid.cohort.contents import read_in_parallel
-from medvid.cohort.index import find_loose_videos, index_dataset, try_splitting
+from medvid.cohort.index import find_loose_videos, index_dataset
 from medvid.cohort.notes import collect_case_notes, reject_guesses
+from medvid.cohort.splits.opening import try_splitting
 from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, list_shortcut_warnings
 from medvid.faults import describe_failures
 from medvid.formatting import counted
