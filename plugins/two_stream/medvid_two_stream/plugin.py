@@ -5,11 +5,10 @@ A *preset* is a fixed set of settings, such as ``tiny``. With ``preset=auto``, t
 model's *candidates* to suit the data and the machine. Strings such as ``module:name`` are imported only when needed.
 """
 
-from dataclasses import replace
+from typing import Any
 
 from medvid_core.hookspecs import hookimpl
-from medvid_core.specs import Candidate, Card, ClipSpec, Head, LossSpec, ModelSpec, PreprocessorSpec, Settings
-from medvid_standard.pretrained import RESNET18, RESNET50
+from medvid_core.specs import Card, ClipSpec, Head, LossSpec, ModelSpec, PreprocessorSpec, Settings
 
 MEDVID_PLUGIN_API = (2, 11)
 
@@ -52,12 +51,10 @@ _SMALL_PRESET: Settings = {
 
 _TINY_TRUNK: Settings = {"model.width": 8, "model.blocks": (1, 1, 1, 1), "model.dropout": 0.0}
 _SMALL_TRUNK: Settings = {"model.width": 8, "model.blocks": (1, 1, 1, 1)}
-_PLANNED_TRUNK: Settings = {**_SMALL_TRUNK, "model.dropout": 0.0}
-_COMPACT_TRUNK: Settings = {"model.trunk": "compact", "model.dropout": 0.0, "optimizer.name": "muon"}
 
 _SMALL_LSTM: Settings = {"model.features": 64, "model.hidden": 64}
 
-_SLOW_PRESETS = {"tiny": {**_TINY_PRESET, **_TINY_TRUNK}, "small": {**_SMALL_PRESET, **_SMALL_TRUNK}, "full": {}}
+_SLOW_RESNET_PRESETS = {"tiny": {**_TINY_PRESET, **_TINY_TRUNK}, "small": {**_SMALL_PRESET, **_SMALL_TRUNK}, "full": {}}
 
 _TRUNK_IMPORTERS = {
     "slow": "medvid_two_stream.importer:import_slow",
@@ -65,71 +62,8 @@ _TRUNK_IMPORTERS = {
     "timm": "medvid_two_stream.importer:import_timm",
 }
 
-_PLAN_SETTINGS: Settings = {
-    "preprocess.flow": "dis",
-    "optimizer.name": "adamw",
-    "optimizer.weight_decay": 0.05,
-    "schedule.name": "cosine",
-    "schedule.warmup": 0.1,
-}
-"""The settings that all candidates of ``preset=auto`` share. With them, optical flow needs no network."""
-
-_INSPECT = "medvid_two_stream.preprocess.planning:choose_framing"
-_DOWNLOADS = "medvid_two_stream.preprocess.planning:find_missing_network"
-
-
+_RECOGNISE_STREAM_WEIGHTS = "medvid_two_stream.backbones:recognise_for_streams"
 _CONFIG_MODULE = "medvid_two_stream.config"
-
-
-def _make_candidates(
-    num_streams: int, shared_settings: Settings, small_settings: Settings = _PLANNED_TRUNK, small_cost: float = 0.4
-) -> tuple[Candidate, ...]:
-    """Return three networks for ``preset=auto`` to choose from: for a GPU, for a CPU, and one that needs no download.
-
-    Args:
-        num_streams: the number of backbones, by which the time cost and the memory are multiplied.
-        shared_settings: settings of all three.
-        small_settings: settings of the network without a download.
-        small_cost: the time cost of one of its streams.
-    """
-    from medvid.planning.authors import SpecialCandidate
-
-    cpu_settings = {**_PLAN_SETTINGS, **shared_settings, "preprocess.size": 128}
-    return (
-        SpecialCandidate(
-            summary="ImageNet's ResNet-50",
-            settings={**_PLAN_SETTINGS, **shared_settings, "optimizer.lr": 1e-4},
-            weights=RESNET50.name,
-            sides=(160, 192, 224),
-            frames=16,
-            cost=16.0 * num_streams,
-            memory=1.6 * num_streams,
-            inspect=_INSPECT,
-            downloads=_DOWNLOADS,
-            least_steps=300,
-        ),
-        SpecialCandidate(
-            summary="ImageNet's ResNet-18",
-            settings={**cpu_settings, "optimizer.lr": 5e-4},
-            weights=RESNET18.name,
-            sides=(64, 96, 128),
-            cost=4.2 * num_streams,
-            memory=0.4 * num_streams,
-            inspect=_INSPECT,
-            downloads=_DOWNLOADS,
-            least_steps=2500,
-        ),
-        SpecialCandidate(
-            summary="a small network from random weights",
-            settings={**cpu_settings, "preprocess.size": 64, "optimizer.lr": 3e-3, **small_settings},
-            sides=(64,),
-            inspect=_INSPECT,
-            downloads=_DOWNLOADS,
-            cost=small_cost * num_streams,
-            memory=0.4 * num_streams,
-            least_steps=300,
-        ),
-    )
 
 
 _WEIGHTS_LICENSE = (
@@ -140,73 +74,47 @@ _WEIGHTS_LICENSE = (
 
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
-    """Register the two-stream network and its baselines. All read the same clips, and have the same recipe."""
-    attention_branch = _make_attention_branch_spec()
-    return [
-        _make_two_stream_spec(base=attention_branch),
-        _make_cnn_lstm_spec(base=attention_branch),
-        attention_branch,
-        _make_cross_attention_spec(base=attention_branch),
-    ]
+    """Register the two-stream network and its baselines."""
+    return [_make_two_stream_spec(), _make_cnn_lstm_spec(), _make_attention_branch_spec(), _make_cross_attention_spec()]
 
 
-def _make_attention_branch_spec() -> ModelSpec:
-    """Return the spec of ``attention-branch``. The other models' specs are copies of it with some fields replaced."""
-    from medvid_two_stream.backbones import STREAM_BACKBONES
+def _make_spec(**model_fields: Any) -> ModelSpec:
+    """Return a spec with the fields that all four models share: they read the same clips, and have the same recipe."""
     from medvid_two_stream.methods import RECIPE
 
     return ModelSpec(
-        name="attention-branch",
         tasks=("classification",),
-        build="medvid_two_stream.network.attention:AttentionBranch",
-        config=f"{_CONFIG_MODULE}:AttentionBranchConfig",
-        heads=(Head(name="attention branch", output="*/branch", trained_by=({"loss": "two-stream"},)),),
-        presets=_SLOW_PRESETS,
-        candidates=_make_candidates(num_streams=1, shared_settings={}),
         clip=_CLIP,
         inherits_clips=False,
-        streams=f"{_CONFIG_MODULE}:list_single_stream_inputs",
         recipe={"dataset": "gait-phantom", **RECIPE},
         embedded=_PHANTOM_SETTINGS,
         implies=f"{_CONFIG_MODULE}:get_implied_settings",
-        importers=_TRUNK_IMPORTERS,
-        recognises="medvid_two_stream.backbones:recognise_for_streams",
-        shard_units=("Block",),
         capturable=True,
-        card=Card(
-            summary="A 3D network with a branch that shows where to look and is also trained to classify.",
-            paper="Fukui et al., Attention Branch Network, CVPR 2019",
-            upstream=_BASELINES_UPSTREAM,
-            code_license="Apache-2.0",
-            weights_license=_WEIGHTS_LICENSE,
-            weights=STREAM_BACKBONES,
-            reproduced="number and shapes of the parameters of the upstream code",
-        ),
+        **model_fields,
     )
 
 
-def _make_two_stream_spec(base: ModelSpec) -> ModelSpec:
+def _make_two_stream_spec() -> ModelSpec:
     """Return the spec of ``two-stream``."""
     from medvid_two_stream.backbones import STREAM_BACKBONES
+    from medvid_two_stream.candidates import list_two_stream_candidates
     from medvid_two_stream.methods import METHODS, ORIGINAL
     from medvid_two_stream.pretrained import KINETICS
     from medvid_two_stream.tables import TABLES
 
-    candidates = _make_candidates(num_streams=2, shared_settings={}, small_settings=_COMPACT_TRUNK, small_cost=0.35)
-    *_, small_slow_network = _make_candidates(num_streams=2, shared_settings={})
-    return replace(
-        base,
+    return _make_spec(
         name="two-stream",
         build="medvid_two_stream.network.two_stream:TwoStream",
         config=f"{_CONFIG_MODULE}:TwoStreamConfig",
-        heads=(),
-        presets={**_SLOW_PRESETS, "original": ORIGINAL},
-        candidates=(*candidates, replace(small_slow_network, is_fallback=True)),
+        presets={**_SLOW_RESNET_PRESETS, "original": ORIGINAL},
+        candidates=list_two_stream_candidates(),
         methods=METHODS,
         variant=f"{_CONFIG_MODULE}:describe_variant",
         streams=f"{_CONFIG_MODULE}:list_two_stream_inputs",
         tables=TABLES,
         importers={**_TRUNK_IMPORTERS, "upstream": "medvid_two_stream.upstream_importer:import_upstream"},
+        recognises=_RECOGNISE_STREAM_WEIGHTS,
+        shard_units=("Block",),
         upstream_config=f"{_CONFIG_MODULE}:from_upstream",
         trainable={"heads": ("streams.*.head.*", "streams.*.blocks.5.*", "joint", "weights")},
         card=Card(
@@ -228,16 +136,15 @@ def _make_two_stream_spec(base: ModelSpec) -> ModelSpec:
     )
 
 
-def _make_cnn_lstm_spec(base: ModelSpec) -> ModelSpec:
+def _make_cnn_lstm_spec() -> ModelSpec:
     """Return the spec of ``cnn-lstm``."""
     from medvid_two_stream.backbones import LSTM_BACKBONES
+    from medvid_two_stream.candidates import list_cnn_lstm_candidates
 
-    return replace(
-        base,
+    return _make_spec(
         name="cnn-lstm",
         build="medvid_two_stream.network.recurrent:CNNLSTM",
         config=f"{_CONFIG_MODULE}:CNNLSTMConfig",
-        heads=(),
         presets={
             "tiny": {
                 **_TINY_PRESET,
@@ -250,15 +157,10 @@ def _make_cnn_lstm_spec(base: ModelSpec) -> ModelSpec:
             "small": {**_SMALL_PRESET, "model.trunk": "resnet18", **_SMALL_LSTM},
             "full": {},
         },
-        candidates=_make_candidates(
-            num_streams=1,
-            shared_settings=_SMALL_LSTM,
-            small_settings={"model.trunk": "resnet18", "optimizer.lr": 1e-3},
-            small_cost=4.2,
-        ),
+        candidates=list_cnn_lstm_candidates(model_settings=_SMALL_LSTM),
+        streams=f"{_CONFIG_MODULE}:list_single_stream_inputs",
         importers={source: _TRUNK_IMPORTERS[source] for source in ("torchvision", "timm")},
         recognises="medvid_two_stream.backbones:recognise_for_lstm",
-        shard_units=(),
         card=Card(
             summary="An image network on each frame and an LSTM, with a prediction for every frame: a baseline.",
             paper="Donahue et al., CVPR 2015",
@@ -271,18 +173,49 @@ def _make_cnn_lstm_spec(base: ModelSpec) -> ModelSpec:
     )
 
 
-def _make_cross_attention_spec(base: ModelSpec) -> ModelSpec:
+def _make_attention_branch_spec() -> ModelSpec:
+    """Return the spec of ``attention-branch``."""
+    from medvid_two_stream.backbones import STREAM_BACKBONES
+    from medvid_two_stream.candidates import list_attention_candidates
+
+    return _make_spec(
+        name="attention-branch",
+        build="medvid_two_stream.network.attention:AttentionBranch",
+        config=f"{_CONFIG_MODULE}:AttentionBranchConfig",
+        heads=(Head(name="attention branch", output="*/branch", trained_by=({"loss": "two-stream"},)),),
+        presets=_SLOW_RESNET_PRESETS,
+        candidates=list_attention_candidates(model_settings={}),
+        streams=f"{_CONFIG_MODULE}:list_single_stream_inputs",
+        importers=_TRUNK_IMPORTERS,
+        recognises=_RECOGNISE_STREAM_WEIGHTS,
+        shard_units=("Block",),
+        card=Card(
+            summary="A 3D network with a branch that shows where to look and is also trained to classify.",
+            paper="Fukui et al., Attention Branch Network, CVPR 2019",
+            upstream=_BASELINES_UPSTREAM,
+            code_license="Apache-2.0",
+            weights_license=_WEIGHTS_LICENSE,
+            weights=STREAM_BACKBONES,
+            reproduced="number and shapes of the parameters of the upstream code",
+        ),
+    )
+
+
+def _make_cross_attention_spec() -> ModelSpec:
     """Return the spec of ``cross-attention``."""
     from medvid_two_stream.backbones import STREAM_BACKBONES
+    from medvid_two_stream.candidates import list_attention_candidates
 
-    return replace(
-        base,
+    return _make_spec(
         name="cross-attention",
         build="medvid_two_stream.network.attention:CrossAttention",
         config=f"{_CONFIG_MODULE}:CrossAttentionConfig",
-        heads=(),
-        candidates=_make_candidates(num_streams=1, shared_settings={"model.context": "flow"}),
+        presets=_SLOW_RESNET_PRESETS,
+        candidates=list_attention_candidates(model_settings={"model.context": "flow"}),
         streams=f"{_CONFIG_MODULE}:list_cross_attention_inputs",
+        importers=_TRUNK_IMPORTERS,
+        recognises=_RECOGNISE_STREAM_WEIGHTS,
+        shard_units=("Block",),
         card=Card(
             summary="A 3D network with cross-attention to the person's mask or optical flow.",
             paper="Vaswani et al., NeurIPS 2017 (attention)",

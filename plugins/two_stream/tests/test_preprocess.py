@@ -28,8 +28,8 @@ from medvid_two_stream.preprocess.boxes import compute_iou, crop, smooth_squares
 from medvid_two_stream.preprocess.config import GaitConfig
 from medvid_two_stream.preprocess.flow import compute_raft_flow
 from medvid_two_stream.preprocess.mask import map_boxes_to_crops, select_matching_mask, select_person_components
-from medvid_two_stream.preprocess.person import sample_even_frames, trim_truncated_frames
 from medvid_two_stream.preprocess.planning import choose_framing
+from medvid_two_stream.preprocess.sampling import sample_even_frames
 from medvid_two_stream.preprocess.stages import list_steps
 from medvid_two_stream.preprocess.tracks import (
     BoxTrack,
@@ -38,6 +38,7 @@ from medvid_two_stream.preprocess.tracks import (
     link_detections,
     stabilise_stationary_track,
 )
+from medvid_two_stream.preprocess.walker import trim_truncated_frames
 from medvid_two_stream.preprocess.weights import TorchvisionModel
 
 walkers = load_module(Path(__file__).with_name("walkers.py"))

@@ -7,7 +7,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from medvid_two_stream.walk.measures import COLUMNS, explain_no_walk, measure_walk
+from medvid_two_stream.walk.measures import explain_no_walk, measure_walk
+from medvid_two_stream.walk.parameters import COLUMNS
 from medvid_two_stream.walk.steps import Activity, find_steps
 
 _SPEC = importlib.util.spec_from_file_location("two_stream_walkers", Path(__file__).with_name("walkers.py"))

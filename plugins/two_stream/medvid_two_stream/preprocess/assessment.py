@@ -28,14 +28,9 @@ from medvid_two_stream.preprocess.reliable_joints import read_reliable_joints
 from medvid_two_stream.preprocess.timing import read_times, subsample_frames
 from medvid_two_stream.preprocess.tracks import PatientCandidate, pick_patient
 from medvid_two_stream.walk.body import SIDES, measure_height
-from medvid_two_stream.walk.measures import (
-    COLUMNS,
-    MIN_WALK_STEPS,
-    FrameTimes,
-    explain_no_walk,
-    measure_walk,
-    trace_angles,
-)
+from medvid_two_stream.walk.kinematics import trace_angles
+from medvid_two_stream.walk.measures import FrameTimes, explain_no_walk, measure_walk
+from medvid_two_stream.walk.parameters import COLUMNS, MIN_WALK_STEPS
 from medvid_two_stream.walk.steps import Activity, GaitAnalysis, find_steps
 
 POSE_RATE = 30

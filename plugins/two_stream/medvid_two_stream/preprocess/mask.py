@@ -15,7 +15,8 @@ from medvid_standard.prepare import Made, Work
 from medvid_two_stream.preprocess.background import BackgroundModel
 from medvid_two_stream.preprocess.boxes import MIN_MATCH_IOU, Boxes, compute_iou, crop, map_boxes_to_crops
 from medvid_two_stream.preprocess.config import GaitConfig
-from medvid_two_stream.preprocess.landmarker import DetectedPerson, Landmarker, load_patient_poses
+from medvid_two_stream.preprocess.joints import detect_patient, load_patient_poses
+from medvid_two_stream.preprocess.landmarker import DetectedPerson, Landmarker
 from medvid_two_stream.preprocess.weights import TorchvisionModel
 
 _CHUNK_FRAMES = 8  # frames in memory at once
@@ -35,7 +36,7 @@ def make_masks(config: GaitConfig, segmenter: TorchvisionModel | Landmarker, wor
     """
     person_details = work.details["person"]
     if isinstance(segmenter, Landmarker):
-        people = load_patient_poses(work) if config.mask == config.person else segmenter.detect_patient(work)
+        people = load_patient_poses(work) if config.mask == config.person else detect_patient(segmenter, work)
         masks = _segment_by_pose(people, config.size)
     elif segmenter.needs_weights:
         masks = _segment_by_network(segmenter, work, person_details)

@@ -8,8 +8,8 @@ import numpy as np
 from medvid_core.errors import DataError
 from medvid_two_stream.preprocess.background import BackgroundModel, FrameReader
 from medvid_two_stream.preprocess.boxes import Boxes, compute_centres
-from medvid_two_stream.preprocess.person import is_walk
 from medvid_two_stream.preprocess.tracks import MAX_GAP_S, choose_patient_track, interpolate_track, link_detections
+from medvid_two_stream.preprocess.walker import is_walk
 
 INSPECTION_FPS = 12
 """The approximate frame rate at which a video is inspected."""

@@ -14,7 +14,6 @@ import importlib.util
 import math
 import statistics
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -30,7 +29,7 @@ from medvid_two_stream.preprocess.landmarker import Landmarker
 from medvid_two_stream.preprocess.motion import INSPECTION_FPS, classify_motion
 from medvid_two_stream.preprocess.timing import DEFAULT_FPS
 from medvid_two_stream.pretrained import POSE
-from medvid_two_stream.walk.measures import MIN_WALK_STEPS
+from medvid_two_stream.walk.parameters import MIN_WALK_STEPS
 
 _NUM_VIDEOS = 12  # the number of videos that background subtraction inspects
 
@@ -66,6 +65,11 @@ class _PoseSurvey(NamedTuple):
     num_walks: int
     heights: list[float]
 
+    @property
+    def num_with_people(self) -> int:
+        """The number of videos that show people."""
+        return len(self.heights)
+
 
 def choose_framing(
     cases: Sequence[Case],
@@ -82,20 +86,27 @@ def choose_framing(
         only_measures: whether the gait is only measured, and no network is trained.
     """
     requested_method = settings.get("preprocess.person")
-    if only_measures and requested_method and requested_method not in POSE_MODELS:
-        return None
+    if requested_method and requested_method not in POSE_MODELS:
+        if only_measures:
+            return None  # only a pose network can measure the gait
+        return _make_choice(_TrackingChoice(requested_method, shows_walks=False, reasons=[]), cases, settings)
+
     landmarker = Landmarker(key="person", name=requested_method or POSE.name, alternative_advice="")
-    unavailable_reason = ""
-    if landmarker.name in POSE_MODELS:
-        download_errors = lacking or {}
-        unavailable_reason = _explain_unavailability(landmarker, download_errors.get(landmarker.name))
-    if only_measures and not unavailable_reason:
+    download_errors = lacking or {}
+    unavailable_reason = _explain_unavailability(landmarker, download_errors.get(landmarker.name))
+    can_run = not unavailable_reason
+    if only_measures and can_run:
         return Choice("walker", "a pose network follows the patient", {"preprocess.person": landmarker.name})
+
     sample = _sample_evenly(cases, _NUM_VIDEOS)
-    if requested_method:
-        tracking = _inspect_requested_method(sample, landmarker, unavailable_reason)
+    if requested_method and can_run:
+        tracking = _make_pose_choice(landmarker, _survey_poses(landmarker, sample))
+    elif requested_method:
+        tracking = _TrackingChoice(requested_method, shows_walks=False, reasons=[])
+    elif can_run:
+        tracking = _choose_method(sample, landmarker)
     else:
-        tracking = _choose_method(sample, landmarker, unavailable_reason)
+        tracking = _choose_by_motion(sample, pose_reason=f"No walk is measured: {unavailable_reason}")
     return _make_choice(tracking, cases, settings)
 
 
@@ -111,8 +122,10 @@ def _make_choice(tracking: _TrackingChoice, cases: Sequence[Case], settings: Set
     if method in POSE_MODELS:
         overrides["preprocess.joints"] = method
     keeps_whole_frame = method == WHOLE_FRAME
-    if "preprocess.stride" not in settings and (rate := _choose_rate(cases, keeps_whole_frame)):
-        overrides["preprocess.rate"] = settings.get("preprocess.rate", rate)
+    if "preprocess.stride" not in settings:
+        rate = _choose_rate(cases, keeps_whole_frame)
+        if rate is not None:
+            overrides["preprocess.rate"] = settings.get("preprocess.rate", rate)
 
     summary = "the network sees whole frames" if keeps_whole_frame else "the network follows the walker"
     if "preprocess.rate" in overrides:
@@ -122,21 +135,10 @@ def _make_choice(tracking: _TrackingChoice, cases: Sequence[Case], settings: Set
     return Choice("walker", ". ".join([summary, *tracking.reasons]), overrides)
 
 
-def _inspect_requested_method(
-    sample: Sequence[Case], landmarker: Landmarker, unavailable_reason: str
-) -> _TrackingChoice:
-    """Keep the user's method. If it is a pose network that can run, find out whether the videos show walks."""
-    if unavailable_reason or landmarker.name not in POSE_MODELS:
-        return _TrackingChoice(landmarker.name, shows_walks=False, reasons=[])
-    return _make_pose_choice(landmarker, _survey_poses(landmarker, sample))
-
-
-def _choose_method(sample: Sequence[Case], landmarker: Landmarker, unavailable_reason: str) -> _TrackingChoice:
+def _choose_method(sample: Sequence[Case], landmarker: Landmarker) -> _TrackingChoice:
     """Choose the pose network if it finds large people in most videos. Otherwise, try background subtraction."""
-    if unavailable_reason:
-        return _choose_by_motion(sample, pose_reason=f"No walk is measured: {unavailable_reason}")
     survey = _survey_poses(landmarker, sample)
-    finds_people_in_most = 2 * len(survey.heights) > survey.num_videos
+    finds_people_in_most = survey.num_with_people > survey.num_videos / 2
     if not finds_people_in_most:
         return _choose_by_motion(sample, pose_reason=_describe_survey(survey))
     pose_choice = _make_pose_choice(landmarker, survey)
@@ -149,13 +151,13 @@ def _choose_method(sample: Sequence[Case], landmarker: Landmarker, unavailable_r
 
 def _make_pose_choice(landmarker: Landmarker, survey: _PoseSurvey) -> _TrackingChoice:
     """Return the choice of the pose network. The data show walks if at least a third of the videos do."""
-    shows_walks = survey.num_videos > 0 and 3 * survey.num_walks >= survey.num_videos
+    shows_walks = survey.num_videos > 0 and survey.num_walks >= survey.num_videos / 3
     return _TrackingChoice(landmarker.name, shows_walks, reasons=[_describe_survey(survey)])
 
 
 def _describe_survey(survey: _PoseSurvey) -> str:
     return (
-        f"A pose network finds people in {len(survey.heights)} of {survey.num_videos} videos, "
+        f"A pose network finds people in {survey.num_with_people} of {survey.num_videos} videos, "
         f"and a walk in {survey.num_walks}"
     )
 
@@ -171,7 +173,7 @@ def _choose_by_motion(sample: Sequence[Case], pose_reason: str) -> _TrackingChoi
     ]
     num_crossing = motions.count("crosses")
     evidence = f"In {num_crossing} of {len(sample)} videos, an upright figure crosses a still scene"
-    if 2 * num_crossing > len(sample):
+    if num_crossing > len(sample) / 2:
         return _TrackingChoice(BACKGROUND, shows_walks=True, reasons=[evidence, pose_reason])
     if num_stationary := motions.count("stays"):
         evidence += f", and in {num_stationary}, what moves stays in place, as on a treadmill"
@@ -211,27 +213,37 @@ def _survey_poses(landmarker: Landmarker, sample: Sequence[Case]) -> _PoseSurvey
     heights = []
     for case in _sample_evenly(sample, _NUM_POSE_VIDEOS):
         fps = case.fps or DEFAULT_FPS
-        first = max(0, math.floor(case.frames - _MAX_POSE_DURATION_S * fps) // 2)
-        frames = list(range(first, case.frames - first, max(1, round(fps / INSPECTION_FPS))))
-        with suppress(DataError):  # preprocessing later reports why the video cannot be read
+        frames = _select_middle_frames(case.frames, fps)
+        times_s = [frame / fps for frame in frames]
+        try:
             read = partial(read_images, case.streams["video"])
-            people = analyse_people(describe_people(landmarker, read, frames, [frame / fps for frame in frames]))
-            num_videos += 1
-            if people:
-                heights.append(max(person.height for person in people))
-            if any(person.walk.num_steps >= MIN_WALK_STEPS for person in people):
-                num_walks += 1
+            people = analyse_people(describe_people(landmarker, read, frames, times_s))
+        except DataError:  # preprocessing later reports why the video cannot be read
+            continue
+        num_videos += 1
+        if people:
+            heights.append(max(person.height for person in people))
+        if any(person.walk.num_steps >= MIN_WALK_STEPS for person in people):
+            num_walks += 1
     return _PoseSurvey(num_videos, num_walks, heights)
 
 
-def _choose_rate(cases: Sequence[Case], keeps_whole_frame: bool) -> float:
+def _select_middle_frames(num_frames: int, fps: float) -> list[int]:
+    """Return the frames of the middle `_MAX_POSE_DURATION_S` seconds of a video, at about `INSPECTION_FPS`."""
+    num_excess_frames = math.floor(num_frames - _MAX_POSE_DURATION_S * fps)
+    margin = max(0, num_excess_frames // 2)
+    stride = max(1, round(fps / INSPECTION_FPS))
+    return list(range(margin, num_frames - margin, stride))
+
+
+def _choose_rate(cases: Sequence[Case], keeps_whole_frame: bool) -> float | None:
     """Return the frame rate to resample to: that of the median video, divided by a whole stride.
 
-    The result is 0, for no resampling, unless most videos have a known rate of at least 1 frame per second.
+    The result is None, for no resampling, unless most videos have a known rate of at least 1 frame per second.
     """
     rates = [case.fps for case in cases if case.fps and case.fps >= 1]
-    if 2 * len(rates) <= len(cases):
-        return 0.0
+    if len(rates) <= len(cases) / 2:
+        return None
     median_fps = statistics.median_low(rates)
     stride = GaitConfig.stride if keeps_whole_frame else max(1, round(median_fps / _WALK_FPS))
     return round(median_fps / stride, 3)

@@ -1,14 +1,17 @@
 """Multi-person pose tracking: a pose network follows each person in a moving window.
 
-Windows of three sizes search the frame for new people, so that distant ones are found too. Each person is tracked to
-the end of the video, and then backwards to its beginning. A pose continues a track only if its position, height and
-colours match. Distances "in heights" are fractions of the person's body height. A "view" is the image inside a window,
-resized for the pose network.
+The video is read twice. The forward pass searches for new people, and follows each to the end of the video. The
+backward pass follows each from where the person was first found to the beginning. A pose continues a track only
+if its position, height and colours match.
+
+- A *window* is a square of the frame, and its *view* is the image inside it, resized for the pose network.
+- The pose network follows one person in each of a few numbered *slots*, and remembers that person's last pose.
+- A track is *active* while it has a slot. An active track is *lost* while it finds no pose, and is soon deactivated.
+- Distances "in heights" are fractions of the person's body height.
 """
 
 import itertools
-import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -17,10 +20,11 @@ import numpy as np
 
 from medvid_core.arrays import Array
 from medvid_two_stream.preprocess.boxes import Boxes
+from medvid_two_stream.preprocess.pose_search import SearchSchedule
 from medvid_two_stream.preprocess.poses import VIEW_SIDE, BodyPose, cut_view, read_poses, shows_body
 
 Detector = Callable[[Array, int | None], Sequence[tuple[Any, Array]]]
-"""See `PoseProcess.detect`."""
+"""``(view, slot) -> [(landmarks, mask), …]``. With the slot None, it finds everybody; see `PoseProcess.detect`."""
 
 MAX_OCCLUSION_S = 1.0
 """A person may be hidden for so many seconds, and still be recognised."""
@@ -34,9 +38,6 @@ _GRACE_S = 0.1  # a lost person is searched for this long, plus the duration of 
 _MIN_TRACK_S = 0.4  # shorter tracks are discarded
 
 # Searching for new people
-_SEARCH_PERIOD_S = 1.0  # between two searches of the whole frame; it doubles for each smaller size of window
-_IDLE_SEARCH_SPEEDUP = 4  # while nobody is tracked, searches are this many times as frequent
-_MIN_WINDOW_SIDE = 80  # pixels of the recording
 _MIN_PERSON_HEIGHT = 0.15  # as a fraction of a window's side: smaller people are left to the smaller windows
 
 # Matching a pose to a track
@@ -47,18 +48,12 @@ _MAX_COLOUR_DISTANCE = 30.0  # in CIELAB
 _DUPLICATE_POSE_DISTANCE = 0.12  # in heights: poses that lie this close are those of one person
 
 
-class _SearchWindow(NamedTuple):
-    """A square that is searched for new people once per period. Its phase, 0 to 1, staggers the searches."""
+class _Prediction(NamedTuple):
+    """What a person's next pose is expected to have; see `BodyPose`."""
 
-    box: Boxes
-    period_s: float
-    phase: float
-
-    def is_due(self, previous_clock_s: float, clock_s: float) -> bool:
-        """Return whether a new period has begun between two readings of the search clock."""
-        previous_period = (previous_clock_s / self.period_s + self.phase) // 1
-        period = (clock_s / self.period_s + self.phase) // 1
-        return period > previous_period
+    centre: Array
+    height: float
+    colours: Array
 
 
 @dataclass(eq=False)
@@ -74,8 +69,8 @@ class PoseTrack:
     window: Boxes | None = None
 
     @property
-    def latest_s(self) -> float:
-        """The time of the pose that was found last."""
+    def last_found_s(self) -> float:
+        """The time of the pose that was found last. In the backward pass, that is the earliest one."""
         return next(reversed(self.poses))
 
     @property
@@ -83,15 +78,20 @@ class PoseTrack:
         """The time from the earliest to the latest pose."""
         return max(self.poses) - min(self.poses)
 
-    def predict(self, time_s: float) -> tuple[Array, float, Array]:
+    def predict(self, time_s: float) -> _Prediction:
         """Predict the person's centre (at constant velocity), height and colours from the recent poses."""
-        times_s = list(itertools.islice(reversed(self.poses), _NUM_RECENT_POSES))
-        recent = [self.poses[recent_s] for recent_s in times_s]
-        elapsed_s = times_s[0] - times_s[-1]
-        velocity = (recent[0].centre - recent[-1].centre) / (elapsed_s or math.inf)  # 0 if there is only one pose
-        height = float(np.median([pose.height for pose in recent]))
-        colours = np.median([pose.colours for pose in recent], axis=0)
-        return recent[0].centre + velocity * (time_s - times_s[0]), height, colours
+        recent_times_s = list(itertools.islice(reversed(self.poses), _NUM_RECENT_POSES))
+        recent_poses = [self.poses[recent_s] for recent_s in recent_times_s]
+        newest_s = recent_times_s[0]
+        oldest_s = recent_times_s[-1]
+        centre = self.poses[newest_s].centre
+        displacement = centre - self.poses[oldest_s].centre
+        velocity = displacement / (newest_s - oldest_s) if len(recent_poses) > 1 else np.zeros_like(displacement)
+        return _Prediction(
+            centre=centre + velocity * (time_s - newest_s),
+            height=float(np.median([pose.height for pose in recent_poses])),
+            colours=np.median([pose.colours for pose in recent_poses], axis=0),
+        )
 
     def predict_window(self, time_s: float) -> Boxes:
         """Return the next window: part of the way to the predicted position or, if there is none yet, right there."""
@@ -104,7 +104,7 @@ class PoseTrack:
     def matches(self, pose: BodyPose, time_s: float) -> bool:
         """Return whether a pose matches this person's predicted position, height and colours."""
         centre, height, colours = self.predict(time_s)
-        max_distance = height * (_POSITION_TOLERANCE + _TOLERANCE_GROWTH_PER_S * abs(time_s - self.latest_s))
+        max_distance = height * (_POSITION_TOLERANCE + _TOLERANCE_GROWTH_PER_S * abs(time_s - self.last_found_s))
         is_near = np.linalg.norm(pose.centre - centre) < max_distance
         has_similar_height = 1 / _MAX_HEIGHT_RATIO < pose.height / height < _MAX_HEIGHT_RATIO
         has_similar_colours = np.linalg.norm(pose.colours - colours, axis=1).max() < _MAX_COLOUR_DISTANCE
@@ -127,19 +127,20 @@ def track_poses(detect: Detector, read: Callable[[int], Array], times_s: Sequenc
 
 
 def _track_forwards(tracker: _PoseTracker, read: Callable[[int], Array], times_s: Sequence[float]) -> None:
-    """Continue the active tracks frame by frame, and search each window whenever its period has elapsed."""
-    windows = list(_list_windows(*read(0).shape[:2]))
-    search_clock_s = 0.0  # it runs faster than the video while nobody is tracked
+    """Continue the active tracks frame by frame, and search for new people in the windows that are due."""
+    height, width = read(0).shape[:2]
+    schedule = SearchSchedule(height, width)
     for index, time_s in enumerate(times_s):
-        previous_clock_s = search_clock_s
-        speedup = 1 if tracker.active_tracks else _IDLE_SEARCH_SPEEDUP
-        search_clock_s += (time_s - times_s[max(0, index - 1)]) * speedup
-        due_windows = [window for window in windows if index == 0 or window.is_due(previous_clock_s, search_clock_s)]
-        if due_windows or tracker.active_tracks:
+        is_anybody_tracked = bool(tracker.active_tracks)
+        if index == 0:
+            due_windows = schedule.all_windows
+        else:
+            due_windows = schedule.advance(time_s - times_s[index - 1], is_anybody_tracked=is_anybody_tracked)
+        if due_windows or is_anybody_tracked:
             image = read(index)
             tracker.advance(image, time_s)
             for window in due_windows:
-                tracker.search(image, time_s, window.box)
+                tracker.search(image, time_s, window)
 
 
 def _track_backwards(tracker: _PoseTracker, read: Callable[[int], Array], times_s: Sequence[float]) -> None:
@@ -149,36 +150,17 @@ def _track_backwards(tracker: _PoseTracker, read: Callable[[int], Array], times_
         if tracker.active_tracks:
             tracker.advance(read(index), time_s)
         for track in tracker.tracks:
-            if track.latest_s == time_s and track not in tracker.active_tracks.values():
-                tracker.start(track)
-
-
-def _list_windows(height: int, width: int) -> Iterator[_SearchWindow]:
-    """Yield overlapping search windows of up to three sizes: the whole frame, a half and a quarter of its side."""
-    for level in range(3):
-        side = max(height, width) / 2**level
-        if level and side < _MIN_WINDOW_SIDE:
-            return
-        corners = list(itertools.product(_list_window_starts(width, side), _list_window_starts(height, side)))
-        for index, (left, top) in enumerate(corners):
-            box = np.array([left, top, left + side, top + side])
-            yield _SearchWindow(box, period_s=_SEARCH_PERIOD_S * 2**level, phase=index / len(corners))
-
-
-def _list_window_starts(length: int, side: float) -> list[float]:
-    """Return the starts of windows that cover an axis and overlap by at least a third; a single window is centred."""
-    if length <= side:
-        return [(length - side) / 2]
-    num_windows = math.ceil(1.5 * (length / side - 1)) + 1
-    return list(np.linspace(0, length - side, num_windows))
+            begins_here = track.last_found_s == time_s
+            if begins_here and not tracker.is_active(track):
+                tracker.activate(track)
 
 
 class _PoseTracker:
-    """The state of tracking. MediaPipe follows one person in each of `_MAX_PEOPLE` numbered slots.
+    """The state of tracking: the tracks, and which of them occupy the pose network's `_MAX_PEOPLE` slots.
 
     Attributes:
         tracks: all tracks so far.
-        active_tracks: those that are being followed, by their slot. An active track is "lost" while it finds no pose.
+        active_tracks: those that are being followed, by their slot.
     """
 
     def __init__(self, detect: Detector) -> None:
@@ -187,8 +169,12 @@ class _PoseTracker:
         self._detect = detect
         self._idle_slots: set[int] = set()  # the slots that have found nobody in their last frame
 
-    def start(self, track: PoseTrack) -> None:
-        """Activate a track, if a slot is free for it."""
+    def is_active(self, track: PoseTrack) -> bool:
+        """Return whether a track has a slot."""
+        return track in self.active_tracks.values()
+
+    def activate(self, track: PoseTrack) -> None:
+        """Give a track a slot, if one is free."""
         free_slots = set(range(_MAX_PEOPLE)) - self.active_tracks.keys()
         if free_slots:
             self.active_tracks[min(free_slots)] = track
@@ -200,18 +186,20 @@ class _PoseTracker:
         for track in self.tracks:
             track.poses = dict(reversed(track.poses.items()))
             if len(track.poses) > 1:
-                track.poses.popitem()  # the search may have seen only a part of the person
+                track.poses.popitem()  # drop the pose from the search, which may have seen only a part of the person
 
     def search(self, image: Array, time_s: float, window: Boxes) -> None:
         """Search a window for new or lost people. The people who are already tracked are masked out."""
         view = cut_view(image, window)
         side = window[2] - window[0]
+        covers_whole_frame = side >= max(image.shape[:2])
         for track in self.active_tracks.values():
             if time_s in track.poses:
-                view[_locate_in_view(track.poses[time_s].box, window)] = cv2.mean(view)[:3]
+                rows, columns = _locate_in_view(track.poses[time_s].box, window)
+                view[rows, columns] = cv2.mean(view)[:3]
         bodies = [detection for detection in self._detect(view, None) if shows_body(*detection)]
         for pose in read_poses(bodies, view, window):
-            is_plausible = pose.is_upright or side >= max(image.shape[:2])  # close up, furniture can look like a body
+            is_plausible = pose.is_upright or covers_whole_frame  # close up, furniture can look like a body
             is_too_small = pose.height < _MIN_PERSON_HEIGHT * side
             if is_plausible and not is_too_small and not self._find_owner(pose, time_s):
                 self._assign(pose, time_s)
@@ -225,23 +213,30 @@ class _PoseTracker:
                 return
         new_track = PoseTrack({time_s: pose})
         self.tracks.append(new_track)
-        self.start(new_track)
+        self.activate(new_track)
 
     def advance(self, image: Array, time_s: float) -> None:
-        """Find each active track's pose in the next frame. A track that meets an inactive one is merged into it."""
+        """Find each active track's pose in the next frame."""
         for slot, track in list(self.active_tracks.items()):
             pose = self._follow(slot, image, time_s)
-            owner = self._find_owner(pose, time_s) if pose else None
-            if pose and not owner:
-                track.poses[time_s] = pose
+            if pose is None:
+                self._mark_lost(slot, time_s)
                 continue
-            track.window = None
-            meets_inactive_track = owner not in self.active_tracks.values()
-            max_lost_s = min(MAX_OCCLUSION_S, _GRACE_S + max(track.poses) - min(track.poses))
-            if owner and meets_inactive_track:
+            owner = self._find_owner(pose, time_s)
+            if owner is None:
+                track.poses[time_s] = pose
+            elif self.is_active(owner):  # the window has slipped onto a person whom another slot follows
+                self._mark_lost(slot, time_s)
+            else:  # the track has met an inactive track of the same person
                 self._merge(slot, into=owner)
-            elif abs(time_s - track.latest_s) > max_lost_s:
-                del self.active_tracks[slot]
+
+    def _mark_lost(self, slot: int, time_s: float) -> None:
+        """Note that an active track has no pose at this time, and deactivate it if it has been lost for too long."""
+        track = self.active_tracks[slot]
+        track.window = None
+        max_lost_s = min(MAX_OCCLUSION_S, _GRACE_S + max(track.poses) - min(track.poses))
+        if abs(time_s - track.last_found_s) > max_lost_s:
+            del self.active_tracks[slot]
 
     def _merge(self, slot: int, into: PoseTrack) -> None:
         """Dissolve an active track, and give its poses to another track of the same person."""
@@ -253,14 +248,14 @@ class _PoseTracker:
     def _follow(self, slot: int, image: Array, time_s: float) -> BodyPose | None:
         """Move a track's window towards the predicted position, and return the matching pose in it, if any."""
         track = self.active_tracks[slot]
-        is_lost = track.window is None
+        is_new_or_lost = track.window is None
         window = track.predict_window(time_s)
         track.window = window
         view = cut_view(image, window)
-        if is_lost:
+        if is_new_or_lost:
             _hide_neighbours(view)
             if slot not in self._idle_slots:
-                self._detect(np.zeros_like(view), slot)  # a black frame makes MediaPipe forget its last person
+                self._detect(np.zeros_like(view), slot)  # a black frame makes the slot forget its last person
         detections = self._detect(view, slot)
         poses = read_poses(detections, view, window)
         if detections:

@@ -31,7 +31,8 @@ from medvid_two_stream.preprocess.config import (
     GaitConfig,
 )
 from medvid_two_stream.preprocess.flow import make_flow
-from medvid_two_stream.preprocess.landmarker import Landmarker, make_joints
+from medvid_two_stream.preprocess.joints import make_joints
+from medvid_two_stream.preprocess.landmarker import Landmarker
 from medvid_two_stream.preprocess.mask import make_masks
 from medvid_two_stream.preprocess.person import crop_person
 from medvid_two_stream.preprocess.weights import TorchvisionModel

@@ -6,7 +6,9 @@ import numpy as np
 
 from medvid_core.arrays import Array
 from medvid_two_stream.walk.body import ANKLES, HIPS, KNEES, SHOULDERS
-from medvid_two_stream.walk.steps import GRID_RATE_HZ, Bout, GaitAnalysis, smooth
+from medvid_two_stream.walk.bouts import Bout
+from medvid_two_stream.walk.grid import GRID_RATE_HZ, smooth
+from medvid_two_stream.walk.steps import GaitAnalysis
 
 _ANGLE_CUTOFF_HZ = 10  # a lower cutoff would flatten the peak of knee extension
 _FILTER_MARGIN_S = 0.2  # the filter needs some time before and after a bout
