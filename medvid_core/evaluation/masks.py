@@ -8,6 +8,9 @@ Inference yields a video's class probabilities in blocks of frames (`MaskBlock`)
 
 The result is a `MaskScores` for each chunk of frames. `medvid_core.evaluation.scoring` joins them, and reduces them to
 the row of the case.
+
+A *case* is one video, and *source* pixels are those of its file, before any crop or resize. In shapes, n is the frames,
+and K the classes including the background.
 """
 
 import functools
@@ -94,6 +97,7 @@ class FrameScorer:
         self.prompted_frames = prompted_frames
         self.annotated_frame_metrics = [metric for metric in metrics if not metric.every_frame]
         self.every_frame_metrics = [metric for metric in metrics if metric.every_frame]
+        # Called with the size of the video. It is cached, because it may read all masks of the case.
         self._get_spacing = functools.cache(functools.partial(_find_annotated_spacing, case))
         self._max_chunk_pixels = max_chunk_pixels
 
@@ -103,27 +107,29 @@ class FrameScorer:
         Raises:
             DataError: a mask cannot be read.
         """
-        needed_positions = [
-            position
-            for position, frame in enumerate(block.frames)
-            if self.every_frame_metrics or self.case.is_labelled(frame)
-        ]
         scored_size = block.source_size if self.resolution == "source" else block.probabilities.shape[-2:]
-        # Masks are read in large groups, and each group is scored in smaller chunks. A *position* counts the frames of
-        # the block, and an *offset* those of the group.
-        for group in _split_by_pixels(needed_positions, block.source_size, limits.FRAME_PIXELS):
-            masks, _ = read_case_masks(self.case, [block.frames[position] for position in group], block.source_size)
-            for offsets in _split_by_pixels(range(len(group)), scored_size, self._max_chunk_pixels):
-                positions = [group[offset] for offset in offsets]
-                frames = [block.frames[position] for position in positions]
-                chunk = replace(block, frames=frames, probabilities=_select_frames(block.probabilities, positions))
-                yield self._score_chunk(chunk, masks[offsets[0] : offsets[-1] + 1])
+        position_in_block = {frame: position for position, frame in enumerate(block.frames)}
+        # Masks are read in large groups, and each group is scored in smaller chunks.
+        for group in _split_by_pixels(self._list_needed_frames(block), block.source_size, limits.FRAME_PIXELS):
+            masks, _ = read_case_masks(self.case, group, block.source_size)
+            frame_chunks = _split_by_pixels(group, scored_size, self._max_chunk_pixels)
+            mask_chunks = _split_by_pixels(masks, scored_size, self._max_chunk_pixels)
+            for frames, annotation in zip(frame_chunks, mask_chunks, strict=True):
+                probabilities = _select_frames(block.probabilities, [position_in_block[frame] for frame in frames])
+                yield self._score_chunk(replace(block, frames=frames, probabilities=probabilities), annotation)
+
+    def _list_needed_frames(self, block: MaskBlock) -> list[int]:
+        """Return the annotated frames of a block, or all of them if a metric needs every frame."""
+        if self.every_frame_metrics:
+            return list(block.frames)
+        return [frame for frame in block.frames if self.case.is_labelled(frame)]
 
     def _score_chunk(self, block: MaskBlock, annotation: Array) -> MaskScores:
         """Score a few frames, given their annotated masks at the size of the video, uint8 [n,H,W]."""
         probabilities, masks = match_resolution(block, annotation, self.resolution)
         probabilities = _merge_into_background(probabilities, list(self.case.unknown_classes))
-        all_frames, annotated_frames = self._make_scored_frames(block, probabilities, masks)
+        all_frames = self._make_scored_frames(block, probabilities, masks)
+        annotated_frames = self._keep_annotated(all_frames, probabilities, masks)
         annotated_frames.detections = self._locate_detections(block)
 
         confusion_by_frame = np.zeros((0, self.num_classes, self.num_classes), np.int64)
@@ -143,32 +149,34 @@ class FrameScorer:
             columns={name: column.double().numpy() for name, column in columns.items()},
         )
 
-    def _make_scored_frames(
-        self, block: MaskBlock, probabilities: Tensor, masks: Tensor
-    ) -> tuple[ScoredFrames, ScoredFrames]:
-        """Return the input of the metrics twice: for all frames of a chunk, and for only its annotated frames."""
+    def _make_scored_frames(self, block: MaskBlock, probabilities: Tensor, masks: Tensor) -> ScoredFrames:
+        """Return the input of the metrics for all frames of a chunk."""
         is_annotated = [
             frame not in self.prompted_frames and int(mask.min()) != UNLABELLED
             for frame, mask in zip(block.frames, masks.numpy(), strict=True)
         ]
-        labelled = torch.tensor(is_annotated)
         box = get_visible_box(block) if self.resolution == "model" else Box(0, 0, *block.source_size)
         spacing = self._get_spacing(block.source_size)
         if spacing:  # convert it from source pixels to the pixels that are scored
             row_mm, column_mm = spacing
             height, width = masks.shape[1:]
             spacing = (row_mm * box.height / height, column_mm * box.width / width)
+        labelled = torch.tensor(is_annotated)
+        return self.frames_class(probabilities, masks, labelled, spacing, block.frames, self.case, box)
 
-        all_frames = self.frames_class(probabilities, masks, labelled, spacing, block.frames, self.case, box)
-        if labelled.all():
-            return all_frames, all_frames
-        positions = labelled.nonzero()[:, 0].tolist()
-        indices = [block.frames[position] for position in positions]
-        annotated_probabilities = _select_frames(probabilities, positions)
-        annotated_frames = self.frames_class(
-            annotated_probabilities, masks[labelled], labelled[labelled], spacing, indices, self.case, box
-        )
-        return all_frames, annotated_frames
+    def _keep_annotated(self, frames: ScoredFrames, probabilities: Tensor, masks: Tensor) -> ScoredFrames:
+        """Return only the annotated frames. If all are, it is the same object, so that metrics share its caches.
+
+        The tensors are those that ``frames`` was made from; reading them from it could copy them off the GPU.
+        """
+        if frames.labelled.all():
+            return frames
+        positions = frames.labelled.nonzero()[:, 0].tolist()
+        probabilities = _select_frames(probabilities, positions)
+        masks = masks[frames.labelled]
+        labelled = torch.ones(len(positions), dtype=torch.bool)
+        indices = [frames.indices[position] for position in positions]
+        return self.frames_class(probabilities, masks, labelled, frames.spacing, indices, self.case, frames.window)
 
     def _locate_detections(self, block: MaskBlock) -> dict[int, tuple[Tensor, Array]]:
         """Return the block's confidence maps, with affines from the scored pixels instead of the video's pixels."""
@@ -190,13 +198,17 @@ def _merge_into_background(probabilities: Tensor, unannotated_classes: list[int]
     return merged
 
 
-def _select_frames(maps: Tensor, indices: Sequence[int]) -> Tensor:
-    return maps[send(indices, maps.device, torch.long)]
+def _select_frames(maps: Tensor, positions: Sequence[int]) -> Tensor:
+    """Return ``maps[positions]``, without waiting for a GPU."""
+    return maps[send(positions, maps.device, torch.long)]
 
 
-def _split_by_pixels(frames: Sequence[int], size: Sequence[int], max_pixels: int) -> Iterator[Sequence[int]]:
+def _split_by_pixels[Frames: (list[int], Array)](
+    frames: Frames, size: Sequence[int], max_pixels: int
+) -> Iterator[Frames]:
     """Split frames of a given size into chunks of at most ``max_pixels``, but of at least one frame."""
-    chunk_size = max(1, max_pixels // (size[0] * size[1]))
+    height, width = size
+    chunk_size = max(1, max_pixels // (height * width))
     return (frames[first : first + chunk_size] for first in range(0, len(frames), chunk_size))
 
 

@@ -62,17 +62,19 @@ class FrameMeans:
     """Weighted means for all frames of a video, in one tensor per output: many small ones would fragment the memory."""
 
     def __init__(self, num_frames: int) -> None:
-        self.sums = Values()
+        self.sums: Values = {}  # each [...,frames], so that the weights broadcast along the last axis
         self.weights = torch.zeros(num_frames)
 
     def add(self, frames: Tensor, values: Values, weights: Tensor) -> None:
         """Add the values [T,...] of some frames [T]."""
         has_weight = weights > 0
-        self.weights[frames[has_weight]] += weights[has_weight]
+        frames = frames[has_weight]
+        weights = weights[has_weight]
+        self.weights[frames] += weights
         for name, value in values.items():
-            if name not in self.sums:  # the frames lie on the last axis, along which the weights broadcast
+            if name not in self.sums:
                 self.sums[name] = value.new_zeros(*value.shape[1:], len(self.weights))
-            self.sums[name][..., frames[has_weight]] += value[has_weight].movedim(0, -1) * weights[has_weight]
+            self.sums[name][..., frames] += value[has_weight].movedim(0, -1) * weights
 
     def compute(self) -> Values:
         """Return the means [T,...] by name."""
@@ -90,56 +92,95 @@ def blend_masks(
     batches: Iterable[WindowBatch], output: OutputSpec, case: Case, windows: SlidingWindows
 ) -> Iterator[MaskBlock]:
     """Blend what `activate_masks` gave for the windows; yield frames as soon as no later window adds to them."""
-    # `activate_masks` has dropped the frames without weight, so the values begin `offset` frames into a window.
+    # `activate_masks` has dropped the frames without weight. The first that is left lies `offset` frames of the video
+    # after its window's start: with clip.blend=centre, 5 frames and stride 3, that is 2 * 3.
     weights = windows.weights[windows.weighted_frames]
     stride = windows.clip.stride
     offset = windows.weighted_frames.start * stride
     blender = WindowBlender()
     for batch in batches:
-        values = batch.outputs[output.name]
-        frames = [start + offset + stride * step for start in batch.starts for step in range(len(weights))]
-        probabilities: Tensor | None
+        by_window = batch.outputs[output.name]  # [windows,T,K,H,W]
+        first_frames = [start + offset for start in batch.starts]
+        frames = [first + stride * step for first in first_frames for step in range(len(weights))]
         has_pending_frames = bool(blender.sums)
         holds_each_frame_once = frames[0] >= 0 and frames == list(range(frames[0], batch.next_start))
         if holds_each_frame_once and not has_pending_frames:  # the windows do not overlap: there is nothing to blend
-            probabilities = values.flatten(0, 1).contiguous()
-        else:
-            for start, value in zip(batch.starts, values, strict=True):
-                blender.add_window(start + offset, value, weights, case.frames, stride)
-            frames, probabilities = blender.pop_before(batch.next_start)
-        if probabilities is not None:
-            height, width = batch.samples[0]["source_size"].tolist()
-            yield MaskBlock(frames, probabilities, batch.samples[0]["affine"], (height, width))
+            yield _make_block(batch, frames, by_window.flatten(0, 1).contiguous())
+            continue
+        for first_frame, probabilities in zip(first_frames, by_window, strict=True):
+            blender.add_window(first_frame, probabilities, weights, case.frames, stride)
+        finished_frames, blended = blender.pop_before(batch.next_start)
+        if blended is not None:
+            yield _make_block(batch, finished_frames, blended)
+
+
+def _make_block(batch: WindowBatch, frames: list[int], probabilities: Tensor) -> MaskBlock:
+    """Return the probabilities of some frames, with the size and affine of the batch's first window."""
+    sample = batch.samples[0]
+    height, width = sample["source_size"].tolist()
+    return MaskBlock(frames, probabilities, affine=sample["affine"], source_size=(height, width))
 
 
 def predict_windows(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: SlidingWindows) -> Values:
     """Return video-level predictions, averaged over at most ``clip.windows`` windows, and blended frame-level ones."""
-    if not windows.clip.windows:  # there is no limit, so a single pass over the windows serves all outputs
+    is_limited = bool(windows.clip.windows)
+    if not is_limited:  # a single pass over the windows serves all outputs
         return _average_windows(model, outputs, case, windows)
-    frame_outputs = [output for output in outputs if task_of(output).belongs_to == "frame"]
-    video_outputs = [output for output in outputs if output not in frame_outputs]
+    video_outputs, frame_outputs = _split_by_level(outputs)
     video_predictions = _average_windows(model, video_outputs, case, replace(windows, is_video_level=True))
     return video_predictions | _average_windows(model, frame_outputs, case, windows)
 
 
+def _split_by_level(outputs: Sequence[OutputSpec]) -> tuple[list[OutputSpec], list[OutputSpec]]:
+    """Return the outputs that describe the whole video, and those that describe each frame."""
+    frame_outputs = [output for output in outputs if task_of(output).belongs_to == "frame"]
+    video_outputs = [output for output in outputs if output not in frame_outputs]
+    return video_outputs, frame_outputs
+
+
 def _average_windows(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: SlidingWindows) -> Values:
     """Run the windows, and return the mean of each video-level output and the blend of each frame-level one."""
-    frame_outputs = [output for output in outputs if task_of(output).belongs_to == "frame"]
-    video_output_names = [output.name for output in outputs if output not in frame_outputs]
+    if not outputs:
+        return {}
+    video_outputs, frame_outputs = _split_by_level(outputs)
+    video_means = _VideoMeans(video_outputs)
     frame_means = FrameMeans(case.frames)
-    video_sums = Values()
-    num_windows = 0
-    batches = run_windows(model, case, windows, partial(activate_outputs, model, outputs)) if outputs else ()
+    for batch, predictions in _predict_batches(model, outputs, case, windows):
+        video_means.add(predictions, num_windows=len(batch.starts))
+        for index, start in enumerate(batch.starts):
+            frames, is_real = get_window_indices(start, case.frames, windows.clip)
+            weights = windows.weights * torch.from_numpy(is_real)  # 0 for the padding outside the video
+            window_predictions = select_window(frame_outputs, predictions, index, batch.samples[index])
+            frame_means.add(torch.from_numpy(frames), window_predictions, weights)
+    return video_means.compute() | frame_means.compute()
+
+
+def _predict_batches(
+    model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: SlidingWindows
+) -> Iterator[tuple[WindowBatch, Values]]:
+    """Yield each batch of windows, with its activated outputs [windows,...] on the CPU."""
+    batches = run_windows(model, case, windows, partial(activate_outputs, model, outputs))
     # The next batch is started before this one's copies to the host are read, so that a GPU stays busy.
     pending = ((batch, {name: PendingCopy(value) for name, value in batch.outputs.items()}) for batch in batches)
     for batch, copies in look_ahead(pending, windows.device):
-        predictions = {name: copy.read() for name, copy in copies.items()}
-        num_windows += len(batch.starts)
+        yield batch, {name: copy.read() for name, copy in copies.items()}
+
+
+class _VideoMeans:
+    """The plain mean over all windows of each video-level output, and of its prediction interval if it has one."""
+
+    def __init__(self, outputs: Sequence[OutputSpec]) -> None:
+        self.output_names = [output.name for output in outputs]
+        self.sums: Values = {}
+        self.num_windows = 0
+
+    def add(self, predictions: Values, num_windows: int) -> None:
+        """Add a batch of predictions [windows,...]; those of other outputs are ignored."""
+        self.num_windows += num_windows
         for name, prediction in predictions.items():
-            if name.removesuffix(INTERVAL_SUFFIX) in video_output_names:  # a prediction interval is averaged likewise
-                video_sums[name] = prediction.sum(0) + video_sums.get(name, 0)
-        for index, start in enumerate(batch.starts):
-            indices, real = map(torch.from_numpy, get_window_indices(start, case.frames, windows.clip))
-            values = select_window(frame_outputs, predictions, index, batch.samples[index])
-            frame_means.add(indices, values, windows.weights * real)
-    return {name: total / num_windows for name, total in video_sums.items()} | frame_means.compute()
+            if name.removesuffix(INTERVAL_SUFFIX) in self.output_names:
+                self.sums[name] = prediction.sum(0) + self.sums.get(name, 0)
+
+    def compute(self) -> Values:
+        """Return the means by name."""
+        return {name: total / self.num_windows for name, total in self.sums.items()}

@@ -56,7 +56,8 @@ def hold_lock(path: Path, wait: bool = False) -> Iterator[bool]:
         NoLocksError: the file system does not support locks. OSError: the file cannot be made.
     """
     # The file takes the folder's read and write permissions, so that whoever may write there can take the lock later.
-    mode = path.parent.stat().st_mode & 0o066 | 0o600
+    group_and_others = path.parent.stat().st_mode & 0o066
+    mode = 0o600 | group_and_others
     # Do not fall back on a soft lock, which is only the existence of a file: it would outlive a killed process, and
     # block all others forever.
     lock = FileLock(path, mode=mode, fallback_to_soft=False, preserve_lock_file=True)
@@ -93,30 +94,35 @@ def scratch(parent: Path, target: Path | None = None, mode: int = 0o777) -> Iter
         target: the file or folder that is being written through it. Disk errors name this, or else ``parent``.
         mode: its permissions, less the umask.
     """
-    folder = parent / f".medvid-{hash_host()}-{secrets.token_hex(4)}"
     with ExitStack() as cleanup:
+        folder = _reserve_scratch_folder(parent, cleanup)
         try:
-            # Inside another scratch folder, no lock is needed: this one is removed with the outer one.
-            if any(map(SCRATCH_NAME.fullmatch, parent.parts)):
-                folder = parent / f".inner-{secrets.token_hex(4)}"
-            else:
-                cleanup.callback(remove_scratch_lock, folder)
-                try:
-                    cleanup.enter_context(hold_lock(locate_scratch_lock(folder)))
-                except (
-                    OSError
-                ):  # the file system may have no locks; write anyway, in a folder that is named as unlocked
-                    folder = parent / f".medvid-{UNLOCKED_HOST}-{secrets.token_hex(4)}"
             folder.mkdir(mode)
             cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
             yield folder
         except OSError as error:
-            # A disk error that names the temporary folder, or no file at all, is raised again with the target's path,
-            # which the user knows. All other errors pass unchanged.
-            if not describe_system_error(error) or (error.filename and folder.name not in str(error)):
+            is_disk_error = bool(describe_system_error(error))
+            names_other_file = error.filename and folder.name not in str(error)
+            if not is_disk_error or names_other_file:
                 raise
-            cause = error.strerror or str(error)  # for a new error: the attributes of PyAV's errors cannot be changed
+            # The user does not know the temporary folder, so name the target. That takes a new error, because the
+            # attributes of PyAV's errors cannot be changed.
+            cause = error.strerror or str(error)
             raise OSError(error.errno, cause, str(target or parent), getattr(error, "winerror", None)) from error
+
+
+def _reserve_scratch_folder(parent: Path, cleanup: ExitStack) -> Path:
+    """Return the path for a new `scratch` folder. If it can be locked, the lock is held until ``cleanup`` closes."""
+    is_inside_scratch = any(map(SCRATCH_NAME.fullmatch, parent.parts))
+    if is_inside_scratch:  # no lock is needed: this folder is removed with the outer one
+        return parent / f".inner-{secrets.token_hex(4)}"
+    folder = parent / f".medvid-{hash_host()}-{secrets.token_hex(4)}"
+    cleanup.callback(remove_scratch_lock, folder)
+    try:
+        cleanup.enter_context(hold_lock(locate_scratch_lock(folder)))
+    except OSError:  # the file system may have no locks; write anyway, in a folder that is named as unlocked
+        return parent / f".medvid-{UNLOCKED_HOST}-{secrets.token_hex(4)}"
+    return folder
 
 
 def remove_scratch_lock(folder: Path) -> None:
@@ -150,13 +156,18 @@ def atomic_write(path: Path, private: bool = False) -> Iterator[Path]:
         if private:
             temporary.touch(0o600)
         yield temporary
-        for pause in _RETRY_DELAYS_S:
-            try:
-                os.replace(temporary, path)
-                return
-            except PermissionError:  # Windows cannot replace a file that is being read
-                time.sleep(pause)
-        os.replace(temporary, path)
+        _replace_with_retries(temporary, path)
+
+
+def _replace_with_retries(source: Path, target: Path) -> None:
+    """Rename a file over another one. Windows refuses that while the target is being read, so wait and try again."""
+    for delay_s in _RETRY_DELAYS_S:
+        try:
+            os.replace(source, target)
+            return
+        except PermissionError:
+            time.sleep(delay_s)
+    os.replace(source, target)
 
 
 def hash_text(text: str) -> str:

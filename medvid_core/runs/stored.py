@@ -18,9 +18,8 @@ An evaluation has the record ``summary.json``, and tables. A cross-validation ha
 """
 
 import html
-import math
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
@@ -32,11 +31,15 @@ from medvid_core.io.json import parse_json, read_json
 from medvid_core.io.tables import parse_numeric_columns, read_rows
 from medvid_core.io.versions import upgrade_header
 from medvid_core.remedies import advise_on_path
+from medvid_core.runs.summary import make_cv_summary, make_summary, render_summary
 
 FORMAT = 2
 """The version of a run's record. Records of earlier versions are migrated by `medvid_core.io.versions`."""
 OLDEST_RESUMABLE_FORMAT = 2
 """The format of the first release. Records before it hold fingerprints that cannot be compared with today's."""
+
+_TEXT_COLUMNS = {"case_id", "group_id", "problem", "adapted", "doubtful"}
+"""The columns of the tables that always hold text."""
 
 
 class _FolderKind(NamedTuple):
@@ -77,7 +80,7 @@ class StoredRun:
     MODEL = "model.safetensors"
     BEST = "checkpoints/best.safetensors"
     LAST = "checkpoints/last.safetensors"
-    # A folder that holds one of these files is a result of medvid.
+    # A folder that holds one of these files is a result of medvid. made.json belongs to the prediction for a video.
     MARKS = ("made.json", RECORD, CV, "evaluation.html", "measurements.html")
     _KINDS = (
         _FolderKind("run", RECORD, "report.html"),
@@ -99,8 +102,9 @@ class StoredRun:
     @classmethod
     def of_model(cls, file: Path) -> StoredRun:
         """Return the run that a model file belongs to, even if the file is one of its checkpoints; else its folder."""
-        grandparent = cls(file.parent.parent)
-        return grandparent if file.parent.name == "checkpoints" and grandparent.is_run else cls(file.parent)
+        folder = file.parent
+        is_checkpoint = folder.name == "checkpoints" and cls(folder.parent).is_run
+        return cls(folder.parent if is_checkpoint else folder)
 
     @classmethod
     def find(cls, folder: Path, pattern: str = "**") -> list[StoredRun]:
@@ -158,7 +162,8 @@ class StoredRun:
 
     def require_finished(self) -> StoredRun:
         """Return this run, or raise a `DataError` if it is no run or has not finished."""
-        if not self.require_run().finished:
+        self.require_run()
+        if not self.finished:
             missing = "".join(f", no {name}" for name in self._missing_files)
             raise DataError(f"The run {self} has not finished (status {self.status!r}{missing}). {self.how_to_resume}")
         return self
@@ -189,7 +194,9 @@ class StoredRun:
     def training_record(self) -> dict[str, Any]:
         """The record of a run in today's format, or as it is if older than any release; empty in any other folder."""
         record = _read_record(self / self.RECORD)
-        return record if is_unreleased(record) else upgrade_header("run", record, FORMAT, self.path, DataError)
+        if is_unreleased(record):
+            return record
+        return upgrade_header("run", record, FORMAT, self.path, DataError)
 
     @property
     def evaluation_record(self) -> dict[str, Any]:
@@ -209,7 +216,7 @@ class StoredRun:
     @property
     def model_name(self) -> str:
         """The name of the model, without that of its distribution."""
-        model = self.record.get("model") or {}
+        model = self.record.get("model") or {}  # either {"name": "distribution/name", …}, or that name alone
         full_name = model.get("name", "model") if isinstance(model, dict) else model
         return str(full_name).split("/")[-1]
 
@@ -223,21 +230,10 @@ class StoredRun:
         """The case ids of ``train``, ``val`` and ``test``; empty if there is no run, or it recorded none."""
         path = self / self.SPLITS
         if path.is_file():
-            with suppress(ValueError, AttributeError):
-                stored = parse_json(path.read_bytes())
-                splits = {split: stored.get(split, []) for split in ("train", "val", "test")}
-                if all(map(_is_list_of_strings, splits.values())):
-                    return splits
-            problem = "damaged"
-        # A run that has recorded its identities has recorded its splits too, so their file has been lost.
-        elif (self / self.IDENTITIES).is_file():
-            problem = "missing"
-        else:
-            return {}
-        raise DataError(
-            f"{path} is {problem}: without it nobody knows which cases the model was trained on. Restore it from a "
-            "copy, or train again."
-        )
+            return _read_splits(path)
+        if (self / self.IDENTITIES).is_file():  # a run that has recorded its identities has recorded its splits too
+            raise _make_splits_error(path, "missing")
+        return {}
 
     @property
     def log(self) -> list[dict[str, Any]]:
@@ -278,15 +274,20 @@ class StoredRun:
         """The runs of a cross-validation's folds; empty for anything else. CheckpointError: it has not finished."""
         if not self.path.is_dir() or self.model_file.is_file():
             return ()
-        runs = read_json(self / self.CV).get("runs") or ()
-        with suppress(DataError):  # damaged splits are reported where they are needed
-            is_unfinished = not runs and read_json(self.folds_file).get("folds")
-            if is_unfinished:
-                raise CheckpointError(
-                    f"The cross-validation {self} has not finished: it holds no {self.CV}. Resume it with the same "
-                    "medvid-run cv."
-                )
-        return tuple(StoredRun(self / str(run)) for run in runs)
+        run_folders = read_json(self / self.CV).get("runs") or ()
+        if not run_folders and self._has_folds():
+            raise CheckpointError(
+                f"The cross-validation {self} has not finished: it holds no {self.CV}. Resume it with the same "
+                "medvid-run cv."
+            )
+        return tuple(StoredRun(self / str(folder)) for folder in run_folders)
+
+    def _has_folds(self) -> bool:
+        """Return whether a cross-validation has begun here, and has divided its cases into folds."""
+        try:
+            return bool(read_json(self.folds_file).get("folds"))
+        except DataError:  # damaged splits are reported where they are needed
+            return False
 
     # -- Results
 
@@ -294,26 +295,10 @@ class StoredRun:
     def summary(self) -> list[dict[str, Any]]:
         """A row for each metric: ``metric``, ``value``, ``low`` and ``high`` (95 %), ``live``, ``baseline/NAME``."""
         if self.kind == "cv":
-            return [
-                {"metric": name, **{key: _to_float(interval.get(key)) for key in ("value", "low", "high")}}
-                for name, interval in (self.record.get("pooled") or {}).items()
-            ]
+            return make_cv_summary(self.record)
         if "results" not in self.record and self.status != "done":
-            self.require_finished()
-        intervals = self.record.get("intervals") or {}
-        columns = {
-            "value": self.record.get("results") or {},
-            "low": {name: bounds[0] for name, bounds in intervals.items()},
-            "high": {name: bounds[1] for name, bounds in intervals.items()},
-        }
-        if self.record.get("live"):
-            columns["live"] = self.record["live"]
-        for name, values in (self.record.get("baselines") or {}).items():
-            columns[f"baseline/{name}"] = values
-        return [
-            {"metric": name, **{column: _to_float(values.get(name)) for column, values in columns.items()}}
-            for name in columns["value"]
-        ]
+            self.require_finished()  # raises, and says how to resume
+        return make_summary(self.record)
 
     @property
     def notes(self) -> list[str]:
@@ -328,8 +313,8 @@ class StoredRun:
     @property
     def frames(self) -> list[dict[str, Any]]:
         """A row for each frame of each case; empty unless the model predicts classes or numbers for frames."""
-        # Without a table of frames, read that of the cases, which raises an error if it is missing too.
-        if not (self / self.FRAMES).is_file() and self.cases:
+        has_frame_table = (self / self.FRAMES).is_file()
+        if not has_frame_table and self.cases:  # with a table of cases, that is normal; without one, `cases` raises
             return []
         return self._read_typed_table(self.FRAMES)
 
@@ -338,13 +323,7 @@ class StoredRun:
         data_record = self.record.get("dataset") or self.record
         outputs = data_record.get("outputs") or ()
         rows = list(self.table(table))
-        text_columns = {"case_id", "group_id", "problem", "adapted", "doubtful"}
-        # An output's columns hold class names if any prediction is one of its classes. Otherwise they hold numbers.
-        for output in outputs:
-            predicted = f"predicted/{output['name']}"
-            if any(row.get(predicted) in output["classes"] for row in rows):
-                text_columns |= {predicted, f"true/{output['name']}"}
-        return parse_numeric_columns(rows, text_columns)
+        return parse_numeric_columns(rows, text_columns=_TEXT_COLUMNS | _find_class_columns(rows, outputs))
 
     def table(self, name: str = CASES) -> Iterator[dict[str, str]]:
         """Yield the rows of a table as text. A missing table is refused."""
@@ -373,28 +352,42 @@ class StoredRun:
     def _repr_html_(self) -> str:
         description, summary = self._describe()
         heading = f"<p><code>{html.escape(str(self))}</code>: {html.escape(description)}</p>"
-        return heading + _render_summary(summary) if summary else heading
+        return heading + render_summary(summary) if summary else heading
 
 
-def _render_summary(summary: list[dict[str, Any]]) -> str:
-    """Return a summary as an HTML table, without the columns that hold no number."""
-    columns = [key for key in summary[0] if key != "metric" and any(not math.isnan(row[key]) for row in summary)]
-    titles = {"low": "95 % from", "high": "95 % to"}
-    row_header_tag = '<th style="text-align:left">'
-    head = "".join(f"<th>{html.escape(titles.get(key, key))}</th>" for key in columns)
-    body = ""
-    for row in summary:
-        cells = "".join("<td>–</td>" if math.isnan(row[key]) else f"<td>{row[key]:.4f}</td>" for key in columns)
-        body += f"<tr>{row_header_tag}{html.escape(row['metric'])}</th>{cells}</tr>"
-    return f"<table><thead><tr>{row_header_tag}metric</th>{head}</tr></thead><tbody>{body}</tbody></table>"
+def _find_class_columns(rows: Sequence[Mapping[str, str]], outputs: Iterable[Mapping[str, Any]]) -> set[str]:
+    """Return the columns ``predicted/OUTPUT`` and ``true/OUTPUT`` of the outputs whose predictions are class names."""
+    columns = set()
+    for output in outputs:
+        predicted_column = f"predicted/{output['name']}"
+        if any(row.get(predicted_column) in output["classes"] for row in rows):
+            columns |= {predicted_column, f"true/{output['name']}"}
+    return columns
+
+
+def _read_splits(path: Path) -> dict[str, list[str]]:
+    """Read a file like ``{"train": ["a", "b"], "val": ["c"], "test": []}``. Raises DataError if it is damaged."""
+    try:
+        stored = parse_json(path.read_bytes())
+    except ValueError:
+        raise _make_splits_error(path, "damaged") from None
+    if not isinstance(stored, dict):
+        raise _make_splits_error(path, "damaged")
+    splits = {split: stored.get(split, []) for split in ("train", "val", "test")}
+    if not all(map(_is_list_of_strings, splits.values())):
+        raise _make_splits_error(path, "damaged")
+    return splits
+
+
+def _make_splits_error(path: Path, problem: str) -> DataError:
+    return DataError(
+        f"{path} is {problem}: without it nobody knows which cases the model was trained on. Restore it from a "
+        "copy, or train again."
+    )
 
 
 def _is_list_of_strings(value: Any) -> bool:
     return isinstance(value, list) and all(isinstance(item, str) for item in value)
-
-
-def _to_float(value: Any) -> float:
-    return float(value) if isinstance(value, int | float) else math.nan  # JSON holds null for NaN
 
 
 def _read_record(path: Path) -> dict[str, Any]:
@@ -416,11 +409,15 @@ def advise_on_run_path(path: Path | str) -> str:
     """Return advice on what to give in place of a path that is not a run directory."""
     if StoredRun(Path(path).parent).is_run:
         return f"Give the run directory, {shell_quote(Path(path).parent)}."
-    # Suggest the newest run in that folder, in its subfolders for each seed, or else in ./runs.
-    runs = StoredRun.find(Path(path), "*") or StoredRun.find(Path(path), "seed*/*") or StoredRun.find(Path("runs"), "*")
-    latest = max(runs, key=lambda run: os.path.getmtime(run / run.RECORD), default=None)
-    if latest:
-        advice = f"Give a run directory, such as {shell_quote(latest.path)}."
+    newest_run = _find_newest_run(Path(path))
+    if newest_run:
+        advice = f"Give a run directory, such as {shell_quote(newest_run.path)}."
     else:
         advice = "Give a run directory, which training writes."
     return advice if os.path.exists(path) else advise_on_path(path, advice)
+
+
+def _find_newest_run(folder: Path) -> StoredRun | None:
+    """Return the newest run in a folder, or else in its subfolders for each seed, or else in ./runs."""
+    runs = StoredRun.find(folder, "*") or StoredRun.find(folder, "seed*/*") or StoredRun.find(Path("runs"), "*")
+    return max(runs, key=lambda run: os.path.getmtime(run / run.RECORD), default=None)
