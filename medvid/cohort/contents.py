@@ -137,27 +137,38 @@ class CaseContent:
 
 
 _SCAN_CACHE: dict[Hashable, CaseContent] = {}
-"""The content of scanned masks by `_compute_key`, so that a command reads each mask only once."""
+"""The content of masks, so that a command reads each mask only once.
+
+The key is `CaseContent.compute_cache_key`. Only the statistics that a shard supplies are under `_get_packed_key`.
+"""
 
 
 def _compute_key(case: Case, output: OutputSpec) -> Hashable:
-    """Return the cache key of a case's masks: `CaseContent.compute_cache_key`, or a plain tuple for packed masks.
+    """Return the key of a case's masks in `_SCAN_CACHE`."""
+    return _get_packed_key(case, output) or CaseContent.compute_cache_key(case, output)
 
-    The tuple avoids hashing, which takes seconds for a million cases.
+
+def _get_packed_key(case: Case, output: OutputSpec) -> Hashable | None:
+    """Return a plain tuple that identifies packed masks; None if the case has no such masks.
+
+    It saves `CaseContent.compute_cache_key`, which takes seconds for a million cases.
     """
     masks = case.streams.get("mask")
-    if masks and masks.url and isinstance(masks.options, tuple):
-        key = output.classes, case.labelled, masks.options
-        try:
-            hash(key)
-        except TypeError:  # a plugin has put a list there
-            return CaseContent.compute_cache_key(case, output)
-        return key
-    return CaseContent.compute_cache_key(case, output)
+    if not (masks and masks.url and isinstance(masks.options, tuple)):
+        return None
+    key = output.classes, case.labelled, masks.options
+    try:
+        hash(key)
+    except TypeError:  # a plugin has put a list there
+        return None
+    return key
 
 
 def _build_class_adder(mask_output: OutputSpec) -> Callable[..., frozenset[str]]:
-    """Return a cached function ``(classes, *is_present)`` that adds the mask classes that are present to a set."""
+    """Return a function that adds the classes of a case's masks to a set. It is cached, so equal sets are shared.
+
+    For the mask classes liver and lesion, ``add_classes({"view: A"}, False, True)`` is ``{"view: A", "mask: lesion"}``.
+    """
     labels = list_classes([mask_output])
 
     @functools.cache
@@ -187,39 +198,75 @@ class MaskScanner:
         if self.mask_output is None:
             return
         for case in cases:
-            self._contents_or_keys.append(self._look_up_or_queue(case, self.mask_output))
-
-    def _look_up_or_queue(self, case: Case, output: OutputSpec) -> CaseContent | str:
-        """Return a case's cached content. Otherwise return its cache key, and queue its masks for reading."""
-        key = _compute_key(case, output)
-        content = _SCAN_CACHE.get(key)
-        # A failed scan is repeated, as the file may have been unavailable only briefly.
-        if content is not None and not content.problem:
-            return content
-        hashed_key = key if isinstance(key, str) else CaseContent.compute_cache_key(case, output)
-        if hashed_key not in _SCAN_CACHE or _SCAN_CACHE[hashed_key].problem:
-            self.unread_cases.setdefault(hashed_key, case)
-        return hashed_key
+            content_or_key = _look_up(case, self.mask_output)
+            self._contents_or_keys.append(content_or_key)
+            if isinstance(content_or_key, str) and _get_cached(content_or_key) is None:
+                self.unread_cases.setdefault(content_or_key, case)
 
     def scan(self) -> Iterator[CaseContent]:
-        """Yield the content of each case, in order."""
-        classes_by_case = _iterate_target_classes(self.cases, self.outputs)
+        """Yield the content of each case, in order, with the classes of both its labels and its masks."""
+        label_classes_by_case = _iterate_label_classes(self.cases, self.outputs)
         if self.mask_output is None:
-            yield from map(functools.cache(CaseContent), classes_by_case)
+            make_shared_content = functools.cache(CaseContent)  # cases with equal classes get the same object
+            yield from map(make_shared_content, label_classes_by_case)
             return
-        class_names = task_of(self.mask_output).classes(self.mask_output)
-        add_classes = _build_class_adder(self.mask_output)
+        add_mask_classes = _build_class_adder(self.mask_output)
+        mask_contents = self._iterate_mask_contents(self.mask_output)
+        for content, label_classes in zip(mask_contents, label_classes_by_case, strict=True):
+            classes = add_mask_classes(label_classes, *map(bool, content.presence))
+            yield content if classes == content.classes else _replace_classes(content, classes)
+
+    def _iterate_mask_contents(self, output: OutputSpec) -> Iterator[CaseContent]:
+        """Yield the content of each case's masks, from the cache or by reading them."""
+        class_names = task_of(output).classes(output)
         unread_keys = set(self.unread_cases)
         map_cases = read_in_parallel if len(unread_keys) > 1 else map
         scans = map_cases(lambda case: _scan_masks(case, class_names), list(self.unread_cases.values()))
-        # The scans arrive in the order in which their keys first occur below.
-        for content_or_key, target_classes in zip(self._contents_or_keys, classes_by_case, strict=True):
-            if isinstance(content_or_key, str) and content_or_key in unread_keys:
-                unread_keys.remove(content_or_key)
-                _SCAN_CACHE[content_or_key] = replace(next(scans), key=content_or_key)
-            content = _SCAN_CACHE[content_or_key] if isinstance(content_or_key, str) else content_or_key
-            classes = add_classes(target_classes, *map(bool, content.presence))
-            yield content if classes == content.classes else _replace_classes(content, classes)
+        for content_or_key in self._contents_or_keys:
+            if isinstance(content_or_key, CaseContent):
+                yield content_or_key
+                continue
+            key = content_or_key
+            if key in unread_keys:  # `unread_cases` is in the order of the cases, so the next scan is this one's
+                unread_keys.remove(key)
+                _SCAN_CACHE[key] = replace(next(scans), key=key)
+            yield _SCAN_CACHE[key]
+
+
+def _look_up(case: Case, output: OutputSpec) -> CaseContent | str:
+    """Return the cached content of a case's masks, or else their `CaseContent.compute_cache_key`."""
+    key = _compute_key(case, output)
+    content = _get_cached(key)
+    if content is not None:
+        return content
+    return key if isinstance(key, str) else CaseContent.compute_cache_key(case, output)
+
+
+def _get_cached(key: Hashable) -> CaseContent | None:
+    """Return a cached content. A failed scan does not count, as the file may have been unavailable only briefly."""
+    content = _SCAN_CACHE.get(key)
+    return None if content is None or content.problem else content
+
+
+def _iterate_label_classes(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[frozenset[str]]:
+    """Yield the classes in the labels of each case, as ``output: class``. Equal sets share one object, for speed."""
+    output_tasks = [(output, task_of(output)) for output in outputs]
+    # Only a task that overrides `Task.classes_in` has classes in its labels.
+    class_outputs = [(output, task) for output, task in output_tasks if type(task).classes_in is not Task.classes_in]
+    if not class_outputs:
+        return itertools.repeat(frozenset(), len(cases))
+
+    @functools.cache
+    def qualify_classes(*names_by_output: tuple[str, ...]) -> frozenset[str]:
+        """Turn ``("A4C",), ("mild",)`` into ``{"view: A4C", "grade: mild"}``."""
+        pairs = zip(class_outputs, names_by_output, strict=True)
+        return frozenset(f"{output.name}: {name}" for (output, _), names in pairs for name in names)
+
+    def iterate_names(output: OutputSpec, task: Task) -> Iterator[tuple[str, ...]]:
+        return (tuple(task.classes_in(case, output)) for case in cases)
+
+    columns = [iterate_names(output, task) for output, task in class_outputs]
+    return map(qualify_classes, *columns, strict=False)
 
 
 def _replace_classes(content: CaseContent, classes: frozenset[str]) -> CaseContent:
@@ -302,16 +349,17 @@ def _list_annotated_frames(case: Case) -> Sequence[int]:
 
 def _estimate_empty_fraction(content: CaseContent) -> float:
     """Return the fraction of empty masks. Shards store only each class's presence, which gives a lower bound."""
-    return 1 - (min(1.0, sum(content.presence)) if content.filled is None else content.filled)
+    if content.filled is not None:
+        return 1 - content.filled
+    return 1 - min(1.0, sum(content.presence))
 
 
 def warn_of_empty_masks(cases: Sequence[Case], contents: Mapping[str, CaseContent], settings: object) -> list[str]:
     """Return a warning if most masks are empty, unless the data set's ``settings`` declare that this is intended."""
     scanned = [contents[case.case_id] for case in cases if case.case_id in contents]
-    num_masks = sum(content.annotated for content in scanned if content.presence)
-    num_empty = round(
-        sum(content.annotated * _estimate_empty_fraction(content) for content in scanned if content.presence)
-    )
+    mask_contents = [content for content in scanned if content.presence]
+    num_masks = sum(content.annotated for content in mask_contents)
+    num_empty = round(sum(content.annotated * _estimate_empty_fraction(content) for content in mask_contents))
     are_most_empty = 2 * num_empty > num_masks
     is_intended = getattr(settings, "mask_empty", "") == "absent"
     if not are_most_empty or is_intended:
@@ -321,21 +369,3 @@ def warn_of_empty_masks(cases: Sequence[Case], contents: Mapping[str, CaseConten
     remedy = f" If those frames were not annotated, set dataset.{setting}; if it is absent, dataset.mask_empty=absent."
     message = f"{num_empty:,} of {num_masks:,} masks are empty, which means that the object is absent."
     return [message + remedy if hasattr(settings, "mask_empty") else message]
-
-
-def _iterate_target_classes(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[frozenset[str]]:
-    """Yield the result of `find_classes` for each case. Equal sets share one object, which saves time and memory."""
-    output_tasks = [(output, task_of(output)) for output in outputs]
-    # Only a task that overrides `Task.classes_in` has classes in its targets.
-    class_outputs = [(output, task) for output, task in output_tasks if type(task).classes_in is not Task.classes_in]
-    if not class_outputs:
-        return itertools.repeat(frozenset(), len(cases))
-
-    @functools.cache
-    def qualify_classes(*names_by_output: tuple[str, ...]) -> frozenset[str]:
-        pairs = zip(class_outputs, names_by_output, strict=True)
-        return frozenset(f"{output.name}: {name}" for (output, _), names in pairs for name in names)
-
-    # one column per output, with the class names of each case
-    columns = (map(tuple, map(task.classes_in, cases, itertools.repeat(output))) for output, task in class_outputs)
-    return map(qualify_classes, *columns, strict=False)

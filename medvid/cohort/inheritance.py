@@ -7,12 +7,14 @@
 | any other files | as `medvid.cohort.new_data` describes | `InheritedDatasetSettings.read` |
 
 In the last two cases, a note in the index lists the settings that were taken from the run.
+
+A *layout* is a kind of data set, named by ``dataset.name``. An *override* is a ``key=value`` text, as on the command
+line. A run's *memory* (`CaseMemory`) holds hashes by which the run recognises its own videos.
 """
 
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -74,12 +76,16 @@ class InheritedDatasetSettings:
         """Return the user's overrides, plus the run's layout if it can read the data and the user chose no other."""
         if "dataset.name" in self._user_settings:
             return self._overrides
-        matching_specs = (
-            find_matching_datasets(registry(), parse_location(self._data_path)) if self.is_elsewhere else []
-        )
-        matching_layouts = (registry().name_of("dataset", spec) for spec in matching_specs)
-        has_run_layout = self._is_training_path or self.layout in matching_layouts
-        return (f"dataset={self.layout}", *self._overrides) if has_run_layout else self._overrides
+        if self._is_training_path or self._matches_run_layout():
+            return (f"dataset={self.layout}", *self._overrides)
+        return self._overrides
+
+    def _matches_run_layout(self) -> bool:
+        """Whether the data are at another path, and the run's kind of data set recognises them."""
+        if not self.is_elsewhere:
+            return False
+        matching_specs = find_matching_datasets(registry(), parse_location(self._data_path))
+        return any(registry().name_of("dataset", spec) == self.layout for spec in matching_specs)
 
     def read_copy(
         self, resolve_config: ResolveConfig, runs: Sequence[StoredRun]
@@ -92,21 +98,22 @@ class InheritedDatasetSettings:
             CaseMemory.from_dict(read_identities(run)) for run in runs if self.is_elsewhere and read_identities(run)
         ]
         overrides = [*self._safety_overrides, *self.list_overrides()]
-        with suppress(ConfigError, DataError):  # data that cannot be read with the run's settings are not a copy
-            if not memories:
-                return None
+        if not memories:
+            return None
+        try:
             resolved = resolve_config(overrides)
             if resolved.config.dataset.name != self.layout:
                 return None
             index = index_data(resolved)
             is_copy = 2 * _count_known_cases(index, runs, memories) > len(index.cases)
-            if not is_copy:
-                return None
-            if self._run_settings:
-                note = f"These are the run's videos, so they are read with its {_format_settings(self._run_settings)}."
-                index = replace(index, notes=(*index.notes, note))
-            return resolved, index
-        return None
+        except ConfigError, DataError:  # data that cannot be read with the run's settings are not a copy
+            return None
+        if not is_copy:
+            return None
+        if self._run_settings:
+            note = f"These are the run's videos, so they are read with its {_format_settings(self._run_settings)}."
+            index = replace(index, notes=(*index.notes, note))
+        return resolved, index
 
     def read(
         self, resolve_config: ResolveConfig, read_index: ReadIndex, scored_outputs: tuple[OutputSpec, ...] = ()
@@ -124,9 +131,14 @@ class InheritedDatasetSettings:
         if not self.is_elsewhere:
             resolved = resolve_config(self.list_overrides())
             return resolved, read_index(resolved)
-        mapped_names = re.findall(r"[\w-]+", format_value(self._user_settings.get("evaluate.map", "")).lower())
-        streams = tuple(self._info.clip.streams)
-        context = NewData(scored_outputs, streams, self.layout, self._run_settings, frozenset(mapped_names))
+        class_map = format_value(self._user_settings.get("evaluate.map", ""))
+        context = NewData(
+            outputs=scored_outputs,
+            streams=tuple(self._info.clip.streams),
+            layout=self.layout,
+            run_settings=self._run_settings,
+            mapped_names=frozenset(re.findall(r"[\w-]+", class_map.lower())),  # the words of that setting
+        )
         with NewData.read_as(context):
             resolved = resolve_config(self.list_overrides())
             if resolved.config.dataset.name == self.layout:
@@ -157,11 +169,13 @@ def _is_same_path(path: str, other_path: object) -> bool:
 
 def _count_known_cases(index: Index, runs: Sequence[StoredRun], memories: Sequence[CaseMemory]) -> int:
     """Count the cases whose recordings some run has, except as unlabelled videos outside its training split."""
-    unlabelled_ids = {run_id for run in runs for run_id in {*read_unlabelled(run)} - {*run.splits.get("train", ())}}
+    unused_ids: set[str] = set()
+    for run in runs:
+        unused_ids |= set(read_unlabelled(run)) - set(run.splits.get("train", ()))
     known_ids: set[str] = set()
     for memory in memories:
         matches = memory.match_recordings(index.cases)
-        known_ids.update(case_id for case_id, run_id in matches.items() if run_id not in unlabelled_ids)
+        known_ids.update(case_id for case_id, id_in_run in matches.items() if id_in_run not in unused_ids)
     return len(known_ids)
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass
 
 from medvid.audience import spell_setting
-from medvid.cohort.duplicate_verification import find_copied_sketches
+from medvid.cohort.duplicate_verification.sketches import find_copied_sketches
 from medvid.cohort.header_aliases import UNISSUED, list_ids, list_traits, list_unissued_ids
 from medvid.cohort.identity.patient_ids import has_patient_id
 from medvid.cohort.memory import SYNTHETIC, CaseMemory, HashedCase

@@ -45,6 +45,10 @@ class Adaptation:
         """The steps as one phrase, such as "a, b and c"; empty if there are none."""
         return joined(self.steps)
 
+    def find_segment(self, frame: int) -> Adaptation:
+        """Return the adaptation of the temporal segment that holds a frame, or else that of the whole video."""
+        return next((segment for segment in self.segment_adaptations if frame in segment.frames), self)
+
     def slice_to_segment(self, video: Case) -> Case:
         """Return the video with the length, times and frame numbers of this segment. `apply` adds the images."""
         if not self.frames:

@@ -34,7 +34,8 @@ from medvid.prediction.stages.adapting import LiveAdapter, RecordingAdapter
 from medvid.prediction.stages.base import Pipeline, PipelineStep, RecordedVideo, RemarkCallback
 from medvid.prediction.stages.judging import LiveOutputFilter, QualityEstimator, StreamMonitor
 from medvid.prediction.stages.lesions import LesionFilter, LiveLesionMeasurer
-from medvid.prediction.stages.network import LiveRunner, MaskRunner, NonMaskRunner
+from medvid.prediction.stages.live_network import LiveRunner
+from medvid.prediction.stages.network import MaskRunner, NonMaskRunner
 from medvid.prediction.stages.pacing import LiveSubsampler, Subsampler
 from medvid.prediction.stages.restoring import RateRestorer, SizeRestorer
 from medvid.prediction.studies import DEFAULT_POOLING, get_pooling_spec

@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from medvid.cohort.duplicate_verification import find_copied_cases
+from medvid.cohort.duplicate_verification.cases import find_copied_cases
 from medvid.cohort.header_aliases import list_ids, pair_across_issuers
 from medvid.cohort.identity.patient_ids import (
     MIN_PATIENTS,

@@ -3,6 +3,7 @@
 The tracker (``following``) has chosen each lesion's best frame, and stored its pixels at the network's resolution.
 `measure_lesion` maps those to the video, intersects them with the final mask, and places two *calipers*: the longest
 diameter, and the longest one perpendicular to it. Sizes are in mm if the pixel spacing is known, or else in pixels.
+Points are (x, y), and a pixel's size is (width, height).
 """
 
 from collections.abc import Sequence
@@ -27,6 +28,9 @@ from medvid_core.specs import OutputSpec
 
 _PIXEL_EDGE_OFFSETS = np.array([(-0.5, 0), (0.5, 0), (0, -0.5), (0, 0.5)])
 """An outline runs through the midpoints of its pixels' edges. Their corners would make every disc too large."""
+
+_MIN_CLEARANCE = 2
+"""A lesion that is closer to the sector's edge than this many of the network's pixels may continue beyond it."""
 
 
 def measure_lesions(masks: PredictedMasks) -> Measurements:
@@ -59,31 +63,40 @@ def _list_lesions(masks: PredictedMasks, tracks: Sequence[LesionTrack]) -> list[
     quality = masks.quality
     adaptation = masks.adaptation or Adaptation()
     clock = FrameClock.from_case(masks.case)
-    scale_change_frames = [
-        cut for estimate in (quality.classes if quality else ()) for cut in gate.list_scale_changes(estimate)
-    ]
+    class_qualities = quality.classes if quality else ()  # one for each foreground class
+    scale_change_frames = [cut for estimate in class_qualities for cut in gate.list_scale_changes(estimate)]
     unscaled = replace(masks.case, spacing=None, regions=(), pixel_aspect=masks.case.shown_aspect)
     lesions: list[Lesion] = []
     for track in tracks:
-        segment_adaptation = next(
-            (segment for segment in adaptation.segment_adaptations if track.best_frame in segment.frames), adaptation
-        )
+        sector = adaptation.find_segment(track.best_frame).outline
         mask = masks.read(track.best_frame)
         # After a change of the image, such as a zoom, the pixel spacing from the header may no longer hold.
-        case = unscaled if any(cut <= track.best_frame for cut in scale_change_frames) else masks.case
-        lesion = measure_lesion(len(lesions) + 1, track, mask, output, case, segment_adaptation.outline)
+        has_scale_changed = any(cut <= track.best_frame for cut in scale_change_frames)
+        case = unscaled if has_scale_changed else masks.case
+        lesion = measure_lesion(len(lesions) + 1, track, mask, output, case, sector)
         if lesion is None:
             continue
-        if quality and quality.classes:
-            estimate = quality.classes[output.mask_classes.index(lesion.label) - 1]
-            lesion = replace(lesion, doubt=estimate.doubts[track.best_frame])
+        if class_qualities:
+            foreground_index = output.mask_classes.index(lesion.label) - 1
+            lesion = replace(lesion, doubt=class_qualities[foreground_index].doubts[track.best_frame])
         elif quality:
             lesion = replace(lesion, doubt=quality.doubt)
-        segment = clock.make_segment(lesion.label, slice(track.first_frame, track.last_frame + 1))
-        borders = {name: getattr(segment, name) for name in ("start_frame", "end_frame", "start_s", "end_s")}
-        lesions.append(replace(lesion, best_frame=int(clock.frames[track.best_frame]), **borders))
+        lesions.append(_add_times(lesion, track, clock))
     # Among equally confident lesions, the one that is visible for longer comes first.
     return sorted(lesions, key=lambda lesion: (-lesion.confidence, lesion.start_frame - lesion.end_frame))
+
+
+def _add_times(lesion: Lesion, track: LesionTrack, clock: FrameClock) -> Lesion:
+    """Return a lesion with its times, and with its frames numbered as in the original recording."""
+    segment = clock.make_segment(lesion.label, slice(track.first_frame, track.last_frame + 1))
+    return replace(
+        lesion,
+        best_frame=int(clock.frames[track.best_frame]),
+        start_frame=segment.start_frame,
+        end_frame=segment.end_frame,
+        start_s=segment.start_s,
+        end_s=segment.end_s,
+    )
 
 
 def measure_lesion(
@@ -96,30 +109,39 @@ def measure_lesion(
 ) -> Lesion | None:
     """Return a lesion without its times; None if the mask [H,W] of its best frame does not show it.
 
-    ``case`` gives the scale, and ``sector`` is `Adaptation.outline`.
+    ``case`` gives the scale. ``sector`` has the corners (x, y) of the imaged area, and is empty if that is unknown.
     """
     assert track.best_pixels is not None
     assert track.best_affine is not None
-    flags = cv2.INTER_LINEAR | cv2.WARP_INVERSE_MAP
-    affine = track.best_affine[:2]
-    track_mask = cv2.warpAffine(track.best_pixels.astype(np.float32), affine, mask.shape[::-1], flags=flags)
-    values = list_lesion_values(output)
-    inside = (track_mask > 0) & np.isin(mask, values, kind="sort")
-    area = int(np.count_nonzero(inside))
-    if not area:
+    to_network = track.best_affine[:2]
+    lesion_values = list_lesion_values(output)  # the mask values of the classes that are lesions
+    is_tracked = _warp_to_video(track.best_pixels, to_network, mask.shape)
+    inside = is_tracked & np.isin(mask, lesion_values, kind="sort")
+    area_px = int(np.count_nonzero(inside))
+    if not area_px:
         return None
-    counts = np.bincount(mask[inside], minlength=len(output.mask_classes))
-    spacing = gate.find_pixel_spacing(case, [inside])[0] if case else None
-    aspect = case.shown_aspect if case else 1.0
-    pixel_size = np.array(spacing[::-1] if spacing else (aspect, 1.0))  # width and height
-    contour = np.concatenate(cv2.findContours(inside.view(np.uint8), cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_NONE)[0])
-    calipers = _place_calipers((contour + _PIXEL_EDGE_OFFSETS).reshape(-1, 2) * pixel_size, pixel_size.max())
+    pixels_by_class = np.bincount(mask[inside], minlength=len(output.mask_classes))
+
+    spacing = None
+    if case:
+        spacing, _ = gate.find_pixel_spacing(case, [inside])
+    if spacing:
+        row_mm, column_mm = spacing
+        pixel_size = np.array((column_mm, row_mm))
+        area = round(area_px * row_mm * column_mm, 2)
+    else:
+        pixel_size = np.array((case.shown_aspect if case else 1.0, 1.0))
+        area = area_px
+
+    contours, _ = cv2.findContours(inside.view(np.uint8), cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_NONE)
+    contour = np.concatenate(contours)  # [N,1,2]
+    outline = (contour + _PIXEL_EDGE_OFFSETS).reshape(-1, 2) * pixel_size
+    calipers = _place_calipers(outline, strip_width=pixel_size.max())
     diameter, across = np.linalg.norm(calipers[:, 1] - calipers[:, 0], axis=1).round(2).tolist()
-    # A lesion within 2 of the network's pixels of the sector's edge may continue beyond it.
-    reaches_sector = bool(sector) and _measure_clearance(contour, np.array([sector]), affine) < 2
+    reaches_sector = bool(sector) and _measure_clearance(contour, np.array([sector]), to_network) < _MIN_CLEARANCE
     return Lesion(
         number=number,
-        label=output.mask_classes[counts.argmax()],
+        label=output.mask_classes[pixels_by_class.argmax()],
         start_frame=track.first_frame,
         end_frame=track.last_frame,
         confidence=round(track.confidence, 4),
@@ -128,33 +150,49 @@ def measure_lesion(
         box=cv2.boundingRect(contour),
         diameter=diameter,
         diameter_across=across,
-        area=round(area * spacing[0] * spacing[1], 2) if spacing else area,
+        area=area,
         unit="mm" if spacing else "pixels",
-        shares={output.mask_classes[value]: round(int(counts[value]) / area, 3) for value in values},
+        shares={output.mask_classes[value]: round(int(pixels_by_class[value]) / area_px, 3) for value in lesion_values},
         cut_off=_touches_edge(inside) or _touches_edge(track.best_pixels) or reaches_sector,
         calipers=(calipers / pixel_size).round(1).tolist(),
     )
 
 
-def _place_calipers(outline: Floats, step: float) -> Floats:
-    """Return the end points [2,2,2] of the longest diameter of an outline [N,2], and of the longest perpendicular one.
+def _warp_to_video(pixels: Bools, to_network: Array, video_size: tuple[int, ...]) -> Bools:
+    """Return a mask of the network's resolution in that of the video. Partly covered pixels belong to it."""
+    height, width = video_size
+    flags = cv2.INTER_LINEAR | cv2.WARP_INVERSE_MAP
+    return np.asarray(cv2.warpAffine(pixels.astype(np.float32), to_network, (width, height), flags=flags) > 0)
 
-    The second is searched in strips of the width ``step``.
+
+def _place_calipers(outline: Floats, strip_width: float) -> Floats:
+    """Return the longest diameter of an outline [N,2], and the longest perpendicular one, as [caliper, end, (x, y)].
+
+    To find the second, the outline is cut into strips perpendicular to the first.
     """
-    hull = outline[cv2.convexHull(outline.astype(np.float32), returnPoints=False).ravel().astype(int)]
-    farthest_pair = divmod(scipy.spatial.distance.cdist(hull, hull).argmax(), len(hull))
-    start, end = hull[list(farthest_pair)]
-    # Express the outline in coordinates along and across the longest diameter, and find its widest strip.
+    start, end = _find_farthest_points(outline)
+    # Express the outline in coordinates along and across the longest diameter.
     x, y = (end - start) / np.linalg.norm(end - start)
     axes = np.array([(x, y), (-y, x)])
     along, across = axes @ (outline - start).T
-    strips = np.rint(along / step).astype(int)
-    filled = np.unique(strips)
-    low = ndimage.minimum(across, strips, filled)
-    high = ndimage.maximum(across, strips, filled)
-    widest = np.argmax(high - low)
-    ends_across = np.array([(filled[widest] * step, side[widest]) for side in (low, high)])
+
+    strip_of_point = np.rint(along / strip_width).astype(int)
+    strips = np.unique(strip_of_point)
+    low = ndimage.minimum(across, labels=strip_of_point, index=strips)
+    high = ndimage.maximum(across, labels=strip_of_point, index=strips)
+    longest = np.argmax(high - low)
+    position = strips[longest] * strip_width
+    ends_across = np.array([(position, low[longest]), (position, high[longest])])
     return np.array([(start, end), start + ends_across @ axes])
+
+
+def _find_farthest_points(points: Floats) -> tuple[Floats, Floats]:
+    """Return the two of some points [N,2] that are farthest apart."""
+    hull_indices = cv2.convexHull(points.astype(np.float32), returnPoints=False).ravel().astype(int)
+    hull = points[hull_indices]
+    distances = scipy.spatial.distance.cdist(hull, hull)
+    first, second = np.unravel_index(distances.argmax(), distances.shape)
+    return hull[first], hull[second]
 
 
 def _touches_edge(pixels: Bools) -> bool:

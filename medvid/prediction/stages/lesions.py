@@ -7,7 +7,7 @@ lesion from its second frame above the threshold.
 """
 
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from statistics import median_low
 
@@ -31,29 +31,31 @@ from medvid_core.specs import OutputSpec
 class LesionFilter(PipelineStep[PipelineItem]):
     """Tracks lesions with a `LesionFollower`, and removes those below the threshold from the masks.
 
+    The follower *decides* a frame (erases its false detections) some frames after it has received it, but masks must be
+    passed on in whole blocks. So blocks queue in ``_waiting`` until the results for all their frames are in
+    ``_decided``.
+
     Args:
         output: the masks.
-        thresholds: see `ModelInfo.lesions`.
+        thresholds: ``threshold`` for a lesion's peak, and ``level`` for single components; see `ModelInfo.lesions`.
         recording: the video, whose frames are delayed until later ones have decided on their lesions. None for a
             stream, which allows no delay.
     """
 
     def __init__(self, output: OutputSpec, thresholds: Mapping[str, float], recording: Case | None) -> None:
         self._times_s = get_frame_times_s(recording, np.arange(recording.frames if recording else 0))
-        # The follower decides frame by frame, and later than it is fed, but blocks must be passed on whole. So blocks
-        # queue in `_waiting`, and the follower's results (probabilities, score map) for their frames in `_decided`.
-        # `_recent_times_s` serves to estimate a stream's frame interval.
-        self._recent_times_s = deque[float](maxlen=10)
+        self._recent_times_s = deque[float](maxlen=10)  # to estimate the frame interval of a stream
         self._waiting = deque[PipelineItem]()
-        self._device = torch.device("cpu")
-        self._decided = deque[tuple[Array, Array]]()
-        values = list_lesion_values(output)
-        self._channels = torch.tensor(values if len(output.classes) > 1 else [0])
+        self._decided = deque[tuple[Array, Array]]()  # for each frame: the filtered probabilities, and the score map
+        self._device = torch.device("cpu")  # where the masks came from, and are sent back to
+        lesion_values = list_lesion_values(output)
+        has_single_channel = len(output.classes) <= 1
+        self._lesion_channels = torch.tensor([0] if has_single_channel else lesion_values)
         self.follower = LesionFollower(
-            values,
-            thresholds.get("threshold", 0.0),
-            measure_gap(self._times_s),
-            thresholds.get("level", 0.0),
+            classes=lesion_values,
+            threshold=thresholds.get("threshold", 0.0),
+            gap_s=measure_gap(self._times_s),
+            level=thresholds.get("level", 0.0),
             delay=DELAY_FRAMES if recording else 0,
         )
 
@@ -61,9 +63,12 @@ class LesionFilter(PipelineStep[PipelineItem]):
         """Yield the blocks whose frames are all decided, with their `FrameBlock.tracks`."""
         block = frames.masks
         assert block is not None
-        times_s = (
-            [self._update_frame_interval(frames)] if isinstance(frames, LiveFrame) else self._times_s[block.frames]
-        )
+        times_s: Sequence[float] | Array
+        if isinstance(frames, LiveFrame):
+            self._update_frame_interval(frames)
+            times_s = [frames.assumed_time_s]
+        else:
+            times_s = self._times_s[block.frames]
         on_host = block.probabilities.cpu()  # connected components are tracked on the CPU
         for frame, time_s, maps in zip(block.frames, times_s, on_host.numpy(), strict=True):
             self._decided += self.follower.push(frame, time_s, maps, block.affine.numpy())
@@ -77,13 +82,11 @@ class LesionFilter(PipelineStep[PipelineItem]):
             self._decided.append(decided)
             yield from self._release()
 
-    def _update_frame_interval(self, frame: LiveFrame) -> float:
-        """Return the time of a stream's frame, and set the tracker's frame interval to the median of recent ones."""
+    def _update_frame_interval(self, frame: LiveFrame) -> None:
+        """Set the follower's frame interval to the median of a stream's recent ones."""
         self._recent_times_s.append(frame.assumed_time_s)
-        self.follower.frame_interval_s = median_low(
-            np.diff(self._recent_times_s).tolist() or [1 / (frame.fps or DEFAULT_FPS)]
-        )
-        return frame.assumed_time_s
+        intervals_s = np.diff(self._recent_times_s).tolist()
+        self.follower.frame_interval_s = median_low(intervals_s) if intervals_s else 1 / (frame.fps or DEFAULT_FPS)
 
     def _release(self) -> Iterator[PipelineItem]:
         """Yield the waiting blocks, oldest first, for as long as all frames of a block are decided."""
@@ -101,7 +104,8 @@ class LesionFilter(PipelineStep[PipelineItem]):
     def _add_detections(self, block: FrameBlock, scores: Array) -> FrameBlock:
         """Return a block with its `FrameBlock.detections`, given the scores [n,h,w] of its connected components."""
         # The score map has no class axis. Put each pixel's score into the channel of its most probable lesion class.
-        likeliest = self._channels[block.probabilities[:, self._channels].max(1, keepdim=True).indices]
+        lesion_probabilities = block.probabilities[:, self._lesion_channels]
+        likeliest = self._lesion_channels[lesion_probabilities.max(1, keepdim=True).indices]  # [n,1,h,w]
         by_class = torch.zeros_like(block.probabilities, dtype=torch.float64)
         by_class.scatter_(1, likeliest, torch.from_numpy(scores)[:, None])
         detections = {
@@ -134,13 +138,9 @@ class LiveLesionMeasurer(PipelineStep[LiveFrame]):
 
     def _update(self, track: LesionTrack, frame: LiveFrame) -> None:
         """Extend a lesion to the current frame, and measure it again if that is its best frame so far."""
-        assert frame.masks is not None
         earlier = self._present.get(track)
-        lesion = earlier
-        if track.best_frame == frame.number:
-            number = earlier.number if earlier else self._lesion_count + 1
-            mask = frame.masks.classes(0)
-            lesion = measure_lesion(number, track, mask, self._output, self._video, frame.adaptation.outline) or earlier
+        measured = self._measure(track, frame, earlier) if track.best_frame == frame.number else None
+        lesion = measured or earlier
         if lesion is None:  # the final mask does not show it: it lies outside the sector, and may still enter it
             track.best_rank = ()  # any rank beats this one, so its next frame becomes the best, and is measured
             return
@@ -155,3 +155,10 @@ class LiveLesionMeasurer(PipelineStep[LiveFrame]):
             confidence=round(track.confidence, 4),
             peak=round(track.peak, 6),
         )
+
+    def _measure(self, track: LesionTrack, frame: LiveFrame, earlier: Lesion | None) -> Lesion | None:
+        """Measure a lesion in the current frame. It keeps its ``earlier`` number, or else gets the next one."""
+        assert frame.masks is not None
+        number = earlier.number if earlier else self._lesion_count + 1
+        mask = frame.masks.classes(0)  # the class map [H,W] of the block's only frame
+        return measure_lesion(number, track, mask, self._output, self._video, sector=frame.adaptation.outline)

@@ -1,4 +1,4 @@
-"""Pipeline steps that run the network: `MaskRunner` and `NonMaskRunner` for a recording, `LiveRunner` for a stream.
+"""Pipeline steps that run the network on a recording: `MaskRunner` for masks, and `NonMaskRunner` for other outputs.
 
 The masks of a recording are computed in the first of these ways that applies:
 
@@ -9,39 +9,34 @@ The masks of a recording are computed in the first of these ways that applies:
 5. Any other network takes independent windows.
 
 All five give batches of windows, which `blend_masks` merges into one probability map per frame. The networks of an
-ensemble are its *members*; a single model is the only member of its own.
+ensemble are its *members*; a single model is the only member of its own. `Capabilities` holds a network and says
+which of these ways it supports. A `Chunk` is a batch of windows that has been read, but not yet run.
 """
 
-import math
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
-from torch import Tensor
 
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.choosing import Preview
 from medvid.prediction.blocks import FrameBlock
-from medvid.prediction.calibration import add_calibrated, apply_calibration, correct_for_class_weights
+from medvid.prediction.calibration import add_calibrated
 from medvid.prediction.capabilities import Capabilities
 from medvid.prediction.ensemble import average_predictions
 from medvid.prediction.prompts import Prompts, track_frames
-from medvid.prediction.stages.base import LiveFrame, PipelineStep, RecordedVideo
-from medvid.prediction.stages.states import PassStates, predict_steps, read_step, step_through
+from medvid.prediction.stages.base import PipelineStep, RecordedVideo
+from medvid.prediction.stages.states import predict_steps, step_through
 from medvid.prediction.windows import Windows
-from medvid_core.data.batches import normalise_uint8, to_device
-from medvid_core.data.cases import Batch, Case
-from medvid_core.data.geometry import make_resize_affine
-from medvid_core.data.transforms import normalise, resize_frames
+from medvid_core.data.cases import Case
 from medvid_core.inference.blending import blend_masks, predict_windows
 from medvid_core.inference.running import Values, activate_masks, run_windows
 from medvid_core.inference.sliding_windows import Chunk, WindowBatch
-from medvid_core.models.build import get_model_info
-from medvid_core.runtime.transfers import look_ahead, send
-from medvid_core.specs import ClipSpec, OutputSpec
-from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
+from medvid_core.runtime.transfers import look_ahead
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import task_of
 
 
 class MaskRunner(PipelineStep[RecordedVideo]):
@@ -74,9 +69,8 @@ class MaskRunner(PipelineStep[RecordedVideo]):
 
     def fit_windows(self, windows: Windows) -> Windows:
         """Return windows of single frames if a tracker or a temporal stage links the frames."""
-        links_frames = self._first_member.is_tracker or (
-            self._prompts is None and self._first_member.uses_temporal_stage(windows)
-        )
+        member = self._first_member
+        links_frames = member.is_tracker or (self._prompts is None and member.uses_temporal_stage(windows))
         if not links_frames:
             return windows
         single_frame_config = replace(windows.clip, frames=1, overlap=0)
@@ -98,7 +92,7 @@ class MaskRunner(PipelineStep[RecordedVideo]):
         first_frame = windows.adaptation.frames.start if windows.adaptation else 0
         member_blocks = [
             blend_masks(self._run(member, video, windows, chunks), self._output, video, windows)
-            for member, chunks in zip(self._members, self._read(video, windows), strict=True)
+            for member, chunks in zip(self._members, self._read_chunks(video, windows), strict=True)
         ]
         for block, *others in zip(*member_blocks, strict=True):
             probabilities = block.probabilities
@@ -129,16 +123,19 @@ class MaskRunner(PipelineStep[RecordedVideo]):
             return run_windows(network, video, windows, activate, chunks)
         return (replace(batch, outputs=activate(batch.outputs)) for batch in raw_batches)
 
-    def _read(self, video: Case, windows: Windows) -> list[Iterator[Chunk]]:
+    def _read_chunks(self, video: Case, windows: Windows) -> list[Iterator[Chunk]]:
         """Return a lazy iterator of windows for each network. If all take the same windows, they are read only once."""
 
         def read_alone(member: Capabilities) -> Iterator[Chunk]:
-            yield from replace(windows, clips=windows.clips.adapt_to(member.network)).batches(video)
+            member_windows = replace(windows, clips=windows.clips.adapt_to(member.network))
+            yield from member_windows.batches(video)
 
         def can_share(member: Capabilities) -> bool:
             """Return whether a network takes the ordinary windows, rather than steps or a clip plan of its own."""
             has_state = member.carries_state(windows) and not member.uses_temporal_stage(windows)
-            return not (has_state or member.is_tracker) and windows.clips.adapt_to(member.network) == windows.clips
+            if has_state or member.is_tracker:
+                return False
+            return windows.clips.adapt_to(member.network) == windows.clips
 
         if len(self._members) > 1 and self._prompts is None and all(map(can_share, self._members)):
             return _tee_chunks(windows.batches(video), len(self._members))
@@ -185,58 +182,3 @@ class NonMaskRunner(PipelineStep[RecordedVideo]):
         video_outputs = [output for output in self.outputs if output not in frame_outputs]
         video_values = predict_windows(capabilities.network, video_outputs, video, windows)
         return video_values | predict_steps(capabilities, frame_outputs, video, windows)
-
-
-class LiveRunner(PipelineStep[LiveFrame]):
-    """Computes all outputs for the next frame of a stream. A segmenter that is not causal sees each frame alone."""
-
-    def __init__(self, capabilities: Capabilities, windows: Windows) -> None:
-        self._capabilities = capabilities
-        self._info = get_model_info(capabilities.model)
-        self._device = windows.device
-        self.passes = PassStates(capabilities.network, windows.device)
-
-    def push(self, frames: LiveFrame) -> Iterator[LiveFrame]:
-        """Yield the frame with its mask and its calibrated predictions."""
-        info = self._info
-        network = self._capabilities.network
-        # After a cut, the state describes a different image. It is reset if all outputs are masks or points.
-        if frames.begins_segment and all(map(_is_spatial, info.outputs)):
-            self.passes.states.clear()
-        pixels = _normalise_on(self._device, resize_frames(frames.network_input[None], info.size), info.clip)
-        affine = make_resize_affine(frames.network_input.shape[:2], info.size)
-        if frames.to_normalised is not None:
-            affine = affine @ frames.to_normalised
-        raw = self._run_network(pixels, frames)
-
-        # Values per frame have a time axis of length 1, which is removed. Video-level values have none.
-        video_output_names = {output.name for output in info.outputs if task_of(output).belongs_to == "clip"}
-        values = read_step(network, list_non_mask_outputs(info.outputs), raw, {"video": pixels, "affine": affine})
-        predictions = {name: value if name in video_output_names else value[0] for name, value in values.items()}
-        block = None
-        if masks := find_mask_output(info.outputs):
-            probabilities = task_of(masks).activate(raw[masks.name].float())[0]
-            probabilities = probabilities if probabilities.is_cuda else probabilities.cpu()
-            block = FrameBlock([frames.number], probabilities, affine, frames.image.shape[:2])
-        calibrated_predictions = predictions | apply_calibration(info, predictions)
-        yield replace(frames, masks=block, predictions=correct_for_class_weights(info, calibrated_predictions))
-
-    def _run_network(self, pixels: Tensor, frame: LiveFrame) -> dict[str, Tensor]:
-        """Return the raw outputs for one normalised frame [1,C,H,W]. A causal network also advances its state."""
-        time_s = torch.tensor([[math.nan if frame.time_s is None else frame.time_s]], dtype=torch.float64)
-        batch: Batch = {"video": pixels[None], "time_s": time_s, "frame_real": torch.ones(1, 1, dtype=torch.bool)}
-        if self._capabilities.is_causal:
-            return self.passes.step(batch, frame.pass_number)
-        with torch.inference_mode():
-            outputs: dict[str, Tensor] = self._capabilities.network(to_device(batch, self._device))
-        return outputs
-
-
-def _normalise_on(device: torch.device, video: Tensor, spec: ClipSpec) -> Tensor:
-    """Return frames [T,3,H,W] normalised for the network. RGB frames go to the device as uint8, which is less data."""
-    return normalise_uint8(send(video, device), spec) if spec.channels == 3 else normalise(video, spec)
-
-
-def _is_spatial(output: OutputSpec) -> bool:
-    """Return whether an output is masks or points. Other outputs may need the state from before a cut."""
-    return task_of(output).located or task_of(output).belongs_to == "pixel"

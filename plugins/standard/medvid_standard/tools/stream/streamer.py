@@ -28,7 +28,7 @@ from medvid.prediction.pipeline import build_pipeline
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.stages.adapting import WarmupBuffer
 from medvid.prediction.stages.base import LiveFrame, Pipeline, RemarkCallback
-from medvid.prediction.stages.network import LiveRunner
+from medvid.prediction.stages.live_network import LiveRunner
 from medvid.prediction.stages.pacing import LiveSubsampler
 from medvid.prediction.windows import Windows
 from medvid.prediction.withholding import Withheld

@@ -10,31 +10,24 @@ Each function covers another part of the data::
     fingerprint_annotations     hashes by case id   labels, masks and acquisition details, each on its own
     fingerprint_files           hashes by case id   every byte of the frames and of the fan masks
 
-The fingerprints of single videos are in `medvid.cohort.recordings`. The ``_serialise_…`` functions assemble the JSON to
-be hashed by hand, one field of many cases at a time, because `hash_value` takes ten times as long for a million cases.
+The fingerprints of single videos are in `medvid.cohort.recordings`.
 """
 
-import functools
 import hashlib
 import itertools
-import struct
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import replace
-from json.encoder import encode_basestring_ascii as quote
 from pathlib import Path
-from typing import Any
-
-import numpy as np
 
 from medvid.cohort.contents import MAX_SCANNED_MASKS, CaseContent
+from medvid.cohort.fingerprints.serialising import serialise_cases, serialise_labels
 from medvid.cohort.identity import restore_listed_groups
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.recordings import CaseFiles, hash_files
 from medvid.cohort.split_data import SplitData
 from medvid.media.fan import find_fan_mask
-from medvid.media.files import FileVersion
-from medvid.system.hashes import hash_json_items, to_canonical_json, to_canonical_json_items
-from medvid_core.data.cases import Case, Index, Source, drop_masks
+from medvid.system.hashes import hash_json_items, to_canonical_json
+from medvid_core.data.cases import Case, Index, drop_masks
 from medvid_core.specs import OutputSpec
 
 ANNOTATION_KINDS = ("labels", "masks", "spacings, frame rates, views or studies")
@@ -44,8 +37,6 @@ FILE_KINDS = ("frames", "fan masks")
 """What `fingerprint_files` hashes, in its order."""
 
 _CASES_PER_BLOCK = 100
-_pack_float64 = struct.Struct("d").pack
-_EMPTY_ARRAY_JSON = to_canonical_json(np.empty(0))
 
 
 def fingerprint(index: Index) -> str:
@@ -55,11 +46,18 @@ def fingerprint(index: Index) -> str:
     does not change the hash. Other files, such as masks, count by their sizes.
     """
     cases = restore_listed_groups(index.cases)
-    pseudonymised_cases = (case for case in reversed(cases) if case.study_uid and is_pseudonym(case.group_id))
-    # A pseudonym depends on the key, so such a patient is identified by their first case instead.
-    first_case_ids = {case.group_id: case.case_id for case in pseudonymised_cases}
+    # A pseudonym depends on the user's secret key, so the id of the patient's first case stands for it.
+    first_case_ids: dict[str, str] = {}
+    for case in cases:
+        if case.study_uid and is_pseudonym(case.group_id):
+            first_case_ids.setdefault(case.group_id, case.case_id)
     blocks = (cases[start : start + _CASES_PER_BLOCK] for start in range(0, len(cases), _CASES_PER_BLOCK))
-    return hash_json_items(text for block in blocks for text in _serialise_cases(block, first_case_ids))
+    return hash_json_items(text for block in blocks for text in serialise_cases(block, first_case_ids))
+
+
+def fingerprint_recordings(index: Index) -> str:
+    """Return a hash of the content of all cases' videos."""
+    return hashlib.sha256("".join(sorted(case.recording for case in index.cases)).encode()).hexdigest()
 
 
 def fingerprint_test(data: SplitData, outputs: Sequence[OutputSpec]) -> str:
@@ -111,20 +109,28 @@ def salt_annotation_hashes(hashes: Mapping[str, str], cases: Iterable[Case], sal
 def fingerprint_files(cases: Sequence[Case], fan_crop: str, root: Path | str | None) -> dict[str, tuple[str, ...]]:
     """Return, by case id, a hash of every byte of each of the `FILE_KINDS`; empty if a file cannot be read.
 
-    Fan masks count if ``fan_crop`` uses them. Cases without files are omitted. For ``root``, see `hash_files`.
+    A fan mask outlines the ultrasound sector, and counts if ``fan_crop`` uses them. Cases without files are omitted.
+    For ``root``, see `hash_files`.
     """
-    paths = {}
+    files_by_case: dict[str, tuple[list[str], list[str]]] = {}
+    all_files = []
     for case in cases:
-        fan = find_fan_mask(case) if fan_crop in ("mask", "auto") else ""
-        if frames := [path for path in CaseFiles(drop_masks(case)).paths if path != fan]:
-            paths[case.case_id] = frames, [fan] if fan else []
-    digests = hash_files((path for kinds in paths.values() for files in kinds for path in files), root)
+        fan_mask = find_fan_mask(case) if fan_crop in ("mask", "auto") else ""
+        fan_files = [fan_mask] if fan_mask else []
+        frame_files = [path for path in CaseFiles(drop_masks(case)).paths if path != fan_mask]
+        if frame_files:
+            files_by_case[case.case_id] = (frame_files, fan_files)
+            all_files += frame_files + fan_files
+    digests = hash_files(all_files, root)
 
     def combine_digests(files: Sequence[str]) -> str:
         file_digests = [digests[path] for path in files]
         return hash_json_items(file_digests) if all(file_digests) else ""
 
-    return {case_id: tuple(map(combine_digests, kinds)) for case_id, kinds in paths.items()}
+    return {
+        case_id: (combine_digests(frame_files), combine_digests(fan_files))
+        for case_id, (frame_files, fan_files) in files_by_case.items()
+    }
 
 
 def salt_file_hashes(hashes: Mapping[str, Sequence[str]], salt: str) -> dict[str, str]:
@@ -144,38 +150,19 @@ def fingerprint_annotations(index: Index, outputs: Sequence[OutputSpec]) -> dict
     """
     unused_outputs = {output.name for output in index.outputs} - {output.name for output in outputs}
     blocks = itertools.batched(index.cases, _CASES_PER_BLOCK, strict=False)
-    label_texts = (text for block in blocks for text in _serialise_labels(block, unused_outputs))
+    label_texts = (text for block in blocks for text in serialise_labels(block, unused_outputs))
     hashes = {}
     first_case_id_by_study: dict[str, str] = {}
-    for case, label_text, content in zip(
-        index.cases, label_texts, CaseContent.scan_cases(index.cases, outputs), strict=True
-    ):
+    contents = CaseContent.scan_cases(index.cases, outputs)
+    for case, label_text, content in zip(index.cases, label_texts, contents, strict=True):
         spacing = [float(size) for size in case.spacing or ()]
         # A study's id may depend on the pseudonym key, so the id of its first case stands for it.
         study = first_case_id_by_study.setdefault(case.study_id, case.case_id) if case.study_id else ""
         stated_fps, _ = case.stated_timing
         details = f"{spacing} {float(stated_fps or 0)} {case.view} {study}"
-        hashes[case.case_id] = (
-            f"{_compute_short_hash(label_text)},{_hash_masks(case, content)},{_compute_short_hash(details)}"
-        )
+        kind_hashes = (_compute_short_hash(label_text), _hash_masks(case, content), _compute_short_hash(details))
+        hashes[case.case_id] = ",".join(kind_hashes)
     return hashes
-
-
-def _serialise_labels(cases: Sequence[Case], unused_outputs: Set[str]) -> Iterator[str]:
-    """Yield a text with all labels of each case, except those of the unused outputs."""
-
-    def select[T](labels: Mapping[str, T]) -> Mapping[str, T]:
-        return (
-            {name: value for name, value in labels.items() if name not in unused_outputs} if unused_outputs else labels
-        )
-
-    columns = (
-        _serialise_mappings([select(case.targets) for case in cases], _serialise_arrays),
-        _serialise_mappings([select(case.frame_targets) for case in cases], _serialise_arrays),
-        _serialise_mappings([select(case.history) for case in cases], _serialise_arrays),
-        _serialise_mappings([select(case.points) for case in cases], to_canonical_json_items),
-    )
-    return map(";".join, zip(*columns, strict=True))
 
 
 def _hash_masks(case: Case, content: CaseContent) -> str:
@@ -183,85 +170,10 @@ def _hash_masks(case: Case, content: CaseContent) -> str:
         return ""
     text = f"{content.digest} {to_canonical_json(case.labelled)}"
     if content.annotated > MAX_SCANNED_MASKS:  # the digest covers only some of them
-        text += CaseFiles(replace(case, streams={"mask": case.streams["mask"]})).describe()["contents"]
+        mask_files = CaseFiles(replace(case, streams={"mask": case.streams["mask"]}))
+        text += mask_files.describe()["contents"]  # a hash of the files
     return _compute_short_hash(text)
 
 
 def _compute_short_hash(text: str) -> str:
     return hashlib.blake2b(text.encode(), digest_size=6).hexdigest()
-
-
-def _serialise_cases(cases: Sequence[Case], first_case_id_by_group: Mapping[str, str]) -> Iterator[str]:
-    """Yield each case's JSON, as `to_canonical_json` writes it.
-
-    Numbers are hashed as arrays, since formatting them as text would take seconds.
-    """
-    streams = [
-        {name: source for name, source in case.streams.items() if name != "video" or not source.paths} for case in cases
-    ]
-    identities = [
-        (case.case_id, first_case_id_by_group.get(case.group_id, case.group_id), case.frames, case.labelled)
-        for case in cases
-    ]
-    columns = (
-        to_canonical_json_items(identities),
-        _serialise_mappings([case.frame_targets for case in cases], _serialise_arrays),
-        _serialise_mappings([case.history for case in cases], _serialise_arrays),
-        _serialise_mappings(streams, _serialise_file_sizes),
-        _serialise_mappings(streams, to_canonical_json_items),
-        _serialise_mappings([case.targets for case in cases], _serialise_arrays),
-    )
-    for case, names, frame_targets, history, sizes, sources, targets in zip(cases, *columns, strict=True):
-        points_entry = f'"points": {to_canonical_json(case.points)}, ' if case.points else ""
-        model_labelled_entry = ""
-        if case.model_labelled:
-            model_labelled_entry = f'"model_labelled": {to_canonical_json(case.model_labelled)}, '
-        _, times_s = case.stated_timing
-        yield (
-            f'{{"case": {names}, "frame_targets": {{{frame_targets}}}, "history": {{{history}}}, '
-            f"{model_labelled_entry}{points_entry}"
-            f'"sizes": {{{sizes}}}, "streams": {{{sources}}}, "targets": {{{targets}}}, '
-            f'"times_s": {_serialise_array(times_s) if len(times_s) else _EMPTY_ARRAY_JSON}}}'
-        )
-
-
-def _serialise_mappings[T](
-    mappings: Sequence[Mapping[str, T]], serialise: Callable[[list[T]], Iterable[str]]
-) -> list[str]:
-    """Return the JSON of each mapping without its braces. ``serialise`` gets all values of one key in one call."""
-    texts = [""] * len(mappings)
-    for name in sorted(set[str]().union(*mappings)):
-        key = quote(name)
-        values = iter(serialise([mapping[name] for mapping in mappings if name in mapping]))
-        texts = [
-            f"{text}{', ' if text else ''}{key}: {next(values)}" if name in mapping else text
-            for text, mapping in zip(texts, mappings, strict=True)
-        ]
-    return texts
-
-
-def _serialise_file_sizes(sources: Iterable[Source]) -> list[str]:
-    return [str([FileVersion.of(path).size for path in source.paths]) if source.paths else "[]" for source in sources]
-
-
-def _serialise_arrays(values: Iterable[Any]) -> Iterable[str]:
-    return map(_serialise_array, values)
-
-
-def _serialise_array(value: Any) -> str:
-    """Return what `to_canonical_json` gives for a value as an array of float64."""
-    if type(value) is float:
-        return f'["float64", [], "{hashlib.sha256(_pack_float64(value)).hexdigest()}"]'
-    if type(value) is int:
-        return _serialise_integer(value)
-    return to_canonical_json(np.asarray(value, np.float64))
-
-
-@functools.lru_cache(maxsize=4096)  # classes recur
-def _serialise_integer(value: int) -> str:
-    return _serialise_array(float(value))
-
-
-def fingerprint_recordings(index: Index) -> str:
-    """Return a hash of the content of all cases' videos."""
-    return hashlib.sha256("".join(sorted(case.recording for case in index.cases)).encode()).hexdigest()
