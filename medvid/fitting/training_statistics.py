@@ -36,7 +36,8 @@ from medvid.prediction.adapting.appearance import choose_spread_frames, measure_
 from medvid.prediction.adapting.changes import PERTURBATIONS, perturb_case
 from medvid.prediction.adapting.choosing import MIN_DICE_GAIN
 from medvid.prediction.adapting.form import compute_value_range, summarise_appearances
-from medvid.prediction.adapting.matching import TURNS, NormalisationCandidate
+from medvid.prediction.adapting.matching import NormalisationCandidate
+from medvid.prediction.adapting.orientation import TURNS
 from medvid.prediction.adapting.quality import estimate_dice, measure_symptoms
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.prediction.batching.groups import run_in_groups

@@ -38,7 +38,7 @@ from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.machine import CORE_SCALING_EXPONENT
 from medvid.planning.rules import is_for_detail
 from medvid.planning.workload import FRAME_S, Workload
-from medvid.prediction.adapting.matching import TURNS
+from medvid.prediction.adapting.orientation import TURNS
 from medvid.settings.loss_terms import parse_loss
 from medvid_core.specs import Candidate, Settings
 

@@ -33,7 +33,10 @@ from medvid_core.tasks import task_of
 from medvid_core.tasks.scored_case import ScoredCase
 
 Pooling = Mapping[str, Any]
-"""The fields of a `StudyConfig`, and the ``fitted`` parameters, if any; empty for one prediction per video."""
+"""The fields of a `StudyConfig`, and the ``fitted`` parameters, if any; empty for one prediction per video.
+
+For example: ``{"pool": "mean", "views": ("A2C", "A4C"), …}``.
+"""
 
 DEFAULT_POOLING = "mean"
 
@@ -46,12 +49,15 @@ def choose_pooling(config: StudyConfig, cases: Sequence[Case], outputs: Sequence
     """
     if config.pool == "none" and config.views:
         raise ConfigError('study.views needs one prediction per study. Set "study.views=[]", or study.pool=mean.')
+    if config.pool == "none":
+        return {}
     # With the default, ``auto``, data that cannot be pooled get one prediction per video. A request raises instead.
     is_requested = config.pool != "auto" or bool(config.views)
     if not is_requested and not any(case.study_id for case in cases):
         return {}
     studies = group_by_study(cases)
-    if config.pool == "none" or (not is_requested and len(studies) == len(cases)):
+    has_one_video_per_study = len(studies) == len(cases)
+    if not is_requested and has_one_video_per_study:
         return {}
     if obstacle := _explain_why_not_poolable(list(studies.values()), outputs):
         if is_requested:
@@ -124,17 +130,7 @@ def use_pooling(
     """
     info = get_model_info(model)
     stored = info.pooling if any(case.study_id for case in cases) else {}
-    overrides = {
-        key.removeprefix("study."): value
-        for key, value in parse_overrides(settings).items()
-        if key.startswith("study.")
-    }
-    # The fitted parameters are no setting. And turning pooling off also drops the stored selection of views.
-    values = {"pool": "auto" if overrides or stored else default_pool, **stored, **overrides}
-    values.pop("fitted", None)
-    if values["pool"] == "none" and "views" not in overrides:
-        values.pop("views", None)
-    config = build_section("medvid.settings.evaluation:StudyConfig", "study", values)
+    config = _override_stored_pooling(stored, settings, default_pool)
     pooling = choose_pooling(config, cases, info.outputs)
     needs_fit = bool(pooling and get_pooling_spec(pooling["pool"]).fit)
     if needs_fit and any(pooling[key] != stored.get(key) for key in ("pool", "features")):
@@ -145,9 +141,26 @@ def use_pooling(
         )
     modules = (model, *model) if isinstance(model, Ensemble) else (model,)
     for module in modules:
-        module_pooling = {**get_model_info(module).pooling, **pooling} if needs_fit else pooling  # each keeps its fit
+        # Each member of an ensemble keeps the parameters that were fitted for it.
+        module_pooling = {**get_model_info(module).pooling, **pooling} if needs_fit else pooling
         update_model_info(module, pooling=module_pooling)
     return pooling
+
+
+def _override_stored_pooling(stored: Pooling, settings: Sequence[str], default_pool: str) -> StudyConfig:
+    """Return the settings of a stored pooling, with those of ``settings`` that have the form ``study.KEY=VALUE``."""
+    overrides = {
+        key.removeprefix("study."): value
+        for key, value in parse_overrides(settings).items()
+        if key.startswith("study.")
+    }
+    base_pool = "auto" if overrides or stored else default_pool
+    values = {"pool": base_pool, **stored, **overrides}
+    values.pop("fitted", None)  # the fitted parameters are no setting
+    if values["pool"] == "none" and "views" not in overrides:
+        values.pop("views", None)  # turning pooling off also drops the stored selection of views
+    config: StudyConfig = build_section("medvid.settings.evaluation:StudyConfig", "study", values)
+    return config
 
 
 def describe_pooling(cases: Sequence[Case], pooling: Pooling) -> list[str]:
@@ -176,8 +189,10 @@ def count_studies(cases: Sequence[Case], pooling: Pooling) -> dict[str, Any]:
 
 def note_unreadable_clips(case: Case, scored: ScoredCase | None) -> list[str]:
     """Return a note for each video that is missing from its study's prediction, because it cannot be read."""
+    if not scored or not scored.weights:
+        return []
     # The pooling weights have a row per video, which is NaN if it is unreadable. Any output's weights show that.
-    clip_weights = next(iter(scored.weights.values()), ()) if scored else ()
+    clip_weights = next(iter(scored.weights.values()))
     skipped = [clip.case_id for clip, weight in zip(case.clips, clip_weights, strict=False) if np.isnan(weight).all()]
     return [
         f"The video {name} is excluded from study {case.case_id}: it cannot be read (see medvid-run data check)."
@@ -214,26 +229,28 @@ def merge_into_studies(cases: Sequence[Case], pooling: Pooling, all_cases: Seque
     name_counts = Counter(name for _, name in group_by_study(all_cases or cases))
     studies = []
     for (patient, name), videos in group_by_study(cases).items():
-        selected = sorted(
-            (video for video in videos if config.includes_view(video.view)), key=lambda video: video.case_id
-        )
-        if not selected:
-            continue
-        # Copies of a video have the same ``recording`` fingerprint, so the dict keeps one of them.
-        clips = tuple({video.recording or video.case_id: video for video in selected}.values())
-        common_metadata = {
-            key: value
-            for key, value in clips[0].metadata.items()
-            if all(clip.metadata.get(key) == value for clip in clips)
-        }
-        study = replace(
-            clips[0],
-            case_id=name if name_counts[name] <= 1 else f"{patient}/{name}",
-            clips=clips,
-            targets={key: value for video in videos for key, value in video.targets.items()},
-            view="+".join(sorted({clip.view for clip in clips if clip.view})),
-            metadata={**common_metadata, "clips": str(len(videos))},
-            recording="".join(clip.recording for clip in clips),
-        )
-        studies.append(study)
+        selected = [video for video in videos if config.includes_view(video.view)]
+        if selected:
+            case_id = name if name_counts[name] <= 1 else f"{patient}/{name}"
+            studies.append(_build_study(case_id, videos, selected))
     return studies
+
+
+def _build_study(case_id: str, videos: Sequence[Case], selected: Sequence[Case]) -> Case:
+    """Return the case of one study. Its clips are the ``selected`` videos, and its labels come from all ``videos``."""
+    selected = sorted(selected, key=lambda video: video.case_id)
+    # Copies of a video have the same ``recording`` fingerprint, so the dict keeps one of them.
+    by_recording = {video.recording or video.case_id: video for video in selected}
+    clips = tuple(by_recording.values())
+    common_metadata = {
+        key: value for key, value in clips[0].metadata.items() if all(clip.metadata.get(key) == value for clip in clips)
+    }
+    return replace(
+        clips[0],
+        case_id=case_id,
+        clips=clips,
+        targets={key: value for video in videos for key, value in video.targets.items()},
+        view="+".join(sorted({clip.view for clip in clips if clip.view})),
+        metadata={**common_metadata, "clips": str(len(videos))},
+        recording="".join(clip.recording for clip in clips),
+    )

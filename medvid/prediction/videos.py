@@ -1,7 +1,7 @@
 """Find the videos for a trained model, and plan how it reads them.
 
 `Predictor.open` calls `index_videos` to turn the user's paths into cases, then `plan_clips` to rebuild the
-preprocessing of the model's training, and keeps both results in an `VideoListing`.
+preprocessing of the model's training, and keeps both results in a `VideoListing`.
 
 A path is read in one of two ways. If a data set plugin recognises the folder layout, it lists the videos. Otherwise
 they are *loose videos*: every video that is found there is a case.

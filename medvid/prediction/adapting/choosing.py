@@ -10,28 +10,34 @@ these steps for each segment:
 4. If that is low, try other candidates: no normalisation, flips and quarter turns, and a smaller scale. One of them
    replaces the default only if it is clearly better.
 
-The model's `QualityFit`, here ``fit``, has three levels of Dice: ``fit.dice`` is the usual one, below ``fit.unsure``
-other candidates are tried, and below ``fit.limit`` masks are unreliable.
+A candidate's estimate is compared with three levels of Dice from the model's `QualityFit`, here ``fit``:
+
+    fit.dice      the model's usual Dice                       0.9 by default
+    fit.unsure    below this, other candidates are tried       0.87
+    fit.limit     below this, masks are unreliable             0.8
 """
 
-import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.form import wrap_angle
 from medvid.prediction.adapting.levels import scale_video
-from medvid.prediction.adapting.matching import TURNS, UPRIGHT, NormalisationCandidate, match_video
+from medvid.prediction.adapting.matching import NormalisationCandidate, match_video
+from medvid.prediction.adapting.orientation import TURNS, UPRIGHT, swaps_axes
+from medvid.prediction.adapting.preview import Preview
 from medvid.prediction.adapting.quality import estimate_dice, measure_symptoms
 from medvid.prediction.adapting.reading import compose_with_harmonisation, get_storage_statistics, harmonise_video
 from medvid.prediction.adapting.timeline import find_timeline, restrict_to_segment
+from medvid.prediction.adapting.warp import Warp
 from medvid.prediction.blocks import FrameBlock
+from medvid_core.arrays import Floats
 from medvid_core.cases import Case
+from medvid_core.models.training_videos import AppearanceStatistics
 from medvid_core.tasks import task_of
 
 if TYPE_CHECKING:
-    from medvid.prediction.windows import Windows
     from medvid_core.models.info import ModelInfo
 
 MIN_DICE_GAIN = 0.02
@@ -51,8 +57,8 @@ _DIVIDED_STEP = "divided into temporal segments"
 _MAX_ALIGNED_TILT_DEG = 45
 """A sector points the way of the training videos if it is tilted by at most this."""
 
-_NUM_PREVIEW_WINDOWS = 3
-"""The number of windows that represent a long video in a preview."""
+_MAX_AGREEING_TILT_DEG = 15
+"""Below this tilt, a sector's direction is trusted even if its straight edges are faint."""
 
 
 def adapt_video(info: ModelInfo, video: Case, preview: Preview | None) -> Adaptation:
@@ -82,19 +88,11 @@ def adapt_video(info: ModelInfo, video: Case, preview: Preview | None) -> Adapta
 
 def _adapt_segment(info: ModelInfo, video: Case, preview: Preview | None, segment: range | None = None) -> Adaptation:
     """Return the normalisation of a whole video, or of one of its temporal segments."""
-    harmonised, turn = harmonise_video(info, video)
-    match = match_video(info, harmonised, segment)
-    # If the sector points the wrong way after the turn that the header asks for, and the right way without it, the
-    # header is wrong.
-    if turn and abs(_find_tilt(match)) > _MAX_ALIGNED_TILT_DEG:
-        unturned = match_video(info, scale_video(video, get_storage_statistics(info).stretches), segment)
-        if abs(_find_tilt(unturned)) <= _MAX_ALIGNED_TILT_DEG:
-            match = unturned
-            turn = None
+    match, header_turn = _harmonise_and_match(info, video, segment)
 
     def to_adaptation(candidate: NormalisationCandidate) -> Adaptation:
         """Return a candidate as an adaptation of the original video, restricted to the segment."""
-        adaptation = compose_with_harmonisation(candidate.adaptation, video, match.video, turn)
+        adaptation = compose_with_harmonisation(candidate.adaptation, video, match.video, header_turn)
         return restrict_to_segment(adaptation, video, segment) if segment else adaptation
 
     default = to_adaptation(match)  # the preview recognises it by identity, so it must be built only once
@@ -110,6 +108,21 @@ def _adapt_segment(info: ModelInfo, video: Case, preview: Preview | None, segmen
 
     best = _choose_best_match(match, predict_masks)
     return default if best is match else to_adaptation(best)
+
+
+def _harmonise_and_match(
+    info: ModelInfo, video: Case, segment: range | None
+) -> tuple[NormalisationCandidate, Warp | None]:
+    """Return the default candidate for the harmonised video, and the turn that its header has caused, if any."""
+    harmonised, header_turn = harmonise_video(info, video)
+    match = match_video(info, harmonised, segment)
+    # If the sector points the wrong way after the header's turn, and the right way without it, the header is wrong.
+    if header_turn and abs(_find_tilt(match)) > _MAX_ALIGNED_TILT_DEG:
+        only_scaled = scale_video(video, stretch_contrast=get_storage_statistics(info).stretches)
+        unturned_match = match_video(info, only_scaled, segment)
+        if abs(_find_tilt(unturned_match)) <= _MAX_ALIGNED_TILT_DEG:
+            return unturned_match, None
+    return match, header_turn
 
 
 def _find_tilt(match: NormalisationCandidate) -> float:
@@ -130,29 +143,41 @@ def _choose_best_match(
     match: NormalisationCandidate, predict_masks: Callable[[NormalisationCandidate], Sequence[FrameBlock]]
 ) -> NormalisationCandidate:
     """Return the default match, unless its estimated Dice is low and another candidate is clearly better."""
-    fit = match.training_statistics.quality
-    dice = _estimate_match_dice(predict_masks(match), match)
-    if dice >= fit.unsure:
+    training = match.training_statistics
+    fit = training.quality
+
+    def estimate(candidate: NormalisationCandidate) -> float:
+        return _estimate_match_dice(predict_masks(candidate), candidate)
+
+    default_dice = estimate(match)
+    if default_dice >= fit.unsure:
         return match
-    # An estimate of 0 means that the masks are empty. Unless some connected structure is always visible, the video may
-    # just show no lesion, and searching the orientations would favour any that produces a false one.
-    expects_anatomy = any(label in fit.always for label in match.training_statistics.in_one_piece)
-    may_be_healthy = not (dice or expects_anatomy)
+
+    # Empty masks may be right: unless some connected structure is always visible, the video may just show no lesion.
+    # Searching the orientations would then favour any that produces a false one.
+    are_masks_empty = default_dice == 0
+    expects_anatomy = any(label in fit.always for label in training.in_one_piece)
+    may_be_healthy = are_masks_empty and not expects_anatomy
+
+    # First try the other orientations, and the video without reframing and gain.
     candidates = [] if may_be_healthy else _list_orientations(match)
-    plain = replace(match, keeps_framing_and_brightness=True)
-    if plain.adaptation != match.adaptation:
-        candidates.append(plain)
-    if candidates:
-        estimates = [_estimate_match_dice(predict_masks(candidate), candidate) for candidate in candidates]
-        if _has_clear_winner(estimates, dice, match):
-            return candidates[estimates.index(max(estimates))]
-    # The last resort is to show a sector smaller. That needs a class that is always visible, since one that may be
-    # absent could simply vanish.
-    may_be_zoomed = match.training_statistics.sector_deg is not None and fit.always
-    if dice >= fit.limit or may_be_healthy or not may_be_zoomed:
+    uncorrected = replace(match, keeps_framing_and_brightness=True)
+    if uncorrected.adaptation != match.adaptation:
+        candidates.append(uncorrected)
+    estimates = [estimate(candidate) for candidate in candidates]
+    if estimates and _has_clear_winner(estimates, default_dice, match):
+        return candidates[estimates.index(max(estimates))]
+
+    # The last resort for unreliable masks is to show a sector smaller. That needs a class that is always visible,
+    # since one that may be absent could simply vanish.
+    if default_dice >= fit.limit or may_be_healthy:
+        return match
+    is_trained_on_sectors = training.sector_deg is not None
+    has_always_visible_class = bool(fit.always)
+    if not (is_trained_on_sectors and has_always_visible_class):
         return match
     smaller = replace(match, padding=_PADDING)
-    return smaller if _estimate_match_dice(predict_masks(smaller), smaller) > dice + _LARGE_DICE_GAIN else match
+    return smaller if estimate(smaller) > default_dice + _LARGE_DICE_GAIN else match
 
 
 def _has_clear_winner(estimates: Sequence[float], default_dice: float, match: NormalisationCandidate) -> bool:
@@ -168,67 +193,32 @@ def _has_clear_winner(estimates: Sequence[float], default_dice: float, match: No
 
 def _list_orientations(match: NormalisationCandidate) -> list[NormalisationCandidate]:
     """Return the other orientations that the network can distinguish, and that the video's sector allows."""
-    statistics = match.training_statistics
-    turns = [UPRIGHT]
-    # Build all combinations of the flips that affect the network. If left and right matter, only up and down may swap.
-    for name in statistics.turns:
-        if name == "invert" or not statistics.is_sided:
-            turns += [turn @ TURNS[name] for turn in turns]
-    candidates = [replace(match, turn=turn) for turn in turns[1:]]
-    if statistics.sector_deg is None:
-        return candidates
-    if match.remaining_tilt_deg is None:
-        # The video's sector was not found. Allow no quarter turn (``turn[0, 0] == 0``), since a parasternal view that
-        # is turned so would pass for an apical one.
-        return [candidate for candidate, turn in zip(candidates, turns[1:], strict=True) if turn[0, 0]]
+    training = match.training_statistics
+    turns = _combine_turns(training)
+    is_trained_on_sectors = training.sector_deg is not None
+    if not is_trained_on_sectors:
+        return [replace(match, turn=turn) for turn in turns]
+
+    tilt_deg = match.remaining_tilt_deg
+    if tilt_deg is None:
+        # The video's sector was not found. Allow no quarter turn, since a parasternal view that is turned so would
+        # pass for an apical one.
+        return [replace(match, turn=turn) for turn in turns if not swaps_axes(turn)]
+
     # If the sector's direction is reliable or already agrees with training, a candidate must not point it elsewhere.
-    has_known_direction = match.appearance.picture.has_sharp_flanks or abs(match.remaining_tilt_deg) < 15
+    has_known_direction = match.appearance.picture.has_sharp_flanks or abs(tilt_deg) < _MAX_AGREEING_TILT_DEG
     max_tilt_deg = _MAX_ALIGNED_TILT_DEG if has_known_direction else 180
+    candidates = [replace(match, turn=turn) for turn in turns]
     return [candidate for candidate in candidates if abs(candidate.remaining_tilt_deg or 0) <= max_tilt_deg]
 
 
-class Preview:
-    """Predicts a few masks of a video under candidate normalisations, at the network's resolution.
+def _combine_turns(training: AppearanceStatistics) -> list[Floats]:
+    """Return all products [2,2] of the flips to which the network is sensitive, without the identity.
 
-    Args:
-        segment: runs the network over the video's windows.
-        video: the video.
-        windows: how it is cut without any normalisation.
+    ``mirror`` and ``invert`` give three: each alone, and both. If left and right matter, only up and down may swap.
     """
-
-    def __init__(self, segment: Callable[[Windows], Iterator[FrameBlock]], video: Case, windows: Windows) -> None:
-        self._segment = segment
-        self._video = video
-        self._windows = windows
-        # The runs of `segment_start`, each as (its adaptation, its first block, the iterator of its other blocks).
-        self._started: list[tuple[Adaptation, FrameBlock, Iterator[FrameBlock]]] = []
-
-    def segment_start(self, adaptation: Adaptation) -> FrameBlock:
-        """Return the first block of masks. If this candidate is chosen, prediction continues from it at no cost."""
-        for tried, first, _ in self._started:
-            if tried is adaptation:
-                return first
-        blocks = self._segment(self._windows.with_adaptation(adaptation))
-        first = next(blocks)
-        self._started.append((adaptation, first, blocks))
-        return first
-
-    def segment_spread(self, adaptation: Adaptation) -> list[FrameBlock]:
-        """Return the masks of a few windows that are spread over the video, or over the adaptation's segment."""
-        windows = self._windows.with_adaptation(adaptation)
-        starts = windows.starts(len(adaptation.frames) or self._video.frames)
-        # The first block covers all of a short video, and may be computed already.
-        if len(starts) <= min(_NUM_PREVIEW_WINDOWS, windows.batch_size) and not adaptation.frames:
-            return [self.segment_start(adaptation)]
-        # The middle window of each third of the video.
-        spread_starts = {
-            starts[len(starts) * (2 * index + 1) // (2 * _NUM_PREVIEW_WINDOWS)] for index in range(_NUM_PREVIEW_WINDOWS)
-        }
-        return list(self._segment(replace(windows, only_starts=tuple(sorted(spread_starts)))))
-
-    def take_started(self, adaptation: Adaptation) -> Iterator[FrameBlock] | None:
-        """Return all mask blocks if `segment_start` began them with this adaptation. Other runs are discarded."""
-        runs = (itertools.chain(iter([first]), rest) for tried, first, rest in self._started if tried is adaptation)
-        blocks = next(runs, None)
-        self._started.clear()
-        return blocks
+    turns = [UPRIGHT]
+    for name in training.turns:
+        if name == "invert" or not training.is_sided:
+            turns += [turn @ TURNS[name] for turn in turns]
+    return turns[1:]

@@ -1,7 +1,8 @@
-"""Compare where the image area lies in a video's frames with where it lay in the training videos.
+"""Crop a video to its image area, if that lies elsewhere in the frames than it did in the training videos.
 
 The *image area* (``appearance.picture``) is the region of the screen that shows the patient, such as an ultrasound
 sector. Its *edges* are left, top, right and bottom, as fractions of the frame: (0, 0, 1, 1) fills the frame.
+*Lettering* is burnt-in text around the image area. A rotation is a matrix [2,2] that maps (x, y).
 """
 
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ import numpy as np
 
 from medvid.prediction.adapting.appearance import Appearance
 from medvid.prediction.adapting.form import EDGE_KEYS
+from medvid.prediction.adapting.orientation import is_oblique
 from medvid_core.arrays import Floats
 from medvid_core.models.training_videos import AppearanceStatistics
 
@@ -27,18 +29,50 @@ class CropBox:
     extent: Floats
 
 
-def has_extra_lettering(appearance: Appearance, training: AppearanceStatistics) -> bool:
+def needs_reframing(
+    appearance: Appearance,
+    training: AppearanceStatistics,
+    straightening: Floats,
+    *,
+    pixel_aspect: float,
+    only_with_lettering: bool,
+) -> bool:
+    """Whether to crop to the image area. The first rule that applies decides:
+
+    1. No, if the image area's position in training is unknown.
+    2. No, if ``only_with_lettering`` is set and there is no more lettering than in training.
+    3. For a model that was not trained on sectors: only if the video is a screen capture with a small image area.
+    4. No, if the image area fills the frame.
+    5. Yes, if the sector lies elsewhere than in training, among more lettering, or is straightened by an oblique angle.
+    """
+    has_recorded_edges = EDGE_KEYS[0] in training.spans
+    if not has_recorded_edges:
+        return False
+    has_lettering = _has_extra_lettering(appearance, training)
+    if only_with_lettering and not has_lettering:
+        return False
+    is_trained_on_sectors = training.sector_deg is not None
+    if not is_trained_on_sectors:
+        is_smaller = _is_smaller_than_in_training(appearance, training)
+        return is_smaller and _is_screen_capture(appearance, training, pixel_aspect)
+    fills_frame = appearance.picture.inside.all()
+    if fills_frame:
+        return False
+    return bool(not _has_usual_edges(appearance, training) or has_lettering or is_oblique(straightening))
+
+
+def _has_extra_lettering(appearance: Appearance, training: AppearanceStatistics) -> bool:
     """Whether there is more burnt-in text around the image area than in training."""
     return appearance.picture.lettering > training.spans["lettering"].high + _LETTERING_MARGIN
 
 
-def has_usual_edges(appearance: Appearance, training: AppearanceStatistics) -> bool:
+def _has_usual_edges(appearance: Appearance, training: AppearanceStatistics) -> bool:
     """Whether all four edges of the image area lie about where they did in training."""
     named_edges = zip(EDGE_KEYS, appearance.edges, strict=True)
     return all(training.spans[name].holds(edge, margin=_EDGE_MARGIN) for name, edge in named_edges)
 
 
-def is_smaller_than_in_training(appearance: Appearance, training: AppearanceStatistics) -> bool:
+def _is_smaller_than_in_training(appearance: Appearance, training: AppearanceStatistics) -> bool:
     """Whether the training images all covered over half of the frame, and this one is at least a fifth smaller."""
     left, top, right, bottom = (training.spans[name] for name in EDGE_KEYS)
     min_training_area = max(0, right.low - left.high) * max(0, bottom.low - top.high)
@@ -47,7 +81,7 @@ def is_smaller_than_in_training(appearance: Appearance, training: AppearanceStat
     return bool(min_training_area > 0.5 and area < 0.8 * min_training_area)
 
 
-def is_screen_capture(appearance: Appearance, training: AppearanceStatistics, pixel_aspect: float) -> bool:
+def _is_screen_capture(appearance: Appearance, training: AppearanceStatistics, pixel_aspect: float) -> bool:
     """Whether the dark margins around the image area are the background of a screen.
 
     Fluid, a shadow or a lifted probe can darken one side of an image too. So the margins must be plain, and must either
@@ -65,7 +99,30 @@ def is_screen_capture(appearance: Appearance, training: AppearanceStatistics, pi
     return appearance.has_plain_background and bool(is_surrounded or is_widened)
 
 
-def add_training_margins(
+def find_default_crop(appearance: Appearance, rotation: Floats) -> CropBox:
+    """Return the region of the rotated frame that the model would see without any normalisation."""
+    box = appearance.frame
+    top_left = np.array([box.left, box.top]) - 0.5  # the outer edge of the first pixel
+    bottom_right = np.add(top_left, (box.width, box.height))
+    return _find_bounding_box(np.stack([top_left, bottom_right]), rotation)
+
+
+def find_image_area_crop(
+    appearance: Appearance, training: AppearanceStatistics, rotation: Floats, pixel_aspect: float
+) -> CropBox:
+    """Return the region of the rotated frame that holds the image area, with the margins that it had in training."""
+    image_area = _find_bounding_box(appearance.outline, rotation)
+    pixel_shape = np.abs(rotation) @ (pixel_aspect, 1)  # a quarter turn swaps a pixel's width and height
+    return _add_training_margins(image_area, appearance, training, pixel_shape)
+
+
+def _find_bounding_box(points: Floats, rotation: Floats) -> CropBox:
+    """Return the bounding box of points [N,2] after a rotation."""
+    rotated = points @ rotation.T
+    return CropBox(corner=rotated.min(0), extent=np.ptp(rotated, axis=0))
+
+
+def _add_training_margins(
     image_area: CropBox, appearance: Appearance, training: AppearanceStatistics, pixel_shape: Floats
 ) -> CropBox:
     """Enlarge the box of the image area by its usual margins in training, and pad it to a usual aspect ratio.

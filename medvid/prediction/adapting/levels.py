@@ -10,6 +10,7 @@
 
 ``low`` and ``high`` are the extremes without outliers. An outlier lies beyond a *fence*: the central 99 % of the
 values, widened on each side by a quarter of their range. Bytes with almost no contrast are never stretched.
+A video's *levels* are its `IntensityRange`.
 """
 
 import functools
@@ -45,14 +46,19 @@ class IntensityRange(NamedTuple):
     """The intensity range of one video.
 
     Attributes:
-        low: the lower end of their range, without outliers.
-        high: its upper end.
-        white: if they are bytes that were saved as another type, the value that stands for 255; else 0.
+        low: the lower end of its values, without outliers.
+        high: their upper end.
+        white: if its values are bytes that were saved as another type, the value that stands for 255; else 0.
     """
 
     low: float
     high: float
     white: float
+
+    @property
+    def are_bytes(self) -> bool:
+        """Whether the values are bytes, in whichever type they were saved."""
+        return bool(self.white)
 
 
 @dataclass(frozen=True)
@@ -95,30 +101,32 @@ class Scaling:
         values = values[np.isfinite(values)]
         if self.is_deep and (not values.size or values.min() == values.max()):
             read_images(self.source, [0])  # the reader raises for a blank file, but not for a blank slice of a stack
-            return IntensityRange(0.0, 0.0, 255.0)
+            return IntensityRange(low=0.0, high=0.0, white=255.0)
         levels = measure_intensity_range(values, len(frames))
         return levels if self.is_deep else levels._replace(white=255.0)
 
     def find_limits(self) -> tuple[float, float]:
         """Return the values that become black and white."""
-        low, high, white = self.known or _get_cached_levels(self)
-        are_bytes = bool(white)
-        lacks_contrast = high - low < white / 32  # stretching would turn a black video into noise
-        if are_bytes and (not self.stretches or lacks_contrast):
-            return 0.0, white
-        starts_near_zero = 0 < low < high / 2
-        black = 0.0 if starts_near_zero and not self.stretches else low  # as in bytes, 0 is black
-        return black, high
+        levels = self.known or _get_cached_levels(self)
+        if levels.are_bytes:
+            lacks_contrast = levels.high - levels.low < levels.white / 32  # stretching would turn black into noise
+            if not self.stretches or lacks_contrast:
+                return 0.0, levels.white
+        starts_near_zero = 0 < levels.low < levels.high / 2
+        if starts_near_zero and not self.stretches:
+            return 0.0, levels.high  # as in bytes, 0 is black
+        return levels.low, levels.high
 
 
 def measure_intensity_range(values: Floats, num_frames: int = 1) -> IntensityRange:
     """Return the levels of the finite values of some frames. Without outliers, these are the smallest and largest."""
-    low, high = np.quantile(values, (_OUTLIER_FRACTION, 1 - _OUTLIER_FRACTION), method="nearest")
-    # The 1e-4 keeps integer values off the fences, where rounding would decide on which side they lie. If the central
-    # values are all equal, the margin is infinite, so that nothing is an outlier.
-    margin = (_FENCE_FACTOR + 1e-4) * (high - low) or math.inf
-    lower_fence = float(low - margin)
-    upper_fence = float(high + margin)
+    central_low, central_high = np.quantile(values, (_OUTLIER_FRACTION, 1 - _OUTLIER_FRACTION), method="nearest")
+    # The 1e-4 keeps integer values off the fences, where rounding would decide on which side they lie.
+    margin = (_FENCE_FACTOR + 1e-4) * (central_high - central_low)
+    if margin == 0:  # the central values are all equal, so nothing counts as an outlier
+        margin = math.inf
+    lower_fence = float(central_low - margin)
+    upper_fence = float(central_high + margin)
     is_below = values < lower_fence
     is_above = values > upper_fence
     values = values[~is_below & ~is_above]
@@ -143,14 +151,18 @@ def _detect_byte_scale(values: Floats, low: float, high: float) -> float:
         white = 255.0
     else:
         white = 65535.0
-    as_bytes = values[:: 1 + len(values) // 10_000] * (255 / white)
-    are_bytes = low > -0.001 * white and np.allclose(as_bytes, np.rint(as_bytes).clip(0, 255), atol=0.1)
-    return white if are_bytes and as_bytes.max() > 0.5 else 0.0
+    sample = values[:: 1 + len(values) // 10_000]
+    as_bytes = sample * (255 / white)
+    is_non_negative = low > -0.001 * white
+    are_bytes = is_non_negative and np.allclose(as_bytes, np.rint(as_bytes).clip(0, 255), atol=0.1)
+    is_not_all_zero = as_bytes.max() > 0.5
+    return white if are_bytes and is_not_all_zero else 0.0
 
 
 def _get_cached_levels(scaling: Scaling) -> IntensityRange:
     paths = scaling.source.paths
-    files = FileVersion.of_frames(paths, scaling.frames, scaling.choose_frames() if len(paths) > 1 else [0])
+    measured_frames = scaling.choose_frames() if len(paths) > 1 else [0]  # a single file holds all frames
+    files = FileVersion.of_frames(paths, scaling.frames, measured_frames)
     with suppress(TypeError):  # a plugin's options may not be hashable
         return _measure_once(scaling, files)
     return scaling.measure()
@@ -177,7 +189,8 @@ def scale_video(video: Case, stretch_contrast: bool) -> Case:
 
 def read_scaled(source: Source, frames: Sequence[int]) -> Array:
     """Read a source from `scale_video`. What is not a finite number becomes black."""
-    scaling: Scaling = replace(source.options, source=replace(source.options.source, as_recorded=source.as_recorded))
+    scaling: Scaling = source.options
+    scaling = replace(scaling, source=replace(scaling.source, as_recorded=source.as_recorded))
     black, white = scaling.find_limits()
     unit_values = np.nan_to_num((scaling.read_values(frames) - black) / (white - black), posinf=0)
     images: Array = (255 * unit_values + 0.501).clip(0, 255).astype(np.uint8)  # halves round up in every number type

@@ -7,11 +7,14 @@
 - *Flicker* is the fraction of the masks' pixels that change their class and then change it back, see ``flicker.py``.
 
 The estimate is ``fit.dice * exp(-sum(fit.weights * (symptoms - fit.usual)))``, with the model's `QualityFit`.
+
+`remove_stray_components` repairs the second symptom. T counts frames, and K classes.
 """
 
 import copy
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from typing import Any
 
 import cv2
 import numpy as np
@@ -59,33 +62,28 @@ class SymptomCollector:
 
 def remove_stray_components(block: FrameBlock, class_ids: Sequence[int]) -> FrameBlock:
     """Return a block without the stray components of these classes: those below a third of the largest one's area."""
-    fragmented_masks = {index: frame.classes.copy() for index, frame in enumerate(block.summary) if frame.has_fragments}
-    if not fragmented_masks:
+    # The label maps of the fragmented frames, by their index in the block.
+    label_maps = {index: frame.classes.copy() for index, frame in enumerate(block.summary) if frame.has_fragments}
+    if not label_maps:
         return block
     on_gpu = is_on_gpu(block.probabilities)
-    maps = block.probabilities.clone() if on_gpu else copy.deepcopy(block.probabilities)
+    map_frames = map_on_cores if on_gpu else map
+    probabilities = block.probabilities.clone() if on_gpu else copy.deepcopy(block.probabilities)
     for class_id in class_ids:
-        masks = [mask == class_id for mask in fragmented_masks.values()]
-        map_frames = map_on_cores if on_gpu else map
-        strays = dict(zip(fragmented_masks, map_frames(_find_strays, masks), strict=True))
-        num_strays = [len(indices) for indices in strays.values()]
+        masks = [label_map == class_id for label_map in label_maps.values()]
+        strays_by_frame = list(map_frames(_find_strays, masks))
+        num_strays = [len(strays) for strays in strays_by_frame]
         if not any(num_strays):
             continue
-        frames = np.repeat(list(strays), num_strays)
-        rows, columns = np.divmod(np.concatenate(list(strays.values())), maps.shape[-1])
-        if on_gpu:
-            from medvid.prediction.batching.masks import read_pixels, write_pixels  # it imports torch
-
-            values = _erase_class(read_pixels(maps, (frames, rows, columns)), class_id)
-            write_pixels(maps, (frames, rows, columns), values)
-        else:
-            values = _erase_class(np.asarray(maps)[frames, :, rows, columns], class_id)
-            np.asarray(maps)[frames, :, rows, columns] = values
-        for index, new_classes in zip(
-            strays, np.split(argmax_classes(values.T), np.cumsum(num_strays)[:-1]), strict=True
-        ):
-            fragmented_masks[index].flat[strays[index]] = new_classes
-    return replace(block, probabilities=maps)
+        # The stray pixels of all frames are erased together.
+        frames = np.repeat(list(label_maps), num_strays)
+        rows, columns = np.divmod(np.concatenate(strays_by_frame), probabilities.shape[-1])
+        new_classes = _erase_pixels(probabilities, (frames, rows, columns), class_id)
+        # An erased pixel may now belong to one of the next classes, so the label maps are kept up to date.
+        classes_by_frame = np.split(new_classes, np.cumsum(num_strays)[:-1])
+        for label_map, strays, classes in zip(label_maps.values(), strays_by_frame, classes_by_frame, strict=True):
+            label_map.flat[strays] = classes
+    return replace(block, probabilities=probabilities)
 
 
 def _find_strays(mask: Bools) -> Array:
@@ -96,14 +94,33 @@ def _find_strays(mask: Bools) -> Array:
     indices = np.flatnonzero(mask)
     component_ids = components.ravel()[indices].astype(int)
     areas = np.bincount(component_ids)
-    strays: Array = indices[(areas < areas.max() / 3)[component_ids]]
+    is_small = areas < areas.max() / 3
+    strays: Array = indices[is_small[component_ids]]
     return strays
+
+
+def _erase_pixels(probabilities: Any, pixels: tuple[Array, Array, Array], class_id: int) -> Array:
+    """Remove a class from N pixels of an array or a tensor [T,K,h,w], in place. Return their new classes, [N].
+
+    ``pixels`` holds the frame, the row and the column of each.
+    """
+    if is_on_gpu(probabilities):
+        from medvid.prediction.batching.masks import read_pixels, write_pixels  # it imports torch
+
+        values = _erase_class(read_pixels(probabilities, pixels), class_id)
+        write_pixels(probabilities, pixels, values)
+    else:
+        frames, rows, columns = pixels
+        shared_array = np.asarray(probabilities)
+        values = _erase_class(shared_array[frames, :, rows, columns], class_id)
+        shared_array[frames, :, rows, columns] = values
+    return argmax_classes(values.T)
 
 
 def _erase_class(values: Array, class_id: int) -> Array:
     """Remove a class from the probabilities [N,K] of some pixels and renormalise them, in place. Return them."""
     channels = values.shape[1]
-    values[:, min(class_id, channels - 1)] = 0
+    values[:, min(class_id, channels - 1)] = 0  # a binary output has a single channel, for its class 1
     if channels > 1:
         values[:, 0] += 1e-3  # the background wins where no other class is likely
         values /= values.sum(1, keepdims=True)
@@ -118,7 +135,8 @@ def measure_symptoms(blocks: Iterable[FrameBlock], fit: QualityFit) -> Floats:
     symptoms = SymptomCollector()
     for block in blocks:
         symptoms.add(block)
-    per_mask = symptoms.tabulate(np.isin(np.arange(symptoms.areas.shape[1]) + 1, fit.always))
+    class_ids = np.arange(symptoms.areas.shape[1]) + 1
+    per_mask = symptoms.tabulate(is_expected=np.isin(class_ids, fit.always))
     return np.append(per_mask.mean((0, 1)), symptoms.flicker.fraction)
 
 
@@ -129,8 +147,9 @@ def estimate_dice(symptoms: Floats, fit: QualityFit) -> float:
 
 def weigh_symptoms(symptoms: Floats, fit: QualityFit) -> Floats:
     """Return by how much each of the symptoms [...,3] lowers the logarithm of Dice. One that is NaN does not."""
-    usual = np.minimum(fit.usual, (1, 1, _MAX_USUAL_FLICKER))
-    weights = fit.weights if fit.patients else np.minimum(fit.weights, _MAX_UNFITTED_WEIGHT)
+    usual = np.minimum(fit.usual, (1, 1, _MAX_USUAL_FLICKER))  # uncertainty and fragments have no limit
+    has_validation_patients = bool(fit.patients)
+    weights = fit.weights if has_validation_patients else np.minimum(fit.weights, _MAX_UNFITTED_WEIGHT)
     return np.asarray(np.nan_to_num(symptoms - usual) * weights)
 
 

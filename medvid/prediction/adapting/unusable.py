@@ -10,22 +10,17 @@ import numpy as np
 
 from medvid.audience import for_commands
 from medvid.measuring.vocabulary import has_laterality
-from medvid.media.recorded import find_pose, is_volume
+from medvid.media.recorded import ImageOrientation, find_pose, is_volume
 from medvid.prediction.adapting.appearance import choose_spread_frames
 from medvid.prediction.adapting.form import get_appearance_statistics
-from medvid.prediction.adapting.levels import scale_video
-from medvid.prediction.adapting.reading import (
-    STANDARD_PLANES,
-    can_turn,
-    find_turn,
-    get_storage_statistics,
-    propose_turn,
-)
+from medvid.prediction.adapting.levels import Scaling, scale_video
+from medvid.prediction.adapting.planes import STANDARD_PLANES, find_turn, propose_turn
+from medvid.prediction.adapting.reading import can_turn, get_storage_statistics
 from medvid.prediction.adapting.timeline import FLOW_WARNING, find_timeline, shows_flow
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size, iterate_images, read_images
 from medvid_core.models.info import ModelInfo
-from medvid_core.models.training_videos import StorageStatistics
+from medvid_core.models.training_videos import StorageStatistics, ValueRange
 from medvid_core.tasks import list_non_mask_outputs
 
 _NUM_CHECKED_FRAMES = 12
@@ -40,17 +35,18 @@ _MAX_SCALING_DIFFERENCE = 25
 def list_input_warnings(info: ModelInfo, video: Case, is_normalised: bool) -> Iterator[str]:
     """Yield the warnings for a video, given whether it is normalised. Raises `DataError` if it cannot be read."""
     storage = get_storage_statistics(info)
-    is_normalised = is_normalised and not info.preprocess
+    is_harmonised = is_normalised and not info.preprocess  # a preprocessor gets the video unscaled and unturned
+    has_training_statistics = bool(info.form)
     # For a model that predicts only masks, the estimate of their quality reports black and coloured frames already. The
     # frames are then checked here only if all are empty.
-    has_quality_estimate = info.form and not list_non_mask_outputs(info.outputs)
+    has_quality_estimate = has_training_statistics and not list_non_mask_outputs(info.outputs)
     if not has_quality_estimate or find_timeline(info, video).is_empty.all():
-        is_trained_on_grey = bool(info.form) and get_appearance_statistics(info).is_grey
+        is_trained_on_grey = has_training_statistics and get_appearance_statistics(info).is_grey
         yield from _check_frames(scale_video(video, storage.stretches), is_trained_on_grey)
     yield from _check_axes(info, video)
-    if not is_normalised and is_volume(video):
+    if not is_harmonised and is_volume(video):
         yield from _check_scaling(video, scale_video(video, storage.stretches))
-    yield from _check_orientation(info, video, storage, is_turned=is_normalised and can_turn(info))
+    yield from _check_orientation(info, video, storage, is_turned=is_harmonised and can_turn(info))
 
 
 def _check_frames(video: Case, is_grey: bool) -> Iterator[str]:
@@ -73,18 +69,11 @@ def _check_frames(video: Case, is_grey: bool) -> Iterator[str]:
 def _check_axes(info: ModelInfo, video: Case) -> Iterator[str]:
     """Warn if the shape of an array or volume, which does not record its time axis, suggests another axis order."""
     source = video.streams["video"]
-    if not is_volume(video) and (source.paths or source.url):
+    is_array = not (source.paths or source.url)
+    if not (is_volume(video) or is_array):
         return
     height, width = image_size(source)
-    # There is no reason to doubt the axes if the frame has the aspect ratio of training, as it is or transposed.
-    aspects = get_appearance_statistics(info).spans.get("aspect")
-    if aspects and (aspects.holds(width * video.shown_aspect / height, 1.2) or aspects.holds(height / width, 1.05)):
-        return
-    # The time axis and the height would make a frame with that aspect ratio.
-    fits_otherwise = aspects and any(aspects.holds((height / video.frames) ** power, 1.02) for power in (1, -1))
-    # The shape looks like [H,W,T]: the first two axes are equal, or the last is far shorter than both.
-    seems_time_last = video.frames == height != width or 2 * width < min(height, video.frames)
-    if fits_otherwise or seems_time_last:
+    if _are_axes_doubtful(video, height, width, training_aspects=get_appearance_statistics(info).spans.get("aspect")):
         order = "(x, y, time)" if source.paths else "[T,H,W]"
         yield (
             f"The video was read as {video.frames} frames of {width} x {height} pixels. Its axes may be in another "
@@ -92,15 +81,33 @@ def _check_axes(info: ModelInfo, video: Case) -> Iterator[str]:
         )
 
 
+def _are_axes_doubtful(video: Case, height: int, width: int, training_aspects: ValueRange | None) -> bool:
+    """Return whether another axis than the first seems to be time. ``training_aspects`` are ratios width / height."""
+    if training_aspects:
+        fits_as_read = training_aspects.holds(width * video.shown_aspect / height, factor=1.2)
+        if fits_as_read or training_aspects.holds(height / width, factor=1.05):  # the latter: only transposed
+            return False
+        # The time axis and the height would make a frame with the aspect ratio of training, in either order.
+        ratio = height / video.frames
+        if training_aspects.holds(ratio, factor=1.02) or training_aspects.holds(ratio**-1, factor=1.02):
+            return True
+    # The shape looks like [H,W,T], such as 112 x 112 x 60 or 200 x 300 x 40.
+    are_only_first_two_equal = video.frames == height != width
+    is_last_far_shorter = 2 * width < min(height, video.frames)
+    return are_only_first_two_equal or is_last_far_shorter
+
+
 def _check_scaling(video: Case, scaled: Case) -> Iterator[str]:
     """Warn if plain min-max scaling gives a clearly different image than robust scaling, which is turned off."""
     if scaled is video:
         return
-    if not scaled.streams["video"].options.measure().white:  # of deep values, only outliers matter
+    scaling: Scaling = scaled.streams["video"].options
+    if not scaling.measure().are_bytes:
+        # Stretched deep values span their whole range too, so that only outliers make the two images differ.
         scaled = scale_video(video, stretch_contrast=True)
-    plain, robust = (
-        read_images(version.streams["video"], [video.frames // 2]).astype(int) for version in (video, scaled)
-    )
+    middle_frame = [video.frames // 2]
+    plain = read_images(video.streams["video"], middle_frame).astype(int)
+    robust = read_images(scaled.streams["video"], middle_frame).astype(int)
     if np.quantile(np.abs(plain - robust), 0.99) > _MAX_SCALING_DIFFERENCE:
         advice = for_commands(" In predict and evaluate, clip.adapt=true scales it robustly.")
         yield (
@@ -119,19 +126,22 @@ def _check_orientation(info: ModelInfo, video: Case, storage: StorageStatistics,
         if not is_turned:
             yield "The file is read in another orientation than the training videos: left and right may be exchanged."
         return
-    # Otherwise, one of them may be unknown or a placeholder. Warn if what is known suggests a flip anyway. A model
-    # without orientations is compared with the standard ones.
-    if storage.planes:
-        may_be_flipped = propose_turn(storage, pose) is not None
-    elif is_volume(video) and not pose.is_placeholder:
-        is_unusual = propose_turn(StorageStatistics(planes=STANDARD_PLANES), pose) is not None
-        may_be_flipped = is_unusual or (not info.form and has_laterality(info.outputs))
-    else:
-        may_be_flipped = False
-    if (
-        may_be_flipped and get_appearance_statistics(info).sector_deg is None
-    ):  # the shape of a sector shows its orientation
+    # Otherwise, one of them may be unknown or a placeholder. Sectors need no warning, since their shape shows their
+    # orientation.
+    if _may_be_flipped(info, video, storage, pose) and get_appearance_statistics(info).sector_deg is None:
         yield (
             f"The {'header' if pose.is_placeholder else 'model'} records no position in the patient, so the file is "
             "read as it is stored: if the training videos had another orientation, left and right may be exchanged."
         )
+
+
+def _may_be_flipped(info: ModelInfo, video: Case, storage: StorageStatistics, pose: ImageOrientation) -> bool:
+    """Return whether what is known of the orientations of the file (``pose``) and of training suggests a flip."""
+    model_has_orientations = bool(storage.planes)
+    if model_has_orientations:
+        return propose_turn(storage, pose) is not None
+    if not is_volume(video) or pose.is_placeholder:
+        return False
+    differs_from_standard = propose_turn(StorageStatistics(planes=STANDARD_PLANES), pose) is not None
+    has_training_statistics = bool(info.form)
+    return differs_from_standard or (not has_training_statistics and has_laterality(info.outputs))

@@ -30,7 +30,7 @@ def compute_within_memory[T](function: Callable[[Tensor], T], maps: Tensor) -> T
 
 
 def decide_classes(maps: Tensor) -> Tensor:
-    """Return the class of each pixel, uint8 [n,H,W], of probabilities [n,K,H,W]; see `likeliest`."""
+    """Return the class of each pixel, uint8 [n,H,W], of probabilities [n,K,H,W]; see `argmax_classes`."""
     return (maps[:, 0] > 0.5 if maps.shape[1] == 1 else maps.argmax(1)).to(torch.uint8)
 
 

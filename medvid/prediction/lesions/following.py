@@ -9,13 +9,17 @@ A network's masks contain brief false detections. `LesionFollower` removes them,
 3. `DELAY_FRAMES` frames later, the frame is *decided*: components whose track is still below the threshold are erased.
    The delay keeps the first, faint frames of a lesion that becomes clear later.
 
+Two scales are in use. Masks and probabilities are in the network's pixels, [h,w]. Tracking compares components on a
+coarse grid, flattened to [GRID²]: a component's *cells* are those that it covers, and its *distance map* holds the
+distance from every cell to the nearest of them. N counts the components of a frame, and M the tracks.
+
 This file may import only NumPy and SciPy, because a copy of it is shipped with exported models.
 """
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -54,13 +58,16 @@ _TOUCH_DISTANCE = 1.5 / GRID
 _NEIGHBOUR_S = 0.25
 """If frames lie closer than this, a lesion must appear in two consecutive ones to count fully."""
 
+_FORBIDDEN_COST = 2
+"""The cost of a track and a component that may not be matched. It exceeds any distance."""
+
 
 @dataclass(eq=False)
 class LesionTrack:
     """One lesion over time: the connected components that were linked from frame to frame.
 
     Attributes:
-        distances: the distance from each cell of the grid to its latest components.
+        distances: the distance map of its latest components.
         last_seen_s: the time of these components.
         latest_peak: their highest probability.
         peak: the highest probability that it has reached twice in a row. A single sighting counts half.
@@ -69,7 +76,7 @@ class LesionTrack:
         first_frame: the first frame whose mask shows it; -1 if none does.
         last_frame: the last such frame.
         best_frame: where to measure it: it touches no other lesion, and its area above the threshold is largest.
-        best_rank: the sort key by which that frame was chosen.
+        best_rank: the `_Rank` of that frame; empty, and so below any rank, until there is one.
         best_pixels: where it lies in that frame, [h,w] in the pixels of the network.
         best_affine: from the video's pixels to those, [3,3], as the caller has given it.
     """
@@ -102,15 +109,19 @@ def find_components(mask: Array, bridges: Array | bool = False) -> tuple[Array, 
         The id of each pixel's component [H,W], from 1; and the grid cells that each component covers [N,GRID²].
     """
     regions, num_regions = ndimage.label(mask | bridges, np.ones((3, 3)))
-    # Keep the largest regions, and renumber them from 1. All other regions get the id 0, like the background.
     areas = np.bincount(regions[mask], minlength=num_regions + 1)
-    areas[areas.argsort(kind="stable")[:-MAX_COMPONENTS]] = 0
-    component_ids = np.cumsum(areas > 0) * (areas > 0)
-    components = component_ids[regions] * mask
-    rows, columns = np.nonzero(components)
-    cells = np.zeros((component_ids.max(), GRID, GRID), bool)
-    cells[components[rows, columns] - 1, rows * GRID // mask.shape[0], columns * GRID // mask.shape[1]] = True
-    return components, cells.reshape(-1, GRID**2)
+    smallest_regions = areas.argsort(kind="stable")[:-MAX_COMPONENTS]
+    areas[smallest_regions] = 0
+    # The kept regions are numbered from 1. All others get the id 0, like the background.
+    is_kept = areas > 0
+    id_of_region = np.where(is_kept, np.cumsum(is_kept), 0)
+    ids = id_of_region[regions] * mask
+
+    height, width = mask.shape
+    rows, columns = np.nonzero(ids)
+    cells = np.zeros((id_of_region.max(), GRID, GRID), bool)
+    cells[ids[rows, columns] - 1, rows * GRID // height, columns * GRID // width] = True
+    return ids, cells.reshape(-1, GRID**2)
 
 
 class Components:
@@ -125,12 +136,17 @@ class Components:
     """
 
     def __init__(self, maps: Array, classes: list[int]) -> None:
-        self.probability = maps[0] if len(maps) == 1 else maps[classes].sum(0)
-        mask = maps[0] > 0.5 if len(maps) == 1 else np.isin(maps.argmax(0), classes)
+        is_binary = len(maps) == 1
+        self.probability = maps[0] if is_binary else maps[classes].sum(0)
+        mask = maps[0] > 0.5 if is_binary else np.isin(maps.argmax(0), classes)
         self.bridges = (self.probability > _BRIDGE_PROBABILITY) & ~mask
         self.ids, self.cells = find_components(mask, self.bridges)
         peaks = [self.probability[self.ids == index + 1].max() for index in range(len(self.cells))]
         self.peaks = np.array(peaks, np.float64)
+
+    def paint(self, values: Array, background: float) -> Array:
+        """Return a map [h,w] in which the pixels of each component have its entry of ``values`` [N]."""
+        return np.append(background, values)[self.ids]
 
 
 def measure_gap(times_s: Array) -> float:
@@ -156,57 +172,99 @@ class TrackLinker:
         self._previous = []
         if not len(cells):
             return []
-        distances = np.array([ndimage.distance_transform_edt(~row.reshape(GRID, GRID)).ravel() for row in cells])
-        distances = distances.astype(np.float32) / GRID
-        matched, is_touching = self._match(cells, distances, time_s)
-        # Two components are close if the gap between them is smaller than the width of the larger one.
-        widths = np.sqrt(cells.mean(1))
-        are_close = _measure_gaps(distances, cells) < np.maximum.outer(widths, widths)
-        linked = []
-        for component, component_distances in enumerate(distances):
-            track = matched.get(component) or self._find_touched_track(
-                is_touching[:, component], are_close[component], matched
-            )
-            linked.append(track or LesionTrack(component_distances, time_s))
-        for track in dict.fromkeys(linked):
-            track.distances = distances[[other_track is track for other_track in linked]].min(0)
+        distances = _compute_distance_maps(cells)
+        linked = self._assign_tracks(cells, distances, time_s)
+        for track, indices in _group_by_track(linked).items():
+            track.distances = distances[indices].min(0)
             track.last_seen_s = time_s
         self.tracks = list(dict.fromkeys([*self.tracks, *linked]))
         self._previous = linked
         return linked
 
-    def _find_touched_track(
-        self, touches_track: Array, is_near_component: Array, matched: dict[int, LesionTrack]
-    ) -> LesionTrack | None:
-        """Return the track that an unmatched component joins: one that it touches, and whose match is not far away."""
-        distant_tracks = [track for component, track in matched.items() if not is_near_component[component]]
-        touched_tracks = (self.tracks[index] for index in np.flatnonzero(touches_track))
-        return next((track for track in touched_tracks if track not in distant_tracks), None)
+    def _assign_tracks(self, cells: Array, distances: Array, time_s: float) -> list[LesionTrack]:
+        """Return the track of each component, by the first rule that applies:
 
-    def _match(self, cells: Array, distances: Array, time_s: float) -> tuple[dict[int, LesionTrack], Array]:
-        """Match components to tracks by the Hungarian method. Also return which tracks touch which of them, [M,N]."""
-        # M tracks and N components. A track's distance map is 0 in the cells that it covered when it was last seen.
-        earlier = np.reshape([track.distances for track in self.tracks], (-1, GRID**2))
-        earlier_cells = (earlier == 0).astype(np.float32)
-        earlier_areas = earlier_cells.sum(1, keepdims=True)
-        areas = cells.sum(1)
-        elapsed_s = np.reshape([min(abs(time_s - track.last_seen_s), _MAX_GAP_S) for track in self.tracks], (-1, 1))
-        area_similarity = np.minimum(earlier_areas, areas) / np.maximum(earlier_areas, areas)
-        gaps = _measure_gaps(earlier, cells)
+        1. The track that the one-to-one matching gives it.
+        2. The first track that it touches, unless that track's match is far from it. So a lesion can split.
+        3. A new track.
+        """
+        track_distances = np.reshape([track.distances for track in self.tracks], (-1, GRID**2))
+        gaps = _measure_gaps(track_distances, cells)
         is_touching = gaps < _TOUCH_DISTANCE
-        is_in_reach = gaps < _DRIFT_DISTANCE * np.sqrt(elapsed_s) + _JUMP_DISTANCE * area_similarity
         # A component that touches tracks may match only those. Otherwise a lost track could drift in and take it.
+        is_in_reach = gaps < self._compute_reach(track_distances, cells, time_s)
         is_allowed = np.where(is_touching.any(0), is_touching, is_in_reach)
-        # The cost is the mean distance from each shape to the other. A forbidden pair costs 2, more than any distance.
-        mean_distances = (earlier @ cells.T / areas + earlier_cells @ distances.T / earlier_areas) / 2
-        pairs = zip(*scipy.optimize.linear_sum_assignment(np.where(is_allowed, mean_distances, 2)), strict=True)
-        matched = {component: self.tracks[track] for track, component in pairs if is_allowed[track, component]}
-        return matched, is_touching
+        pairs = _match_one_to_one(_compute_mean_distances(track_distances, cells, distances), is_allowed)
+        matched = {component: self.tracks[track_index] for track_index, component in pairs}
+
+        # Two components are close if the gap between them is smaller than the width of the larger one.
+        widths = np.sqrt(cells.mean(1))
+        are_close = _measure_gaps(distances, cells) < np.maximum.outer(widths, widths)
+
+        def choose_track(component: int) -> LesionTrack:
+            if component in matched:
+                return matched[component]
+            distant_tracks = [track for other, track in matched.items() if not are_close[component, other]]
+            for track, touches in zip(self.tracks, is_touching[:, component], strict=True):
+                if touches and track not in distant_tracks:
+                    return track
+            return LesionTrack(distances[component], time_s)
+
+        return [choose_track(component) for component in range(len(cells))]
+
+    def _compute_reach(self, track_distances: Array, cells: Array, time_s: float) -> Array:
+        """Return the gap [M,N] that each track may have crossed to become each component."""
+        elapsed_s = np.reshape([min(abs(time_s - track.last_seen_s), _MAX_GAP_S) for track in self.tracks], (-1, 1))
+        track_areas = _recover_cells(track_distances).sum(1, keepdims=True)
+        areas = cells.sum(1)
+        area_similarity = np.minimum(track_areas, areas) / np.maximum(track_areas, areas)
+        return np.asarray(_DRIFT_DISTANCE * np.sqrt(elapsed_s) + _JUMP_DISTANCE * area_similarity)
+
+
+def _compute_distance_maps(cells: Array) -> Array:
+    """Return the distance map of each component, [N,GRID²]."""
+    in_cells = np.array([ndimage.distance_transform_edt(~row.reshape(GRID, GRID)).ravel() for row in cells])
+    return in_cells.astype(np.float32) / GRID
+
+
+def _recover_cells(distances: Array) -> Array:
+    """Return the cells of some distance maps: 1.0 where the distance is 0, and 0.0 elsewhere."""
+    return np.asarray(distances == 0, np.float32)
+
+
+def _compute_mean_distances(track_distances: Array, cells: Array, distances: Array) -> Array:
+    """Return the symmetric mean distance [M,N] between the cells of each track and those of each component."""
+    track_cells = _recover_cells(track_distances)
+    component_to_track = track_distances @ cells.T / cells.sum(1)
+    track_to_component = track_cells @ distances.T / track_cells.sum(1, keepdims=True)
+    return np.asarray((component_to_track + track_to_component) / 2)
+
+
+def _match_one_to_one(costs: Array, is_allowed: Array) -> list[tuple[int, int]]:
+    """Return the allowed (row, column) pairs of the cheapest assignment, by the Hungarian method."""
+    rows, columns = scipy.optimize.linear_sum_assignment(np.where(is_allowed, costs, _FORBIDDEN_COST))
+    return [(row, column) for row, column in zip(rows, columns, strict=True) if is_allowed[row, column]]
+
+
+def _group_by_track(tracks: Sequence[LesionTrack]) -> dict[LesionTrack, list[int]]:
+    """Return the indices of each track's components, given the track of each component."""
+    indices: dict[LesionTrack, list[int]] = {}
+    for index, track in enumerate(tracks):
+        indices.setdefault(track, []).append(index)
+    return indices
 
 
 def _measure_gaps(distances: Array, cells: Array) -> Array:
     """Return the minimum of each of M distance maps within each of N components, [M,N]."""
     return np.stack([distances[:, component_cells].min(1) for component_cells in cells], axis=1)
+
+
+class _Rank(NamedTuple):
+    """How well a track can be measured in one frame. Ranks are compared field by field, and the highest is best."""
+
+    reaches_threshold: bool
+    is_apart_from_others: bool
+    pixels_above_threshold: int
 
 
 @dataclass(frozen=True)
@@ -219,8 +277,7 @@ class _PendingFrame:
         affine: from the video's pixels to those of the maps, [3,3].
         components: its lesion components.
         tracks: the track of each component.
-        ranks: how well each track can be measured here, as a sort key: whether it reaches the threshold, whether it is
-            apart from other lesions, and its area above the threshold.
+        ranks: how well each track can be measured here.
     """
 
     number: int
@@ -228,17 +285,20 @@ class _PendingFrame:
     affine: Array | None
     components: Components
     tracks: list[LesionTrack]
-    ranks: dict[LesionTrack, tuple[float, ...]]
+    ranks: dict[LesionTrack, _Rank]
 
 
 class LesionFollower:
     """Tracks the lesions of one video or stream, and erases the false detections. No threshold affects the tracking.
 
+    Feed it with `push` and `finish`, or with `follow`. For each frame, they give the pair that `decide` returns.
+
     Args:
         classes: the mask values of the lesions. Classes that touch belong to one lesion.
         threshold: the `LesionTrack.peak` that a lesion needs.
         gap_s: the usual time from frame to frame; infinite for a still.
-        level: a second threshold, for single components. One that reaches neither is erased even if its track is kept.
+        level: a second threshold, for single components. A component whose own highest probability is below both
+            ``level`` and ``threshold`` is erased, even if its track is kept.
         delay: the number of frames by which each decision is delayed; 0 for a stream.
 
     Attributes:
@@ -277,19 +337,22 @@ class LesionFollower:
         """Link the components in the next frame's probabilities [K,h,w], and update the peaks of their tracks."""
         components = Components(maps, self.classes)
         # For each component, the number of pixels that reach the threshold.
-        confident_areas = np.bincount(
-            components.ids[components.probability >= self.threshold], minlength=MAX_COMPONENTS + 1
-        )[1:]
+        confident_ids = components.ids[components.probability >= self.threshold]
+        confident_areas = np.bincount(confident_ids, minlength=MAX_COMPONENTS + 1)[1:]  # the id 0 is the background
         tracks = self._linker.link(components.cells, time_s)
         # Confirmed lesions without a component in this frame. They may have merged with one of its components.
         hidden_tracks = [track for track in self._linker.tracks if track not in tracks and track.peak >= self.threshold]
-        ranks: dict[LesionTrack, tuple[float, ...]] = {}
-        for track in dict.fromkeys(tracks):
-            indices = [index for index, other_track in enumerate(tracks) if other_track is track]
-            peak = float(components.peaks[indices].max())
-            self._update_peak(track, peak)
-            is_alone = all((track.distances + other.distances).min() >= _TOUCH_DISTANCE for other in hidden_tracks)
-            ranks[track] = (peak >= self.threshold, is_alone, int(confident_areas[indices].max()))
+        ranks: dict[LesionTrack, _Rank] = {}
+        for track, indices in _group_by_track(tracks).items():
+            probability = float(components.peaks[indices].max())
+            self._update_peak(track, probability)
+            # The minimum of the sum of two distance maps is the gap between their shapes.
+            gaps = ((track.distances + hidden.distances).min() for hidden in hidden_tracks)
+            ranks[track] = _Rank(
+                reaches_threshold=probability >= self.threshold,
+                is_apart_from_others=all(gap >= _TOUCH_DISTANCE for gap in gaps),
+                pixels_above_threshold=int(confident_areas[indices].max()),
+            )
         return _PendingFrame(number, maps, affine, components, tracks, ranks)
 
     def _update_peak(self, track: LesionTrack, probability: float) -> None:
@@ -316,19 +379,16 @@ class LesionFollower:
         is_faint = components.peaks < self.component_threshold
         scores = np.where(is_faint, np.minimum(scores, components.peaks), scores)
         for track, rank in frame.ranks.items():
-            is_kept = [
-                other_track is track and score >= self.threshold
-                for other_track, score in zip(frame.tracks, scores, strict=True)
-            ]
-            if any(is_kept):
-                kept_pixels = np.array([False, *is_kept])[components.ids]  # the id 0 is the background
-                self._add_sighting(track, frame, kept_pixels, rank)
-        score_map = np.append(0.0, scores)[components.ids]
+            is_of_track = np.array([owner is track for owner in frame.tracks])
+            is_kept = is_of_track & (scores >= self.threshold)
+            if is_kept.any():
+                self._add_sighting(track, frame, components.paint(is_kept, background=False), rank)
+        score_map = components.paint(scores, background=0.0)
         score_map[components.bridges] = -1
         maps = self._erase(frame.maps, score_map) if self.threshold else frame.maps
         return maps, score_map
 
-    def _add_sighting(self, track: LesionTrack, frame: _PendingFrame, pixels: Array, rank: tuple[float, ...]) -> None:
+    def _add_sighting(self, track: LesionTrack, frame: _PendingFrame, pixels: Array, rank: _Rank) -> None:
         """Record that a track is kept in a frame, at these pixels. Remember the frame if it is the best so far."""
         if track.first_frame < 0:
             track.first_frame = frame.number
@@ -349,9 +409,9 @@ class LesionFollower:
     def _erase(self, maps: Array, score_map: Array) -> Array:
         """Redistribute the lesion probability to the other classes, except in kept lesions and their soft borders."""
         is_kept = score_map >= self.threshold
-        is_rejected_component = score_map > 0
+        is_in_component = score_map > 0
         is_near_kept = ndimage.maximum_filter(is_kept, 5)  # within 2 pixels
-        is_cleared = ~is_kept & (is_rejected_component | ~is_near_kept)
+        is_cleared = ~is_kept & (is_in_component | ~is_near_kept)
         if len(maps) == 1:
             return np.asarray(maps * ~is_cleared)
         without_lesions = maps.copy()

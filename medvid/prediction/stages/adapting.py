@@ -18,7 +18,8 @@ import numpy as np
 import torch
 
 from medvid.prediction.adaptation import Adaptation
-from medvid.prediction.adapting.choosing import Preview, adapt_video
+from medvid.prediction.adapting.choosing import adapt_video
+from medvid.prediction.adapting.preview import Preview
 from medvid.prediction.adapting.timeline import MIN_CUT_FRAMES, CutFinder
 from medvid.prediction.stages.base import LiveFrame, PipelineStep, RecordedVideo, RemarkCallback
 from medvid.prediction.stages.network import MaskRunner

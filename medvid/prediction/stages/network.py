@@ -21,7 +21,7 @@ from functools import partial
 import torch
 
 from medvid.prediction.adaptation import Adaptation
-from medvid.prediction.adapting.choosing import Preview
+from medvid.prediction.adapting.preview import Preview
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.calibration import add_calibrated
 from medvid.prediction.capabilities import Capabilities

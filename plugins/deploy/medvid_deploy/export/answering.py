@@ -28,8 +28,9 @@ import cv2
 import numpy as np
 
 from medvid.prediction.adaptation import Adaptation
-from medvid.prediction.adapting.choosing import Preview, adapt_video
+from medvid.prediction.adapting.choosing import adapt_video
 from medvid.prediction.adapting.judging import MaskJudge
+from medvid.prediction.adapting.preview import Preview
 from medvid.prediction.blocks import FrameBlock
 from medvid_core.arrays import Array
 from medvid_core.box import Box

@@ -14,7 +14,8 @@ import medvid as api
 from medvid.measuring.vocabulary import has_laterality
 from medvid.prediction.adapting.appearance import measure_frames
 from medvid.prediction.adapting.form import summarise_appearances
-from medvid.prediction.adapting.matching import TURNS, match_video
+from medvid.prediction.adapting.matching import match_video
+from medvid.prediction.adapting.orientation import TURNS
 from medvid.prediction.arrays import as_case
 from medvid.prediction.ensemble import Ensemble
 from medvid_core.data.cases import Source
