@@ -223,15 +223,19 @@ def test_the_four_systems_import_few_other_names():
     assert list_unpromised(path for folder in PLUGINS.values() for path in files(folder)) == listed
 
 
+DECLARATION_MODULES = {"medvid_vivim": ["learning_rates"], "medvid_medivista_sam": ["weights"]}
+
+
 @pytest.mark.parametrize("plugin", SHIPPED)
 def test_plugin_module_declares_and_does_nothing_else(plugin):
     paths = [SHIPPED[plugin] / "plugin.py", *files(SHIPPED[plugin] / "catalogue")]
-    paths += SHIPPED[plugin].glob("learning_rates.py")
+    declarations = DECLARATION_MODULES.get(plugin, ())  # they are held to the same rule
+    paths += [SHIPPED[plugin] / f"{name}.py" for name in declarations]
     body = [node for path in paths for node in ast.parse(path.read_text("utf-8")).body]
     modules = {node.module for node in body if isinstance(node, ast.ImportFrom)}
     modules |= {alias.name for node in body if isinstance(node, ast.Import) for alias in node.names}
     modules = {module for module in modules if not under(module, f"{plugin}.catalogue")}
-    modules.discard(f"{plugin}.learning_rates")  # it is held to the same rule
+    modules -= {f"{plugin}.{name}" for name in declarations}
     assert {module for module in modules if module.startswith("medvid")} <= set(LIGHT)
     assert modules - set(LIGHT) <= {"__future__", "collections.abc", "dataclasses", "typing"}
 
