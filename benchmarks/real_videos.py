@@ -22,7 +22,8 @@ from pathlib import Path
 
 from measuring import RIVALS, measured, table
 
-from medvid.evaluation.analysis.contrast import ModelScores, build_common_metrics, collect_case_results
+from medvid.evaluation.analysis.case_results import build_common_metrics, collect_case_results
+from medvid.evaluation.analysis.contrast import ModelScores
 from medvid.evaluation.analysis.finished import read_finished
 from medvid.formatting import format_with_interval
 

@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from medvid import run as runs
-from medvid.evaluation.staleness import ResultInputs, check_result
+from medvid.evaluation.staleness.check import check_result
+from medvid.evaluation.staleness.inputs import ResultInputs
 from medvid.own.callbacks import CallbackError
 from medvid.own.components import Function, GivenLoss, extract_custom_loss, register_components
 from medvid.own.models import register_model_for_weights, register_model_temporarily, register_trained_model

@@ -45,8 +45,12 @@ from medvid.evaluation.metric_choice import build_metrics, describe_absent_metri
 from medvid.evaluation.plan import EvaluationPlan, check_settings, plan_evaluation
 from medvid.evaluation.problems import compare_with_training_data, describe_input_checks, describe_scoring_problems
 from medvid.evaluation.prompting import load_prompt_module
-from medvid.evaluation.reference_values import FOLDER as REFERENCE_FOLDER
-from medvid.evaluation.reference_values import PrecomputedMeasurements, measure_for_comparison, read_reference_values
+from medvid.evaluation.reference_values.columns import read_reference_values
+from medvid.evaluation.reference_values.comparison import (
+    REFERENCE_FOLDER,
+    PrecomputedMeasurements,
+    measure_for_comparison,
+)
 from medvid.evaluation.run_baselines import add_run_baselines, list_baseline_training_cases, matches_run_results
 from medvid.evaluation.scored import Scored
 from medvid.evaluation.scorer import Scorer, drop_extra_metrics, score_live, score_single_frames

@@ -23,7 +23,8 @@ from typing import Any
 
 from medvid.cohort.recognition import SAME_IDS
 from medvid.evaluation.analysis.finished import read_settings
-from medvid.evaluation.staleness import CurrentData, ResultInputs, check_result, list_changed_scoring
+from medvid.evaluation.staleness.check import check_result, list_changed_scoring
+from medvid.evaluation.staleness.inputs import CurrentData, ResultInputs
 from medvid.settings.composition import resolve_config
 from medvid.settings.evaluation import SCORING_KEYS, VALIDATION_KEYS
 from medvid.settings.origins import DEFAULT, OriginKind, read_origins

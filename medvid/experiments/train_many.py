@@ -21,7 +21,9 @@ from medvid.cohort.index import index_data
 from medvid.cohort.splits.assignment import has_predefined_splits
 from medvid.cohort.splits.opening import open_data
 from medvid.evaluation.metric_choice import list_run_metrics, resolve_metric_names
-from medvid.evaluation.staleness import CurrentData, check_result, check_video_files, list_changed_scoring
+from medvid.evaluation.staleness.check import check_result, list_changed_scoring
+from medvid.evaluation.staleness.inputs import CurrentData
+from medvid.evaluation.staleness.video_files import check_video_files
 from medvid.experiments.resuming import add_metrics, compose_for_resuming, list_inputs, restore_original_defaults
 from medvid.formatting import counted
 from medvid.run import train_resolved

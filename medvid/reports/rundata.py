@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from medvid.evaluation.analysis.finished import read_pixels, read_with_alarms
+from medvid.evaluation.analysis.stored_predictions import read_pixels, read_with_alarms
 from medvid.evaluation.results import MetricValue, Results, get_metric_name, read_results
 from medvid.evaluation.results import ResultRow as ResultRow
 from medvid.formatting import as_float, metric_name

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from PIL import Image
 
-from medvid.evaluation.analysis.contrast import count_patients
+from medvid.evaluation.analysis.proportions import count_denominator_patients
 from medvid.formatting import as_float, format_with_interval
 from medvid.media.text import read_redacted_frame
 from medvid.reports.ranking import select_best_and_worst
@@ -184,7 +184,7 @@ def _score_poolings(studies: Sequence[PredictedStudy], metric: CaseMetric, pool:
     for name, cases in _predict_by_pooling(studies, pool).items():
         if cases:
             cases_by_patient = group_by_patient(cases)
-            num_patients = count_patients(metric, cases_by_patient.values())[column]
+            num_patients = count_denominator_patients(metric, cases_by_patient.values())[column]
             bootstrap_interval = bootstrap(cases_by_patient, score, resamples=1000)["value"]
             interval = fall_back_to_wilson(bootstrap_interval, num_patients)
             yield _make_score_entry(name, cases, interval.value, interval.low, interval.high)

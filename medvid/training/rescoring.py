@@ -16,7 +16,7 @@ from typing import Any
 from medvid.evaluation.alarms import describe_in_sample_thresholds
 from medvid.evaluation.analysis.finished import read_settings
 from medvid.evaluation.output_cache import OutputCache
-from medvid.evaluation.staleness import list_changed_scoring
+from medvid.evaluation.staleness.check import list_changed_scoring
 from medvid.fitting.session import Session
 from medvid.fitting.thresholds import choose_thresholds
 from medvid.formatting import as_float

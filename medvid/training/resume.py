@@ -24,7 +24,9 @@ from medvid.cohort.memory import SYNTHETIC, CaseMemory
 from medvid.cohort.pseudonyms import key_fingerprint
 from medvid.cohort.split_data import SplitData
 from medvid.cohort.splits.scanning import scan_contents_cached
-from medvid.evaluation.staleness import READER_CHANGED, CurrentData, ResultInputs, check_result
+from medvid.evaluation.staleness.check import check_result
+from medvid.evaluation.staleness.data import READER_CHANGED
+from medvid.evaluation.staleness.inputs import CurrentData, ResultInputs
 from medvid.fitting.session import FittingOptions, FittingState
 from medvid.runs.records import read_identities, read_omitted, read_unlabelled, require_resumable
 from medvid.runs.weights import suggest_weights_option

@@ -107,7 +107,7 @@ def test_masks_are_told_from_the_rest():
 
 
 FOR_CERTAIN_TASKS = (
-    "evaluation/analysis/contrast.py",
+    "evaluation/analysis/proportions.py",
     "evaluation/analysis/shortcuts/annotation.py",
     "evaluation/analysis/shortcuts/find.py",
     "evaluation/best_threshold.py",

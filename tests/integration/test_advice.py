@@ -13,7 +13,8 @@ import torch
 from PIL import Image
 from safetensors.torch import save_file
 
-from medvid.evaluation.analysis.finished import read_finished, read_pixels
+from medvid.evaluation.analysis.finished import read_finished
+from medvid.evaluation.analysis.stored_predictions import read_pixels
 from medvid.settings.composition import resolve_config
 from medvid.training.setup import check_data
 from medvid_core import OutputSpec, create_model, list_models, load_model, plugins

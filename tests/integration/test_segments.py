@@ -14,7 +14,7 @@ import torch
 from PIL import Image
 
 import medvid
-from medvid.evaluation.analysis.finished import read_scored
+from medvid.evaluation.analysis.stored_predictions import read_scored
 from medvid.evaluation.tables import write_tables
 from medvid.media import video as videos
 from medvid.media.remux import copy_for_browser
@@ -151,7 +151,7 @@ def test_a_flickering_answer_gives_a_small_page():
 
 
 def test_frames_are_read_back_in_parts(tmp_path, monkeypatch):
-    monkeypatch.setattr("medvid.evaluation.analysis.finished._LINES_PER_CHUNK", 7)
+    monkeypatch.setattr("medvid.evaluation.analysis.stored_predictions._LINES_PER_CHUNK", 7)
     row = CaseRow(case_id="a", group_id="a", fps=29.97)
     row.scored = score(np.eye(3)[USUAL], fps=29.97, true_frames={"phase": np.where(USUAL == 2, np.nan, USUAL)})
     write_tables(tmp_path, [row], [OUTPUT])

@@ -12,7 +12,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid.evaluation.analysis.finished import read_finished, read_scored
+from medvid.evaluation.analysis.finished import read_finished
+from medvid.evaluation.analysis.stored_predictions import read_scored
 from medvid.experiments.compare.compare import compare
 from medvid.experiments.compare.grouping import read_groups
 from medvid_core.specs import OutputSpec

@@ -16,7 +16,9 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from medvid.evaluation.analysis.contrast import CaseResults, Metrics, ModelScores, estimate_subgroup_gaps
+from medvid.evaluation.analysis.case_results import CaseResults, Metrics
+from medvid.evaluation.analysis.contrast import ModelScores
+from medvid.evaluation.analysis.subgroup_gaps import estimate_subgroup_gaps
 from medvid.evaluation.best_threshold import at_best_thresholds
 from medvid.evaluation.findings import MIN_PATIENTS, has_findings, list_findings
 from medvid.evaluation.results import MetricValue, ResultRow, Results

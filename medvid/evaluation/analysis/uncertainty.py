@@ -7,7 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from medvid.evaluation.analysis.contrast import CaseResults, ModelScores
+from medvid.evaluation.analysis.case_results import CaseResults
+from medvid.evaluation.analysis.contrast import ModelScores
 from medvid.evaluation.scored import Scored
 from medvid.formatting import as_float
 from medvid.statistics.intervals import bootstrap_indices

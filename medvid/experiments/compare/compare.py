@@ -14,7 +14,8 @@ from pathlib import Path
 
 from medvid.cohort.folds import Folds
 from medvid.evaluation.alarms import describe_in_sample_thresholds
-from medvid.evaluation.analysis.contrast import Metrics, ModelScores, build_common_metrics, collect_case_results
+from medvid.evaluation.analysis.case_results import Metrics, build_common_metrics, collect_case_results
+from medvid.evaluation.analysis.contrast import ModelScores
 from medvid.evaluation.analysis.finished import FinishedRun, describe_flaws
 from medvid.evaluation.analysis.withheld import list_withheld_warnings
 from medvid.evaluation.results import (

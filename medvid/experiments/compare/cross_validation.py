@@ -13,7 +13,9 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from medvid.evaluation.staleness import ResultInputs, check_result, check_video_files
+from medvid.evaluation.staleness.check import check_result
+from medvid.evaluation.staleness.inputs import ResultInputs
+from medvid.evaluation.staleness.video_files import check_video_files
 from medvid.experiments.cv.cv import check_split, train_and_pool
 from medvid.experiments.cv.folds import FoldedData, find_fold_runs, load_or_create_folds
 from medvid.experiments.cv.grid import GridPoint

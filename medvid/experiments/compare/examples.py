@@ -19,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from medvid.evaluation.analysis.contrast import build_common_metrics
+from medvid.evaluation.analysis.case_results import build_common_metrics
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import prepare_scoring
 from medvid.evaluation.plan import EvaluationPlan, plan_evaluation

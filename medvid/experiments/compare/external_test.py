@@ -11,7 +11,9 @@ from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import score_model
 from medvid.evaluation.metric_choice import find_directions, resolve_metric_names
 from medvid.evaluation.plan import check_other_data
-from medvid.evaluation.staleness import CurrentData, ResultInputs, check_result, record_evaluation
+from medvid.evaluation.staleness.check import check_result
+from medvid.evaluation.staleness.evaluations import record_evaluation
+from medvid.evaluation.staleness.inputs import CurrentData, ResultInputs
 from medvid.experiments.compare.grouping import check_comparable
 from medvid.formatting import counted
 from medvid.measuring.ventricle import find_left_ventricle_class

@@ -13,7 +13,7 @@ from medvid.cohort.index import index_data
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import score_model
 from medvid.evaluation.metric_choice import find_directions, resolve_metric_names
-from medvid.evaluation.staleness import CurrentData, ResultInputs
+from medvid.evaluation.staleness.inputs import CurrentData, ResultInputs
 from medvid.experiments.compare.external_test import choose_evaluation_folder, name_evaluation
 from medvid.experiments.cv.joining import JoinedFolds, replace_folds
 from medvid.own.specs import DISTRIBUTION, find_plugin_successor, get_registered_objects, is_custom_name

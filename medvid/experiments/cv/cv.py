@@ -23,7 +23,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from medvid.evaluation.analysis.finished import FinishedRun, read_finished, read_settings
-from medvid.evaluation.staleness import ResultInputs, check_result, check_video_files
+from medvid.evaluation.staleness.check import check_result
+from medvid.evaluation.staleness.inputs import ResultInputs
+from medvid.evaluation.staleness.video_files import check_video_files
 from medvid.experiments.cv.folds import FoldedData, load_or_create_folds, require_test_result
 from medvid.experiments.cv.grid import GridPoint, choose_point, score_point
 from medvid.experiments.cv.options import CvOptions, GridSearch, get_default_cv_folder, resolve_grid_search

@@ -17,7 +17,7 @@ from medvid.evaluation.evaluator import find_free_folder, require_free, score_mo
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.plan import check_settings
 from medvid.evaluation.selection import NoUnseenCasesError
-from medvid.evaluation.staleness import CurrentData
+from medvid.evaluation.staleness.inputs import CurrentData
 from medvid.experiments.cv.folds import FoldedData
 from medvid.experiments.cv.page import log_cv_result, write_cv
 from medvid.experiments.cv.pooled import pool_folds

@@ -23,7 +23,8 @@ from medvid.cohort.preparation import plan_preparation, prepare_index
 from medvid.cohort.pseudonyms import write_paths
 from medvid.cohort.splits.assignment import has_predefined_splits
 from medvid.cohort.splits.scanning import find_damaged_masks
-from medvid.evaluation.staleness import CurrentData, can_score_new_annotations, list_train_and_val_ids
+from medvid.evaluation.staleness.data import can_score_new_annotations, list_train_and_val_ids
+from medvid.evaluation.staleness.inputs import CurrentData
 from medvid.experiments.cv.make_folds import check_classes, find_missing_classes, get_fold_settings, make_folds
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator

@@ -15,7 +15,8 @@ from typing import Any
 
 import numpy as np
 
-from medvid.evaluation.analysis.contrast import ModelScores, build_common_metrics, collect_case_results
+from medvid.evaluation.analysis.case_results import build_common_metrics, collect_case_results
+from medvid.evaluation.analysis.contrast import ModelScores
 from medvid.evaluation.analysis.finished import FinishedRun, read_finished
 from medvid.evaluation.best_threshold import BestOfCurve, at_best_thresholds
 from medvid.evaluation.results import average_rows, get_metric_name, read_baselines

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from medvid.evaluation.alarms import describe_in_sample_thresholds
-from medvid.evaluation.analysis.contrast import Metrics
+from medvid.evaluation.analysis.case_results import Metrics
 from medvid.evaluation.analysis.finished import FinishedRun, describe_flaws
 from medvid.experiments.cv.folds import FoldedData
 from medvid.experiments.cv.make_folds import find_missing_classes

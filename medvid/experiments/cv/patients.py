@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from medvid.evaluation.analysis.contrast import CaseResults, Metrics
+from medvid.evaluation.analysis.case_results import CaseResults, Metrics
 from medvid.evaluation.results import get_metric_name
 from medvid.statistics.intervals import group_by_patient
 from medvid_core.metrics import WEIGHTED_SUFFIX, CaseMetric, Metric, ScoredCase, mean

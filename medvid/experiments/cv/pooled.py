@@ -14,17 +14,13 @@ import numpy as np
 
 from medvid.cohort.folds import Folds
 from medvid.evaluation.analysis.breakdown import Breakdown
-from medvid.evaluation.analysis.contrast import (
-    CaseResults,
-    Metrics,
-    ModelScores,
-    build_common_metrics,
-    collect_case_results,
-)
-from medvid.evaluation.analysis.finished import FinishedRun, read_pixels
+from medvid.evaluation.analysis.case_results import CaseResults, Metrics, build_common_metrics, collect_case_results
+from medvid.evaluation.analysis.contrast import ModelScores
+from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.analysis.measurements import MeasurementAgreement, analyse_measurements
 from medvid.evaluation.analysis.shortcuts.baselines import ShortcutComparison, compare_with_shortcuts
 from medvid.evaluation.analysis.shortcuts.find import Shortcut, find_shortcuts
+from medvid.evaluation.analysis.stored_predictions import read_pixels
 from medvid.evaluation.decisions import (
     ClassResult,
     compute_class_results,

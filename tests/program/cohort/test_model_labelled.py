@@ -9,7 +9,8 @@ from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.folds import Folds
 from medvid.cohort.splits.assignment import split_cases
 from medvid.cohort.splits.opening import try_splitting
-from medvid.evaluation.staleness import CurrentData, ResultInputs, check_result
+from medvid.evaluation.staleness.check import check_result
+from medvid.evaluation.staleness.inputs import CurrentData, ResultInputs
 from medvid.experiments.cv.make_folds import make_folds
 from medvid.settings.split import SplitConfig
 from medvid.training.resume import ResumeState

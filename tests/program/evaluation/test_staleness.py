@@ -15,7 +15,9 @@ import medvid
 from medvid.cohort.fingerprints import fingerprint_annotations, fingerprint_files, salt_annotation_hashes
 from medvid.cohort.index import index_dataset
 from medvid.cohort.recordings import hash_files
-from medvid.evaluation.staleness import CurrentData, ResultInputs, check_result, record_evaluation
+from medvid.evaluation.staleness.check import check_result
+from medvid.evaluation.staleness.evaluations import record_evaluation
+from medvid.evaluation.staleness.inputs import CurrentData, ResultInputs
 from medvid.settings.composition import resolve_dataset_config
 from medvid_core.cases import Case, Index, Source
 from medvid_core.io.tables import read_rows

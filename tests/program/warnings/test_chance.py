@@ -7,8 +7,9 @@ import pytest
 from scipy import stats
 
 from medvid.evaluation.analysis import calibration
-from medvid.evaluation.analysis.contrast import ModelScores, estimate_subgroup_gaps
+from medvid.evaluation.analysis.contrast import ModelScores
 from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, list_shortcut_warnings
+from medvid.evaluation.analysis.subgroup_gaps import estimate_subgroup_gaps
 from medvid.evaluation.analysis.uncertainty import list_cases
 from medvid.evaluation.findings import Finding
 from medvid.prediction import agreement

@@ -4,7 +4,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from medvid.evaluation.analysis.contrast import count_patients
+from medvid.evaluation.analysis.proportions import count_denominator_patients
 from medvid.evaluation.analysis.shortcuts.find import TASKS, Shortcut, predict_from_column, select_strongest
 from medvid.evaluation.gather import ResampledCases
 from medvid.evaluation.scored import Scored
@@ -111,7 +111,7 @@ def _bootstrap_comparison(
         return {"value": column_score, "lead": model_score - column_score}
 
     intervals = bootstrap_indices([case.group_id for case in model_cases], score_both, resamples)
-    patients = count_patients(metric, group_by_patient(column_cases).values())[value_name]
+    patients = count_denominator_patients(metric, group_by_patient(column_cases).values())[value_name]
     return ShortcutComparison(
         column_name, value_name, fall_back_to_wilson(intervals["value"], patients), intervals["lead"]
     )

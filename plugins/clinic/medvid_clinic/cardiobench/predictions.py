@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from medvid.evaluation.analysis.finished import read_scored
+from medvid.evaluation.analysis.stored_predictions import read_scored
 from medvid.evaluation.mapping.units import infer_unit_from_range
 from medvid.formatting import as_float
 from medvid.measuring import gate

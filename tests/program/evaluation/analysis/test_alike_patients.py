@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from medvid.evaluation.analysis.contrast import CaseResults, ModelScores
+from medvid.evaluation.analysis.case_results import CaseResults
+from medvid.evaluation.analysis.contrast import ModelScores
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.reports.summary import describe_frames_alone
 from medvid.statistics.intervals import compute_wilson_interval

@@ -14,8 +14,10 @@ import torch
 import yaml
 
 from medvid.evaluation.analysis import contrast
-from medvid.evaluation.analysis.contrast import CaseResults, ModelScores
-from medvid.evaluation.analysis.finished import read_finished, read_scored
+from medvid.evaluation.analysis.case_results import CaseResults
+from medvid.evaluation.analysis.contrast import ModelScores
+from medvid.evaluation.analysis.finished import read_finished
+from medvid.evaluation.analysis.stored_predictions import read_scored
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.tables import write_tables
 from medvid.experiments.compare import compare as comparing

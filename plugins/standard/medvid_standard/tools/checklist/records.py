@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from medvid.cohort.memory import CaseMemory
-from medvid.evaluation.analysis.contrast import ModelScores, collect_case_results
+from medvid.evaluation.analysis.case_results import collect_case_results
+from medvid.evaluation.analysis.contrast import ModelScores
 from medvid.evaluation.analysis.finished import FinishedRun, read_finished
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.results import MetricValue
