@@ -19,11 +19,11 @@ from PIL import Image
 
 from medvid import open_dataset
 from medvid_annotate import propagation, proposing
+from medvid_annotate.indexing import open_project
 from medvid_annotate.model import Sam2Loader
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import to_runs
-from medvid_annotate.project import Project
 from medvid_annotate.tracking import write_arrays
 from medvid_core.data.readers import read_masks
 
@@ -65,7 +65,7 @@ def annotate(root):
         (folder := root / "videos" / name).mkdir(parents=True)
         for frame in range(FRAMES):
             Image.fromarray((make_squares(frame) > 0) * np.uint8(200 + number)).save(folder / f"{frame}.png")
-    project = Project(root / "videos")
+    project = open_project(root / "videos")
     editor = Editor(project)
     for name in ("wall", "needle"):
         editor.add_class(name)

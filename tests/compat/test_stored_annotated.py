@@ -9,10 +9,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from medvid_annotate.indexing import open_project
 from medvid_annotate.model import Sam2Loader
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.pixels import rasterise_stroke
-from medvid_annotate.project import Project
 
 HERE = Path(__file__).parent
 MAKER = SimpleNamespace(**runpy.run_path(str(HERE / "make_annotated.py")))
@@ -33,7 +33,7 @@ def read_files(folder):
 
 def test_the_page_and_the_data_set_show_what_they_showed(folder):
     before = read_files(folder)
-    editor = Editor(Project(folder))
+    editor = Editor(open_project(folder))
     assert all(editor.project.is_current(name) for name in MAKER.VIDEOS)
     editor.save()
     assert MAKER.describe(editor) == json.loads((folder.parent / "expected.json").read_bytes())
@@ -41,7 +41,7 @@ def test_the_page_and_the_data_set_show_what_they_showed(folder):
 
 
 def test_a_covered_class_comes_back_whole(folder):
-    editor = Editor(Project(folder))
+    editor = Editor(open_project(folder))
     wall = rasterise_stroke([(2, 5), (8, 5)], 1.0, (16, 24), 1)
     assert (editor.project.mask("followed", 0)[0] == 1).sum() < wall.sum()
     editor.delete_class(2)
@@ -50,7 +50,7 @@ def test_a_covered_class_comes_back_whole(folder):
 
 
 def test_a_removed_correction_does_not_pass_for_the_models_mask(folder):
-    editor = Editor(Project(folder))
+    editor = Editor(open_project(folder))
     for frame in (1, 2):
         MAKER.use(editor, 1, frame, "clear", 1)
     editor.save()

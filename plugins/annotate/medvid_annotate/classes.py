@@ -17,22 +17,21 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 import numpy as np
 
+from medvid_annotate.editing import adopt_edits
+from medvid_annotate.indexing import mark_new_classes_unknown, read_source
 from medvid_annotate.layers import ClassLayers
 from medvid_annotate.masks import FrameMask
 from medvid_annotate.plan import hash_drawing
+from medvid_annotate.project import Project
 from medvid_annotate.store import MaskRecord, VideoStore
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.errors import DataError
 from medvid_standard.annotated import HEADER_FILE, AnnotatedFolder
-
-if TYPE_CHECKING:
-    from medvid_annotate.project import Project
 
 
 def add_class(project: Project, name: str) -> int:
@@ -56,27 +55,8 @@ def add_class(project: Project, name: str) -> int:
 
 def _has_current_masks(project: Project, video: str) -> bool:
     """Return whether a video has masks that are up to date. Masks that were edited by hand become drawings first."""
-    project.adopt_edits(video)
+    adopt_edits(project, video)
     return bool(project.store(video).list_masked_frames()) and project.is_current(video)
-
-
-def mark_new_classes_unknown(project: Project, num_old_classes: int, num_classes: int) -> None:
-    """Mark newly added classes as unknown, rather than absent, in the existing drawings and masks."""
-    new_labels = list(range(num_old_classes + 1, num_classes + 1))
-    for store in map(project.store, project.videos):
-        project.adopt_edits(store.name)
-        for frame in store.list_drawn_frames():
-            stored = store.read_drawing(frame)
-            if stored is None:
-                continue
-            drawing, source_digest = stored
-            if drawing.mask is not None:
-                store.write_drawing(frame, drawing.convert_to_marks(range(1, num_old_classes + 1)), source_digest)
-        if store.record_file.exists():
-            record = store.record()
-            manual_frames = {*record.drawn, *record.unknown_on}
-            unknown_on = {frame: [*record.unknown_on.get(frame, ()), *new_labels] for frame in manual_frames}
-            store.update_record(key="", unknown=[*record.unknown, *new_labels], unknown_on=unknown_on)
 
 
 def rename_class(project: Project, label: int, name: str) -> None:
@@ -146,7 +126,7 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
         label_mapping = build_label_mapping(label, into)
         # First, prepare the renumbered drawings in a staging folder, while the project is still unchanged.
         for video in project.videos:
-            project.adopt_edits(video)
+            adopt_edits(project, video)
         backup = _choose_backup_folder(project.out)
         staged = _stage_drawings(project, backup / "new", label_mapping)
         shutil.copyfile(project.out / HEADER_FILE, backup / HEADER_FILE)
@@ -160,7 +140,7 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
         _swap_in_drawings(project.out / "drawn", staged, backup)
         _remove_class_name(project.folder, name, into)
         staged.parent.rmdir()
-        project.read_source()
+        read_source(project)
 
         # Third, renumber the proposal and the masks of each video, which clears its flags.
         for video, record in old_records.items():

@@ -36,11 +36,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run the command ``annotate``."""
-    from medvid_annotate.project import Project
+    from medvid_annotate.indexing import open_project
     from medvid_annotate.spreading import propagate_all, propose_all
 
     listener = server.open_port(arguments)
-    project = Project(
+    project = open_project(
         arguments.folder,
         arguments.out,
         settings=arguments.settings,

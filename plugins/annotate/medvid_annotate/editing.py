@@ -13,19 +13,50 @@ video's `MaskRecord` say whether they need one. For example, with A as the hash 
 """
 
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
 
 from medvid_annotate.drawings import Drawing
 from medvid_annotate.masks import ClassCoverage, FrameMask
 from medvid_annotate.plan import PropagationPlan, hash_drawing
+from medvid_annotate.project import Project
 from medvid_annotate.store import MaskRecord
 from medvid_core.arrays import Array
 
-if TYPE_CHECKING:
-    from medvid_annotate.project import Project
+
+def set_drawing(project: Project, video: str, frame: int, drawing: Drawing | None) -> None:
+    """Set a frame's drawing. None removes it, which leaves the annotation in the user's source files."""
+    store = project.store(video, frame)
+    if drawing is not None:
+        drawing.check(store.size, len(project.classes), f"{video}, frame {frame}")
+    with project.lock:
+        plan = project.plan(video)
+        if drawing is not None and drawing.mask is None:
+            # A mask file that was edited in an image editor would be overwritten, so its edit is merged in first.
+            edited_mask = store.read_edited_mask(frame, store.record().checksums)
+            if edited_mask is not None:
+                drawing = drawing.merge_over(_convert_edited_mask(project, video, frame, plan, edited_mask))
+        _save_drawing(project, video, frame, drawing, plan)
 
 
-def save_drawing(
+def adopt_edits(project: Project, video: str) -> list[int]:
+    """Convert masks that were edited by hand in the output folder to drawings, and return their frames."""
+    store = project.store(video)
+    adopted = []
+    with project.lock:
+        checksums = store.record().checksums
+        plan = None  # built only if there is an edit, since that reads all drawings
+        for frame in store.list_masked_frames():
+            if frame >= project.videos[video].frames:
+                continue
+            edited_mask = store.read_edited_mask(frame, checksums)
+            if edited_mask is not None:
+                plan = plan or project.plan(video)
+                drawing = _convert_edited_mask(project, video, frame, plan, edited_mask)
+                plan = _save_drawing(project, video, frame, drawing, plan)
+                adopted.append(frame)
+    return adopted
+
+
+def _save_drawing(
     project: Project, video: str, frame: int, drawing: Drawing | None, old_plan: PropagationPlan
 ) -> PropagationPlan:
     """Save a frame's drawing, or remove it if it is None. Rewrite the masks that it changes; return the new plan."""
@@ -111,7 +142,9 @@ def _derive_keyframe_masks(
             yield frame, project.derive_mask(video, frame, plan, coverage, predicted)
 
 
-def convert_edited_mask(project: Project, video: str, frame: int, plan: PropagationPlan, edited_mask: Array) -> Drawing:
+def _convert_edited_mask(
+    project: Project, video: str, frame: int, plan: PropagationPlan, edited_mask: Array
+) -> Drawing:
     """Convert a label map [H,W] that was changed in an image editor to a drawing."""
     coverage = project.find_coverage(video, plan)
     stored = project.store(video).read_drawing(frame)

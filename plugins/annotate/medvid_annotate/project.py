@@ -30,34 +30,30 @@ masks were computed (`Project.hash_plan`). If the present inputs have another ha
 import threading
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from medvid.cohort.pseudonymisation import pseudonymise_index
-from medvid.cohort.pseudonyms import pseudonym, write_paths
+from medvid.cohort.pseudonyms import pseudonym
 from medvid.cohort.recordings import CaseFiles
 from medvid.system.abandoned import remove_abandoned
 from medvid.system.hashes import hash_value
-from medvid_annotate.classes import mark_new_classes_unknown
 from medvid_annotate.drawings import Drawing
-from medvid_annotate.editing import convert_edited_mask, save_drawing
 from medvid_annotate.layers import ClassLayers, Size
 from medvid_annotate.masks import ClassCoverage, FrameMask, MaskOrigin
 from medvid_annotate.merging import merge_with_source
 from medvid_annotate.model import Sam2Loader
-from medvid_annotate.opening import open_folder
 from medvid_annotate.plan import Keyframe, PropagationPlan, hash_drawing
 from medvid_annotate.proposals import Proposal
 from medvid_annotate.review import VIDEOS_TABLE, RankedVideo, Review, UncertainFrame, write_table
-from medvid_annotate.sources import DrawingLoaders, read_sources
+from medvid_annotate.sources import DrawingLoaders
 from medvid_annotate.store import MaskRecord, VideoStore
 from medvid_core.arrays import Array
-from medvid_core.data.cases import Case, Index, drop_masks
-from medvid_core.data.readers import image_size
+from medvid_core.data.cases import Case, drop_masks
 from medvid_core.errors import DataError, did_you_mean
 from medvid_core.io.files import NoLocksError, hold_lock
 from medvid_core.io.json import read_json
+from medvid_standard.annotated import AnnotatedFolder
 
 
 @dataclass(frozen=True)
@@ -91,19 +87,7 @@ class Project:
     """Videos, their manual annotations (drawings), and the masks derived from these. Every change is saved at once.
 
     One thread may propagate while others read and draw. Methods raise `DataError` for a video or frame that does not
-    exist, and for files that are damaged. The output folder remembers ``settings``, ``prompts``, ``weights`` and
-    ``image_size`` for the next time that it is opened.
-
-    Args:
-        folder: the videos, a data set or an annotation file; or the output folder of an earlier project. It is not
-            changed.
-        out: the output folder; default: ``FOLDER-annotated`` beside it.
-        settings: overrides ``dataset.KEY=VALUE`` for reading the folder.
-        prompts: a file of prompts.
-        weights: the weights of SAM 2, by name or file.
-        image_size: the side in pixels at which SAM 2 sees the frames.
-        agreed: whether the user has agreed to downloading the weights.
-        only: the case ids of the videos that get proposals and are shown on the page; empty for all.
+    exist, and for files that are damaged. `open_project` creates a project, and fills in its videos.
 
     Attributes:
         folder: the settings, classes and file layout of the output folder.
@@ -115,74 +99,19 @@ class Project:
         lock: the lock between threads, which is held while files change. `reserve` locks out other processes.
     """
 
-    def __init__(
-        self,
-        folder: Path | str,
-        out: Path | str | None = None,
-        *,
-        settings: Sequence[str] = (),
-        prompts: Path | None = None,
-        weights: str = "",
-        image_size: int = 0,
-        agreed: bool = False,
-        only: Sequence[str] = (),
-    ) -> None:
-        self._selected_case_ids = only
-        self.folder = open_folder(Path(folder), None if out is None else Path(out), settings, prompts)
-        self.tracker = Sam2Loader.from_options(self.folder, weights, image_size, agreed)
-        self.out = self.folder.path
+    def __init__(self, folder: AnnotatedFolder, tracker: Sam2Loader, selected_case_ids: Sequence[str]) -> None:
+        self.folder = folder
+        self.out = folder.path
+        self.tracker = tracker
         self.lock = threading.RLock()
         self.videos: dict[str, ProjectVideo] = {}
+        self.source_loaders: dict[str, DrawingLoaders] = {}
         self.skipped: dict[str, str] = {}
         self.notes: list[str] = []
-        # _source_loaders[video][frame]() reads that frame's annotation from the user's source files.
-        self._source_loaders: dict[str, DrawingLoaders] = {}
         self._reviews: dict[str, _CachedReview] = {}
-        self.read_source()
+        self._selected_case_ids = selected_case_ids
 
     # -- Videos and classes --------------------------------------------------------------------------------------------
-
-    def read_source(self) -> None:
-        """Index the videos, and the annotations in the user's source files.
-
-        This also adds the source files' classes to the project, and creates and saves the output folder.
-        """
-        index = self.folder.list_source()
-        num_old_classes = len(self.classes)
-        index, loaders_by_id = self._read_source_annotations(index)
-        usable_cases = [case for case in index.cases if case.case_id in loaders_by_id]
-        unreadable = self._add_videos(usable_cases, loaders_by_id)
-        self.skipped = {**index.skipped, **unreadable}
-        self.out.mkdir(parents=True, exist_ok=True)
-        # If the source files have gained classes, the existing drawings and masks say nothing about those.
-        if 0 < num_old_classes < len(self.classes):
-            mark_new_classes_unknown(self, num_old_classes, len(self.classes))
-        self.folder.save()
-        self.notes = [write_paths(self.out, index.paths)] if index.paths else []
-
-    def _read_source_annotations(self, index: Index) -> tuple[Index, dict[str, DrawingLoaders]]:
-        """Return the pseudonymised index, and the loaders of each case's annotations by its new id."""
-        skipped: dict[str, str] = {}  # read_sources fills it: case id → why its annotations cannot be used
-        loaders_by_original_id = read_sources(self.folder, index, skipped)
-        pseudonymised = pseudonymise_index(replace(index, skipped={**index.skipped, **skipped}))
-        # Pseudonymisation may change the case ids but keeps their order, so the old and new cases pair by position.
-        loaders_by_id = {
-            case.case_id: loaders_by_original_id[original.case_id]
-            for original, case in zip(index.cases, pseudonymised.cases, strict=True)
-            if original.case_id in loaders_by_original_id
-        }
-        return pseudonymised, loaders_by_id
-
-    def _add_videos(self, cases: list[Case], loaders_by_id: dict[str, DrawingLoaders]) -> dict[str, str]:
-        """Register the cases as videos of the project. Return the error of each that cannot be read, by case id."""
-        unreadable = {}
-        for name, case in self.folder.assign_folders(cases).items():
-            try:
-                self.videos[name] = ProjectVideo(name, case, image_size(case.streams["video"]))
-                self._source_loaders[name] = loaders_by_id[case.case_id]
-            except DataError as error:
-                unreadable[case.case_id] = str(error)
-        return unreadable
 
     def list_selected_videos(self) -> list[ProjectVideo]:
         """Return the videos that ``only`` names, or all."""
@@ -213,12 +142,12 @@ class Project:
 
     def keyframes(self, video: str) -> list[int]:
         """Return the frames on which a person drew anything."""
-        annotated_frames = {*self.store(video).list_drawn_frames(), *self._source_loaders[video]}
+        annotated_frames = {*self.store(video).list_drawn_frames(), *self.source_loaders[video]}
         return sorted(annotated_frames.intersection(range(self.videos[video].frames)))
 
     def read_source_drawing(self, video: str, frame: int) -> Drawing | None:
         """Return a frame's annotation in the user's source files."""
-        load = self._source_loaders[video].get(frame)
+        load = self.source_loaders[video].get(frame)
         return load() if load else None
 
     def drawing(self, video: str, frame: int) -> Drawing | None:
@@ -315,7 +244,7 @@ class Project:
 
     def list_unknown_classes(self, video: str, plan: PropagationPlan) -> list[int]:
         """Return the classes that no drawing, source file or proposal annotates in a video."""
-        source_class_names = self.folder.source_class_names if self._source_loaders[video] else ()
+        source_class_names = self.folder.source_class_names if self.source_loaders[video] else ()
         annotated_labels = plan.annotated_labels
         return [
             label
@@ -373,40 +302,6 @@ class Project:
         store = self.store(video, frame)
         settled = plan.keyframes[frame].settled if frame in plan.keyframes else ()
         return store.read_predicted(frame, record or store.record(), settled)
-
-    # -- Changing drawings, and the masks of their frames --------------------------------------------------------------
-
-    def draw(self, video: str, frame: int, drawing: Drawing | None) -> None:
-        """Set a frame's drawing. None removes it, which leaves the annotation in the user's source files."""
-        store = self.store(video, frame)
-        if drawing is not None:
-            drawing.check(store.size, len(self.classes), f"{video}, frame {frame}")
-        with self.lock:
-            plan = self.plan(video)
-            if drawing is not None and drawing.mask is None:
-                # A mask file that was edited in an image editor would be overwritten, so its edit is merged in first.
-                edited_mask = store.read_edited_mask(frame, store.record().checksums)
-                if edited_mask is not None:
-                    drawing = drawing.merge_over(convert_edited_mask(self, video, frame, plan, edited_mask))
-            save_drawing(self, video, frame, drawing, plan)
-
-    def adopt_edits(self, video: str) -> list[int]:
-        """Convert masks that were edited by hand in the output folder to drawings, and return their frames."""
-        store = self.store(video)
-        adopted = []
-        with self.lock:
-            checksums = store.record().checksums
-            plan = None  # built only if there is an edit, since that reads all drawings
-            for frame in store.list_masked_frames():
-                if frame >= self.videos[video].frames:
-                    continue
-                edited_mask = store.read_edited_mask(frame, checksums)
-                if edited_mask is not None:
-                    plan = plan or self.plan(video)
-                    drawing = convert_edited_mask(self, video, frame, plan, edited_mask)
-                    plan = save_drawing(self, video, frame, drawing, plan)
-                    adopted.append(frame)
-        return adopted
 
     # -- Detecting out-of-date masks -----------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ from itertools import repeat
 from pathlib import Path
 
 from medvid_annotate.drawings import Drawing, ObjectMark
-from medvid_annotate.editing import update_keyframes
+from medvid_annotate.editing import adopt_edits, update_keyframes
 from medvid_annotate.fusion import Fusion
 from medvid_annotate.layers import ClassLayers
 from medvid_annotate.masks import FrameMask
@@ -73,7 +73,7 @@ def propagate_video(
         try:
             while True:
                 with project.lock:
-                    project.adopt_edits(video)  # masks that were changed in an image editor become drawings
+                    adopt_edits(project, video)  # masks that were changed in an image editor become drawings
                     project.forget_changed_frames(video)  # clears the cache if the video's own files have changed
                     plan = project.plan(video)
                     if project.is_current(video, plan):
@@ -90,7 +90,7 @@ def propagate_video(
 def update_masks(project: Project, video: str) -> None:
     """Update a video's masks without running SAM 2: all if every pass is cached, else only those of the keyframes."""
     with project.lock:
-        project.adopt_edits(video)
+        adopt_edits(project, video)
         plan = project.plan(video)
         if plan.is_empty or project.is_current(video, plan):
             return

@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 
+from medvid_annotate.editing import adopt_edits
 from medvid_annotate.layers import ClassLayers
 from medvid_annotate.project import Project
 from medvid_annotate.proposals import Proposal, Proposer
@@ -20,7 +21,7 @@ def list_proposals(project: Project) -> list[Proposal]:
 def needs_proposal(project: Project, video: str, proposer: Proposer) -> bool:
     """Return whether a video has no manual annotation, or has a proposal that is missing or from another model."""
     with project.lock:
-        project.adopt_edits(video)
+        adopt_edits(project, video)
         project.forget_changed_frames(video)
         if proposal := project.proposal(video):
             is_same = (proposal.model, proposal.labels) == (proposer.identity, proposer.labels)
@@ -42,7 +43,7 @@ def discard_proposal(project: Project, video: str) -> None:
     store = project.store(video)
     with project.lock:
         if project.proposal(video):
-            project.adopt_edits(video)
+            adopt_edits(project, video)
             store.forget_proposal()
             _remove_model_labels(project, video)
 

@@ -15,6 +15,7 @@ from medvid.faults import describe_failures
 from medvid.formatting import counted
 from medvid.system.progress import Progress
 from medvid_annotate import propagation, proposing
+from medvid_annotate.editing import adopt_edits
 from medvid_annotate.export import export
 from medvid_annotate.project import Project
 from medvid_annotate.proposals import Proposer
@@ -145,7 +146,7 @@ def _find_pending_work(project: Project, progress: Progress, failed: dict[str, s
 
 def _adopt_and_report_edits(project: Project, name: str, progress: Progress) -> None:
     """Turn a video's edited mask files into drawings. Report those, and frames that conflict with the source files."""
-    if edited := project.adopt_edits(name):
+    if edited := adopt_edits(project, name):
         progress.say(f"edited   {name}, frame {join_truncated(list(map(str, edited)))}: now counted as drawn")
     if conflicts := project.list_conflicts(name):
         progress.note(

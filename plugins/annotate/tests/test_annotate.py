@@ -17,10 +17,11 @@ from medvid.cli.main import main
 from medvid_annotate import propagation, tracking
 from medvid_annotate.classes import add_class
 from medvid_annotate.drawings import Drawing, ObjectMark
+from medvid_annotate.editing import set_drawing
+from medvid_annotate.indexing import open_project
 from medvid_annotate.model import Sam2Loader
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
-from medvid_annotate.project import Project
 from medvid_annotate.review import select_review_frames
 from medvid_annotate.store import VideoStore
 from medvid_core.data.readers import read_masks
@@ -130,7 +131,7 @@ def test_a_mask_copied_from_another_frame_is_a_correction(data, stand_in):
 
 def test_a_stop_at_any_moment_changes_no_result(data, stand_in, tmp_path, monkeypatch):
     whole = contents(annotate(data, *SETTINGS) / "masks" / "a")
-    project = Project(data, tmp_path / "out", settings=SETTINGS)
+    project = open_project(data, tmp_path / "out", settings=SETTINGS)
     stand_in.seen.clear()
     assert not propagation.propagate_video(project, "a", cancelled=lambda: len(stand_in.seen) > 7)
     write = VideoStore.write_mask
@@ -143,30 +144,30 @@ def test_a_stop_at_any_moment_changes_no_result(data, stand_in, tmp_path, monkey
     with pytest.raises(DataError, match="not finished"):
         medvid.open_dataset(tmp_path / "out")
     stand_in.seen.clear()
-    assert propagation.propagate_video(Project(tmp_path / "out"), "a")
+    assert propagation.propagate_video(open_project(tmp_path / "out"), "a")
     assert stand_in.seen == []
     assert contents(tmp_path / "out" / "masks" / "a") == whole
 
 
 def test_clicks_boxes_and_absence(tmp_path, stand_in):
     write_frames(tmp_path / "videos" / "a")
-    project = Project(tmp_path / "videos")
+    project = open_project(tmp_path / "videos")
     label = add_class(project, "cyst")
     clicks = Drawing(
         (ObjectMark(label, 1, points=((6, 4),), positive=(True,)), ObjectMark(label, 2, box=(22, 12, 27, 17)))
     )
     assert np.array_equal(sum(propagation.preview_mask(project, "a", 2, mark) for mark in clicks.marks), truth(2) == 1)
-    project.draw("a", 2, clicks)
-    project.draw("a", 9, Drawing(mask=np.zeros(SIZE, np.uint8)))
+    set_drawing(project, "a", 2, clicks)
+    set_drawing(project, "a", 9, Drawing(mask=np.zeros(SIZE, np.uint8)))
     assert propagation.propagate_video(project, "a")
     assert [frame for frame, origin in enumerate(project.origins("a")) if origin == "drawn"] == [9]
     for frame in range(FRAMES):
         assert np.array_equal(project.mask("a", frame)[0], (truth(frame) == 1) & (frame < 9))
     assert (project.review()[0].frame, project.review()[0].reason[:18]) == (8, "the object is lost")
     with pytest.raises(DataError, match="a, frame 3: there is no class 2"):
-        project.draw("a", 3, Drawing(mask=truth(3)))
+        set_drawing(project, "a", 3, Drawing(mask=truth(3)))
     for frame in (2, 9):
-        project.draw("a", frame, None)
+        set_drawing(project, "a", frame, None)
     assert propagation.propagate_video(project, "a")
     assert set(project.origins("a")) == {"unlabelled"}
 
@@ -239,13 +240,13 @@ def test_a_prompt_apart_from_the_outlines_is_another_object(tmp_path, stand_in, 
 @pytest.mark.parametrize(("point", "origin"), [((8, 4), "drawn"), ((25, 14), "model-labelled")])
 def test_a_click_on_the_page_gives_way_to_a_later_outline(tmp_path, stand_in, tools, point, origin):
     write_frames(tmp_path / "videos" / "a")
-    editor = Editor(Project(tmp_path / "videos"))
+    editor = Editor(open_project(tmp_path / "videos"))
     editor.add_class("cyst")
     for tool in tools:
         editor.edit(Edit(tool, 1, [point]), 0, 3)
     assert propagation.propagate_video(editor.project, "a")
     (tmp_path / "videos" / "a.xml").write_text(cvat(square(3, 6)))
-    project = Project(tmp_path / "videos")
+    project = open_project(tmp_path / "videos")
     assert propagation.propagate_video(project, "a")
     mask, found = project.mask("a", 3)
     assert (found, mask[14, 25]) == (origin, origin != "drawn")
@@ -257,7 +258,7 @@ def test_clicks_start_again_where_an_outline_was_taken_away(tmp_path, stand_in):
     write_frames(tmp_path / "videos" / "a")
     second = f'</track><track id="1" label="cyst" source="manual">{box(23, 12, 29, 18)}'
     (tmp_path / "videos" / "a.xml").write_text(cvat(square(3, 6), second))
-    editor = Editor(Project(tmp_path / "videos"))
+    editor = Editor(open_project(tmp_path / "videos"))
     editor.add_class("vein")
     for tool in ("nothing", "inside"):
         editor.edit(Edit(tool, 1, [(8, 4)]), 0, 3)
@@ -267,13 +268,13 @@ def test_clicks_start_again_where_an_outline_was_taken_away(tmp_path, stand_in):
 
 @pytest.mark.parametrize("place", ["../weights.pt", "./weights.pt"])
 def test_the_path_of_weights_is_relative_and_moves_along(data, stand_in, tmp_path, place):
-    out = Project(data, settings=SETTINGS).out
+    out = open_project(data, settings=SETTINGS).out
     (out / place).write_bytes(b"weights")
     annotate(data, "--weights", str(out / place))
     assert json.loads((out / "annotated.json").read_text("utf-8"))["model"]["weights"] == place
     assert not any(tmp_path.name.encode() in content for content in contents(out).values())
     shutil.move(tmp_path / "home", tmp_path / "elsewhere")
-    project = Project(tmp_path / "elsewhere" / out.name)
+    project = open_project(tmp_path / "elsewhere" / out.name)
     assert Path(project.tracker.weights) == (project.out / place).resolve()
     assert project.is_current("a")
 
@@ -349,9 +350,9 @@ def test_a_file_of_prompts_names_the_classes(tmp_path, stand_in):
 
 def test_bad_input_gets_a_sentence_and_loses_nothing(data, stand_in, capsys):
     with pytest.raises(ConfigError, match="outside"):
-        Project(data, data / "out")
+        open_project(data, data / "out")
     with pytest.raises(ConfigError, match="new or empty folder"):
-        Project(data / "a", data / "b")
+        open_project(data / "a", data / "b")
     path = annotate(data, *SETTINGS) / "masks" / "a" / "000002.png"
     Image.new("RGB", SIZE[::-1], "red").save(path)
     before = path.read_bytes()
@@ -367,7 +368,9 @@ def test_frames_are_read_in_rising_blocks_on_the_way_back(data, monkeypatch):
     reads, read = [], tracking.read_images
     monkeypatch.setattr(tracking, "_BLOCK_BYTES", 5 * 3 * SIZE[0] * SIZE[1])
     monkeypatch.setattr(tracking, "read_images", lambda source, frames: reads.append(frames) or read(source, frames))
-    frames = tracking.BufferedFrameReader(Project(data, settings=SETTINGS).videos["a"].case, SIZE, range(11, -1, -1))
+    frames = tracking.BufferedFrameReader(
+        open_project(data, settings=SETTINGS).videos["a"].case, SIZE, range(11, -1, -1)
+    )
     assert all(np.array_equal(frames(n)[..., 0] > 0, truth(n) > 0) for n in range(11, -1, -1))
     assert reads == [[7, 8, 9, 10, 11], [2, 3, 4, 5, 6], [0, 1]]
 
@@ -436,7 +439,7 @@ def test_a_project_holds_record_numbers_only_in_its_private_table(tmp_path):
     Image.fromarray(255 * np.tri(16, dtype=np.uint8)).save(data / "mask.png")
     Image.fromarray(np.random.default_rng(0).integers(0, 255, (16, 16), np.uint8)).save(data / "884001_a.png")
     (data / "manifest.csv").write_text("file,mask,MRN\n884001_a.png,mask.png,884001")
-    project = Project(data, tmp_path / "drawn", settings=["dataset.group_column=MRN"])
+    project = open_project(data, tmp_path / "drawn", settings=["dataset.group_column=MRN"])
     assert len(project.videos) == 1
     files = [file for file in project.out.rglob("*") if file.is_file()]
     assert [file.name for file in files if b"884001" in file.read_bytes()] == ["paths.csv"]

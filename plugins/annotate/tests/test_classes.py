@@ -11,10 +11,11 @@ from medvid.cli.main import main
 from medvid_annotate import propagation
 from medvid_annotate.classes import add_class, delete_class, rename_class
 from medvid_annotate.drawings import Drawing, ObjectMark
+from medvid_annotate.editing import adopt_edits, set_drawing
+from medvid_annotate.indexing import open_project
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs
-from medvid_annotate.project import Project
 from medvid_annotate.store import VideoStore
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
@@ -41,7 +42,7 @@ def videos(tmp_path, stand_in):
 
 @pytest.fixture
 def project(videos):
-    project = Project(videos)
+    project = open_project(videos)
     add_class(project, "left")
     return project
 
@@ -56,9 +57,9 @@ def outline_in_a_file(videos):
 def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
     if drawn_in == "a file":
         outline_in_a_file(videos)
-    project = Project(videos)
+    project = open_project(videos)
     if drawn_in == "the page":
-        project.draw("a", 0, Drawing(mask=paint(left=add_class(project, "left"))))
+        set_drawing(project, "a", 0, Drawing(mask=paint(left=add_class(project, "left"))))
     propagation.propagate_video(project, "a")
     assert open_dataset(project.out).cases[0].model_labelled == (1, 2, 3, 4)
 
@@ -66,9 +67,9 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.model_labelled) == ((2,), (1, 2, 3, 4))
     assert str(case.notes[-1]).startswith("right has not been annotated")
-    project = Project(project.out)
+    project = open_project(project.out)
     assert project.is_current("a")
-    project.draw("a", 4, Drawing(mask=paint(left=1, right=2)))
+    set_drawing(project, "a", 4, Drawing(mask=paint(left=1, right=2)))
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.labelled) == ((2,), None)  # it joins the masks once it is followed
     assert np.array_equal(read_masks(case.streams["mask"], [4])[0], paint(left=1))
@@ -86,32 +87,32 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
 
 def test_a_class_that_is_marked_in_no_frame_is_unknown_until_it_is_said_to_be_absent(project):
     add_class(project, "right")
-    project.draw("a", 0, Drawing((ObjectMark(1, box=(2, 2, 7, 7)),)))
+    set_drawing(project, "a", 0, Drawing((ObjectMark(1, box=(2, 2, 7, 7)),)))
     propagation.propagate_video(project, "a")
     assert open_dataset(project.out).cases[0].unknown_classes == (2,)
-    project.draw("a", 3, Drawing((ObjectMark(2),)))
+    set_drawing(project, "a", 3, Drawing((ObjectMark(2),)))
     propagation.propagate_video(project, "a")
     assert open_dataset(project.out).cases[0].unknown_classes == ()
 
 
 def test_masks_that_do_not_record_their_unknown_classes_are_written_again(project, stand_in):
     add_class(project, "right")
-    project.draw("a", 0, Drawing((ObjectMark(1, box=(2, 2, 7, 7)),)))
+    set_drawing(project, "a", 0, Drawing((ObjectMark(1, box=(2, 2, 7, 7)),)))
     propagation.propagate_video(project, "a")
     stored = json.loads(project.folder.record_path("a").read_text())
     record = {key: value for key, value in stored.items() if not key.startswith("unknown")}
     project.folder.record_path("a").write_text(json.dumps(record))
     stand_in.seen.clear()
-    propagation.propagate_video(Project(project.out), "a")
+    propagation.propagate_video(open_project(project.out), "a")
     assert (open_dataset(project.out).cases[0].unknown_classes, stand_in.seen) == ((2,), [])
 
 
 def test_a_new_class_brings_no_object_onto_a_frame_that_was_drawn_without_it(project):
     left, right = (ObjectMark(1, number, paint(**{side: 1}) > 0) for number, side in enumerate(("left", "right"), 1))
-    project.draw("a", 0, Drawing((left, right), paint(left=1, right=1)))
-    project.draw("a", 2, Drawing((left,), paint(left=1)))
+    set_drawing(project, "a", 0, Drawing((left, right), paint(left=1, right=1)))
+    set_drawing(project, "a", 2, Drawing((left,), paint(left=1)))
     add_class(project, "vessel")
-    project.draw("a", 4, Drawing((ObjectMark(2),)))
+    set_drawing(project, "a", 4, Drawing((ObjectMark(2),)))
     propagation.propagate_video(project, "a")
     assert np.array_equal(project.mask("a", 2)[0], paint(left=1))
 
@@ -119,7 +120,7 @@ def test_a_new_class_brings_no_object_onto_a_frame_that_was_drawn_without_it(pro
 @pytest.mark.parametrize("tool", ["eraser", "clear", "nothing"])
 def test_an_outline_of_the_users_file_comes_back_from_under_another_class(videos, tool):
     outline_in_a_file(videos)
-    editor = Editor(Project(videos))
+    editor = Editor(open_project(videos))
     editor.add_class("right")
     for each in ("brush", tool):
         editor.edit(Edit(each, 2, [(0, 5), (12, 5)], revision=1), 0, 0)
@@ -131,7 +132,7 @@ def test_outlines_that_overlap_in_the_users_file_are_kept_whole(videos):
     file = videos / "annotations.xml"
     across = '<polygon label="right" points="0,4;12,4;12,6;0,6" z_order="1"/></image>'
     file.write_text(file.read_text("utf-8").replace("</image>", across))
-    editor = Editor(Project(videos))
+    editor = Editor(open_project(videos))
     assert from_runs(editor.frame(0, 0)["layers"][0]["runs"], SIZE).sum() == 24
     editor.edit(Edit("nothing", 2), 0, 0)
     assert np.array_equal(editor.project.mask("a", 0)[0], paint(left=1))
@@ -142,7 +143,7 @@ def test_a_hole_in_an_outline_of_the_users_file_outlasts_a_new_class(videos):
     file = videos / "annotations.xml"
     hole = '<polygon label="background" points="4,4;6,4;6,6;4,6" z_order="1"/></image>'
     file.write_text(file.read_text("utf-8").replace("</image>", hole))
-    project = Project(videos)
+    project = open_project(videos)
     before = project.mask("a", 0)[0]
     add_class(project, "right")
     assert before.sum() == 32
@@ -163,7 +164,7 @@ def test_the_order_of_two_outlines_is_followed_with_them(project):
 
 def test_correcting_a_class_leaves_it_under_the_models_mask_of_another(project):
     add_class(project, "inner")
-    project.draw("a", 0, Drawing(mask=paint(left=2), covered=(paint(left=1),)))
+    set_drawing(project, "a", 0, Drawing(mask=paint(left=2), covered=(paint(left=1),)))
     propagation.propagate_video(project, "a")
     editor = Editor(project)
     seen = {label: layer["whole"] for label, layer in enumerate(editor.frame(0, 3)["layers"], 1)}
@@ -176,7 +177,7 @@ def test_correcting_a_class_leaves_it_under_the_models_mask_of_another(project):
 
 
 def test_a_painted_file_says_nothing_of_a_class_that_nobody_has_looked_for(project):
-    project.draw("a", 0, Drawing(mask=paint(left=1)))
+    set_drawing(project, "a", 0, Drawing(mask=paint(left=1)))
     propagation.propagate_video(project, "a")
     add_class(project, "right")
     Image.fromarray(paint(right=1)).save(project.folder.mask_path("a", 3))
@@ -187,7 +188,7 @@ def test_a_painted_file_says_nothing_of_a_class_that_nobody_has_looked_for(proje
 
 def test_a_painted_file_keeps_what_its_picture_covers(project):
     add_class(project, "inner")
-    project.draw("a", 0, Drawing(mask=paint(left=2), covered=(paint(left=1),)))
+    set_drawing(project, "a", 0, Drawing(mask=paint(left=2), covered=(paint(left=1),)))
     Image.fromarray(paint(left=2, right=1)).save(project.folder.mask_path("a", 0))
     delete_class(project, 2)
     assert np.array_equal(project.mask("a", 0)[0], paint(left=1, right=1))
@@ -195,7 +196,7 @@ def test_a_painted_file_keeps_what_its_picture_covers(project):
 
 def test_nothing_here_for_a_new_class_leaves_the_drawn_frames_drawn(project, stand_in):
     for frame in (0, 3):
-        project.draw("a", frame, Drawing(mask=paint(left=1)))
+        set_drawing(project, "a", frame, Drawing(mask=paint(left=1)))
     propagation.propagate_video(project, "a")
     stand_in.seen.clear()
     editor = Editor(project)
@@ -208,7 +209,7 @@ def test_nothing_here_for_a_new_class_leaves_the_drawn_frames_drawn(project, sta
 
 def test_save_counts_the_frames_that_the_users_file_has_drawn(videos):
     outline_in_a_file(videos)
-    editor = Editor(Project(videos))
+    editor = Editor(open_project(videos))
     assert editor.frame(0, 0)["drawn"]
     assert "1 drawn and 0 model-labelled frames" in editor.save()["summary"]
 
@@ -218,7 +219,7 @@ def test_removing_a_correction_leaves_the_frame_as_the_users_file_has_drawn_it(v
     file = videos / "annotations.xml"
     other = '<polygon label="right" points="14,8;20,8;20,14;14,14"/></image>'
     file.write_text(file.read_text("utf-8").replace("</image>", other))
-    editor = Editor(Project(videos))
+    editor = Editor(open_project(videos))
     for tool in ("brush", "clear"):
         editor.edit(Edit(tool, 2, [(0, 5), (12, 5)]), 0, 0)
     mask, origin = editor.project.mask("a", 0)
@@ -235,13 +236,13 @@ def test_a_new_class_is_learnt_and_scored_only_where_someone_has_looked(tmp_path
             noise = np.random.default_rng([number, frame]).integers(0, 120, SIZE, np.uint8)
             Image.fromarray(np.maximum(paint(left=255, right=255), noise)).save(folder / f"{frame}.png")
     (tmp_path / "videos" / "manifest.csv").write_text("\n".join(rows))
-    project = Project(tmp_path / "videos")
+    project = open_project(tmp_path / "videos")
     add_class(project, "left")
     for video in project.videos:
-        project.draw(video, 0, Drawing(mask=paint(left=1)))
+        set_drawing(project, video, 0, Drawing(mask=paint(left=1)))
     add_class(project, "right")
     for video in ("v0", "v6"):
-        project.draw(video, 0, Drawing(mask=paint(left=1, right=2)))
+        set_drawing(project, video, 0, Drawing(mask=paint(left=1, right=2)))
     main(["annotate", str(project.out)])
     main(["data", "check", str(project.out), "--out", str(tmp_path / "check")])
     said = " ".join("".join(capsys.readouterr()).split())
@@ -258,20 +259,20 @@ def test_a_new_class_is_learnt_and_scored_only_where_someone_has_looked(tmp_path
 
 def test_later_classes_move_up_and_the_old_drawings_are_kept(project):
     add_class(project, "right")
-    project.draw("a", 0, Drawing(mask=paint(left=1, right=2)))
-    project.draw("a", 2, Drawing((ObjectMark(1, points=((4, 4),), positive=(True,)),)))
+    set_drawing(project, "a", 0, Drawing(mask=paint(left=1, right=2)))
+    set_drawing(project, "a", 2, Drawing((ObjectMark(1, points=((4, 4),), positive=(True,)),)))
     propagation.propagate_video(project, "a")
     before = (project.out / "drawn" / "a" / "000000.json").read_bytes()
     backup = delete_class(project, 1)
     assert (backup / "drawn" / "a" / "000000.json").read_bytes() == before
-    again = Project(project.out)
-    assert (again.classes, again.keyframes("a"), again.adopt_edits("a")) == (("right",), [0], [])
+    again = open_project(project.out)
+    assert (again.classes, again.keyframes("a"), adopt_edits(again, "a")) == (("right",), [0], [])
     assert all(np.array_equal(again.mask("a", frame)[0], paint(right=1)) for frame in range(5))
 
 
 def test_deleting_the_only_marks_of_a_video_leaves_no_empty_masks(project):
     add_class(project, "right")
-    project.draw("a", 0, Drawing((ObjectMark(1, mask=paint(left=1) > 0),)))
+    set_drawing(project, "a", 0, Drawing((ObjectMark(1, mask=paint(left=1) > 0),)))
     propagation.propagate_video(project, "a")
     delete_class(project, 1)
     assert project.origins("a") == ["unlabelled"] * 5
@@ -279,7 +280,7 @@ def test_deleting_the_only_marks_of_a_video_leaves_no_empty_masks(project):
 
 def test_an_interrupted_deletion_is_finished_by_spreading(project, monkeypatch):
     add_class(project, "right")
-    project.draw("a", 0, Drawing(mask=paint(left=1, right=2)))
+    set_drawing(project, "a", 0, Drawing(mask=paint(left=1, right=2)))
     propagation.propagate_video(project, "a")
     with monkeypatch.context() as patch:
         patch.setattr(VideoStore, "write_mask", lambda *_: 1 / 0)
@@ -287,17 +288,17 @@ def test_an_interrupted_deletion_is_finished_by_spreading(project, monkeypatch):
             delete_class(project, 1)
     with pytest.raises(DataError, match="not finished"):
         open_dataset(project.out)
-    again = Project(project.out)
+    again = open_project(project.out)
     assert again.mask("a", 3) == (None, "unlabelled")  # its file has the deleted class under the label of the other
     propagation.propagate_video(again, "a")
     assert all(np.array_equal(again.mask("a", frame)[0], paint(right=1)) for frame in range(5))
 
 
 def test_renaming_changes_only_the_name(project):
-    project.draw("a", 0, Drawing(mask=paint(left=1)))
+    set_drawing(project, "a", 0, Drawing(mask=paint(left=1)))
     propagation.propagate_video(project, "a")
     rename_class(project, 1, "nodule")
-    assert Project(project.out).is_current("a")
+    assert open_project(project.out).is_current("a")
     assert open_dataset(project.out).outputs[0].classes == ("nodule",)
     add_class(project, "vessel")
     with pytest.raises(DataError, match="already a class"):
@@ -306,7 +307,7 @@ def test_renaming_changes_only_the_name(project):
 
 def test_a_class_of_the_users_files_is_changed_there(videos):
     outline_in_a_file(videos)
-    project = Project(videos)
+    project = open_project(videos)
     for change in (lambda: rename_class(project, 1, "nodule"), lambda: delete_class(project, 1)):
         with pytest.raises(DataError, match="left comes from your own files"):
             change()
@@ -314,12 +315,12 @@ def test_a_class_of_the_users_files_is_changed_there(videos):
 
 def test_corrections_follow_a_class_that_is_renamed_in_the_users_file(videos):
     outline_in_a_file(videos)
-    Project(videos).draw("a", 3, Drawing(mask=paint(right=1)))
+    set_drawing(open_project(videos), "a", 3, Drawing(mask=paint(right=1)))
     file = videos / "annotations.xml"
     file.write_text(file.read_text("utf-8").replace('"left"', '"Left"'))
-    assert Project(videos).classes == ("left",)
+    assert open_project(videos).classes == ("left",)
     file.write_text(file.read_text("utf-8").replace('"Left"', '"nodule"'))
-    project = Project(videos)
+    project = open_project(videos)
     assert project.origins("a")[3] == "model-labelled"
     rename_class(project, 1, "nodule")
     assert project.classes == ("nodule",)
@@ -329,8 +330,8 @@ def test_corrections_follow_a_class_that_is_renamed_in_the_users_file(videos):
 
 
 def test_ignored_pixels_and_edited_files_outlast_a_new_class(project):
-    project.draw("a", 0, Drawing(mask=paint(left=1, right=255)))
-    project.draw("a", 3, Drawing(mask=paint(left=1)))
+    set_drawing(project, "a", 0, Drawing(mask=paint(left=1, right=255)))
+    set_drawing(project, "a", 3, Drawing(mask=paint(left=1)))
     Image.fromarray(paint(right=1)).save(project.folder.mask_path("a", 3))
     add_class(project, "vessel")
     propagation.propagate_video(project, "a")
@@ -349,7 +350,7 @@ def test_saved_pictures_are_no_video_of_their_own(tmp_path):
     outline_in_a_file(folder.parent)
     file = folder.parent / "annotations.xml"
     file.write_text(file.read_text("utf-8").replace("a/0.png", "a_0.png"))
-    project = Project(folder.parent)
+    project = open_project(folder.parent)
     assert {name: project.keyframes(name) for name in project.videos} == {"a": [4]}
 
 

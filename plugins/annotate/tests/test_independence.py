@@ -10,10 +10,10 @@ import pytest
 from PIL import Image
 
 from medvid_annotate import propagation, proposing
+from medvid_annotate.indexing import open_project
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs, rasterise_stroke
-from medvid_annotate.project import Project
 from medvid_annotate.tracking import write_arrays
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
@@ -41,7 +41,7 @@ class Session:
     def __init__(self, folder, seed, start):
         self.random = random.Random(seed)
         self.videos = write_video(folder, is_outlined=start == "a file")
-        self.editor = Editor(Project(self.videos))
+        self.editor = Editor(open_project(self.videos))
         self.classes = list(self.editor.project.classes)
         self.from_file = set(self.classes)
         self.add()
@@ -186,7 +186,7 @@ class Session:
 
     def restart(self):
         before, files, origins = self.look(), self.read_files(), self.editor.state("", 0)["origins"]
-        self.editor = Editor(Project(self.videos))
+        self.editor = Editor(open_project(self.videos))
         after = self.look()
         assert_same(before, after)
         assert [frame.is_drawn for frame in after] == [frame.is_drawn for frame in before]

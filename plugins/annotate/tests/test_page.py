@@ -21,11 +21,11 @@ from medvid.cli.main import main
 from medvid.prediction.blocks import FrameBlock
 from medvid_annotate import propagation, tracking
 from medvid_annotate.drawings import Drawing, ObjectMark
+from medvid_annotate.indexing import open_project
 from medvid_annotate.model import Sam2Loader
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs, rasterise_stroke, to_runs
-from medvid_annotate.project import Project
 from medvid_core.data.readers import read_images, read_masks
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
@@ -97,7 +97,7 @@ def stand_in_for_training(monkeypatch):
 
 
 def editor_of(folder):
-    return Editor(Project(folder / "videos", folder / "out"))
+    return Editor(open_project(folder / "videos", folder / "out"))
 
 
 @pytest.fixture
@@ -275,7 +275,7 @@ def test_following_withdraws_a_vague_click_and_goes_on(editor):
 def test_a_vague_click_in_the_users_file_is_named_and_stays(editor, tmp_path):
     prompt = {"case": "clip0", "frame": 2, "class": "nodule", "points": [[40, 30]]}
     (tmp_path / "prompts.json").write_text(json.dumps({"prompts": [prompt]}))
-    editor = Editor(Project(tmp_path / "out", prompts=tmp_path / "prompts.json"))
+    editor = Editor(open_project(tmp_path / "out", prompts=tmp_path / "prompts.json"))
     editor.follow(0)
     editor.propagation_worker._thread.join()
     problem = editor.propagation_worker.state()["problem"]

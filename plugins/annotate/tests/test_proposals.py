@@ -16,8 +16,9 @@ from medvid.prediction.blocks import FrameBlock
 from medvid_annotate import propagation
 from medvid_annotate.classes import add_class, delete_class, rename_class
 from medvid_annotate.drawings import Drawing, ObjectMark
+from medvid_annotate.editing import set_drawing
+from medvid_annotate.indexing import open_project
 from medvid_annotate.page.editor import Editor
-from medvid_annotate.project import Project
 from medvid_core.specs import OutputSpec
 
 SIZE = (16, 24)
@@ -59,13 +60,13 @@ def videos(tmp_path, stand_in, monkeypatch):
 
 def annotate(videos, *words):
     main(["annotate", str(videos), *map(str, words)])
-    return Project(videos)
+    return open_project(videos)
 
 
 def test_undrawn_videos_get_model_labelled_masks_and_a_rank(videos, tmp_path, capsys):
-    project, own = Project(videos), square(0).astype(np.uint8)
+    project, own = open_project(videos), square(0).astype(np.uint8)
     add_class(project, "Square")
-    project.draw("drawn", 0, Drawing(mask=own))
+    set_drawing(project, "drawn", 0, Drawing(mask=own))
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
     assert [bool(project.proposal(name)) for name in BRIGHTNESS] == [True, True, False]
     assert all(np.array_equal(project.mask("faint", frame)[0], square(frame)) for frame in range(3))
@@ -85,13 +86,15 @@ def test_undrawn_videos_get_model_labelled_masks_and_a_rank(videos, tmp_path, ca
 def test_a_correction_changes_only_its_frame_until_the_proposal_is_discarded(videos, tmp_path, stand_in):
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
     assert project.classes == ("square",)
-    project.draw("clear", 0, Drawing(mask=np.zeros(SIZE, np.uint8)))
-    project.draw("clear", 2, Drawing((ObjectMark(1, points=((4.0, 4.0),), positive=(False,), corrects=square(2)),)))
+    set_drawing(project, "clear", 0, Drawing(mask=np.zeros(SIZE, np.uint8)))
+    set_drawing(
+        project, "clear", 2, Drawing((ObjectMark(1, points=((4.0, 4.0),), positive=(False,), corrects=square(2)),))
+    )
     project = annotate(videos)
     assert [int(project.mask("clear", frame)[0].sum()) for frame in range(3)] == [0, 36, 30]
     assert set(stand_in.seen) == {2}
 
-    project.draw("clear", 0, None)
+    set_drawing(project, "clear", 0, None)
     propagation.propagate_video(project, "clear")
     assert np.array_equal(project.mask("clear", 0)[0], square(0))
     editor = Editor(project)
@@ -103,7 +106,7 @@ def test_a_correction_changes_only_its_frame_until_the_proposal_is_discarded(vid
 
 
 def test_classes_are_matched_by_name_and_may_be_deleted(videos, tmp_path, capsys):
-    project = Project(videos)
+    project = open_project(videos)
     for name in ("vessel", "square"):
         add_class(project, name)
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors", ("background", "wall", "square")))
@@ -116,13 +119,13 @@ def test_classes_are_matched_by_name_and_may_be_deleted(videos, tmp_path, capsys
 
 
 def test_a_class_that_the_model_does_not_know_is_no_background_in_its_masks(videos, tmp_path):
-    project = Project(videos)
+    project = open_project(videos)
     for name in ("vessel", "square"):
         add_class(project, name)
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
-    project.draw("clear", 0, Drawing(mask=square(0) * np.uint8(2)))
-    project.draw("faint", 0, Drawing(mask=square(0) * np.uint8(1)))
-    project.draw("drawn", 0, Drawing((ObjectMark(2, mask=square(0)),)))
+    set_drawing(project, "clear", 0, Drawing(mask=square(0) * np.uint8(2)))
+    set_drawing(project, "faint", 0, Drawing(mask=square(0) * np.uint8(1)))
+    set_drawing(project, "drawn", 0, Drawing((ObjectMark(2, mask=square(0)),)))
     project = annotate(videos)
     cases = {case.case_id: (case.unknown_classes, case.labelled) for case in medvid.open_dataset(project.out).cases}
     assert cases == {"clear": ((), None), "drawn": ((1,), None), "faint": ((), None)}
@@ -163,7 +166,7 @@ def test_a_replaced_frame_ends_the_proposal(videos, tmp_path):
     ("task", "said"), [("classification", "predicts no masks"), ("segmentation", "but the classes here are nodule")]
 )
 def test_a_model_that_does_not_fit_gets_a_sentence(videos, tmp_path, capsys, task, said):
-    add_class(Project(videos), "nodule")
+    add_class(open_project(videos), "nodule")
     with pytest.raises(SystemExit):
         annotate(videos, "--model", save(tmp_path / "a.safetensors", ("background", "lv", "la"), task))
     assert said in capsys.readouterr().err

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from medvid_annotate.indexing import open_project
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs, rasterise_stroke
-from medvid_annotate.project import Project
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
 
@@ -60,7 +60,7 @@ class Session:
         self.add()
 
     def restart(self):
-        self.editor = Editor(Project(self.videos))
+        self.editor = Editor(open_project(self.videos))
         self.steps = {(tab, back): [] for tab in "ab" for back in (True, False)}
 
     def add(self):

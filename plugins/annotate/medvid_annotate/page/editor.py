@@ -24,6 +24,7 @@ from medvid.prediction.colours import palette, to_hex
 from medvid_annotate import propagation, proposing
 from medvid_annotate.classes import add_class, build_label_mapping, delete_class, rename_class
 from medvid_annotate.drawings import Drawing, ObjectMark
+from medvid_annotate.editing import adopt_edits, set_drawing
 from medvid_annotate.layers import Size
 from medvid_annotate.page.edits import Canvas, Edit, withdraw_click
 from medvid_annotate.page.frame_cache import PageFrameCache
@@ -188,7 +189,7 @@ class Editor:
 
     def _store(self, location: FrameLocation, drawing: Drawing | None) -> None:
         try:
-            self.project.draw(self._videos[location.video].name, location.frame, drawing)
+            set_drawing(self.project, self._videos[location.video].name, location.frame, drawing)
         finally:
             self._invalidate(location.video)
 
@@ -373,7 +374,7 @@ class Editor:
         name = self._videos[location.video].name
         store = self.project.store(name)
         if store.read_edited_mask(location.frame, store.record().checksums) is not None:
-            self.project.adopt_edits(name)
+            adopt_edits(self.project, name)
             self._invalidate(location.video)
 
     def _collect_unsaved_masks(self, location: FrameLocation, drawing: Drawing | None) -> dict[int, Array]:
