@@ -66,7 +66,7 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
     assert add_class(project, "right") == 2
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.model_labelled) == ((2,), (1, 2, 3, 4))
-    assert str(case.notes[-1]).startswith("right has not been annotated")
+    assert str(case.notes[-1]).startswith("The class right has not been annotated")
     project = open_project(project.out)
     assert project.is_current("a")
     set_drawing(project, "a", 4, Drawing(mask=paint(left=1, right=2)))
