@@ -33,7 +33,7 @@ from typing import cast
 import torch
 
 from medvid.cohort.notes import collect_case_notes
-from medvid.cohort.pseudonymisation import name_frames
+from medvid.cohort.pseudonymisation.file_names import name_frames
 from medvid.faults import raise_if_cases_failed
 from medvid.formatting import counted
 from medvid.media.fan import find_crop

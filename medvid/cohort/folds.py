@@ -22,7 +22,8 @@ from medvid.cohort.contents import CaseContent
 from medvid.cohort.model_labels import scores_manual_masks_only
 from medvid.cohort.pseudonymisation import pseudonymise_id
 from medvid.cohort.pseudonyms import is_pseudonym
-from medvid.cohort.strata import PatientPool, list_contents, order_cases, separate_patients
+from medvid.cohort.splits.groups import separate_patients
+from medvid.cohort.splits.sampling import PatientPool, list_contents, order_cases
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools
 from medvid_core.caller import spell_option

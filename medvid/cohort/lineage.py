@@ -5,9 +5,16 @@ may be in its test split. For example, if run B starts from the weights of run A
 predicted, then A and B are the *ancestors* of C, and C is not tested on their training and validation patients.
 
 A run stores the hashed cases of its ancestors (`medvid.cohort.memory`) in its own folder, so that it does not depend on
-their folders. `medvid.cohort.recognition` finds these patients in a data set.
+their folders. `medvid.cohort.recognition` finds these patients in a data set. The stored record looks like this::
+
+    {"ancestors": [{"salt": "9f3a…", "cases": {"0": {…}, "1": {…}}, "key": "…", "place": "41d7…"}],
+     "unlabelled": [],
+     "is_complete": true}
+
+Each entry is a `CaseMemory`, with `Ancestor.location_hash` under the name ``place``.
 """
 
+import itertools
 import json
 import os
 from collections.abc import Iterable, Sequence
@@ -32,6 +39,7 @@ from medvid_core.remarks import Note
 from medvid_core.runs.stored import StoredRun
 
 _MODEL_FILES = (StoredRun.MODEL, Path(StoredRun.BEST).name, "encoder.safetensors")
+"""The names of the weights files that a run writes."""
 
 _TEST_SETTINGS = ("test", "seed", "group", "stratify", "attempts", "file")
 """The settings of ``split`` that decide who is tested."""
@@ -84,14 +92,18 @@ class Lineage:
     @classmethod
     def from_masks(cls, root: str | None) -> Lineage:
         """Return the lineage of the models whose masks ``predict`` or ``annotate`` wrote to a folder."""
-        has_record = root and os.path.isfile(os.path.join(root, StoredRun.INHERITED))
-        return cls._read(StoredRun(root)) if root and has_record else cls()
+        if not root or not os.path.isfile(os.path.join(root, StoredRun.INHERITED)):
+            return cls()
+        return cls._read(StoredRun(root))  # such a folder stores its lineage in the same file as a run does
 
     @classmethod
     def from_weights(cls, file: Path | None) -> Lineage:
         """Return the lineage of a weights file; empty for random and published weights."""
-        header = checkpoint.read_header(file) if file and file.is_file() else {}
-        if file is None or "model" not in header or "imported" in header:
+        if file is None or not file.is_file():
+            return cls()
+        header = checkpoint.read_header(file)
+        was_trained_by_run = "model" in header and "imported" not in header
+        if not was_trained_by_run:
             return cls()
         run = StoredRun.of_model(file)
         if not run.is_run:  # the file may be a symbolic link into a run's folder
@@ -106,18 +118,13 @@ class Lineage:
             return cls(is_complete=False)
         memory = CaseMemory.from_dict(identities)
         splits = run.splits
-        unlabelled_ids = dict.fromkeys(read_unlabelled(run))
+        unlabelled_ids = dict.fromkeys(read_unlabelled(run))  # an ordered set
         location_hash = _hash_location(memory, run.training_record.get("dataset", {}).get("root"))
-
-        def build_ancestors(case_ids: Iterable[str]) -> tuple[Ancestor, ...]:
-            """Return one ancestor with these cases, or none if the run has none of them."""
-            cases = {
-                str(index): memory.cases[case_id] for index, case_id in enumerate(case_ids) if case_id in memory.cases
-            }
-            return (Ancestor(replace(memory, cases=cases), location_hash),) if cases else ()
-
         labelled_ids = (case_id for case_id in (*splits["train"], *splits["val"]) if case_id not in unlabelled_ids)
-        return cls(build_ancestors(labelled_ids), unlabelled=build_ancestors(unlabelled_ids))
+        return cls(
+            ancestors=_build_ancestors(memory, labelled_ids, location_hash),
+            unlabelled=_build_ancestors(memory, unlabelled_ids, location_hash),
+        )
 
     @classmethod
     def read_inherited(cls, runs: Iterable[StoredRun]) -> Lineage:
@@ -139,7 +146,9 @@ class Lineage:
     @classmethod
     def _trace_initial_weights(cls, run: StoredRun) -> Lineage:
         """Find the lineage of a run that stored none, as in earlier releases, by locating its initial weights."""
-        if not (initial_weights := run.training_record.get("begun_from")):
+        # For example: {"file": "encoder.safetensors", "sha256": "…"}, with an optional "source".
+        initial_weights = run.training_record.get("begun_from")
+        if not initial_weights:
             return cls()
         if weights_file := _locate_initial_weights(run, initial_weights):
             return cls.from_weights(weights_file)
@@ -152,14 +161,15 @@ class Lineage:
     def write(self, run: StoredRun, with_sketches: bool = False) -> None:
         """Store a copy in the folder of a run that starts from these weights, or beside the masks that they predict.
 
-        Masks are often shared with others, so the thumbnails of the training videos are stored only in a run.
+        Masks are often shared with others, so only a run stores the sketches (thumbnails) of the training videos.
         """
-        memories = {
-            name: [{**memory.to_dict(with_sketches), "place": location_hash} for memory, location_hash in entries]
-            for name, entries in (("ancestors", self.ancestors), ("unlabelled", self.unlabelled))
+        record = {
+            "ancestors": [_format_ancestor(ancestor, with_sketches) for ancestor in self.ancestors],
+            "unlabelled": [_format_ancestor(ancestor, with_sketches) for ancestor in self.unlabelled],
+            "is_complete": self.is_complete,
         }
         with atomic_write(run / run.INHERITED, private=True) as temporary:
-            temporary.write_text(json.dumps({**memories, "is_complete": self.is_complete}), "utf-8")
+            temporary.write_text(json.dumps(record), "utf-8")
 
     def recognise(self, cases: Sequence[Case], config: RunConfig) -> Recognition:
         """Find this lineage's patients among ``cases``, which are all cases of the configured data set."""
@@ -190,10 +200,12 @@ class Lineage:
     def find_untestable(self, cases: Sequence[Case], config: RunConfig, min_patients: int = 1) -> set[str]:
         """Return the ids of the cases that must not be tested.
 
-        Patients who were trained on only without masks are included if at least ``min_patients`` others remain.
+        A patient who was trained on with labels is never tested. A patient who was trained on only without masks is
+        not tested either, unless that would leave fewer than ``min_patients`` patients to test.
         """
         labelled_ids = self.find_patients(cases, config)
-        if not (unlabelled_ids := self.unlabelled_lineage.find_patients(cases, config)):
+        unlabelled_ids = self.unlabelled_lineage.find_patients(cases, config)
+        if not unlabelled_ids:
             return labelled_ids
         seen_ids = labelled_ids | unlabelled_ids
         scorable_cases = [case for case in cases if not case.only_model_labelled] or cases
@@ -214,19 +226,23 @@ def find_earlier_test(resolved: ResolvedConfig, cases: Sequence[Case]) -> frozen
     Data at another path count as the same if they contain all its test recordings, as the output of ``annotate`` does.
     """
     config = resolved.config
-    file = resolved.weights_file
-    if file is None or not config.data_root:
+    weights_file = resolved.weights_file
+    if weights_file is None or not config.data_root:
         return frozenset()
-    earlier = StoredRun.of_model(file)
+    earlier = StoredRun.of_model(weights_file)
     if earlier.config_file is None:
         return frozenset()
     earlier_config = read_config_file(earlier.config_file)
-    earlier_root = earlier_config.get("dataset.root") or os.devnull
+    earlier_root = earlier_config.get("dataset.root") or os.devnull  # without a root, no data folder matches
     is_same_location = os.path.realpath(config.data_root) == os.path.realpath(earlier_root)
     is_same_rule = all(earlier_config.get(f"split.{name}") == getattr(config.split, name) for name in _TEST_SETTINGS)
-    test_ids = frozenset(earlier.splits.get("test", ()) if is_same_rule else ())
+    if not is_same_rule:
+        return frozenset()
+    test_ids = frozenset(earlier.splits.get("test", ()))
     if not test_ids:
-        return test_ids
+        return frozenset()
+
+    # The cases may have other ids now, so the test recordings are also found by their hashes.
     identities = read_identities(earlier)
     earlier_id_by_id = CaseMemory.from_dict(identities).match_recordings(cases) if identities else {}
     matched_ids = frozenset(case_id for case_id, earlier_id in earlier_id_by_id.items() if earlier_id in test_ids)
@@ -238,17 +254,37 @@ def find_earlier_test(resolved: ResolvedConfig, cases: Sequence[Case]) -> frozen
 
 def _locate_initial_weights(run: StoredRun, initial_weights: Any) -> Path | None:
     """Search for the file that a run started from, given its record's ``begun_from``: a ``file`` and its ``sha256``."""
-    arguments = [token for argument in run.training_record.get("command", ()) for token in argument.split("=", 1)]
-    has_option = "--weights" in arguments[:-1]
-    weights_path = Path(arguments[arguments.index("--weights") + 1] if has_option else initial_weights["file"])
+    weights_argument = _find_weights_argument(run.training_record.get("command", ()))
+    weights_path = Path(initial_weights["file"] if weights_argument is None else weights_argument)
     run_folder = run.path.resolve()
     for folder in (Path(), *run_folder.parents):  # the command's working directory is unknown
         path = folder / weights_path
-        for file in filter(os.path.isfile, (path, path / initial_weights["file"], path / run.BEST)):
+        # The argument may be the file itself, its folder, or the folder of a run.
+        candidates = (path, path / initial_weights["file"], path / run.BEST)
+        for file in filter(os.path.isfile, candidates):
             is_of_another_run = StoredRun.of_model(file.resolve()).path != run_folder
             if is_of_another_run and sha256(file) == initial_weights["sha256"]:
                 return file
     return None
+
+
+def _find_weights_argument(command: Iterable[str]) -> str | None:
+    """Return the PATH of ``--weights PATH`` or ``--weights=PATH`` in a command line; None if it has neither."""
+    tokens = [token for argument in command for token in argument.split("=", 1)]
+    for option, value in itertools.pairwise(tokens):
+        if option == "--weights":
+            return value
+    return None
+
+
+def _build_ancestors(memory: CaseMemory, case_ids: Iterable[str], location_hash: str) -> tuple[Ancestor, ...]:
+    """Return one ancestor with these cases of a run's memory, or none if the run has none of them."""
+    cases = {str(index): memory.cases[case_id] for index, case_id in enumerate(case_ids) if case_id in memory.cases}
+    return (Ancestor(replace(memory, cases=cases), location_hash),) if cases else ()
+
+
+def _format_ancestor(ancestor: Ancestor, with_sketches: bool) -> dict[str, Any]:
+    return {**ancestor.memory.to_dict(with_sketches), "place": ancestor.location_hash}
 
 
 def _parse_ancestor(entry: Any) -> Ancestor:

@@ -31,6 +31,9 @@ from medvid_core.runs.stored import StoredRun
 SYNTHETIC = "synthetic"
 """The placeholder for the key fingerprint in the `CaseMemory` of generated cases, which need no key."""
 
+_NO_KEY = ""
+"""The key fingerprint in the `CaseMemory` of a user who had no pseudonym key."""
+
 _CASES_PER_BATCH = 2000
 
 
@@ -43,7 +46,7 @@ class HashedCase:
         patient: the hash of the group id.
         study: the hash of the DICOM study UID; empty if there is none.
         clips: the number of clips that the case contributes to an epoch.
-        public_name: see `Case`; it is not secret, so it is not hashed.
+        public_name: `Case.public_name`, which is not secret, and so is not hashed.
         aliases: the hashes of the patient's further identifiers, separated by spaces.
         sketch: not a hash, but up to three 16x16 grey thumbnails, by which near copies are recognised.
     """
@@ -57,7 +60,8 @@ class HashedCase:
     sketch: str = ""
 
 
-_FIELD_TYPES = tuple((name, type(value)) for name, value in vars(HashedCase("", "")).items())
+_FIELD_TYPES = tuple((name, type(value)) for name, value in vars(HashedCase(recording="", patient="")).items())
+"""The name and type of each field, in order: ``(("recording", str), …, ("clips", int), …)``."""
 
 
 @dataclass(frozen=True)
@@ -73,7 +77,7 @@ class CaseMemory:
         key: how patient and study ids were hashed. It is one of these:
 
             - the fingerprint of a pseudonym key: their pseudonyms under that key were hashed;
-            - empty: the user had no key, so no id was hashed;
+            - `_NO_KEY` (empty): the user had no key, so no id was hashed;
             - None, in runs from before keys, or `SYNTHETIC`, for generated data: the ids themselves were hashed.
     """
 
@@ -81,10 +85,12 @@ class CaseMemory:
     cases: Mapping[str, HashedCase]
     key: str | None = None
 
+    # -- Writing and reading
+
     @classmethod
     def from_cases(cls, cases: Sequence[Case]) -> CaseMemory:
         """Return a memory that is only compared with other cases, and never stored."""
-        return cls.from_dict(parse_json("".join(cls.stream_json(cases, {}))))
+        return cls.from_dict(parse_json("".join(cls.stream_json(cases, clip_counts={}))))
 
     @classmethod
     def stream_json(
@@ -99,7 +105,7 @@ class CaseMemory:
         The entries that ``describe_contents`` returns are written to the same JSON object. They are not fields of the
         memory, so other runs do not inherit them.
         """
-        memory = cls(secrets.token_hex(32), {}, SYNTHETIC if synthetic else key_fingerprint())
+        memory = cls(salt=secrets.token_hex(32), cases={}, key=SYNTHETIC if synthetic else key_fingerprint())
         yield f'{{"salt": "{memory.salt}", "cases": {{'
         separator = ""
         for entry in memory._format_cases(cases, clip_counts):
@@ -111,14 +117,16 @@ class CaseMemory:
 
     def _format_cases(self, cases: Sequence[Case], clip_counts: Mapping[str, int]) -> Iterator[str]:
         """Yield ``"case id": {…}`` for each case, with the fields of `HashedCase` as JSON."""
-        patient_numbers: dict[str, int] = {}  # without a key, only which cases share a patient is kept
+        patient_numbers: dict[str, int] = {}  # without a key, patients are stored as #0, #1, … in place of hashes
         for batch in itertools.batched(cases, _CASES_PER_BATCH, strict=False):
             patients = self.hash_ids("patient", [case.group_id for case in batch])
             studies = self.hash_ids("study", [case.study_uid for case in batch])
             alias_hashes = self._hash_aliases(batch)
             recordings = self.hash_texts([case.recording for case in batch])
             for case, recording, patient_hash, study in zip(batch, recordings, patients, studies, strict=True):
-                patient = patient_hash or f"#{patient_numbers.setdefault(case.group_id, len(patient_numbers))}"
+                patient = patient_hash
+                if not patient_hash:
+                    patient = f"#{patient_numbers.setdefault(case.group_id, len(patient_numbers))}"
                 aliases = " ".join(map(alias_hashes.__getitem__, case.aliases))
                 yield (
                     f'{quote(str(case.case_id))}: {{"recording": "{recording}", "patient": "{patient}", '
@@ -131,6 +139,27 @@ class CaseMemory:
         """Return the hash of each alias of some cases."""
         aliases = [alias for case in cases for alias in case.aliases]
         return dict(zip(aliases, self.hash_ids("patient", aliases), strict=True))
+
+    def to_dict(self, with_sketches: bool = True) -> dict[str, Any]:
+        """Return plain data."""
+        dropped = {} if with_sketches else {"sketch": ""}
+        return {**vars(self), "cases": {name: vars(case) | dropped for name, case in self.cases.items()}}
+
+    @classmethod
+    def from_dict(cls, data: Mapping[str, Any]) -> CaseMemory:
+        """Restore a memory from the output of `to_dict`.
+
+        Raises:
+            DataError: ``data`` is something else.
+        """
+        try:
+            bytes.fromhex(data["salt"])  # raises if the salt is damaged
+            cases = {name: _parse_hashed_case(entry) for name, entry in data["cases"].items()}
+            return cls(data["salt"], cases, data.get("key"))
+        except (KeyError, TypeError, ValueError, AttributeError) as error:
+            raise DataError(f"The run's {StoredRun.IDENTITIES} is damaged ({error!r}): restore it.") from error
+
+    # -- Hashing
 
     def hash_texts(self, texts: Iterable[str]) -> list[str]:
         """Return the salted hash of each text; empty for an empty text."""
@@ -146,23 +175,28 @@ class CaseMemory:
         return hashes
 
     def hash_ids(self, domain: str, names: Sequence[str]) -> list[str]:
-        """Return the stored form of each id: the salted hash of its pseudonym; empty if the run had no key."""
-        if self.key == "":
+        """Return the stored form of each id: the salted hash of its pseudonym; empty if the run had no key.
+
+        ``domain`` is the kind of id: ``patient`` or ``study``.
+        """
+        if self.key == _NO_KEY:
             return [""] * len(names)
         distinct = list(dict.fromkeys(names))
-        hashes = self.hash_texts(distinct if self.key in (None, SYNTHETIC) else pseudonyms(domain, distinct))
+        hashes = self.hash_texts(distinct if self.hashes_plain_ids else pseudonyms(domain, distinct))
         hash_by_name = dict(zip(distinct, hashes, strict=True))
         return list(map(hash_by_name.__getitem__, names))
 
-    def _pair_with_recording_hashes(self, cases: Iterable[Case]) -> Iterator[tuple[Case, str]]:
-        """Yield each case with the salted hash of its recording."""
-        cases = list(cases)
-        return zip(cases, self.hash_texts([case.recording for case in cases]), strict=True)
+    @property
+    def hashes_plain_ids(self) -> bool:
+        """Whether the ids themselves were hashed, and not their pseudonyms."""
+        return self.key in (None, SYNTHETIC)
 
     @property
     def lacks_matching_key(self) -> bool:
         """Whether ids cannot be compared, since the run had another key, or none."""
-        return self.key == "" or (self.key not in (None, SYNTHETIC) and self.key != key_fingerprint())
+        if self.hashes_plain_ids:
+            return False
+        return self.key == _NO_KEY or self.key != key_fingerprint()
 
     def describe_key_mismatch(self, cases: Sequence[Case]) -> list[str]:
         """Return a note if the run's patients cannot be recognised among these cases."""
@@ -177,24 +211,7 @@ class CaseMemory:
             f"{consequence}. Set {KEY_FILE} to that key to compare patients too."
         ]
 
-    def to_dict(self, with_sketches: bool = True) -> dict[str, Any]:
-        """Return plain data."""
-        dropped = {} if with_sketches else {"sketch": ""}
-        return {**vars(self), "cases": {name: vars(case) | dropped for name, case in self.cases.items()}}
-
-    @classmethod
-    def from_dict(cls, data: Mapping[str, Any]) -> CaseMemory:
-        """Restore a memory from the output of `to_dict`.
-
-        Raises:
-            DataError: ``data`` is something else.
-        """
-        try:
-            bytes.fromhex(data["salt"])
-            cases = {name: _parse_hashed_case(entry) for name, entry in data["cases"].items()}
-            return cls(data["salt"], cases, data.get("key"))
-        except (KeyError, TypeError, ValueError, AttributeError) as error:
-            raise DataError(f"The run's {StoredRun.IDENTITIES} is damaged ({error!r}): restore it.") from error
+    # -- Comparing with the present cases
 
     def find_changed_ids(self, cases: Iterable[Case]) -> list[str]:
         """Return the ids of the run's own cases whose recording has changed since it began, except damaged ones."""
@@ -202,7 +219,7 @@ class CaseMemory:
         for case, recording in self._pair_with_recording_hashes(cases):
             stored_recording = self.cases[case.case_id].recording if case.case_id in self.cases else ""
             has_changed = recording and stored_recording and recording != stored_recording
-            if has_changed and read_sample_frames(case) is not None:
+            if has_changed and read_sample_frames(case) is not None:  # None: the video is damaged
                 changed_ids.append(case.case_id)
         return changed_ids
 
@@ -211,20 +228,20 @@ class CaseMemory:
         return [
             case
             for case, recording in self._pair_with_recording_hashes(cases)
-            if case.case_id in self.cases and self.cases[case.case_id].recording == recording
+            if self._has_case(case.case_id, recording)
         ]
 
     def match_recordings(self, cases: Iterable[Case]) -> dict[str, str]:
         """Map the id of each case whose recording the run has to the run's case id for that recording."""
-        id_by_recording = {
-            hashed_case.recording: run_id for run_id, hashed_case in self.cases.items() if hashed_case.recording
-        }
+        stored_id_by_recording = {stored.recording: name for name, stored in self.cases.items() if stored.recording}
         matches = {}
         for case, recording in self._pair_with_recording_hashes(cases):
-            if recording in id_by_recording:
-                is_same_case = case.case_id in self.cases and self.cases[case.case_id].recording == recording
-                if is_same_case or not is_blank(case):
-                    matches[case.case_id] = case.case_id if is_same_case else id_by_recording[recording]
+            if recording not in stored_id_by_recording:
+                continue
+            if self._has_case(case.case_id, recording):
+                matches[case.case_id] = case.case_id
+            elif not is_blank(case):  # blank videos of different patients have the same fingerprint
+                matches[case.case_id] = stored_id_by_recording[recording]
         return matches
 
     def find_former_ids(self, cases: Sequence[Case]) -> dict[str, str]:
@@ -245,19 +262,30 @@ class CaseMemory:
         return former_ids
 
     def restore_groups(self, cases: Sequence[Case]) -> tuple[Case, ...]:
-        """Return the run's own cases with the patient groups, and the group names, that they had when it began."""
+        """Return the run's own cases with the patient groups, and the group names, that they had when it began.
+
+        A case's *listed* group is the one that the data set gives it, before any groups are merged.
+        """
         listed_groups = [case.listed_group or case.group_id for case in cases]
-        patient_hashes = [self.cases[case.case_id].patient if case.case_id in self.cases else None for case in cases]
-        # The run has only a hash of each group's name. Take the name that has this hash, or else that of the group's
-        # first case (the order is reversed so that the first one wins).
-        group_by_hash = dict(zip(reversed(patient_hashes), reversed(listed_groups), strict=True))
-        group_by_hash.update(zip(self.hash_ids("patient", listed_groups), listed_groups, strict=True))
+        # The run has only a hash of each group's name. Take the listed name that has this hash, or else the listed
+        # name of the group's first case.
+        group_by_hash = dict(zip(self.hash_ids("patient", listed_groups), listed_groups, strict=True))
         restored_cases = []
-        for case, patient_hash, listed_group in zip(cases, patient_hashes, listed_groups, strict=True):
-            group = listed_group if patient_hash is None else group_by_hash[patient_hash]
-            former_group = "" if group == listed_group else listed_group
-            restored_cases.append(replace_fields(case, group_id=group, listed_group=former_group))
+        for case, listed_group in zip(cases, listed_groups, strict=True):
+            stored = self.cases.get(case.case_id)
+            group = listed_group if stored is None else group_by_hash.setdefault(stored.patient, listed_group)
+            was_merged = group != listed_group
+            restored_cases.append(replace_fields(case, group_id=group, listed_group=listed_group if was_merged else ""))
         return tuple(restored_cases)
+
+    def _pair_with_recording_hashes(self, cases: Iterable[Case]) -> Iterator[tuple[Case, str]]:
+        """Yield each case with the salted hash of its recording."""
+        cases = list(cases)
+        return zip(cases, self.hash_texts([case.recording for case in cases]), strict=True)
+
+    def _has_case(self, case_id: str, recording_hash: str) -> bool:
+        """Whether the run has a case with both this id and this recording."""
+        return case_id in self.cases and self.cases[case_id].recording == recording_hash
 
 
 def _parse_hashed_case(data: Any) -> HashedCase:

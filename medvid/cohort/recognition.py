@@ -6,17 +6,25 @@ same ids if most of the equal ids are confirmed in that way, or if one has grown
 
 Any other patient with an equal id is a *namesake*: perhaps the same person, perhaps not. The user decides with
 ``split.same_ids``.
+
+Terms:
+    stored case: a case of the run, of which only hashes are known (`medvid.cohort.memory`).
+    group: the cases of one patient in the data set, which share a ``group_id``.
+    alias: a further identifier of a patient, from a column or a DICOM header (`medvid.cohort.header_aliases`).
+    trait: an alias made from the name or the birth date. It only confirms an equal id.
+    unissued id: for a DICOM id that names its issuer (the hospital), the same id without the issuer.
+    sketch: thumbnails of a video, by which near copies are found.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from medvid.audience import spell_setting
 from medvid.cohort.duplicate_verification.sketches import find_copied_sketches
 from medvid.cohort.header_aliases import UNISSUED, list_ids, list_traits, list_unissued_ids
 from medvid.cohort.identity.patient_ids import has_patient_id
-from medvid.cohort.memory import SYNTHETIC, CaseMemory, HashedCase
+from medvid.cohort.memory import CaseMemory, HashedCase
 from medvid.cohort.pseudonyms import is_pseudonym, pseudonyms
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, join_truncated
@@ -105,9 +113,7 @@ def recognise_patients(
     can_find_copies = any(case.sketch for case in cases) and any(case.sketch for case in memory.cases.values())
     is_replaced = is_same_location and can_find_copies and not file_matches
     is_same_dataset = is_same_location and not is_replaced
-    num_confirmed = sum(not patients.isdisjoint(file_matches.get(group, ())) for group, patients in id_matches.items())
-    are_most_ids_confirmed = 2 * num_confirmed > len(id_matches)
-    has_same_ids = same_ids or is_same_dataset or are_most_ids_confirmed
+    has_same_ids = same_ids or is_same_dataset or _are_most_confirmed(id_matches, file_matches)
 
     training_patients = {memory.cases[name].patient for name in training_ids if name in memory.cases}
     known_groups = {group for group, patients in file_matches.items() if patients & training_patients}
@@ -119,6 +125,12 @@ def recognise_patients(
         # A patient whom the files have identified, even as a test patient of the run, is not a namesake.
         namesake_groups = groups_with_training_id - file_matches.keys()
     return Recognition(_list_cases(cases, known_groups), _list_cases(cases, namesake_groups), is_replaced)
+
+
+def _are_most_confirmed(id_matches: Mapping[str, set[str]], file_matches: Mapping[str, set[str]]) -> bool:
+    """Whether most groups that match a stored patient by id also match that patient by their files."""
+    num_confirmed = sum(not patients.isdisjoint(file_matches.get(group, ())) for group, patients in id_matches.items())
+    return 2 * num_confirmed > len(id_matches)
 
 
 def _list_cases(cases: Sequence[Case], groups: Set[str]) -> set[str]:
@@ -155,31 +167,35 @@ def _link_by_studies(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[_Lin
     for stored in memory.cases.values():
         if stored.study:
             patients_by_study[stored.study][stored.patient] = stored
-    representative_cases = list({(case.group_id, case.study_uid): case for case in cases if case.study_uid}.values())
-    for case, study in zip(
-        representative_cases, memory.hash_ids("study", [case.study_uid for case in representative_cases]), strict=True
-    ):
-        yield from ((case, stored) for stored in patients_by_study.get(study, {}).values())
+    one_case_per_group_and_study = {(case.group_id, case.study_uid): case for case in cases if case.study_uid}.values()
+    study_hashes = memory.hash_ids("study", [case.study_uid for case in one_case_per_group_and_study])
+    for case, study_hash in zip(one_case_per_group_and_study, study_hashes, strict=True):
+        for stored in patients_by_study.get(study_hash, {}).values():
+            yield case, stored
 
 
 def _link_near_copies(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[_Link]:
+    """Yield the links of cases whose video is a recompressed, resized or trimmed copy of a stored one."""
     stored_cases = [stored for stored in memory.cases.values() if stored.sketch]
     new_cases = [case for case in cases if case.sketch]
-    if stored_cases and new_cases:
-        has_given_id = list(map(has_patient_id, new_cases))
-        for stored_index, new_index in find_copied_sketches(
-            [stored.sketch for stored in stored_cases], new_cases, has_given_id
-        ):
-            yield new_cases[new_index], stored_cases[stored_index]
+    if not stored_cases or not new_cases:
+        return
+    stored_sketches = [stored.sketch for stored in stored_cases]
+    has_given_id = list(map(has_patient_id, new_cases))
+    for stored_index, new_index in find_copied_sketches(stored_sketches, new_cases, has_given_id):
+        yield new_cases[new_index], stored_cases[stored_index]
 
 
 def _link_by_headers(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[_Link]:
     """Yield the links of cases whose DICOM id is stored with the same issuer, name or birth date."""
     cases_with_header_ids = [case for case in cases if list_traits(case) or list_unissued_ids(case)]
     for case, stored, alias in _match_aliases(memory, cases_with_header_ids):
-        has_same_issuer = is_pseudonym(alias) and alias in case.aliases and bool(list_unissued_ids(case))
-        traits = set(memory.hash_ids("patient", list_traits(case)))
-        if has_same_issuer or traits.intersection(stored.aliases.split()):
+        names_issuer = bool(list_unissued_ids(case))
+        is_full_header_id = is_pseudonym(alias) and alias in case.aliases  # and not a variant without the issuer
+        has_same_issuer = names_issuer and is_full_header_id
+        trait_hashes = set(memory.hash_ids("patient", list_traits(case)))
+        has_same_trait = not trait_hashes.isdisjoint(stored.aliases.split())
+        if has_same_issuer or has_same_trait:
             yield case, stored
 
 
@@ -187,15 +203,31 @@ def _link_by_ids(memory: CaseMemory, cases: Sequence[Case], uses_case_names: boo
     """Yield each case with the stored cases whose patient has the same id, in a column, a folder or a header."""
     if memory.lacks_matching_key:
         return
-    yield from ((case, stored) for case, stored, _ in _match_aliases(memory, cases))
-    patients = {stored.patient: stored for stored in memory.cases.values()}
+    for case, stored, _ in _match_aliases(memory, cases):
+        yield case, stored
+    yield from _link_by_group_ids(memory, cases, uses_case_names)
+
+
+def _link_by_group_ids(memory: CaseMemory, cases: Sequence[Case], uses_case_names: bool) -> Iterator[_Link]:
+    """Yield each case with the stored patient who has its ``group_id``.
+
+    The run has stored ``hash(pseudonym(group id))``. Either data set may already have replaced a patient's id ``P`` by
+    its pseudonym, so there are three hashes to try::
+
+        group id here    group id in the run    the stored hash, in terms of the group id here
+        P                P                      hash(pseudonym(group id))
+        P                pseudonym(P)           hash(pseudonym(pseudonym(group id)))
+        pseudonym(P)     P                      hash(group id)
+
+    A group that is only named after a case, for lack of a patient id, is compared only with ``uses_case_names``.
+    """
+    stored_by_patient = {stored.patient: stored for stored in memory.cases.values()}
     case_ids = {case.case_id for case in cases}
     groups = [case.group_id for case in cases]
-    # Either data set may have replaced the id by its pseudonym (`pseudonymise_id`), so there are three hashes to try.
-    group_pseudonyms = pseudonyms("patient", groups) if memory.key not in (None, SYNTHETIC) else groups
+    group_pseudonyms = groups if memory.hashes_plain_ids else pseudonyms("patient", groups)
     hashes_if_unchanged = memory.hash_ids("patient", groups)
-    hashes_if_pseudonymised_here = memory.hash_texts(groups)
     hashes_if_pseudonymised_in_run = memory.hash_ids("patient", group_pseudonyms)
+    hashes_if_pseudonymised_here = memory.hash_texts(groups)
     for index, case in enumerate(cases):
         has_files = case.streams["video"].paths or case.streams["video"].url  # generated cases have none
         has_given_id = has_files and case.group_id not in case_ids and has_patient_id(case)
@@ -204,25 +236,30 @@ def _link_by_ids(memory: CaseMemory, cases: Sequence[Case], uses_case_names: boo
             candidate_hashes += [hashes_if_unchanged[index], hashes_if_pseudonymised_in_run[index]]
         if is_pseudonym(case.group_id) and has_patient_id(case):
             candidate_hashes.append(hashes_if_pseudonymised_here[index])
-        yield from ((case, patients[hashed]) for hashed in candidate_hashes if hashed in patients)
+        for patient_hash in candidate_hashes:
+            if patient_hash in stored_by_patient:
+                yield case, stored_by_patient[patient_hash]
 
 
 def _match_aliases(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[tuple[Case, HashedCase, str]]:
     """Yield (case, stored case, alias) for each shared alias. One side may lack the issuer."""
     if not cases:
         return
-    by_alias: dict[str, dict[tuple[str, str], HashedCase]] = defaultdict(dict)
+    # A patient may have many stored cases with the same aliases. One of them is enough.
+    stored_by_alias: dict[str, dict[tuple[str, str], HashedCase]] = defaultdict(dict)
     for stored in memory.cases.values():
-        for hashed in stored.aliases.split():
-            by_alias[hashed][stored.patient, stored.aliases] = stored
-    spellings = [(case, alias) for case in cases for alias in _list_spellings(case)]
-    hashes = memory.hash_ids("patient", [alias for _, alias in spellings])
-    for (case, alias), hashed in zip(spellings, hashes, strict=True):
-        for stored in by_alias.get(hashed, {}).values():
+        for alias_hash in stored.aliases.split():
+            stored_by_alias[alias_hash][stored.patient, stored.aliases] = stored
+    case_alias_pairs = [(case, alias) for case in cases for alias in _list_alias_variants(case)]
+    alias_hashes = memory.hash_ids("patient", [alias for _, alias in case_alias_pairs])
+    for (case, alias), alias_hash in zip(case_alias_pairs, alias_hashes, strict=True):
+        for stored in stored_by_alias.get(alias_hash, {}).values():
             yield case, stored, alias
 
 
-def _list_spellings(case: Case) -> list[str]:
+def _list_alias_variants(case: Case) -> list[str]:
     """Return the aliases that another case of this patient may have."""
-    ids = list_ids(case)
-    return [*ids, *list_unissued_ids(case), *(UNISSUED + alias for alias in ids if is_pseudonym(alias))]
+    own_ids = list_ids(case)
+    if_other_lacks_issuer = list_unissued_ids(case)
+    if_only_other_names_issuer = [UNISSUED + alias for alias in own_ids if is_pseudonym(alias)]
+    return [*own_ids, *if_other_lacks_issuer, *if_only_other_names_issuer]

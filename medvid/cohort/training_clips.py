@@ -34,7 +34,9 @@ def build_training_clips(
     Raises:
         ConfigError: the ``transform`` would not reach the network.
     """
-    if transform is not None and (not clip_plan.pixels or (clip_plan.features and not clip_plan.augmented_features)):
+    reads_unaugmented_features = clip_plan.features and not clip_plan.augmented_features
+    can_transform_reach_network = clip_plan.pixels and not reads_unaugmented_features
+    if transform is not None and not can_transform_reach_network:
         raise ConfigError(
             "With these settings, the network learns from cached features of the unchanged frames, which your "
             "transform cannot reach. Leave it out, or train the whole network."
@@ -46,14 +48,27 @@ def build_training_clips(
 
 
 def plan_training_clips(clip_plan: ClipPlan, network: nn.Module, augment: AugmentConfig) -> ClipPlan:
-    """Return the plan for loading training clips: the network's own, or else cached features if the clips repeat."""
-    training_clips = find_optional_methods(network).training_clips
-    custom_plan = None if training_clips is None else training_clips(clip_plan)
-    if custom_plan or not has_augmentation(augment, clip_plan.config.patch):
-        return custom_plan or clip_plan.adapt_to(network)
-    cached = clip_plan.adapt_to(network) if augment.variants or augment.skip_encoder else clip_plan
-    read_augmented = getattr(cached.features, "read_augmented", None)
-    return replace(cached, pixels=True, augmented_features=read_augmented) if read_augmented else clip_plan
+    """Return the plan for loading training clips, with a frozen encoder's cached features where they can be used.
+
+    The first rule that applies decides:
+
+    1. A network with a method ``training_clips`` makes its own plan.
+    2. Without augmentation, the clips repeat, so their features are cached.
+    3. With ``augment.variants`` or ``augment.skip_encoder``, features are cached if the cache supports augmented clips.
+    4. Otherwise, the plan stays as it is.
+    """
+    make_custom_plan = find_optional_methods(network).training_clips
+    custom_plan = None if make_custom_plan is None else make_custom_plan(clip_plan)
+    if custom_plan:
+        return custom_plan
+    if not has_augmentation(augment, clip_plan.config.patch):
+        return clip_plan.adapt_to(network)
+    do_clips_repeat = augment.variants or augment.skip_encoder
+    cached_plan = clip_plan.adapt_to(network) if do_clips_repeat else clip_plan
+    read_augmented = getattr(cached_plan.features, "read_augmented", None)
+    if not read_augmented:
+        return clip_plan
+    return replace(cached_plan, pixels=True, augmented_features=read_augmented)
 
 
 def restrict_mirroring(augment: AugmentConfig, outputs: Sequence[OutputSpec]) -> AugmentConfig:

@@ -1,4 +1,10 @@
-"""Report the media files under a data set's folder that its layout does not read, so that none is silently ignored."""
+"""Report the media files under a data set's folder that its layout does not read, so that none is silently ignored.
+
+A *layout* is a kind of data set, such as ``manifest``. It may state why it leaves out some files, by their names or by
+glob patterns (``Index.left_out``). The report has one finding for each reason, such as::
+
+    2 files with videos, images or masks are not read, as the layout manifest finds no case for them: a.avi, b.avi.
+"""
 
 import itertools
 import os
@@ -7,17 +13,21 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from medvid.cohort.pseudonymisation import may_name_files
+from medvid.cohort.pseudonymisation.file_names import may_name_files
 from medvid.formatting import counted
 from medvid.settings.media_files import find_media
-from medvid_core.data.cases import Index
+from medvid_core.data.cases import Case, Index
 from medvid_core.errors import join_truncated
 from medvid_core.remarks import Note, Remark
 
 _END_OF_WORD = re.compile(r"[-_. ]|$")
 _EXTENSION = re.compile(r"\.[a-zA-Z]\w{1,3}$")
 _MASK_WORD = re.compile(r"(?<![a-z])(mask|label|gt|seg|segmentation|annotation)s?(?![a-z])", re.IGNORECASE)
+"""Occurs in ``masks/a.png`` and ``a_GT.png``, but not in ``length.png``."""
 _MAX_EXAMPLES = 3
+
+_NO_REASON = ""
+"""Files with an empty reason get no finding. Those of skipped cases have it, since these are reported elsewhere."""
 
 
 def describe_unread_files(
@@ -45,18 +55,21 @@ def describe_unread_files(
     unread = _group_by_reason(files, index, folder, f"the layout {layout} finds no case for them") if files else {}
     if user_path and user_path.resolve() in folder.resolve().parents:
         unread["they lie outside the data set's folder"] = find_media(user_path, excluded_folder=folder).files
-    remarks: list[Note] = []
-    for reason, unread_files in unread.items():
-        if reason and unread_files:
-            can_show_names = may_name_files(videos, unread_files)
-            example_names = _choose_examples(unread_files) if can_show_names else _list_extension_patterns(unread_files)
-            examples = join_truncated(example_names, _MAX_EXAMPLES)
-            qualifier = "" if media.is_complete else "At least "
-            count = f"{qualifier}{counted(len(unread_files), 'file')}"
-            verb = "is" if len(unread_files) == 1 else "are"
-            text = f"{count} with videos, images or masks {verb} not read, as {reason}: {examples}."
-            remarks.append(Remark("finding", text))
-    return remarks
+    return [
+        _build_finding(unread_files, reason, videos, is_count_exact=media.is_complete)
+        for reason, unread_files in unread.items()
+        if reason and unread_files
+    ]
+
+
+def _build_finding(files: Sequence[str], reason: str, videos: Sequence[Case], is_count_exact: bool) -> Remark:
+    """Return the finding on the files with one reason. The ``videos`` that were read tell if names may be shown."""
+    example_names = _choose_examples(files) if may_name_files(videos, files) else _list_extension_patterns(files)
+    examples = join_truncated(example_names, _MAX_EXAMPLES)
+    qualifier = "" if is_count_exact else "At least "
+    count = f"{qualifier}{counted(len(files), 'file')}"
+    verb = "is" if len(files) == 1 else "are"
+    return Remark("finding", f"{count} with videos, images or masks {verb} not read, as {reason}: {examples}.")
 
 
 def _choose_examples(files: Sequence[str]) -> Sequence[str]:
@@ -76,35 +89,47 @@ def _list_extension_patterns(files: Sequence[str]) -> list[str]:
 
 
 def _group_by_reason(files: Sequence[str], index: Index, root: Path, default_reason: str) -> dict[str, list[str]]:
-    """Group files by the reason that the index gives for a matching name or glob pattern.
-
-    Files of skipped cases get an empty reason, which is not reported.
-    """
-    stated_reasons = dict.fromkeys(index.skipped, "") | dict(index.left_out)
-    prefix = os.path.join(root, "")
-    reasons = {name.removeprefix(prefix).replace("\\", "/"): reason for name, reason in stated_reasons.items()}
+    """Group files by the reason that the index gives for a matching name, or else for a matching glob pattern."""
+    stated_reasons = dict.fromkeys(index.skipped, _NO_REASON) | dict(index.left_out)
+    root_prefix = os.path.join(root, "")
+    reasons = {name.removeprefix(root_prefix).replace("\\", "/"): reason for name, reason in stated_reasons.items()}
     patterns = [name for name in reasons if "*" in name]
-    name_prefixes = {path for name in reasons for path in itertools.accumulate(name.split("/"), "{}/{}".format)}
+    names_and_parents = {path for name in reasons for path in _list_with_parents(name)}
     groups: dict[str, list[str]] = {}
     for file in files:
-        matches = [name for name in _match_names(file, name_prefixes) if name in reasons]
-        matches = matches or [pattern for pattern in patterns if fnmatchcase(file, pattern)]
-        groups.setdefault(reasons[matches[0]] if matches else default_reason, []).append(file)
+        matches = [name for name in _match_names(file, names_and_parents) if name in reasons]
+        if not matches:
+            matches = [pattern for pattern in patterns if fnmatchcase(file, pattern)]
+        reason = reasons[matches[0]] if matches else default_reason
+        groups.setdefault(reason, []).append(file)
     return groups
 
 
-def _match_names(file: str, names: set[str]) -> list[str]:
-    """Return the names that match a file or its folder. ``names`` must also contain the parent folders of each name.
+def _list_with_parents(name: str) -> list[str]:
+    """Return ``a``, ``a/b`` and ``a/b/c`` for the name ``a/b/c``."""
+    components = name.split("/")
+    return ["/".join(components[: index + 1]) for index in range(len(components))]
 
-    A name may omit folders, and the last words of each path component: ``Test/a`` matches ``Test/a.mp4`` and
-    ``data/Test_GT/a/1.png``. Candidates are therefore built component by component, and dropped as soon as they are not
-    in ``names``.
+
+def _match_names(file: str, names_and_parents: set[str]) -> list[str]:
+    """Return the names that match a file's folder, and then those that match the file itself.
+
+    A name may omit folders, and the last words of each path component. It is built component by component, and only
+    while it is among ``names_and_parents``. For example, the name ``Test/a`` matches ``data/Test_GT/a/1.png``::
+
+        component    shortened to     matches
+        data         data
+        Test_GT      Test, Test_GT    Test
+        a            a                Test/a    (the file's folder)
+        1.png        1, 1.png                   (the file)
     """
-    prefixes = [""]
-    matches_by_component: list[list[str]] = []
+    earlier_matches = [""]  # the empty name lets a match begin at any component
+    folder_matches: list[str] = []
+    matches: list[str] = []
     for component in file.split("/"):
+        folder_matches = matches
         shortened = [component[: end.start()] for end in _END_OF_WORD.finditer(component)]
-        candidates = (f"{name}/{short}".lstrip("/") for name in prefixes for short in shortened)
-        matches_by_component.append([name for name in candidates if name in names])
-        prefixes += matches_by_component[-1]
-    return [name for matches in matches_by_component[-2:] for name in matches]
+        candidates = (f"{parent}/{short}".lstrip("/") for parent in earlier_matches for short in shortened)
+        matches = [name for name in candidates if name in names_and_parents]
+        earlier_matches += matches
+    return folder_matches + matches

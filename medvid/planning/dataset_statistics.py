@@ -21,10 +21,10 @@ import numpy as np
 
 from medvid.cohort.index import index_data
 from medvid.cohort.splits.assignment import has_predefined_splits
+from medvid.cohort.splits.groups import list_group_ids
 from medvid.cohort.splits.scanning import scan_contents
-from medvid.cohort.strata import list_group_ids
 from medvid.cohort.targets import classify_anomaly_labels, select_normal_cases
-from medvid.cohort.unlabelled import index_unlabelled
+from medvid.cohort.unlabelled.listing import index_unlabelled
 from medvid.measuring.vocabulary import find_background
 from medvid.media.sizes import frame_size
 from medvid.planning.detail import Detail, measure_detail, measure_point_gap, measure_turning

@@ -19,7 +19,7 @@ from functools import partial
 
 from medvid.formatting import counted
 from medvid.hub.download import DownloadError
-from medvid.planning.benchmarking import Timer, measure_machine
+from medvid.planning.benchmarking import Timer
 from medvid.planning.budget import Schedule
 from medvid.planning.choices import build_plan
 from medvid.planning.dataset_statistics import DatasetStatistics, compute_dataset_statistics
@@ -29,6 +29,7 @@ from medvid.planning.options import LENGTH_SETTINGS, PlanOption, list_options, r
 from medvid.planning.request import PlanRequest
 from medvid.planning.sizes import MIN_DICE_CEILING
 from medvid.planning.suitable import list_suitable
+from medvid.planning.timing_cache import measure_machine
 from medvid.settings.plan import Plan
 from medvid.system.devices import create_accelerator
 from medvid.system.progress import Progress

@@ -310,7 +310,7 @@ def test_a_rehearsal_times_the_teacher(medvid, data, tmp_path, monkeypatch):
         raise Rehearsed(batch["case_id"])
 
     monkeypatch.setattr(MeanTeacher, "_run_teacher", end_rehearsal)
-    monkeypatch.setattr("medvid.planning.benchmarking.probe_load", lambda device: {"host_s": 0.004})
+    monkeypatch.setattr("medvid.planning.timing_cache.probe_load", lambda device: {"host_s": 0.004})
     words = ("--weights", "random", "clip.size=[32,32]", "train.unlabelled=true", f"cache={tmp_path / 'cache'}")
     with pytest.raises(Rehearsed, match="rehearsal"):
         medvid("--model", "unet", "--data", data, *words, "--out", tmp_path / "run")

@@ -24,7 +24,7 @@ from pydicom.dataset import FileDataset, FileMetaDataset
 
 from medvid import open_dataset
 from medvid.cli.main import main
-from medvid.cohort import private_paths
+from medvid.cohort.pseudonymisation import private_paths
 from medvid_core.data.readers import read_images, read_masks
 from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows, write_rows

@@ -2,7 +2,8 @@
 
 import os
 
-from medvid.cohort.private_paths import find_paths, hide_paths, list_last_words, replace_phrases
+from medvid.cohort.pseudonymisation.private_paths import find_paths, hide_paths
+from medvid.cohort.pseudonymisation.text_spans import list_last_words, replace_phrases
 
 ADVICE = " It may be damaged, so convert it." * 6
 

@@ -134,7 +134,7 @@ def test_rows_share_a_plan_whatever_their_recipes_and_new_settings(monkeypatch, 
     def rehearse(composed, cases, seconds):
         return {"training_s": 0.01 + 0.05 * composed.settings.get("model.head_layers", 0), "clip_gb": 0.01}
 
-    monkeypatch.setattr("medvid.planning.benchmarking.probe_load", lambda device: {"host_s": 0.01})
+    monkeypatch.setattr("medvid.planning.timing_cache.probe_load", lambda device: {"host_s": 0.01})
     monkeypatch.setattr(benchmark, "benchmark_run", rehearse)
     words = [*PHANTOM, "train.minutes=2", f"cache={tmp_path / 'cache'}", "model.head_layers=1"]
     request = TrainingRequest(data="echo-phantom", settings=words, weights=Path("random"))

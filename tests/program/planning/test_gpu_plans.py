@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import torch
 
-from medvid.planning import benchmarking
+from medvid.planning import benchmarking, timing_cache
 from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.detail import SCALES, Detail
 from medvid.planning.machine import Machine
@@ -185,7 +185,7 @@ def test_the_network_that_stands_in_for_lacking_weights_is_timed(monkeypatch, tm
     card = Machine(device="cuda", processes=1, cores=8, minutes=120)
     monkeypatch.setattr(Machine, "detect", lambda *_: card)
     monkeypatch.setattr("medvid.planning.planner.compute_dataset_statistics", lambda *_: HEARTS)
-    monkeypatch.setattr(benchmarking, "probe_load", lambda device: {"host_s": 0.004, "device_s": 1.0})
+    monkeypatch.setattr(timing_cache, "probe_load", lambda device: {"host_s": 0.004, "device_s": 1.0})
     monkeypatch.setattr(benchmark, "benchmark_run", rehearse)
     monkeypatch.setattr(Planner, "_fetch_by_name", fetch)
     monkeypatch.setitem(benchmarking._FIRST_CORE_MINUTES, "gpu", 1e5)  # so that no earlier trial is of ResNet-18

@@ -16,7 +16,7 @@ import torch
 from safetensors.torch import load_file
 
 import medvid as package
-from medvid.planning import benchmarking
+from medvid.planning import benchmarking, timing_cache
 from medvid.planning.budget import Schedule
 from medvid.planning.dataset_statistics import DatasetStatistics, compute_dataset_statistics
 from medvid.planning.machine import Machine
@@ -135,7 +135,7 @@ def stand_in(monkeypatch, tmp_path, vtus):
             rehearsed.append(composed)
             return costs or {"training_s": 0.5 * load, "clip_gb": 0.01}
 
-        monkeypatch.setattr(benchmarking, "probe_load", lambda device: {"host_s": 0.002 * load, "device_s": load})
+        monkeypatch.setattr(timing_cache, "probe_load", lambda device: {"host_s": 0.002 * load, "device_s": load})
         monkeypatch.setattr(benchmark, "benchmark_run", rehearse)
         settings = [f"cache={tmp_path / 'cache'}", *words]
         weights = Path("random")

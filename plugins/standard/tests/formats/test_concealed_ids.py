@@ -17,7 +17,8 @@ from medvid.cohort.folds import Folds
 from medvid.cohort.identity import identify_patients
 from medvid.cohort.index import index_data
 from medvid.cohort.memory import CaseMemory
-from medvid.cohort.pseudonymisation import name_frames, pseudonymise_id, pseudonymise_index
+from medvid.cohort.pseudonymisation import pseudonymise_id, pseudonymise_index
+from medvid.cohort.pseudonymisation.file_names import name_frames
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.recognition import recognise_patients
 from medvid.cohort.splits.opening import open_data

@@ -168,7 +168,7 @@ def test_relatives_get_one_plan_that_suits_the_most_costly(monkeypatch, tmp_path
             return {"training_s": 0.2, "clip_gb": 0.01}
         return {"training_s": 0.01, "clip_gb": 0.02, "training_bf16_s": 0.001}
 
-    monkeypatch.setattr("medvid.planning.benchmarking.probe_load", lambda device: {"host_s": 0.01})
+    monkeypatch.setattr("medvid.planning.timing_cache.probe_load", lambda device: {"host_s": 0.01})
     monkeypatch.setattr(benchmark, "benchmark_run", rehearse)
     with register_model_temporarily(api.derive("unet", name="heavy", change=leave)):
         rows = (Row("base", model="unet"), Row("ours", {"optimizer.lr": 0.0321}, "heavy"))

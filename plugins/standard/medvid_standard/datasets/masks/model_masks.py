@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from medvid.cohort.pseudonymisation import number_frames
+from medvid.cohort.pseudonymisation.file_names import number_frames
 from medvid.media.frames import read_class_colours, read_raw_mask
 from medvid.prediction.colours import palette
 from medvid.settings.parsing import quote_setting
