@@ -2,49 +2,32 @@
 
 A `Cursor` is an open decoder that only moves forward. Each thread caches a few, so that a read continues where the last
 one ended, even if a video and its mask video are read alternately. Otherwise every window would be decoded again from a
-keyframe, which may be the file's first frame. No two threads use the same cursor, so any number of them may read.
+keyframe, which may be the file's first frame. No two threads use the same cursor, so any number of them may read::
 
-`medvid.media.video.read_each` takes a cursor from `borrow_cursor`, and calls `Cursor.frame` with increasing indices.
+    with borrow_cursor(file, first_frame=40) as cursor:
+        frames = [cursor.frame(index) for index in (40, 42, 44)]
 
-A decoder does not number its frames, so each decoded frame is identified by comparison with the file's `FrameIndex`:
-
-- by its timestamp, if the index was built without decoding;
-- by the index of its packet otherwise. `decode` then writes that index into the frame's ``pts``.
-
-If a frame is not the expected one, the cursor starts again with a slower method; see `Cursor._restart_with_fallback`.
+Each decoded frame is checked against the file's index of frames (see `medvid.media.decoders`). If it is not the
+expected one, the cursor starts again with a slower but safer decoder.
 """
 
 import bisect
-import itertools
 import math
 import os
 import threading
 import weakref
-import zlib
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 import av.error
-from av.container import InputContainer
-from av.packet import Packet
 from av.video.frame import VideoFrame
-from av.video.stream import VideoStream
 
-from medvid.media.containers import (
-    MPEG_STREAM_FORMATS,
-    UNKNOWN_PACKET,
-    decode,
-    list_frames,
-    list_frames_by_decoding,
-    make_truncation_error,
-    open_file,
-    prepare_stream,
-)
+from medvid.media.containers import make_truncation_error
+from medvid.media.decoders import Decoder, FrameMismatchError, PacketIndexDecoder, TimestampDecoder
 from medvid.media.files import FileVersion
+from medvid.media.frame_index import list_frames, list_frames_by_decoding
 from medvid.media.held import count_frame_bytes
-from medvid.media.packets import SeekPoint
-from medvid.media.timing import NO_TIMESTAMP
 from medvid_core.errors import DataError
 
 _MAX_FRAMES_WITHOUT_SEEK = 8
@@ -52,9 +35,6 @@ _MAX_FRAMES_WITHOUT_SEEK = 8
 
 _NUM_VERIFIED_FRAMES = 8
 """No frame is skipped among this many before a requested one: their order shows whether timestamps can be trusted."""
-
-_MAX_LEADING_FRAMES = 32
-"""After a seek, the decoder may first output frames that precede the keyframe by up to this many."""
 
 MAX_CURSORS = 4
 """The maximum number of cursors that a thread keeps open."""
@@ -65,10 +45,6 @@ MAX_PIXELS = 2**25
 
 MAX_RECENT_BYTES = 2**26
 """Memory for a cursor's most recent frames, which it keeps once consecutive reads have overlapped."""
-
-
-class _FrameMismatchError(Exception):
-    """The decoder's output does not match the frame index."""
 
 
 class Cursor:
@@ -92,30 +68,9 @@ class Cursor:
         self.next_index = 0
         self.recent_frames: deque[VideoFrame] = deque()
         self._overlap = overlap
-        self._container: InputContainer | None = None
-        self._decoder: Iterator[VideoFrame] = iter(())
-
-        # The method of reading, which `_restart_with_fallback` changes.
-        self._uses_fast_path = True  # open without trial decoding, skip unneeded frames, and decode with threads
-        self._may_seek = True
-        self._has_seeked = False
-
-        # What `_advance` and `_skip_unneeded_frames` tell each other.
-        self._first_needed_stamp = NO_TIMESTAMP  # the decoder may skip only frames that are earlier than this
-        self._skippable_stamps = set[int]()  # the frames that it was allowed to skip, so that their absence is no error
-
-        if self._locates_by_timestamp and not self.frame_table.stamps:  # the timestamps cannot identify the frames
+        if not self.frame_table.stamps and not self.frame_table.packet_indices:  # nothing identifies the frames
             self._reindex_by_decoding()
-
-    @property
-    def _locates_by_timestamp(self) -> bool:
-        """Whether frames are identified by their timestamps, rather than by the indices of their packets."""
-        return not self.frame_table.packet_indices
-
-    @property
-    def _frame_ids(self) -> Sequence[int]:
-        """The ``pts`` that each decoded frame must have."""
-        return self.frame_table.stamps if self._locates_by_timestamp else self.frame_table.packet_indices
+        self._decoder = self._make_decoder()
 
     @property
     def earliest_index(self) -> int:
@@ -131,126 +86,56 @@ class Cursor:
         while index >= self.next_index:
             try:
                 self._advance(index)
-            except (_FrameMismatchError, DataError, av.error.FFmpegError) as error:
-                self._restart_with_fallback(error)
+            except (FrameMismatchError, DataError, av.error.FFmpegError) as error:
+                self.close()
+                self._decoder = self._make_fallback_decoder(error)
+                self._jump_to(0)
         if self.next_index == self.frame_table.frames:
             self.close()
         return self.recent_frames[index - self.next_index]  # a negative position: -1 is the frame that was decoded last
 
     def close(self) -> None:
         """Close the file."""
-        self._decoder = iter(())
-        if self._container is not None:
-            self._container.close()
-            self._container = None
-
-    def _restart_with_fallback(self, error: Exception) -> None:
-        """Rewind, and switch to a slower but safer way to locate frames. Raise the error if none is left.
-
-        The fallbacks, in order::
-
-            frames are located by   condition                    fallback
-            timestamp               the fast path is on          turn it off
-            timestamp               an unexpected frame came     index by decoding, and locate by packet index
-            packet index            the cursor has seeked        never seek, and decode from the start
-
-        Some files have timestamps in another order than their frames, and in some, decoding cannot start at a keyframe.
-        """
-        self.close()
-        is_mismatch = isinstance(error, _FrameMismatchError)
-        if self._locates_by_timestamp and self._uses_fast_path:
-            self._uses_fast_path = False
-        elif self._locates_by_timestamp and is_mismatch:
-            self._reindex_by_decoding()
-        elif not self._locates_by_timestamp and self._has_seeked:
-            self._may_seek = False
-        elif is_mismatch:
-            raise make_truncation_error(self.file.path, self.frame_table.frames, self.next_index) from None
-        else:
-            raise error
-        self.next_index = 0
-        self._has_seeked = False
-        self.recent_frames.clear()
-
-    def _reindex_by_decoding(self) -> None:
-        """List the frames by decoding them. If the decoder loses some, no frame number can be trusted."""
-        decoded = list_frames_by_decoding(self.file)
-        if decoded.frames < self.frame_table.frames:
-            raise make_truncation_error(self.file.path, self.frame_table.frames, decoded.frames)
-        self.frame_table = decoded
+        self._decoder.close()
 
     def _advance(self, index: int) -> None:
         """Decode up to a frame, seeking to the preceding keyframe if that saves work. Verify each decoded frame.
 
         Raises:
-            _FrameMismatchError: an unexpected frame came, or the file ended before the requested one.
+            FrameMismatchError: an unexpected frame came, or the file ended before the requested one.
         """
-        container = self._container or self._open()
+        decoder = self._decoder
+        decoder.ensure_open()
         keyframe_position = self._choose_keyframe(index)
         if keyframe_position is not None:
-            self._seek(container, keyframe_position)
-        self._allow_skipping_before(index - _NUM_VERIFIED_FRAMES)
+            self._jump_to(self.frame_table.keyframes[keyframe_position])
+            decoder.seek(keyframe_position)
+        decoder.allow_skipping(range(self.next_index, index - _NUM_VERIFIED_FRAMES))
         is_just_after_seek = keyframe_position is not None
-        for frame in self._decoder:
-            self._step_over_skipped_frames(frame)
-            frame_id = self._identify(frame)
-            if frame_id == self._frame_ids[self.next_index]:
+        for frame in decoder.frames:
+            while decoder.has_skipped(self.next_index, frame):
+                self._jump_to(self.next_index + 1)
+            if decoder.is_frame_at(frame, self.next_index):
                 is_just_after_seek = False
                 self._append_frame(frame)
                 if self.next_index > index:
                     return
-            elif not self._is_leading_frame(frame_id, is_just_after_seek):
+            elif not decoder.is_leading_frame(frame, self.next_index, is_just_after_seek):
                 break
-        raise _FrameMismatchError
+        raise FrameMismatchError
 
     def _choose_keyframe(self, index: int) -> int | None:
         """Return the position, among the keyframes, of the last one up to a frame; None if seeking saves no work."""
         position = bisect.bisect_right(self.frame_table.keyframes, index) - 1
-        if not self._may_seek or position < 0:
+        if not self._decoder.may_seek or position < 0:
             return None
         num_saved_frames = self.frame_table.keyframes[position] - self.next_index
         return position if num_saved_frames > _MAX_FRAMES_WITHOUT_SEEK else None
 
-    def _allow_skipping_before(self, index: int) -> None:
-        """Tell `_skip_unneeded_frames` that the frames before this one are not needed."""
-        self._first_needed_stamp = self._frame_ids[index] if index > self.next_index else NO_TIMESTAMP
-        self._skippable_stamps.clear()
-
-    def _step_over_skipped_frames(self, frame: VideoFrame) -> None:
-        """Advance ``next_index`` past the frames that the decoder was allowed to skip, and skipped before this one."""
-        while (expected_id := self._frame_ids[self.next_index]) in self._skippable_stamps:
-            if expected_id >= (frame.pts or 0):
-                return
-            self.next_index += 1
-            self.recent_frames.clear()
-
-    def _identify(self, frame: VideoFrame) -> int | None:
-        """Return a decoded frame's timestamp or packet index, to be compared with `_frame_ids`."""
-        if frame.pts is None and not self._locates_by_timestamp:
-            return UNKNOWN_PACKET
-        return frame.pts
-
-    def _is_leading_frame(self, frame_id: int | None, is_just_after_seek: bool) -> bool:
-        """Return whether an unexpected frame merely precedes the keyframe, and can be ignored. Others show a gap."""
-        if self._locates_by_timestamp:
-            return frame_id is not None and frame_id < self._frame_ids[self.next_index]
-        earliest_index = max(0, self.next_index - _MAX_LEADING_FRAMES)
-        return is_just_after_seek and frame_id in self._frame_ids[earliest_index : self.next_index]
-
-    def _open(self) -> InputContainer:
-        """Open the file, to decode from its start."""
-        path = self.file.path
-        reorder_depth = self.frame_table.reorder_depth if self._uses_fast_path else None
-        container = open_file(path, trial=reorder_depth is None)
-        self._container = container
-        self._stream = prepare_stream(container, path)
-        if reorder_depth is not None:
-            self._stream.codec_context.reorder_depth = reorder_depth
-        if self._locates_by_timestamp and not self._uses_fast_path:
-            # Several threads would decode ahead, and fail on damage that lies after the requested frames.
-            self._stream.codec_context.thread_count = 1
-        self._start_decoding(container, container.demux(self._stream))
-        return container
+    def _jump_to(self, index: int) -> None:
+        """Expect this frame next. The recent frames no longer come just before it, so they are dropped."""
+        self.next_index = index
+        self.recent_frames.clear()
 
     def _append_frame(self, frame: VideoFrame) -> None:
         """Accept the next frame, and drop the recent frames that no longer fit."""
@@ -269,61 +154,35 @@ class Cursor:
             return 1
         return min(2 * self._overlap, capacity)
 
-    def _seek(self, container: InputContainer, keyframe_position: int) -> None:
-        """Seek to a keyframe, given by its position among the keyframes, and start decoding there."""
-        self._has_seeked = True
-        self.next_index = self.frame_table.keyframes[keyframe_position]
-        self.recent_frames.clear()
-        if self._locates_by_timestamp:
-            container.seek(self.frame_table.stamps[self.next_index], stream=self._stream)
-            self._start_decoding(container, container.demux(self._stream))
-        else:
-            packets = self._seek_to_packet(container, self.frame_table.get_seek_point(keyframe_position))
-            self._start_decoding(
-                container, packets, first_packet_index=self.frame_table.packet_indices[self.next_index]
-            )
+    def _make_decoder(self) -> Decoder:
+        """Return the fastest decoder that works with the frame table."""
+        if self.frame_table.packet_indices:
+            return PacketIndexDecoder(self.file.path, self.frame_table)
+        return TimestampDecoder(self.file.path, self.frame_table, uses_fast_path=True)
 
-    def _seek_to_packet(self, container: InputContainer, point: SeekPoint) -> Iterator[Packet[VideoStream]]:
-        """Return the packets from a keyframe on. Seek to its block, and recognise it there by its checksum."""
-        if container.format.name in MPEG_STREAM_FORMATS:
-            container.seek(point.block_offset, unsupported_byte_offset=True)
-        else:
-            container.seek(point.decoding_stamp, stream=self._stream)
-        packets = container.demux(self._stream)
-        for packet in packets:
-            if packet.pos in (point.block_offset, None) and zlib.crc32(bytes(packet)) == point.checksum:
-                return itertools.chain([packet], packets)
-            if (packet.pos or 0) > point.block_offset:
-                break
-        raise _FrameMismatchError
+    def _make_fallback_decoder(self, error: Exception) -> Decoder:
+        """Return a slower but safer decoder than the one that has failed with this error. Raise if none is left."""
+        failed = self._decoder
+        is_mismatch = isinstance(error, FrameMismatchError)
+        if isinstance(failed, TimestampDecoder) and failed.uses_fast_path:
+            return TimestampDecoder(self.file.path, self.frame_table, uses_fast_path=False)
+        if isinstance(failed, TimestampDecoder) and is_mismatch:
+            # Some files have timestamps in another order than their frames.
+            self._reindex_by_decoding()
+            return PacketIndexDecoder(self.file.path, self.frame_table)
+        if isinstance(failed, PacketIndexDecoder) and failed.has_seeked:
+            # In some files, decoding cannot start at a keyframe.
+            return PacketIndexDecoder(self.file.path, self.frame_table, may_seek=False)
+        if is_mismatch:
+            raise make_truncation_error(self.file.path, self.frame_table.frames, self.next_index) from None
+        raise error
 
-    def _start_decoding(
-        self, container: InputContainer, packets: Iterator[Packet[VideoStream]], first_packet_index: int = 0
-    ) -> None:
-        """Start decoding these packets. ``first_packet_index`` matters only if frames are located by packet index."""
-        if not self._locates_by_timestamp:
-            self._decoder = decode(container, self._stream, self.file.path, packets, first_packet_index)
-            return
-        if self._uses_fast_path and self._stream.codec_context.name == "h264":
-            packets = self._skip_unneeded_frames(packets)
-        self._decoder = decode(container, self._stream, self.file.path, packets)
-
-    def _skip_unneeded_frames(self, packets: Iterator[Packet[VideoStream]]) -> Iterator[Packet[VideoStream]]:
-        """Let the decoder skip B-frames that are not needed, if no other frame refers to them.
-
-        Only H.264 marks these reliably: in HEVC, a higher temporal layer may refer to a frame with that mark.
-        """
-        context = self._stream.codec_context
-        max_stamp = NO_TIMESTAMP
-        for packet in packets:
-            stamp = max_stamp if packet.pts is None else packet.pts
-            is_b_frame = stamp < max_stamp  # it is shown before a frame that is decoded earlier
-            is_skippable = is_b_frame and stamp < self._first_needed_stamp
-            if is_skippable:
-                self._skippable_stamps.add(stamp)
-            context.skip_frame = "NONREF" if is_skippable else "DEFAULT"
-            max_stamp = max(max_stamp, stamp)
-            yield packet
+    def _reindex_by_decoding(self) -> None:
+        """List the frames by decoding them. If the decoder loses some, no frame number can be trusted."""
+        decoded = list_frames_by_decoding(self.file)
+        if decoded.frames < self.frame_table.frames:
+            raise make_truncation_error(self.file.path, self.frame_table.frames, decoded.frames)
+        self.frame_table = decoded
 
 
 class _IdleCursors:

@@ -1,6 +1,6 @@
 """Inspect the packets of a video stream, which hold its encoded frames, without decoding them.
 
-`medvid.media.containers` uses this module for three purposes:
+The module serves three purposes:
 
 - to see whether some packets may decode to no frame: `is_trimmed` and `has_placeholders`;
 - to detect overwritten data inside a packet: `get_suspicious_zero_run` and `has_hole`;

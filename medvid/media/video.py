@@ -1,8 +1,8 @@
 """The reader for video files, based on PyAV (FFmpeg). It is frame-accurate, and converts only the requested frames.
 
 Frame ``t`` is the t-th frame in presentation order. The frames of a file are indexed once per process, see
-`medvid.media.containers`; a requested frame is then decoded from the nearest keyframe before it, or from where the last
-read ended. A frame with damaged data raises an error, whereas FFmpeg by itself would conceal the damage.
+`medvid.media.frame_index`; a requested frame is then decoded from the nearest keyframe before it, or from where the
+last read ended. A frame with damaged data raises an error, whereas FFmpeg by itself would conceal the damage.
 
 `medvid_core.data.readers` calls this module's functions by name, as those of any format: `probe`, `read`, `read_raw`
 and optional ones such as `read_each` and `frame_pixels`.
@@ -31,22 +31,20 @@ from medvid.media.containers import (
     ELEMENTARY_FORMATS,
     check_container_intact,
     count_decoding_threads,
-    count_frames,
     decode,
-    has_guessed_timestamps,
     has_several_videos,
     inspect_container,
-    list_frames,
     make_truncation_error,
     open_video,
-    read_frame_rate,
-    read_timestamps,
     suggest_repair,
     translate_ffmpeg_errors,
 )
 from medvid.media.cursors import borrow_cursor, close_idle_cursors
 from medvid.media.files import HASHED_BLOCK_BYTES, NUM_HASHED_BLOCKS, FileVersion, check_range
+from medvid.media.format_quirks import has_guessed_timestamps
+from medvid.media.frame_index import list_frames
 from medvid.media.frames import MAX_CHROMA_NOISE
+from medvid.media.headers import count_frames, read_frame_rate, read_timestamps
 from medvid.media.held import get_frame_cache
 from medvid.media.timing import attach_times, find_slow_motion_factor, infer_timing
 from medvid_core.data.cases import Array, TimeStamps

@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from PIL import Image
 
-from medvid.media import containers, cursors, video
+from medvid.media import cursors, decoders, frame_index, video
 from medvid.media.files import FileVersion
 from medvid_core.data.cases import UNLABELLED, Source
 from medvid_core.data.readers import image_size, read_images, read_masks
@@ -124,8 +124,8 @@ def test_count_and_size_of_every_kind_of_video(numbered):
 def test_only_frames_after_the_nearest_keyframe_are_decoded(tmp_path, monkeypatch):
     path = write_video(tmp_path / "a.avi", "mjpeg", [barcode(n) for n in range(FRAMES)], pixels="yuvj420p")
     decoded = []
-    frames = cursors.decode
-    monkeypatch.setattr(cursors, "decode", lambda *a: (decoded.append(1) or frame for frame in frames(*a)))
+    frames = decoders.decode
+    monkeypatch.setattr(decoders, "decode", lambda *a: (decoded.append(1) or frame for frame in frames(*a)))
     assert numbers(video.read(str(path), [FRAMES - 1])) == [FRAMES - 1]
     assert len(decoded) == 1
 
@@ -135,8 +135,8 @@ def test_windows_one_after_the_other_decode_every_frame_once(tmp_path, monkeypat
     path = write_video(tmp_path / "a.mp4", "mpeg4", [barcode(n) for n in range(FRAMES)], options={"g": "1000"})
     other = write_video(tmp_path / "b.mp4", "mpeg4", [barcode(n) for n in range(5)])
     decoded = []
-    frames = cursors.decode
-    monkeypatch.setattr(cursors, "decode", lambda *a: (decoded.append(1) or frame for frame in frames(*a)))
+    frames = decoders.decode
+    monkeypatch.setattr(decoders, "decode", lambda *a: (decoded.append(1) or frame for frame in frames(*a)))
     for first in range(0, FRAMES, 8):
         assert numbers(video.read(str(path), range(first, first + 8))) == list(range(first, first + 8))
     assert len(decoded) == FRAMES
@@ -166,8 +166,8 @@ def test_one_reformatter_a_read(tmp_path, monkeypatch):
 
 def test_wrong_time_stamps_fall_back_to_decoding_from_the_start(tmp_path, monkeypatch):
     path = write_video(tmp_path / "a.mp4", "mpeg4", [barcode(n) for n in range(FRAMES)])
-    real = containers.list_frames(FileVersion.require(str(path), "video"))
-    shifted = containers.FrameIndex(real.frames, tuple(stamp + 1 for stamp in real.stamps), real.keyframes)
+    real = frame_index.list_frames(FileVersion.require(str(path), "video"))
+    shifted = frame_index.FrameIndex(real.frames, tuple(stamp + 1 for stamp in real.stamps), real.keyframes)
     monkeypatch.setattr(cursors, "list_frames", lambda file: shifted)
     assert numbers(video.read(str(path), [30, 3])) == [30, 3]
 

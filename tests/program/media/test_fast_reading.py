@@ -10,7 +10,7 @@ from PIL import Image
 from scipy import ndimage
 from torchvision.transforms import v2
 
-from medvid.media import containers, cursors, fan_estimate, held, video
+from medvid.media import containers, decoders, fan_estimate, held, video
 from medvid.media import frames as frame_files
 from medvid_core.box import Box
 from medvid_core.data import transforms
@@ -37,8 +37,8 @@ def write(path, settings="bframes=3", in_decoding_order=False):
 
 @pytest.fixture
 def decoded(monkeypatch):
-    count, decode = [], cursors.decode
-    monkeypatch.setattr(cursors, "decode", lambda *a: (count.append(1) or frame for frame in decode(*a)))
+    count, decode = [], decoders.decode
+    monkeypatch.setattr(decoders, "decode", lambda *a: (count.append(1) or frame for frame in decode(*a)))
     yield count
     video.release()
 

@@ -13,7 +13,7 @@ import pytest
 from PIL import Image
 
 from medvid.cohort.fingerprints import fingerprint
-from medvid.media import containers, cursors, frames, video
+from medvid.media import cursors, decoders, frame_index, frames, packet_listing, video
 from medvid.media.files import FileVersion
 from medvid.media.timing import NO_TIMESTAMP, infer_timing
 from medvid.reports.render.draw import compute_display_size
@@ -78,8 +78,8 @@ def sound(tmp_path_factory):
 @pytest.fixture
 def decoded(monkeypatch):
     """Grows by one with every frame that is decoded for a read."""
-    count, decode = [], cursors.decode
-    monkeypatch.setattr(cursors, "decode", lambda *a: (count.append(1) or frame for frame in decode(*a)))
+    count, decode = [], decoders.decode
+    monkeypatch.setattr(decoders, "decode", lambda *a: (count.append(1) or frame for frame in decode(*a)))
     video.release()
     yield count
     video.release()
@@ -212,9 +212,9 @@ def test_packets_are_found_after_a_header_and_among_times_that_look_like_their_m
 @pytest.mark.parametrize("kind", ["h264.mp4", "mjpeg.avi"])
 def test_a_file_with_an_index_is_not_read_whole(tmp_path, monkeypatch, kind):
     stamps = [40 * n + 7 * (n % 3) for n in range(60)] if kind == "h264.mp4" else None
-    path, read, limited = write(tmp_path / kind, kind, 60, stamps_ms=stamps), [], containers._demux_with_limit
+    path, read, limited = write(tmp_path / kind, kind, 60, stamps_ms=stamps), [], packet_listing.demux_with_limit
     monkeypatch.setattr(
-        containers, "_demux_with_limit", lambda *a: (read.append(1) or packet for packet in limited(*a))
+        packet_listing, "demux_with_limit", lambda *a: (read.append(1) or packet for packet in limited(*a))
     )
     assert video.probe(path).times_s == pytest.approx(np.divide(stamps or [], 1000))
     np.testing.assert_array_equal(video.read(path, [47, 2]), all_frames(path)[[47, 2]])
@@ -223,7 +223,7 @@ def test_a_file_with_an_index_is_not_read_whole(tmp_path, monkeypatch, kind):
 
 def test_a_stream_starts_before_all_is_decoded_and_goes_on_after_a_jump(tmp_path, sound, monkeypatch):
     (tmp_path / "a.ts").write_bytes(Path(sound("h264.ts")).read_bytes() * 2)
-    monkeypatch.delattr(containers, "list_frames_by_decoding")
+    monkeypatch.delattr(frame_index, "list_frames_by_decoding")
     times = [time for _, time in video.iterate(str(tmp_path / "a.ts"))]
     assert times == pytest.approx(np.arange(160) * 1.001 / 30)
 
@@ -315,7 +315,7 @@ def test_a_video_and_its_mask_video_in_turns(sound, decoded):
 
 
 def test_no_file_stays_open_after_its_last_frame_or_a_release(sound, decoded, monkeypatch):
-    opened, closed, open_file = [], [], cursors.open_file
+    opened, closed, open_file = [], [], decoders.open_file
 
     class Watched:
         def __init__(self, path, trial):
@@ -326,7 +326,7 @@ def test_no_file_stays_open_after_its_last_frame_or_a_release(sound, decoded, mo
             closed.extend([name] * (name == "close"))
             return getattr(self.file, name)
 
-    monkeypatch.setattr(cursors, "open_file", Watched)
+    monkeypatch.setattr(decoders, "open_file", Watched)
     for wanted, still_open in (([79], 0), ([3], 1)):
         video.read(sound("h264.ts"), wanted)
         assert len(opened) - len(closed) == still_open
