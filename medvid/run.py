@@ -59,7 +59,7 @@ def train_resolved(
     from medvid.training.batch_size import choose_batches
     from medvid.training.begin import begin_run
     from medvid.training.callback_watch import CallbackWatch
-    from medvid.training.checkpoint import shrink_checkpoints_when_done
+    from medvid.training.checkpoint_stub import shrink_checkpoints_when_done
     from medvid.training.cohort import load_cohort, prepare_cohort
     from medvid.training.criterion import rescore_earlier_best
     from medvid.training.feeding.cuda import build_feeder, prepare_feeder

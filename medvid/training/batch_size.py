@@ -1,4 +1,9 @@
-"""Choose the batches of a run. With ``train.batch_size=auto``, they are the largest that fit into memory."""
+"""Choose the batches of a run. With ``train.batch_size=auto``, they are the largest that fit into memory.
+
+A *micro-batch* is what one process computes in one forward pass::
+
+    batch size = micro-batch size × number of processes × train.accumulate
+"""
 
 from dataclasses import replace
 
@@ -55,11 +60,7 @@ def choose_batches(session: Session, resume_state: ResumeState | None) -> tuple[
 
 
 def find_largest_batch(session: Session) -> tuple[int, str]:
-    """Return the batch size over all processes, and a note on how it was chosen.
-
-    All processes double their micro-batch while the memory of a trial step suggests that twice as much will fit. The
-    limit is a fraction of the total memory, not of the free memory, so that a machine always gives the same result.
-    """
+    """Return the batch size over all processes, and a note on how it was chosen."""
     accelerator = session.accelerator
     config = session.config
     if config.train.shard and accelerator.num_processes > 1:  # trial steps need the whole network on one device
@@ -67,34 +68,47 @@ def find_largest_batch(session: Session) -> tuple[int, str]:
     micro_batches_per_step = accelerator.num_processes * config.train.accumulate
     max_micro_batch_size = session.batches.items // (MIN_STEPS_PER_EPOCH * micro_batches_per_step)
     session.progress.say("Batch sizes are being tried.", "once")
-    # Trial batches consist of copies of the first clip.
-    sample = session.build_dataset()[ClipKey(0, 0, 0)]
-    session.network.to(accelerator.device).train()
-    step = TrialStep(session).copy()
-    step.enter_last_phase()
-    available_bytes = min(accelerator.gather_objects(get_usable_bytes(accelerator.device) - step.held_bytes))
-    micro_batch_size = 1  # of a micro-batch
-    while 2 * micro_batch_size <= max_micro_batch_size:
-        needed_bytes = max(accelerator.gather_objects(measure_step_bytes(step.session, sample, 2 * micro_batch_size)))
-        if needed_bytes > available_bytes:
-            break
-        micro_batch_size *= 2
-        if 2 * needed_bytes > available_bytes:  # do not try it: on a CPU, the system would kill the process
-            break
-    modules = session.network.modules()
-    has_batch_norm = any(isinstance(module, torch.nn.modules.batchnorm._BatchNorm) for module in modules)
+    micro_batch_size = _find_largest_micro_batch(session, max_micro_batch_size)
+    session.optimizer.zero_grad()  # the trial steps leave gradients in a loss that cannot be copied
+
     # Batch normalisation needs two clips. Take two unless they have failed to fit on a CPU. If a GPU cannot hold them,
     # the run recovers: it divides the batch, and freezes the statistics.
-    if has_batch_norm and (max_micro_batch_size < 2 or accelerator.device.type != "cpu"):
+    were_two_tried_on_cpu = max_micro_batch_size >= 2 and accelerator.device.type == "cpu"
+    if _has_batch_norm(session.network) and not were_two_tried_on_cpu:
         micro_batch_size = max(micro_batch_size, 2)
+
     batch_size: int = micro_batches_per_step * micro_batch_size
-    reason = (
-        "not fit into memory"
-        if 2 * micro_batch_size <= max_micro_batch_size
-        else f"leave fewer than {MIN_STEPS_PER_EPOCH} steps in an epoch"
-    )
-    session.optimizer.zero_grad()  # the trial steps leave gradients in a loss that cannot be copied
+    if 2 * micro_batch_size <= max_micro_batch_size:
+        reason = "not fit into memory"
+    else:
+        reason = f"leave fewer than {MIN_STEPS_PER_EPOCH} steps in an epoch"
     return batch_size, f"The setting train.batch_size=auto chose {batch_size}: twice as much would {reason}."
+
+
+def _find_largest_micro_batch(session: Session, max_size: int) -> int:
+    """Double the micro-batch, up to ``max_size``, while a trial step on it fits into the memory of every process.
+
+    The limit is a fraction of the total memory, not of the free memory, so that a machine always gives the same result.
+    """
+    accelerator = session.accelerator
+    sample = session.build_dataset()[ClipKey(epoch=0, position=0, item=0)]  # trial batches hold copies of this clip
+    session.network.to(accelerator.device).train()
+    step = TrialStep(session).copy()
+    step.enter_last_phase()  # for a network that is trained in phases
+    available_bytes = min(accelerator.gather_objects(get_usable_bytes(accelerator.device) - step.held_bytes))
+    size = 1
+    while 2 * size <= max_size:
+        needed_bytes = max(accelerator.gather_objects(measure_step_bytes(step.session, sample, 2 * size)))
+        if needed_bytes > available_bytes:
+            break
+        size *= 2
+        if 2 * needed_bytes > available_bytes:  # do not try the next size: on a CPU, the system would kill the process
+            break
+    return size
+
+
+def _has_batch_norm(network: torch.nn.Module) -> bool:
+    return any(isinstance(module, torch.nn.modules.batchnorm._BatchNorm) for module in network.modules())
 
 
 def get_usable_bytes(device: torch.device) -> float:

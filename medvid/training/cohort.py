@@ -18,6 +18,8 @@ from medvid.cohort.splits.opening import open_data
 from medvid.cohort.unlabelled import add_unlabelled, reject_unlabelled_namesakes, uses_unlabelled
 from medvid.prediction.adapting.reading import fit_storage_statistics
 from medvid.training.inputs import plan_model, plan_reading
+from medvid.training.resume.index import restore_index
+from medvid.training.resume.splits import restore_splits, restore_unlabelled
 from medvid.training.run_setup import RunSetup
 from medvid_core.data.loader import ClipPlan
 from medvid_core.io import checkpoint
@@ -52,7 +54,7 @@ def load_cohort(setup: RunSetup) -> Cohort:
     index = index_data(resolved, setup.resume_state.directory if setup.resume_state else None)
     check_processes_have_same_data(setup.accelerator, index.cases)
     if setup.resume_state is not None:
-        index = setup.resume_state.restore_index(index)
+        index = restore_index(setup.resume_state, index)
     data = open_data(resolved, index, recorded_splits=recorded_splits)
     if setup.resume_state is not None:
         setup.resume_state.check_unchanged(resolved, data.index)
@@ -86,7 +88,8 @@ def prepare_cohort(setup: RunSetup, cohort: Cohort) -> Cohort:
         data = dataclasses.replace(data, splits=splits)
     if setup.resume_state is None:
         return dataclasses.replace(cohort, data=data, change_notes=[])
-    data, change_notes = setup.resume_state.restore_data(setup.resume_state.restore_unlabelled(data))
+    data = restore_unlabelled(setup.resume_state, data)
+    data, change_notes = restore_splits(setup.resume_state, data)
     return dataclasses.replace(cohort, data=data, change_notes=change_notes)
 
 

@@ -60,44 +60,52 @@ def list_training_items(
     Raises:
         DataError: there is no such clip.
     """
-    items: list[ClipItem] = []
     is_clip_level = all(task_of(output).belongs_to == "clip" for output in outputs)
     # With one label per clip, a few windows can represent a video. With labels per frame or pixel, it matters instead
     # at which position in a clip the labelled frames lie; see `_list_balanced_items`.
     spreads_windows = clip.windows > 0 and is_clip_level
     balances_positions = clip.balance_positions and clip.frames > 1 and clip.blend == "mean" and not is_clip_level
-    have_labels = list(have_targets(cases, outputs))
-    # The rank of each case among the labelled ones, from 1. Missing cases count, so that the others keep their ranks.
-    is_ranked = [
-        has_label or case.case_id in missing_clip_counts for case, has_label in zip(cases, have_labels, strict=True)
+    has_labels = have_targets(cases, outputs)
+    # Missing cases count as labelled here, so that the others keep their ranks.
+    counts_as_labelled = [
+        is_labelled or case.case_id in missing_clip_counts for case, is_labelled in zip(cases, has_labels, strict=True)
     ]
-    ranks = np.cumsum(is_ranked)
-    for case_index, (case, has_label) in enumerate(zip(cases, have_labels, strict=True)):
+    num_labelled = sum(counts_as_labelled)
+    ranks = list(itertools.accumulate(map(int, counts_as_labelled)))  # of each case among the labelled ones, from 1
+
+    items: list[ClipItem] = []
+    for case_index, case in enumerate(cases):
         if case.case_id in missing_clip_counts:
-            items += [ClipItem(case_index, 0)] * missing_clip_counts[case.case_id]
-        if not unlabelled and not has_label:
+            items += [ClipItem(case_index, start=0)] * missing_clip_counts[case.case_id]
+        is_labelled = has_labels[case_index]
+        if not is_labelled and not unlabelled:
             continue
-        if balances_positions and has_label:
-            balanced_items = _list_balanced_items(case_index, case, clip, ranks[case_index], ranks[-1])
-            if balanced_items:
-                items += balanced_items
-                continue
-        if clip.sampling == "random":
-            count = clip.per_still if clip.per_still and case.frames == 1 else clip.per_case
-            items += [ClipItem(case_index, None)] * count
-            continue
-        starts = _list_fixed_starts(case, clip, spreads_windows)
-        items += [
-            ClipItem(case_index, start)
-            for start in starts
-            if unlabelled or _contains_annotated_frame(case, start, clip)
-        ]
+        case_items: list[ClipItem] = []
+        if balances_positions and is_labelled:
+            case_items = _list_balanced_items(case_index, case, clip, ranks[case_index], num_labelled)
+        if not case_items:
+            case_items = _list_usual_items(case_index, case, clip, spreads_windows, keeps_unlabelled=unlabelled)
+        items += case_items
     if not items:
         raise DataError(
             f"No training clip can be cut from the {len(cases)} training cases: they have no annotation of what is "
             "to be predicted."
         )
     return items
+
+
+def _list_usual_items(
+    case_index: int, case: Case, clip: ClipConfig, spreads_windows: bool, keeps_unlabelled: bool
+) -> list[ClipItem]:
+    """Return the clips of one case according to ``clip.sampling``."""
+    if clip.sampling == "random":
+        is_still_image = case.frames == 1
+        count = clip.per_still if clip.per_still and is_still_image else clip.per_case
+        return [ClipItem(case_index, None)] * count
+    starts = _list_fixed_starts(case, clip, spreads_windows)
+    if not keeps_unlabelled:
+        starts = [start for start in starts if _contains_annotated_frame(case, start, clip)]
+    return [ClipItem(case_index, start) for start in starts]
 
 
 def _list_fixed_starts(case: Case, clip: ClipConfig, spreads_windows: bool) -> list[int]:
@@ -110,20 +118,6 @@ def _list_fixed_starts(case: Case, clip: ClipConfig, spreads_windows: bool) -> l
     if spreads_windows:
         return list(list_spread_starts(case.frames, clip))
     return list(list_covering_starts(case.frames, clip))
-
-
-def limit_clips_per_case(items: Sequence[ClipItem], max_clips: int) -> list[ClipItem]:
-    """Keep at most ``max_clips`` clips of each case, evenly spaced.
-
-    Each case gets a different offset, so that all phases of a motion occur even if every video begins at the same one.
-    """
-    selected = []
-    for case, group in itertools.groupby(items, lambda item: item.case):
-        clips = list(group)
-        count = min(max_clips, len(clips))
-        offset = np.random.default_rng(case).random()
-        selected += [clips[int((index + offset) * len(clips) / count)] for index in range(count)]
-    return selected
 
 
 def _list_balanced_items(case_index: int, case: Case, clip: ClipConfig, rank: int, num_labelled: int) -> list[ClipItem]:
@@ -144,10 +138,12 @@ def _list_balanced_items(case_index: int, case: Case, clip: ClipConfig, rank: in
         return [ClipItem(case_index, None, is_balanced=True)] * clip.per_case
     if clip.sampling != "all" or not is_sparse:
         return []
-    labelled = np.concatenate(frames_by_label_kind)[:, None]  # frame indices, [L,1]
-    shifts = np.arange((rank - 1) % clip.frames, clip.frames, num_labelled)  # [S]
-    positions = (labelled // clip.stride + shifts) % clip.frames  # of each labelled frame within its clips, [L,S]
-    starts = np.unique(labelled - clip.stride * positions)  # a start may be negative: before the video's first frame
+    labelled_frames = np.concatenate(frames_by_label_kind)[:, None]  # [labelled frame, 1]
+    first_shift = (rank - 1) % clip.frames
+    shifts = np.arange(first_shift, clip.frames, num_labelled)
+    # The position in its clip that each labelled frame gets with each shift: [labelled frame, shift].
+    positions = (labelled_frames // clip.stride + shifts) % clip.frames
+    starts = np.unique(labelled_frames - clip.stride * positions)  # negative ones lie before the video's first frame
     return [ClipItem(case_index, int(start), is_balanced=True) for start in starts]
 
 
@@ -173,6 +169,20 @@ def have_targets(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[b
         is_known = task_of(output).is_known
         flags = [has_target or is_known(case, output) for has_target, case in zip(flags, cases, strict=True)]
     return flags
+
+
+def limit_clips_per_case(items: Sequence[ClipItem], max_clips: int) -> list[ClipItem]:
+    """Keep at most ``max_clips`` clips of each case, evenly spaced.
+
+    Each case gets a different offset, so that all phases of a motion occur even if every video begins at the same one.
+    """
+    selected = []
+    for case, group in itertools.groupby(items, lambda item: item.case):
+        clips = list(group)
+        count = min(max_clips, len(clips))
+        offset = np.random.default_rng(case).random()
+        selected += [clips[int((index + offset) * len(clips) / count)] for index in range(count)]
+    return selected
 
 
 class PatientClipLimiter:
@@ -229,7 +239,14 @@ def plan_batches(
     steps = config.train.epochs * count_steps_per_epoch(clips_per_epoch, batch_size)
     if config.train.max_steps is not None:
         steps = min(steps, config.train.max_steps)
-    choose_items = None if limiter is None else limiter.items
     return RankBatchSampler(
-        config.seed, clips_per_epoch, batch_size, config.train.accumulate, rank, processes, 0, steps, choose_items
+        seed=config.seed,
+        items=clips_per_epoch,
+        batch_size=batch_size,
+        accumulate=config.train.accumulate,
+        rank=rank,
+        processes=processes,
+        first_step=0,
+        last_step=steps,
+        choose_items=None if limiter is None else limiter.items,
     )

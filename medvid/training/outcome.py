@@ -36,7 +36,7 @@ from medvid.system.gpu_errors import explain_gpu_error
 from medvid.system.progress import Progress
 from medvid.system.sharing import unfreeze_gc_afterwards
 from medvid.system.signals import StopRequest
-from medvid.training.checkpoint import restore_best
+from medvid.training.checkpoint_stub import restore_best
 from medvid.training.pretrained.network import describe_weights_file
 from medvid.training.resume import ResumeState
 from medvid.training.run_setup import RunSetup

@@ -17,7 +17,6 @@ Terms:
 """
 
 import copy
-import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import cached_property, partial
@@ -29,13 +28,13 @@ from medvid.planning.authors import SpecialCandidate
 from medvid.settings.added import list_added_keys
 from medvid.settings.composition import can_be_planned, choose_model, resolve_config
 from medvid.settings.launcher import check_launcher
-from medvid.settings.layers import SAFETY_OPT_OUTS, UserLayers
-from medvid.settings.origins import COMMAND_LINE, OriginKind, read_origins
-from medvid.settings.parsing import format_override, read_config_file
+from medvid.settings.layers import UserLayers
+from medvid.settings.parsing import format_override
 from medvid.settings.plan import Plan
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import AUTO_PRESET
 from medvid.training.default_loss import compose_for_outputs
+from medvid.training.inherited_settings import list_data_settings
 from medvid.training.weights import PlanAndWeights, add_clip_settings
 from medvid_core import plugins
 from medvid_core.caller import spell_option
@@ -49,9 +48,6 @@ if TYPE_CHECKING:
 
 _NON_ARCHITECTURE_KEYS = ("model.name", "model.scan_backend", "model.inputs")
 """Model settings that a user can give without turning off the planning of the network's size and weights."""
-
-_INHERITED_PREFIXES = ("dataset.", "split.", "study.", "outputs")
-"""The settings that describe the data. A run that continues from another one on the same data inherits them."""
 
 _RESUME_OVERRIDES = (
     "cache=",
@@ -120,15 +116,15 @@ class TrainingRequest:
         from medvid.own.models import read_model_name
 
         user_settings = self.user_layers.to_dict()
-        trained_model_name = read_model_name(self.weights) or None
-        model = self.model or user_settings.get("model.name") or trained_model_name
-        spec = plugins.registry().get(ModelSpec, model) if model and trained_model_name else None
-        base_name = spec.base if spec else ""
-        are_weights_of_base = trained_model_name == base_name
-        if not are_weights_of_base and not _is_same_model_name(str(model), str(trained_model_name)):
+        model_of_weights = read_model_name(self.weights) or None  # None unless medvid has trained them
+        model = self.model or user_settings.get("model.name") or model_of_weights
+        spec = plugins.registry().get(ModelSpec, model) if model and model_of_weights else None
+        is_derived_from_weights = spec is not None and spec.base == model_of_weights
+        is_same_model = _is_same_model_name(str(model), str(model_of_weights))  # also if neither is known
+        if not (is_same_model or is_derived_from_weights):
             return replace(self, model=model, settings=[*self.settings])
         # What a derived model sets itself is not inherited, just as what the user sets is not.
-        derived_settings = spec.overrides if spec and base_name else {}
+        derived_settings = spec.overrides if spec and spec.base else {}
         inherited_overrides = list_data_settings(self.weights, self.data, {**derived_settings, **user_settings})
         return replace(self, model=model, settings=[*inherited_overrides, *self.settings])
 
@@ -143,7 +139,12 @@ class TrainingRequest:
         model = self.model_spec
         from medvid.hub.published import find_backbone, find_weights
 
-        return find_backbone(model, find_weights([model], self.weights, self.source), self.user_layers.to_dict())
+        located = find_weights([model], self.weights, self.source)
+        return find_backbone(model, located, self.user_layers.to_dict())
+
+    def find_weights_by_name(self, name: str) -> WeightsFile | None:
+        """Locate the weights that the model's card lists under ``name``, as if the user had given that name."""
+        return replace(self, weights=Path(name), source=None).find_weights()
 
     def describe_weights(self, located: WeightsFile | None) -> PlanAndWeights:
         """Describe weights from `find_weights`, whose file may not have been downloaded yet."""
@@ -151,12 +152,12 @@ class TrainingRequest:
             return PlanAndWeights()
         fixed_settings = self.fixed_settings
         has_config_or_preset = self.config is not None or fixed_settings.get("preset")
-        if not located.trained_model or not located.description or has_config_or_preset:
-            return PlanAndWeights(located.path, located.source, located.description)
-        # The run fine-tunes a complete medvid model, and keeps its clip settings.
-        settings = add_clip_settings(located.description.settings, located.trained_model, fixed_settings)
-        description = replace(located.description, settings=settings)
-        return PlanAndWeights(located.path, None, description, continues_training=True)
+        if located.trained_model and located.description and not has_config_or_preset:
+            # The run fine-tunes a complete medvid model, and keeps its clip settings.
+            settings = add_clip_settings(located.description.settings, located.trained_model, fixed_settings)
+            description = replace(located.description, settings=settings)
+            return PlanAndWeights(weights=located.path, listed=description, continues_training=True)
+        return PlanAndWeights(weights=located.path, source=located.source, listed=located.description)
 
     def fetch_initial_weights(self) -> PlanAndWeights:
         """Locate ``--weights`` and, unless the settings are only printed, download them. The result has no plan.
@@ -195,9 +196,13 @@ class TrainingRequest:
         return errors
 
     def wants_plan(self, has_weights_or_config: bool = False) -> bool:
-        """Return whether the settings are to be planned automatically.
+        """Return whether the settings are to be planned automatically. The first rule that applies decides:
 
-        They are with ``preset=auto``, and by default if data are given, but no architecture, weights or config file.
+        1. Some models cannot be planned.
+        2. With a preset, only ``preset=auto`` is planned.
+        3. A published method (``train.method``) is planned, unless the preset is explicitly set to nothing.
+        4. There is no plan if the user has chosen the architecture, options of the loss, weights or a config file.
+        5. Otherwise there is one if data are given.
         """
         model = self.model_spec
         fixed_settings = self.fixed_settings
@@ -205,12 +210,13 @@ class TrainingRequest:
             return False
         if fixed_settings.get("preset"):
             return bool(fixed_settings["preset"] == AUTO_PRESET)
-        if fixed_settings.get("train.method"):  # a published method is planned, unless the preset is set to nothing
+        if fixed_settings.get("train.method"):
             return "preset" not in fixed_settings
         sets_architecture = self._sets_architecture(model, fixed_settings)
         configures_recipe_loss = _configures_recipe_loss(model, fixed_settings)
-        has_data = bool(self.data or fixed_settings.get("dataset.root"))
-        return has_data and not (sets_architecture or configures_recipe_loss or has_weights_or_config)
+        if sets_architecture or configures_recipe_loss or has_weights_or_config:
+            return False
+        return bool(self.data or fixed_settings.get("dataset.root"))
 
     def _sets_architecture(self, model: ModelSpec, fixed_settings: Settings) -> bool:
         """Return whether the user has given a ``model.…`` setting that leaves a plan no choice of network."""
@@ -227,8 +233,18 @@ class TrainingRequest:
 
     def compose(self, weights: Weights | None, plan: Plan | None, command: str = "") -> ResolvedConfig:
         """Return all settings of a run that has these weights and this plan; see `medvid.settings.composition`."""
-        user_input = (self.model, self.data, self.settings, self.config)
-        return compose_for_outputs(partial(resolve_config, plugins.registry(), *user_input, weights, plan, command))
+        resolve = partial(
+            resolve_config,
+            plugins.registry(),
+            model=self.model,
+            data=self.data,
+            overrides=self.settings,
+            config_file=self.config,
+            weights=weights,
+            plan=plan,
+            command=command,
+        )
+        return compose_for_outputs(resolve)  # which chooses a default loss that suits the outputs
 
     def compose_resumed(self, run: Path) -> ResolvedConfig:
         """Return the stored settings of a stopped run, with the few overrides that are allowed when resuming."""
@@ -240,17 +256,23 @@ class TrainingRequest:
                 "train.unlabelled_data=DIR, train.precision=no or train.feature_precision=no. To train its model "
                 f"longer, start a new run: medvid-run --weights {shell_quote(run)} train.epochs=N"
             )
-        if not (config_file := run / StoredRun.CONFIG).is_file():
+        config_file = run / StoredRun.CONFIG
+        if not config_file.is_file():
             raise ConfigError(f"There is no {config_file}. {advise_on_run_path(run)}")
-        name = StoredRun(run).training_record.get("model", {}).get("name", "")
-        # A model that a user's program has defined must have been registered again. This call raises an error if not.
-        if name.startswith(DISTRIBUTION) and not find_plugin_successor(name):
-            get_registered_object("model", name)
+        _require_registered_model(run)
         # `--data` only says where the run's data have moved. It is passed as `dataset.root`, so that the stored kind of
         # data set is kept, and not detected again from the folder.
         root_override = [format_override("dataset.root", self.data)] if self.data else []
         overrides = [*self.settings, *root_override]
         return resolve_config(plugins.registry(), overrides=overrides, config_file=config_file, is_resumed=True)
+
+
+def _require_registered_model(run: Path) -> None:
+    """Raise an error if a user's program has defined the run's model, and has not registered it again."""
+    name = StoredRun(run).training_record.get("model", {}).get("name", "")
+    is_user_defined = name.startswith(DISTRIBUTION)
+    if is_user_defined and not find_plugin_successor(name):  # a plugin may provide it by now
+        get_registered_object("model", name)  # raises the error
 
 
 def _is_same_model_name(name: str, other_name: str) -> bool:
@@ -264,55 +286,3 @@ def _configures_recipe_loss(model: ModelSpec, fixed_settings: Settings) -> bool:
     may_plan_other_loss = any(loss not in (None, model.recipe.get("loss")) for loss in candidate_losses)
     sets_loss_options = any(key.startswith("loss.") for key in fixed_settings)
     return may_plan_other_loss and sets_loss_options and "loss.name" not in fixed_settings
-
-
-def list_data_settings(run: Path, data: str | None, user_settings: Settings) -> list[str]:
-    """Return, as ``key=value`` overrides, a run's data set and split settings, method, loss, metrics and augmentation.
-
-    Nothing is returned if the user names other data. ``run`` may also be a model file in a run's folder.
-    """
-    earlier_run = StoredRun.of_model(run) if run.is_file() else StoredRun(run)
-    if (file := earlier_run.config_file) is None or user_settings.keys() & {"dataset.name", "dataset.root"}:
-        return []
-    stored_settings = read_config_file(file)
-    if data and os.path.realpath(data) != stored_settings.get("dataset.root"):
-        return []
-    inherited_keys = _choose_inherited_keys(earlier_run, stored_settings, user_settings)
-    return [format_override(key, stored_settings[key]) for key in inherited_keys]
-
-
-def _choose_inherited_keys(earlier_run: StoredRun, stored_settings: Settings, user_settings: Settings) -> list[str]:
-    """Return the keys of an earlier run's settings that a new run on the same data takes over."""
-    data_keys = _list_data_keys(stored_settings, user_settings)
-    origins = read_origins(earlier_run.record)
-    # A setting that turns off a safety check is inherited only if the user gave it on the earlier command line.
-    data_keys = [key for key in data_keys if key not in SAFETY_OPT_OUTS or origins.get(key) == COMMAND_LINE]
-    explicit_keys = {
-        key for key, origin in origins.items() if origin.kind in (OriginKind.COMMAND_LINE, OriginKind.DERIVED_MODEL)
-    }
-    training_keys = _list_training_keys(stored_settings, user_settings, explicit_keys)
-    return [*data_keys, *training_keys]
-
-
-def _list_data_keys(stored_settings: Settings, user_settings: Settings) -> list[str]:
-    """Return the stored keys that describe the data and the method, apart from those that the user now sets."""
-    keys = [key for key in stored_settings if key.startswith(_INHERITED_PREFIXES)]
-    keys += [key for key in ("train.unlabelled_data", "train.partial_classes") if stored_settings.get(key)]
-    if stored_settings.get("train.method") and "preset" not in user_settings:
-        keys.append("train.method")
-    return [key for key in keys if key not in user_settings]
-
-
-def _list_training_keys(stored_settings: Settings, user_settings: Settings, explicit_keys: set[str]) -> list[str]:
-    """Return the keys of lesion classes, loss, metrics and augmentation that were set explicitly for the earlier run.
-
-    One setting of the user replaces its whole section: with ``loss.name=dice``, no ``loss.…`` setting is inherited.
-    """
-    keys = []
-    if "train.lesions" in explicit_keys and "train.lesions" not in user_settings:
-        keys.append("train.lesions")
-    overridden_sections = {key.partition(".")[0] for key in user_settings}
-    for section in {"loss", "metrics", "augment"} - overridden_sections:
-        keys += [key for key in stored_settings if key.partition(".")[0] == section and key in explicit_keys]
-    # A transform is a Python object, which the caller passes again.
-    return [key for key in keys if key != "augment.transform"]

@@ -27,8 +27,8 @@ from medvid.settings.parsing import quote_setting
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.stored import format_config
 from medvid.system.devices import choose_backends
-from medvid.training.begin import describe_dataset, describe_metrics, update_metric_fingerprints
-from medvid.training.checkpoint import shrink_checkpoints_when_done
+from medvid.training.begin.record import describe_dataset, describe_metrics, update_metric_fingerprints
+from medvid.training.checkpoint_stub import shrink_checkpoints_when_done
 from medvid.training.cohort import load_cohort, prepare_cohort
 from medvid.training.feeding.folder import open_output_cache
 from medvid.training.finish import FinalScores, choose_scored_cases, evaluate, write_report
@@ -62,7 +62,9 @@ def score_again(directory: Path, resolved: ResolvedConfig, expect_processes: int
     """
     try:
         with (
-            reserve_run(resolved, PlanAndWeights(), None, directory, expect_processes) as setup,
+            reserve_run(
+                resolved, PlanAndWeights(), out=None, resume=directory, expect_processes=expect_processes
+            ) as setup,
             shrink_checkpoints_when_done(setup),
         ):
             _score_and_write(setup)
@@ -76,7 +78,7 @@ def _score_and_write(setup: RunSetup) -> None:
     with open_output_cache(session.config, session.network, session.accelerator) as cache:
         session = replace(session, scorer=replace(session.scorer, run_network=cache.run))
         with session.progress, session.stop, session.stop.interruptible(True):
-            _complete_model(session, stored_alarms)
+            _update_overlap_and_alarms(session, stored_alarms)
             cases = choose_scored_cases(session)
             results = evaluate(session, cases, Observers(session.registry, enabled=False))
             _replace_results(session, results, cache)
@@ -118,9 +120,8 @@ def _record_scoring(session: Session) -> None:
     run = session.run
     record = run.record
     earlier_settings = read_settings(run.directory)
-    validated_with = {key: earlier_settings[key] for key in VALIDATION_KEYS} | {
-        "metric": read_validation_metric(record)
-    }
+    validated_with = {key: earlier_settings[key] for key in VALIDATION_KEYS}
+    validated_with["metric"] = read_validation_metric(record)
     # If the run was scored again before, its settings file no longer has the original values, but the record does.
     validated_with |= record.get(VALIDATED_WITH, {})
     outdated_notes = {_describe_other_validation(validated_with, earlier_settings), *record.pop("scoring_notes", ())}
@@ -148,7 +149,7 @@ def _describe_other_validation(validated_with: Mapping[str, Any], settings: Mapp
     return f"Validation used {' '.join(overrides)}, and what it has chosen or fitted stays." if overrides else ""
 
 
-def _complete_model(session: Session, stored_alarms: Mapping[str, Mapping[str, float]]) -> None:
+def _update_overlap_and_alarms(session: Session, stored_alarms: Mapping[str, Mapping[str, float]]) -> None:
     """Store the new window overlap in the model, and add alarm thresholds for metrics that have none yet.
 
     Such a metric would otherwise choose its thresholds on the test cases. ``stored_alarms`` are the thresholds with
@@ -156,12 +157,15 @@ def _complete_model(session: Session, stored_alarms: Mapping[str, Mapping[str, f
     """
     info = get_model_info(session.network)
     alarms = info.alarms or stored_alarms
-    if describe_in_sample_thresholds(
-        session.scorer.metrics, session.scorer.non_mask_outputs, alarms, session.reported_split
-    ):
-        new_thresholds = choose_thresholds(session, session.network, {}, "alarm thresholds")["alarms"]
-        # Add only what is missing: thresholds that the model already has take precedence.
-        alarms = {**alarms, **{name: {**levels, **alarms.get(name, {})} for name, levels in new_thresholds.items()}}
+    scorer = session.scorer
+    lacks_thresholds = bool(
+        describe_in_sample_thresholds(scorer.metrics, scorer.non_mask_outputs, alarms, session.reported_split)
+    )
+    if lacks_thresholds:
+        fitted = choose_thresholds(session, session.network, held_out={}, title="alarm thresholds")
+        alarms = dict(alarms)
+        for output_name, new_thresholds in fitted["alarms"].items():
+            alarms[output_name] = {**new_thresholds, **alarms.get(output_name, {})}  # existing ones take precedence
     update_model_info(session.network, overlap=session.config.clip.overlap, alarms=alarms)
 
 

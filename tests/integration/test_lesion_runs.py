@@ -16,7 +16,7 @@ from medvid.fitting.calibration import calibrate
 from medvid.fitting.layers.base import FittedLayer
 from medvid.prediction.lesions.classes import find_lesion_classes
 from medvid.runs.model_warnings import NO_HEALTHY_FRAMES
-from medvid.training.request import list_data_settings
+from medvid.training.inherited_settings import list_data_settings
 from medvid_core.errors import ConfigError
 from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec

@@ -16,7 +16,8 @@ from medvid.runs.flaws import collect_flaws
 from medvid.runs.records import read_identities
 from medvid.settings.composition import resolve_config
 from medvid.settings.split import SplitConfig
-from medvid.training.request import TrainingRequest, list_data_settings
+from medvid.training.inherited_settings import list_data_settings
+from medvid.training.request import TrainingRequest
 from medvid_core import Case, StoredRun, plugins
 from medvid_core.errors import DataError
 

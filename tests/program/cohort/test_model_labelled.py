@@ -14,6 +14,7 @@ from medvid.evaluation.staleness.inputs import CurrentData, ResultInputs
 from medvid.experiments.cv.make_folds import make_folds
 from medvid.settings.split import SplitConfig
 from medvid.training.resume import ResumeState
+from medvid.training.resume.index import restore_index
 from medvid_core import Case, Index, OutputSpec, Source
 from medvid_core.data.cases import drop_masks
 from medvid_core.errors import DataError
@@ -96,7 +97,7 @@ def test_a_run_that_took_them_for_drawn_resumes_so_and_is_joined_with_no_new_one
     then = replace(now, cases=tuple(replace(case, model_labelled=()) for case in now.cases))
     for begun in (then, now):
         past = ResumeState(tmp_path, {}, frozenset(), frozenset(), None, fingerprint(begun))
-        assert past.restore_index(now).cases == begun.cases
+        assert restore_index(past, now).cases == begun.cases
     (tmp_path / StoredRun.RECORD).touch()
     monkeypatch.setattr(StoredRun, "training_record", {"dataset": {"fingerprint": fingerprint(then)}})
     with pytest.raises(DataError, match=r"model-labelled.*another --out"):

@@ -18,6 +18,7 @@ from medvid.settings.composition import resolve_config
 from medvid.settings.layers import UserLayers
 from medvid.settings.plan import Plan
 from medvid.training import benchmark
+from medvid.training.plan_maker import PlanMaker
 from medvid.training.planner import Planner
 from medvid.training.request import TrainingRequest
 from medvid.training.weights import PlanAndWeights
@@ -187,7 +188,7 @@ def test_the_network_that_stands_in_for_lacking_weights_is_timed(monkeypatch, tm
     monkeypatch.setattr("medvid.planning.planner.compute_dataset_statistics", lambda *_: HEARTS)
     monkeypatch.setattr(timing_cache, "probe_load", lambda device: {"host_s": 0.004, "device_s": 1.0})
     monkeypatch.setattr(benchmark, "benchmark_run", rehearse)
-    monkeypatch.setattr(Planner, "_fetch_by_name", fetch)
+    monkeypatch.setattr(PlanMaker, "fetch_by_name", fetch)
     monkeypatch.setitem(benchmarking._FIRST_CORE_MINUTES, "gpu", 1e5)  # so that no earlier trial is of ResNet-18
     plan = Planner(TrainingRequest(model="unet", data=str(vtus()), settings=[f"cache={tmp_path}"])).resolve().plan
     assert (rehearsed[0], rehearsed[-1], plan.weights) == ("resnet50", "resnet18", "resnet18")

@@ -157,7 +157,7 @@ def test_a_new_run_takes_nothing_over_from_a_start_that_was_killed(medvid, tmp_p
         raise SystemExit(9)
 
     with monkeypatch.context() as patch:
-        patch.setattr("medvid.training.begin.describe_environment", killed)
+        patch.setattr("medvid.training.begin.record.describe_environment", killed)
         with pytest.raises(SystemExit):
             medvid(*SHORT, "dataset.cases=8", "split.seed=1", "--out", tmp_path / "run")
     before = {name: (tmp_path / "run" / name).read_text("utf-8") for name in ("splits.json", "identities.json")}
