@@ -39,10 +39,11 @@ from medvid.evaluation.alarms import describe_in_sample_thresholds, set_alarm_th
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.cache import FOLDER as ROW_CACHE_FOLDER
 from medvid.evaluation.cache import RowCache, remove_row_cache
+from medvid.evaluation.config import check_settings
 from medvid.evaluation.exchanged import warn_of_exchanged_classes
 from medvid.evaluation.internal_test import compare_with_internal_test
 from medvid.evaluation.metric_choice import build_metrics, describe_absent_metrics, find_directions
-from medvid.evaluation.plan import EvaluationPlan, check_settings, plan_evaluation
+from medvid.evaluation.plan import EvaluationPlan, plan_evaluation
 from medvid.evaluation.problems import compare_with_training_data, describe_input_checks, describe_scoring_problems
 from medvid.evaluation.prompting import load_prompt_module
 from medvid.evaluation.reference_values.columns import read_reference_values
@@ -127,7 +128,7 @@ def score_model(
         split: ``train``, ``val``, ``test`` or ``all``; None for ``test`` if the run or the data define a test split,
             else ``all``.
         out: where to write; None for a folder beside the model.
-        settings: ``key=value`` overrides of the run's settings. `plan.OVERRIDABLE_SETTINGS` lists the allowed keys.
+        settings: ``key=value`` overrides of the run's settings. `config.OVERRIDABLE_SETTINGS` lists the allowed keys.
         show: writes the HTML report of a result, after its tables are written.
         by: columns by which the result is also broken down, written as ``by_<column>.csv``.
         numbered: whether to take ``NAME-1``, ``NAME-2``, … if the folder beside the model holds an evaluation.

@@ -10,13 +10,15 @@ import functools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from medvid.cohort.index import add_unannotated, index_data
+from medvid.cohort.index import index_data
 from medvid.cohort.inheritance import InheritedDatasetSettings
 from medvid.cohort.partial_labels import mark_unknown_classes, warn_of_scribbles
+from medvid.evaluation.config import check_settings, read_config_and_index
 from medvid.evaluation.mapping.match import DatasetMapping, match
 from medvid.evaluation.metric_choice import choose_first_metric, resolve_metric_names
-from medvid.evaluation.selection import Selection, check_patient_id_collisions, select_cases
+from medvid.evaluation.selection import Selection, select_cases
 from medvid.evaluation.subgroups import get_subgroup_values
+from medvid.evaluation.training_overlap import check_patient_id_collisions
 from medvid.faults import describe_failures
 from medvid.formatting import counted
 from medvid.hub.published import warn_if_unfinished
@@ -30,12 +32,10 @@ from medvid.prediction.cautions import (
 from medvid.prediction.frame_rates import note_frame_rate_mismatch
 from medvid.prediction.loading import LoadedModel
 from medvid.prediction.studies import describe_pooling, merge_into_studies, use_pooling, warn_of_other_views
-from medvid.prediction.videos import list_videos, resolve_config_for_model
+from medvid.prediction.videos import resolve_config_for_model
 from medvid.runs.model_warnings import SYNTHETIC_WARNING
-from medvid.settings.inference_overrides import TEMPORAL_STAGE_KEY, expand_stage_setting
-from medvid.settings.parsing import parse_overrides
+from medvid.settings.inference_overrides import expand_stage_setting
 from medvid.settings.resolved import ResolvedConfig
-from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.models.build import get_model_info
@@ -44,10 +44,6 @@ from medvid_core.remarks import Note
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import drop_unneeded_masks, find_mask_output
-
-_CLIP_SETTINGS = ("clip.overlap", "clip.blend", "clip.adapt", TEMPORAL_STAGE_KEY)
-OVERRIDABLE_SETTINGS = (*_CLIP_SETTINGS, "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
-"""Settings, or their prefixes, that an evaluation accepts; all others belong to the trained model."""
 
 
 @dataclass(frozen=True)
@@ -94,20 +90,6 @@ class EvaluationPlan:
         return merge_into_studies(videos, self.info.pooling, self.index.cases)
 
 
-def check_settings(settings: Sequence[str]) -> None:
-    """Reject overrides of settings that were fixed in training, because they would be silently ignored."""
-    for key in parse_overrides(settings):
-        if not _is_overridable(key):
-            kinds = ", ".join(f"{allowed}*" if allowed.endswith(".") else allowed for allowed in OVERRIDABLE_SETTINGS)
-            raise ConfigError(f"{key} was fixed when the model was trained. evaluate takes {kinds}, not {key}.")
-
-
-def _is_overridable(key: str) -> bool:
-    """Return whether a key is one of `OVERRIDABLE_SETTINGS`, or lies in one of its sections, such as ``evaluate.``."""
-    sections = tuple(allowed for allowed in OVERRIDABLE_SETTINGS if allowed.endswith("."))
-    return key in OVERRIDABLE_SETTINGS or key.startswith(sections)
-
-
 def check_other_data(
     info: ModelInfo, data: str, settings: Sequence[str], training: ResolvedConfig | None = None
 ) -> Index:
@@ -119,7 +101,7 @@ def check_other_data(
     resolve_config = functools.partial(resolve_config_for_model, info, data, config_file=None)
     inherited_settings = InheritedDatasetSettings(info, data, settings, None)
     resolved, index = inherited_settings.read(resolve_config, index_data, info.outputs)
-    _match_outputs(info.outputs, index, resolved, is_training_data=False)
+    _match_outputs(info.outputs, index, resolved, is_training_data=False)  # raises if they cannot be compared
     if training is not None:
         check_patient_id_collisions(training, resolved, index)
     return index
@@ -147,7 +129,7 @@ def plan_evaluation(
     info = get_model_info(loaded.model)
     capabilities = detect_capabilities(loaded.model)
     expanded_settings = expand_stage_setting(settings, capabilities.temporal_stage is not None)
-    resolved, index = _read_config_and_index(loaded, data, expanded_settings, only_measures)
+    resolved, index = read_config_and_index(loaded, data, expanded_settings, only_measures)
     selection = select_cases(resolved, loaded, index, split, settings)
 
     # Convert the ground truth to the classes that both the model and the data have.
@@ -164,27 +146,22 @@ def plan_evaluation(
     studies = merge_into_studies(selection.cases, pooling, index.cases)
     if not studies:
         raise DataError(f"No {selection.split} video has one of study.views={list(pooling['views'])}. Name more views.")
-    updated_info = get_model_info(loaded.model)
+    info_with_pooling = get_model_info(loaded.model)
 
-    if class_mapping:
-        metrics = class_mapping.metrics
-    else:
-        metrics = resolve_metric_names(resolved.config.metrics, outputs, index.cases)
-    run = StoredRun(loaded.runs[0]) if loaded.runs else StoredRun.of_model(loaded.file)
     annotated_cases = () if only_measures else selection.cases
-    metrics = choose_first_metric(metrics, resolved, outputs, annotated_cases, run.training_record)
+    metrics = _choose_metrics(loaded, resolved, index, class_mapping, outputs, annotated_cases)
     columns = {column: _read_subgroups(column, studies, selection.split_by_case) for column in by}
     notes = [
         *_describe_model_and_data(loaded, info, index, selection, outputs),
         *describe_pooling(selection.cases, pooling),
         *warn_of_other_views(info.pooling, studies),
-        *describe_calibration(updated_info),
+        *describe_calibration(info_with_pooling),
         *note_inactive_temporal_stage(capabilities),
         *note_frame_rate_mismatch(info, selection.cases, resolved.config.clip.adapt),
         *note_pretraining_overlap(info, resolved.original),
     ]
     return EvaluationPlan(
-        info=updated_info,
+        info=info_with_pooling,
         resolved=resolved,
         index=index,
         split=selection.split,
@@ -201,20 +178,18 @@ def plan_evaluation(
     )
 
 
-def _describe_model_and_data(
-    loaded: LoadedModel, info: ModelInfo, index: Index, selection: Selection, outputs: Sequence[OutputSpec]
-) -> Iterator[Note]:
-    """Yield notes on how the model was trained, on how the data were read, and on which cases are scored."""
-    if info.synthetic and not index.synthetic:
-        yield SYNTHETIC_WARNING
-    yield from warn_if_unfinished(loaded.home)
-    yield from index.notes
-    if not selection.is_training_data:
-        yield from _describe_unscored(index, selection, outputs)
-    yield from selection.notes
-    if find_mask_output(outputs):
-        yield from warn_of_scribbles(selection.cases)
-    yield from collect_format_notes(selection.cases, info.black_out)
+def _match_outputs(
+    outputs: Sequence[OutputSpec], index: Index, resolved: ResolvedConfig, is_training_data: bool
+) -> DatasetMapping | None:
+    """Return the mapping between a model's outputs and the data's, or None if the training data need no mapping.
+
+    Raises:
+        ConfigError: they cannot be compared.
+    """
+    data_signatures = {(output.name, output.task, output.classes) for output in index.outputs}
+    model_signatures = {(output.name, output.task, output.classes) for output in outputs}
+    has_same_outputs = not resolved.config.evaluate.map and model_signatures <= data_signatures
+    return None if has_same_outputs and is_training_data else match(outputs, index, resolved)
 
 
 def _convert_ground_truth(
@@ -238,34 +213,43 @@ def _convert_ground_truth(
     return selection
 
 
+def _choose_metrics(
+    loaded: LoadedModel,
+    resolved: ResolvedConfig,
+    index: Index,
+    class_mapping: DatasetMapping | None,
+    outputs: tuple[OutputSpec, ...],
+    annotated_cases: Sequence[Case],
+) -> Sequence[str]:
+    """Return the names of the metrics, with the headline result first."""
+    if class_mapping:
+        names = class_mapping.metrics
+    else:
+        names = resolve_metric_names(resolved.config.metrics, outputs, index.cases)
+    first_run = StoredRun(loaded.runs[0]) if loaded.runs else StoredRun.of_model(loaded.file)  # an ensemble has several
+    return choose_first_metric(names, resolved, outputs, annotated_cases, first_run.training_record)
+
+
 def _read_subgroups(column: str, cases: Sequence[Case], split_by_case: Mapping[str, str]) -> dict[str, str]:
     """Return case id → its value in a subgroup column."""
     values = get_subgroup_values(column, cases, split_by_case)
     return {case.case_id: value for case, value in zip(cases, values, strict=True)}
 
 
-def _read_config_and_index(
-    loaded: LoadedModel, data: str | None, settings: Sequence[str], only_measures: bool
-) -> tuple[ResolvedConfig, Index]:
-    """Return the settings and the cases. The run's own data are read as in training, even if they have been moved."""
-    info = get_model_info(loaded.model)
-    resolve_config = functools.partial(_resolve_config, loaded, data)
-    inherited_settings = InheritedDatasetSettings(info, data, settings, StoredRun.of_model(loaded.file).config_file)
-    runs = [StoredRun(folder) for folder in loaded.runs] or [StoredRun.of_model(loaded.file)]
-    if only_measures:
-        return inherited_settings.read(resolve_config, _index_all_videos)
-    if training_data := inherited_settings.read_copy(resolve_config, runs):
-        return training_data
-    return inherited_settings.read(resolve_config, index_data, info.outputs)
-
-
-def _index_all_videos(resolved: ResolvedConfig) -> Index:
-    """Return all videos, with whatever annotations they have."""
-    try:
-        index = index_data(resolved)
-    except DataError:  # as when no video is annotated
-        return list_videos(resolved)
-    return add_unannotated(index, list_videos(resolved)) if index.skipped or index.unlabelled else index
+def _describe_model_and_data(
+    loaded: LoadedModel, info: ModelInfo, index: Index, selection: Selection, outputs: Sequence[OutputSpec]
+) -> Iterator[Note]:
+    """Yield notes on how the model was trained, on how the data were read, and on which cases are scored."""
+    if info.synthetic and not index.synthetic:
+        yield SYNTHETIC_WARNING
+    yield from warn_if_unfinished(loaded.home)
+    yield from index.notes
+    if not selection.is_training_data:
+        yield from _describe_unscored(index, selection, outputs)
+    yield from selection.notes
+    if find_mask_output(outputs):
+        yield from warn_of_scribbles(selection.cases)
+    yield from collect_format_notes(selection.cases, info.black_out)
 
 
 def _describe_unscored(index: Index, selection: Selection, outputs: Sequence[OutputSpec]) -> Iterator[str]:
@@ -273,10 +257,10 @@ def _describe_unscored(index: Index, selection: Selection, outputs: Sequence[Out
     yield from (f"The evaluation excludes {line}" for line in describe_failures(index.skipped))
     covered_ids = {*selection.excluded_ids, *(case.case_id for case in selection.cases)}
     if unscored_ids := [case.case_id for case in index.cases if case.case_id not in covered_ids]:
+        videos = counted(len(unscored_ids), "video")
         remedy = (
             "" if selection.split == "all" else f"; without --split all, only the {selection.split} split is scored"
         )
-        videos = counted(len(unscored_ids), "video")
         yield f"The evaluation excludes {videos}: {join_truncated(unscored_ids, 20)}{remedy}."
     if not find_mask_output(outputs):
         return
@@ -285,33 +269,3 @@ def _describe_unscored(index: Index, selection: Selection, outputs: Sequence[Out
     num_frames = sum(case.frames for case in annotated_cases)
     if num_masks < num_frames:
         yield f"{num_masks:,} of {num_frames:,} frames have masks; the others are unlabelled, and are not scored."
-
-
-def _resolve_config(loaded: LoadedModel, data: str | None, settings: Sequence[str]) -> ResolvedConfig:
-    """Return the settings of the run, overridden by those given now."""
-    info = get_model_info(loaded.model)
-    config_file = StoredRun.of_model(loaded.file).config_file
-    if config_file is None and data is None:
-        raise ConfigError(
-            f"{loaded.file} has no run beside it, so its data are unknown. Name them with {spell_option('data')}."
-        )
-    # The model's own clip length comes first, so that an overlap is validated against it and not against a preset's.
-    overlap = (f"clip.overlap={info.overlap}",) if info.overlap else ()
-    clip_overrides = (f"clip.frames={info.frames}", f"clip.blend={info.blend}", *overlap)
-    # these two settings of the run describe its training data, so they are reset for other data
-    data_overrides = ("evaluate.consecutive=false", "evaluate.model_labelled=false") if data else ()
-    return resolve_config_for_model(info, data, (*clip_overrides, *data_overrides, *settings), config_file)
-
-
-def _match_outputs(
-    outputs: Sequence[OutputSpec], index: Index, resolved: ResolvedConfig, is_training_data: bool
-) -> DatasetMapping | None:
-    """Return the mapping between a model's outputs and the data's, or None if the training data need no mapping.
-
-    Raises:
-        ConfigError: they cannot be compared.
-    """
-    data_signatures = {(output.name, output.task, output.classes) for output in index.outputs}
-    model_signatures = {(output.name, output.task, output.classes) for output in outputs}
-    has_same_outputs = not resolved.config.evaluate.map and model_signatures <= data_signatures
-    return None if has_same_outputs and is_training_data else match(outputs, index, resolved)

@@ -27,15 +27,12 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from medvid.cohort.fingerprints import fingerprint
-from medvid.cohort.index import index_data
-from medvid.cohort.lineage import Lineage
-from medvid.cohort.memory import CaseMemory
 from medvid.cohort.model_labels import (
     SCORE_MODEL_LABELS_ADVICE,
     describe_model_labelled_masks,
     scores_manual_masks_only,
 )
-from medvid.cohort.recognition import SAME_IDS, Recognition, recognise_patients
+from medvid.cohort.recognition import SAME_IDS, Recognition
 from medvid.cohort.splits.assignment import SPLIT_NAMES, has_predefined_splits, split_cases
 from medvid.cohort.splits.scanning import scan_contents
 from medvid.evaluation.training_overlap import TrainingOverlap, find_training_overlap
@@ -116,11 +113,7 @@ def select_cases(
         NamesakesError: some patient ids equal those of training, but nothing confirms that they are the same people.
     """
     overlap = find_training_overlap(resolved, loaded, index.cases, settings)
-    notes = list(overlap.notes)
-    if loaded.runs:  # the model is the ensemble of a cross-validation
-        notes.insert(
-            0, f"The predictions are the mean of {len(loaded.runs)} models: {', '.join(map(str, loaded.runs))}."
-        )
+    notes = [*_describe_ensemble(loaded), *overlap.notes]
 
     # Take the cases of the split.
     if overlap.is_training_data:
@@ -161,6 +154,84 @@ def select_cases(
     )
 
 
+def _describe_ensemble(loaded: LoadedModel) -> Iterator[Note]:
+    """Yield a note if the model is the ensemble of a cross-validation, whose ``runs`` are the folds."""
+    if loaded.runs:
+        yield f"The predictions are the mean of {len(loaded.runs)} models: {', '.join(map(str, loaded.runs))}."
+
+
+def _select_from_training_data(
+    resolved: ResolvedConfig,
+    loaded: LoadedModel,
+    cases: Sequence[Case],
+    split: str | None,
+    settings: Sequence[str],
+    overlap: TrainingOverlap,
+) -> _Candidates:
+    """Return the cases that were in a split when the model was trained; by default, its test cases."""
+    split_keys = {key for key in parse_overrides(settings) if key.startswith("split.")}
+    if split_keys - {"split.keep_shared", SAME_IDS}:
+        raise ConfigError("split.* cannot be set here: the cases are divided as when the model was trained.")
+    scored_split = split or "test"
+    split_by_case = overlap.split_by_case
+    selected = [case for case in cases if scored_split == "all" or split_by_case.get(case.case_id) == scored_split]
+    notes = list(_describe_changed_split(overlap, cases, scored_split))
+    if not selected:
+        is_ensemble = bool(loaded.runs)
+        if split == "test" and is_ensemble:  # each case has trained some model of the ensemble
+            raise _create_no_cases_error(loaded, is_training_data=True)
+        if split is None:  # none of the run's test cases is there, but new patients may be
+            return _Candidates("all", list(cases), keeps_seen=False, notes=notes)
+    requests_seen_cases = scored_split != "test"
+    keeps_seen = resolved.config.split.allows_shared_patients or requests_seen_cases
+    return _Candidates(scored_split, selected, keeps_seen, notes)
+
+
+def _describe_changed_split(overlap: TrainingOverlap, cases: Sequence[Case], split: str) -> Iterator[str]:
+    """Yield notes on the cases that are missing from a run's split, and on cases that are new since the run."""
+    present_ids = set(overlap.run_case_ids.values())
+    expected_ids = [run_id for name in SPLIT_NAMES if split in ("all", name) for run_id in overlap.run_splits[name]]
+    if missing_ids := [run_id for run_id in expected_ids if run_id not in present_ids]:
+        split_prefix = "" if split == "all" else f"{split} "
+        yield f"{len(missing_ids)} {split_prefix}case(s) of the run are no longer there: {join_truncated(missing_ids)}."
+    split_by_case = overlap.split_by_case
+    if split != "all" and (new_ids := [case.case_id for case in cases if case.case_id not in split_by_case]):
+        yield (
+            f"{len(new_ids)} case(s) are in no split of the run, and are scored only with --split all: "
+            f"{join_truncated(new_ids)}."
+        )
+
+
+def _select_from_external_data(
+    resolved: ResolvedConfig, index: Index, split: str | None, settings: Sequence[str]
+) -> _Candidates:
+    """Return the cases of a split; by default the test split if the data define one, else all cases."""
+    has_test_split = any(case.split == "test" for case in index.cases)
+    scored_split = split or ("test" if has_test_split else "all")
+    if scored_split == "all":
+        selected = list(index.cases)
+    else:
+        selected = _split_external_data(resolved, index, settings)[scored_split]
+    return _Candidates(scored_split, selected, keeps_seen=resolved.config.split.keep_shared)
+
+
+def _split_external_data(resolved: ResolvedConfig, index: Index, settings: Sequence[str]) -> Mapping[str, list[Case]]:
+    """Split an external data set in the same way as a training on it would."""
+    split_config = resolved.config.split
+    if not parse_overrides(settings).keys() & {"split.file", "split.fold"}:
+        # The split file and the fold in the run's settings refer to its training data.
+        split_config = dataclasses.replace(split_config, file=None, fold=None)
+    contents = {} if has_predefined_splits(index.cases) else scan_contents(index.cases, index.outputs)
+    return split_cases(
+        index.cases,
+        split_config,
+        training=False,
+        outputs=index.outputs,
+        contents=contents,
+        model_labelled=resolved.config.evaluate.model_labelled,
+    )
+
+
 def _choose_excluded_ids(
     candidates: _Candidates, seen_ids: set[str], overlap: TrainingOverlap, loaded: LoadedModel, index: Index
 ) -> list[str]:
@@ -177,81 +248,10 @@ def _choose_excluded_ids(
     return seen_candidate_ids
 
 
-def _select_from_training_data(
-    resolved: ResolvedConfig,
-    loaded: LoadedModel,
-    cases: Sequence[Case],
-    split: str | None,
-    settings: Sequence[str],
-    overlap: TrainingOverlap,
-) -> _Candidates:
-    """Return the cases that were in a split when the model was trained; by default, its test cases."""
-    fixed_keys = parse_overrides(settings).keys() - {"split.keep_shared", SAME_IDS}
-    if any(key.startswith("split.") for key in fixed_keys):
-        raise ConfigError("split.* cannot be set here: the cases are divided as when the model was trained.")
-    scored_split = split or "test"
-    split_by_case = overlap.split_by_case
-    selected = [case for case in cases if scored_split == "all" or split_by_case.get(case.case_id) == scored_split]
-    notes = list(_describe_changed_split(overlap, cases, scored_split))
-    if not selected:
-        is_ensemble = bool(loaded.runs)
-        if split == "test" and is_ensemble:  # each case has trained some model of the ensemble
-            raise _create_no_cases_error(loaded, is_training_data=True)
-        if split is None:  # none of the run's test cases is there, but new patients may be
-            return _Candidates("all", list(cases), keeps_seen=False, notes=notes)
-    keeps_seen = resolved.config.split.allows_shared_patients or scored_split != "test"
-    return _Candidates(scored_split, selected, keeps_seen, notes)
-
-
-def _select_from_external_data(
-    resolved: ResolvedConfig, index: Index, split: str | None, settings: Sequence[str]
-) -> _Candidates:
-    """Return the cases of a split; by default the test split if the data define one, else all cases."""
-    has_test_split = any(case.split == "test" for case in index.cases)
-    scored_split = split or ("test" if has_test_split else "all")
-    if scored_split == "all":
-        selected = list(index.cases)
-    else:
-        selected = _split_external_data(resolved, index, settings)[scored_split]
-    return _Candidates(scored_split, selected, keeps_seen=resolved.config.split.keep_shared)
-
-
-def _list_ids_among(cases: Sequence[Case], case_ids: set[str]) -> list[str]:
-    """Return the ids of those cases that are in ``case_ids``, in the order of the cases."""
-    return [case.case_id for case in cases if case.case_id in case_ids]
-
-
-def _describe_leakage(cases: Sequence[Case], leaked_ids: set[str], unlabelled: Recognition) -> Iterator[Note]:
-    """Yield warnings on scored cases whose patients the model has seen: with labels, or else only without."""
-    if seen_ids := _list_ids_among(cases, leaked_ids):
-        note = (
-            f"The model was trained or validated on {len(seen_ids)} of these cases, on copies of them, or on patients "
-            f"with their ids: {join_truncated(seen_ids)}. The result is too optimistic."
-        )
-        yield Flaw.LEARNT_BEFORE.make_warning(note)
-    if unlabelled_ids := _list_ids_among(cases, unlabelled.suspected - leaked_ids):
-        note = (
-            f"The model has seen the patients of {len(unlabelled_ids)} case(s) in training, but without labels: "
-            f"{join_truncated(unlabelled_ids)}. The result holds for these videos, "
-            "and may be too optimistic for new patients."
-        )
-        if not unlabelled.namesakes.isdisjoint(unlabelled_ids):
-            note += f" If other people merely have the same ids, set {SAME_IDS}=false."
-        yield Flaw.SEEN_UNLABELLED.make_warning(note)
-
-
-def check_patient_id_collisions(training: ResolvedConfig, resolved: ResolvedConfig, index: Index) -> None:
-    """Raise before training the `NamesakesError` that `select_cases` would raise for these test data after it."""
-    config = resolved.config
-    if config.split.same_ids is not None or config.split.keep_shared:
-        return
-    memory = CaseMemory.from_cases(index_data(training).cases)
-    from_training = recognise_patients(memory, index.cases, memory.cases, is_same_location=False, same_ids=None)
-    from_initial_weights = Lineage.from_run_inputs(training.weights_file, training.config.data_root).recognise(
-        index.cases, config
-    )
-    test_cases = [case for case in index.cases if case.split == "test"] or index.cases
-    Recognition.join([from_training, from_initial_weights]).reject_namesakes(test_cases, "the models are trained on")
+def _has_unchanged_data(loaded: LoadedModel, index: Index) -> bool:
+    """Whether the cases, their given patients and their labels are those with which a single run was trained."""
+    dataset = {} if loaded.runs else StoredRun.of_model(loaded.file).training_record.get("dataset", {})
+    return bool(dataset.get("fingerprint") == fingerprint(index))
 
 
 def _create_no_cases_error(loaded: LoadedModel, is_training_data: bool) -> DataError:
@@ -263,12 +263,6 @@ def _create_no_cases_error(loaded: LoadedModel, is_training_data: bool) -> DataE
         f"patients: the result would be too optimistic.{elsewhere} Score other data ({spell_option('data')}), or these "
         f"anyway ({override})."
     )
-
-
-def _has_unchanged_data(loaded: LoadedModel, index: Index) -> bool:
-    """Whether the cases, their given patients and their labels are those with which a single run was trained."""
-    dataset = {} if loaded.runs else StoredRun.of_model(loaded.file).training_record.get("dataset", {})
-    return bool(dataset.get("fingerprint") == fingerprint(index))
 
 
 def _keep_scored_masks(cases: list[Case], is_manual_only: bool) -> tuple[list[Case], list[Note]]:
@@ -291,28 +285,25 @@ def _keep_scored_masks(cases: list[Case], is_manual_only: bool) -> tuple[list[Ca
     return [case.drop_model_labels() for case in cases if not case.only_model_labelled], notes
 
 
-def _describe_changed_split(overlap: TrainingOverlap, cases: Sequence[Case], split: str) -> Iterator[str]:
-    """Yield notes on the cases that are missing from a run's split, and on cases that are new since the run."""
-    present_ids = set(overlap.run_case_ids.values())
-    expected_ids = [run_id for name in SPLIT_NAMES if split in ("all", name) for run_id in overlap.run_splits[name]]
-    if missing_ids := [run_id for run_id in expected_ids if run_id not in present_ids]:
-        split_prefix = "" if split == "all" else f"{split} "
-        yield f"{len(missing_ids)} {split_prefix}case(s) of the run are no longer there: {join_truncated(missing_ids)}."
-    split_by_case = overlap.split_by_case
-    if split != "all" and (new_ids := [case.case_id for case in cases if case.case_id not in split_by_case]):
-        yield (
-            f"{len(new_ids)} case(s) are in no split of the run, and are scored only with --split all: "
-            f"{join_truncated(new_ids)}."
+def _describe_leakage(cases: Sequence[Case], leaked_ids: set[str], unlabelled: Recognition) -> Iterator[Note]:
+    """Yield warnings on scored cases whose patients the model has seen: with labels, or else only without."""
+    if seen_ids := _list_ids_among(cases, leaked_ids):
+        note = (
+            f"The model was trained or validated on {len(seen_ids)} of these cases, on copies of them, or on patients "
+            f"with their ids: {join_truncated(seen_ids)}. The result is too optimistic."
         )
+        yield Flaw.LEARNT_BEFORE.make_warning(note)
+    if unlabelled_ids := _list_ids_among(cases, unlabelled.suspected - leaked_ids):
+        note = (
+            f"The model has seen the patients of {len(unlabelled_ids)} case(s) in training, but without labels: "
+            f"{join_truncated(unlabelled_ids)}. The result holds for these videos, "
+            "and may be too optimistic for new patients."
+        )
+        if not unlabelled.namesakes.isdisjoint(unlabelled_ids):
+            note += f" If other people merely have the same ids, set {SAME_IDS}=false."
+        yield Flaw.SEEN_UNLABELLED.make_warning(note)
 
 
-def _split_external_data(resolved: ResolvedConfig, index: Index, settings: Sequence[str]) -> Mapping[str, list[Case]]:
-    """Split an external data set in the same way as a training on it would."""
-    split_config = resolved.config.split
-    if not parse_overrides(settings).keys() & {"split.file", "split.fold"}:
-        # The split file and the fold in the run's settings refer to its training data.
-        split_config = dataclasses.replace(split_config, file=None, fold=None)
-    contents = {} if has_predefined_splits(index.cases) else scan_contents(index.cases, index.outputs)
-    return split_cases(
-        index.cases, split_config, False, index.outputs, contents, resolved.config.evaluate.model_labelled
-    )
+def _list_ids_among(cases: Sequence[Case], case_ids: set[str]) -> list[str]:
+    """Return the ids of those cases that are in ``case_ids``, in the order of the cases."""
+    return [case.case_id for case in cases if case.case_id in case_ids]

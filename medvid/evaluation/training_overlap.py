@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from medvid.audience import spell_setting
+from medvid.cohort.index import index_data
 from medvid.cohort.lineage import Lineage
 from medvid.cohort.memory import CaseMemory
 from medvid.cohort.recognition import SAME_IDS, NamesakesError, Recognition, recognise_patients
@@ -24,7 +25,7 @@ from medvid.runs.flaws import Flaw
 from medvid.runs.records import read_identities, read_unlabelled
 from medvid.settings.parsing import parse_overrides, read_config_file
 from medvid.settings.resolved import ResolvedConfig
-from medvid_core.data.cases import Case
+from medvid_core.data.cases import Case, Index
 from medvid_core.errors import join_truncated
 from medvid_core.remarks import Note
 from medvid_core.runs.stored import StoredRun
@@ -62,11 +63,10 @@ class TrainingOverlap:
 
     def find_seen_cases(self, cases: Sequence[Case]) -> set[str]:
         """Return the ids of all cases of a data set whose patients the model has seen, or may have seen."""
-        seen_ids = self.patients.suspected.union(
-            case_id for case_id, split in self.split_by_case.items() if split != "test"
-        )
-        patients = {case.group_id for case in cases if case.case_id in seen_ids}
-        return {case.case_id for case in cases if case.group_id in patients}
+        train_and_val_ids = {case_id for case_id, split in self.split_by_case.items() if split != "test"}
+        seen_ids = self.patients.suspected | train_and_val_ids
+        seen_patients = {case.group_id for case in cases if case.case_id in seen_ids}
+        return {case.case_id for case in cases if case.group_id in seen_patients}
 
 
 @dataclass(frozen=True)
@@ -118,21 +118,21 @@ def find_training_overlap(
     same_ids = config.split.same_ids if SAME_IDS in parse_overrides(settings) else None
     patients = history.find_patients(cases, is_same_location, same_ids)
     reused_ids = [case.case_id for case in cases if case.case_id in history.ids_in_splits]
-    if patients.is_data_replaced:  # the run's folder now holds only other recordings
-        if same_ids is False:  # they are of other people, so they are external data
-            is_same_location = False
-        elif same_ids is None:
-            if reused_ids and not config.split.keep_shared:
-                raise _create_replaced_data_error(loaded)
-            is_same_location = True
 
-    if is_same_location:  # here an equal id is enough, so an edited video keeps its split
+    # "Replaced": the run's folder now holds only other recordings. They may be edited videos, or other people's.
+    is_undecided = same_ids is None and not config.split.keep_shared
+    if patients.is_data_replaced and reused_ids and is_undecided:
+        raise _create_replaced_data_error(loaded)
+    holds_other_people = patients.is_data_replaced and same_ids is False
+    matches_by_id = is_same_location and not holds_other_people
+
+    if matches_by_id:  # an equal id is enough, so an edited video keeps its split
         run_case_ids = {case_id: case_id for case_id in reused_ids} | run_case_ids
         is_training_data = bool(run_case_ids)
     else:
         is_training_data = history.count_own_recordings(run_case_ids.values()) > len(cases) / 2
 
-    # The lineage holds the patients of the earlier runs that the initial weights came from.
+    # A lineage lists the patients behind some weights. The inherited one is that of the model's initial weights.
     lineage = Lineage.read_inherited(history.runs)
     unlabelled_lineages = [Lineage.from_run(run) for run in history.runs if read_unlabelled(run)]
     full_lineage = Lineage.join([lineage, *unlabelled_lineages])
@@ -141,7 +141,7 @@ def find_training_overlap(
         run_case_ids=run_case_ids,
         is_training_data=is_training_data,
         notes=[
-            *_describe_uncertain_matches(history.recordings, cases, is_same_location),
+            *_describe_uncertain_matches(history.recordings, cases, matches_by_id),
             *lineage.describe_gaps(cases),
         ],
         patients=Recognition.join([patients, lineage.recognise(cases, config)]),
@@ -202,17 +202,17 @@ def _create_replaced_data_error(loaded: LoadedModel) -> NamesakesError:
 
 
 def _describe_uncertain_matches(
-    run_recordings: Sequence[CaseMemory], cases: Sequence[Case], is_same_location: bool
+    run_recordings: Sequence[CaseMemory], cases: Sequence[Case], matches_by_id: bool
 ) -> Iterator[Note]:
     """Yield notes on why cases may be matched wrongly with those of training."""
-    if is_same_location:
+    if matches_by_id:
         changed_ids = sorted({case_id for memory in run_recordings for case_id in memory.find_changed_ids(cases)})
         if changed_ids:
             yield (
                 f"{len(changed_ids)} recording(s) have changed since training, and are matched by name alone: "
                 f"{join_truncated(changed_ids)}."
             )
-    if not is_same_location and not run_recordings:
+    elif not run_recordings:
         note = "There is no record of the recordings the model was trained on: these may be among them."
         yield Flaw.UNKNOWN_PATIENTS.make_warning(note)
     yield from dict.fromkeys(
@@ -220,3 +220,24 @@ def _describe_uncertain_matches(
         for memory in run_recordings
         for note in memory.describe_key_mismatch(cases)
     )
+
+
+def check_patient_id_collisions(training: ResolvedConfig, resolved: ResolvedConfig, index: Index) -> None:
+    """Check test data before a training starts, for the `NamesakesError` that evaluating on them would raise later.
+
+    That error means that test patients have the ids of training patients, but may be other people.
+
+    Args:
+        training: the config of the training.
+        resolved: the config of the evaluation.
+        index: the test data.
+    """
+    config = resolved.config
+    if config.split.same_ids is not None or config.split.keep_shared:
+        return
+    memory = CaseMemory.from_cases(index_data(training).cases)
+    from_training = recognise_patients(memory, index.cases, memory.cases, is_same_location=False, same_ids=None)
+    lineage = Lineage.from_run_inputs(training.weights_file, training.config.data_root)
+    from_initial_weights = lineage.recognise(index.cases, config)
+    test_cases = [case for case in index.cases if case.split == "test"] or index.cases
+    Recognition.join([from_training, from_initial_weights]).reject_namesakes(test_cases, "the models are trained on")

@@ -22,7 +22,7 @@ import numpy as np
 import torch
 from scipy import optimize, special
 
-from medvid.evaluation.analysis.calibration import describe_calibration
+from medvid.evaluation.analysis.validation_fit import describe_calibration
 from medvid.evaluation.evaluator import score_validation
 from medvid.evaluation.findings import TOO_FEW, encode_binary_targets, has_findings, list_findings
 from medvid.evaluation.gather import stack_predictions

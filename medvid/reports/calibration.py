@@ -12,7 +12,8 @@ from dataclasses import dataclass
 import numpy as np
 from markupsafe import Markup
 
-from medvid.evaluation.analysis.calibration import NOT_CALIBRATED, JsonDict
+from medvid.evaluation.analysis.calibration import JsonDict
+from medvid.evaluation.analysis.validation_fit import NOT_CALIBRATED
 from medvid.evaluation.findings import TOO_FEW
 from medvid.formatting import format_with_interval, number
 from medvid.reports.render.pages import render

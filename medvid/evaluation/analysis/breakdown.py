@@ -9,7 +9,8 @@ For ``--by vendor``, the result has rows like these. The "gap" is the subgroup's
     Philips   30         0.87   -0.04
 
 A "finding" is a class or label seen as a yes/no question (see `medvid.evaluation.findings`). Its scores are reported
-only if enough patients have it, and enough do not.
+only if enough patients have it, and enough do not. A subgroup that is a whole test set, such as an external hospital,
+is the exception: it is scored however small it is.
 """
 
 import math
@@ -62,7 +63,7 @@ class Subgroup(ResultRow):
 
 @dataclass(frozen=True, kw_only=True)
 class Breakdown(Results[Subgroup]):
-    """Results by the values of ``column``: first all cases, then the subgroups by rising gap in the headline metric."""
+    """Results by the values of ``column``: all cases, then the subgroups by rising absolute gap in the first metric."""
 
     column: str
 
@@ -94,14 +95,15 @@ class _SubgroupScorer:
         self, label: str, rows: Sequence[CaseRow], other_rows: Sequence[CaseRow], is_test_set: bool
     ) -> Subgroup:
         """Return a subgroup's results, and its gaps to all other cases, as far as there are enough patients."""
-        min_patients = 1 if is_test_set else MIN_PATIENTS
-        if _count_patients(rows) < min_patients:
-            return Subgroup(label, {}, cases=rows)
+        num_patients = _count_patients(rows)
+        is_small = num_patients < MIN_PATIENTS
+        if num_patients == 0 or (is_small and not is_test_set):
+            return Subgroup(label, values={}, cases=rows)
         cases = self.collect_results(rows)
-        scores = self.estimate_values(cases)
-        reliable_scores = _drop_rare_findings(scores, rows, self.metrics)
-        subgroup = _make_subgroup(label, rows, scores if is_test_set else reliable_scores, self.outputs)
-        if subgroup.patients < MIN_PATIENTS:  # only a test set gets here
+        all_scores = self.estimate_values(cases)
+        reliable_scores = _drop_rare_findings(all_scores, rows, self.metrics)
+        subgroup = _make_subgroup(label, rows, all_scores if is_test_set else reliable_scores, self.outputs)
+        if is_small:
             return replace(subgroup, caution=_SMALL_TEST_SET_WARNING)
         if not reliable_scores or _count_patients(other_rows) < MIN_PATIENTS:
             return subgroup
@@ -126,7 +128,7 @@ def analyse_subgroups(
 
     Args:
         column: the column by which the cases are divided.
-        values: value of each case.
+        values: each case's value in that column, which becomes the label of its subgroup.
         rows: scores of each case.
         metrics: metrics of the rows.
         higher_is_better: by name of the metric.
@@ -136,12 +138,12 @@ def analyse_subgroups(
     outputs = list({output.name: output for metric in metrics for output in metric.outputs}.values())
     labels = sorted(set(values), key=lambda value: (value == UNKNOWN, natural_key(value)))
     labelled_rows = [(value, row) for value, row in zip(values, rows, strict=True) if row["scored_frames"]]
+    all_rows = [row for _, row in labelled_rows]
     score_columns = list(
-        dict.fromkeys(name for _, row in labelled_rows for name, cell in row.items() if isinstance(cell, float))
+        dict.fromkeys(name for row in all_rows for name, cell in row.items() if isinstance(cell, float))
     )
     scorer = _SubgroupScorer(metrics, higher_is_better, outputs, score_columns, resamples)
 
-    all_rows = [row for _, row in labelled_rows]
     overall_values = scorer.estimate_values(scorer.collect_results(all_rows))
     all_cases = _make_subgroup(ALL, all_rows, overall_values, outputs)
     directions = {metric.name: higher_is_better[metric.name] for metric in metrics}
@@ -172,25 +174,40 @@ def _get_gap_sort_key(gap: Interval | None) -> float:
 
 
 def _make_subgroup(
-    label: str, rows: Sequence[CaseRow], values: Mapping[str, MetricValue], outputs: Sequence[OutputSpec]
+    label: str, rows: Sequence[CaseRow], scores: Mapping[str, MetricValue], outputs: Sequence[OutputSpec]
 ) -> Subgroup:
-    positive = {
-        f"{output.name}/{finding.name}": int(finding.y.sum()) if finding.has_enough_patients or label == ALL else None
-        for output in filter(has_findings, outputs)
-        for finding in list_findings(output, [row.scored for row in rows if row.scored])
-    }
-    unseen = list_absent_classes(rows, outputs) if values else ()
-    return Subgroup(label, values, cases=rows, unseen=unseen, positive=positive)
+    """Return a subgroup with its scores, its counts of positive cases and its absent classes, but without gaps."""
+    positive_counts: dict[str, int | None] = {}
+    for output in filter(has_findings, outputs):
+        for finding in list_findings(output, [row.scored for row in rows if row.scored]):
+            is_reported = finding.has_enough_patients or label == ALL
+            positive_counts[f"{output.name}/{finding.name}"] = int(finding.y.sum()) if is_reported else None
+    absent_classes = list_absent_classes(rows, outputs) if scores else ()
+    return Subgroup(label, scores, cases=rows, unseen=absent_classes, positive=positive_counts)
 
 
 def _drop_rare_findings[T](values: Mapping[str, T], rows: Sequence[CaseRow], metrics: Metrics) -> dict[str, T]:
-    """Drop the values of a finding with too few patients, and all values of an output that has no other findings."""
+    """Drop the values of findings with too few patients.
+
+    If the class ``cyst`` is rare, ``auroc/cyst`` is dropped. If all classes are rare, their mean ``auroc`` is too.
+    """
     reliable = dict(values)
-    for metric in (metric for metric in metrics if isinstance(metric, CaseMetric)):
+    case_metrics = [metric for metric in metrics if isinstance(metric, CaseMetric)]
+    for metric in case_metrics:
         for output in filter(has_findings, metric.outputs):
-            output_findings = list_findings(output, [row.scored for row in rows if row.scored])
-            rare_suffixes = tuple(f"/{finding.name}" for finding in output_findings if not finding.has_enough_patients)
-            for name in (name for name in values if f"{name}/".startswith(f"{metric.column(output)}/")):
-                if len(rare_suffixes) == len(output_findings) or name.endswith(rare_suffixes):
-                    del reliable[name]
+            for name in _list_unreliable_names(values, metric, output, rows):
+                del reliable[name]
     return reliable
+
+
+def _list_unreliable_names(
+    names: Collection[str], metric: CaseMetric, output: OutputSpec, rows: Sequence[CaseRow]
+) -> list[str]:
+    """Return those names of one metric and output whose values rest on too few patients."""
+    prefix = metric.column(output)  # such as "auroc", or "auroc/diagnosis" if there are several outputs
+    output_names = [name for name in names if name == prefix or name.startswith(f"{prefix}/")]
+    findings = list_findings(output, [row.scored for row in rows if row.scored])
+    rare_suffixes = tuple(f"/{finding.name}" for finding in findings if not finding.has_enough_patients)
+    if len(rare_suffixes) == len(findings):
+        return output_names
+    return [name for name in output_names if name.endswith(rare_suffixes)]

@@ -1,7 +1,8 @@
 """Proportional bias of a regression: the slope of predicted on true values, and the error by range of the true value.
 
 A model that shrinks every prediction towards the mean has no overall bias, yet is wrong for the extreme values that
-matter most.
+matter most. A "quantity" is a regression target, or a measurement in predicted masks, such as an ejection fraction.
+A "range" is a band of its true values, such as the lowest third.
 """
 
 import math
@@ -27,15 +28,17 @@ FLAT_SLOPE = 0.9
 """A slope gets a warning if it is below this, and significantly below 1."""
 _ROUNDING = 1e-6
 """A slope nearer to 0 than this counts as 0."""
+_TAIL_PROBABILITY = (1 - CONFIDENCE_LEVEL) / 2
 _MIN_CASES_FOR_THIRDS = 9
 _MIN_CASES_FOR_FIVE_RANGES = 50
 
 Distortion = Literal["", "flat", "pulled", "reversed"]
 """What is wrong with a slope that gets a warning.
 
-It is ``reversed`` if it is significantly below 0. Extremes are ``pulled`` if the predictions for the lowest and the
-highest range lie nearer to the true mean, within `FLAT_SLOPE` times the true distance. Any other slope is just
-``flat``: with a bias, one end may well move away from the mean.
+- ``reversed``: the slope is significantly below 0.
+- ``pulled``: both extremes are pulled towards the true mean. In the lowest and in the highest range, the mean
+  prediction lies within `FLAT_SLOPE` times the true distance from it.
+- ``flat``: any other slope with a warning. With a bias, one end may well move away from the mean.
 """
 
 
@@ -108,7 +111,8 @@ def analyse_measurements(
 ) -> list[MeasurementAgreement]:
     """Analyse every quantity in the rows of ``cases.csv`` (as text or parsed) whose true values vary."""
     quantities = []
-    patients = np.unique([str(row.get("group_id") or row.get("case_id")) for row in rows], return_inverse=True)[1]
+    patient_ids = [str(row.get("group_id") or row.get("case_id")) for row in rows]
+    _, patients = np.unique(patient_ids, return_inverse=True)
     for columns in _find_numeric_columns(rows, outputs):
         true = np.array([as_float(row.get(columns.true_column)) for row in rows])
         predicted = np.array([as_float(row.get(columns.predicted_column)) for row in rows])
@@ -147,14 +151,8 @@ def analyse_measurement(
     """
     fitted_slope = slope(predicted, true)
     standard_error = _estimate_standard_error(true, predicted, patients)
-    degrees_of_freedom = len(np.unique(patients)) - 1
-    tail = (1 - CONFIDENCE_LEVEL) / 2
-    half_width = standard_error * float(special.stdtrit(degrees_of_freedom, 1 - tail))
-    alpha = min(tail, SIGNIFICANCE_LEVEL / tests)  # never laxer than the interval that is shown
-    effective_freedom = min(degrees_of_freedom, _count_effective_patients(true, patients))
-    upper_bound = fitted_slope + standard_error * float(special.stdtrit(effective_freedom, 1 - alpha))
-
-    has_interval = has_width(fitted_slope - half_width, fitted_slope + half_width)
+    low, high = _compute_interval(fitted_slope, standard_error, patients)
+    upper_bound = fitted_slope + standard_error * _find_critical_value(true, patients, tests)
     overall = _summarise_range(true, predicted)
     ranges = _divide_into_ranges(true, predicted)
     distortion = _find_distortion(fitted_slope, upper_bound, overall.true, ranges)
@@ -163,12 +161,28 @@ def analyse_measurement(
         from_masks=from_masks,
         overall=overall,
         slope=fitted_slope,
-        low=fitted_slope - half_width if has_interval else math.nan,
-        high=fitted_slope + half_width if has_interval else math.nan,
+        low=low,
+        high=high,
         distortion=distortion,
         pulled_to_mean=distortion == "pulled",
         ranges=ranges,
     )
+
+
+def _compute_interval(fitted_slope: float, standard_error: float, patients: Integers) -> tuple[float, float]:
+    """Return the ends of the slope's t interval; NaN if it has no width."""
+    degrees_of_freedom = len(np.unique(patients)) - 1
+    half_width = standard_error * float(special.stdtrit(degrees_of_freedom, 1 - _TAIL_PROBABILITY))
+    low = fitted_slope - half_width
+    high = fitted_slope + half_width
+    return (low, high) if has_width(low, high) else (math.nan, math.nan)
+
+
+def _find_critical_value(true: Floats, patients: Integers, num_tests: int) -> float:
+    """Return the t quantile for the one-sided test of a slope. The test is never laxer than the interval shown."""
+    alpha = min(_TAIL_PROBABILITY, SIGNIFICANCE_LEVEL / num_tests)
+    degrees_of_freedom = min(len(np.unique(patients)) - 1, _count_effective_patients(true, patients))
+    return float(special.stdtrit(degrees_of_freedom, 1 - alpha))
 
 
 def _count_effective_patients(true: Floats, patients: Integers) -> float:
@@ -191,11 +205,11 @@ def _find_distortion(fitted_slope: float, upper_bound: float, mean: float, range
         return ""
     if upper_bound < -_ROUNDING:
         return "reversed"
-    extremes = (ranges[0], ranges[-1]) if ranges else ()
-    is_pulled = [abs(end.predicted - mean) < FLAT_SLOPE * abs(end.true - mean) for end in extremes]
-    if extremes and all(is_pulled):
-        return "pulled"
-    return "flat"
+    if not ranges:
+        return "flat"
+    extremes = (ranges[0], ranges[-1])
+    are_both_pulled = all(abs(end.predicted - mean) < FLAT_SLOPE * abs(end.true - mean) for end in extremes)
+    return "pulled" if are_both_pulled else "flat"
 
 
 def _summarise_range(true: Floats, predicted: Floats) -> Range:
@@ -213,16 +227,17 @@ def _summarise_range(true: Floats, predicted: Floats) -> Range:
 
 def _estimate_standard_error(true: Floats, predicted: Floats, patients: Integers) -> float:
     """Return the slope's standard error by the jackknife, leaving out patients; NaN if they are too few."""
-    patients = np.unique(patients, return_inverse=True)[1]
+    _, patients = np.unique(patients, return_inverse=True)  # number them without gaps
     x = true - true.mean()
     y = predicted - predicted.mean()
     sums = np.stack([np.bincount(patients, term) for term in (np.ones_like(x), x, y, x * x, x * y)])
     num_patients = sums.shape[1]
     if num_patients < MIN_PATIENTS_FOR_SLOPE:
         return math.nan
-    n, sx, sy, sxx, sxy = sums.sum(1, keepdims=True) - sums  # the sums without each patient in turn
-    spread = sxx - sx**2 / n
+    # The sums of least squares without each patient in turn, each [num_patients].
+    count, sum_x, sum_y, sum_xx, sum_xy = sums.sum(1, keepdims=True) - sums
+    spread = sum_xx - sum_x**2 / count
     if spread.min() <= 1e-9 * (x @ x):  # the slope rests on one patient
         return math.nan
-    slopes = (sxy - sx * sy / n) / spread
+    slopes = (sum_xy - sum_x * sum_y / count) / spread
     return math.sqrt((num_patients - 1) * slopes.var())

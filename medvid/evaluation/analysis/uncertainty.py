@@ -1,4 +1,8 @@
-"""95 % confidence intervals over patients, for a run's results and for its gain from temporal context."""
+"""95 % confidence intervals over patients, for a run's results and for its gain from temporal context.
+
+A metric gives one or more named values, such as ``dice`` and ``dice/lv``; the first metric is the run's main result.
+A case's "row" is its line of ``cases.csv``, and ``scored_frames`` is 0 there if the case could not be scored.
+"""
 
 import itertools
 import math
@@ -9,6 +13,7 @@ import numpy as np
 
 from medvid.evaluation.analysis.case_results import CaseResults
 from medvid.evaluation.analysis.contrast import ModelScores
+from medvid.evaluation.results import get_metric_name
 from medvid.evaluation.scored import Scored
 from medvid.formatting import as_float
 from medvid.statistics.intervals import bootstrap_indices
@@ -28,20 +33,25 @@ MAX_VALUES = 200_000
 
 
 def estimate_intervals(scored: Scored) -> dict[str, tuple[float, float]]:
-    """Return intervals for the metrics that have a value in each case, for the first one, and for
-    `PER_CLASS_METRICS`.
+    """Return (low, high) by the name of a value; empty if there are too few patients or too many predicted values.
+
+    Intervals are given for the first metric, for `PER_CLASS_METRICS`, and for the metrics with a value in each case.
     """
     rows = [row for row in scored.rows if row["scored_frames"]]
+    num_patients = len({row["group_id"] for row in rows})
     num_values = sum(prediction.size for row in rows if row.scored for prediction in row.scored.predicted.values())
-    if len({row["group_id"] for row in rows}) < MIN_PATIENTS or num_values > MAX_VALUES:
+    if num_patients < MIN_PATIENTS or num_values > MAX_VALUES:
         return {}
-    wanted_names = {next(iter(scored.metrics)), *PER_CLASS_METRICS, *(name.split("/")[0] for name in rows[0])}
+    first_name = next(iter(scored.metrics))
+    per_case_names = [get_metric_name(column) for column in rows[0]]
+    wanted_names = {first_name, *PER_CLASS_METRICS, *per_case_names}
     metrics = [metric for metric in scored.scorer.metrics if metric.name in wanted_names]
     cases = list_cases(rows, {metric.name for metric in metrics})
     estimates = ModelScores(cases, metrics, scored.metrics, RESAMPLES).estimate_values()
     bounds = {name: (value.low, value.high) for name, value in estimates.items()}
     first_metric = metrics[0]
-    if first_metric.name not in bounds and len(first_metric.outputs) > 1:
+    has_only_per_output_values = first_metric.name not in bounds and len(first_metric.outputs) > 1
+    if has_only_per_output_values:
         bounds[first_metric.name] = _estimate_mean_of_outputs(rows, first_metric)
     return {name: (low, high) for name, (low, high) in bounds.items() if math.isfinite(high - low)}
 
@@ -58,19 +68,21 @@ def _estimate_mean_of_outputs(rows: Sequence[CaseRow], metric: Metric | CaseMetr
 
 def list_cases(rows: Sequence[CaseRow], metrics: Collection[str]) -> list[CaseResults]:
     """Convert result rows to `CaseResults` objects of a single run, keeping the columns of the named metrics."""
-    columns = [name for name in dict.fromkeys(name for row in rows for name in row) if name.split("/")[0] in metrics]
-    return [
-        CaseResults(
-            row["case_id"], row["group_id"], ({name: as_float(row.get(name)) for name in columns},), (row.scored,)
-        )
-        for row in rows
-    ]
+    all_columns = dict.fromkeys(name for row in rows for name in row)
+    columns = [name for name in all_columns if get_metric_name(name) in metrics]
+    cases = []
+    for row in rows:
+        scores = {name: as_float(row.get(name)) for name in columns}
+        cases.append(CaseResults(row["case_id"], row["group_id"], rows=(scores,), scored=(row.scored,)))
+    return cases
 
 
 def compare_frames_alone(scored: Scored) -> dict[str, Any] | None:
     """Compare the first metric on whole videos with that on single frames (paired); None if either is missing.
 
-    A bootstrap's interval is too narrow for few patients, so it comes with the ``p_value`` of a permutation test.
+    ``whole`` is the score on whole videos, and ``alone`` the score when each frame is predicted without its neighbours.
+    A metric that is not a mean over cases gets a bootstrap interval. That is too narrow for few patients, so it comes
+    with the ``p_value`` of a permutation test.
     """
     rows_by_id = {row["case_id"]: row for row in scored.rows if row["scored_frames"]}
     single_frame_rows = [
@@ -83,15 +95,16 @@ def compare_frames_alone(scored: Scored) -> dict[str, Any] | None:
     video_scores = ModelScores(list_cases(video_rows, [metric.name]), [metric], scored.metrics, RESAMPLES)
     single_frame_scores = ModelScores(list_cases(single_frame_rows, [metric.name]), [metric], scored.metrics, RESAMPLES)
     differences = video_scores.estimate_differences(single_frame_scores)
-    name = metric.name if metric.name in differences else next(iter(differences))
+    name = metric.name if metric.name in differences else next(iter(differences))  # such as ``mae/ef`` for ``mae``
     difference = differences[name]
+    if math.isnan(difference.difference):
+        return None
+
     is_mean = name in video_scores.case_values and name in single_frame_scores.case_values
     if is_mean:  # the difference is of the cases that have both values
         is_paired = ~np.isnan(video_scores.case_values[name] - single_frame_scores.case_values[name])
         video_rows = list(itertools.compress(video_rows, is_paired))
         single_frame_rows = list(itertools.compress(single_frame_rows, is_paired))
-    if math.isnan(difference.difference):
-        return None
     return {
         "metric": name,
         "cases": len(single_frame_rows),
