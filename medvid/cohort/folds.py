@@ -20,10 +20,10 @@ import numpy as np
 
 from medvid.cohort.contents import CaseContent
 from medvid.cohort.model_labels import scores_manual_masks_only
+from medvid.cohort.patient_groups import separate_patients
+from medvid.cohort.patient_pool import PatientPool, list_contents, order_cases
 from medvid.cohort.pseudonymisation import pseudonymise_id
 from medvid.cohort.pseudonyms import is_pseudonym
-from medvid.cohort.splits.groups import separate_patients
-from medvid.cohort.splits.sampling import PatientPool, list_contents, order_cases
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools
 from medvid_core.caller import spell_option

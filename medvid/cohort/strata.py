@@ -2,7 +2,7 @@
 
 A *stratum* has one label for each criterion, such as ``("malignant",)`` or ``("malignant", "quarter 2", "high")``.
 `compute_strata` assigns them, `build_balance_features` turns them into J numbers for each of the N cases, and
-`compute_imbalance` compares the means of these between folds. `medvid.cohort.splits.sampling` minimises the imbalance.
+`compute_imbalance` compares the means of these between folds. `medvid.cohort.patient_pool` minimises the imbalance.
 """
 
 import math

@@ -20,8 +20,8 @@ from typing import NamedTuple
 import numpy as np
 
 from medvid.cohort.index import index_data
+from medvid.cohort.patient_groups import list_group_ids
 from medvid.cohort.splits.assignment import has_predefined_splits
-from medvid.cohort.splits.groups import list_group_ids
 from medvid.cohort.splits.scanning import scan_contents
 from medvid.cohort.targets import classify_anomaly_labels, select_normal_cases
 from medvid.cohort.unlabelled.listing import index_unlabelled

@@ -41,8 +41,8 @@ def check_data(
     """
     from medvid.cohort.folds import require_groups
     from medvid.cohort.index import check_processes_have_same_data, index_data
+    from medvid.cohort.patient_groups import list_group_ids
     from medvid.cohort.splits.checks import require_readable
-    from medvid.cohort.splits.groups import list_group_ids
     from medvid.cohort.splits.opening import open_data
     from medvid.media.fan import check_fans
     from medvid.system.devices import create_accelerator

@@ -3,9 +3,7 @@
 - `opening` makes the splits of a run, with the help of the other modules.
 - `scanning` finds the classes in each case, by which the splits are balanced.
 - `assignment` keeps the splits that the data set or a file of folds predefines, and samples the others.
-- `sampling` draws a stratified sample of patients for it.
-- `groups` removes the patients that predefined splits share.
-- `usable` assigns the splits of a run in which some cases are unreadable, or failed in preprocessing.
+- `usable` does that for a run in which some cases are unreadable, or failed in preprocessing.
 - `overlap` finds patients who would be both trained on and scored.
 - `checks` rejects splits that a model cannot be trained or scored on.
 - `missing_classes` reports which classes a split lacks.

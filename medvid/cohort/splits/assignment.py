@@ -25,9 +25,9 @@ from numpy.typing import NDArray
 from medvid.cohort.contents import CaseContent
 from medvid.cohort.folds import split_by_file
 from medvid.cohort.model_labels import scores_manual_masks_only
+from medvid.cohort.patient_groups import list_group_ids, separate_patients
+from medvid.cohort.patient_pool import PatientPool, list_contents, order_cases
 from medvid.cohort.split_data import Splits
-from medvid.cohort.splits.groups import list_group_ids, separate_patients
-from medvid.cohort.splits.sampling import PatientPool, list_contents, order_cases
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools
 from medvid_core.data.cases import Case

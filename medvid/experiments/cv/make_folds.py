@@ -13,8 +13,8 @@ import numpy.typing as npt
 
 from medvid.cohort.contents import CaseContent
 from medvid.cohort.folds import Folds, require_groups, sample_validation_ids
-from medvid.cohort.splits.groups import list_group_ids
-from medvid.cohort.splits.sampling import PatientPool
+from medvid.cohort.patient_groups import list_group_ids
+from medvid.cohort.patient_pool import PatientPool
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.caller import spell_option

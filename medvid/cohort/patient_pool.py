@@ -18,8 +18,8 @@ import numpy as np
 
 from medvid.cohort.contents import CaseContent
 from medvid.cohort.identity.stable_names import name_cases_stably, name_groups_stably
+from medvid.cohort.patient_groups import list_group_ids
 from medvid.cohort.split_data import find_classes
-from medvid.cohort.splits.groups import list_group_ids
 from medvid.cohort.strata import build_balance_features, compute_imbalance, compute_strata, encode_labels
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools, Floats, Integers
