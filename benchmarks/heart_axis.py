@@ -10,8 +10,9 @@ import nibabel
 import numpy as np
 from scipy import ndimage
 
+from medvid.measuring.base_direction import ImagingSector
 from medvid.measuring.shapes import keep_largest_component
-from medvid.measuring.surroundings import ImagingSector, find_frame_surroundings
+from medvid.measuring.surroundings import find_frame_surroundings
 from medvid.measuring.ventricle import find_landmarks
 from medvid_core import OutputSpec
 from medvid_core.arrays import Array

@@ -12,7 +12,8 @@ from measuring import table
 from PIL import Image
 
 import medvid
-from medvid.measuring import gate
+from medvid.measuring.echo_views import view_obstacle
+from medvid.measuring.readings import validate_volumes
 from medvid.measuring.ventricle import (
     compute_ejection_fraction,
     compute_volume_ml,
@@ -76,14 +77,14 @@ def scored(index: Index, mask_file: Callable[[Case, int], Path]) -> Result:
                 one, other = true == number, (found == number) & (true != UNLABELLED)
                 if one.any() or other.any():
                     by_patient.setdefault(case.group_id, []).append(2 * (one & other).sum() / (one.sum() + other.sum()))
-        if alone and case.spacing and not gate.view_obstacle(case):
+        if alone and case.spacing and not view_obstacle(case):
             cavities = [
                 [measure_discs(mask == find_left_ventricle_class(output), case.spacing) for mask in pair]
                 for pair in pairs
             ]
             volumes = np.nan_to_num([[compute_volume_ml(each, each) for each in pair] for pair in cavities])
             ends = volumes[[volumes[:, 0].argmax(), volumes[:, 0].argmin()]]
-            if not gate.validate_volumes(*ends[:, 0], in_ml=True).ef.reason:
+            if not validate_volumes(*ends[:, 0], in_ml=True).ef.reason:
                 fractions[case.group_id] = np.nan_to_num(compute_ejection_fraction(*ends), neginf=0).tolist()
     means = {name: {patient: float(np.mean(each)) for patient, each in found.items()} for name, found in dice.items()}
     return {"dice": means, "ef": fractions}

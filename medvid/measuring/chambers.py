@@ -5,7 +5,7 @@ import math
 import cv2
 import numpy as np
 
-from medvid.measuring.beat import is_cut_off
+from medvid.measuring.outlines import is_cut_off
 from medvid.measuring.reasons import Reason
 from medvid.measuring.shapes import fill_holes, keep_largest_component, list_pixels
 from medvid.measuring.surroundings import find_class

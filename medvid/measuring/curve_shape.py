@@ -5,6 +5,7 @@
                    \\        /       limb: the part of the curve between ED and ES
                     \\__ ES /
 
+- `beat_obstacle`: is the curve as a whole long and smooth enough to show a beat?
 - `is_heartbeat`: does one limb have the duration and the course of a heartbeat?
 - `shows_ed_and_es`: does the clip reach both ends of a beat, or does it hold only part of one?
 
@@ -13,6 +14,7 @@
 
 import numpy as np
 
+from medvid.measuring.reasons import Reason
 from medvid_core.arrays import Floats
 
 MASK_NOISE_PERCENT = 5
@@ -21,6 +23,18 @@ VOLUME_TOLERANCE = 0.1
 """Volumes that differ by less than this fraction of the stroke volume count as equal."""
 MIN_SYSTOLE_S = 0.15
 """A shorter clip cannot hold a systole."""
+
+# Limits on the whole curve.
+_MAX_STEP_FRACTION = 0.5
+_MAX_VOLUMES_PER_S = 8.0
+"""No heart changes both by this fraction of its largest volume between two frames, and by this many volumes/s."""
+_DENSE_INTERVAL_S = 0.05
+_MAX_ROUGHNESS = 0.6
+"""At frame intervals up to this, steps of the curve have less than this fraction of the power that white noise has."""
+_MIN_FRAMES_FOR_ROUGHNESS = 15
+"""The roughness of a shorter curve is not judged."""
+MIN_CINE_FRAMES = 5
+"""A clip with fewer frames cannot hold a systole."""
 
 # Limits on a single beat.
 _SYSTOLE_LIMITS_S = (0.13, 1.5)
@@ -48,6 +62,24 @@ _MIN_FRAMES_FOR_FIT = 6
 _USUAL_SYSTOLE_S = 0.26
 _NUM_STANDARD_ERRORS = 1.0
 """A clip as long as a usual systole counts as partial only if that is clear by this many standard errors."""
+
+
+def beat_obstacle(volumes: Floats, seconds: float | None) -> str:
+    """Return why a clip's volume curve [T] does not show both end diastole and end systole; empty if it does."""
+    if len(volumes) < MIN_CINE_FRAMES or (seconds is not None and seconds < MIN_SYSTOLE_S):
+        return Reason.SHORT
+    steps = np.diff(volumes)
+    interval_s = (seconds or 0) / (len(volumes) - 1)
+    max_step = max(_MAX_STEP_FRACTION, _MAX_VOLUMES_PER_S * interval_s) * volumes.max()
+    if np.abs(steps).max() > max_step:
+        return Reason.JUMPS
+    if volumes.min() == volumes.max():
+        return Reason.STILL
+    is_densely_sampled = 0 < interval_s <= _DENSE_INTERVAL_S and len(volumes) >= _MIN_FRAMES_FOR_ROUGHNESS
+    # The steps of white noise have a mean square of twice its variance. Those of a densely sampled beat have far less.
+    if is_densely_sampled and np.mean(steps**2) > _MAX_ROUGHNESS * 2 * volumes.var():
+        return Reason.JUMPS
+    return "" if shows_ed_and_es(volumes, seconds) else Reason.PARTIAL
 
 
 def is_heartbeat(curve: Floats, ed: int, es: int, interval_s: float) -> bool:

@@ -18,6 +18,8 @@ import numpy as np
 from medvid.measuring import gate
 from medvid.measuring.beat import Beat, MapFrames
 from medvid.measuring.chambers import measure_atrium, measure_wall
+from medvid.measuring.echo_views import get_view
+from medvid.measuring.readings import VentricularFunction, validate_discs, validate_value
 from medvid.measuring.surroundings import find_class
 from medvid.measuring.ventricle import NUM_DISCS, average_discs, compute_ejection_fraction, compute_volume_ml
 from medvid_core import Event, Measurements, PredictedMasks, Value
@@ -166,7 +168,7 @@ def _add_beat_variability(ef: Value, ef_per_beat: Sequence[float]) -> tuple[Valu
     return replace(ef, remark=f"(SD {deviation:.0f}, {num_beats} beats)"), variability
 
 
-def _make_function_values(function: gate.VentricularFunction) -> list[Value]:
+def _make_function_values(function: VentricularFunction) -> list[Value]:
     """Return the ejection fraction and both volumes as values for reports."""
     templates = (
         Value("ejection_fraction", unit="%", title="Ejection fraction", decimals=0),
@@ -193,7 +195,7 @@ def _list_beats(masks: PredictedMasks, cavity_label: int, ventricle: gate.Ventri
             end_frame=int(es_frame),
             discs=discs,
             in_mm=not ventricle.function.edv.reason,
-            view=gate.get_view(masks.case),
+            view=get_view(masks.case),
             end_s=end_s if masks.case.is_timed else None,
             strain=100 * (es_length / ed_length - 1),
         )
@@ -241,7 +243,7 @@ def _measure_atrium(masks: PredictedMasks, ventricle: gate.VentricleMeasurement)
         measure_atrium(masks.read(frame), masks.output, ventricle.pixel, ventricle.get_surroundings(frame))
         for frame in frames
     ]
-    reading = gate.validate_value("la_volume", float(np.mean([volume for volume, _ in measurements])))
+    reading = validate_value("la_volume", float(np.mean([volume for volume, _ in measurements])))
     reasons = [
         ventricle.function.edv.reason,  # volumes lack a valid scale
         *(reason_by_frame[frame] for frame in frames if reason_by_frame),  # a mask is unreliable
@@ -270,7 +272,7 @@ def pair_views(views: Sequence[str], lengths: Sequence[float]) -> list[int]:
 def join_views(first_view: Floats, second_view: Floats) -> Measurements:
     """Return the biplane values from the discs [2,DISCS+1], in mm, of a two- and a four-chamber view."""
     short, long = sorted((first_view[0, NUM_DISCS], second_view[0, NUM_DISCS]))
-    function = gate.validate_discs(first_view, second_view, in_mm=True)
+    function = validate_discs(first_view, second_view, in_mm=True)
     caution = function.caution
     if short < (1 - _MAX_LONG_AXIS_DIFFERENCE) * long:
         axes_warning = (

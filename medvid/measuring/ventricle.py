@@ -14,7 +14,7 @@ in mm:
 The discs stand at right angles to the long axis and are equally thick. The diameter of a disc is the area of the mask
 within it divided by its thickness; a pixel on the border of two discs is shared between them. Area beyond either end of
 the axis belongs to the first or last disc: at a tilted mitral plane it compensates for what is missing on the opposite
-side.
+side. In the code, *discs* [DISCS+1] holds the 20 diameters from base to apex, and then the length of the long axis.
 """
 
 import math
@@ -105,15 +105,23 @@ def cut_into_discs(chamber: Bools, base: Floats, apex: Floats, spacing: tuple[fl
     column_depths = (np.arange(box.left, box.left + box.width) * spacing[1] - base[1]) * direction[1]
     # The position of each pixel's centre along the axis, in rising order.
     depths = np.sort(np.add.outer(row_depths, column_depths)[box.cut(chamber)])
-    width = float(np.abs(direction) @ spacing)  # extent of a pixel along the axis
+    pixel_depth = float(np.abs(direction) @ spacing)  # the extent of a pixel along the axis
+    disc_areas = _count_pixels_per_disc(depths, pixel_depth, length) * spacing[0] * spacing[1]
+    diameters = disc_areas * NUM_DISCS / length  # a disc's area over its thickness
+    return np.append(diameters, length)
+
+
+def _count_pixels_per_disc(sorted_depths: Floats, pixel_depth: float, length: float) -> Floats:
+    """Return the number of pixels in each disc [DISCS]. A pixel that straddles two discs is shared between them."""
     borders = np.linspace(0, length, NUM_DISCS + 1)[1:-1]
-    # Count the pixels before each border between discs. Those that straddle it count with the fraction before it.
-    firsts, stops = np.searchsorted(depths, (borders - width / 2, borders + width / 2)).tolist()
+    # The pixels `first:stop` straddle a border, and count with the fraction before it. Earlier ones count in full.
+    firsts, stops = np.searchsorted(sorted_depths, (borders - pixel_depth / 2, borders + pixel_depth / 2)).tolist()
     cumulative_pixels = [0.0]
     for border, first, stop in zip(borders.tolist(), firsts, stops, strict=True):
-        cumulative_pixels.append(first + ((border - depths[first:stop]) / width + 0.5).sum())
-    cumulative_pixels.append(len(depths))
-    return np.append(np.diff(cumulative_pixels) * spacing[0] * spacing[1] * NUM_DISCS / length, length)
+        fractions_before = (border - sorted_depths[first:stop]) / pixel_depth + 0.5
+        cumulative_pixels.append(first + fractions_before.sum())
+    cumulative_pixels.append(len(sorted_depths))
+    return np.diff(cumulative_pixels)
 
 
 def compute_volume_ml(first_view: Floats, second_view: Floats) -> float:
@@ -145,33 +153,43 @@ def measure_elongation(mask: Bools, spacing: tuple[float, float]) -> float:
 
 def find_landmarks(cavity: Bools, spacing: tuple[float, float], surroundings: Surroundings) -> tuple[Floats, Floats]:
     """Return both ends of the mitral plane [2,2] and the apex [2] of a cavity [H,W], in the unit of the spacing."""
-    # `up` is a unit vector along the long axis. Which way it points is settled below, by flipping `height`.
     centre, covariance = measure_moments(cavity, spacing)
-    if surroundings.along_base is None:
-        _, principal_axes = np.linalg.eigh(covariance)
-        up = principal_axes[:, 1]  # that of the larger variance
-    else:
-        mitral_direction = surroundings.along_base * spacing
-        up = np.array([-mitral_direction[1], mitral_direction[0]]) / np.hypot(*mitral_direction)
     base_direction = None if surroundings.towards_base is None else surroundings.towards_base * spacing
-    if base_direction is not None and _deviates_from(up, base_direction):
-        up = base_direction / np.hypot(*base_direction)  # the principal axis of a round cavity may point anywhere
+    mitral_direction = None if surroundings.along_base is None else surroundings.along_base * spacing
+    up = _estimate_long_axis(covariance, base_direction, mitral_direction)
     # Every landmark lies on the rim. The inner pixels are needed only if the shape must decide which end is the base.
     pixels = list_pixels(cavity) if base_direction is None else list_rim(cavity)
     points = pixels.astype(np.float64) * spacing
     centred = points - centre
     height = centred @ up
-    width = centred @ np.array([-up[1], up[0]])
+    width = centred @ _turn_by_right_angle(up)
     if base_direction is None:
         is_upside_down = _count_flat(height, width) < _count_flat(-height, width)
     else:
         is_upside_down = bool(up @ base_direction < 0)
     if is_upside_down:
-        height = -height
+        height = -height  # so that it grows towards the base
     corner_indices = [(height + _LATERAL_WEIGHT * width).argmax(), (height - _LATERAL_WEIGHT * width).argmax()]
     corners = points[corner_indices]
     squared_distances_from_base = ((points - corners.mean(0)) ** 2).sum(1)
     return corners, points[squared_distances_from_base.argmax()]
+
+
+def _estimate_long_axis(covariance: Floats, base_direction: Floats | None, mitral_direction: Floats | None) -> Floats:
+    """Return a unit vector along the long axis of a cavity. It may point to either end."""
+    axis: Floats
+    if mitral_direction is None:
+        _, principal_axes = np.linalg.eigh(covariance)
+        axis = principal_axes[:, 1]  # that of the larger variance
+    else:
+        axis = _turn_by_right_angle(mitral_direction) / np.hypot(*mitral_direction)
+    if base_direction is not None and _deviates_from(axis, base_direction):
+        axis = base_direction / np.hypot(*base_direction)  # the principal axis of a round cavity may point anywhere
+    return axis
+
+
+def _turn_by_right_angle(vector: Floats) -> Floats:
+    return np.array([-vector[1], vector[0]])
 
 
 def _deviates_from(unit_axis: Floats, direction: Floats) -> bool:

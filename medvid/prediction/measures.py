@@ -1,7 +1,7 @@
 """What ``predict`` measures in a video's masks: their scale, their lesions, and the function of the left ventricle."""
 
-from medvid.measuring import gate
 from medvid.measuring.heart import measure_ventricle
+from medvid.measuring.pixel_spacing import find_pixel_spacing, list_scale_changes
 from medvid.measuring.reasons import Reason
 from medvid.prediction.batching.groups import call_in_network_thread
 from medvid.prediction.lesions.sizes import measure_lesions
@@ -14,10 +14,10 @@ from medvid_core.plugins import registry
 
 def _measure_scale(masks: PredictedMasks) -> Measurements:
     """Return the area of one pixel in mm², or the reason why the scale is unknown or unreliable."""
-    spacing, no_scale_reason = gate.find_pixel_spacing(
+    spacing, no_scale_reason = find_pixel_spacing(
         masks.case, (masks.read(frame) > 0 for frame in range(masks.case.frames))
     )
-    if spacing and masks.quality and any(map(gate.list_scale_changes, masks.quality.classes)):
+    if spacing and masks.quality and any(map(list_scale_changes, masks.quality.classes)):
         no_scale_reason = Reason.CHANGED
     if spacing is None or no_scale_reason:
         findings = [] if no_scale_reason == Reason.NO_SCALE else [f"Areas are in pixels: {no_scale_reason}."]

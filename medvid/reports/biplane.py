@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 
-from medvid.measuring import gate
+from medvid.measuring.echo_views import get_view
 from medvid.measuring.heart import BIPLANE_VIEWS, Heartbeat, join_views, pair_views, summarise_beats
 from medvid.measuring.ventricle import NUM_DISCS
 from medvid.media.recorded import read_stress_stage
@@ -76,7 +76,7 @@ def write_view_measurements(prediction: Prediction, folder: Path) -> None:
     case = prediction.case
     volume = next((value for value in prediction.values if value.name == "edv"), None)
     study = case.study_id or case.study_uid
-    if not (volume and study and gate.get_view(case) in BIPLANE_VIEWS):
+    if not (volume and study and get_view(case) in BIPLANE_VIEWS):
         return
     discs = list_discs(prediction)
     biases = Withheld(find_biases(prediction.agreement, biplane=True))
@@ -84,7 +84,7 @@ def write_view_measurements(prediction: Prediction, folder: Path) -> None:
     stress_stage = case.metadata.get("stage") or read_stress_stage(case)  # views of different stages make no pair
     view = _View(
         study=hash_value([case.group_id, study, stress_stage]),
-        view=gate.get_view(case),
+        view=get_view(case),
         discs=discs,
         withheld="" if discs else volume.withheld,
         biases=biases,

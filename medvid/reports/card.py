@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Any
 
 from medvid.formatting import UNDEFINED, counted, number
-from medvid.measuring import gate
 from medvid.measuring.beat import get_annotated_ed_es_frames
 from medvid.measuring.heart import SUMMARY, Heartbeat
+from medvid.measuring.readings import validate_predicted_number
 from medvid.prediction.outcome import Prediction
 from medvid.reports.names import list_colours
 from medvid_core import Value
@@ -187,7 +187,7 @@ def find_units(prediction: Prediction) -> dict[str, str]:
     """Return the unit of each of `Prediction.numbers` by its name; empty if it is unknown."""
     numbers = prediction.numbers
     return {
-        name: gate.validate_predicted_number(output, index, numbers[name]).unit
+        name: validate_predicted_number(output, index, numbers[name]).unit
         for output in prediction.outputs
         if task_of(output).numeric
         for index, name in enumerate(list_column_suffixes(output))

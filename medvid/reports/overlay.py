@@ -21,7 +21,8 @@ import numpy as np
 from av.error import FFmpegError
 
 from medvid.evaluation.scored import Scored
-from medvid.measuring.beat import beat_obstacle, get_annotated_ed_es_frames, get_duration_s
+from medvid.measuring.beat import get_annotated_ed_es_frames, get_duration_s
+from medvid.measuring.curve_shape import beat_obstacle
 from medvid.measuring.vocabulary import find_term
 from medvid.media.held import cache_frames
 from medvid.media.text import iterate_redacted_frames

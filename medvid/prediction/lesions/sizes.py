@@ -15,7 +15,7 @@ import scipy
 from scipy import ndimage
 
 from medvid.formatting import counted
-from medvid.measuring import gate
+from medvid.measuring.pixel_spacing import find_pixel_spacing, list_scale_changes
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.lesions.classes import list_lesion_values
@@ -64,7 +64,7 @@ def _list_lesions(masks: PredictedMasks, tracks: Sequence[LesionTrack]) -> list[
     adaptation = masks.adaptation or Adaptation()
     clock = FrameClock.from_case(masks.case)
     class_qualities = quality.classes if quality else ()  # one for each foreground class
-    scale_change_frames = [cut for estimate in class_qualities for cut in gate.list_scale_changes(estimate)]
+    scale_change_frames = [cut for estimate in class_qualities for cut in list_scale_changes(estimate)]
     unscaled = replace(masks.case, spacing=None, regions=(), pixel_aspect=masks.case.shown_aspect)
     lesions: list[Lesion] = []
     for track in tracks:
@@ -124,7 +124,7 @@ def measure_lesion(
 
     spacing = None
     if case:
-        spacing, _ = gate.find_pixel_spacing(case, [inside])
+        spacing, _ = find_pixel_spacing(case, [inside])
     if spacing:
         row_mm, column_mm = spacing
         pixel_size = np.array((column_mm, row_mm))

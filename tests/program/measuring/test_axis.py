@@ -7,11 +7,13 @@ import pytest
 from scipy import ndimage
 
 from medvid.measuring import gate
-from medvid.measuring.beat import beat_obstacle, find_beat
+from medvid.measuring.base_direction import ImagingSector
+from medvid.measuring.beat import find_beat
+from medvid.measuring.curve_shape import beat_obstacle
 from medvid.measuring.heart import measure_ventricle
 from medvid.measuring.mask_quality import ClassQuality, Quality
 from medvid.measuring.reasons import Reason
-from medvid.measuring.surroundings import ImagingSector, find_frame_surroundings, make_surroundings_finder
+from medvid.measuring.surroundings import find_frame_surroundings, make_surroundings_finder
 from medvid.measuring.ventricle import Surroundings, find_landmarks
 from medvid.prediction.measures import measure_builtin
 from medvid_core import Case, OutputSpec, PredictedMasks

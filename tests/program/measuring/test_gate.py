@@ -7,8 +7,10 @@ import pytest
 import torch
 
 from medvid.measuring import gate
-from medvid.measuring.beat import beat_obstacle
+from medvid.measuring.curve_shape import beat_obstacle
+from medvid.measuring.echo_views import view_obstacle
 from medvid.measuring.mask_quality import ClassQuality
+from medvid.measuring.readings import validate_predicted_number
 from medvid.measuring.reasons import Reason
 from medvid.media.subsampling import FrameSubsampling
 from medvid.prediction.withholding import Withheld
@@ -55,11 +57,11 @@ def test_views(values, reason):
 )
 def test_missing_frames_are_blamed_on_their_cause(source):
     video = case(streams={"video": source})
-    assert gate.view_obstacle(video) == ""
+    assert view_obstacle(video) == ""
     subsampled = FrameSubsampling.choose(video, rate=10, assumed_fps=20).apply(video)
-    assert gate.view_obstacle(subsampled) == Reason.SUBSAMPLED
+    assert view_obstacle(subsampled) == Reason.SUBSAMPLED
     prepared = video.select_frames([0, 2], [0.0, 0.1], {"video": Source(reader=stored.READER, paths=("crops.npy",))})
-    assert gate.view_obstacle(prepared) == Reason.PREPARED
+    assert view_obstacle(prepared) == Reason.PREPARED
 
 
 def test_a_round_ventricle_needs_a_stated_view():
@@ -237,7 +239,7 @@ def test_two_named_frames_are_a_beat():
 def test_learnt_numbers_are_judged_in_the_unit_of_their_training(name, center, value, reason):
     output = OutputSpec(name=name, task="regression", classes=(name,), center=(center,), scale=(1.0,))
     scored = make_scored_case(case(), [output], {name: torch.tensor([value])})
-    assert gate.validate_predicted_number(output, 0, value).reason == reason
+    assert validate_predicted_number(output, 0, value).reason == reason
     assert Withheld.for_video(scored, [output], "") == ({name: reason} if reason == Reason.IMPOSSIBLE else {})
     columns = make_case_columns(scored, [output])
     assert reason in task_of(output).cells(output, columns)[1]

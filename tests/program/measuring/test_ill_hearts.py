@@ -10,8 +10,8 @@ from scipy import ndimage
 
 import medvid
 from medvid.cohort.index import find_loose_videos
-from medvid.measuring.beat import measure_outline
 from medvid.measuring.heart import join_views, measure_ventricle, summarise_beats
+from medvid.measuring.outlines import measure_outline
 from medvid.measuring.reasons import Reason
 from medvid.measuring.surroundings import find_frame_surroundings
 from medvid.measuring.ventricle import find_landmarks

@@ -3,7 +3,7 @@
 import numpy as np
 from scipy import signal
 
-from medvid.measuring.beat import find_peaks
+from medvid.measuring.contractions import find_peaks
 
 
 def test_peaks_equal_those_of_scipy():

@@ -67,7 +67,7 @@ TESTS = {
     f"{MEASURING}/test_gate.py::test_a_round_ventricle_needs_a_stated_view": ["shape_obstacle"],
     f"{MEASURING}/test_gate.py::test_noise_neither_makes_nor_hides_a_partial_beat": ["beat_obstacle"],
     f"{MEASURING}/test_gate.py::test_several_beats_are_counted_with_their_spread": ["gate.list_caveats"],
-    f"{MEASURING}/test_ill_hearts.py::test_an_unusual_ejection_fraction_is_kept_with_a_caution": ["gate.caution"],
+    f"{MEASURING}/test_ill_hearts.py::test_an_unusual_ejection_fraction_is_kept_with_a_caution": ["readings.caution"],
     f"{MEASURING}/test_ill_hearts.py::test_long_axes_that_disagree_are_said": ["join_views"],
     f"{HERE}/test_chance.py::test_only_other_videos_are_unlike_the_training_videos": ["cautions.caution"],
     "tests/integration/test_label_positions.py": ["depends_on_position"],

@@ -24,8 +24,8 @@ import numpy as np
 from medvid.evaluation.analysis.stored_predictions import read_scored
 from medvid.evaluation.mapping.units import infer_unit_from_range
 from medvid.formatting import as_float
-from medvid.measuring import gate
 from medvid.measuring.quantities import find_quantity, split_unit
+from medvid.measuring.readings import validate_value
 from medvid.measuring.vocabulary import find_term
 from medvid.runs.model_warnings import describe_prediction_unit
 from medvid.statistics.decisions import YOUDEN
@@ -127,7 +127,7 @@ def get_numeric_predictions(results: ResultTable, task: str, columns: Sequence[s
     known_quantity = find_quantity(task)
     num_implausible = 0
     if known_quantity:
-        num_implausible = sum(bool(gate.validate_value(known_quantity.name, value).reason) for value in values.values())
+        num_implausible = sum(bool(validate_value(known_quantity.name, value).reason) for value in values.values())
     if num_implausible:
         results.notes.append(
             f"{num_implausible} of {len(values)} predictions are implausible; they stay, so that they are scored."

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from pydicom.dataset import Dataset
 
-from medvid.measuring import gate
+from medvid.measuring.echo_views import get_view
 from medvid.measuring.vocabulary import find_term
 from medvid_clinic.collect.kinds import classify_dicom
 from medvid_core.data.cases import Case
@@ -107,7 +107,7 @@ class SourceCine:
     @property
     def view(self) -> str:
         """The vocabulary's name for the view that the data set states, or else the header; empty if unknown."""
-        view = gate.get_view(self.case_from_header)
+        view = get_view(self.case_from_header)
         return view if find_term(view, "view") else ""
 
     @property

@@ -14,7 +14,7 @@ import numpy as np
 from PIL import Image
 
 from medvid import Prediction
-from medvid.measuring import gate
+from medvid.measuring.echo_views import code_obstacle, get_view
 from medvid.prediction.calibration import Decision
 from medvid.prediction.colours import name_foreground_classes
 from medvid.prediction.results import Predicted
@@ -110,7 +110,7 @@ def _add_ventricle_measurements(findings: StoredFindings, predicted: Predicted, 
     """Add the measurements of the left ventricle, if the cine's header allows standard codes for them."""
     prediction = predicted.prediction
     # Measure again if the masks are annotations, which have no measurements yet, or if the header has another view.
-    if prediction.pixels is None or gate.get_view(header_case) != gate.get_view(predicted.case):
+    if prediction.pixels is None or get_view(header_case) != get_view(predicted.case):
         header_prediction = Prediction(
             case=header_case, outputs=predicted.outputs, quality=prediction.quality, agreement=prediction.agreement
         ).add_remarks(prediction.remarks)
@@ -118,7 +118,7 @@ def _add_ventricle_measurements(findings: StoredFindings, predicted: Predicted, 
     ef = next((value for value in prediction.values if value.name == "ejection_fraction"), None)
     if ef is None:
         return
-    findings.unmeasured = str(gate.code_obstacle(header_case) or ef.withheld)
+    findings.unmeasured = str(code_obstacle(header_case) or ef.withheld)
     if not findings.unmeasured:
         findings.values = [value for value in prediction.values if value.title]
         findings.discs = list_discs(prediction)

@@ -26,8 +26,8 @@ from pydicom.dataset import Dataset
 from pydicom.sr.codedict import CONCEPTS, codes  # type: ignore[attr-defined]
 from pydicom.sr.coding import Code
 
-from medvid.measuring import gate
 from medvid.measuring.heart import join_views, pair_views
+from medvid.measuring.readings import validate_value
 from medvid.measuring.ventricle import NUM_DISCS
 from medvid.measuring.vocabulary import find_term, fold_name
 from medvid.prediction.agreement import Agreement, find_biases, warn_of_measurements
@@ -189,7 +189,7 @@ def _add_numbers(group: _MeasurementGroup, output: OutputSpec, values: Sequence[
         quantity = identify_quantity(output, index)
         is_sector_scan = all(cine.is_ultrasound and not cine.non_sector_content for cine in group.cines)
         # An implausible value suggests another unit, so it gets no standard code.
-        if quantity and is_sector_scan and not gate.validate_value(quantity.name, value).reason:
+        if quantity and is_sector_scan and not validate_value(quantity.name, value).reason:
             group.add_coded(quantity, value)
         else:
             group.add(make_code(list_column_suffixes(output)[index]), value, _UNKNOWN_UNIT)

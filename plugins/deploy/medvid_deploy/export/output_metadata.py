@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
-from medvid.measuring import gate
 from medvid.measuring.quantities import find_quantity
+from medvid.measuring.readings import validate_predicted_number
 from medvid.measuring.reasons import Reason
 from medvid.prediction.alarm_rule import AlarmRule
 from medvid.prediction.withholding import Withheld
@@ -104,7 +104,7 @@ def _find_possible_range(output: OutputSpec, column: int) -> tuple[float, float]
     ranges = sorted(
         (definition.possible[0] / size, definition.possible[1] / size) for size in definition.sizes.values()
     )
-    reasons = {limits: gate.validate_predicted_number(output, column, 1.001 * limits[1]).reason for limits in ranges}
+    reasons = {limits: validate_predicted_number(output, column, 1.001 * limits[1]).reason for limits in ranges}
     return next((limits for limits in ranges if reasons[limits] == Reason.IMPOSSIBLE), None)
 
 

@@ -11,7 +11,7 @@ pixel spacing if pixels are square; volumes and the biplane value do.
 | `across` | pairs the two- and the four-chamber view of a study for the biplane values |
 | `summarise` | computes the agreement over all cases |
 
-A value that fails the plausibility checks of `medvid.measuring.gate` is *withheld*: it is NaN, and the column
+A value that fails the plausibility checks of `medvid.measuring` is *withheld*: it is NaN, and the column
 ``withheld/<metric>`` gives the reason. A *reason* is a text, which is empty if nothing is wrong.
 
 Axes of arrays:
@@ -31,14 +31,11 @@ import torch
 from torch import Tensor
 
 from medvid.evaluation.gather import compute_cached
-from medvid.measuring import gate
-from medvid.measuring.beat import (
-    beat_obstacle,
-    explain_area_mismatch,
-    get_annotated_ed_es_frames,
-    get_duration_s,
-    measure_outline,
-)
+from medvid.measuring.beat import get_annotated_ed_es_frames, get_duration_s
+from medvid.measuring.curve_shape import beat_obstacle
+from medvid.measuring.echo_views import get_view, shape_obstacle, view_obstacle
+from medvid.measuring.outlines import explain_area_mismatch, measure_outline
+from medvid.measuring.readings import VentricularFunction, validate_volumes, withhold_function
 from medvid.measuring.reasons import SWAPPED_PREFIX, WITHHELD_PREFIX, Reason
 from medvid.measuring.surroundings import find_frame_surroundings
 from medvid.measuring.ventricle import (
@@ -108,8 +105,8 @@ class _ClipInfo(NamedTuple):
 class _TrueAndPredicted(NamedTuple):
     """The EF and the volumes of the annotation and of the prediction."""
 
-    true: gate.VentricularFunction
-    predicted: gate.VentricularFunction
+    true: VentricularFunction
+    predicted: VentricularFunction
 
 
 class VentricleMetric(Metric):
@@ -153,7 +150,7 @@ class VentricleMetric(Metric):
                 if not reason and not has_assumed_spacing(ventricle, frames):
                     reason = Reason.REGIONS  # the ventricle lies in an ultrasound region of another scale
                 reason_codes[index, source] = encode_reason(reason)
-            is_view_unknown = frames.case and not gate.get_view(frames.case)
+            is_view_unknown = frames.case and not get_view(frames.case)
             if is_view_unknown:
                 elongations[index] = measure_elongation(frames.mask_array[index] == self.lv_label, pixel_size)
         return {
@@ -177,7 +174,7 @@ class VentricleMetric(Metric):
 
         true_reason = (
             _check_outlines(columns, indices, _ANNOTATION)
-            or gate.shape_obstacle(columns["elongation"][indices])
+            or shape_obstacle(columns["elongation"][indices])
             or _check_complete_beat(columns, true_volumes)
         )
         predicted_reason = _check_outlines(columns, indices, _PREDICTION)
@@ -237,7 +234,7 @@ class EjectionFraction(VentricleMetric):
             return {**self._make_columns_with_reasons(_withhold_both(true_reason)), **elongation_column}
 
         if ed_es.predicted_reason:
-            results = results._replace(predicted=gate.withhold_function(ed_es.predicted_reason))
+            results = results._replace(predicted=withhold_function(ed_es.predicted_reason))
             discs[:, _PREDICTION] = math.nan
         row = self._make_columns_with_reasons(results)
         if is_in_mm:
@@ -250,9 +247,9 @@ class EjectionFraction(VentricleMetric):
     def _compute_ef_and_volumes(self, first_view: Floats, second_view: Floats, in_mm: bool) -> _TrueAndPredicted:
         """Return the true and the predicted EF and volumes, from two views [phase,source,disc] or one given twice."""
 
-        def measure(source: int) -> gate.VentricularFunction:
+        def measure(source: int) -> VentricularFunction:
             edv, esv = map(self.compute_volume_ml, first_view[:, source], second_view[:, source], strict=True)
-            return gate.validate_volumes(edv, esv, in_mm)
+            return validate_volumes(edv, esv, in_mm)
 
         return _TrueAndPredicted(true=measure(_ANNOTATION), predicted=measure(_PREDICTION))
 
@@ -274,7 +271,7 @@ class EjectionFraction(VentricleMetric):
         """
         column = f"{self.name}/elongation"
         unknown_view_rows = [row for row in rows if column in row and not np.isnan(row[column]).any()]
-        oblong_rows = [row for row in unknown_view_rows if not gate.shape_obstacle(row[column])]
+        oblong_rows = [row for row in unknown_view_rows if not shape_obstacle(row[column])]
         are_mostly_round = 2 * len(oblong_rows) < len(unknown_view_rows)
         if are_mostly_round:
             for row in oblong_rows:
@@ -305,11 +302,11 @@ class EjectionFraction(VentricleMetric):
         """Yield the index of a study's first row, with the biplane values of annotation and prediction."""
         row_indices_by_study: dict[tuple[str, str], list[int]] = {}
         for index, (row, case) in enumerate(zip(rows, cases, strict=True)):
-            is_biplane_view = case.study_id and gate.get_view(case) in _BIPLANE_VIEWS
+            is_biplane_view = case.study_id and get_view(case) in _BIPLANE_VIEWS
             if is_biplane_view and f"{self.name}/discs" in row:
                 row_indices_by_study.setdefault((case.group_id, case.study_id), []).append(index)
         for row_indices in row_indices_by_study.values():
-            views = sorted(gate.get_view(cases[index]) for index in row_indices)
+            views = sorted(get_view(cases[index]) for index in row_indices)
             if views == _BIPLANE_VIEWS:
                 first_view, second_view = (rows[index][f"{self.name}/discs"] for index in row_indices)
                 yield row_indices[0], self._compute_ef_and_volumes(first_view, second_view, in_mm=True)
@@ -434,7 +431,7 @@ def _check_complete_beat(columns: Mapping[str, Floats], true_volumes: Floats) ->
 def _describe_clip(case: Case | None) -> _ClipInfo:
     if not case:
         return _ClipInfo(view_reason_code=0, num_frames=0, duration_s=0)
-    view_reason_code = encode_reason(gate.view_obstacle(case))
+    view_reason_code = encode_reason(view_obstacle(case))
     return _ClipInfo(view_reason_code, num_frames=case.frames, duration_s=get_duration_s(case) or math.nan)
 
 
@@ -473,7 +470,7 @@ def _strip_metric_name(values: Mapping[str, Floats]) -> dict[str, Floats]:
 
 def _withhold_both(reason: str) -> _TrueAndPredicted:
     """Return a withheld result for both the annotation and the prediction."""
-    withheld = gate.withhold_function(reason)
+    withheld = withhold_function(reason)
     return _TrueAndPredicted(true=withheld, predicted=withheld)
 
 

@@ -8,8 +8,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.measuring import gate
 from medvid.measuring.chambers import measure_atrium, measure_wall
+from medvid.measuring.echo_views import view_obstacle
+from medvid.measuring.readings import validate_value
 from medvid.measuring.reasons import WITHHELD_PREFIX
 from medvid.measuring.ventricle import Surroundings
 from medvid.statistics.agreement import compute_agreement, list_pairs
@@ -38,7 +39,7 @@ class _EdEsMetric(VentricleMetric):
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Add the measurement in annotation and prediction, [T,2]."""
         measurements = np.full((len(frames.mask_array), 2), math.nan)
-        if not (frames.case and gate.view_obstacle(frames.case)):
+        if not (frames.case and view_obstacle(frames.case)):
             for index in np.flatnonzero(label_cardiac_phases(frames)).tolist():
                 sides = describe_true_and_predicted(frames, index, self.outputs[0])
                 measurements[index] = [self.measure(classes, frames, surroundings) for classes, surroundings in sides]
@@ -83,7 +84,7 @@ class AtrialVolume(_EdEsMetric):
     def measure(self, classes: Array, frames: ScoredFrames, surroundings: Surroundings) -> float:
         """Return the volume, if the scale is known."""
         volume, fault = measure_atrium(classes, self.outputs[0], find_pixel_size(frames), surroundings)
-        return math.nan if fault or not frames.spacing else gate.validate_value("la_volume", volume).value
+        return math.nan if fault or not frames.spacing else validate_value("la_volume", volume).value
 
     def combine(self, at_ed: Floats, at_es: Floats) -> Floats:
         """Return the volume at end systole."""

@@ -5,9 +5,10 @@ Masks are scored on a grid of their own. It shows ``frames.window``, a box of th
 
 import numpy as np
 
-from medvid.measuring import gate
+from medvid.measuring.base_direction import ImagingSector
+from medvid.measuring.echo_views import view_obstacle
 from medvid.measuring.shapes import keep_largest_component
-from medvid.measuring.surroundings import ImagingSector, find_sector
+from medvid.measuring.surroundings import find_sector
 from medvid.media.sizes import frame_size
 from medvid_core.arrays import Array
 from medvid_core.box import Box
@@ -34,7 +35,7 @@ def has_assumed_spacing(ventricle: Array, frames: ScoredFrames) -> bool:
 def find_scored_sector(frames: ScoredFrames) -> ImagingSector | None:
     """Return the ultrasound sector (the fan); None if the view is unsuitable or the frames are cropped."""
     case = frames.case
-    if case is None or "video" not in case.streams or gate.view_obstacle(case):
+    if case is None or "video" not in case.streams or view_obstacle(case):
         return None
     is_whole = frames.window in (None, Box(0, 0, *frame_size(case)))
     return find_sector(case, frames.mask_array.shape[1:]) if is_whole else None

@@ -426,6 +426,6 @@ def _format_warning_suffix(row: Mapping[str, Any], suffix: str) -> str:
 
 def _check_plausibility(output: OutputSpec, target_index: int, value: float) -> str:
     """Return why a predicted number is impossible or unusual; empty if it is not. Metrics still count its error."""
-    from medvid.measuring import gate
+    from medvid.measuring.readings import validate_predicted_number
 
-    return str(gate.validate_predicted_number(output, target_index, value).reason) if math.isfinite(value) else ""
+    return str(validate_predicted_number(output, target_index, value).reason) if math.isfinite(value) else ""

@@ -81,6 +81,6 @@ class Segmentation(Task):
 
 def _shows_long_axis(case: Case, with_atrium: bool) -> bool:
     """Whether the view is apical; if it is not known, whether the left atrium is annotated beside the ventricle."""
-    from medvid.measuring import gate
+    from medvid.measuring.echo_views import get_view, view_obstacle
 
-    return not gate.view_obstacle(case) and (with_atrium or bool(gate.get_view(case)))
+    return not view_obstacle(case) and (with_atrium or bool(get_view(case)))
