@@ -14,7 +14,7 @@ from medvid.prediction.writing import read_mask
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
-from medvid_standard.annotations.coco import MODEL_LABELLED
+from medvid_standard.annotations.coco.shapes import MODEL_LABELLED
 from medvid_standard.annotations.writing import image_name, mask_classes, write_frames
 
 FILE = "coco.json"

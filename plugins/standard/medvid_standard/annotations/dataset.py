@@ -15,6 +15,8 @@ landmarks exclude both. Frames without annotations are unlabelled.
 
 When a trained model is tested on a new folder, `NewData.get_current` describes that model. Its outputs and some
 settings of its training run then guide how the folder is read.
+
+A `Listing` is passed along and filled: it collects the notes for the user and the excluded videos, and makes the index.
 """
 
 import itertools
@@ -33,7 +35,7 @@ from medvid_standard.annotations.config import MASK_SETTINGS, TAG_SETTINGS, Anno
 from medvid_standard.annotations.files import iter_candidate_files
 from medvid_standard.annotations.landmarks import WHAT_LANDMARKS_ARE, add_landmarks, name_landmarks
 from medvid_standard.annotations.tags import add_labels
-from medvid_standard.annotations.video_annotation import BACKGROUND
+from medvid_standard.annotations.video_annotation import BACKGROUND, VideoAnnotation
 from medvid_standard.annotations.videos import (
     AnnotatedVideo,
     find_video_folder,
@@ -76,7 +78,8 @@ def can_read(root: Path) -> bool:
 
 
 def _has_annotations(root: Path) -> bool:
-    for path in [root] if root.is_file() else itertools.islice(iter_candidate_files(root), _MAX_FILES_TO_PROBE):
+    paths = [root] if root.is_file() else itertools.islice(iter_candidate_files(root), _MAX_FILES_TO_PROBE)
+    for path in paths:
         with suppress(DataError):
             if holds_annotations(path):
                 return True
@@ -116,18 +119,24 @@ def unlabelled(root: Path | None, config: AnnotationsConfig) -> Index:
 def index(root: Path | None, config: AnnotationsConfig) -> Index:
     """List the videos that have outlines, tags or landmarks; all annotation files are read, and every video's header.
 
+    The first of these that applies decides what is learnt:
+
+    1. landmarks, if ``dataset.landmarks`` or the trained model asks for them;
+    2. landmarks, if the files have several kinds of points and nothing else to learn;
+    3. masks, labels, or both.
+
     Raises:
         DataError: if a file is damaged or does not fit its video, or nothing was outlined.
         ConfigError: if a setting does not fit the files.
     """
     root = _require_root(root)
-    if new_data := NewData.get_current():
+    new_data = NewData.get_current()
+    if new_data:
         config = _inherit_settings(root, config, new_data)
     if config.mask_empty not in ("", "absent", "unlabelled", "unlabeled"):
         raise ConfigError(f"dataset.mask_empty={config.mask_empty} must be absent or unlabelled.")
-    wants_landmarks = config.landmarks or (new_data and new_data.list_classes("points"))
-    if wants_landmarks and (landmark_index := _index_landmarks(root, config, is_requested=True)):
-        return landmark_index
+    if config.landmarks or (new_data and new_data.list_classes("points")):
+        return _index_requested_landmarks(root, config)
 
     listing = _start_listing(root)
     videos = read_annotated_videos(listing, config)
@@ -136,10 +145,9 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
     has_masks = has_outlines or has_frames_marked_empty
     videos, tag_outputs = _add_labels_if_usable(videos, config, listing, has_masks)
 
-    # With nothing else to learn, the points in the files may be landmarks.
     has_trained_outputs = new_data and new_data.outputs
     may_be_landmarks = not (has_outlines or tag_outputs or config.classes or has_trained_outputs)
-    if may_be_landmarks and (landmark_index := _index_landmarks(root, config, is_requested=False)):
+    if may_be_landmarks and (landmark_index := _index_guessed_landmarks(root, config)):
         return landmark_index
 
     return _index_masks_and_labels(videos, tag_outputs, config, listing, has_masks=has_masks)
@@ -163,7 +171,8 @@ def _index_masks_and_labels(
         return listing.make_index(cases, tag_outputs)
     is_binary = len(classes) <= 2  # then the output has one channel, and none for the background
     mask_output = OutputSpec(name="mask", task="segmentation", classes=classes[1:] if is_binary else classes)
-    return listing.make_index(add_healthy(cases, [mask_output], listing), [mask_output, *tag_outputs])
+    cases = add_healthy(cases, [mask_output], listing)  # the videos of a folder healthy/, which show no object
+    return listing.make_index(cases, [mask_output, *tag_outputs])
 
 
 def _add_labels_if_usable(
@@ -193,17 +202,16 @@ def _list_annotated_cases(
     """
     cases = []
     untracked_classes = []
-    for video, case in zip(videos, _assign_patients([video.case for video in videos], listing), strict=True):
-        annotation = outlines.drop_incomplete_outlines(video.annotation, class_by_label)
-        annotation = outlines.select_shapes(annotation, class_by_label, config)
-        is_negative_image = case.is_still and config.mask_empty == "absent" and not video.annotation.frames
-        if is_negative_image:  # with this setting, an image without annotations shows no object
-            annotation = replace(annotation, frames=dict.fromkeys(annotation.list_seen_frames(), ()))
-        if class_by_label and annotation.outlined_frames:
+    makes_masks = bool(class_by_label)
+    cases_with_patients = _assign_patients([video.case for video in videos], listing)
+    for video, case in zip(videos, cases_with_patients, strict=True):
+        annotation = _select_outlines(video.annotation, class_by_label, config, is_still=case.is_still)
+        has_labels = case.targets or case.frame_targets
+        if makes_masks and annotation.outlined_frames:
             cases.append(outlines.add_masks(case, annotation, classes))
             untracked_classes += [f"{label} in {case.case_id}" for label in outlines.list_untracked_classes(annotation)]
-        elif case.targets or case.frame_targets:
-            frames_with_masks = () if class_by_label else None  # None if the data set has no masks at all
+        elif has_labels:
+            frames_with_masks = () if makes_masks else None  # None if the data set has no masks at all
             cases.append(replace(case, labelled=frames_with_masks, notes=(*case.notes, *annotation.notes)))
         else:
             listing.excluded[case.case_id] = (
@@ -215,34 +223,59 @@ def _list_annotated_cases(
     return cases
 
 
-def _index_landmarks(root: Path, config: AnnotationsConfig, is_requested: bool) -> Index | None:
-    """Index the videos that have landmarks.
+def _select_outlines(
+    annotation: VideoAnnotation, class_by_label: dict[str, str], config: AnnotationsConfig, *, is_still: bool
+) -> VideoAnnotation:
+    """Return an annotation with the shapes and frames of which masks are made."""
+    selected = outlines.drop_incomplete_outlines(annotation, class_by_label)
+    selected = outlines.select_shapes(selected, class_by_label, config)
+    is_unannotated_still = is_still and not annotation.frames
+    if is_unannotated_still and config.mask_empty == "absent":  # with this setting, it shows no object
+        return replace(selected, frames=dict.fromkeys(selected.list_seen_frames(), ()))
+    return selected
 
-    If the landmarks were not requested, but are only a guess, fewer than two kinds of points give None.
 
-    Raises:
-        DataError: if they were requested, and there are none.
-    """
+def _index_requested_landmarks(root: Path, config: AnnotationsConfig) -> Index:
+    """Index the videos that have landmarks. Raises a `DataError` if there are none."""
     listing = _start_listing(root)
     videos = read_annotated_videos(listing, replace(config, landmarks=True))
-    names = name_landmarks(videos, is_requested, listing.notes)
-    if not is_requested and len(names) < 2:  # a single point is probably a prompt for segmentation
-        return None
-    if not names:
+    name_by_label = name_landmarks(videos, is_requested=True, notes=listing.notes)
+    if not name_by_label:
         sentences = [f"The annotations of {root} have no landmarks.", *map(str, listing.notes), WHAT_LANDMARKS_ARE]
         raise DataError(" ".join(sentences))
+    cases = _list_landmark_cases(videos, name_by_label, config, listing)
+    return listing.make_index(cases, [_make_landmark_output(name_by_label)])
+
+
+def _index_guessed_landmarks(root: Path, config: AnnotationsConfig) -> Index | None:
+    """Read the files again, and index their points as landmarks; None if there are fewer than two kinds."""
+    listing = _start_listing(root)
+    videos = read_annotated_videos(listing, replace(config, landmarks=True))
+    name_by_label = name_landmarks(videos, is_requested=False, notes=listing.notes)
+    if len(name_by_label) < 2:  # a single point is probably a prompt for segmentation
+        return None
+    cases = _list_landmark_cases(videos, name_by_label, config, listing)
+    listing.inform("The points are read as landmarks; if they mark objects, make masks with medvid-run annotate.")
+    return listing.make_index(cases, [_make_landmark_output(name_by_label)])
+
+
+def _make_landmark_output(name_by_label: dict[str, str]) -> OutputSpec:
+    return OutputSpec(name="points", task="points", classes=tuple(name_by_label.values()))
+
+
+def _list_landmark_cases(
+    videos: Sequence[AnnotatedVideo], name_by_label: dict[str, str], config: AnnotationsConfig, listing: Listing
+) -> list[Case]:
+    """Return the cases that have landmarks, and record the others in ``listing`` as unannotated."""
     if config.classes:
         raise ConfigError("dataset.classes chooses masks, but these points are read as landmarks. Leave it out.")
     listing.notes += describe_unused(config, "masks or tags", *MASK_SETTINGS, *TAG_SETTINGS)
-    all_cases = _assign_patients([add_landmarks(video, names, config.interpolated) for video in videos], listing)
+    all_cases = [add_landmarks(video, name_by_label, config.interpolated) for video in videos]
+    all_cases = _assign_patients(all_cases, listing)
     listing.excluded |= {case.case_id: _NOT_ANNOTATED_REASON for case in all_cases if not case.points}
     listing.unannotated.update(listing.excluded)
     cases = [case for case in all_cases if case.points]
-    if len(cases) == 1:
-        cases = _split_single_recording(cases[0], listing)
-    if not is_requested:
-        listing.inform("The points are read as landmarks; if they mark objects, make masks with medvid-run annotate.")
-    return listing.make_index(cases, [OutputSpec(name="points", task="points", classes=tuple(names.values()))])
+    return _split_single_recording(cases[0], listing) if len(cases) == 1 else cases
 
 
 def _split_single_recording(case: Case, listing: Listing) -> list[Case]:
@@ -262,16 +295,15 @@ def list_prompted_videos(root: Path, config: AnnotationsConfig, skipped: dict[st
     whole_videos = read_annotated_videos(listing, config)
     videos = [recording for video in whole_videos for recording in _divide_video(video, listing)]
     declared_labels = videos[0].annotation.classes if videos else ()
-    requested_classes = outlines.map_requested_labels(config, declared_labels, declared_labels)
+    requested_classes = outlines.map_requested_labels(config, declared_labels, used_labels=declared_labels)
     class_by_label = requested_classes or {label: label for label in declared_labels}
     classes = tuple(dict.fromkeys(class_by_label.values()))
     config = replace(config, interpolated=True)
-    return [
-        replace(
-            video, annotation=replace(outlines.select_shapes(video.annotation, class_by_label, config), classes=classes)
-        )
-        for video in videos
-    ]
+    prompted_videos = []
+    for video in videos:
+        annotation = outlines.select_shapes(video.annotation, class_by_label, config)
+        prompted_videos.append(replace(video, annotation=replace(annotation, classes=classes)))
+    return prompted_videos
 
 
 def _divide_video(video: AnnotatedVideo, listing: Listing) -> list[AnnotatedVideo]:
@@ -294,7 +326,8 @@ def _require_root(root: Path | None) -> Path:
 def _start_listing(root: Path) -> Listing:
     """Return a listing in which annotation files, and the images saved with them, are not reported as unused."""
     files = iter_candidate_files(root if root.is_dir() else root.parent)
-    return Listing(root, LAYOUT, unread_files={str(file).removesuffix(".json"): "" for file in files})
+    unreported_paths = [str(file).removesuffix(".json") for file in files]
+    return Listing(root, LAYOUT, unread_files=dict.fromkeys(unreported_paths, ""))  # an empty reason is not shown
 
 
 def _inherit_settings(root: Path, config: AnnotationsConfig, new_data: NewData) -> AnnotationsConfig:

@@ -4,6 +4,9 @@ People often save some frames of a video as images, and annotate those. The numb
 may then count frames from 0 or from 1, or count only the saved images, so that it is frame 30. A wrong guess would put
 the outline on another frame without any error. So wherever the image file is available, its thumbnail is compared
 with those of the frames, and the nearest frame is used.
+
+An `AnnotationMatch` pairs an annotation with a video. If its ``is_frame_from_name`` is set, its ``frame`` is still the
+*number* in the image's name. A *blank* annotation lists an image without annotating it.
 """
 
 import base64
@@ -57,36 +60,28 @@ def match_by_pixels(matches: Sequence[AnnotationMatch], case: Case, trusts_numbe
     Raises:
         DataError: the frame of a shape remains unknown.
     """
-    comparable_matches = [match for match in matches if match.image_file and not match.annotation.is_blank]
-    if not comparable_matches:
+    with_pixels = [match for match in matches if match.image_file and not match.annotation.is_blank]
+    if not with_pixels:
         return list(matches)
-    number_only_matches = [
-        match for match in matches if match.is_frame_from_name and (match.annotation.is_blank or not match.image_file)
-    ]
+    with_number = [match for match in matches if match.is_frame_from_name]
+    with_number_only = [match for match in with_number if match.annotation.is_blank or not match.image_file]
     already_assigned = [match for match in matches if not match.is_frame_from_name]
-    numbers = [match.frame or 0 for match in comparable_matches]
-    frames = find_frames([match.image_file for match in comparable_matches if match.image_file], numbers, case)
 
-    if None not in frames:
-        assigned_by_pixels = [
-            _assign_frame(match, frame) for match, frame in zip(comparable_matches, frames, strict=True)
-        ]
-        offsets = {number - (frame or 0) for number, frame in zip(numbers, frames, strict=True)}
-        return [*already_assigned, *assigned_by_pixels, *_assign_frames_by_number(number_only_matches, offsets, case)]
+    numbers = [match.frame or 0 for match in with_pixels]
+    frames = find_frames([match.image_file for match in with_pixels if match.image_file], numbers, case)
+    found_frames = [frame for frame in frames if frame is not None]
+    if len(found_frames) == len(frames):
+        assigned = [_assign_frame(match, frame) for match, frame in zip(with_pixels, found_frames, strict=True)]
+        offsets = {number - frame for number, frame in zip(numbers, found_frames, strict=True)}
+        return [*already_assigned, *assigned, *_assign_frames_by_number(with_number_only, offsets, case)]
 
     # Some image is no frame of this video.
-    can_form_image_clip = all(
-        match.image_clip_match for match in matches if match.is_frame_from_name and not match.annotation.is_blank
-    )
+    can_form_image_clip = all(match.image_clip_match for match in with_number if not match.annotation.is_blank)
     if can_form_image_clip:
-        note = (
-            f"The annotated images differ from the frames of the video {case.case_id}, so they are a clip of their own."
-        )
-        clip_matches = [match.image_clip_match for match in (*comparable_matches, *number_only_matches)]
-        return [*already_assigned, *(replace(match, notes=(note,)) for match in clip_matches if match)]
+        return [*already_assigned, *_move_to_image_clip([*with_pixels, *with_number_only], case)]
     if trusts_numbers:
         return list(matches)
-    failed_match = comparable_matches[frames.index(None)]
+    failed_match = with_pixels[frames.index(None)]
     raise DataError(
         f"{failed_match.file}: the image {failed_match.annotation.image} is no frame of the video {case.case_id}. "
         "Unpack the images to train on them; or, if the numbers in their names are frames all the same, say from "
@@ -94,19 +89,26 @@ def match_by_pixels(matches: Sequence[AnnotationMatch], case: Case, trusts_numbe
     )
 
 
-def _assign_frame(match: AnnotationMatch, frame: int | None) -> AnnotationMatch:
+def _move_to_image_clip(matches: Sequence[AnnotationMatch], case: Case) -> list[AnnotationMatch]:
+    """Match annotations to the folder of frames that holds their images, instead of to the video ``case``."""
+    note = f"The annotated images differ from the frames of the video {case.case_id}, so they are a clip of their own."
+    return [replace(match.image_clip_match, notes=(note,)) for match in matches if match.image_clip_match]
+
+
+def _assign_frame(match: AnnotationMatch, frame: int) -> AnnotationMatch:
     return replace(match, frame=frame, is_frame_from_name=False, is_frame_from_pixels=True)
 
 
 def _assign_frames_by_number(
     matches: Sequence[AnnotationMatch], offsets: set[int], case: Case
 ) -> list[AnnotationMatch]:
-    """Assign frames to the images that were not compared, if those that were show that numbers are frame numbers.
+    """Assign frames by number to the images whose pixels were not compared.
 
-    ``offsets`` are the differences between number and frame of the compared images.
+    ``offsets`` are the differences between number and frame of the compared images. Numbers are frame numbers only if
+    all offsets are 0, or all are 1. Otherwise, blank annotations are dropped.
 
     Raises:
-        DataError: if they show otherwise, and one of these images is annotated.
+        DataError: if the numbers are no frame numbers, and one of these images is annotated.
     """
     if offsets in ({0}, {1}):
         (offset,) = offsets
@@ -131,12 +133,15 @@ def find_frames(images: Sequence[AnnotationFile], numbers: Sequence[int], case: 
     # The frames that a number means, counted from 0 or from 1, and one more on either side.
     neighbours = {frame for number in numbers for frame in range(number - 2, number + 2)}
     nearby_frames = sorted(frame for frame in neighbours if 0 <= frame < case.frames)
-    for frames in (nearby_frames, range(case.frames)):
-        nearest = _NearestFrames.search(thumbnails, np.array(numbers), case, frames)
+    nearest = _NearestFrames.search(thumbnails, np.array(numbers), case, nearby_frames)
+    first_number = nearest.find_first_number()
+
+    is_numbering_confirmed = first_number is not None and len(set(numbers)) >= _MIN_CONSISTENT_IMAGES
+    if not is_numbering_confirmed:
+        nearest = _NearestFrames.search(thumbnails, np.array(numbers), case, range(case.frames))
         first_number = nearest.find_first_number()
-        is_conclusive = len(set(numbers)) >= _MIN_CONSISTENT_IMAGES or frames is not nearby_frames
-        if first_number is not None and is_conclusive:
-            return [number - first_number for number in numbers]
+    if first_number is not None:
+        return [number - first_number for number in numbers]
     return [
         int(frame) if is_match else None for frame, is_match in zip(nearest.frames, nearest.are_matches, strict=True)
     ]
@@ -171,6 +176,7 @@ class _NearestFrames:
         for chunk in split_into_chunks(source, frames):
             for frame, pixels in zip(chunk, read_images(source, chunk), strict=True):
                 thumbnail = _make_thumbnail(Image.fromarray(pixels))
+                # |a - b|² = |a|² - 2 a·b + |b|², for all images at once. A tie goes to the frame nearer to the number.
                 squared_errors = np.maximum(0, squared_norms - 2 * thumbnails @ thumbnail + thumbnail @ thumbnail)
                 distances = squared_errors / THUMBNAIL_SIDE**2
                 wins_tie = (distances == best_distances) & (abs(frame - numbers) < abs(nearest - numbers))
@@ -178,7 +184,9 @@ class _NearestFrames:
                 second_distances = np.where(is_nearer, best_distances, np.fmin(second_distances, distances))
                 best_distances[is_nearer] = distances[is_nearer]
                 nearest[is_nearer] = frame
-                numbered_distances = np.where([numbers == frame, numbers - 1 == frame], distances, numbered_distances)
+                for first_number in (0, 1):
+                    has_this_number = numbers == frame + first_number
+                    numbered_distances[first_number, has_this_number] = distances[has_this_number]
         return cls(nearest, best_distances, second_distances, numbered_distances)
 
     @property
@@ -191,11 +199,15 @@ class _NearestFrames:
 
     def find_first_number(self) -> int | None:
         """Return 0 or 1 if every image shows the frame with its number, counted from there; else None."""
-        is_nearest = (self.numbered_distances == self.best_distances) & (self.best_distances <= MAX_DISTANCE)
-        is_repeated = self.numbered_distances <= np.minimum(_MAX_REPEAT_RATIO * self.best_distances, COPY_DISTANCE)
-        is_conclusive = self.are_matches.all() or len(set(self.frames.tolist())) >= _MIN_CONSISTENT_IMAGES
-        first_number = int(self.numbered_distances.sum(1).argmin())
-        return first_number if is_conclusive and (is_nearest | is_repeated)[first_number].all() else None
+        shows_enough_frames = len(set(self.frames.tolist())) >= _MIN_CONSISTENT_IMAGES
+        if not self.are_matches.all() and not shows_enough_frames:
+            return None
+        first_number = int(self.numbered_distances.sum(axis=1).argmin())
+        distances = self.numbered_distances[first_number]
+        # The frame with an image's number must be the nearest frame, or a repeat of it.
+        is_nearest = (distances == self.best_distances) & (distances <= MAX_DISTANCE)
+        is_repeat = (distances <= _MAX_REPEAT_RATIO * self.best_distances) & (distances <= COPY_DISTANCE)
+        return first_number if (is_nearest | is_repeat).all() else None
 
 
 def _read_thumbnails(image_files: Sequence[AnnotationFile], size: tuple[int, int]) -> Iterator[Array]:

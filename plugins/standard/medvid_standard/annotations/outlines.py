@@ -50,41 +50,53 @@ def choose_classes(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig, 
         DataError: nothing was outlined. ConfigError: the settings do not fit the labels.
     """
     shapes = [shape for video in videos for shape in video.annotation.shapes]
-    declared_labels = videos[0].annotation.classes if videos else ()
+    declared_labels = videos[0].annotation.classes if videos else ()  # all videos have the same
     annotated_labels = {shape.label for shape in shapes}
     labels_with_outline = {shape.label for shape in shapes if shape.is_outline}
     outlined_labels = [label for label in declared_labels if label in labels_with_outline]
-    has_frames = any(video.annotation.frames for video in videos)
+    has_labelled_frames = any(video.annotation.frames for video in videos)
     if shapes and not outlined_labels:
         raise DataError(
             f"The annotations of {listing.root} are boxes or clicks, and training needs masks or landmarks. "
             f"{WHAT_LANDMARKS_ARE} Make masks with: medvid-run annotate {shell_quote(listing.root)}"
         )
     new_data = NewData.get_current()
-    if new_data and has_frames and not shapes:  # a model may be tested on frames that were all marked as empty
-        return {name: name for name in declared_labels or new_data.list_classes("segmentation") if name != BACKGROUND}
-    if not declared_labels or (listing.notes and not has_frames):
+    are_all_frames_empty = has_labelled_frames and not shapes
+    if new_data and are_all_frames_empty:  # a trained model is tested, which is possible without any object
+        names = declared_labels or new_data.list_classes("segmentation")
+        return {name: name for name in names if name != BACKGROUND}
+    do_notes_explain_lack = bool(listing.notes) and not has_labelled_frames
+    if not declared_labels or do_notes_explain_lack:
         advice = " ".join(map(str, listing.notes)) or "Name the exported file with dataset.annotations=PATH."
         raise DataError(f"The videos at {listing.root} have no annotated outline or label. {advice}")
 
     class_by_label = map_requested_labels(config, declared_labels, outlined_labels)
-    if not class_by_label and not config.mask_nonzero:
-        class_by_label = {
-            label: label for label in declared_labels if label in outlined_labels or label not in annotated_labels
-        }
-        if unused_labels := [label for label in class_by_label if label not in outlined_labels]:
-            listing.inform(
-                f"Nothing was outlined for the label {join_truncated(unused_labels)}: choose with dataset.classes=[…]."
-            )
-        if box_only_labels := [label for label in declared_labels if label not in class_by_label]:
-            listing.inform(
-                f"The label {join_truncated(box_only_labels)} has boxes or clicks only, and is no class of the masks."
-            )
-    if len(set(class_by_label.values())) >= UNLABELLED:
+    has_request = class_by_label or config.mask_nonzero
+    if not has_request:
+        class_by_label = _map_declared_labels(declared_labels, outlined_labels, annotated_labels, listing)
+    if len(set(class_by_label.values())) >= UNLABELLED:  # masks are uint8, and this value marks unlabelled pixels
         raise ConfigError(
             f"Masks hold {UNLABELLED - 1} labels at most, not {len(class_by_label)}. Set dataset.classes=[…]."
         )
     return class_by_label
+
+
+def _map_declared_labels(
+    declared_labels: Sequence[str], outlined_labels: Sequence[str], annotated_labels: set[str], listing: Listing
+) -> dict[str, str]:
+    """Make a class of each declared label, even an unused one, unless it has only boxes or clicks."""
+    labels_without_outline = [label for label in declared_labels if label not in outlined_labels]
+    unused_labels = list(dict.fromkeys(label for label in labels_without_outline if label not in annotated_labels))
+    box_only_labels = [label for label in labels_without_outline if label in annotated_labels]
+    if unused_labels:
+        listing.inform(
+            f"Nothing was outlined for the label {join_truncated(unused_labels)}: choose with dataset.classes=[…]."
+        )
+    if box_only_labels:
+        listing.inform(
+            f"The label {join_truncated(box_only_labels)} has boxes or clicks only, and is no class of the masks."
+        )
+    return {label: label for label in declared_labels if label not in box_only_labels}
 
 
 def map_requested_labels(
@@ -96,7 +108,8 @@ def map_requested_labels(
         if len(requested) > 1:
             raise ConfigError("dataset.mask_nonzero=true makes one class of all labels: give dataset.classes one name.")
         names = requested or used_labels
-        return dict.fromkeys(used_labels, names[0] if len(names) == 1 else "foreground")
+        merged_class = names[0] if len(names) == 1 else "foreground"
+        return dict.fromkeys(used_labels, merged_class)
     for name in requested:
         if declared_labels and name not in declared_labels:
             raise ConfigError(
@@ -107,7 +120,10 @@ def map_requested_labels(
 
 
 def drop_incomplete_outlines(annotation: VideoAnnotation, class_by_label: Mapping[str, str]) -> VideoAnnotation:
-    """Drop the outlines of frames on which a label has only a box. Call this before merging labels, which hides it."""
+    """Drop all outlines of a frame on which one of these labels has only a box or clicks.
+
+    Call this before `select_shapes`: once labels are merged into one class, another label's outline would hide the gap.
+    """
     frames = dict(annotation.frames)
     for frame, shapes in annotation.frames.items():
         outlined = {shape.label for shape in shapes if shape.is_outline}
@@ -119,34 +135,42 @@ def drop_incomplete_outlines(annotation: VideoAnnotation, class_by_label: Mappin
 def select_shapes(
     annotation: VideoAnnotation, class_by_label: Mapping[str, str], config: AnnotationsConfig
 ) -> VideoAnnotation:
-    """Return an annotation with the shapes and frames that the settings choose, under the names of their classes.
-
-    With ``dataset.mask_empty=absent``, the frames of an outlined video that the annotator saw and left without shapes
-    are added as empty.
-    """
-    names = {**class_by_label, IGNORE: IGNORE}
+    """Return an annotation with the shapes and frames that the settings choose, under the names of their classes."""
+    are_unannotated_empty = config.mask_empty == "absent"
     frames = {}
     for frame, shapes in annotation.frames.items():
-        do_only_other_tracks_end = frame in annotation.ended_track_labels and annotation.ended_track_labels[
-            frame
-        ].isdisjoint(class_by_label)
-        if do_only_other_tracks_end and config.mask_empty != "absent":
+        # The end of a track shows that its own label is absent from the frame, and says nothing about other labels.
+        ended_labels = annotation.ended_track_labels.get(frame)
+        do_only_other_tracks_end = ended_labels is not None and ended_labels.isdisjoint(class_by_label)
+        if do_only_other_tracks_end and not are_unannotated_empty:
             continue
-        # The outline of a label that is not used still hides what lies behind it.
-        relevant_shapes = (shape for shape in shapes if shape.label in class_by_label or shape.is_outline)
-        renamed_shapes = tuple(replace(shape, label=names.get(shape.label, BACKGROUND)) for shape in relevant_shapes)
-        if _is_labelled(renamed_shapes, was_marked_empty=not shapes, config=config):
-            frames[frame] = renamed_shapes
+        class_shapes = _rename_to_classes(shapes, class_by_label)
+        if _is_labelled(class_shapes, was_marked_empty=not shapes, config=config):
+            frames[frame] = class_shapes
     selected = replace(annotation, frames=frames)
-    if config.mask_empty != "absent" or not selected.outlined_frames:
-        return selected
-    unannotated_frames = [frame for frame in annotation.list_seen_frames() if frame not in annotation.frames]
-    are_all_predicted = selected.outlined_frames == selected.model_labelled
-    empty_by_model = unannotated_frames if are_all_predicted else ()
+    if are_unannotated_empty and selected.outlined_frames:
+        unannotated_frames = [frame for frame in annotation.list_seen_frames() if frame not in annotation.frames]
+        return _add_empty_frames(selected, unannotated_frames)
+    return selected
+
+
+def _rename_to_classes(shapes: Sequence[Shape], class_by_label: Mapping[str, str]) -> tuple[Shape, ...]:
+    """Name shapes after their classes. An outline without a class still hides what lies behind it, as background."""
+    class_shapes = []
+    for shape in shapes:
+        if shape.label in class_by_label or shape.is_outline:
+            name = IGNORE if shape.label == IGNORE else class_by_label.get(shape.label, BACKGROUND)
+            class_shapes.append(replace(shape, label=name))
+    return tuple(class_shapes)
+
+
+def _add_empty_frames(annotation: VideoAnnotation, empty_frames: Sequence[int]) -> VideoAnnotation:
+    """Add frames that show no object. They count as a model's if a model made all the other masks."""
+    are_all_predicted = annotation.outlined_frames == annotation.model_labelled
     return replace(
         annotation,
-        frames={**dict.fromkeys(unannotated_frames, ()), **frames},
-        empty_by_model=annotation.empty_by_model.union(empty_by_model),
+        frames={**dict.fromkeys(empty_frames, ()), **annotation.frames},
+        empty_by_model=annotation.empty_by_model.union(empty_frames if are_all_predicted else ()),
     )
 
 
@@ -159,11 +183,18 @@ def _is_labelled(shapes: Sequence[Shape], was_marked_empty: bool, config: Annota
         return False
     if objects:
         return True
-    return (bool(shapes) or was_marked_empty) and not config.mask_empty.startswith("unlabel")
+    if config.mask_empty.startswith("unlabel"):  # "unlabelled" or "unlabeled"
+        return False
+    has_only_background = bool(shapes)
+    return has_only_background or was_marked_empty
 
 
 def list_untracked_classes(annotation: VideoAnnotation) -> list[str]:
-    """Return the classes that are outlined without a track, and not on every frame with an interpolated outline."""
+    """Return the classes that are outlined without a track, and not on every frame with an interpolated outline.
+
+    If a cyst is tracked over frames 0 to 9 and a vessel is outlined on frame 0 alone, the masks of frames 1 to 9 show
+    no vessel, although nobody may have looked for one.
+    """
     objects_by_frame = [
         [shape for shape in annotation.frames[frame] if shape.label not in NON_OBJECT_LABELS]
         for frame in annotation.outlined_frames
@@ -185,7 +216,7 @@ def add_masks(case: Case, annotation: VideoAnnotation, classes: tuple[str, ...])
     frames = {
         frame: tuple(shape for shape in annotation.frames[frame] if shape.is_outline) for frame in labelled_frames
     }
-    # Stored fingerprints depend on these very texts.
+    # The digest goes into stored fingerprints of the data, so the hashed texts must not change.
     digest = hashlib.sha256(ascii((annotation.size, classes)).encode())
     for frame, shapes in frames.items():
         geometries = [(shape.label, tuple(vars(shape.geometry).values())) for shape in shapes]
@@ -201,7 +232,7 @@ def add_masks(case: Case, annotation: VideoAnnotation, classes: tuple[str, ...])
     return replace(
         case,
         streams={**case.streams, "mask": source},
-        labelled=None if len(labelled_frames) == case.frames else labelled_frames,
+        labelled=None if len(labelled_frames) == case.frames else labelled_frames,  # None: all frames
         model_labelled=annotation.model_labelled,
         notes=(*case.notes, *annotation.notes, *box_notes),
     )

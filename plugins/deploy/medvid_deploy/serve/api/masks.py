@@ -13,7 +13,7 @@ from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 from medvid_deploy.serve.api import schema
 from medvid_deploy.serve.limits import Limits, TooLargeError
-from medvid_standard.annotations.coco import unpack_runs
+from medvid_standard.annotations.coco.shapes import unpack_runs
 
 
 def encode_masks(files: Sequence[Path], classes: Sequence[str]) -> Iterator[schema.Mask]:
