@@ -9,9 +9,8 @@ An `Index` without outputs serves here as a list of cases, together with the unr
 """
 
 from collections.abc import Sequence, Set
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import NamedTuple
 
 from medvid.cohort.file_cache import open_file_cache
 from medvid.cohort.identity import identify_patients
@@ -34,7 +33,8 @@ EXTRA_PREFIX = "unlabelled/"
 """The ids of the cases in ``train.unlabelled_data`` begin with this, since the data set may have the same ids."""
 
 
-class VideoListing(NamedTuple):
+@dataclass(frozen=True)
+class VideoListing:
     """An index of videos, with the extra videos that match the data set only by an id or a name.
 
     Attributes:

@@ -76,7 +76,7 @@ from medvid.system.bfloat16 import enable_bfloat16, has_bfloat16
 from medvid.system.devices import choose_backends, create_accelerator, create_local_accelerator
 from medvid.system.file_names import make_safe_names
 from medvid.system.header import show_scan_backend
-from medvid.system.progress import LineKind, Progress
+from medvid.system.progress import Progress
 from medvid_core.config.settings import require_choice
 from medvid_core.data.batches import to_device
 from medvid_core.data.cases import Batch, Case
@@ -85,6 +85,7 @@ from medvid_core.models.build import get_model_info, update_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.remarks import Note, Remark
 from medvid_core.runs.stored import StoredRun
+from medvid_core.runtime.display import LineKind
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import find_mask_output, list_non_mask_outputs
 

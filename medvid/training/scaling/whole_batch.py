@@ -40,7 +40,8 @@ from medvid_core.data.batches import collate
 from medvid_core.errors import ConfigError
 from medvid_core.losses.base import Loss
 from medvid_core.runtime.processes import Accelerator
-from medvid_core.training.step import MicroBatch, prepare_pass
+from medvid_core.training.counting import MicroBatch
+from medvid_core.training.step import prepare_pass
 from medvid_core.training.trainer import Trainer
 
 _LABEL_KEYS = (

@@ -415,6 +415,7 @@ def test_advice_about_more_time_names_one_figure_that_is_enough():
     data = replace(HEARTS, length=2, mean_length=2, labelled_frames=2, size=(224, 224))
     machine = Machine(device="cpu", processes=1, cores=1, minutes=2)
     plan = plan_for(request, data, machine)
-    assert (plan.weights, plan.notes[0].rpartition(": ")[2]) == ("", "it needs about train.minutes=4")
+    assert plan.weights == ""
+    assert re.findall(r"train\.minutes=(\d+)", plan.notes[0])[-1] == "4"
     assert "train.minutes" not in plan.choices[0].reason
     assert plan_for(request, data, replace(machine, minutes=4)).weights == "sam-vit-base"

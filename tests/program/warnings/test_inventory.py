@@ -57,7 +57,7 @@ TESTS = {
     f"{HERE}/test_inputs.py::test_the_videos_of_a_study_differ_in_their_label": ["warn_of_pooling_choice"],
     f"{ADAPTING}/test_reading.py::test_a_long_video_is_cautioned_until_all_of_it_is_seen": ["warn_of_unused"],
     f"{HERE}/test_masks.py": ["fit_quality_and_orientations"],
-    f"{ADAPTING}/test_stretches.py::test_a_poor_model_is_called_unsure_only_if_it_is": ["_assess_masks"],
+    f"{ADAPTING}/test_stretches.py::test_a_poor_model_is_called_unsure_only_if_it_is": ["assess_masks"],
     f"{ADAPTING}/test_seam.py::test_doubtful_masks_give_no_ejection_fraction": ["mask_quality.caution", "_find_fault"],
     f"{ADAPTING}/test_flicker.py": ["_judge_video"],
     f"{HERE}/test_heart.py::test_the_caution_of_a_heart_rate_fits_the_rhythm": ["heart._measure_rate"],

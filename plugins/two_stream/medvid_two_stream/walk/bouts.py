@@ -101,7 +101,7 @@ class _BoutFinder:
 
     def _find_strikes(self, interval: slice) -> Array:
         """Return the heel strike near each peak of the ankle distance in a slice of the grid."""
-        peaks = _find_peaks(self.ankle_distance)
+        peaks: Array = _find_peaks(self.ankle_distance)
         peaks = peaks[(interval.start <= peaks) & (peaks < interval.stop)]
         if len(peaks) < 2:
             return peaks
