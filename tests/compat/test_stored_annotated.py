@@ -9,10 +9,12 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from medvid_annotate.final_masks import read_final_mask
 from medvid_annotate.indexing import open_project
 from medvid_annotate.model import Sam2Loader
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.pixels import rasterise_stroke
+from medvid_annotate.staleness import is_current
 
 HERE = Path(__file__).parent
 MAKER = SimpleNamespace(**runpy.run_path(str(HERE / "make_annotated.py")))
@@ -34,7 +36,7 @@ def read_files(folder):
 def test_the_page_and_the_data_set_show_what_they_showed(folder):
     before = read_files(folder)
     editor = Editor(open_project(folder))
-    assert all(editor.project.is_current(name) for name in MAKER.VIDEOS)
+    assert all(is_current(editor.project, name) for name in MAKER.VIDEOS)
     editor.save()
     assert MAKER.describe(editor) == json.loads((folder.parent / "expected.json").read_bytes())
     assert read_files(folder) == before
@@ -43,10 +45,10 @@ def test_the_page_and_the_data_set_show_what_they_showed(folder):
 def test_a_covered_class_comes_back_whole(folder):
     editor = Editor(open_project(folder))
     wall = rasterise_stroke([(2, 5), (8, 5)], 1.0, (16, 24), 1)
-    assert (editor.project.mask("followed", 0)[0] == 1).sum() < wall.sum()
+    assert (read_final_mask(editor.project, "followed", 0)[0] == 1).sum() < wall.sum()
     editor.delete_class(2)
-    assert np.array_equal(editor.project.mask("followed", 0)[0], wall)
-    assert np.array_equal(editor.project.mask("proposed", 3)[0], MAKER.make_squares(3) == 1)
+    assert np.array_equal(read_final_mask(editor.project, "followed", 0)[0], wall)
+    assert np.array_equal(read_final_mask(editor.project, "proposed", 3)[0], MAKER.make_squares(3) == 1)
 
 
 def test_a_removed_correction_does_not_pass_for_the_models_mask(folder):
@@ -55,4 +57,4 @@ def test_a_removed_correction_does_not_pass_for_the_models_mask(folder):
         MAKER.use(editor, 1, frame, "clear", 1)
     editor.save()
     for frame in range(MAKER.FRAMES):
-        assert np.array_equal(editor.project.mask("proposed", frame)[0], MAKER.make_squares(frame))
+        assert np.array_equal(read_final_mask(editor.project, "proposed", frame)[0], MAKER.make_squares(frame))

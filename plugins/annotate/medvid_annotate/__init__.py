@@ -3,14 +3,15 @@
 A *drawing* is the manual annotation of one frame: outlines, boxes or clicks. A frame that has one is a *keyframe*.
 The modules are:
 
-- ``project``: the entry point for the command and the page.
+- ``project``: the videos and their drawings, for the command and the page. ``indexing`` opens a project.
+- ``editing``: changes a drawing. ``final_masks`` derives the masks, and ``staleness`` says whether they are up to date.
 - ``drawings``: manual annotations. ``sources`` reads them from the user's files.
 - ``store``: the files of drawings and masks in the output folder.
 - ``layers``: overlapping class masks of a frame. ``masks`` merges manual and predicted layers into a label map.
-- ``plan``: which objects are tracked from which keyframes. ``tracking`` does that with SAM 2.
+- ``plan``: which objects are tracked from which keyframes. ``planning`` builds it, and ``tracking`` runs SAM 2.
 - ``propagation``: plans and tracks one video. ``fusion`` blends the forward and the backward pass.
 - ``refining``: corrects a predicted mask with clicks.
-- ``review``: ranks frames by uncertainty, for manual review.
+- ``review`` and ``reviewing``: rank frames by uncertainty, for manual review.
 - ``proposals`` and ``proposing``: masks that a trained model proposes.
 - ``classes``: adds, renames and deletes classes.
 """

@@ -8,8 +8,10 @@ A class's *label* is its value in the masks: its position in the list of classes
 
 Deleting "cyst" from nodule (1), cyst (2), vessel (3) gives the *label mapping* 1 → 1, 2 → 0, 3 → 2.
 
-A *drawing* is the manual annotation of a frame, and a *proposal* is a trained model's prediction for a video. A class
-that the user's source files define can be neither renamed nor deleted, since they are read again at each start.
+A class that the user's source files define can be neither renamed nor deleted, since they are read again at each start.
+
+A *drawing* is the manual annotation of a frame, and a *proposal* is a trained model's prediction for a video. A video's
+*record* (`MaskRecord`) is a JSON file about its masks. Its ``key`` is a hash of their inputs, and empty if stale.
 """
 
 import shutil
@@ -22,12 +24,15 @@ import msgspec
 import numpy as np
 
 from medvid_annotate.editing import adopt_edits
+from medvid_annotate.final_masks import derive_mask, find_coverage
 from medvid_annotate.indexing import mark_new_classes_unknown, read_source
 from medvid_annotate.layers import ClassLayers
 from medvid_annotate.masks import FrameMask
 from medvid_annotate.plan import hash_drawing
+from medvid_annotate.planning import build_plan
 from medvid_annotate.project import Project
-from medvid_annotate.store import MaskRecord, VideoStore
+from medvid_annotate.staleness import hash_plan, is_current
+from medvid_annotate.store import MaskRecord, StoredDrawing, VideoStore
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.errors import DataError
@@ -49,14 +54,14 @@ def add_class(project: Project, name: str) -> int:
         folder.added_classes.append(name)
         folder.save()
         for video in up_to_date_videos:  # their masks need not be propagated again
-            project.store(video).update_record(key=project.hash_plan(video, project.plan(video)))
+            project.store(video).update_record(key=hash_plan(project, video, build_plan(project, video)))
         return len(folder.classes)
 
 
 def _has_current_masks(project: Project, video: str) -> bool:
     """Return whether a video has masks that are up to date. Masks that were edited by hand become drawings first."""
     adopt_edits(project, video)
-    return bool(project.store(video).list_masked_frames()) and project.is_current(video)
+    return bool(project.store(video).list_masked_frames()) and is_current(project, video)
 
 
 def rename_class(project: Project, label: int, name: str) -> None:
@@ -69,7 +74,7 @@ def rename_class(project: Project, label: int, name: str) -> None:
     folder = project.folder
     with project.lock:
         old_name = _require_editable_class(project, label, "rename", "give it the new name here too")
-        other_label = folder.find_label(name)
+        other_label = folder.find_label(name)  # 0 if no class has that name
         is_name_taken = other_label not in (0, label)
         if is_name_taken:
             if folder.classes[other_label - 1] not in folder.source_class_names:
@@ -84,6 +89,7 @@ def rename_class(project: Project, label: int, name: str) -> None:
 
 def _record_rename(folder: AnnotatedFolder, old_name: str, new_name: str) -> None:
     """Map all former names of a class to its new name, or forget them if that is empty."""
+    # For example, renaming B to C turns {A: B} into {A: C, B: C}.
     renamed = {former: new_name if name == old_name else name for former, name in folder.renamed_classes.items()}
     renamed[old_name] = new_name
     folder.renamed_classes = {former: name for former, name in renamed.items() if name not in ("", former)}
@@ -128,7 +134,7 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
         for video in project.videos:
             adopt_edits(project, video)
         backup = _choose_backup_folder(project.out)
-        staged = _stage_drawings(project, backup / "new", label_mapping)
+        staged = _stage_drawings(project, backup, label_mapping)
         shutil.copyfile(project.out / HEADER_FILE, backup / HEADER_FILE)
         annotated_videos = {video for video in project.videos if project.keyframes(video)}
         stores = map(project.store, project.videos)
@@ -158,32 +164,46 @@ def build_label_mapping(deleted: int, into: int = 0) -> Array:
     return label_mapping
 
 
-def _stage_drawings(project: Project, staging_folder: Path, label_mapping: Array) -> Path:
-    """Write all drawings with their new labels into a staging folder, and return the future folder ``drawn``."""
+def _stage_drawings(project: Project, backup: Path, label_mapping: Array) -> Path:
+    """Write all drawings with their new labels to ``BACKUP/new/drawn``, and return that folder."""
+    staging_folder = backup / "new"
     staged = staging_folder / "drawn"
     staged.mkdir(parents=True)
-    num_classes = len(project.classes) - 1  # after the deletion
-    if missing := [path.name for path in (project.out / "drawn").glob("[!.]*") if path.name not in project.videos]:
-        shutil.rmtree(staging_folder.parent)
-        raise DataError(f"{missing[0]} has drawings, but its video cannot be read. Bring it back, or delete them.")
-    if not num_classes:
+    num_remaining_classes = len(project.classes) - 1
+    drawn_videos = [path.name for path in (project.out / "drawn").glob("[!.]*")]
+    missing_videos = [video for video in drawn_videos if video not in project.videos]
+    if missing_videos:
+        shutil.rmtree(backup)
+        raise DataError(
+            f"{missing_videos[0]} has drawings, but its video cannot be read. Bring it back, or delete them."
+        )
+    if num_remaining_classes == 0:
         return staged
-    for store in map(project.store, project.videos):
-        target = replace(store, folder=replace(project.folder, path=staging_folder))
+    for video in project.videos:
+        store = project.store(video)
+        staging_store = replace(store, folder=replace(project.folder, path=staging_folder))
         for frame in store.list_drawn_frames():
-            stored = store.read_drawing(frame)
-            if stored is None:
-                continue
-            old_drawing, source_digest = stored
-            drawing = old_drawing.renumber(label_mapping)
-            if drawing is None:
-                continue
-            source = project.read_source_drawing(store.name, frame)
-            # The source annotation is renumbered too. Its stored hash must follow, or it would seem to have changed.
-            if source is not None and hash_drawing(source) == source_digest:
-                source_digest = hash_drawing(source.renumber(label_mapping))
-            target.write_drawing(frame, drawing.complete(num_classes, store.size), source_digest)
+            renumbered = _renumber_drawing(project, store, frame, label_mapping)
+            if renumbered is not None:
+                drawing = renumbered.drawing.complete(num_remaining_classes, store.size)
+                staging_store.write_drawing(frame, drawing, renumbered.source_digest)
     return staged
+
+
+def _renumber_drawing(project: Project, store: VideoStore, frame: int, label_mapping: Array) -> StoredDrawing | None:
+    """Return a frame's stored drawing with the new labels; None if nothing is left of it."""
+    stored = store.read_drawing(frame)
+    if stored is None:
+        return None
+    drawing = stored.drawing.renumber(label_mapping)
+    if drawing is None:
+        return None
+    # A drawing stores the hash of the source files' annotation of its frame, to detect later changes of those files.
+    # That annotation is renumbered too, so the hash must follow, or the files would seem to have changed.
+    source = project.read_source_drawing(store.name, frame)
+    if source is not None and hash_drawing(source) == stored.source_digest:
+        return StoredDrawing(drawing, source_digest=hash_drawing(source.renumber(label_mapping)))
+    return StoredDrawing(drawing, stored.source_digest)
 
 
 def _choose_backup_folder(out: Path) -> Path:
@@ -231,13 +251,13 @@ def _renumber_masks(
         had_drawings_or_proposal: whether the video had any before. If none is left, its predicted masks are dropped.
     """
     store = project.store(video)
-    plan = project.plan(video)
+    plan = build_plan(project, video)
     keeps_predictions = bool(plan.tracks or plan.proposed) or not had_drawings_or_proposal
     model_labelled = record.model_labelled if keeps_predictions else set()
     renumbered = msgspec.structs.replace(
         record, unknown=_renumber_unknown(record.unknown, label_mapping), model_labelled=model_labelled
     )
-    coverage = project.find_coverage(video, plan, renumbered)
+    coverage = find_coverage(project, video, plan, renumbered)
 
     def derive_masks() -> Iterator[tuple[int, FrameMask]]:
         for frame in sorted({*store.list_masked_frames(), *plan.keyframes}):
@@ -245,7 +265,7 @@ def _renumber_masks(
             if keeps_predictions:
                 old_layers = store.read_predicted(frame, record, num_classes=len(project.classes) + 1)
                 predicted = old_layers.renumber(label_mapping)
-            yield frame, project.derive_mask(video, frame, plan, coverage, predicted)
+            yield frame, derive_mask(project, video, frame, plan, coverage, predicted)
 
     store.write_masks(derive_masks(), coverage.unknown, unfinished=record.unfinished, has_old_labels=False)
 

@@ -13,6 +13,7 @@ from medvid.prediction.outcome import Prediction
 from medvid.prediction.results import Predicted, PredictRequest
 from medvid.system.hashes import hash_value
 from medvid.system.progress import Progress
+from medvid_annotate.final_masks import list_mask_origins
 from medvid_annotate.model import MODEL
 from medvid_annotate.project import Project
 from medvid_core.data.cases import drop_masks
@@ -34,7 +35,7 @@ def export(project: Project, spec: WriterSpec, progress: Progress) -> Path:
     """
     out = project.out / "export"
     outputs = (project.folder.output(),)
-    videos = [video for video in project.videos.values() if "unlabelled" not in project.origins(video.name)]
+    videos = [video for video in project.videos.values() if "unlabelled" not in list_mask_origins(project, video.name)]
     cases = [(replace(drop_masks(video.case), targets={}, points={}), out / video.name) for video in videos]
     plugin_entry = registry().find("model", MODEL)
     size = (project.tracker.image_size,) * 2

@@ -22,11 +22,22 @@ from pathlib import Path
 
 from medvid_annotate.drawings import Drawing, ObjectMark
 from medvid_annotate.editing import adopt_edits, update_keyframes
+from medvid_annotate.final_masks import derive_mask, find_planned_coverage, read_predicted
 from medvid_annotate.fusion import Fusion
 from medvid_annotate.layers import ClassLayers
 from medvid_annotate.masks import FrameMask
 from medvid_annotate.plan import PropagationPlan, hash_drawing
+from medvid_annotate.planning import build_plan
 from medvid_annotate.project import Project
+from medvid_annotate.reviewing import write_review
+from medvid_annotate.staleness import (
+    drop_outdated_predictions,
+    find_video_files,
+    hash_inputs,
+    hash_plan,
+    have_video_files_changed,
+    is_current,
+)
 from medvid_annotate.tracking import (
     BufferedFrameReader,
     PassReader,
@@ -74,9 +85,9 @@ def propagate_video(
             while True:
                 with project.lock:
                     adopt_edits(project, video)  # masks that were changed in an image editor become drawings
-                    project.forget_changed_frames(video)  # clears the cache if the video's own files have changed
-                    plan = project.plan(video)
-                    if project.is_current(video, plan):
+                    drop_outdated_predictions(project, video)  # clears the cache if the video's own files have changed
+                    plan = build_plan(project, video)
+                    if is_current(project, video, plan):
                         return True
                     pending_passes = list_pending_passes(project, video, plan)
                     if not pending_passes:
@@ -91,10 +102,10 @@ def update_masks(project: Project, video: str) -> None:
     """Update a video's masks without running SAM 2: all if every pass is cached, else only those of the keyframes."""
     with project.lock:
         adopt_edits(project, video)
-        plan = project.plan(video)
-        if plan.is_empty or project.is_current(video, plan):
+        plan = build_plan(project, video)
+        if plan.is_empty or is_current(project, video, plan):
             return
-        needs_tracking = bool(list_pending_passes(project, video, plan)) or project.have_video_files_changed(video)
+        needs_tracking = bool(list_pending_passes(project, video, plan)) or have_video_files_changed(project, video)
         if needs_tracking:
             update_keyframes(project, video, plan)
         else:
@@ -132,10 +143,10 @@ def _find_pass_file(project: Project, video: str, plan: PropagationPlan, frames:
     direction = frames.step
     cache_folder = project.store(video).cache_folder
     # Up to release 0.9.0, the name was a hash of the whole drawing. Such a file is reused unless classes overlap.
-    legacy_file = cache_folder / f"{project.hash_inputs(video, frames.start, direction, keyframe.digest)}.zip"
+    legacy_file = cache_folder / f"{hash_inputs(project, video, frames.start, direction, keyframe.digest)}.zip"
     if not keyframe.occlusions and legacy_file.exists():
         return legacy_file
-    return cache_folder / f"{project.hash_inputs(video, frames.start, direction, keyframe.prompt_digest)}.zip"
+    return cache_folder / f"{hash_inputs(project, video, frames.start, direction, keyframe.prompt_digest)}.zip"
 
 
 def _run_passes(
@@ -190,9 +201,9 @@ def _write_masks(project: Project, video: str, plan: PropagationPlan) -> None:
             # The rest are entries of the record, which is saved after the last mask.
             unfinished=False,
             has_old_labels=False,
-            key=project.hash_plan(video, plan),
+            key=hash_plan(project, video, plan),
             recording=project.videos[video].case.recording,
-            **project.find_files(video).describe(),
+            **find_video_files(project, video).describe(),
             model=project.tracker.identity,
             doubts=builder.uncertainties,  # still empty here; it fills as the masks are built
         )
@@ -205,7 +216,7 @@ def _write_masks(project: Project, video: str, plan: PropagationPlan) -> None:
     unused_pass_files = set(store.cache_folder.glob("*.zip")).difference(pass_files.values())
     for path in unused_pass_files:
         path.unlink()
-    project.write_review()
+    write_review(project)
 
 
 class _MaskBuilder:
@@ -225,7 +236,7 @@ class _MaskBuilder:
         self._store = project.store(video)
         self._old_record = self._store.record()
         self._proposal = project.proposal(video)
-        self.coverage = project.find_planned_coverage(video, plan)
+        self.coverage = find_planned_coverage(project, video, plan)
         self._fusion = Fusion(plan, self._store.size, pass_reader.read)
         self.uncertainties: dict[int, str] = {}
 
@@ -239,7 +250,7 @@ class _MaskBuilder:
 
         new_frames = set()
         for frame, predicted in predictions:
-            mask = self._project.derive_mask(self._video, frame, self._plan, self.coverage, predicted)
+            mask = derive_mask(self._project, self._video, frame, self._plan, self.coverage, predicted)
             if self._store.read_edited_mask(frame, self._old_record.checksums) is not None:
                 raise _MaskEditedError
             new_frames.add(frame)
@@ -271,5 +282,5 @@ class _MaskBuilder:
         if the outline is undone or removed.
         """
         manual_labels = self._plan.keyframes[frame].settled
-        old_prediction = self._project.read_predicted(self._video, frame, self._plan, self._old_record)
+        old_prediction = read_predicted(self._project, self._video, frame, self._plan, self._old_record)
         return old_prediction.select(manual_labels).replace_classes(predicted)

@@ -3,9 +3,12 @@
 from contextlib import suppress
 
 from medvid_annotate.editing import adopt_edits
+from medvid_annotate.final_masks import derive_mask, find_planned_coverage
 from medvid_annotate.layers import ClassLayers
+from medvid_annotate.planning import build_plan
 from medvid_annotate.project import Project
 from medvid_annotate.proposals import Proposal, Proposer
+from medvid_annotate.staleness import drop_outdated_predictions, find_video_files
 from medvid_core.errors import DataError
 
 
@@ -22,7 +25,7 @@ def needs_proposal(project: Project, video: str, proposer: Proposer) -> bool:
     """Return whether a video has no manual annotation, or has a proposal that is missing or from another model."""
     with project.lock:
         adopt_edits(project, video)
-        project.forget_changed_frames(video)
+        drop_outdated_predictions(project, video)
         if proposal := project.proposal(video):
             is_same = (proposal.model, proposal.labels) == (proposer.identity, proposer.labels)
             return not (is_same and proposal.file.exists())
@@ -35,7 +38,7 @@ def propose(project: Project, video: str, proposer: Proposer) -> None:
         proposer.propose(project.videos[video].case, project.store(video))
         proposal = {"model": proposer.identity, "labels": proposer.labels}
         with project.lock:
-            project.store(video).update_record(proposal=proposal, **project.find_files(video).describe())
+            project.store(video).update_record(proposal=proposal, **find_video_files(project, video).describe())
 
 
 def discard_proposal(project: Project, video: str) -> None:
@@ -50,11 +53,12 @@ def discard_proposal(project: Project, video: str) -> None:
 
 def _remove_model_labels(project: Project, video: str) -> None:
     store = project.store(video)
-    plan = project.plan(video)
-    coverage = project.find_planned_coverage(video, plan)
+    plan = build_plan(project, video)
+    coverage = find_planned_coverage(project, video, plan)
     empty_layers = ClassLayers.from_masks({}, store.size)
     masks = (
-        (frame, project.derive_mask(video, frame, plan, coverage, empty_layers)) for frame in store.list_masked_frames()
+        (frame, derive_mask(project, video, frame, plan, coverage, empty_layers))
+        for frame in store.list_masked_frames()
     )
     store.update_record(unfinished=True)
     store.write_masks(masks, coverage.unknown, key="", unfinished=False, has_old_labels=False, doubts={})

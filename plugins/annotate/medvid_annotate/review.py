@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from statistics import fmean
+from typing import NamedTuple
 
 from medvid_core.arrays import Array
 from medvid_core.io.tables import write_rows
@@ -77,6 +78,13 @@ class Review:
         return cls(
             review_frames, RankedVideo(video, fmean(uncertainty for uncertainty, _ in uncertainties.values()), worst)
         )
+
+
+class CachedReview(NamedTuple):
+    """A video's review, and the modification time, inode and size of the record file that it was computed from."""
+
+    file_version: tuple[int, ...]
+    review: Review
 
 
 def write_table(

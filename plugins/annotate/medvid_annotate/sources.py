@@ -1,6 +1,6 @@
 """Read manual annotations from the user's source files, and convert them to a `Drawing` for each annotated frame.
 
-`Project` calls `read_sources`, which reads three kinds of source in this order:
+`open_project` calls `read_sources`, which reads three kinds of source in this order:
 
 1. Files that an annotation tool exported, with outlines, boxes and clicks.
 2. The masks of a segmentation data set. For a video that has them, they replace the first kind.

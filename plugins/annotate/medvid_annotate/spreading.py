@@ -17,9 +17,12 @@ from medvid.system.progress import Progress
 from medvid_annotate import propagation, proposing
 from medvid_annotate.editing import adopt_edits
 from medvid_annotate.export import export
+from medvid_annotate.planning import build_plan
 from medvid_annotate.project import Project
 from medvid_annotate.proposals import Proposer
 from medvid_annotate.review import VIDEOS_TABLE
+from medvid_annotate.reviewing import list_review_frames, rank_videos, write_review
+from medvid_annotate.staleness import is_current
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, StoppedError, join_truncated, shell_quote
 from medvid_core.plugins import registry
@@ -125,10 +128,10 @@ def _find_pending_work(project: Project, progress: Progress, failed: dict[str, s
     for name in project.videos:
         try:
             _adopt_and_report_edits(project, name, progress)
-            plan = project.plan(name)
+            plan = build_plan(project, name)
             if plan.is_empty:  # earlier masks stay: their annotation file may only be missing
                 unannotated.append(name)
-            elif not project.is_current(name, plan):
+            elif not is_current(project, name, plan):
                 pending_frames[name] = sum(map(len, propagation.list_pending_passes(project, name, plan)))
         except DataError as error:
             failed[name] = str(error)
@@ -189,11 +192,11 @@ def _report_summary(project: Project, progress: Progress, names: list[str]) -> N
     num_model_labelled = sum(len(record.model_labelled) for record in records)
     counts = f"{num_drawn:,} drawn and {num_model_labelled:,} model-labelled frames"
     progress.say(f"masks    {counts} in {project.out}")
-    review_frames = project.review()
-    progress.say(f"review   {counted(len(review_frames), 'uncertain frame')} in {project.write_review()}")
+    review_frames = list_review_frames(project)
+    progress.say(f"review   {counted(len(review_frames), 'uncertain frame')} in {write_review(project)}")
     for review_frame in review_frames[:_MAX_LISTED]:
         progress.say(f"         {review_frame.video}, frame {review_frame.frame}: {review_frame.reason}")
-    if ranked := project.rank_videos():
+    if ranked := rank_videos(project):
         worst_videos = ", ".join(rank.video for rank in ranked[:_MAX_LISTED])
         progress.say(f"first    correct {worst_videos}; all proposed videos are ranked in {project.out / VIDEOS_TABLE}")
     if names and not num_drawn:

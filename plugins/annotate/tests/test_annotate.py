@@ -18,11 +18,14 @@ from medvid_annotate import propagation, tracking
 from medvid_annotate.classes import add_class
 from medvid_annotate.drawings import Drawing, ObjectMark
 from medvid_annotate.editing import set_drawing
+from medvid_annotate.final_masks import list_mask_origins, read_final_mask
 from medvid_annotate.indexing import open_project
 from medvid_annotate.model import Sam2Loader
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.review import select_review_frames
+from medvid_annotate.reviewing import list_review_frames
+from medvid_annotate.staleness import is_current
 from medvid_annotate.store import VideoStore
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import ConfigError, DataError
@@ -160,16 +163,19 @@ def test_clicks_boxes_and_absence(tmp_path, stand_in):
     set_drawing(project, "a", 2, clicks)
     set_drawing(project, "a", 9, Drawing(mask=np.zeros(SIZE, np.uint8)))
     assert propagation.propagate_video(project, "a")
-    assert [frame for frame, origin in enumerate(project.origins("a")) if origin == "drawn"] == [9]
+    assert [frame for frame, origin in enumerate(list_mask_origins(project, "a")) if origin == "drawn"] == [9]
     for frame in range(FRAMES):
-        assert np.array_equal(project.mask("a", frame)[0], (truth(frame) == 1) & (frame < 9))
-    assert (project.review()[0].frame, project.review()[0].reason[:18]) == (8, "the object is lost")
+        assert np.array_equal(read_final_mask(project, "a", frame)[0], (truth(frame) == 1) & (frame < 9))
+    assert (list_review_frames(project)[0].frame, list_review_frames(project)[0].reason[:18]) == (
+        8,
+        "the object is lost",
+    )
     with pytest.raises(DataError, match="a, frame 3: there is no class 2"):
         set_drawing(project, "a", 3, Drawing(mask=truth(3)))
     for frame in (2, 9):
         set_drawing(project, "a", frame, None)
     assert propagation.propagate_video(project, "a")
-    assert set(project.origins("a")) == {"unlabelled"}
+    assert set(list_mask_origins(project, "a")) == {"unlabelled"}
 
 
 def cvat(*shapes):
@@ -248,7 +254,7 @@ def test_a_click_on_the_page_gives_way_to_a_later_outline(tmp_path, stand_in, to
     (tmp_path / "videos" / "a.xml").write_text(cvat(square(3, 6)))
     project = open_project(tmp_path / "videos")
     assert propagation.propagate_video(project, "a")
-    mask, found = project.mask("a", 3)
+    mask, found = read_final_mask(project, "a", 3)
     assert (found, mask[14, 25]) == (origin, origin != "drawn")
     assert mask[2:8, 6:12].all()
     assert mask.sum() == 36 or origin != "drawn"
@@ -263,7 +269,7 @@ def test_clicks_start_again_where_an_outline_was_taken_away(tmp_path, stand_in):
     for tool in ("nothing", "inside"):
         editor.edit(Edit(tool, 1, [(8, 4)]), 0, 3)
     assert propagation.propagate_video(editor.project, "a")
-    assert np.array_equal(editor.project.mask("a", 3)[0][:10], truth(3)[:10])
+    assert np.array_equal(read_final_mask(editor.project, "a", 3)[0][:10], truth(3)[:10])
 
 
 @pytest.mark.parametrize("place", ["../weights.pt", "./weights.pt"])
@@ -276,7 +282,7 @@ def test_the_path_of_weights_is_relative_and_moves_along(data, stand_in, tmp_pat
     shutil.move(tmp_path / "home", tmp_path / "elsewhere")
     project = open_project(tmp_path / "elsewhere" / out.name)
     assert Path(project.tracker.weights) == (project.out / place).resolve()
-    assert project.is_current("a")
+    assert is_current(project, "a")
 
 
 def test_an_export_is_corrected_in_the_tool_and_comes_back(tmp_path, stand_in):

@@ -12,10 +12,12 @@ from medvid_annotate import propagation
 from medvid_annotate.classes import add_class, delete_class, rename_class
 from medvid_annotate.drawings import Drawing, ObjectMark
 from medvid_annotate.editing import adopt_edits, set_drawing
+from medvid_annotate.final_masks import list_mask_origins, read_final_mask
 from medvid_annotate.indexing import open_project
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs
+from medvid_annotate.staleness import is_current
 from medvid_annotate.store import VideoStore
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
@@ -68,7 +70,7 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
     assert (case.unknown_classes, case.model_labelled) == ((2,), (1, 2, 3, 4))
     assert str(case.notes[-1]).startswith("The class right has not been annotated")
     project = open_project(project.out)
-    assert project.is_current("a")
+    assert is_current(project, "a")
     set_drawing(project, "a", 4, Drawing(mask=paint(left=1, right=2)))
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.labelled) == ((2,), None)  # it joins the masks once it is followed
@@ -76,11 +78,11 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
     propagation.propagate_video(project, "a")
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.model_labelled) == ((), (0, 1, 2, 3))
-    mask, origin = project.mask("a", 0)
+    mask, origin = read_final_mask(project, "a", 0)
     assert (mask.tolist(), origin) == (paint(left=1, right=2).tolist(), "model-labelled")
 
     delete_class(project, 2)
-    mask, origin = project.mask("a", 0)
+    mask, origin = read_final_mask(project, "a", 0)
     assert (mask.tolist(), origin) == (paint(left=1).tolist(), "drawn")
     assert open_dataset(project.out).cases[0].model_labelled == (1, 2, 3)
 
@@ -114,7 +116,7 @@ def test_a_new_class_brings_no_object_onto_a_frame_that_was_drawn_without_it(pro
     add_class(project, "vessel")
     set_drawing(project, "a", 4, Drawing((ObjectMark(2),)))
     propagation.propagate_video(project, "a")
-    assert np.array_equal(project.mask("a", 2)[0], paint(left=1))
+    assert np.array_equal(read_final_mask(project, "a", 2)[0], paint(left=1))
 
 
 @pytest.mark.parametrize("tool", ["eraser", "clear", "nothing"])
@@ -135,7 +137,7 @@ def test_outlines_that_overlap_in_the_users_file_are_kept_whole(videos):
     editor = Editor(open_project(videos))
     assert from_runs(editor.frame(0, 0)["layers"][0]["runs"], SIZE).sum() == 24
     editor.edit(Edit("nothing", 2), 0, 0)
-    assert np.array_equal(editor.project.mask("a", 0)[0], paint(left=1))
+    assert np.array_equal(read_final_mask(editor.project, "a", 0)[0], paint(left=1))
 
 
 def test_a_hole_in_an_outline_of_the_users_file_outlasts_a_new_class(videos):
@@ -144,10 +146,10 @@ def test_a_hole_in_an_outline_of_the_users_file_outlasts_a_new_class(videos):
     hole = '<polygon label="background" points="4,4;6,4;6,6;4,6" z_order="1"/></image>'
     file.write_text(file.read_text("utf-8").replace("</image>", hole))
     project = open_project(videos)
-    before = project.mask("a", 0)[0]
+    before = read_final_mask(project, "a", 0)[0]
     add_class(project, "right")
     assert before.sum() == 32
-    assert np.array_equal(project.mask("a", 0)[0], before)
+    assert np.array_equal(read_final_mask(project, "a", 0)[0], before)
 
 
 def test_the_order_of_two_outlines_is_followed_with_them(project):
@@ -157,9 +159,9 @@ def test_the_order_of_two_outlines_is_followed_with_them(project):
     editor.edit(Edit("brush", 1, [(5, 5)], radius=2, revision=1), 0, 0)
     editor.edit(Edit("brush", 2, [(5, 5)], radius=1, revision=1), 0, 0)
     propagation.propagate_video(project, "a")
-    assert np.array_equal(project.mask("a", 3)[0], paint(left=2))
+    assert np.array_equal(read_final_mask(project, "a", 3)[0], paint(left=2))
     delete_class(project, 2)
-    assert np.array_equal(project.mask("a", 3)[0], paint(left=1))
+    assert np.array_equal(read_final_mask(project, "a", 3)[0], paint(left=1))
 
 
 def test_correcting_a_class_leaves_it_under_the_models_mask_of_another(project):
@@ -172,7 +174,7 @@ def test_correcting_a_class_leaves_it_under_the_models_mask_of_another(project):
     wanted = paint(left=2)
     wanted[1, 20] = 1
     for _ in range(2):
-        assert np.array_equal(project.mask("a", 3)[0], wanted)
+        assert np.array_equal(read_final_mask(project, "a", 3)[0], wanted)
         propagation.propagate_video(project, "a")
 
 
@@ -191,7 +193,7 @@ def test_a_painted_file_keeps_what_its_picture_covers(project):
     set_drawing(project, "a", 0, Drawing(mask=paint(left=2), covered=(paint(left=1),)))
     Image.fromarray(paint(left=2, right=1)).save(project.folder.mask_path("a", 0))
     delete_class(project, 2)
-    assert np.array_equal(project.mask("a", 0)[0], paint(left=1, right=1))
+    assert np.array_equal(read_final_mask(project, "a", 0)[0], paint(left=1, right=1))
 
 
 def test_nothing_here_for_a_new_class_leaves_the_drawn_frames_drawn(project, stand_in):
@@ -222,7 +224,7 @@ def test_removing_a_correction_leaves_the_frame_as_the_users_file_has_drawn_it(v
     editor = Editor(open_project(videos))
     for tool in ("brush", "clear"):
         editor.edit(Edit(tool, 2, [(0, 5), (12, 5)]), 0, 0)
-    mask, origin = editor.project.mask("a", 0)
+    mask, origin = read_final_mask(editor.project, "a", 0)
     assert (mask.tolist(), origin) == (paint(left=1, right=2).tolist(), "drawn")
 
 
@@ -267,7 +269,7 @@ def test_later_classes_move_up_and_the_old_drawings_are_kept(project):
     assert (backup / "drawn" / "a" / "000000.json").read_bytes() == before
     again = open_project(project.out)
     assert (again.classes, again.keyframes("a"), adopt_edits(again, "a")) == (("right",), [0], [])
-    assert all(np.array_equal(again.mask("a", frame)[0], paint(right=1)) for frame in range(5))
+    assert all(np.array_equal(read_final_mask(again, "a", frame)[0], paint(right=1)) for frame in range(5))
 
 
 def test_deleting_the_only_marks_of_a_video_leaves_no_empty_masks(project):
@@ -275,7 +277,7 @@ def test_deleting_the_only_marks_of_a_video_leaves_no_empty_masks(project):
     set_drawing(project, "a", 0, Drawing((ObjectMark(1, mask=paint(left=1) > 0),)))
     propagation.propagate_video(project, "a")
     delete_class(project, 1)
-    assert project.origins("a") == ["unlabelled"] * 5
+    assert list_mask_origins(project, "a") == ["unlabelled"] * 5
 
 
 def test_an_interrupted_deletion_is_finished_by_spreading(project, monkeypatch):
@@ -289,16 +291,19 @@ def test_an_interrupted_deletion_is_finished_by_spreading(project, monkeypatch):
     with pytest.raises(DataError, match="not finished"):
         open_dataset(project.out)
     again = open_project(project.out)
-    assert again.mask("a", 3) == (None, "unlabelled")  # its file has the deleted class under the label of the other
+    assert read_final_mask(again, "a", 3) == (
+        None,
+        "unlabelled",
+    )  # its file has the deleted class under the label of the other
     propagation.propagate_video(again, "a")
-    assert all(np.array_equal(again.mask("a", frame)[0], paint(right=1)) for frame in range(5))
+    assert all(np.array_equal(read_final_mask(again, "a", frame)[0], paint(right=1)) for frame in range(5))
 
 
 def test_renaming_changes_only_the_name(project):
     set_drawing(project, "a", 0, Drawing(mask=paint(left=1)))
     propagation.propagate_video(project, "a")
     rename_class(project, 1, "nodule")
-    assert open_project(project.out).is_current("a")
+    assert is_current(open_project(project.out), "a")
     assert open_dataset(project.out).outputs[0].classes == ("nodule",)
     add_class(project, "vessel")
     with pytest.raises(DataError, match="already a class"):
@@ -321,11 +326,11 @@ def test_corrections_follow_a_class_that_is_renamed_in_the_users_file(videos):
     assert open_project(videos).classes == ("left",)
     file.write_text(file.read_text("utf-8").replace('"Left"', '"nodule"'))
     project = open_project(videos)
-    assert project.origins("a")[3] == "model-labelled"
+    assert list_mask_origins(project, "a")[3] == "model-labelled"
     rename_class(project, 1, "nodule")
     assert project.classes == ("nodule",)
     for frame, wanted in ((0, paint(left=1)), (3, paint(right=1))):
-        mask, origin = project.mask("a", frame)
+        mask, origin = read_final_mask(project, "a", frame)
         assert (mask.tolist(), origin) == (wanted.tolist(), "drawn")
 
 
@@ -335,8 +340,8 @@ def test_ignored_pixels_and_edited_files_outlast_a_new_class(project):
     Image.fromarray(paint(right=1)).save(project.folder.mask_path("a", 3))
     add_class(project, "vessel")
     propagation.propagate_video(project, "a")
-    assert [frame for frame, origin in enumerate(project.origins("a")) if origin == "drawn"] == [0, 3]
-    assert np.array_equal(project.mask("a", 0)[0], paint(left=1, right=255))
+    assert [frame for frame, origin in enumerate(list_mask_origins(project, "a")) if origin == "drawn"] == [0, 3]
+    assert np.array_equal(read_final_mask(project, "a", 0)[0], paint(left=1, right=255))
     delete_class(project, 2)
     assert np.array_equal(project.drawing("a", 0).mask, paint(left=1, right=255))
     assert np.array_equal(project.drawing("a", 3).mask, paint(right=1))

@@ -14,6 +14,7 @@ from medvid_annotate.indexing import open_project
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs, rasterise_stroke
+from medvid_annotate.staleness import is_current
 from medvid_annotate.tracking import write_arrays
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
@@ -109,7 +110,7 @@ class Session:
         name = name or self.random.choice(self.classes)
         if len(self.classes) == 1 or name in self.from_file:
             return
-        before, was_current = self.look(), self.editor.project.is_current("a")
+        before, was_current = self.look(), is_current(self.editor.project, "a")
         self.editor.delete_class(self.classes.index(name) + 1)
         self.classes.remove(name)
         assert_same(before, self.look(), apart_from=name)
@@ -176,7 +177,7 @@ class Session:
 
     def follow(self):
         before = self.look()
-        if self.editor.project.keyframes("a") or not self.editor.project.is_current("a"):
+        if self.editor.project.keyframes("a") or not is_current(self.editor.project, "a"):
             self.editor.follow(0)
             self.editor.propagation_worker._thread.join()
             assert self.editor.propagation_worker.state()["problem"] == ""
@@ -212,7 +213,7 @@ class Session:
         unknown = [self.classes[label - 1] for label in case.unknown_classes]
         for frame, mask in zip(labelled, read_masks(case.streams["mask"], labelled), strict=True):
             assert not np.isin(mask, case.unknown_classes).any()
-            if frame in drawn or project.is_current("a"):
+            if frame in drawn or is_current(project, "a"):
                 compared = ~np.isin(shown[frame].picture, unknown)
                 names = np.array(["", *self.classes], object)[mask]
                 assert np.array_equal(names[compared], shown[frame].picture[compared])

@@ -21,6 +21,7 @@ from medvid.cli.main import main
 from medvid.prediction.blocks import FrameBlock
 from medvid_annotate import propagation, tracking
 from medvid_annotate.drawings import Drawing, ObjectMark
+from medvid_annotate.final_masks import read_final_mask
 from medvid_annotate.indexing import open_project
 from medvid_annotate.model import Sam2Loader
 from medvid_annotate.page.editor import Editor
@@ -311,7 +312,7 @@ def test_corrections_and_undo(editor):
     assert editor.undo_or_redo("", is_undo=True) == {"video": 0, "frame": 5}
     assert editor.frame(0, 5)["layers"][0]["runs"] == spread
     editor.undo_or_redo("", is_undo=False)
-    assert not editor.project.mask("clip0", 5)[0].any()
+    assert not read_final_mask(editor.project, "clip0", 5)[0].any()
     saved = editor.save()["summary"]
     assert "1 drawn and 7 model-labelled frames" in saved
     assert "not been followed in clip0" in saved
@@ -345,7 +346,7 @@ def test_one_class_says_nothing_about_the_others(editor):
     assert [layer["origin"] for layer in editor.frame(0, 0)["layers"]] == ["drawn", "none"]
     assert "Nobody has looked for vessel" in editor.save()["summary"]
     use(editor, "brush", (7.5, 5.5), radius=0.5, label=2)
-    mask, origin = editor.project.mask("clip0", 0)
+    mask, origin = read_final_mask(editor.project, "clip0", 0)
     assert (origin, mask[5, 5:8].tolist(), mask.sum()) == ("drawn", [1, 0, 2], 3)
     use(editor, "clear", label=2)
     assert [layer["origin"] for layer in editor.frame(0, 0)["layers"]] == ["drawn", "none"]
@@ -370,7 +371,7 @@ def test_a_mask_that_was_edited_in_another_program_is_kept(editor):
         image.save(path)
     use(editor, "nothing", frame=4)
     editor.undo_or_redo("", is_undo=True)
-    assert editor.project.mask("clip0", 4)[0][40, 60] == 1
+    assert read_final_mask(editor.project, "clip0", 4)[0][40, 60] == 1
 
 
 def test_only_the_page_itself_is_answered(editor):

@@ -17,8 +17,10 @@ from medvid_annotate import propagation
 from medvid_annotate.classes import add_class, delete_class, rename_class
 from medvid_annotate.drawings import Drawing, ObjectMark
 from medvid_annotate.editing import set_drawing
+from medvid_annotate.final_masks import read_final_mask
 from medvid_annotate.indexing import open_project
 from medvid_annotate.page.editor import Editor
+from medvid_annotate.reviewing import list_review_frames
 from medvid_core.specs import OutputSpec
 
 SIZE = (16, 24)
@@ -69,12 +71,12 @@ def test_undrawn_videos_get_model_labelled_masks_and_a_rank(videos, tmp_path, ca
     set_drawing(project, "drawn", 0, Drawing(mask=own))
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
     assert [bool(project.proposal(name)) for name in BRIGHTNESS] == [True, True, False]
-    assert all(np.array_equal(project.mask("faint", frame)[0], square(frame)) for frame in range(3))
+    assert all(np.array_equal(read_final_mask(project, "faint", frame)[0], square(frame)) for frame in range(3))
     cases = {case.case_id: case.model_labelled for case in medvid.open_dataset(project.out).cases}
     assert cases == {"clear": (0, 1, 2), "faint": (0, 1, 2), "drawn": (1, 2)}
     with (project.out / "review-videos.csv").open(encoding="utf-8-sig") as table:
         assert [(row["video"], row["frame"]) for row in csv.DictReader(table)] == [("faint", "1"), ("clear", "0")]
-    assert [(each.video, each.frame) for each in project.review()] == [("faint", 1)]
+    assert [(each.video, each.frame) for each in list_review_frames(project)] == [("faint", 1)]
 
     capsys.readouterr()
     annotate(videos, "--model", tmp_path / "a.safetensors")
@@ -91,12 +93,12 @@ def test_a_correction_changes_only_its_frame_until_the_proposal_is_discarded(vid
         project, "clear", 2, Drawing((ObjectMark(1, points=((4.0, 4.0),), positive=(False,), corrects=square(2)),))
     )
     project = annotate(videos)
-    assert [int(project.mask("clear", frame)[0].sum()) for frame in range(3)] == [0, 36, 30]
+    assert [int(read_final_mask(project, "clear", frame)[0].sum()) for frame in range(3)] == [0, 36, 30]
     assert set(stand_in.seen) == {2}
 
     set_drawing(project, "clear", 0, None)
     propagation.propagate_video(project, "clear")
-    assert np.array_equal(project.mask("clear", 0)[0], square(0))
+    assert np.array_equal(read_final_mask(project, "clear", 0)[0], square(0))
     editor = Editor(project)
     assert editor.state("", 0)["proposed"]
     editor.discard_proposal(0)
@@ -113,9 +115,9 @@ def test_classes_are_matched_by_name_and_may_be_deleted(videos, tmp_path, capsys
     said = "".join(capsys.readouterr())
     assert "no class for the model's wall" in said
     assert "does not know vessel" in said
-    assert np.array_equal(project.mask("clear", 1)[0], 2 * square(1))
+    assert np.array_equal(read_final_mask(project, "clear", 1)[0], 2 * square(1))
     delete_class(project, 1)
-    assert np.array_equal(annotate(videos).mask("clear", 1)[0], square(1))
+    assert np.array_equal(read_final_mask(annotate(videos), "clear", 1)[0], square(1))
 
 
 def test_a_class_that_the_model_does_not_know_is_no_background_in_its_masks(videos, tmp_path):
@@ -129,10 +131,10 @@ def test_a_class_that_the_model_does_not_know_is_no_background_in_its_masks(vide
     project = annotate(videos)
     cases = {case.case_id: (case.unknown_classes, case.labelled) for case in medvid.open_dataset(project.out).cases}
     assert cases == {"clear": ((), None), "drawn": ((1,), None), "faint": ((), None)}
-    assert np.array_equal(project.mask("clear", 2)[0], square(2) * 2)
-    assert np.array_equal(project.mask("faint", 2)[0], square(2) * 1)  # followed from its mark
+    assert np.array_equal(read_final_mask(project, "clear", 2)[0], square(2) * 2)
+    assert np.array_equal(read_final_mask(project, "faint", 2)[0], square(2) * 1)  # followed from its mark
     delete_class(project, 1)
-    assert np.array_equal(project.mask("faint", 2)[0], square(2))  # the proposal lay under it
+    assert np.array_equal(read_final_mask(project, "faint", 2)[0], square(2))  # the proposal lay under it
 
 
 def test_renamed_classes_keep_their_proposals(videos, tmp_path, capsys):
@@ -144,7 +146,7 @@ def test_renamed_classes_keep_their_proposals(videos, tmp_path, capsys):
     project = annotate(videos, "--model", tmp_path / "a.safetensors")
     assert "masks for 0 more videos" in "".join(capsys.readouterr())
     assert project.classes == ("square", "lesion")
-    assert np.array_equal(project.mask("clear", 1)[0], square(1) * 2)
+    assert np.array_equal(read_final_mask(project, "clear", 1)[0], square(1) * 2)
 
 
 @pytest.mark.parametrize("name", ["square", "patch", "lesion"])
@@ -153,13 +155,13 @@ def test_another_model_finds_a_class_by_any_name_that_it_has_had(videos, tmp_pat
     for new_name in ("patch", "lesion"):
         rename_class(project, 2, new_name)
     project = annotate(videos, "--model", save(tmp_path / "b.safetensors", ("background", "wall", name), seed=1))
-    assert np.array_equal(project.mask("clear", 1)[0], square(1) * 2)
+    assert np.array_equal(read_final_mask(project, "clear", 1)[0], square(1) * 2)
 
 
 def test_a_replaced_frame_ends_the_proposal(videos, tmp_path):
     annotate(videos, "--model", model := save(tmp_path / "a.safetensors"))
     Image.fromarray(square(9).astype(np.uint8) * 255).save(videos / "clear" / "1.png")
-    assert np.array_equal(annotate(videos, "--model", model).mask("clear", 1)[0], square(9))
+    assert np.array_equal(read_final_mask(annotate(videos, "--model", model), "clear", 1)[0], square(9))
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from medvid_annotate.indexing import open_project
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs, rasterise_stroke
+from medvid_annotate.staleness import is_current
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
 
@@ -152,7 +153,7 @@ class Session:
                 sheet = self.sheets[frame]
                 assert np.array_equal(mask > 0, np.any([sheet.pixels(name) for name in known.values()], axis=0))
                 assert all(sheet.pixels(name)[mask == label].all() for label, name in known.items())
-        if project.is_current("a"):
+        if is_current(project, "a"):
             assert set(known.values()) == set().union(*(sheet.settled for sheet in self.sheets))
 
 

@@ -6,6 +6,7 @@ from contextlib import suppress
 from medvid.formatting import counted
 from medvid_annotate.plan import PropagationPlan
 from medvid_annotate.project import Project
+from medvid_annotate.reviewing import write_review
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, join_truncated, shell_quote
 
@@ -27,7 +28,7 @@ def save_data_set(project: Project, plans: Mapping[str, PropagationPlan], stale:
             cases[name] = project.folder.with_masks(name, project.videos[name].case)
     if not cases:
         raise DataError("No frame has a mask to train on yet. Mark an object, and follow it through its video.")
-    project.write_review()
+    write_review(project)
     num_model_labelled = sum(len(case.model_labelled) for case in cases.values())
     num_drawn = sum(case.mask_count for case in cases.values()) - num_model_labelled
     lines = [

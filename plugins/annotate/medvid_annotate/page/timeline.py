@@ -11,10 +11,14 @@ The timeline is a string with a letter for each frame, which timeline.js colours
 
 from dataclasses import dataclass
 
+from medvid_annotate.final_masks import find_coverage, list_mask_origins
 from medvid_annotate.masks import ClassCoverage
 from medvid_annotate.plan import PropagationPlan
+from medvid_annotate.planning import build_plan
 from medvid_annotate.project import Project
 from medvid_annotate.review import MIN_UNCERTAINTY
+from medvid_annotate.reviewing import read_uncertainties
+from medvid_annotate.staleness import is_current
 
 
 @dataclass(frozen=True)
@@ -38,14 +42,14 @@ class VideoStatus:
 
 def compute_status(project: Project, name: str) -> VideoStatus:
     """Read the present state of a video from the project's files."""
-    plan = project.plan(name)
-    uncertainties = project.read_uncertainties(name)
+    plan = build_plan(project, name)
+    uncertainties = read_uncertainties(project, name)
     return VideoStatus(
         _compute_frame_letters(project, name, plan, uncertainties),
         uncertainties,
-        is_current=project.is_current(name, plan),
+        is_current=is_current(project, name, plan),
         plan=plan,
-        coverage=project.find_coverage(name, plan),
+        coverage=find_coverage(project, name, plan),
     )
 
 
@@ -56,7 +60,7 @@ def _compute_frame_letters(
     keyframes = set(project.keyframes(name))
     uncertain_frames = {frame for frame, (value, _) in uncertainties.items() if value >= MIN_UNCERTAINTY}
     letters = []
-    for frame, origin in enumerate(project.origins(name, plan)):
+    for frame, origin in enumerate(list_mask_origins(project, name, plan)):
         if origin == "drawn":
             letters.append("d")
         elif frame in keyframes:

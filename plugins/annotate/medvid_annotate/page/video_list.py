@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 from medvid.formatting import counted
 from medvid_annotate.project import Project, ProjectVideo
 from medvid_annotate.review import UncertainFrame
+from medvid_annotate.reviewing import list_review_frames, rank_videos, read_uncertainties
 from medvid_core.errors import DataError
 
 MAX_REVIEW_FRAMES = 200
@@ -45,7 +46,7 @@ class VideoList:
             uncertain_frames += [(index, item) for item in review_frames]
         uncertain_frames.sort(key=lambda pair: -pair[1].doubt)
         index_by_name = {video.name: index for index, video in enumerate(self._videos)}
-        ranked = [rank for rank in self._project.rank_videos() if rank.video in index_by_name]
+        ranked = [rank for rank in rank_videos(self._project) if rank.video in index_by_name]
         return {
             "videos": videos,
             "review": [
@@ -71,6 +72,6 @@ class VideoList:
         phrases = [counted(video.frames, "frame")]
         if num_keyframes:
             phrases.append(f"{num_keyframes} marked")
-        if project.read_uncertainties(video.name):
+        if read_uncertainties(project, video.name):
             phrases.append("proposed" if project.proposal(video.name) else "followed")
-        return _VideoSummary(" · ".join(phrases), project.review(video.name))
+        return _VideoSummary(" · ".join(phrases), list_review_frames(project, video.name))
