@@ -60,7 +60,8 @@ from medvid.remarks import merge_remarks
 from medvid.reports.about_model import describe_outputs, describe_training
 from medvid.reports.assessment import write_assessment
 from medvid.reports.biplane import write_biplane
-from medvid.reports.card import ResultCard, make_assessment_card
+from medvid.reports.card import ResultCard
+from medvid.reports.card.building import make_assessment_card
 from medvid.reports.gallery import write_gallery
 from medvid.reports.show import show_predicted
 from medvid.runs.model_warnings import POSITION_WARNING, describe_prediction_unit

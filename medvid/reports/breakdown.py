@@ -1,7 +1,13 @@
 """Subgroup analysis: results by vendor, view or another metadata column, as text, CSV, tables and plots.
 
 The first row of a `Breakdown` is that of all cases, and each further row is a subgroup. A subgroup's "gap" is its
-metric minus that of all other cases.
+metric minus that of all other cases. A "finding" is one class of an output, named ``output/class``. A table looks like:
+
+    vendor   cases   patients   lesion: polyp   auroc                    gap to all others         accuracy
+    A        40      31         12              0.910 (0.850 to 0.960)   0.040 (-0.020 to 0.110)   …
+    B        3       2          –               too few                  –                         too few
+
+The columns after "patients" count the positive cases of each finding.
 """
 
 import math
@@ -38,33 +44,41 @@ def format_breakdown(breakdown: Breakdown, max_metrics: int = MAX_TEXT_COLUMNS) 
 
 
 def _list_counted_findings(breakdown: Breakdown) -> list[str]:
-    """Return the findings whose positive cases are counted in the table; the CSV counts those of all findings.
-
-    A finding is one class of an output, named ``output/class``.
-    """
-    return list(breakdown.rows[0].positive)[:MAX_TEXT_COLUMNS]
+    """Return the findings whose positive cases are counted in the table; the CSV counts those of all findings."""
+    all_cases = breakdown.rows[0]
+    return list(all_cases.positive)[:MAX_TEXT_COLUMNS]
 
 
-def _make_header(breakdown: Breakdown, titles: Sequence[str]) -> list[str]:
-    positive = [name.replace("/", ": ", 1) for name in _list_counted_findings(breakdown)]
-    return [breakdown.column, "cases", "patients", *positive, *titles[:1], "gap to all others", *titles[1:]]
+def _make_header(breakdown: Breakdown, metric_titles: Sequence[str]) -> list[str]:
+    finding_titles = [name.replace("/", ": ", 1) for name in _list_counted_findings(breakdown)]
+    return [breakdown.column, "cases", "patients", *finding_titles, *_insert_gap(metric_titles, "gap to all others")]
 
 
 def _make_rows(breakdown: Breakdown, names: Sequence[str]) -> list[list[str]]:
     """Return the cells of every subgroup for these metrics, in the order of `_make_header`."""
-    rows = []
-    for subgroup in breakdown.rows:
-        metric_cells = [format_value(subgroup[name]) if name in subgroup.values else "too few" for name in names]
-        gap = subgroup.gaps.get(names[0]) if names else None
-        # The column of the gap follows that of the first metric.
-        metric_cells.insert(1, format_with_interval(gap.value, gap.low, gap.high) if gap else UNDEFINED)
-        counts = [
-            len(subgroup.cases),
-            subgroup.patients,
-            *map(subgroup.positive.get, _list_counted_findings(breakdown)),
-        ]
-        rows.append([subgroup.label, *(UNDEFINED if count is None else str(count) for count in counts), *metric_cells])
-    return rows
+    findings = _list_counted_findings(breakdown)
+    return [
+        [subgroup.label, *_format_counts(subgroup, findings), *_format_metrics(subgroup, names)]
+        for subgroup in breakdown.rows
+    ]
+
+
+def _format_counts(subgroup: Subgroup, findings: Sequence[str]) -> list[str]:
+    """Return the numbers of cases, of patients, and of the positive cases of each finding."""
+    counts = [len(subgroup.cases), subgroup.patients, *map(subgroup.positive.get, findings)]
+    return [UNDEFINED if count is None else str(count) for count in counts]
+
+
+def _format_metrics(subgroup: Subgroup, names: Sequence[str]) -> list[str]:
+    """Return the values of these metrics, and the gap of the first one."""
+    cells = [format_value(subgroup[name]) if name in subgroup.values else "too few" for name in names]
+    gap = subgroup.gaps.get(names[0]) if names else None
+    return _insert_gap(cells, format_with_interval(gap.value, gap.low, gap.high) if gap else UNDEFINED)
+
+
+def _insert_gap(metric_cells: Sequence[str], gap_cell: str) -> list[str]:
+    """Return the cells of the metrics, with that of the gap after the first one."""
+    return [*metric_cells[:1], gap_cell, *metric_cells[1:]]
 
 
 def write_breakdowns(folder: Path, breakdowns: Sequence[Breakdown]) -> None:
@@ -153,7 +167,8 @@ def _list_subgroup_problems(breakdown: Breakdown, subgroup: Subgroup, names: Seq
     if subgroup.unseen:
         yield f"no case holds {join_truncated(subgroup.unseen)}: the values say nothing about it"
     if any(name not in subgroup.values for name in names):
-        yield f"there are {TOO_FEW if breakdown.rows[0].positive else TOO_FEW_PATIENTS}"
+        has_findings = bool(breakdown.rows[0].positive)
+        yield f"there are {TOO_FEW if has_findings else TOO_FEW_PATIENTS}"
     elif rare_findings := [name for name, count in subgroup.positive.items() if count is None]:
         yield f"means over classes rest on too few patients for {join_truncated(rare_findings)}"
 

@@ -66,41 +66,47 @@ def _name_finding(entry: JsonDict) -> str:
 
 def _build_finding(entry: JsonDict) -> _Finding:
     states = [state for state in _STATES if state in entry]
+    return _Finding(
+        entry=entry,
+        name=_name_finding(entry),
+        tables=[_tabulate_measures(entry, states), _tabulate_operating_points(entry["operating_points"])],
+        diagrams=[_plot_reliability(entry, state) for state in states],
+        decision_curve=_plot_decision_curve(entry) if "decision_curve" in entry else "",
+    )
+
+
+def _tabulate_measures(entry: JsonDict, states: Sequence[str]) -> TextTable:
+    """Return a row for each of the `_MEASURES`: its value before and after calibration, and its ideal value."""
     prevalence = entry["positive"] / entry["cases"]
-    # The reference values in `_MEASURES`: the Brier score of always predicting the prevalence, and the ECE by chance.
-    references = {"guess": prevalence * (1 - prevalence), "chance": entry[states[-1]]["ece_by_chance"]}
-    measures = [
-        [title, *(format_with_interval(*entry[state][name]) for state in states), ideal.format(**references)]
-        for name, (title, ideal) in _MEASURES.items()
-    ]
-    points = entry["operating_points"]
-    results = [
+    brier_of_guessing = prevalence * (1 - prevalence)  # the score of always predicting the prevalence
+    ece_by_chance = entry[states[-1]]["ece_by_chance"]
+    rows = []
+    for name, (title, ideal) in _MEASURES.items():
+        values = [format_with_interval(*entry[state][name]) for state in states]
+        rows.append([title, *values, ideal.format(guess=brier_of_guessing, chance=ece_by_chance)])
+    return TextTable("Calibration", ["measure", *states, "ideal"], rows)
+
+
+def _tabulate_operating_points(points: Sequence[JsonDict]) -> TextTable:
+    """Return a column for each operating point, with its threshold and its results, such as the sensitivity."""
+    rows = [
         ["chosen on", *(point["chosen_on"] for point in points)],
         ["threshold", *(f"{point['threshold']:.4g}" for point in points)],
-        *(
-            [_format_measure_title(name), *(format_with_interval(*point["values"][name]) for point in points)]
-            for name in points[0]["values"]
-        ),
     ]
-    tables = [
-        TextTable("Calibration", ["measure", *states, "ideal"], measures),
-        TextTable("Thresholds", ["operating point", *(point["rule"] for point in points)], results),
-    ]
-    diagrams = [_plot_reliability(entry, state) for state in states]
-    decision_curve = _plot_decision_curve(entry) if "decision_curve" in entry else ""
-    return _Finding(entry, _name_finding(entry), diagrams, tables, decision_curve)
+    for name in points[0]["values"]:
+        values = [format_with_interval(*point["values"][name]) for point in points]
+        rows.append([_format_measure_title(name), *values])
+    return TextTable("Thresholds", ["operating point", *(point["rule"] for point in points)], rows)
 
 
 def _format_measure_title(name: str) -> str:
     """Return the row title for a value of an operating point: ``ppv@0.05`` gives "PPV at 5 % prevalence"."""
-    value, _, prevalence = name.partition("@")
-    if value not in ("ppv", "npv"):
-        return value
-    return (
-        f"{value.upper()} at {100 * float(prevalence):g} % prevalence"
-        if prevalence
-        else f"{value.upper()} in these cases"
-    )
+    measure, _, prevalence = name.partition("@")
+    if measure not in ("ppv", "npv"):
+        return measure
+    if not prevalence:
+        return f"{measure.upper()} in these cases"
+    return f"{measure.upper()} at {100 * float(prevalence):g} % prevalence"
 
 
 def _plot_reliability(entry: JsonDict, state: str) -> str:

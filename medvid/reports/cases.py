@@ -1,4 +1,8 @@
-"""The report's table of per-case results, sorted from worst to best."""
+"""The report's table of per-case results, sorted from worst to best.
+
+A *row* holds the results of one case, as in ``cases.csv``. The *headline* is the run's first metric. A case is *poor*,
+and marked ▾, if it is misclassified or no better than the baseline that always predicts the same.
+"""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -10,6 +14,7 @@ from medvid.reports.names import name_number
 from medvid.reports.ranking import score_for_ranking
 from medvid.reports.render.tables import TextTable
 from medvid.reports.rundata import Row, RunData
+from medvid.reports.rundata.columns import list_columns_without_class
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -50,53 +55,93 @@ def _sort_worst_first(run: RunData) -> list[Row]:
         value = score_for_ranking(
             row, prediction, run.headline, run.higher_is_better(run.headline), run.non_mask_outputs
         )
-        return value if row.get("scored_frames", 1) and not math.isnan(value) else math.inf
+        is_scored = bool(row.get("scored_frames", 1))
+        return value if is_scored and not math.isnan(value) else math.inf
 
     return sorted(run.rows, key=rank)
 
 
 def _list_columns(run: RunData, rows: Sequence[Row]) -> Iterator[_Column]:
-    """Yield the columns that apply to this run: ids, frame counts, predictions, metrics and withheld values."""
+    """Yield the columns that apply to this run, from left to right, with a cell for each of these rows."""
+    yield from _list_id_columns(run, rows)
+    yield from _list_frame_count_columns(run, rows)
+    for output in run.non_mask_outputs:
+        yield from _list_prediction_columns(run, rows, output)
+    for metric in _list_metrics(run):
+        yield _make_metric_column(run, rows, metric)
+    if any(map(read_withheld_reasons, run.rows)):
+        yield _Column("withheld", [_join_withheld_reasons(row) for row in rows], style="text")
+
+
+def _list_id_columns(run: RunData, rows: Sequence[Row]) -> Iterator[_Column]:
+    """Yield the case ids, and the groups (patients) unless they would only repeat these."""
     yield _Column("case", [row.get("case_id", "") + (" ▾" if _is_poor(run, row) else "") for row in rows])
-    if any(row.get("group_id") not in ("", row.get("case_id")) for row in run.rows):
-        yield _Column("group", [row.get("group_id", "") for row in rows], "text")
+    has_groups = any(row.get("group_id") not in ("", row.get("case_id")) for row in run.rows)
+    if has_groups:
+        yield _Column("group", [row.get("group_id", "") for row in rows], style="text")
+
+
+def _list_frame_count_columns(run: RunData, rows: Sequence[Row]) -> Iterator[_Column]:
+    """Yield the number of frames, if the model predicts something for each frame."""
     if run.has_masks:
         yield _Column("frames scored", [f"{row.get('scored_frames', '')} of {row.get('frames', '')}" for row in rows])
     elif any(task_of(output).belongs_to == "frame" for output in run.outputs):
         yield _Column("frames", [str(row.get("frames", "")) for row in rows])
-    for output in run.non_mask_outputs:
-        task = task_of(output)
-        cells_by_row = [task.cells(output, row) for row in rows]
-        style = "text" if task.classes(output) and task.belongs_to == "clip" else ""
-        suffix = f" {output.name}" if len(run.non_mask_outputs) > 1 else ""
-        for index, title in enumerate(task.heads(output, suffix)):
-            yield _Column(title, [row_cells[index] for row_cells in cells_by_row], style)
-    for name in _list_metrics(run):
-        is_fraction = run.higher_is_better(name) and all(0 <= value <= 1 for value in run.values(name))
-        cells = [number(row.get(name, math.nan)) for row in rows]
-        yield _Column(name_number(run, name), cells, "bar" if name == run.headline and is_fraction else "")
-    if any(map(read_withheld_reasons, run.rows)):
-        yield _Column(
-            "withheld", ["; ".join(dict.fromkeys(read_withheld_reasons(row).values())) for row in rows], "text"
-        )
+
+
+def _list_prediction_columns(run: RunData, rows: Sequence[Row], output: OutputSpec) -> Iterator[_Column]:
+    """Yield the columns that the task of an output defines, such as its true and its predicted class."""
+    task = task_of(output)
+    cells_by_row = [task.cells(output, row) for row in rows]
+    shows_class_names = bool(task.classes(output)) and task.belongs_to == "clip"
+    title_suffix = f" {output.name}" if len(run.non_mask_outputs) > 1 else ""
+    for index, title in enumerate(task.heads(output, title_suffix)):
+        cells = [row_cells[index] for row_cells in cells_by_row]
+        yield _Column(title, cells, style="text" if shows_class_names else "")
+
+
+def _make_metric_column(run: RunData, rows: Sequence[Row], metric: str) -> _Column:
+    """Return the values of a metric. Those of the headline are drawn as bars if they are scores from 0 to 1."""
+    is_fraction = run.higher_is_better(metric) and all(0 <= value <= 1 for value in run.values(metric))
+    cells = [number(row.get(metric, math.nan)) for row in rows]
+    return _Column(name_number(run, metric), cells, style="bar" if metric == run.headline and is_fraction else "")
+
+
+def _join_withheld_reasons(row: Row) -> str:
+    """Return why values of a case are not reported, with each reason once."""
+    return "; ".join(dict.fromkeys(read_withheld_reasons(row).values()))
 
 
 def _list_metrics(run: RunData) -> list[str]:
-    """Return the metrics with values per case, the headline with its classes first.
+    """Return the metrics that get a column: the headline, its value for each class, and then the others."""
+    candidates = [run.headline, *_list_headline_classes(run), *_list_other_metrics(run)]
+    return [metric for metric in candidates if _is_informative(run, metric)]
 
-    Metrics that are only 1 for right and 0 for wrong are omitted: ground truth and prediction already show that.
-    """
-    headline = run.headline
-    other_columns = [column for column in run.columns if not run.split_off_class(column)[1] and column != headline]
-    if run.has_masks and not run.non_mask_outputs:  # their many further metrics would make the table unreadable
-        other_columns = [column for column in other_columns if column.partition("/")[2] in ("true", "predicted")]
-    class_columns = [column for column in run.results.list_class_values(headline).values() if run.values(column)]
-    # The values of a single class would only repeat the headline's.
-    if len(class_columns) == 1 and run.values(class_columns[0]) == run.values(headline):
-        class_columns = []
-    columns = [headline, *class_columns, *other_columns]
-    informative = [column for column in columns if run.values(column) and not run.results.is_redundant(column)]
-    return [column for column in informative if run.has_masks or set(run.values(column)) - {0.0, 1.0}]
+
+def _list_headline_classes(run: RunData) -> list[str]:
+    """Return the headline metric of each class, such as ``dice/lv``; none if the only one would repeat the headline."""
+    metrics = [metric for metric in run.results.list_class_values(run.headline).values() if run.values(metric)]
+    repeats_headline = len(metrics) == 1 and run.values(metrics[0]) == run.values(run.headline)
+    return [] if repeats_headline else metrics
+
+
+def _list_other_metrics(run: RunData) -> list[str]:
+    """Return the metrics other than the headline, without those of single classes."""
+    metrics = [metric for metric in list_columns_without_class(run) if metric != run.headline]
+    has_only_masks = run.has_masks and not run.non_mask_outputs
+    if not has_only_masks:
+        return metrics
+    # The many metrics of masks would make the table unreadable. Keep only measurements, as ``ejection-fraction/true``.
+    return [metric for metric in metrics if metric.partition("/")[2] in ("true", "predicted")]
+
+
+def _is_informative(run: RunData, metric: str) -> bool:
+    """Return whether a metric has per-case values that the other columns do not already show."""
+    values = run.values(metric)
+    if not values or run.results.is_redundant(metric):
+        return False
+    is_right_or_wrong = set(values) <= {0.0, 1.0}  # the true and the predicted class show that, except for masks
+    return run.has_masks or not is_right_or_wrong
 
 
 def _format_introduction(run: RunData) -> str:

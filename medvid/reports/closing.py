@@ -13,7 +13,8 @@ from medvid.reports.breakdown import describe_multiple_comparisons, format_break
 from medvid.reports.overview import exclude_classes, get_column_decimals, list_absent_classes, list_titles
 from medvid.reports.render.tables import as_plain_text
 from medvid.reports.result_tables import tabulate_overview
-from medvid.reports.rundata import RunData, collect_run_data
+from medvid.reports.rundata import RunData
+from medvid.reports.rundata.reading import collect_run_data
 from medvid.reports.summary import describe_numbers, list_result_warnings
 from medvid.runs.flaws import Flaw, read_flaws
 from medvid.runs.model_warnings import POSITION_WARNING

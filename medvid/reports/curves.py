@@ -10,8 +10,10 @@ import numpy as np
 
 from medvid.formatting import as_float, metric_name, truncate_text
 from medvid.prediction.colours import palette, to_hex
+from medvid.reports.names import find_class_colour
 from medvid.reports.render.plots import ACCENT, FAINT, INK, Axes, draw_points, escape_legend_label, plot
 from medvid.reports.rundata import RunData
+from medvid.reports.rundata.columns import list_columns_without_class
 from medvid_core.arrays import Floats
 
 _MAX_POINTS = 300  # of one curve
@@ -121,7 +123,7 @@ def plot_validation(run: RunData) -> str:
     def draw(axes: Axes) -> None:
         if len(class_columns) <= _MAX_CURVES:
             for label, column in class_columns.items():
-                colour = run.colour(label) or FAINT
+                colour = find_class_colour(run, label) or FAINT
                 axes.plot(
                     *_read_series(log, column),
                     color=colour,
@@ -149,8 +151,7 @@ def plot_validation(run: RunData) -> str:
 
 def _choose_per_case_metric(run: RunData) -> str:
     """Return the first metric with per-case values other than 0 and 1, preferably the headline; else ""."""
-    # The candidates are the headline, and then the columns that do not belong to a single class.
-    columns = [run.headline, *(name for name in run.columns if not run.split_off_class(name)[1])]
+    columns = [run.headline, *list_columns_without_class(run)]
     return next((name for name in columns if len(set(run.values(name)) - {0.0, 1.0}) > 0), "")
 
 
@@ -168,7 +169,7 @@ def plot_distribution(run: RunData) -> str:
     def draw(axes: Axes) -> None:
         jitter = np.random.default_rng(0)
         for row, (column, label) in enumerate(columns.items()):
-            colour = (run.colour(label) if column != name else None) or ACCENT
+            colour = (find_class_colour(run, label) if column != name else None) or ACCENT
             draw_points(axes, row, run.values(column), colour, jitter)
         _draw_baselines(axes, run, list(columns))
         axes.set_yticks(range(len(columns)), [truncate_text(label, 32) for label in columns.values()])

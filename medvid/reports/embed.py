@@ -24,7 +24,17 @@ MAX_EMBEDDED_BYTES = 3_000_000
 """Maximum bytes of videos and stills in the page. Base64 adds a third, so the page stays below 5 MB."""
 
 Entry = Mapping[str, Any]
-"""A case in ``overlays/index.json``."""
+"""A case in ``overlays/index.json``. Any of its keys may be missing:
+
+    case_id, kind              the case, and whether it is among the ``best`` or the ``worst``
+    metric, value, words       the metric by which it was chosen, its value, and the predictions as lines of text
+    video, still, timeline     the names of its files
+    shows                      what is drawn on the video: ``masks`` or ``captions``
+    frames, fps                the length and the frame rate of the recording
+    first_frame, frames_shown, fps_shown   the part of the recording that the video shows, and how fast
+    poster, phase              the frame of the video that serves as its preview, and its cardiac phase
+    problem                    why its overlay could not be written
+"""
 CaptionedImage = tuple[str, str]
 """A ``data:`` URL and its caption."""
 
@@ -97,31 +107,45 @@ def list_example_cases(run: RunData) -> list[ExampleCase]:
     """Return the best and the worst cases. The budget goes to timelines first, then to stills, and last to videos."""
     embedder = _Embedder(run)
     playbacks = [embedder.embed_playback(entry) for entry in run.overlays]
-    # A case without masks needs no other files if it has a playback, which includes the captioned video.
-    files = [
-        entry if _has_masks(entry) or not playback else {}
+    stills = [
+        embedder.embed_still(entry.get("still")) if _needs_video_and_still(entry, playback) else ""
         for entry, playback in zip(run.overlays, playbacks, strict=True)
     ]
-    stills = [embedder.embed_still(entry.get("still")) for entry in files]
-    clips = []
-    for entry, case_files, playback, still in zip(run.overlays, files, playbacks, stills, strict=True):
-        is_still = entry.get("frames") == 1 and bool(still)
-        first_frame = None if is_still else _read_frame(run, case_files, 0)
-        clip = ExampleCase(
-            case_id=entry.get("case_id", ""),
-            rank=entry.get("kind", "") if len(run.scored_rows) > 1 else "",
-            result=_describe_result(entry),
-            measurements=_list_measurements(run, entry.get("case_id", "")),
-            has_masks=_has_masks(entry),
-            playback=playback,
-            video=embedder.embed_file(entry["video"]) if first_frame else "",
-            shape=first_frame.width / first_frame.height if first_frame else 1,
-            still=still,
-            extent="" if is_still else _describe_extent(entry),
-            problem=entry.get("problem", ""),
-        )
-        clips.append(clip)
-    return clips
+    return [
+        _make_example_case(run, entry, playback, still, embedder)
+        for entry, playback, still in zip(run.overlays, playbacks, stills, strict=True)
+    ]
+
+
+def _needs_video_and_still(entry: Entry, playback: str) -> bool:
+    """Return whether a case has more to show than its playback, which already includes a captioned video."""
+    return _has_masks(entry) or not playback
+
+
+def _make_example_case(run: RunData, entry: Entry, playback: str, still: str, embedder: _Embedder) -> ExampleCase:
+    """Describe a case whose playback and still are already embedded, and embed its video if it needs one."""
+    is_single_image = entry.get("frames") == 1 and bool(still)
+    video = ""
+    aspect_ratio: float = 1
+    if not is_single_image and _needs_video_and_still(entry, playback):
+        first_frame = _read_frame(run, entry, frame=0)
+        if first_frame:  # otherwise the video is missing or damaged
+            video = embedder.embed_file(entry["video"])
+            aspect_ratio = first_frame.width / first_frame.height
+    case_id = entry.get("case_id", "")
+    return ExampleCase(
+        case_id=case_id,
+        rank=entry.get("kind", "") if len(run.scored_rows) > 1 else "",
+        result=_describe_result(entry),
+        measurements=_list_measurements(run, case_id),
+        has_masks=_has_masks(entry),
+        playback=playback,
+        video=video,
+        shape=aspect_ratio,
+        still=still,
+        extent="" if is_single_image else _describe_extent(entry),
+        problem=entry.get("problem", ""),
+    )
 
 
 def list_extremes(run: RunData) -> list[CaptionedImage]:
@@ -157,18 +181,18 @@ def _read_frame(run: RunData, entry: Entry, frame: int) -> Image.Image | None:
 
 
 def _list_measurements(run: RunData, case_id: str) -> list[str]:
-    """Return a line for each quantity of a case, with its predicted and its true value."""
+    """Return a line for each quantity measured in a case's masks, from ``QUANTITY/true`` and ``QUANTITY/predicted``."""
     row = next((row for row in run.rows if row.get("case_id") == case_id), {})
+    quantities = [column.removesuffix("/true") for column in row if column.endswith("/true")]
     lines = []
-    for column in row:
-        if not column.endswith("/true") or "/biplane" in column:
+    for quantity in quantities:
+        is_variant = "/biplane" in quantity or quantity.startswith(BY_CAMUS)  # the same, by another method
+        true_value = as_float(row[f"{quantity}/true"])
+        if is_variant or math.isnan(true_value):
             continue
-        true_value = as_float(row[column])
-        predicted = as_float(row.get(column.removesuffix("true") + "predicted"))
-        if not math.isnan(true_value) and not column.startswith(BY_CAMUS):
-            name = name_measured(run, column.removesuffix("/true"))
-            prediction = "prediction withheld" if math.isnan(predicted) else f"{number(predicted, 1)} predicted"
-            lines.append(f"{name}: {prediction}, {number(true_value, 1)} annotated")
+        predicted = as_float(row.get(f"{quantity}/predicted"))
+        prediction = "prediction withheld" if math.isnan(predicted) else f"{number(predicted, 1)} predicted"
+        lines.append(f"{name_measured(run, quantity)}: {prediction}, {number(true_value, 1)} annotated")
     return lines
 
 

@@ -128,26 +128,25 @@ def write_gallery(
             replace(card, facts={**card.facts, "Model": row["model"]}) for card, row in zip(cards, rows, strict=True)
         ]
         about = ["These cases were predicted by several models. Each case names its own."]
-    # Cases with warnings come first, and then those with the most confident lesions.
-    confidences = [float(row.get("lesion_confidence") or 0) for row in rows]
-    order = sorted(range(len(rows)), key=lambda index: (not cards[index].cautions, -confidences[index]))
+    order = _order_cases(rows, cards)
     media = _MediaLocator(single_file)
     cases = [
         _gather_case(index, folder, rows[index], cards[index], media, is_loaded=position < _MAX_PLAYERS)
         for position, index in enumerate(order)
     ]
-    merged = _find_shared_remarks(cases)
+    shared_remarks = _find_shared_remarks(cases)
     page = render(
         "medvid/reports/templates/predictions.html",
         kind=kind,
         subtitle=_make_subtitle(models, rows),
         notes=_list_omissions(kind, unread, media),
         about=about,
-        merged=merged,
-        shared=[replace(remark, cases=()) for remark in merged],
+        merged=shared_remarks,  # shown once, each with the cases that it concerns
+        shared=[replace(remark, cases=()) for remark in shared_remarks],  # the same, in their form on a card
         biplane=write_biplane(folder, rows),
         titles=_list_titles(cards),
         cases=cases,
+        # The switch that hides the masks needs images without them.
         has_switch=any((folder / row["folder"] / PLAIN_POSTER).is_file() for row in rows),
         timelines=any(case.timelines for case in cases),
         loads_files=not single_file,
@@ -155,6 +154,13 @@ def write_gallery(
     path = folder / f"{kind}s.html"
     write_text(path, page)
     return path
+
+
+def _order_cases(rows: Sequence[Mapping[str, str]], cards: Sequence[ResultCard]) -> list[int]:
+    """Return the indices of the cases: first those with warnings, and within each group the most confident lesions."""
+    has_warning = [bool(card.cautions) for card in cards]
+    confidences = [float(row.get("lesion_confidence") or 0) for row in rows]
+    return sorted(range(len(rows)), key=lambda index: (not has_warning[index], -confidences[index]))
 
 
 def _list_omissions(kind: str, errors_by_case: Mapping[str, str], media: _MediaLocator) -> list[str]:
@@ -189,10 +195,20 @@ def _list_titles(cards: Sequence[ResultCard]) -> list[str]:
 
 
 def _find_shared_remarks(cases: Sequence[_GalleryCase]) -> list[Remark]:
-    """Return the remarks on the model or on several cases, warnings first. A finding stays with its case."""
+    """Return the remarks that the page shows once for all cases, warnings first."""
     merged = merge_remarks((case.name, case.card.remarks) for case in cases)
-    shared = [remark for remark in merged if remark.of_model or (len(remark.cases) > 1 and remark.kind != "finding")]
-    return sorted(shared, key=lambda remark: (remark.kind != "caution", remark.kind == "note"))
+    shared = [remark for remark in merged if _is_shared(remark)]
+    cautions = [remark for remark in shared if remark.kind == "caution"]
+    notes = [remark for remark in shared if remark.kind == "note"]
+    others = [remark for remark in shared if remark.kind not in ("caution", "note")]
+    return [*cautions, *others, *notes]
+
+
+def _is_shared(remark: Remark) -> bool:
+    """Return whether a remark concerns the model or several cases. A finding in a video stays with its case."""
+    if remark.of_model:
+        return True
+    return len(remark.cases) > 1 and remark.kind != "finding"
 
 
 def _gather_case(
@@ -206,12 +222,12 @@ def _gather_case(
     timelines += render_assessment(folder, locate, is_loaded)
     player = None
     shape = 1.0
-    if locate(POSTER) and (is_still or not timelines):
-        player = make_player(locate, "" if is_still else VIDEO, POSTER)
+    timelines_have_player = bool(timelines) and not is_still
+    if locate(POSTER) and not timelines_have_player:
+        player = make_player(locate, video="" if is_still else VIDEO, poster=POSTER)
         with Image.open(folder / POSTER) as poster:
             shape = round(poster.width / poster.height, 3)
-    tables = sorted(path for path in folder.glob("*.csv") if path.name not in (*_LINKS, "prediction.csv"))
-    links = {} if media.is_embedded else {path.name: f"table of {path.stem}" for path in tables} | _LINKS
+    links = {} if media.is_embedded else _list_link_texts(folder)
     return _GalleryCase(
         number=number,
         name=row["case_id"],
@@ -223,3 +239,9 @@ def _gather_case(
         curves={alt: locate(name) for name, alt in _CURVES.items() if locate(name)},
         links={link_text: locate(name) for name, link_text in links.items() if locate(name)},
     )
+
+
+def _list_link_texts(folder: Path) -> dict[str, str]:
+    """Return the text of the link to each file that a case may offer, by file name: further tables, and `_LINKS`."""
+    further_tables = sorted(path for path in folder.glob("*.csv") if path.name not in (*_LINKS, "prediction.csv"))
+    return {path.name: f"table of {path.stem}" for path in further_tables} | _LINKS

@@ -15,7 +15,8 @@ from medvid.reports.names import list_colours
 from medvid.reports.predictions import render_predictions, write_confusions
 from medvid.reports.render.pages import render
 from medvid.reports.robustness import summarise_robustness
-from medvid.reports.rundata import RunData, read_run
+from medvid.reports.rundata import RunData
+from medvid.reports.rundata.reading import read_run
 from medvid.reports.studies import read_studies
 from medvid.reports.summary import list_notices, render_summary
 from medvid.reports.tables import tabulate_by_class

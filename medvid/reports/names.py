@@ -32,6 +32,16 @@ def list_colours(classes: Sequence[str]) -> dict[str, str]:
     return {name_structure(label): to_hex(colours[value]) for value, label in name_foreground_classes(classes).items()}
 
 
+def find_class_colour(run: RunData, label: str) -> str | None:
+    """Return the colour of a class, ``#rrggbb``; None if it is not a class. The background is black."""
+    for output in run.outputs:
+        if label in output.classes:
+            offset = 0 if task_of(output).belongs_to == "pixel" else 1  # skip the colour of the background
+            colours = palette(len(output.classes) + offset)[offset:]
+            return to_hex(colours[output.classes.index(label)])
+    return None
+
+
 def name_number(run: RunData, column: str) -> str:
     """Return the name of a column with its unit, such as ``End-diastolic volume, bias (ml)``."""
     return _add_unit(metric_name(column), find_unit(run, column))

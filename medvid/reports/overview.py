@@ -1,4 +1,8 @@
-"""The overview table at the top of a report: the headline metric, its per-class values, and clinical measurements."""
+"""The overview table at the top of a report: the headline metric, its per-class values, and clinical measurements.
+
+The *headline* is the run's first metric. A *column* is the name of one result, such as ``dice`` or ``dice/lv``. Each
+column that is chosen here becomes one row of the table.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -63,39 +67,67 @@ def list_titles(run: RunData) -> dict[str, str]:
     They are the headline, its classes, the first metric of other outputs, secondary metrics, and the measurements.
     """
     titles = _list_headline_and_class_titles(run)
-    if run.mask_classes:  # the headline covers only the masks, so add the first metric of every other output
-        for output in run.non_mask_outputs:
-            defined = [name for name in task_of(output).metrics if not math.isnan(run.result(name))]
-            titles |= {name: name_number(run, name) for name in defined[:1] if name not in titles}
-    secondary_columns = (
-        *_SECONDARY_METRICS,
-        *_ANOMALY_METRICS,
-        *(name for name in LESION_METRICS if name not in titles),
-    )
-    titles |= {column: name_number(run, column) for column in secondary_columns if not math.isnan(run.result(column))}
-    for column in filter(run.values, _MEASUREMENT_COLUMNS):
-        title = name_mean_error(run, column)
-        titles[column] = f"{title}, {counted(len(run.values(column)), 'case')}"
+    for column in _list_first_metrics_of_other_outputs(run):
+        if column not in titles:
+            titles[column] = name_number(run, column)
+
+    lesion_metrics = [column for column in LESION_METRICS if column not in titles]
+    for column in (*_SECONDARY_METRICS, *_ANOMALY_METRICS, *lesion_metrics):
+        if _has_result(run, column):
+            titles[column] = name_number(run, column)
+
+    for column in _MEASUREMENT_COLUMNS:
+        if case_values := run.values(column):
+            titles[column] = f"{name_mean_error(run, column)}, {counted(len(case_values), 'case')}"
     return titles
+
+
+def _has_result(run: RunData, column: str) -> bool:
+    return not math.isnan(run.result(column))
+
+
+def _list_first_metrics_of_other_outputs(run: RunData) -> list[str]:
+    """Return the first defined metric of each output beside the masks, since the headline covers only the masks."""
+    if not run.mask_classes:
+        return []
+    first_metrics = []
+    for output in run.non_mask_outputs:
+        defined = [metric for metric in task_of(output).metrics if _has_result(run, metric)]
+        if defined:
+            first_metrics.append(defined[0])
+    return first_metrics
 
 
 def _list_headline_and_class_titles(run: RunData) -> dict[str, str]:
     """Return the first rows of the overview table: the headline metric, and a metric of each class."""
-    headline_title = name_number(run, run.headline)
-    is_binary_segmentation = len(run.mask_classes) == 1 and not run.non_mask_outputs
-    if is_binary_segmentation:
-        headline_title = f"{name_class(run, run.mask_classes[0])}: {headline_title}"
-
-    class_metric = next(filter(run.results.list_class_values, (run.headline, *_PER_CLASS_METRICS)), "")
+    class_metric = _choose_class_metric(run)
     metric_title = "Sensitivity" if class_metric in ("recall", "balanced-accuracy") else name_number(run, class_metric)
     labels = [label for label in run.results.list_class_values(class_metric) if label not in run.absent_classes]
     class_titles = {
         f"{class_metric}/{label}": f"{name_class(run, label)}: {metric_title}" for label in labels[:MAX_CLASS_ROWS]
     }
-    if len(labels) == 1 and math.isclose(run.result(f"{run.headline}/{labels[0]}"), run.result(run.headline)):
-        (only_class_title,) = class_titles.values()  # one row stands for both the headline and the class
+    class_repeats_headline = len(labels) == 1 and math.isclose(
+        run.result(f"{run.headline}/{labels[0]}"), run.result(run.headline)
+    )
+    if class_repeats_headline:  # one row stands for both
+        (only_class_title,) = class_titles.values()
         return {run.headline: only_class_title}
-    return {run.headline: headline_title} | class_titles
+    return {run.headline: _name_headline(run)} | class_titles
+
+
+def _choose_class_metric(run: RunData) -> str:
+    """Return the metric that is shown for each class; empty if no candidate has per-class values."""
+    for metric in (run.headline, *_PER_CLASS_METRICS):
+        if run.results.list_class_values(metric):
+            return metric
+    return ""
+
+
+def _name_headline(run: RunData) -> str:
+    """Return the title of the headline. For a binary segmentation it names the class: "Left ventricle (lv): Dice"."""
+    title = name_number(run, run.headline)
+    is_binary_segmentation = len(run.mask_classes) == 1 and not run.non_mask_outputs
+    return f"{name_class(run, run.mask_classes[0])}: {title}" if is_binary_segmentation else title
 
 
 def get_column_decimals(run: RunData) -> dict[str, int]:

@@ -1,4 +1,4 @@
-"""Write the video files of one predicted case, for `medvid.reports.overlay.write_predicted`.
+"""Write the video of one case of ``predict``, with the predictions drawn on it as masks or as captions.
 
 The files in the case's folder are:
 
@@ -7,6 +7,10 @@ The files in the case's folder are:
     `PLAIN_VIDEO`    the frames without masks, for the switch on the page that hides them
     `PLAIN_POSTER`   the poster of that video
     `FULL_IMAGE`     in place of the video, for a still image that is larger than its poster
+    `TIMELINE`       the predicted segments over time, as JSON; see `medvid.reports.playback`
+    `RECORDING`      in place of the video, a plain copy of a long recording
+
+A *time-lapse* is a short video of frames selected from a long one. Burned-in text is blacked out.
 """
 
 from collections.abc import Iterable, Sequence
@@ -15,24 +19,93 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
+from medvid.media.text import iterate_redacted_frames
+from medvid.prediction.class_order import has_segments
 from medvid.prediction.drawing import Bytes, overlay_prediction, resize_image
 from medvid.prediction.results import Predicted
+from medvid.prediction.segments import Timeline
 from medvid.prediction.writing import read_mask
-from medvid.reports.playback import FULL_IMAGE, PLAIN_POSTER, PLAIN_VIDEO, POSTER, VIDEO
+from medvid.reports.playback import (
+    FULL_IMAGE,
+    PLAIN_POSTER,
+    PLAIN_VIDEO,
+    POSTER,
+    RECORDING,
+    TIMELINE,
+    VIDEO,
+    copy_recording,
+    describe_video,
+    write_playback,
+)
 from medvid.reports.render.captions import draw_captioned
 from medvid.reports.render.draw import MAX_VIDEO_SIDE, MIN_VIDEO_SIDE, compute_display_size
 from medvid.reports.render.overlay_frames import MAX_REPORT_SIDE, ShownFrame, make_writer, read_frames_with_masks
+from medvid.reports.render.previews import choose_preview_frames
 from medvid.reports.render.video import VideoWriter
+from medvid.reports.studies import choose_leading_video
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.specs import OutputSpec
+from medvid_core.tasks import find_mask_output, task_of
 
 _JPEG_QUALITY = 85
+_LONG_VIDEO_FRAMES = 1000
+"""A longer video gets only a time-lapse, if timelines and captions can show all its predictions."""
+_TIME_LAPSE_FRAMES = 500
 
 
-def write_predicted_captions(
-    predicted: Predicted, case: Case, shown_frames: Sequence[int], is_time_lapse: bool
-) -> None:
+def write_predicted(predicted: Predicted) -> None:
+    """Write `VIDEO` and `POSTER`: predicted masks, and annotated ones if there are any; without masks, captions.
+
+    Segments get their timeline. For a long video of classes, `VIDEO` is a time-lapse, or a plain copy replaces it.
+    A still image gets no video.
+
+    Raises:
+        DataError: a frame or mask cannot be read.
+    """
+    folder = predicted.folder
+    case = predicted.case
+    timelines = predicted.prediction.plotted_timelines
+    mask_output = find_mask_output(predicted.outputs)
+    if predicted.scored is not None and not mask_output:
+        case = choose_leading_video(case, predicted.scored)
+    is_time_lapse = case.frames > _LONG_VIDEO_FRAMES and not any(map(_is_drawn_on_each_frame, predicted.outputs))
+
+    # A copy of the recording is better than a time-lapse, and needs no re-encoding. It is not always possible.
+    if is_time_lapse and predicted.scored and timelines:
+        was_copied = _write_recording_with_timelines(folder, case, timelines)
+        if was_copied:
+            return
+
+    shown_frames = choose_preview_frames(case, timelines, _TIME_LAPSE_FRAMES) if is_time_lapse else range(case.frames)
+    if mask_output:
+        _write_masks(predicted, mask_output)
+    else:
+        _write_captions(predicted, case, shown_frames, is_time_lapse)
+    if timelines:
+        video_info = describe_video(folder / VIDEO, case, shown_frames)
+        if case.frames <= 1:  # a still image has no video file
+            video_info["file"] = ""
+        write_playback(folder / TIMELINE, case, timelines, video_info)
+
+
+def _is_drawn_on_each_frame(output: OutputSpec) -> bool:
+    """Return whether an output needs every frame: it has neither a timeline nor a single value for the clip."""
+    return not has_segments(output) and task_of(output).belongs_to != "clip"
+
+
+def _write_recording_with_timelines(folder: Path, case: Case, timelines: Sequence[Timeline]) -> bool:
+    """Write `RECORDING` with its poster and timelines. Return False if the recording cannot be copied."""
+    recording_info = copy_recording(folder / RECORDING, case)
+    if not recording_info:
+        return False
+    (middle_image,) = iterate_redacted_frames(case, [case.frames // 2])
+    _write_poster(middle_image, folder / POSTER, case.shown_aspect)
+    write_playback(folder / TIMELINE, case, timelines, recording_info)
+    return True
+
+
+def _write_captions(predicted: Predicted, case: Case, shown_frames: Sequence[int], is_time_lapse: bool) -> None:
     """Write the video with the predictions as captions. Its first frame is the poster."""
     assert predicted.scored is not None
     extra_lines = [*_describe_decisions(predicted), *predicted.prediction.withheld.describe()]
@@ -53,7 +126,7 @@ def _describe_decisions(predicted: Predicted) -> list[str]:
     return [f"positive at {rule}: {', '.join(positive) or 'none'}"]
 
 
-def write_predicted_masks(predicted: Predicted, mask_output: OutputSpec) -> None:
+def _write_masks(predicted: Predicted, mask_output: OutputSpec) -> None:
     """Write the video with and without its masks. The frame with the largest masks is the poster."""
     folder = predicted.folder
     case = predicted.case
@@ -75,7 +148,7 @@ def write_predicted_masks(predicted: Predicted, mask_output: OutputSpec) -> None
         if case.frames > 1:
             plain_writer.append(plain_image)
         if frame.index == poster_frame:
-            write_poster(plain_image, folder / PLAIN_POSTER)
+            _write_poster(plain_image, folder / PLAIN_POSTER)
         image = resize_image(frame.image, overlay_size)
         return overlay_prediction(image, frame.predicted_mask, len(mask_output.classes), frame.true_mask)
 
@@ -96,10 +169,10 @@ def _write_video_and_poster(
             elif max(image.shape[:2]) > MAX_REPORT_SIDE:
                 Image.fromarray(image).save(folder / FULL_IMAGE, quality=_JPEG_QUALITY)
             if frame == poster_frame:
-                write_poster(image, folder / POSTER)
+                _write_poster(image, folder / POSTER)
 
 
-def write_poster(image: Bytes, path: Path, aspect: float = 1.0) -> None:
+def _write_poster(image: Bytes, path: Path, aspect: float = 1.0) -> None:
     """Write an image as a JPEG file, scaled down to the size of a report's videos."""
     size = compute_display_size(image.shape[0], image.shape[1], min_side=1, max_side=MAX_REPORT_SIDE, aspect=aspect)
     Image.fromarray(resize_image(image, size)).save(path, quality=_JPEG_QUALITY)

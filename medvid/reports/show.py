@@ -34,20 +34,21 @@ from medvid.reports.breakdown import (
     write_breakdowns,
 )
 from medvid.reports.calibration import format_calibration
-from medvid.reports.card import make_card
+from medvid.reports.card.building import make_card
 from medvid.reports.closing import log_final_summary
 from medvid.reports.crops import CROPS_TABLE, MAX_SHOWN_CROPS, write_crops
 from medvid.reports.html import write_evaluation, write_report
 from medvid.reports.measurements import format_measurements, measurement_warnings, write_measurements
 from medvid.reports.next_round import describe_next_round
-from medvid.reports.overlay import write_overlays, write_predicted
+from medvid.reports.overlay import write_overlays
 from medvid.reports.playback import TIMELINE, write_playback
+from medvid.reports.predicted_video import write_predicted
 from medvid.reports.ranking import list_worst
 from medvid.reports.render.charts import render_charts
 from medvid.reports.robustness import describe_changes, describe_findings, list_harmful_changes
-from medvid.reports.rundata import collect_run_data
+from medvid.reports.rundata.reading import collect_run_data
 from medvid.reports.studies import write_studies, write_study_tables
-from medvid.reports.summary import describe_frames_alone
+from medvid.reports.summary.ablation import describe_frames_alone
 from medvid.runs.model_warnings import POSITION_WARNING
 from medvid.system.progress import Progress
 from medvid_core.config.settings import ClipConfig

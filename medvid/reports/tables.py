@@ -12,6 +12,7 @@ from medvid.reports.names import name_number
 from medvid.reports.render.tables import TextTable
 from medvid.reports.result_tables import name_with_arrow
 from medvid.reports.rundata import RunData
+from medvid.reports.rundata.columns import split_off_class
 from medvid_core.runs.stored import StoredRun
 
 MAX_CLASS_COLUMNS = 12
@@ -65,7 +66,7 @@ def group_metric_columns(run: RunData) -> dict[str, dict[str, str]]:
     """
     lines: dict[str, dict[str, str]] = {}
     for column in run.columns:
-        line, label = run.split_off_class(column)
+        line, label = split_off_class(run, column)
         if line.endswith(("/true", "/predicted")):  # the measurements have their means, over the cases with both
             continue
         if run.results.rows[0][column].is_defined and not run.results.is_redundant(column):

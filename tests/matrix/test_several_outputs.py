@@ -9,7 +9,7 @@ from torch import nn
 
 import medvid
 from medvid.reports.overview import list_titles
-from medvid.reports.rundata import read_run
+from medvid.reports.rundata.reading import read_run
 from medvid.training.request import TrainingRequest
 from medvid_core.tasks import task_of
 

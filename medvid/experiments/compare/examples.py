@@ -30,8 +30,8 @@ from medvid.prediction.colours import name_foreground_classes, palette
 from medvid.prediction.drawing import Bytes
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.prompts import Prompts
-from medvid.reports.overlay import draw_still, iterate_shown_frames
 from medvid.reports.render.plots import escape_legend_label, open_paper_figure, wrap
+from medvid.reports.stills import draw_still, iterate_shown_frames
 from medvid.settings.evaluation import VALIDATION_KEYS
 from medvid.settings.parsing import format_override
 from medvid.system.reuse import cache_indexing

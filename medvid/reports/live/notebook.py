@@ -5,7 +5,7 @@ from typing import Any
 
 from medvid.reports import curves
 from medvid.reports.render.pages import render
-from medvid.reports.rundata import read_run
+from medvid.reports.rundata.reading import read_run
 from medvid.reports.summary import list_notices, render_summary
 from medvid_core.runs.stored import StoredRun
 

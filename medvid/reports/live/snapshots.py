@@ -15,10 +15,10 @@ from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.colours import palette
 from medvid.prediction.drawing import Bytes, overlay_prediction, resize_image
 from medvid.reports.embed import CaptionedImage
-from medvid.reports.overlay import draw_still, iterate_shown_frames, name_phases
 from medvid.reports.render.captions import draw_marks, list_caption_lines
 from medvid.reports.render.draw import as_webp, compute_display_size, data_uri
 from medvid.reports.render.figures import subsample_indices
+from medvid.reports.stills import draw_still, iterate_shown_frames, name_phases
 from medvid.reports.studies import choose_leading_video
 from medvid_core.cases import UNLABELLED, Case, Sample
 from medvid_core.data.sampling import ClipKey

@@ -16,7 +16,7 @@ from medvid.prediction.ensemble import Ensemble
 from medvid.prediction.lesions.following import LesionFollower, LesionTrack
 from medvid.prediction.lesions.sizes import measure_lesion
 from medvid.prediction.stages.base import LiveFrame
-from medvid.reports.card import make_card
+from medvid.reports.card.building import make_card
 from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows
 from medvid_core.specs import OutputSpec

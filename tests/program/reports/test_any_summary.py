@@ -6,7 +6,7 @@ import random
 import pytest
 
 from medvid.reports.html import rewrite_report
-from medvid.reports.rundata import read_run
+from medvid.reports.rundata.reading import read_run
 
 METRICS = {"dice": True, "lesions-found": True, "empty-frames-marked": False, "specificity": True, "hd95": False}
 COLUMNS = [*METRICS, "dice/lv", "specificity/wall", "lesions-found/count", "empty-frames-marked/total"]

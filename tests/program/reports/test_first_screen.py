@@ -7,8 +7,8 @@ import pytest
 
 from medvid.reports.html import write_report
 from medvid.reports.overview import tabulate_first_screen
-from medvid.reports.rundata import read_run
-from medvid.reports.summary import describe_frames_alone
+from medvid.reports.rundata.reading import read_run
+from medvid.reports.summary.ablation import describe_frames_alone
 
 
 def unfolded(run_files, drawn):

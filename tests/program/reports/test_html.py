@@ -13,7 +13,7 @@ from medvid.formatting import duration, number
 from medvid.prediction.drawing import resize_image
 from medvid.reports.html import rewrite_report
 from medvid.reports.render.video import VideoWriter
-from medvid.reports.rundata import read_run
+from medvid.reports.rundata.reading import read_run
 from medvid.runs.flaws import MODEL_LABELLED_NOTE
 from medvid_core.errors import DataError
 

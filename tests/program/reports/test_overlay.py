@@ -19,9 +19,11 @@ from medvid.prediction.drawing import find_contour, overlay_prediction, resize_i
 from medvid.prediction.outcome import Prediction
 from medvid.prediction.results import Predicted
 from medvid.prediction.writing import write_masks
-from medvid.reports.overlay import choose_report_frames, choose_still_frames, write_overlays, write_predicted
+from medvid.reports.overlay import write_overlays
+from medvid.reports.predicted_video import write_predicted
 from medvid.reports.render.draw import compute_display_size
 from medvid.reports.render.video import VideoWriter, choose_display_fps
+from medvid.reports.stills import choose_report_frames, choose_still_frames
 from medvid.settings.evaluation import EvaluateConfig
 from medvid.system.file_names import make_safe_names
 from medvid.system.progress import Progress

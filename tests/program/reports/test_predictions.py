@@ -7,7 +7,7 @@ import pytest
 from medvid.formatting import metric_name
 from medvid.reports.html import rewrite_report
 from medvid.reports.render.figures import normalise_rows, roc_points, subsample_indices
-from medvid.reports.rundata import read_run
+from medvid.reports.rundata.reading import read_run
 from medvid.reports.tables import group_metric_columns
 from medvid.statistics.agreement import compute_bland_altman
 from medvid.statistics.curves import auroc

@@ -17,7 +17,8 @@ from medvid import Prediction
 from medvid.cli.main import main
 from medvid.reports.about_model import describe_training
 from medvid.reports.assessment import write_assessment
-from medvid.reports.card import CARD, ResultCard, make_card
+from medvid.reports.card import CARD, ResultCard
+from medvid.reports.card.building import make_card
 from medvid.reports.gallery import write_gallery
 from medvid.runs.training_summary import Score, TrainingSummary
 from medvid.testing.parity import load_module

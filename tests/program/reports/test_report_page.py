@@ -3,7 +3,7 @@
 import pytest
 
 from medvid.reports.html import write_report
-from medvid.reports.rundata import read_run
+from medvid.reports.rundata.reading import read_run
 
 pytestmark = pytest.mark.slow
 

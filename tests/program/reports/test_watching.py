@@ -18,8 +18,8 @@ import medvid
 from medvid.reports import closing, live
 from medvid.reports.card import ResultCard
 from medvid.reports.gallery import write_gallery
-from medvid.reports.overlay import name_phases
 from medvid.reports.render.video import VideoWriter
+from medvid.reports.stills import name_phases
 from medvid_core.data.cases import Case, Source
 from medvid_core.errors import ReportError
 from medvid_core.hookspecs import hookimpl

@@ -11,7 +11,8 @@ from medvid.evaluation.analysis import uncertainty
 from medvid.evaluation.analysis.shortcuts.baselines import _bootstrap_comparison
 from medvid.evaluation.gather import ResampledCases
 from medvid.reports.rundata import RunData
-from medvid.reports.summary import _compare_with_baselines, describe_frames_alone
+from medvid.reports.summary.ablation import describe_frames_alone
+from medvid.reports.summary.verdict import compare_with_baselines
 from medvid.runs.training_summary import Score, round_score
 from medvid_core.evaluation.scoring import CaseRow
 
@@ -40,7 +41,7 @@ def simulate_run(random, metric, count, skill, outputs=None):
 
 def is_praised(run):
     """Whether the report claims a win. The console, cv and compare then give no caution, and otherwise they do."""
-    is_claimed = _compare_with_baselines(run).claim.startswith("The model beats")
+    is_claimed = compare_with_baselines(run).claim.startswith("The model beats")
     results = run.results
     if baseline := results.strongest_baseline:
         assert bool(results.describe_weak_lead(results.rows[0], baseline)) != is_claimed
@@ -75,7 +76,7 @@ def test_the_mean_over_several_outputs_has_an_interval_too():
 )
 def test_the_verdict_names_each_baseline_for_what_it_is(baselines, words):
     record = {"metrics": {"dice": True}, "results": {"dice": 0.8}, "intervals": {"dice": (0.7, 0.9)}}
-    verdict = _compare_with_baselines(
+    verdict = compare_with_baselines(
         RunData(Path(), record | {"baselines": {key: {"dice": v} for key, v in baselines.items()}})
     )
     assert words in verdict.claim + verdict.explanation

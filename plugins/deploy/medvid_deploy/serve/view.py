@@ -20,7 +20,7 @@ from medvid.prediction.drawing import overlay_prediction, resize_image
 from medvid.prediction.results import Predicted
 from medvid.prediction.segments import Timeline
 from medvid.prediction.writing import read_mask
-from medvid.reports.card import make_card
+from medvid.reports.card.building import make_card
 from medvid.reports.render.captions import draw_marks
 from medvid.reports.render.charts import render_charts
 from medvid.reports.render.draw import compute_display_size, data_uri

@@ -9,7 +9,7 @@ from scipy import stats
 from medvid.evaluation.analysis.case_results import CaseResults
 from medvid.evaluation.analysis.contrast import ModelScores
 from medvid.evaluation.metric_choice import build_metrics
-from medvid.reports.summary import describe_frames_alone
+from medvid.reports.summary.ablation import describe_frames_alone
 from medvid.statistics.intervals import compute_wilson_interval
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec

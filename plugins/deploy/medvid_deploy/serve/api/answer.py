@@ -20,7 +20,7 @@ from medvid.media.formats import list_clip_suffixes
 from medvid.prediction.agreement import warn_of_measurements
 from medvid.prediction.colours import name_foreground_classes
 from medvid.prediction.results import Predicted
-from medvid.reports.card import find_units
+from medvid.reports.card.building import find_units
 from medvid.runs.model_warnings import list_model_warnings
 from medvid_core import Value
 from medvid_core.data.readers import image_size
