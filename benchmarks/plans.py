@@ -25,12 +25,12 @@ from measuring import measured, table
 from medvid.planning.benchmarking import run_benchmarks
 from medvid.planning.budget import Schedule
 from medvid.planning.dataset_statistics import DatasetStatistics, compute_dataset_statistics
+from medvid.planning.declared_costs import FIXED_GB
 from medvid.planning.machine import GPU_CORES, Machine
-from medvid.planning.options import list_options, rank_options
 from medvid.planning.planner import plan_benchmark
+from medvid.planning.ranking import list_options, rank_options
 from medvid.planning.request import PlanRequest
 from medvid.planning.suitable import list_suitable
-from medvid.planning.workload import FIXED_GB
 from medvid.settings.composition import resolve_config
 from medvid.settings.plan import Plan
 from medvid_core import plugins

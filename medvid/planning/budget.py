@@ -1,12 +1,12 @@
 """Divide the time budget of a run (``train.minutes``) between training and everything else.
 
-`Schedule` is the last layer of the planner's cost model. `Workload`, its base class, estimates what one step or one
-pass over the videos costs; a schedule decides how many of each the run can afford. `options` builds one schedule for
+`Schedule` is the last layer of the planner's cost model. `Workload`, its base class, estimates what one clip or one
+pass over the videos costs; a schedule decides how much work the run can afford. `options` builds one schedule for
 each candidate network, and compares them. The budget is spent in this order::
 
     start-up                 planning, imports, starting the GPU and the loader workers
     reading                  preprocessing, encoding (by a frozen encoder) and scoring the videos of all splits
-    checks and later fits    each gets a fixed fraction of the budget; see `_ALLOWANCES`
+    checks and later fits    each gets a fixed fraction of the budget; see `medvid.planning.allowances`
     training                 the rest: affordable_steps = (budget_s - non_training_s) / step_s
 
 The checks are the single-frame ablation and the robustness check on perturbed test videos. The later fits are the
@@ -29,16 +29,14 @@ Names that end in ``_s`` are seconds. Times "of one core" refer to the reference
 import math
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import NamedTuple
 
-from medvid.fitting.layers.decoding.memory import FRAMES_PER_STEP
-from medvid.fitting.layers.temporal_stage import CLIP_FRAMES, VALIDATION_CLIP_RATIO
-from medvid.fitting.training_statistics import MAX_PERTURBED_CLIPS, MAX_REORIENTED_CLIPS
-from medvid.planning.dataset_statistics import DatasetStatistics
+from medvid.planning import robustness_budget
+from medvid.planning.allowances import count_allowed
+from medvid.planning.dataset_statistics import MAX_PREPARED_FRAMES, DatasetStatistics
 from medvid.planning.machine import CORE_SCALING_EXPONENT
-from medvid.planning.rules import is_for_detail
-from medvid.planning.workload import FRAME_S, Workload
-from medvid.prediction.adapting.orientation import TURNS
+from medvid.planning.stage_budget import StageBudget, plan_decoder, plan_temporal_stage
+from medvid.planning.step_time import estimate_cache_filling_s, estimate_step_s
+from medvid.planning.workload import Workload
 from medvid.settings.loss_terms import parse_loss
 from medvid_core.specs import Candidate, Settings
 
@@ -51,7 +49,6 @@ _GPU_START_S = 6.0
 _SPAWN_S = 4.0
 """Seconds of one core to spawn a loader worker. All start in parallel. The experimental feeder forks them instead."""
 
-MAX_VALIDATIONS = 5
 MAX_EPOCHS = {"pixel": 150, "frame": 60, "clip": 60}
 """The maximum number of epochs for each label level, however much time is left."""
 
@@ -72,11 +69,6 @@ _MAX_WINDOWS_FRACTION = 0.25
 _TEACHER_STEPS_FACTOR = 10
 """With unlabelled videos, training may go on for this many times the candidate's ``least_steps``."""
 
-SINGLE_FRAME_FRACTION = 0.1
-"""The fraction of the budget for the single-frame ablation, which scores test videos with each frame shown alone."""
-
-SINGLE_FRAMES_PER_VIDEO = 8
-"""The number of frames that this ablation scores of a video with a single label."""
 
 _MAX_NON_TRAINING_FRACTION = 0.95
 """If the work besides training takes more than this fraction of the budget, the run cannot finish in time."""
@@ -91,64 +83,12 @@ _TEST_PASSES = 2.5
 _MAX_PREPROCESSING_CORES = 8
 """The number of cores from which more are not assumed to speed up preprocessing on a CPU."""
 
-_SCORINGS_PER_PERTURBED_CASE = 11
-"""How often a test case is scored in the robustness check, which perturbs it to imitate other scanners."""
 
-_STAGE_STEP_S = 0.05
-"""The seconds in which a core trains the temporal stage for one step. More cores hardly help."""
-
-_STAGE_SPEEDUPS = {"eager": 2, "replayed": 8}
-"""The assumed speed-up of a CUDA GPU for that. If it replays CUDA graphs, the core only samples the examples."""
-
-_DECODER_FRAME_S = 4e-5
-"""The seconds that a core spends on one frame, to train a decoder's Mamba layer or to run its Markov chain."""
-
-_DECODER_TRAININGS = 3
-"""A decoder's Mamba layer is trained up to this often: twice to validate it, and once for the final model."""
-
-_DECODER_COMPARISON_PASSES = 10
-"""The assumed number of passes over the videos that it takes to compare the decoder's alternatives."""
+_BF16_BENCHMARK_FACTOR = 1.5
+"""A CPU's benchmark computes for this many times as long if it also times bfloat16."""
 
 _MIN_EPOCHS_TO_ROUND_DOWN = 10
 """A smaller number of epochs is rounded up, and the last epoch is cut short, so that the budget is used."""
-
-
-class _Allowance(NamedTuple):
-    """The limits on one kind of work, which is repeated as often as fits into its fraction of the budget."""
-
-    budget_fraction: float
-    min_count: int
-    max_count: int
-
-
-_ALLOWANCES = {
-    "decoder": _Allowance(budget_fraction=0.04, min_count=50, max_count=400),
-    "validations": _Allowance(budget_fraction=0.03, min_count=1, max_count=MAX_VALIDATIONS),
-    "augment.variants": _Allowance(budget_fraction=0.5, min_count=0, max_count=8),
-    "train.temporal_steps": _Allowance(budget_fraction=0.07, min_count=300, max_count=1500),
-    "train.temporal_clips": _Allowance(budget_fraction=0.035, min_count=6, max_count=96),
-    "evaluate.frames_alone": _Allowance(budget_fraction=SINGLE_FRAME_FRACTION, min_count=0, max_count=1_000_000),
-    "evaluate.changed_cases": _Allowance(budget_fraction=0.04, min_count=0, max_count=24),
-}
-"""The allowance of each kind of work besides training.
-
-A dotted key is the setting that holds the count, so a user can override it. ``decoder`` counts training steps, and
-``validations`` counts passes over the validation split.
-"""
-
-
-class StageBudget(NamedTuple):
-    """The budget of a component that is trained after the network: the temporal stage or the decoder.
-
-    Attributes:
-        steps: its training steps, ``train.temporal_steps``.
-        clips: the clips that it is trained on, ``train.temporal_clips``; 0 for a decoder.
-        seconds: the estimated time of the whole fit.
-    """
-
-    steps: int
-    clips: int
-    seconds: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -164,13 +104,15 @@ class Schedule(Workload):
         data, machine, candidate    the data set's statistics, the hardware, and the network with its recipe
         fixed                       the settings that the plan must not change, by key
         frozen                      whether the encoder is frozen, so that its features are cached
-        frames, windows             the frames of a clip, and the clips (*windows*) on which one video is scored
+        candidate.least_steps       the fewest training steps with which the network is useful
+        training_windows            the clips (*windows*) that are read of one training video
         read_fractions[split]       the fraction of all videos that is read for a split
-        step_s, epoch_steps         the seconds of a training step, and the steps of an epoch
-        _costs                      unit costs: ``forward_s`` per window, ``preparing_s`` and ``encoding_s`` per frame
-        _encoder_s                  the seconds that the frozen encoder takes for one clip
-        _estimate_pass_s(f)         the seconds to score the fraction f of all videos once
+        epoch_steps                 the steps of an epoch
+        costs                       the unit costs; see `medvid.planning.declared_costs`
+        estimate_pass_s(f)          the seconds to score the fraction f of all videos once
     """
+
+    # What a plugin's schedule may do differently.
 
     @classmethod
     def minimises_error(cls, fixed: Settings) -> bool:
@@ -210,30 +152,23 @@ class Schedule(Workload):
         """Whether another schedule dominates this one, regardless of the order of their candidates."""
         return False
 
-    def _count_allowed(self, name: str, unit_s: float, spent_s: float = 0.0) -> int:
-        """Return how often a kind of work is done: as the user has set it, or as often as `_ALLOWANCES` permits.
+    # The time of one step, and of a benchmark.
 
-        Args:
-            name: a key of `_ALLOWANCES`.
-            unit_s: the seconds to do the work once.
-            spent_s: the seconds of its allowance that other work has already used.
-        """
-        allowance = _ALLOWANCES[name]
-        fixed_count = self.fixed.get(name)
-        affordable_count = int((allowance.budget_fraction * self.budget_s - spent_s) / unit_s)
-        if isinstance(fixed_count, int) and fixed_count >= 0:
-            return fixed_count
-        return max(allowance.min_count, min(allowance.max_count, affordable_count))
+    @cached_property
+    def step_s(self) -> float:
+        """The seconds of a training step."""
+        return estimate_step_s(self)
 
     @property
-    def _window_loading_s(self) -> float:
-        """The seconds to load the frames of one window."""
-        return self._costs["reading_s"]
-
-    @property
-    def _video_scoring_s(self) -> float:
-        """The seconds to score one video of the mean length."""
-        return self._estimate_pass_s(1 / self.data.videos)
+    def benchmark_s(self) -> float:
+        """The seconds of the shortest benchmark: it builds the network, and does each kind of work a few times."""
+        length = min(self.data.length, MAX_PREPARED_FRAMES) if self.data.level == "clip" else self.data.length
+        preparing_s = len(self.data.benchmark_cases) * length * self.costs["preparing_s"]
+        building_s = self.machine.slowness * (2 if self.has_frozen_encoder else 1)
+        computing_s = 3 * self.step_s + 2 * self.costs["forward_s"] + 4 * self.costs["encoding_s"]
+        if self.machine.bf16 and self.machine.device == "cpu":
+            computing_s *= _BF16_BENCHMARK_FACTOR
+        return building_s + preparing_s + computing_s
 
     # Reading: preprocessing, encoding and scoring the splits.
 
@@ -242,13 +177,13 @@ class Schedule(Workload):
         """How often the validation cases are scored."""
         if not self.val_fraction:
             return 0
-        validation_s = self._estimate_pass_s(self.read_fractions["val"])
-        return self._count_allowed("validations", validation_s)
+        validation_s = self.estimate_pass_s(self.read_fractions["val"])
+        return count_allowed(self, "validations", validation_s)
 
     @property
     def windows_s(self) -> float:
         """Seconds to encode and score the windows of the training videos."""
-        return self._estimate_encoding_s("train") + self._estimate_scoring_s("train")
+        return self.estimate_encoding_s("train") + self._estimate_scoring_s("train")
 
     @cached_property
     def scorings(self) -> dict[str, float]:
@@ -257,17 +192,17 @@ class Schedule(Workload):
         A linear probe needs one pass over the training videos, and one more over the validation videos.
         """
         if self.has_decoder:  # the baselines of such a network need no further pass over the test videos
-            probe_passes = 1 if self.candidate.encoder_cost else 0
+            probe_passes = 1 if self.has_frozen_encoder else 0
             return {"train": probe_passes, "val": self.num_validations + 1, "test": 1}
-        has_probe = self.candidate.encoder_cost > 0 and not self.frozen and self.data.level == "clip"
+        has_probe = self.has_frozen_encoder and not self.frozen and self.data.level == "clip"
         probe_passes = 1 if has_probe else 0
         return {"train": probe_passes, "val": self.num_validations + probe_passes, "test": _TEST_PASSES}
 
     def _estimate_scoring_s(self, split: str) -> float:
-        """Return the seconds of all passes over a split. The test also computes further metrics."""
+        """Return the seconds of all passes over a split. The test also computes the slow metrics."""
         fraction = self.read_fractions[split]
-        test_metrics_s = self._estimate_further_metrics_s(fraction) if split == "test" else 0.0
-        return self._estimate_pass_s(self.scorings[split] * fraction, split) + test_metrics_s
+        test_metrics_s = self.estimate_slow_metrics_s(fraction) if split == "test" else 0.0
+        return self.estimate_pass_s(self.scorings[split] * fraction, split) + test_metrics_s
 
     def estimate_reading_s(self, split: str) -> float:
         """Return the seconds to preprocess, encode and score a split: the work that grows with the data."""
@@ -277,8 +212,8 @@ class Schedule(Workload):
             parallel_speedup = min(machine.cores, _MAX_PREPROCESSING_CORES) ** CORE_SCALING_EXPONENT
         else:
             parallel_speedup = machine.processes
-        preparing_s: float = self._costs["preparing_s"] * frames / parallel_speedup
-        return preparing_s + self._estimate_encoding_s(split) + self._estimate_scoring_s(split)
+        preparing_s: float = self.costs["preparing_s"] * frames / parallel_speedup
+        return preparing_s + self.estimate_encoding_s(split) + self._estimate_scoring_s(split)
 
     @property
     def reading_s(self) -> float:
@@ -300,134 +235,35 @@ class Schedule(Workload):
     # Cached augmentation, and the checks after training.
 
     @property
-    def _variant_s(self) -> float:
-        """The seconds to encode one augmented variant of all training clips."""
-        return self.epoch_steps * self.batch_size * self._encoder_s / self.encoding_speedup / self.machine.processes
-
-    @property
     def num_variants(self) -> int:
-        """The number of augmented copies of each training clip whose features are cached (``augment.variants``).
-
-        A frozen encoder runs only once on each clip, so these copies are the only augmentation that it sees.
-        """
-        # Variants are planned only for masks and points, and not at high resolution. Random clips do not repeat.
-        can_vary = self.frozen and self.data.level == "pixel" and not is_for_detail(self.candidate)
-        if not can_vary or self.fixed.get("clip.sampling") == "random":
-            return 0
-        return self._count_allowed("augment.variants", self._variant_s, self.encoding_s)
-
-    @property
-    def _perturbed_video_s(self) -> float:
-        """The seconds to score one video under all perturbations, whose frames and features are not cached."""
-        window_s = self._encoder_s + 2 * self._window_loading_s
-        preparing_s = self._costs["preparing_s"] * self.data.mean_length
-        # The main process scores these videos alone, so the time is not divided among the processes.
-        scoring_s = self._video_scoring_s * self.machine.processes
-        return _SCORINGS_PER_PERTURBED_CASE * (scoring_s + self.windows * window_s + preparing_s)
+        """The number of augmented copies of each training clip whose features are cached (``augment.variants``)."""
+        return robustness_budget.count_variants(self)
 
     @property
     def num_perturbed_cases(self) -> int:
-        """The number of test cases in the robustness check, which scores them under perturbations.
-
-        Even if the allowance suffices for none, one case is checked, unless it would take over a tenth of the budget.
-        """
-        count = self._count_allowed("evaluate.changed_cases", self._perturbed_video_s)
-        is_one_case_tolerable = self._perturbed_video_s <= self.budget_s / 10
-        if is_one_case_tolerable and "evaluate.changed_cases" not in self.fixed:
-            count = max(1, count)
-        return min(count, self.test_videos)
-
-    @property
-    def _single_frame_video_s(self) -> float:
-        """The seconds to score one video with each frame shown alone."""
-        if self.data.level == "clip":  # a video with one label is scored on only a few of its frames
-            network_s = self._costs["forward_s"] / self.frames + self._costs["encoding_s"]
-            return SINGLE_FRAMES_PER_VIDEO * (network_s + FRAME_S) + self.windows * self._window_loading_s
-        has_cache = self.machine.device == "cpu" and self.fixed.get("train.cache_gb") != 0
-        if self.frames == 1 and has_cache:  # the test has already cached the network's outputs
-            saved_s = self._mean_windows["test"] * self._costs["forward_s"] / self.machine.processes
-            return self._video_scoring_s - saved_s
-        return self._video_scoring_s + self._encoder_s + FRAME_S * self.data.mean_length
+        """The number of test cases in the robustness check."""
+        return robustness_budget.count_perturbed_cases(self)
 
     @property
     def num_single_frame_cases(self) -> int:
-        """The number of test cases in the single-frame ablation: as many as its fraction of the budget allows."""
-        if self.has_decoder and self.candidate.encoder_cost:  # its linear probe gives that score at no cost
-            return 0
-        if not (self.sees_other_frames and self.data.test_fraction):
-            return 0
-        count = self._count_allowed("evaluate.frames_alone", self._single_frame_video_s)
-        # The plan skips the ablation if it could afford only one case.
-        return count if count > 1 or "evaluate.frames_alone" in self.fixed else 0
+        """The number of test cases in the single-frame ablation."""
+        return robustness_budget.count_single_frame_cases(self)
 
     @property
-    def _appearance_fitting_s(self) -> float:
-        """The seconds for `medvid.fitting.training_statistics` to segment rotated and perturbed clips after training.
-
-        The features of such clips are not cached, so a frozen encoder has to run on each.
-        """
-        if self.data.level != "pixel":
-            return 0.0
-        clip_s = self._costs["forward_s"] + self._encoder_s
-        # Ultrasound sectors show which way is up, so only their mirror image is tried.
-        num_orientations = 1 if self.data.shows_sectors else len(TURNS)
-        num_rotated_clips = min(MAX_REORIENTED_CLIPS, self.training_videos) * num_orientations
-        # Perturbed clips come from the validation split, and may take up to a twentieth of the budget.
-        perturbed_s = min(MAX_PERTURBED_CLIPS * clip_s, self.budget_s / 20) if self.val_fraction else 0.0
-        return num_rotated_clips * clip_s + perturbed_s
+    def _robustness_check_s(self) -> float:
+        return self.num_perturbed_cases * robustness_budget.estimate_perturbed_case_s(self)
 
     # The components that are fitted after the network.
 
     @cached_property
     def stage(self) -> StageBudget:
         """The budget of the temporal refinement stage; all zero if the network has none."""
-        if not self.has_temporal_stage:
-            return StageBudget(steps=0, clips=0, seconds=0.0)
-        step_s = self._stage_step_s
-        clip_s = self._stage_clip_s
-        steps = self._count_allowed("train.temporal_steps", step_s)
-        clips = self._count_allowed("train.temporal_clips", clip_s)
-        max_steps = self.fixed.get("train.max_steps")
-        if isinstance(max_steps, int) and "train.temporal_steps" not in self.fixed:
-            steps = min(steps, max_steps)
-        return StageBudget(steps=steps, clips=clips, seconds=steps * step_s + min(steps, clips) * clip_s)
-
-    @property
-    def _stage_step_s(self) -> float:
-        """The seconds of one training step of the temporal stage."""
-        step_s = _STAGE_STEP_S * self.machine.slowness
-        if self.machine.device == "cuda":
-            step_s /= _STAGE_SPEEDUPS["replayed" if self.machine.is_experimental else "eager"]
-        return step_s
-
-    @property
-    def _stage_clip_s(self) -> float:
-        """The seconds to segment one training clip of the temporal stage, and its fraction of the validation clips.
-
-        A frozen encoder has cached only the labelled frames that training has used, and must encode the others.
-        """
-        max_clips = self._get_fixed_count("train.max_clips_per_case", math.ceil(self.data.labelled_frames))
-        cached_frames = min(self.data.labelled_frames, max_clips)
-        uncached_fraction = max(0.0, 1 - cached_frames / self.data.mean_length)
-        encoding_s = self._encoder_s / self.encoding_speedup * uncached_fraction
-        frame_s = (self._costs["forward_s"] + self._window_loading_s + encoding_s) / self.frames
-        return (1 + VALIDATION_CLIP_RATIO) * CLIP_FRAMES * frame_s
+        return plan_temporal_stage(self)
 
     @cached_property
     def decoder(self) -> StageBudget:
         """The budget of the network's temporal decoder; all zero if it has none."""
-        if not self.has_decoder:
-            return StageBudget(steps=0, clips=0, seconds=0.0)
-        frame_s = _DECODER_FRAME_S * self.machine.slowness
-        step_s = _DECODER_TRAININGS * frame_s * max(FRAMES_PER_STEP, self.data.mean_length)
-        steps = self.fixed.get("train.temporal_steps", self._count_allowed("decoder", step_s)) or 0
-        fractions = self.read_fractions
-        # The alternatives are compared on all videos, or only on the validation videos if the encoder is trained.
-        evaluated_fraction = sum(fractions.values()) if self.frozen else fractions["val"]
-        comparing_s = (
-            _DECODER_COMPARISON_PASSES * frame_s * evaluated_fraction * self.data.videos * self.data.mean_length
-        )
-        return StageBudget(steps=steps, clips=0, seconds=steps * step_s + comparing_s)
+        return plan_decoder(self)
 
     # The totals, and the training steps for which they leave time.
 
@@ -445,15 +281,13 @@ class Schedule(Workload):
     def non_training_s(self) -> float:
         """The seconds of everything except the training steps."""
         machine = self.machine
-        single_frame_s = min(self.num_single_frame_cases, self.test_videos) * self._single_frame_video_s
         start_s = machine.planning_s + (START_S + self._device_start_s) * machine.slowness
-        robustness_s = (
-            self.num_variants * self._variant_s
-            + self._appearance_fitting_s
-            + self.num_perturbed_cases * self._perturbed_video_s
-        )
-        afterwards_s = single_frame_s + robustness_s + self.stage.seconds + self.decoder.seconds
-        return start_s + self._decoding_s + self.reading_s + afterwards_s
+        single_frame_cases = min(self.num_single_frame_cases, self.test_videos)
+        single_frame_s = single_frame_cases * robustness_budget.estimate_single_frame_case_s(self)
+        variants_s = self.num_variants * robustness_budget.estimate_variant_s(self)
+        robustness_s = variants_s + robustness_budget.estimate_appearance_fitting_s(self) + self._robustness_check_s
+        checks_and_fits_s = single_frame_s + robustness_s + self.stage.seconds + self.decoder.seconds
+        return start_s + estimate_cache_filling_s(self) + self.reading_s + checks_and_fits_s
 
     @property
     def can_keep_budget(self) -> bool:
@@ -469,6 +303,13 @@ class Schedule(Workload):
         """
         min_training_s = self.budget_s / (_TRAINING_DIVISOR if self.can_keep_budget else _LATE_TRAINING_DIVISOR)
         return int(max(self.budget_s - self.non_training_s, min_training_s) / self.step_s)
+
+    # Whether the candidate can be afforded.
+
+    @property
+    def is_affordable(self) -> bool:
+        """Whether the candidate fits both the time budget (see `needed_minutes`) and the memory."""
+        return self.needed_minutes <= self.machine.minutes and self.fits_memory
 
     @property
     def needed_minutes(self) -> float:
@@ -490,6 +331,8 @@ class Schedule(Workload):
         steps_s = self.candidate.least_steps * self.step_s
         return min(self.non_training_s + steps_s, _LATE_TRAINING_DIVISOR * steps_s) / 60
 
+    # The length of training.
+
     @property
     def suits_long_runs(self) -> bool:
         """Whether training may go on for much longer than usual; see `_LONG_RUN_FACTOR`.
@@ -509,16 +352,11 @@ class Schedule(Workload):
         return max(recipe_steps, long_run_steps, max_epoch_steps)
 
     @property
-    def is_affordable(self) -> bool:
-        """Whether the candidate fits both the time budget (see `needed_minutes`) and the memory."""
-        return self.needed_minutes <= self.machine.minutes and self.fits_memory
-
-    @property
     def epochs(self) -> int:
         """The number of epochs, of which the last may be cut short."""
         exact_epochs = min(self.affordable_steps, self.useful_steps) / self.epoch_steps
         epochs = math.ceil(exact_epochs) if exact_epochs < _MIN_EPOCHS_TO_ROUND_DOWN else int(exact_epochs)
-        return self._get_fixed_count("train.epochs", max(1, epochs))
+        return self.get_fixed_count("train.epochs", max(1, epochs))
 
     @property
     def steps(self) -> int:
@@ -543,7 +381,7 @@ class Schedule(Workload):
         ``ending_s`` is the time after the last step. ``around_s`` is the time before the set-up and after the test.
         During ``warm_up_s``, the workers fill the frame cache.
         """
-        report_s = START_S * self.machine.slowness / 2 + self.num_perturbed_cases * self._perturbed_video_s
+        report_s = START_S * self.machine.slowness / 2 + self._robustness_check_s
         return {
             "budget_s": self.budget_s,
             "run_s": round(60 * self.minutes),
@@ -551,5 +389,5 @@ class Schedule(Workload):
             "step_s": self.step_s,
             "ending_s": round(self.stage.seconds + self.decoder.seconds + report_s + self._estimate_scoring_s("test")),
             "around_s": round(self.machine.planning_s + report_s),
-            "warm_up_s": 0 if self.machine.device == "cpu" else round(2 * (START_S + self._decoding_s)),
+            "warm_up_s": 0 if self.machine.device == "cpu" else round(2 * (START_S + estimate_cache_filling_s(self))),
         }

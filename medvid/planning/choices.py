@@ -15,13 +15,14 @@ from dataclasses import replace
 
 from medvid.formatting import counted
 from medvid.planning import rules
-from medvid.planning.authors import MIN_VALIDATION_PATIENTS, SpecialCandidate
+from medvid.planning.augmentation import choose_augmentation
+from medvid.planning.authors import MIN_VALIDATION_PATIENTS
 from medvid.planning.budget import Schedule
 from medvid.planning.layout import ALL_WINDOWS
 from medvid.planning.machine import TUNING_MINUTES
+from medvid.planning.network_choice import list_network_choices
 from medvid.planning.options import LENGTH_SETTINGS, PlanOption, choose_from_videos, omit_fixed, stops_early
 from medvid.planning.request import PlanRequest
-from medvid.planning.suitable import find_foreign_settings, find_given_backbone
 from medvid.settings.loss_terms import find_terms, is_sum
 from medvid.settings.plan import Plan
 from medvid_core.plan import Choice
@@ -31,20 +32,12 @@ from medvid_core.specs import Candidate, Settings
 _TOPICS_LEFT_TO_METHODS = ("augmentation", "classes", "numbers", "lesions")
 """The topics on which a plan chooses nothing for a published method."""
 
-_MAX_LR_FACTOR = 2.5
-"""With a higher learning rate, even the shortest runs learn less."""
 
 _LESION_CHOICE = Choice(
     "lesions",
     "Dice is computed only on frames with a lesion, and any validation cases set the detection threshold",
     {"metrics": ("dice-present", "auto"), "train.lesion_threshold": None},
 )
-
-_ANOMALY_LABEL_PHRASES = {
-    "none": ", trained on normal videos only",
-    "videos": ", trained on video-level labels (multiple-instance learning)",
-    "frames": ", trained on frame-level labels",
-}
 
 
 def build_plan(request: PlanRequest, option: PlanOption, whole_frame_schedule: Schedule, network_remark: str) -> Plan:
@@ -64,8 +57,7 @@ def build_plan(request: PlanRequest, option: PlanOption, whole_frame_schedule: S
         # Only the user's settings count as fixed here, so the plan names the method unless the user has.
         method_choice = omit_fixed(method_choice, fixed=request.user_settings, user_settings=request.user_settings)
         choices = [method_choice, *(choice for choice in choices if choice.topic not in _TOPICS_LEFT_TO_METHODS)]
-    explanation = _ANOMALY_LABEL_PHRASES.get(schedule.data.anomaly_labels, "") + network_remark
-    network_choices = _raise_learning_rate(request, schedule, _describe_network(request, schedule, explanation))
+    network_choices = list_network_choices(request, schedule, network_remark)
     weights = schedule.candidate.weights if request.chooses_weights else ""
     return Plan((*network_choices, *option.extra_choices, *choices), weights)
 
@@ -79,7 +71,11 @@ def _list_choices(request: PlanRequest, option: PlanOption, whole_frame_schedule
     # The network's input.
     yield choose_from_videos(candidate, data.training_cases, schedule.fixed, lacking=request.download_errors)
     yield option.validation
-    yield from _describe_clips(schedule, option.size_reason)
+    height, width = schedule.size
+    yield Choice("size", f"{height} x {width} pixels: {option.size_reason}", {"clip.size": schedule.size})
+    yield _describe_clips(schedule)
+    if data.level == "clip":  # each video has one label
+        yield _describe_windows(schedule)
     if candidate.patches or (candidate.allows_patches and schedule.patch):
         yield _describe_patches(schedule, whole_frame_schedule)
     yield rules.exploit_stillness(data, candidate)
@@ -111,110 +107,25 @@ def _list_choices(request: PlanRequest, option: PlanOption, whole_frame_schedule
         yield from _describe_gpu(schedule)
 
 
-def _raise_learning_rate(request: PlanRequest, schedule: Schedule, network: Choice) -> list[Choice]:
-    """Return the choice of the network and, for a short budget, a further choice with a higher learning rate.
-
-    The candidate's rate suits a budget of `SpecialCandidate.lr_minutes`. With a quarter of that time the rate is
-    doubled, and so on with the square root, up to `_MAX_LR_FACTOR`. The factor depends on the time and not on the
-    steps, so that all runs of a comparison share it. Other weights, another optimiser or a training length set by the
-    user keep the candidate's rate.
-    """
-    candidate = schedule.candidate
-    usual_minutes = candidate.lr_minutes if isinstance(candidate, SpecialCandidate) else 0.0
-    factor = min(_MAX_LR_FACTOR, math.sqrt(usual_minutes / (schedule.machine.minutes * schedule.machine.speed)))
-    settings = dict(network.settings)
-    default_lr = settings.pop("optimizer.lr", None)
-    if factor <= 1 or default_lr is None or not _keeps_recipe(request, candidate):
-        return [network]
-    raised_lr = float(f"{factor * default_lr:.2g}")
-    reason = f"a learning rate of {raised_lr:g} instead of {default_lr:g}, since the run is short"
-    return [replace(network, settings=settings), Choice("optimiser", reason, {"optimizer.lr": raised_lr})]
-
-
-def _keeps_recipe(request: PlanRequest, candidate: Candidate) -> bool:
-    """Whether the run has the candidate's pretrained weights, backbone and optimiser, and a planned length."""
-    starts_pretrained = candidate.weights and (request.chooses_weights or request.draft.weights)
-    changes_training = request.user_settings.keys() & {"optimizer.name", *LENGTH_SETTINGS}
-    if not starts_pretrained or changes_training:
-        return False
-    return not (find_given_backbone(request) or find_foreign_settings(request, candidate))
-
-
-def _describe_network(request: PlanRequest, schedule: Schedule, explanation: str) -> Choice:
-    """Return the choice of the network, with the candidate's settings.
-
-    The reason is normally the candidate's summary, followed by ``explanation``: what has led to this network, or would
-    lead to another.
-    """
-    candidate = schedule.candidate
-    user_settings = request.user_settings
-    omitted_keys = {*find_foreign_settings(request, candidate), "train.batch_size"}
-    if "schedule.warmup_steps" in user_settings:  # the two exclude each other
-        omitted_keys.add("schedule.warmup")
-    settings: dict[str, object] = {} if request.draft.method else {"metrics": ("auto",)}
-    settings |= {key: value for key, value in candidate.settings.items() if key not in omitted_keys}
-    reason = _describe_changed_network(request, schedule) or candidate.summary + explanation
-    return omit_fixed(Choice("network", reason, settings), fixed=user_settings, user_settings=user_settings)
-
-
-def _describe_changed_network(request: PlanRequest, schedule: Schedule) -> str:
-    """Describe the network if the user's weights or backbone make the candidate's summary untrue; else return ""."""
-    candidate = schedule.candidate
-    user_weights = request.draft.weights
-    reused_parts = "the recipe" if schedule.machine.timings else "the recipe and the time estimate"
-    recipe_phrase = f"with {reused_parts} of: {candidate.summary}"
-    if name := _find_replacement_name(request, candidate):
-        return candidate.summary if candidate.summary.startswith(f"{name}, ") else f"{name}, {recipe_phrase}"
-    if user_weights is not None and find_foreign_settings(request, candidate):
-        return f"your trained model, {recipe_phrase}"
-    if _lacks_intended_weights(request, candidate):
-        return f"random weights, {recipe_phrase}"
-    return ""
-
-
-def _find_replacement_name(request: PlanRequest, candidate: Candidate) -> str:
-    """Return the name of the user's weights or backbone if they replace the candidate's; otherwise ""."""
-    user_weights = request.draft.weights
-    settings_by_weights = {weights.name: weights.settings for weights in request.draft.model.card.weights}
-    default_settings = {**settings_by_weights.get(candidate.weights, {}), **candidate.settings}
-    other_backbones = [name for key, name in find_given_backbone(request).items() if name != default_settings.get(key)]
-    if user_weights is not None and (user_weights.name != candidate.weights or other_backbones):
-        return user_weights.name
-    return str(other_backbones[0]) if other_backbones else ""
-
-
-def _lacks_intended_weights(request: PlanRequest, candidate: Candidate) -> bool:
-    """Whether the recipe is meant for pretrained weights, but the run starts from random ones."""
-    if request.draft.weights or request.draft.weights_file:
-        return False
-    if candidate.weights:
-        return not request.chooses_weights
-    method = request.draft.method
-    return bool(method and method.network.weights)
-
-
-def _describe_clips(schedule: Schedule, size_reason: str) -> Iterator[Choice]:
-    """Yield the choices of the frame size, of the clips and their sampling, and of the windows of a whole video."""
-    data = schedule.data
-    frames = schedule.frames
-    height, width = schedule.size
-    yield Choice("size", f"{height} x {width} pixels: {size_reason}", {"clip.size": schedule.size})
-    _, _, reason = schedule.shape_clip(frames)
+def _describe_clips(schedule: Schedule) -> Choice:
+    """Choose the length, the stride and the sampling of the clips."""
+    settings: dict[str, object] = {"clip.frames": schedule.frames, "clip.stride": schedule.stride}
+    _, _, reason = schedule.shape_clip(schedule.frames)
     if {"clip.frames", "clip.stride"} <= schedule.fixed.keys():
         reason = "the network or your settings fix both numbers"
-    sampling: Settings = {"clip.sampling": "random", "clip.per_case": schedule.clips_per_case}
+
     if schedule.has_fixed_clips:
-        sampling = {"clip.sampling": "all"}
-    elif data.still_fraction:  # the data mix videos with still images
-        sampling = {**sampling, "clip.per_still": 1}
-        if "clip.per_still" not in schedule.fixed:
+        settings["clip.sampling"] = "all"
+    else:
+        settings |= {"clip.sampling": "random", "clip.per_case": schedule.clips_per_case}
+        mixes_videos_and_stills = bool(schedule.data.still_fraction)
+        if mixes_videos_and_stills:
+            settings["clip.per_still"] = 1
+        if mixes_videos_and_stills and "clip.per_still" not in schedule.fixed:
             reason += f". In each epoch, a video counts as much as {counted(schedule.clips_per_case, 'still image')}"
-    settings = {"clip.frames": frames, "clip.stride": schedule.stride, **sampling}
     if schedule.overlap is not None:
         settings["clip.overlap"] = schedule.overlap
-    yield Choice("clips", f"{counted(frames, 'frame')} at stride {schedule.stride}: {reason}", settings)
-    if data.level == "clip":
-        yield _describe_windows(schedule)
+    return Choice("clips", f"{counted(schedule.frames, 'frame')} at stride {schedule.stride}: {reason}", settings)
 
 
 def _describe_windows(schedule: Schedule) -> Choice:
@@ -233,15 +144,15 @@ def _describe_windows(schedule: Schedule) -> Choice:
 
 def _describe_patches(schedule: Schedule, whole_frame_schedule: Schedule) -> Choice:
     """Explain why training uses patches: to keep the masks' detail, or because the structures are small."""
-    output_size = " x ".join(
-        str(side // whole_frame_schedule.candidate.output_stride) for side in whole_frame_schedule.size
-    )
-    dice = whole_frame_schedule.dice_ceiling
-    reason = f"on whole frames, the output would be {output_size}, which limits the Dice to {dice:.2f}"
     if not schedule.candidate.patches:
         reason = "the structures fill only a small part of the image"
     elif rules.is_for_detail(whole_frame_schedule.candidate):  # no network for whole frames was eligible
         reason = "this network is made for patches"
+    else:
+        output_stride = whole_frame_schedule.candidate.output_stride
+        output_size = " x ".join(str(side // output_stride) for side in whole_frame_schedule.size)
+        dice = whole_frame_schedule.dice_ceiling
+        reason = f"on whole frames, the output would be {output_size}, which limits the Dice to {dice:.2f}"
     size = " x ".join(map(str, schedule.patch))
     return Choice(
         "patches", f"{size} pixels in training, and whole frames afterwards: {reason}", {"clip.patch": schedule.patch}
@@ -253,8 +164,12 @@ def _describe_augmentation(option: PlanOption, user_settings: Settings) -> Choic
         return Choice("augmentation", "augment.preset as set by you")
     schedule = option.schedule
     candidate = replace(schedule.candidate, settings=schedule.fixed)
-    return rules.choose_augmentation(
-        schedule.data, candidate, option.num_training_patients, schedule.frozen, schedule.num_variants
+    return choose_augmentation(
+        schedule.data,
+        candidate,
+        option.num_training_patients,
+        is_cached=schedule.frozen,
+        variants=schedule.num_variants,
     )
 
 
@@ -377,17 +292,19 @@ def _describe_batch(schedule: Schedule) -> Choice | None:
 
 def _describe_precision(schedule: Schedule) -> Choice | None:
     """Choose bfloat16 for the kinds of work that the benchmark has found faster in it."""
-    gains = {}
+    gains_by_setting = {}
     if schedule.training_speedup > 1 and schedule.steps:
-        gains["train.precision"] = f"training steps {schedule.training_speedup:.1f} times as fast"
+        gains_by_setting["train.precision"] = f"training steps {schedule.training_speedup:.1f} times as fast"
     if schedule.encoding_speedup > 1:
-        gains["train.feature_precision"] = (
+        gains_by_setting["train.feature_precision"] = (
             f"the features of training videos {schedule.encoding_speedup:.1f} times as fast"
         )
-    reason = f"bf16 makes {' and '.join(gains.values())} here; scores are computed in float32"
+    if not gains_by_setting:
+        return None
+    reason = f"bf16 makes {' and '.join(gains_by_setting.values())} here; scores are computed in float32"
     # On a GPU, `_describe_gpu` makes the choice with the topic "precision", and this one concerns only the features.
     topic = "precision" if schedule.machine.device == "cpu" else "features"
-    return Choice(topic, reason, dict.fromkeys(gains, "bf16")) if gains else None
+    return Choice(topic, reason, dict.fromkeys(gains_by_setting, "bf16"))
 
 
 def _describe_gpu(schedule: Schedule) -> Iterator[Choice]:
@@ -412,7 +329,7 @@ def _describe_gpu(schedule: Schedule) -> Iterator[Choice]:
 def _describe_checks(schedule: Schedule) -> Iterator[Choice]:
     """Choose how many test cases get the single-frame ablation and the robustness check, within the budget."""
     too_slow = "that would take too much of the budget"
-    has_linear_probe = schedule.has_decoder and schedule.candidate.encoder_cost  # it already scores single frames
+    has_linear_probe = schedule.has_decoder and schedule.has_frozen_encoder  # it already scores single frames
     if schedule.sees_other_frames and not has_linear_probe:
         num_cases = schedule.num_single_frame_cases
         if num_cases:

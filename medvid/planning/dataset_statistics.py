@@ -9,36 +9,36 @@ has made them, and *manual* if people have.
 """
 
 import contextlib
-import itertools
 import math
 import statistics
-from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-import numpy as np
-
 from medvid.cohort.index import index_data
 from medvid.cohort.patient_groups import list_group_ids
 from medvid.cohort.splits.assignment import has_predefined_splits
-from medvid.cohort.splits.scanning import scan_contents
 from medvid.cohort.targets import classify_anomaly_labels, select_normal_cases
-from medvid.cohort.unlabelled.listing import index_unlabelled
-from medvid.measuring.vocabulary import find_background
 from medvid.media.sizes import frame_size
 from medvid.planning.detail import Detail, measure_detail, measure_point_gap, measure_turning
+from medvid.planning.label_statistics import (
+    count_class_examples,
+    count_trained_unlabelled,
+    count_videos_without_masks,
+    has_bouts,
+    measure_rarest_fraction,
+    measure_smallest_class,
+    summarise_segments,
+)
 from medvid.prediction.adapting.anatomy import measure_anatomy
 from medvid.prediction.adapting.appearance import Appearance, measure_video
 from medvid.prediction.adapting.form import find_sector_direction
 from medvid.prediction.class_order import has_segments
 from medvid.prediction.lesions.classes import find_lesion_classes
 from medvid.settings.resolved import ResolvedConfig
-from medvid.statistics.segments import measure_segments
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError
-from medvid_core.models.info import DEFAULT_FPS
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import find_mask_output, has_target, task_of
 
@@ -227,7 +227,7 @@ def compute_dataset_statistics(
         has_other_streams=config.prepares_videos or any(map(_has_other_streams, non_test_cases)),
         labelled_frames=labelled_frames,
         model_labelled_frames=labelled_frames - manual_frames,
-        class_counts=_count_class_examples(non_test_cases, outputs),
+        class_counts=count_class_examples(non_test_cases, outputs),
         training_cases=_select_inspectable(non_test_cases, draft, outputs, test_ids),
     )
     inspected_cases = data.training_cases or non_test_cases
@@ -236,8 +236,10 @@ def compute_dataset_statistics(
     data = _add_unlabelled_counts(data, cases, draft, index)
     data = _add_class_statistics(data, inspected_cases)
     data = _add_mask_statistics(data, inspected_cases, draft, index)
-    benchmark_step = frame_step if config.prepares_videos and level == "clip" else 0
-    return replace(data, benchmark_cases=_select_benchmark_cases(inspected_cases, draft, benchmark_step))
+    benchmark_cases = _select_benchmark_cases(inspected_cases, draft)
+    if config.prepares_videos and level == "clip":
+        benchmark_cases = [_truncate(case, max_frames=frame_step * MAX_PREPARED_FRAMES) for case in benchmark_cases]
+    return replace(data, benchmark_cases=benchmark_cases)
 
 
 def _add_length_statistics(data: DatasetStatistics, cases: Sequence[Case], frame_step: int) -> DatasetStatistics:
@@ -245,6 +247,7 @@ def _add_length_statistics(data: DatasetStatistics, cases: Sequence[Case], frame
     lengths = _list_lengths(cases, frame_step)
     video_lengths = [length for length in lengths if length > 1]
     has_videos_with_masks = find_mask_output(data.outputs) is not None and bool(video_lengths)
+    # For a forecast, a case joins a patient's visits into one video, and its history has one value for each visit.
     visit_lengths = [case.frames / frame_step / len(past) for case in cases for past in case.history.values() if past]
     # The middle of each of `NUM_SAMPLED_VIDEOS` equal parts of the sorted lengths.
     quantile_indices = [len(lengths) * (2 * part + 1) // (2 * NUM_SAMPLED_VIDEOS) for part in range(NUM_SAMPLED_VIDEOS)]
@@ -276,10 +279,10 @@ def _add_unlabelled_counts(
     """Add the number of unlabelled videos: those that the loss uses, or else those that self-training could use."""
     if draft.loss.unlabelled:
         training_fraction = 1 - data.test_fraction - data.val_fraction
-        return replace(data, num_unlabelled_for_loss=_count_unlabelled(index, labelled_cases, training_fraction))
+        return replace(data, num_unlabelled_for_loss=count_trained_unlabelled(index, labelled_cases, training_fraction))
     if find_mask_output(data.outputs) is None or draft.config.train.unlabelled is False:
         return data
-    num_videos, num_patients = _count_videos_without_masks(draft, index)
+    num_videos, num_patients = count_videos_without_masks(draft, index)
     return replace(data, num_unlabelled_videos=num_videos, num_unlabelled_patients=num_patients)
 
 
@@ -291,9 +294,9 @@ def _add_class_statistics(data: DatasetStatistics, cases: Sequence[Case]) -> Dat
     anomaly_labels = classify_anomaly_labels(fitted_cases, outputs)
     return replace(
         data,
-        segments_s=_summarise_segments(cases, outputs) if data.level == "frame" else (),
-        rarest_class_fraction=min((_measure_rarest(cases, output) for output in segment_outputs), default=1.0),
-        has_bouts=any(_has_bouts(case, output) for output in segment_outputs for case in _sample_evenly(cases)),
+        segments_s=summarise_segments(cases, outputs) if data.level == "frame" else (),
+        rarest_class_fraction=min((measure_rarest_fraction(cases, output) for output in segment_outputs), default=1.0),
+        has_bouts=any(has_bouts(case, output) for output in segment_outputs for case in _sample_evenly(cases)),
         anomaly_labels=anomaly_labels,
         lacks_normal_videos=bool(anomaly_labels) and len(select_normal_cases(fitted_cases, outputs[0])) < 2,
     )
@@ -310,7 +313,7 @@ def _add_mask_statistics(
         lesions = find_lesion_classes(mask_output, index.cases)
     return replace(
         data,
-        smallest_class_area=_measure_smallest_class(cases, data.outputs),
+        smallest_class_area=measure_smallest_class(cases, data.outputs),
         detail=measure_detail(data.training_cases, data.size) if mask_output else None,
         has_sided_masks=mask_output is not None and measure_anatomy(sample, mask_output).is_sided,
         has_lesions=bool(lesions),
@@ -369,85 +372,31 @@ def _sample_evenly(cases: Sequence[Case]) -> Sequence[Case]:
     return cases[:: math.ceil(len(cases) / _NUM_IMAGE_SAMPLES)]
 
 
-def _summarise_segments(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> tuple[float, ...]:
-    """Return the seconds of a brief segment and of a median one; empty unless some video changes its class.
-
-    A segment is a run of frames of one class. "Brief" is the first decile of all durations, or the median duration of
-    one class if that is shorter, so that a rare class with brief segments is not overlooked.
-    """
-    if not all(task_of(output).exclusive for output in outputs if task_of(output).belongs_to == "frame"):
-        return ()  # the next anomaly may be briefer than any that was labelled
-    durations_s = defaultdict(list)
-    has_changes = False
-    for case, output in itertools.product(cases, outputs):
-        labels = np.array(case.frame_targets.get(output.name, ()), float)
-        classes, lengths = measure_segments(np.nan_to_num(labels, nan=-1).astype(int))
-        has_changes |= len(classes) > 1
-        for class_index, frames in zip(classes, lengths, strict=True):
-            durations_s[output.name, class_index].append(frames / (case.fps or DEFAULT_FPS))
-    if not has_changes:
-        return ()
-    brief_s, median_s = np.quantile(np.concatenate(list(durations_s.values())), (0.1, 0.5))
-    return float(min(brief_s, *map(statistics.median, durations_s.values()))), float(median_s)
-
-
-def _measure_rarest(cases: Sequence[Case], output: OutputSpec) -> float:
-    """Return the fraction of the labelled frames that belong to the rarest class."""
-    counts = np.unique(task_of(output).known_values(cases, output), return_counts=True)[1]
-    return float(counts.min() / counts.sum()) if len(counts) else 1.0
-
-
-def _has_bouts(case: Case, output: OutputSpec) -> bool:
-    """Whether the output has a background class, and every frame of the case is labelled."""
-    return find_background(output.classes) >= 0 and not np.isnan(case.frame_targets.get(output.name, math.nan)).any()
-
-
 def _select_manual(cases: Sequence[Case]) -> Sequence[Case]:
     """Return the cases without their model-labelled masks, unless nothing else is labelled."""
     return [case.drop_model_labels() for case in cases if not case.only_model_labelled] or cases
 
 
-def _count_videos_without_masks(draft: ResolvedConfig, index: Index) -> tuple[int, int]:
-    """Return how many videos without masks the data set does not hold out, and how many further patients they show."""
-    all_videos = index_unlabelled(draft, index)
-    outputs = draft.outputs(index.outputs)
-    without_target = [case for case in all_videos.cases if not has_target(case, *outputs)]
-    videos = [case for case in (*without_target, *all_videos.unlabelled) if case.split in (None, "train")]
-    labelled_patients = {case.group_id for case in all_videos.cases if case.mask_count}
-    return len(videos), len({case.group_id for case in videos} - labelled_patients)
-
-
-def _count_unlabelled(index: Index, labelled: Sequence[Case], training_fraction: float) -> int:
-    """Return about how many videos without annotation are trained on: those of held-out patients are not."""
-    labelled_patients = {case.group_id for case in labelled}
-    # Videos of patients without any label are all trained on. The remaining ones follow their patient's split.
-    num_always_trained = sum(case.group_id not in labelled_patients for case in index.unlabelled)
-    num_without_annotation = len(index.cases) - len(labelled) + len(index.unlabelled)
-    return num_always_trained + round(training_fraction * (num_without_annotation - num_always_trained))
-
-
-def _select_benchmark_cases(cases: Sequence[Case], draft: ResolvedConfig, step: int) -> list[Case]:
-    """Return up to four cases of about the median length, for the benchmark.
-
-    If ``step`` is not 0, a preprocessor keeps every ``step``-th frame, and the cases are cut short so that it makes at
-    most `MAX_PREPARED_FRAMES`.
-    """
+def _select_benchmark_cases(cases: Sequence[Case], draft: ResolvedConfig) -> list[Case]:
+    """Return a few cases of about the median length, for the benchmark."""
     cases = [case for case in cases if draft.config.study.includes_view(case.view)] or cases
     median_length = statistics.median_low(case.frames for case in cases)
     by_distance_to_median = sorted(_sample_evenly(cases), key=lambda case: abs(case.frames - median_length))
-    median_cases = by_distance_to_median[:_NUM_BENCHMARK_CASES]
-    max_frames = step * MAX_PREPARED_FRAMES
-    return [
-        replace(case, frames=max_frames, times_s=case.times_s[:max_frames]) if 0 < max_frames < case.frames else case
-        for case in median_cases
-    ]
+    return by_distance_to_median[:_NUM_BENCHMARK_CASES]
+
+
+def _truncate(case: Case, max_frames: int) -> Case:
+    if 0 < max_frames < case.frames:
+        return replace(case, frames=max_frames, times_s=case.times_s[:max_frames])
+    return case
 
 
 def _measure_appearances(cases: Sequence[Case], clip: ClipConfig) -> list[Appearance]:
     appearances = []
     for case in cases:
         with contextlib.suppress(DataError):  # damaged files are reported during training
-            appearances.append(measure_video(case, range(0, min(4, case.frames), 3), clip))
+            frames = range(0, min(4, case.frames), 3)  # the first and the fourth
+            appearances.append(measure_video(case, frames, clip))
     return appearances
 
 
@@ -480,25 +429,3 @@ def _measure_frame_shape(cases: Sequence[Case]) -> tuple[tuple[int, int], float]
         return None
     height, width = map(statistics.median_low, zip(*sizes, strict=True))
     return (height, width), statistics.median(aspects)
-
-
-def _measure_smallest_class(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> float | None:
-    """Return the median fraction of a frame that the smallest class covers, in the frames where it is present."""
-    if find_mask_output(outputs) is None:
-        return None
-    contents = [content for content in scan_contents(cases, outputs).values() if content.shares]
-    pixel_fractions = np.array([content.shares for content in contents])  # [cases, classes]
-    frame_fractions = np.array([content.presence for content in contents])
-    areas = [
-        np.median(pixels[frames > 0] / frames[frames > 0])
-        for pixels, frames in zip(pixel_fractions.T, frame_fractions.T, strict=True)
-        if frames.any()
-    ]
-    return float(min(areas)) if areas else None
-
-
-def _count_class_examples(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> tuple[int, ...]:
-    if len(outputs) != 1 or outputs[0].task not in ("classification", "frame_classification"):
-        return ()
-    labels = task_of(outputs[0]).known_values(cases, outputs[0]).ravel()
-    return tuple(np.bincount(labels[~np.isnan(labels)].astype(int), minlength=len(outputs[0].classes)).tolist())

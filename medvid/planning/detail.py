@@ -35,6 +35,9 @@ MAX_PIXELS = 2**23
 SAMPLE_POSITIONS = (0.0, 0.23, 0.62, 1.0)
 """The relative times at which masks are compared. The gaps are uneven, so as not to hit one phase of a heartbeat."""
 
+_MAX_POINT_FRAMES = 16
+"""Landmarks are measured in at most this many frames of a video."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Detail:
@@ -67,34 +70,46 @@ def measure_detail(cases: Sequence[Case], size: tuple[int, int]) -> Detail | Non
 
     ``size`` is the usual height and width of their frames.
     """
-    ceilings = defaultdict[int, list[Array]](list)
-    thickness = defaultdict[int, list[Array]](list)
-    stillness = defaultdict[int, list[Array]](list)
+    measurements_by_label = defaultdict[int, _ClassMeasurements](_ClassMeasurements)
     extents = []
     for masks in _read_masks(cases, size):
         foreground = (masks > 0) & (masks != UNLABELLED)
         if foreground.any():
             extents.append(max(_measure_extent(mask) for mask in foreground if mask.any()))
         for label in set(np.unique(masks).tolist()) - {0, UNLABELLED}:
-            class_masks = masks == label
-            non_empty = [mask for mask in class_masks if mask.any()]
-            first_and_last = non_empty if len(non_empty) <= 2 else [non_empty[0], non_empty[-1]]
-            for mask in first_and_last:
-                dice_by_scale = [_compute_dice(mask, _shrink_and_enlarge(mask, scale)) for scale in SCALES]
-                ceilings[label].append(np.array(dice_by_scale))
-                thickness[label].append(np.array(_measure_thickness(mask)))
-            first, *later = class_masks
-            if later:
-                stillness[label].append(np.min([_compute_dice(first, mask) for mask in later]))
-    if not ceilings:
+            measurements_by_label[label].add_video(masks == label)
+    if not measurements_by_label:
         return None
-    worst = np.min([np.mean(values, axis=0) for values in ceilings.values()], axis=0)
+
+    classes = measurements_by_label.values()
+    worst_ceilings = np.min([np.mean(measured.ceilings, axis=0) for measured in classes], axis=0)
+    stillnesses = [float(np.median(measured.stillnesses)) for measured in classes if measured.stillnesses]
     return Detail(
-        ceilings=dict(zip(SCALES, worst.tolist(), strict=True)),
-        thickness=max(float(np.median(values)) for values in thickness.values()),
-        stillness=min((float(np.median(values)) for values in stillness.values()), default=None),
+        ceilings=dict(zip(SCALES, worst_ceilings.tolist(), strict=True)),
+        thickness=max(float(np.median(measured.thicknesses)) for measured in classes),
+        stillness=min(stillnesses, default=None),
         extent=float(np.median(extents)),
     )
+
+
+class _ClassMeasurements:
+    """The measurements of one class, which `Detail` summarises."""
+
+    def __init__(self) -> None:
+        self.ceilings: list[list[float]] = []  # [masks, scales]
+        self.thicknesses: list[float] = []  # one for each mask
+        self.stillnesses: list[float] = []  # one for each video that has several masks
+
+    def add_video(self, masks: Bools) -> None:
+        """Measure the class's masks in one video, [N,H,W]."""
+        non_empty = [mask for mask in masks if mask.any()]
+        first_and_last = non_empty if len(non_empty) <= 2 else [non_empty[0], non_empty[-1]]
+        for mask in first_and_last:
+            self.ceilings.append([_compute_dice(mask, _shrink_and_enlarge(mask, scale)) for scale in SCALES])
+            self.thicknesses.append(_measure_thickness(mask))
+        first, *later = masks
+        if later:
+            self.stillnesses.append(min(_compute_dice(first, mask) for mask in later))
 
 
 def _read_masks(cases: Sequence[Case], size: tuple[int, int]) -> Iterator[Array]:
@@ -147,7 +162,7 @@ def measure_point_gap(cases: Sequence[Case], output: OutputSpec) -> float:
 
     Pairs within one pixel of each other, such as the ends of adjoining lines, need not be told apart and are ignored.
     """
-    gaps = (float(np.median(abs(vectors))) for vectors in _connect_points(cases, output))
+    gaps = map(_measure_median_length, _connect_points(cases, output))
     return min((gap for gap in gaps if gap > 1), default=math.inf)
 
 
@@ -156,17 +171,27 @@ def measure_turning(cases: Sequence[Case], output: OutputSpec) -> float:
 
     The orientation is that of the line between the two points that usually lie farthest apart.
     """
-    axis = max(_connect_points(cases, output), key=lambda vectors: float(np.median(abs(vectors))), default=np.ones(1))
+    axis = max(_connect_points(cases, output), key=_measure_median_length, default=None)
+    if axis is None:
+        return 0.0
     # The vectors are complex numbers, so this product gives each one's angle relative to their mean.
     angles = np.angle(axis * axis.mean().conjugate(), deg=True)
     return float(np.ptp(np.quantile(angles, (0.05, 0.95))))
 
 
+def _measure_median_length(vectors: Array) -> float:
+    return float(np.median(abs(vectors)))
+
+
 def _connect_points(cases: Sequence[Case], output: OutputSpec) -> Iterator[Array]:
     """Yield for each pair of points the vectors between them, as complex numbers, in some frames that have both."""
-    videos = [list(case.points.get(output.name, {}).values()) for case in cases]
-    frames = [points for video in videos for points in video[:: 1 + len(video) // 16]]
-    for first, second in itertools.combinations(zip(*frames, strict=True), 2):
-        vectors = np.subtract(first, second) @ np.array([1, 1j])
-        if len(known_vectors := vectors[~np.isnan(vectors)]):
+    points_by_frame = []  # [frames, points, 2]
+    for case in cases:
+        labelled_frames = list(case.points.get(output.name, {}).values())
+        points_by_frame += labelled_frames[:: 1 + len(labelled_frames) // _MAX_POINT_FRAMES]
+    tracks = zip(*points_by_frame, strict=True)  # [points, frames, 2]
+    for first_track, second_track in itertools.combinations(tracks, 2):
+        vectors = np.subtract(first_track, second_track) @ np.array([1, 1j])  # (a, b) becomes a + bi
+        known_vectors = vectors[~np.isnan(vectors)]
+        if len(known_vectors):
             yield known_vectors

@@ -18,8 +18,8 @@ analysed frames.
 import math
 from dataclasses import replace
 
+from medvid.planning.clip_shapes import FRAMES_PER_S, MAX_FRAME_GAP_S, WHOLE_VIDEO_FRAMES
 from medvid.planning.dataset_statistics import DatasetStatistics
-from medvid.planning.rules import FRAMES_PER_S, MAX_FRAME_GAP_S, WHOLE_VIDEO_FRAMES
 from medvid_core.models.info import DEFAULT_FPS
 from medvid_core.plan import Choice
 from medvid_core.specs import Settings
@@ -34,12 +34,16 @@ MAX_MOTION_GAP_S = 0.5
 
 
 def classify_segments(data: DatasetStatistics, fixed: Settings) -> str:
-    """Return the kind of segments that the data have under these settings; see `Demand.segments`."""
+    """Return the kind of segments that the data have under these settings.
+
+    It is ``instants`` for events of a single frame, ``long`` if the analysed frames lie too far apart to show motion,
+    and else ``short``. It is empty if there are no segments, or if the videos must not be subsampled.
+    """
     if any(task_of(output).is_instant for output in data.outputs):
         return "instants"
-    is_one_pass = fixed.get("clip.stride", 1) == 1 and fixed.get("clip.blend", "mean") == "mean"
-    may_subsample = data.is_evenly_spaced and is_one_pass and not data.is_preprocessed and fixed.get("clip.rate") != 0
-    if not (data.segments_s and may_subsample):
+    averages_windows = fixed.get("clip.blend", "mean") == "mean"
+    may_subsample = _can_skip_frames(data, fixed) and averages_windows and fixed.get("clip.rate") != 0
+    if not data.segments_s or not may_subsample:
         return ""
     fps = data.fps or DEFAULT_FPS
     fixed_interval = _get_fixed_interval(data, fixed)
@@ -48,39 +52,57 @@ def classify_segments(data: DatasetStatistics, fixed: Settings) -> str:
 
 
 def choose_rate(data: DatasetStatistics, fixed: Settings, is_paced: bool) -> DatasetStatistics:
-    """Return the statistics of the data after subsampling to the analysis rate. See also `Schedule.is_paced`."""
+    """Return the statistics of the data after subsampling to the analysis rate.
+
+    ``fixed`` holds the settings that the plan must not change. ``is_paced`` says that the network asks for a constant
+    rate, however short the videos are.
+    """
     if fixed_interval := _get_fixed_interval(data, fixed):
         return _subsample_statistics(data, fixed_interval)
+    interval = _choose_interval(data, fixed, is_paced)
+    return data if interval is None else _subsample_statistics(data, max(1, int(interval)))
+
+
+def _choose_interval(data: DatasetStatistics, fixed: Settings, is_paced: bool) -> float | None:
+    """Return n to analyse about every n-th frame; None if the plan sets no rate."""
     fps = data.fps or DEFAULT_FPS
-    longest = max(data.length, data.length_p90)
-    may_subsample = data.is_evenly_spaced and not data.is_preprocessed and fixed.get("clip.stride", 1) == 1
-    is_labelled_whole = data.level == "clip" or data.anomaly_labels == "videos"
     segment_kind = classify_segments(data, fixed)
     if segment_kind == "instants":
-        return data
+        return None
     if segment_kind == "long":
-        interval = fps * _compute_target_gap_s(data)
-    elif is_paced and data.segments_s:
-        interval = fps * min(_compute_target_gap_s(data), 1 / FRAMES_PER_S)
-    elif is_paced and may_subsample:
-        interval = round(fps / FRAMES_PER_S)
-    elif may_subsample and is_labelled_whole and longest > WHOLE_VIDEO_FRAMES * MAX_FRAME_GAP_S * fps:
-        interval = math.ceil(longest / WHOLE_VIDEO_FRAMES)
-    else:
-        return data
-    return _subsample_statistics(data, max(1, int(interval)))
+        return fps * _compute_target_gap_s(data)
+    if is_paced and data.segments_s:
+        return fps * min(_compute_target_gap_s(data), 1 / FRAMES_PER_S)
+    if not _can_skip_frames(data, fixed):
+        return None
+    if is_paced:
+        return round(fps / FRAMES_PER_S)
+    long_length = max(data.length, data.length_p90)
+    is_long = long_length > WHOLE_VIDEO_FRAMES * MAX_FRAME_GAP_S * fps
+    has_one_label = data.level == "clip" or data.anomaly_labels == "videos"
+    if is_long and has_one_label:
+        return math.ceil(long_length / WHOLE_VIDEO_FRAMES)
+    return None
+
+
+def _can_skip_frames(data: DatasetStatistics, fixed: Settings) -> bool:
+    """Whether the frames are evenly spaced, and neither a preprocessor nor a fixed stride already selects them."""
+    return data.is_evenly_spaced and not data.is_preprocessed and fixed.get("clip.stride", 1) == 1
 
 
 def describe_rate(data: DatasetStatistics) -> Choice:
     """Return the `Choice` of the frame rate, given the result of `choose_rate`."""
     rate = data.rate
     rate_phrase = f"{rate:.3g} frames a second" if rate > 1 else f"one frame in {1 / rate:.3g} s"
-    is_whole = data.level == "clip" or 1 / rate > MAX_MOTION_GAP_S
-    reason = "this lets the prediction use the whole recording" if is_whole else "this is enough to show motion"
+    hides_motion = 1 / rate > MAX_MOTION_GAP_S
     if data.segments_s:
         brief_s, median_s = data.segments_s
         reason = f"segments usually last {median_s:.3g} s, and nine in ten at least {brief_s:.3g} s"
-    if 1 / rate > MAX_MOTION_GAP_S and data.interval > 1:
+    elif data.level == "clip" or hides_motion:
+        reason = "this lets the prediction use the whole recording"
+    else:
+        reason = "this is enough to show motion"
+    if hides_motion and data.interval > 1:
         reason += ". If the labels can only be told from motion, set clip.rate=10"
     return Choice("rate", f"{rate_phrase}: {reason}", {"clip.rate": rate})
 

@@ -115,7 +115,7 @@ FOR_CERTAIN_TASKS = (
     "experiments/cv/pooled.py",
     "fitting/shrinkage.py",
     "planning/rules.py",
-    "planning/dataset_statistics.py",
+    "planning/label_statistics.py",
     "prediction/lesions/classes.py",
 )
 """These add an analysis or a rule for one of Standard's tasks, which other tasks do without."""

@@ -117,7 +117,7 @@ def test_no_frame_of_a_held_out_patient_reaches_the_network(medvid, data, tmp_pa
         with open(further / "manifest.csv", "a") as file:
             file.write(f"\nframes/copy-{name},,copy-{name},alias-{name}\nmore-{name},,more-{name},alias-{name}")
     batches = watch_batches(monkeypatch)
-    monkeypatch.setattr("medvid.planning.workload.UNLABELLED_CLIP_REPEATS", 1)
+    monkeypatch.setattr("medvid.planning.step_time.UNLABELLED_CLIP_REPEATS", 1)
     words = ("split.val=0.2", "train.max_steps=16", "train.epochs=16", f"train.unlabelled_data={further}")
     medvid(*QUICK, "--data", data, *words, "--out", tmp_path / "run")
     run = StoredRun(tmp_path / "run")

@@ -23,7 +23,8 @@ from medvid.settings.heads import describe_disabled_heads
 from medvid.system.header import show_notes
 from medvid.system.nvidia import format_gpu_warning
 from medvid.system.sharing import pause_gc
-from medvid.training.advice import list_data_notes, list_training_notes
+from medvid.training.advice.on_data import list_data_notes
+from medvid.training.advice.on_training import list_training_notes
 from medvid.training.begin.case_files import write_settings_and_cases
 from medvid.training.begin.record import (
     add_code_fingerprints,

@@ -18,7 +18,7 @@ from torch import Tensor
 from medvid.fitting.layers.temporal_stage.cues import add_background
 from medvid.fitting.session import Session
 from medvid.own.network import set_to_evaluation
-from medvid.planning.workload import TEACHER_WARM_UP_FRACTION, UNLABELLED_CLIP_REPEATS
+from medvid.planning.step_time import TEACHER_WARM_UP_FRACTION, UNLABELLED_CLIP_REPEATS
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.training.teaching.perturbing import augment_geometry, augment_intensity, sample_boxes
 from medvid_core import send

@@ -6,7 +6,7 @@ import pytest
 
 from medvid.settings.composition import resolve_config
 from medvid.settings.plan import Plan
-from medvid.training.advice import _explain_random_start
+from medvid.training.advice.on_training import _explain_random_start
 from medvid_core import plugins
 
 
