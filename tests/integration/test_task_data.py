@@ -18,7 +18,7 @@ from medvid.experiments.compare.compare import compare
 from medvid.experiments.compare.grouping import read_groups
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.layouts import motion_phantom
-from medvid_standard.metrics.anomaly import choose_alarm_thresholds
+from medvid_standard.metrics.operating_point import choose_alarm_thresholds
 
 SHARED = Path(__file__).resolve().parents[2].parent / "shared" / "data"
 needs_shared = pytest.mark.skipif(not SHARED.is_dir(), reason="the test data ../shared/data is not on this machine")

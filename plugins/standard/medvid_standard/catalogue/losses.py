@@ -114,7 +114,7 @@ def medvid_losses() -> list[LossSpec]:
         LossSpec(
             name="normal-only",
             tasks=("anomaly",),
-            build="medvid_standard.losses.tasks:build_normal_only",
+            build="medvid_standard.losses.normal_only:build_normal_only",
             config="medvid_standard.losses.config:NormalOnlyConfig",
             capturable=True,
             card=make_card(summary="Mean anomaly score of normal videos, for models whose score is an error."),

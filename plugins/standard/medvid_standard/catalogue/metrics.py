@@ -396,7 +396,10 @@ _CASE_METRICS = (
     _make_spec("video-auroc", _ANOMALY, "anomaly:VideoAUROC", "Area under the ROC curve of videos."),
     _make_spec("video-ap", _ANOMALY, "anomaly:VideoAP", "Average precision of videos; also reports the prevalence."),
     _make_spec(
-        "sensitivity-at-95-specificity", _ANOMALY, "anomaly:Sensitivity", "Sensitivity of frames at 95 % specificity."
+        "sensitivity-at-95-specificity",
+        _ANOMALY,
+        "operating_point:Sensitivity",
+        "Sensitivity of frames at 95 % specificity.",
     ),
     # Landmarks
     _make_spec(
@@ -425,7 +428,7 @@ _CASE_METRICS = (
     _make_spec(
         "detection-delay",
         _ANOMALY,
-        "anomaly:DetectionDelay",
+        "operating_point:DetectionDelay",
         "Delay until an anomaly is detected, in frames, at 95 % specificity.",
         higher_is_better=False,
     ),

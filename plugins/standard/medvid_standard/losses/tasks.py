@@ -1,6 +1,4 @@
-"""The usual loss of every task but segmentation, and their sum over the outputs of a model.
-
-`ByTask` is the default loss. `NormalOnly` trains anomaly detectors on normal videos alone.
+"""The default loss, `ByTask`: the usual loss of every task but segmentation, summed over the outputs of a model.
 
 Calling a loss returns the *sum* of each term over the batch. Its method ``counts`` returns the number of clips or
 frames in each sum, and the training loop divides one by the other. Only known targets count: a missing one is skipped,
@@ -13,10 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid.prediction.capabilities import detect_capabilities
-from medvid_core.caller import spell_argument
 from medvid_core.data.cases import Batch, Case
-from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers.constants import send_constant
 from medvid_standard.losses.classes import (
@@ -65,8 +60,8 @@ class ByTask:
 
     A multi-stage network returns the predictions of its earlier stages as ``<output>/stage<k>``, and their losses are
     added (Farha & Gall, CVPR 2019, section 3.3). A network that forecasts a number from a patient's visits may return
-    its estimate for each visit, as ``<output>/visits`` [B,8] in the order of ``history``. The regression error of these
-    estimates is added too.
+    its estimate for each visit, as ``<output>/visits`` [B,8]: the last eight, newest first, as in
+    ``batch["history"]``. The regression error of these estimates is added too.
     """
 
     def __init__(self, config: ByTaskConfig, outputs: tuple[OutputSpec, ...]) -> None:
@@ -93,20 +88,24 @@ class ByTask:
             for predicted in list_stage_outputs(outputs, output):
                 for term, loss in self._compute_terms(output, predicted, batch).items():
                     totals[term] = totals[term] + loss if term in totals else loss
-            visits = outputs.get(f"{output.name}/visits")
-            if visits is not None:
-                totals[f"{output.name}/visits"] = self._sum_visit_errors(output, at_least_float32(visits), batch)
+            visits_term = f"{output.name}/visits"
+            visit_estimates = outputs.get(visits_term)
+            if visit_estimates is not None:
+                totals[visits_term] = self._sum_visit_errors(output, at_least_float32(visit_estimates), batch)
         return totals
 
     def _sum_visit_errors(self, output: OutputSpec, estimates: Tensor, batch: Batch) -> Tensor:
         """Return the summed error of the estimates [B,8]; a visit without an estimate gets its clip's mean error."""
-        visit_values = _get_visit_values(batch, output.name)
-        is_visit = visit_values.isfinite()
-        is_valid = is_visit & estimates.isfinite()
-        target = standardise(visit_values[..., None], output)[..., 0]
-        errors = self._compute_regression_errors(torch.where(is_valid, estimates, 0), torch.where(is_valid, target, 0))
-        mean_error_per_clip = mean_of_known(errors, is_valid)
-        return (mean_error_per_clip * is_visit.sum(1)).sum()
+        measured = _get_visit_values(batch, output.name)
+        is_visit = measured.isfinite()
+        has_estimate = is_visit & estimates.isfinite()
+        targets = standardise(measured.unsqueeze(-1), output).squeeze(-1)
+        errors = self._compute_regression_errors(
+            torch.where(has_estimate, estimates, 0), torch.where(has_estimate, targets, 0)
+        )
+        mean_error_per_clip = mean_of_known(errors, has_estimate)
+        visits_per_clip = is_visit.sum(1)
+        return (mean_error_per_clip * visits_per_clip).sum()
 
     def _compute_terms(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> dict[str, Tensor]:
         """Return the summed loss terms of one output, for the prediction of one stage."""
@@ -174,7 +173,8 @@ def _count_targets(output: OutputSpec, batch: Batch) -> dict[str, Tensor]:
 
 def _get_visit_values(batch: Batch, name: str) -> Tensor:
     """Return the values that were measured at each patient's earlier visits, [B,8]; NaN where there is no visit."""
-    values: Tensor = batch["history"][name][..., 0]
+    values_and_ages: Tensor = batch["history"][name]
+    values, _ = values_and_ages.unbind(-1)
     return values
 
 
@@ -182,7 +182,11 @@ def _sum_point_errors(output: OutputSpec, predicted: Tensor, batch: Batch) -> Te
     """Return the summed loss of the annotated points, from heatmaps [B,T,K,H,W] or coordinates [B,T,K,2]."""
     positions, is_annotated = frame_target(batch, output.name)
     is_heatmap = predicted.ndim > positions.ndim
-    errors = compute_heatmap_loss(predicted, positions)[..., None] if is_heatmap else (predicted - positions).abs()
+    if is_heatmap:
+        heatmap_losses = compute_heatmap_loss(predicted, positions)
+        errors = heatmap_losses.unsqueeze(-1)  # counts once for x and once for y
+    else:
+        errors = (predicted - positions).abs()
     return torch.where(is_annotated, errors, 0).sum()
 
 
@@ -198,68 +202,3 @@ def _sum_truncated_smoothing(logits: Tensor, is_real: Tensor) -> Tensor:
 def _find_real_pairs(is_real: Tensor) -> Tensor:
     """Return where a frame and the one before it are both real, bool [B,T-1]."""
     return is_real[:, 1:] & is_real[:, :-1]
-
-
-class NormalOnly:
-    """Mean anomaly score over the frames of normal videos, for models whose score is a prediction error to minimise.
-
-    A video is excluded if it, or any frame of the clip, is known to be abnormal.
-    """
-
-    def __init__(self, output: OutputSpec) -> None:
-        self.name = output.name
-
-    def check_training(self, model: nn.Module, cases: Sequence[Case]) -> list[str]:
-        """Check that the score is an error, since any other would decrease without bound, and that a case is normal.
-
-        Raises:
-            ConfigError: the network does not declare its score to be an error.
-            DataError: no case is normal: there would be nothing to learn.
-        """
-        if not detect_capabilities(model).scores_error:
-            raise ConfigError(
-                "The loss 'normal-only' is for networks whose anomaly score is a reconstruction or forecast error, "
-                "and this network's is not. Set model.anomaly=forecast where the model has it, as "
-                f"{spell_argument('model', 'cnn-mamba')} does, or learn from the labels with loss=by-task."
-            )
-        if not any(self._may_be_normal(case) for case in cases):
-            raise DataError(
-                f"The loss 'normal-only' learns from normal videos, and all {len(cases)} training cases are abnormal "
-                f"({self.name}). Add normal ones, or learn from the labels with loss=by-task."
-            )
-        return []
-
-    def _may_be_normal(self, case: Case) -> bool:
-        """Whether a case is known to be normal, or to contain normal frames without being labelled abnormal."""
-        video_label = case.targets.get(self.name)
-        if video_label is not None:
-            return video_label == 0
-        return any(frame_label == 0 for frame_label in case.frame_targets.get(self.name, ()))
-
-    def _find_normal_frames(self, batch: Batch) -> Tensor:
-        """Return the real frames of the clips that are not known to be abnormal, bool [B,T]."""
-        video_labels, has_video_label = clip_target(batch, self.name)
-        frame_labels, has_frame_label = frame_target(batch, self.name)
-        is_abnormal_video = has_video_label & (video_labels > 0)
-        has_abnormal_frame = (has_frame_label & (frame_labels > 0)).any(1)
-        is_real: Tensor = batch["frame_real"]
-        return is_real & ~(is_abnormal_video | has_abnormal_frame)[:, None]
-
-    def counts(self, batch: Batch) -> dict[str, Tensor]:
-        """Return the number of normal frames."""
-        return {self.name: self._find_normal_frames(batch).sum()}
-
-    def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
-        """Return the summed score."""
-        return {self.name: (at_least_float32(outputs[self.name]) * self._find_normal_frames(batch)).sum()}
-
-
-def build_normal_only(config: object, outputs: tuple[OutputSpec, ...]) -> NormalOnly:
-    """Build the loss of models that learn what is normal.
-
-    Raises:
-        ConfigError: there is another output besides the anomaly score.
-    """
-    if len(outputs) != 1:
-        raise ConfigError("The loss 'normal-only' is for one anomaly output. Choose it with outputs=[…].")
-    return NormalOnly(outputs[0])

@@ -31,13 +31,18 @@ IOU_THRESHOLDS = {"10": 0.1, "25": 0.25, "": 0.5}
 BACKGROUND = "background"
 """The class whose segments ``…-foreground`` ignores, as MS-TCN's evaluation does (Farha & Gall, CVPR 2019)."""
 
+_NO_CLASS = -1
+"""As ``excluded_class``, it excludes nothing. `find_background` returns it if there is no background class."""
 
-def count_segment_matches(true: Integers, predicted: Integers, min_iou: float, excluded_class: int = -1) -> Integers:
+
+def count_segment_matches(
+    true: Integers, predicted: Integers, min_iou: float, excluded_class: int = _NO_CLASS
+) -> Integers:
     """Return the number of true positive, false positive and false negative segments, [3].
 
-    As in Lea et al., CVPR 2017: a predicted segment is right if its intersection over union with the true segment of
-    its class that it overlaps most is at least ``min_iou`` and no earlier segment was matched to that one; each true
-    segment is found at most once. Segments of the class ``excluded_class`` do not count.
+    As in Lea et al., CVPR 2017. Each predicted segment is paired with the true segment of its class that it overlaps
+    most. A true segment is found (one true positive) if any of its pairs has an IoU of at least ``min_iou``. All
+    other predicted segments are false positives. Segments of the class ``excluded_class`` do not count.
     """
     true_classes, true_starts, true_ends = find_segments(true, excluded_class)
     predicted_classes, predicted_starts, predicted_ends = find_segments(predicted, excluded_class)
@@ -51,26 +56,36 @@ def count_segment_matches(true: Integers, predicted: Integers, min_iou: float, e
         best_match[iou > best_iou] = index
         best_iou = np.maximum(best_iou, iou)
     true_positives = len(np.unique(best_match[best_iou >= min_iou]))
-    return np.array([true_positives, len(predicted_classes) - true_positives, len(true_classes) - true_positives])
+    false_positives = len(predicted_classes) - true_positives
+    false_negatives = len(true_classes) - true_positives
+    return np.array([true_positives, false_positives, false_negatives])
 
 
-def edit_score(true: Integers, predicted: Integers, excluded_class: int = -1) -> float:
+def edit_score(true: Integers, predicted: Integers, excluded_class: int = _NO_CLASS) -> float:
     """Return 1 - Levenshtein distance of the two segment sequences / length of the longer one.
 
     (Lea et al., ECCV 2016.) It depends on the order and number of segments, not on their length. Segments of the class
     ``excluded_class`` do not count; NaN if there are no others.
     """
-    shorter, longer = sorted(
-        (find_segments(true, excluded_class)[0], find_segments(predicted, excluded_class)[0]), key=len
-    )
+    true_classes, _, _ = find_segments(true, excluded_class)
+    predicted_classes, _, _ = find_segments(predicted, excluded_class)
+    shorter, longer = sorted((true_classes, predicted_classes), key=len)
     if not len(longer):
         return math.nan
-    positions = np.arange(len(longer) + 1)
-    row = positions  # of the dynamic programming table; a running minimum handles all insertions at once
-    for label in shorter:
-        without_insertions = np.append(row[0] + 1, np.minimum(row[1:] + 1, row[:-1] + (longer != label)))
-        row = np.minimum.accumulate(without_insertions - positions) + positions
-    return 1 - int(row[-1]) / len(longer)
+    return 1 - _compute_levenshtein_distance(shorter, longer) / len(longer)
+
+
+def _compute_levenshtein_distance(source: Integers, target: Integers) -> int:
+    """Return the edit distance by dynamic programming, with one vectorised step for each item of ``source``."""
+    prefix_lengths = np.arange(len(target) + 1)
+    distances = prefix_lengths  # from the items of the source so far to each prefix of the target
+    for item in source:
+        by_deletion = distances + 1
+        by_substitution = distances[:-1] + (target != item)
+        without_insertions = np.append(by_deletion[0], np.minimum(by_deletion[1:], by_substitution))
+        # With insertions, distances[j] is the minimum over i <= j of without_insertions[i] + (j - i).
+        distances = np.minimum.accumulate(without_insertions - prefix_lengths) + prefix_lengths
+    return int(distances[-1])
 
 
 def _compute_frame_confusion(case: ScoredCase, output: OutputSpec) -> Integers:
@@ -135,9 +150,9 @@ class _SegmentMetric(OutputMetric):
     def __init__(self, outputs: tuple[OutputSpec, ...], foreground: bool = False) -> None:
         super().__init__(outputs)
         self.excluded_class_by_output = {
-            output.name: find_background(output.classes) if foreground else -1 for output in outputs
+            output.name: find_background(output.classes) if foreground else _NO_CLASS for output in outputs
         }
-        if foreground and max(self.excluded_class_by_output.values()) < 0:
+        if foreground and max(self.excluded_class_by_output.values()) == _NO_CLASS:
             raise ConfigError(
                 f"No class is called {BACKGROUND}: {', '.join(outputs[0].classes)}. Name it so in the data, or set "
                 '"metrics=[segmental-f1,edit-score]", which count every class.'
@@ -152,11 +167,11 @@ class SegmentalF1(_SegmentMetric):
     """
 
     def _count_matches(self, case: ScoredCase, output: OutputSpec) -> Integers:
-        """Return the counts of a case for every overlap, [3,3]."""
-        classes = select_annotated_frames(case, output)
+        """Return a case's TP, FP and FN at each IoU threshold, [thresholds,3]."""
+        true, predicted = select_annotated_frames(case, output)
         excluded_class = self.excluded_class_by_output[output.name]
         return np.stack(
-            [count_segment_matches(*classes, overlap, excluded_class) for overlap in IOU_THRESHOLDS.values()]
+            [count_segment_matches(true, predicted, min_iou, excluded_class) for min_iou in IOU_THRESHOLDS.values()]
         )
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
@@ -182,7 +197,7 @@ class EditScore(_SegmentMetric, _MeanOverVideos):
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the means over videos."""
         values = {"": self.average(cases, output)}
-        if self.excluded_class_by_output[output.name] < 0:
+        if self.excluded_class_by_output[output.name] == _NO_CLASS:
             ratios = stack_case_values(
                 cases, ("segment ratio", output.name), partial(_compute_segment_ratio, output=output)
             )
@@ -191,8 +206,11 @@ class EditScore(_SegmentMetric, _MeanOverVideos):
 
 
 def _compute_segment_ratio(case: ScoredCase, output: OutputSpec) -> float:
-    true, predicted = (len(find_segments(classes)[0]) for classes in select_annotated_frames(case, output))
-    return predicted / true if true else math.nan
+    """Return the number of predicted segments per true segment."""
+    true, predicted = select_annotated_frames(case, output)
+    true_segments, _, _ = find_segments(true)
+    predicted_segments, _, _ = find_segments(predicted)
+    return len(predicted_segments) / len(true_segments) if len(true_segments) else math.nan
 
 
 build_segmental_f1_foreground = partial(SegmentalF1, foreground=True)

@@ -1,4 +1,8 @@
-"""Errors of left ventricular strain and left atrial volume, in predicted masks against manual ones."""
+"""Errors of left ventricular strain and left atrial volume, in predicted masks against manual ones.
+
+Both are measured at end diastole (ED) and end systole (ES). A value that fails a plausibility check is *withheld*: it
+is NaN. The results of a case are ``<metric>`` (the absolute error), ``<metric>/true`` and ``<metric>/predicted``.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -17,43 +21,57 @@ from medvid.statistics.agreement import compute_agreement, list_pairs
 from medvid_core.arrays import Array, Floats
 from medvid_core.data.cases import Case
 from medvid_core.metrics import ScoredFrames
-from medvid_standard.metrics.ejection_fraction import (
-    VentricleMetric,
+from medvid_standard.metrics.ed_es_frames import label_cardiac_phases, list_possible_ed_es_frames
+from medvid_standard.metrics.ventricle_base import VentricleMetric, find_ed_and_es
+from medvid_standard.metrics.ventricle_outlines import (
+    NUM_SOURCES,
+    VentricleOutlines,
     describe_true_and_predicted,
     find_pixel_size,
-    label_cardiac_phases,
 )
 
 
 class _EdEsMetric(VentricleMetric):
-    """The absolute error of a number that is measured at end diastole and end systole, with its `compute_agreement`."""
+    """The absolute error of a number that is computed from one measurement at ED and one at ES."""
 
-    def measure(self, classes: Array, frames: ScoredFrames, surroundings: Surroundings) -> float:
-        """Return what is measured in the classes [H,W] of one frame; NaN if it is withheld."""
+    def measure(self, label_map: Array, frames: ScoredFrames, surroundings: Surroundings) -> float:
+        """Return the measurement in the label map [H,W] of one frame; NaN if it is withheld."""
         raise NotImplementedError
 
     def combine(self, at_ed: Floats, at_es: Floats) -> Floats:
-        """Return the number, given what was measured at end diastole and at end systole."""
+        """Return the number from the measurements at ED and ES. Each array is [2]: annotation, then prediction."""
         raise NotImplementedError
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        """Add the measurement in annotation and prediction, [T,2]."""
-        measurements = np.full((len(frames.mask_array), 2), math.nan)
-        if not (frames.case and view_obstacle(frames.case)):
-            for index in np.flatnonzero(label_cardiac_phases(frames)).tolist():
-                sides = describe_true_and_predicted(frames, index, self.outputs[0])
-                measurements[index] = [self.measure(classes, frames, surroundings) for classes, surroundings in sides]
+        """Return the columns of the base class, and the measurement in annotation and prediction, [T,2]."""
+        measurements = np.full((len(frames.mask_array), NUM_SOURCES), math.nan)
+        is_view_unsuitable = frames.case and view_obstacle(frames.case)
+        if not is_view_unsuitable:
+            for index in list_possible_ed_es_frames(label_cardiac_phases(frames)):
+                label_maps = describe_true_and_predicted(frames, index, self.outputs[0])
+                for source, (label_map, surroundings) in enumerate(label_maps):
+                    measurements[index, source] = self.measure(label_map, frames, surroundings)
         return {**super().per_frame(frames), self.name: torch.from_numpy(measurements)}
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
-        """Return the error, and the ``true`` and the ``predicted`` number. They need a beat that can be measured."""
-        true = predicted = math.nan
-        ed_es = self.find_ed_and_es(values) if values else None
-        if ed_es and ed_es.indices:
-            is_withheld = [bool(ed_es.true_reason), bool(ed_es.predicted_reason)]
-            combined = self.combine(*values[self.name][ed_es.indices])
-            true, predicted = np.where(is_withheld, math.nan, combined).tolist()
+        """Return the error, and the ``true`` and the ``predicted`` number."""
+        true, predicted = self._compute_true_and_predicted(values)
         return {self.name: abs(predicted - true), f"{self.name}/true": true, f"{self.name}/predicted": predicted}
+
+    def _compute_true_and_predicted(self, values: Mapping[str, Floats]) -> tuple[float, float]:
+        """Return both numbers; each is NaN unless its ventricle can be measured at ED and ES."""
+        if not values:
+            return math.nan, math.nan
+        ed_es = find_ed_and_es(VentricleOutlines.from_columns(values))
+        if not ed_es.indices:
+            return math.nan, math.nan
+        at_ed, at_es = values[self.name][ed_es.indices]
+        true, predicted = self.combine(at_ed, at_es).tolist()
+        if ed_es.true_reason:
+            true = math.nan
+        if ed_es.predicted_reason:
+            predicted = math.nan
+        return true, predicted
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
         """Record which predictions were withheld, so that they are counted."""
@@ -69,9 +87,9 @@ class _EdEsMetric(VentricleMetric):
 class LongitudinalStrain(_EdEsMetric):
     """Error of the shortening of the cavity's outline, in percentage points. This is not speckle tracking."""
 
-    def measure(self, classes: Array, frames: ScoredFrames, surroundings: Surroundings) -> float:
+    def measure(self, label_map: Array, frames: ScoredFrames, surroundings: Surroundings) -> float:
         """Return the length of the wall."""
-        return measure_wall(classes == self.lv_label, find_pixel_size(frames), surroundings)
+        return measure_wall(label_map == self.lv_label, find_pixel_size(frames), surroundings)
 
     def combine(self, at_ed: Floats, at_es: Floats) -> Floats:
         """Return the strain in percent."""
@@ -81,10 +99,12 @@ class LongitudinalStrain(_EdEsMetric):
 class AtrialVolume(_EdEsMetric):
     """Error of the left atrium's volume at the ventricle's end systole, in ml, by the method of discs."""
 
-    def measure(self, classes: Array, frames: ScoredFrames, surroundings: Surroundings) -> float:
+    def measure(self, label_map: Array, frames: ScoredFrames, surroundings: Surroundings) -> float:
         """Return the volume, if the scale is known."""
-        volume, fault = measure_atrium(classes, self.outputs[0], find_pixel_size(frames), surroundings)
-        return math.nan if fault or not frames.spacing else validate_value("la_volume", volume).value
+        volume_ml, unusable_reason = measure_atrium(label_map, self.outputs[0], find_pixel_size(frames), surroundings)
+        if unusable_reason or not frames.spacing:
+            return math.nan
+        return validate_value("la_volume", volume_ml).value
 
     def combine(self, at_ed: Floats, at_es: Floats) -> Floats:
         """Return the volume at end systole."""

@@ -2,6 +2,8 @@
 
 Each predicted frame ``p`` is first min-max normalised to 0..1, as is usual for these measures
 (`medvid_standard.metrics.thresholds.min_max_normalise`). Unlabelled pixels count as correctly predicted background.
+``annotated`` is the true mask, as 0.0 and 1.0. "Alignment" in a name means the E-measure (enhanced-alignment measure).
+
 Formulas follow the cited papers and, where these leave a choice, the code of their authors and PySODMetrics.
 """
 
@@ -15,13 +17,18 @@ from torch import Tensor
 
 from medvid.evaluation.best_threshold import BestOfCurve, name_class_values
 from medvid.evaluation.gather import compute_cached
-from medvid_core.arrays import Floats
+from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.metrics import Metric, ScoredFrames
 from medvid_core.specs import OutputSpec
 from medvid_standard.metrics.thresholds import get_foreground_maps, min_max_normalise
 
 NUM_LEVELS = 256
 _EPS = float(np.spacing(1))
+
+# Constants of the weighted F-measure, in pixels.
+_GAUSSIAN_RADIUS = 3
+_GAUSSIAN_SIGMA = 5
+_HALVING_DISTANCE = 5  # the weight of an error outside rises from 1 to 2, and halves the gap over each such distance
 
 
 def structure_measure(p: Floats, annotated: Floats) -> float:
@@ -31,8 +38,10 @@ def structure_measure(p: Floats, annotated: Floats) -> float:
     centroid. If nothing is annotated it is 1 - mean p, if everything is, mean p.
     """
     foreground_fraction = annotated.mean()
-    if foreground_fraction in (0, 1):
-        return float(1 - p.mean() if foreground_fraction == 0 else p.mean())
+    if foreground_fraction == 0:
+        return float(1 - p.mean())
+    if foreground_fraction == 1:
+        return float(p.mean())
     inside = annotated > 0
     foreground_score = _score_object(p[inside])
     background_score = _score_object(1 - p[~inside])
@@ -60,17 +69,18 @@ def _score_quadrants(p: Floats, annotated: Floats) -> float:
 
 
 def _compute_ssim(x: Floats, y: Floats) -> float:
+    """Return the structural similarity of two regions as a whole: no sliding window, no stabilising constants."""
     mean_x = x.mean()
     mean_y = y.mean()
     n = max(1, x.size - 1)
     variance_x = ((x - mean_x) ** 2).sum() / n
     variance_y = ((y - mean_y) ** 2).sum() / n
     covariance = ((x - mean_x) * (y - mean_y)).sum() / n
-    alpha = 4 * mean_x * mean_y * covariance
-    beta = (mean_x**2 + mean_y**2) * (variance_x + variance_y)
-    if alpha != 0:
-        return float(alpha / (beta + _EPS))
-    return 1.0 if beta == 0 else 0.0
+    numerator = 4 * mean_x * mean_y * covariance
+    denominator = (mean_x**2 + mean_y**2) * (variance_x + variance_y)
+    if numerator != 0:
+        return float(numerator / (denominator + _EPS))
+    return 1.0 if denominator == 0 else 0.0
 
 
 def alignment_curve(p: Floats, annotated: Floats) -> Floats:
@@ -82,28 +92,40 @@ def alignment_curve(p: Floats, annotated: Floats) -> Floats:
     """
     levels = np.floor(255 * p).astype(int)
     inside = annotated > 0
-    tp, fp = (
-        np.bincount(levels[region], minlength=NUM_LEVELS)[::-1].cumsum().astype(np.float64)
-        for region in (inside, ~inside)
-    )
+    tp = _count_at_or_above_each_level(levels[inside])
+    fp = _count_at_or_above_each_level(levels[~inside])
     return _compute_e_measure(tp, fp, inside)
+
+
+def _count_at_or_above_each_level(levels: Integers) -> Floats:
+    """Return how many of the pixels reach each level, from the highest level to the lowest, [256]."""
+    histogram = np.bincount(levels, minlength=NUM_LEVELS)
+    return histogram[::-1].cumsum().astype(np.float64)
+
+
+def mean_alignment(p: Floats, annotated: Floats) -> float:
+    """Return the mean over levels of the E-measure of a map [H,W]."""
+    return float(alignment_curve(p, annotated).mean())
 
 
 def adaptive_alignment(p: Floats, annotated: Floats) -> float:
     """Return the E-measure of a map [H,W] thresholded at twice its mean, at most 1."""
     is_predicted = p >= min(1.0, 2 * p.mean())
     inside = annotated > 0
-    tp, fp = (np.array([float((is_predicted & region).sum())]) for region in (inside, ~inside))
+    tp = np.array([(is_predicted & inside).sum()], np.float64)
+    fp = np.array([(is_predicted & ~inside).sum()], np.float64)
     return float(_compute_e_measure(tp, fp, inside)[0])
 
 
-def _compute_e_measure(tp: Floats, fp: Floats, inside: np.ndarray) -> Floats:
-    """Return the E-measure from the numbers of predicted pixels inside and outside the annotation, [N]."""
+def _compute_e_measure(tp: Floats, fp: Floats, inside: Bools) -> Floats:
+    """Return the E-measure at N thresholds, from the predicted pixels [N] inside and outside the true mask [H,W]."""
     num_pixels = float(inside.size)
     num_annotated = float(inside.sum())
-    if num_annotated in (0, num_pixels):
-        num_correct = tp if num_annotated else num_pixels - fp
-        return np.asarray(num_correct / (num_pixels - 1 + _EPS))
+    divisor = num_pixels - 1 + _EPS
+    if num_annotated == 0:
+        return np.asarray((num_pixels - fp) / divisor)
+    if num_annotated == num_pixels:
+        return np.asarray(tp / divisor)
     fn = num_annotated - tp
     tn = num_pixels - num_annotated - fp
     predicted_mean = (tp + fp) / num_pixels
@@ -115,14 +137,14 @@ def _compute_e_measure(tp: Floats, fp: Floats, inside: np.ndarray) -> Floats:
         y = true_value - true_mean
         alignment = 2 * x * y / (x**2 + y**2 + _EPS)
         total += count * (alignment + 1) ** 2 / 4
-    return np.asarray(total / (num_pixels - 1 + _EPS))
+    return np.asarray(total / divisor)
 
 
 @cache
 def _make_gaussian_kernel() -> Floats:
-    """Return a 7x7 Gaussian kernel with sigma 5, which adds up to 1."""
-    offsets = np.arange(-3, 4)
-    kernel = np.exp(-(offsets[:, None] ** 2 + offsets**2) / 50)
+    """Return a Gaussian kernel, which adds up to 1."""
+    offsets = np.arange(-_GAUSSIAN_RADIUS, _GAUSSIAN_RADIUS + 1)
+    kernel = np.exp(-(offsets[:, None] ** 2 + offsets**2) / (2 * _GAUSSIAN_SIGMA**2))
     return np.asarray(kernel / kernel.sum())
 
 
@@ -134,11 +156,16 @@ def weighted_f(p: Floats, annotated: Floats) -> float:
     inside = annotated > 0
     if not inside.any():
         return float("nan")
-    distance, nearest = ndimage.distance_transform_edt(~inside, return_indices=True)
+    distance_to_object, nearest_object_pixel = ndimage.distance_transform_edt(~inside, return_indices=True)
     error = np.abs(p - annotated)
-    smoothed = ndimage.convolve(error[tuple(nearest)], _make_gaussian_kernel(), mode="constant")
-    dependent_error = np.where(inside & (smoothed < error), smoothed, error)
-    weighted_error = dependent_error * np.where(inside, 1.0, 2 - np.exp(np.log(0.5) / 5 * distance))
+
+    # Pixels outside take the error of the nearest object pixel, so that only the object's own errors are smoothed.
+    object_error = error[tuple(nearest_object_pixel)]
+    smoothed_error = ndimage.convolve(object_error, _make_gaussian_kernel(), mode="constant")
+    error = np.where(inside & (smoothed_error < error), smoothed_error, error)
+
+    outside_weight = 2 - np.exp(np.log(0.5) / _HALVING_DISTANCE * distance_to_object)
+    weighted_error = error * np.where(inside, 1.0, outside_weight)
     weighted_tp = inside.sum() - weighted_error[inside].sum()
     recall = 1 - weighted_error[inside].mean()
     precision = weighted_tp / (weighted_tp + weighted_error[~inside].sum() + _EPS)
@@ -156,8 +183,12 @@ Measure = Callable[[Floats, Floats], "float | Floats"]
 def _measure_frames(frames: ScoredFrames, measure: Measure) -> Tensor:
     """Measure every frame and class, [T,classes,...]."""
     maps = compute_cached(frames, "stretched", partial(min_max_normalise, frames)).cpu().numpy()
-    annotated = get_foreground_maps(frames)[1].cpu().numpy().astype(np.float64)
-    values = [[measure(*pair) for pair in zip(*frame, strict=True)] for frame in zip(maps, annotated, strict=True)]
+    _, true_masks = get_foreground_maps(frames)
+    masks = true_masks.cpu().numpy().astype(np.float64)
+    values = [
+        [measure(p, annotated) for p, annotated in zip(class_maps, class_masks, strict=True)]
+        for class_maps, class_masks in zip(maps, masks, strict=True)
+    ]
     return torch.from_numpy(np.array(values, np.float64))
 
 
@@ -179,11 +210,6 @@ class BestAlignment(BestOfCurve):
     def curve(self, frames: ScoredFrames) -> Tensor:
         """Return the E-measure at each level."""
         return _measure_frames(frames, alignment_curve)
-
-
-def mean_alignment(p: Floats, annotated: Floats) -> float:
-    """Return the mean over levels of the E-measure of a map [H,W]."""
-    return float(alignment_curve(p, annotated).mean())
 
 
 build_structure_measure = partial(SaliencyMetric, structure_measure)

@@ -31,7 +31,8 @@ def min_max_normalise(frames: ScoredFrames) -> Tensor:
     Minimum and maximum are taken over annotated pixels; if they are equal, nothing is changed. Unlabelled pixels become
     0.
     """
-    p = get_foreground_maps(frames)[0].double()
+    probabilities, _ = get_foreground_maps(frames)
+    p = probabilities.double()
     valid = frames.valid[:, None]
     low = torch.where(valid, p, torch.inf).amin((2, 3), keepdim=True)
     high = torch.where(valid, p, -torch.inf).amax((2, 3), keepdim=True)
@@ -42,30 +43,37 @@ def min_max_normalise(frames: ScoredFrames) -> Tensor:
 def count_confusion_at_thresholds(
     p: Tensor, annotated: Tensor, valid: Tensor, thresholds: Tensor, at_least: bool = False
 ) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Return TP, FP, FN and TN at every threshold, each double [T,classes,N].
+    """Return TP, FP, FN and TN at every threshold, each double [T,C,N].
 
     Args:
         p: probabilities [T,C,H,W].
-        annotated: annotation of the class, bool [T,C,H,W].
-        valid: annotated pixels, bool [T,H,W].
+        annotated: the true mask of each class, bool [T,C,H,W].
+        valid: the pixels that are labelled at all, bool [T,H,W].
         thresholds: rising, [N].
         at_least: p >= threshold is foreground; otherwise p > threshold.
     """
-    num_frames, num_classes = p.shape[:2]
-    # Each pixel's bin is the number of thresholds that it passes.
-    pixel_bins = torch.searchsorted(thresholds.to(p), p.contiguous(), right=at_least)
-    num_bins = len(thresholds) + 1
-    # A single bincount gives a histogram for every frame, class and true value (0 or 1).
-    map_indices = torch.arange(num_frames * num_classes, device=p.device).view(num_frames, num_classes, 1, 1)
-    is_valid = valid[:, None].expand_as(annotated)
-    flat_indices = ((map_indices * 2 + annotated) * num_bins + pixel_bins)[is_valid]
-    histogram = torch.bincount(flat_indices, minlength=num_frames * num_classes * 2 * num_bins)
-    histogram = histogram.view(num_frames, num_classes, 2, num_bins).double()
-    num_passing = histogram.flip(3).cumsum(3).flip(3)  # pixels that pass at least this many thresholds
-    totals = num_passing[..., :1]
-    fp, tp = num_passing[..., 1:].unbind(2)
-    tn, fn = (totals - num_passing[..., 1:]).unbind(2)
+    num_thresholds_passed = torch.searchsorted(thresholds.to(p), p.contiguous(), right=at_least)
+    histograms = _count_pixels_by_bin(num_thresholds_passed, annotated, valid, num_bins=len(thresholds) + 1)
+    passing_at_least = histograms.flip(3).cumsum(3).flip(3)  # bin n: the pixels that pass n thresholds or more
+    all_pixels = passing_at_least[..., :1]
+    predicted_positive = passing_at_least[..., 1:]
+    predicted_negative = all_pixels - predicted_positive
+    fp, tp = predicted_positive.unbind(2)
+    tn, fn = predicted_negative.unbind(2)
     return tp, fp, fn, tn
+
+
+def _count_pixels_by_bin(pixel_bins: Tensor, annotated: Tensor, valid: Tensor, num_bins: int) -> Tensor:
+    """Return histograms of ``pixel_bins`` [T,C,H,W], double [T,C,2,bins]: outside the annotation, then inside it."""
+    num_frames, num_classes = pixel_bins.shape[:2]
+    num_maps = num_frames * num_classes
+    # One bincount fills all histograms, from each pixel's index into the flattened result.
+    map_indices = torch.arange(num_maps, device=pixel_bins.device).view(num_frames, num_classes, 1, 1)
+    histogram_indices = map_indices * 2 + annotated
+    flat_indices = histogram_indices * num_bins + pixel_bins
+    is_valid = valid[:, None].expand_as(annotated)
+    counts = torch.bincount(flat_indices[is_valid], minlength=num_maps * 2 * num_bins)
+    return counts.view(num_frames, num_classes, 2, num_bins).double()
 
 
 def _count_for_mean(frames: ScoredFrames) -> tuple[Tensor, Tensor, Tensor, Tensor]:
@@ -78,9 +86,8 @@ def _count_for_mean(frames: ScoredFrames) -> tuple[Tensor, Tensor, Tensor, Tenso
 def _count_for_max(frames: ScoredFrames) -> tuple[Tensor, Tensor, Tensor, Tensor]:
     """Return the counts as in the polyp protocol: min-max normalised predictions, p >= t."""
     thresholds = torch.from_numpy(np.linspace(1, 0, NUM_THRESHOLDS)[::-1].copy())
-    return count_confusion_at_thresholds(
-        min_max_normalise(frames), get_foreground_maps(frames)[1], frames.valid, thresholds, at_least=True
-    )
+    _, annotated = get_foreground_maps(frames)
+    return count_confusion_at_thresholds(min_max_normalise(frames), annotated, frames.valid, thresholds, at_least=True)
 
 
 class MeanOverThresholds(Overlap):
@@ -105,7 +112,8 @@ class MaxOverThresholds(BestOfCurve, Overlap):
         """Return the overlap at each threshold."""
         tp, fp, fn, tn = compute_cached(frames, "stretched thresholds", partial(_count_for_max, frames))
         value = torch.where(tp > 0, self.formula(tp, fp, fn, tn), 0)
-        return torch.where(tp + fn > 0, value, torch.nan)
+        has_annotation = tp + fn > 0
+        return torch.where(has_annotation, value, torch.nan)
 
 
 build_mean_dice = partial(MeanOverThresholds, dice)

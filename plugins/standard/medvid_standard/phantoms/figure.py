@@ -82,7 +82,7 @@ class Figure:
         """Alpha-blend one body segment, between two joints in pixels, into its bounding box on the canvas."""
         height_px = self.scale * self.appearance.height_m
         widens_with_build = segment.detail != "head" and "heel" not in segment.start
-        width_scale = height_px * (self.appearance.stout if widens_with_build else 1.0)
+        width_scale = height_px * (self.appearance.relative_width if widens_with_build else 1.0)
         row_slice, column_slice = _find_bounding_box(segment, width_scale, start, end)
         window = canvas[row_slice, column_slice]
         if window.size == 0:

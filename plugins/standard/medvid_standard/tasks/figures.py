@@ -23,7 +23,7 @@ from medvid_core.models.training_videos import ClassOrder
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.metrics.alarms import compute_alarm_curve, compute_alarm_ratios
-from medvid_standard.metrics.anomaly import list_labelled_videos, pool_labelled_frames
+from medvid_standard.metrics.anomaly_scores import list_labelled_videos, pool_labelled_frames
 from medvid_standard.metrics.point_distances import compute_point_distances, get_distance_unit
 
 MAX_TIMELINES = 6

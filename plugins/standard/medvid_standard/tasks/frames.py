@@ -19,7 +19,8 @@ from medvid_core.data.cases import Case
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Cells, Task, Track, parse_class_index, parse_number, parse_numbers
-from medvid_standard.metrics.anomaly import choose_alarm_thresholds, compute_video_scores
+from medvid_standard.metrics.anomaly_scores import compute_video_scores
+from medvid_standard.metrics.operating_point import choose_alarm_thresholds
 from medvid_standard.tasks.clips import Classification, format_short
 
 

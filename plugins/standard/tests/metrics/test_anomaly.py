@@ -16,7 +16,8 @@ from medvid.evaluation.gather import ResampledCases
 from medvid_core import OutputSpec
 from medvid_core.metrics import ScoredCase
 from medvid_standard.losses.classes import top_k_mean
-from medvid_standard.metrics.anomaly import choose_alarm_thresholds, compute_video_scores, find_video_label
+from medvid_standard.metrics.anomaly_scores import compute_video_scores, find_video_label
+from medvid_standard.metrics.operating_point import choose_alarm_thresholds
 
 STALL = OutputSpec(name="stall", task="anomaly", classes=("stall",))
 ALL = (

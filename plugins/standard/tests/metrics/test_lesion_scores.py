@@ -19,7 +19,7 @@ from medvid_core.data.cases import Case
 from medvid_core.metrics import ScoredFrames
 from medvid_core.plugins import registry
 from medvid_core.specs import MetricSpec, OutputSpec
-from medvid_standard.metrics.lesions import match_components
+from medvid_standard.metrics.lesion_matching import match_components
 
 OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("polyp",), lesions=("polyp",))
 
@@ -70,7 +70,7 @@ def test_false_alarms_are_counted_as_they_are_listed(between, count):
 
 def test_the_scores_share_one_matching():
     frames = ScoredFrames(torch.ones(1, 1, 4, 4), torch.ones(1, 4, 4), torch.ones(1, dtype=bool))
-    with mock.patch("medvid_standard.metrics.lesions.match_components", wraps=match_components) as matching:
+    with mock.patch("medvid_standard.metrics.lesion_matching.match_components", wraps=match_components) as matching:
         for name in ("lesions-found", "false-alarms-a-minute", "empty-frames-marked"):
             build_metric(registry().get(MetricSpec, name), (OUTPUT,)).per_frame(frames)
     assert matching.call_count == 1
