@@ -118,7 +118,7 @@ def _describe_model(
 
 
 def _save_imported_model(model: nn.Module, out: Path, origin: dict[str, str]) -> None:
-    from medvid.own.fingerprints import fingerprint_trained_model
+    from medvid.own.fingerprints.model_files import fingerprint_trained_model
     from medvid.system.abandoned import remove_abandoned
     from medvid.system.folder import hold_write_lock
     from medvid_core.models.saving import save_model

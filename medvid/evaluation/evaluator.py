@@ -59,7 +59,7 @@ from medvid.evaluation.subgroups import find_test_sets
 from medvid.evaluation.tables import write_tables
 from medvid.faults import describe_failures
 from medvid.formatting import counted
-from medvid.own.fingerprints import fingerprint_metrics
+from medvid.own.fingerprints.recording import fingerprint_metrics
 from medvid.prediction.alarm_rule import describe_alarms
 from medvid.prediction.loading import LoadedModel, describe_for_record
 from medvid.prediction.predictor import Predictor

@@ -9,6 +9,6 @@ An optimiser or a transform needs no spec: ``training_components.py`` writes its
 ``derivation.py`` derives a model from an installed one by modifying its network or recipe, and ``changes.py`` applies
 the modification.
 
-``fingerprints.py`` detects edits to these objects, and to plugins. It runs them on fixed synthetic inputs ("probes",
+``fingerprints/`` detects edits to these objects, and to plugins. It runs them on fixed synthetic inputs ("probes",
 in ``probes.py`` and ``preprocessor_probes.py``) and compares the results with those that were stored.
 """

@@ -7,7 +7,7 @@ from typing import Any
 
 from medvid.own.callbacks import register_callbacks
 from medvid.own.derivation import has_functions
-from medvid.own.fingerprints import keep_initial_loss
+from medvid.own.fingerprints.initial_losses import keep_initial_loss
 from medvid.own.naming import choose_free_name
 from medvid.own.specs import choose_name, name_with_options, register_temporarily
 from medvid.settings.loss_terms import format_loss, pair_with_weights, parse_loss

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from medvid.own.changes import get_changes
-from medvid.own.fingerprints import is_editable
+from medvid.own.fingerprints.single import is_editable
 from medvid.own.loss_sum import copy_loss, split_loss
 from medvid.own.network import AUXILIARY, CustomNetwork
 from medvid.own.probes import run_training_steps

@@ -22,7 +22,7 @@ from torch.optim.swa_utils import AveragedModel
 from medvid.hub.published import choose_model_file, warn_if_unfinished
 from medvid.own.components import register_loss
 from medvid.own.derivation import has_functions
-from medvid.own.fingerprints import fingerprint_model, require_same_network
+from medvid.own.fingerprints.model_files import fingerprint_model, require_same_network
 from medvid.own.naming import choose_free_name
 from medvid.own.network import CustomNetwork, Network, describe_unclear_heads, make_trial_batch, set_to_evaluation
 from medvid.own.probing import describe_foreign_parameters, describe_probabilities

@@ -5,7 +5,7 @@ training script. medvid itself groups parameters by learning-rate scale and weig
 subdivided afterwards.
 
 Before training, `check_optimizer` tests that a run could resume exactly. `probe_optimizer` records what the optimiser
-computes, so that a later edit is detected (see ``fingerprints.py``).
+computes, so that a later edit is detected (see ``fingerprints/``).
 """
 
 import io

@@ -1,4 +1,4 @@
-"""Run a preprocessor on a fixed clip or video, on the CPU, so that ``fingerprints.py`` can detect edits to its code.
+"""Run a preprocessor on a fixed clip or video, on the CPU, so that ``fingerprints/`` can detect edits to its code.
 
 A preprocessor computes *streams*: named inputs beside the video, such as optical flow or keypoints. There are two
 kinds. A *video preprocessor* is chosen with the setting ``preprocess``, and prepares whole videos ahead of training; it

@@ -1,6 +1,6 @@
 """Probes: run a copy of a network, a loss or a metric on fixed inputs, on the CPU, and yield named results.
 
-``fingerprints.py`` stores a summary of these results, and repeats the probes later to detect that the code was edited.
+``fingerprints/`` stores a summary of these results, and repeats the probes later to detect that the code was edited.
 Each probe yields pairs of a name and a value, for example:
 
     "layout"                        the names and shapes of the parameters, as text

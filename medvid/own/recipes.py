@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from medvid.own.fingerprints import is_present
+from medvid.own.fingerprints.single import is_present
 from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.origins import DEFAULT, read_origins
 from medvid.settings.parsing import format_value

@@ -3,7 +3,7 @@
 A sketch is a count sketch (Charikar et al., ICALP 2002): the values get fixed signs, and are summed in a few buckets.
 The distance between two sketches estimates that between their tensors, wherever these differ.
 
-``fingerprints.py`` stores sketches of what a user's code computes, to detect later edits. A hash would not do, since
+``fingerprints/`` stores sketches of what a user's code computes, to detect later edits. A hash would not do, since
 another processor rounds differently. So `take_sketches` runs the code twice, the second time with slightly perturbed
 inputs, and stores a tolerance with each sketch:
 

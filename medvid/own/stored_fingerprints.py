@@ -1,7 +1,7 @@
 """The stored form of fingerprints, and how two of them are compared. Imports no torch.
 
 A fingerprint records what a component, such as a user's network or loss, computes on fixed synthetic inputs (*probes*),
-so that a later edit to its code can be detected. ``fingerprints.py`` takes them. They are nested like this:
+so that a later edit to its code can be detected. ``fingerprints/`` takes them. They are nested like this:
 
     RunFingerprints     all components of a run
       Fingerprint       one component

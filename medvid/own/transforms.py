@@ -4,7 +4,7 @@ A transform takes ``(video, mask)``, uint8 [T,3,H,W] and [T,H,W], and returns bo
 
 - `ClipTransform` applies it to each training clip, with a seed, and checks the shapes and values that it returns.
 - `check_transform` runs before training, and rejects a transform that would corrupt the labels or ignores its seed.
-- `probe_transform` records what it computes, so that a later edit is detected (see ``fingerprints.py``).
+- `probe_transform` records what it computes, so that a later edit is detected (see ``fingerprints/``).
 
 To see how a transform moves pixels, the tests put a small rectangle (a *marker*) into one frame of a synthetic video
 and into its mask. After the transform, the marker must be in the same frame, and at the same place in both.

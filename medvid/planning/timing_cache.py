@@ -26,7 +26,7 @@ from accelerate import Accelerator
 
 import medvid_core
 from medvid.own.cost import describe_layers
-from medvid.own.fingerprints import is_editable
+from medvid.own.fingerprints.single import is_editable
 from medvid.planning.benchmarking import PlanChooser, Timer, run_benchmarks
 from medvid.planning.machine import BenchmarkTiming, Machine, round_coarsely
 from medvid.planning.request import PlanRequest

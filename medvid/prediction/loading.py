@@ -14,7 +14,7 @@ from torch import nn
 
 from medvid.cohort.folds import Folds
 from medvid.hub.published import choose_model_file
-from medvid.own.fingerprints import require_same_network
+from medvid.own.fingerprints.model_files import require_same_network
 from medvid.own.models import read_model_name, register_trained_model
 from medvid.own.network import Network
 from medvid.own.specs import DISTRIBUTION, is_custom_name

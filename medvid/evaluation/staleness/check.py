@@ -26,7 +26,7 @@ from medvid.evaluation.staleness.evaluations import can_reuse_evaluation_folder
 from medvid.evaluation.staleness.inputs import ResultInputs
 from medvid.evaluation.staleness.selection_metric import describe_changed_first_metric, find_selection_metric
 from medvid.evaluation.staleness.training import describe_changed_training, describe_edited_code
-from medvid.own.fingerprints import find_changed_code
+from medvid.own.fingerprints.checking import find_changed_code
 from medvid.own.stored_fingerprints import LAYOUT, CodeChange
 from medvid.runs.records import IS_SCORING
 from medvid.settings.evaluation import SCORING_KEYS

@@ -8,7 +8,8 @@ from pathlib import Path
 
 from medvid.evaluation.staleness.inputs import CurrentData, ResultInputs
 from medvid.evaluation.staleness.video_files import list_changed_files
-from medvid.own.fingerprints import find_changed_metrics, fingerprint_metrics
+from medvid.own.fingerprints.checking import find_changed_metrics
+from medvid.own.fingerprints.recording import fingerprint_metrics
 from medvid.system.hashes import hash_value
 from medvid_core.io.json import read_json, write_json
 from medvid_core.runs.stored import StoredRun

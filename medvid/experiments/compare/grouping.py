@@ -26,7 +26,7 @@ from medvid.evaluation.staleness.training import identify_weights
 from medvid.experiments.cv.joining import read_run_or_folds
 from medvid.experiments.train_many import describe_output_specs
 from medvid.formatting import counted
-from medvid.own.fingerprints import find_changed_metrics
+from medvid.own.fingerprints.checking import find_changed_metrics
 from medvid.own.specs import shorten_name
 from medvid.own.stored_fingerprints import list_differing_metrics
 from medvid.runs.flaws import Flaw, read_flaws

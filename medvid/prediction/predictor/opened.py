@@ -19,7 +19,7 @@ from medvid.cohort.notes import collect_case_notes
 from medvid.cohort.recordings import video_fingerprint
 from medvid.faults import raise_if_cases_failed
 from medvid.media.formats import collect_format_notes
-from medvid.own.fingerprints import fingerprint_model
+from medvid.own.fingerprints.model_files import fingerprint_model
 from medvid.prediction.case_folders import CaseFolders, describe_provenance
 from medvid.prediction.frame_rates import note_frame_rate_mismatch
 from medvid.prediction.pipeline import subsample_and_normalise

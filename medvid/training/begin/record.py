@@ -25,7 +25,7 @@ from medvid.cohort.splits.assignment import has_predefined_splits
 from medvid.cohort.unlabelled import count_patients
 from medvid.fitting.session import Session
 from medvid.own.callback_fingerprints import fingerprint_callbacks
-from medvid.own.fingerprints import describe_unchecked_code, fingerprint_code, fingerprint_metrics
+from medvid.own.fingerprints.recording import describe_unchecked_code, fingerprint_code, fingerprint_metrics
 from medvid.own.recipes import record_recipe
 from medvid.runs.experiment import describe_experiment
 from medvid.runs.weights import read_initial_weights

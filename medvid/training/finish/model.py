@@ -7,7 +7,7 @@ from typing import cast
 from medvid.evaluation.output_cache import OutputCache
 from medvid.fitting.session import Session
 from medvid.fitting.steps import run_fitting_steps
-from medvid.own.fingerprints import fingerprint_trained_model
+from medvid.own.fingerprints.model_files import fingerprint_trained_model
 from medvid.prediction.position_dependence import depends_on_position
 from medvid.training.followed_method import record_epochs
 from medvid.training.trial import verify_model_file

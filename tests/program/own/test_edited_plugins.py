@@ -14,7 +14,9 @@ from safetensors.torch import save_file
 
 import medvid
 from medvid.cohort.preparation import plan_preparation
-from medvid.own.fingerprints import find_changed_code, fingerprint_code, fingerprint_model
+from medvid.own.fingerprints.checking import find_changed_code
+from medvid.own.fingerprints.model_files import fingerprint_model
+from medvid.own.fingerprints.recording import fingerprint_code
 from medvid.own.stored_fingerprints import model_fingerprints_differ
 from medvid.settings.loss_terms import configure_terms, find_terms
 from medvid.settings.run import ComponentConfig

@@ -13,8 +13,9 @@ import torch.nn.functional as F
 from torch import nn
 
 import medvid
-from medvid.own import fingerprints, naming, sketches, specs
+from medvid.own import naming, sketches, specs
 from medvid.own.components import register_components
+from medvid.own.fingerprints import checking, model_files, recording, single
 from medvid.own.models import register_model_temporarily
 from medvid.own.stored_fingerprints import have_same_code
 from medvid.settings.loss_terms import configure_terms, find_terms
@@ -85,7 +86,7 @@ def record_script(folder, script):
     with ExitStack() as stack:
         bring_script(stack, script)
         info = make_model_info("own-build", [MASK], "tiny", {})
-        stored = fingerprints.fingerprint_code(info, find_loss("own-loss"), ["own-overlap", "dice"])
+        stored = recording.fingerprint_code(info, find_loss("own-loss"), ["own-overlap", "dice"])
     (folder / StoredRun.RECORD).write_text(json.dumps({"format": 2, "fingerprints": stored}))
     return StoredRun(folder)
 
@@ -93,7 +94,7 @@ def record_script(folder, script):
 def find_changes(run, script, is_resumed=False):
     with ExitStack() as stack:
         bring_script(stack, script)
-        return [(change.kind, change.aspect) for change in fingerprints.find_changed_code(run, is_resumed)]
+        return [(change.kind, change.aspect) for change in checking.find_changed_code(run, is_resumed)]
 
 
 @pytest.fixture(scope="module")
@@ -151,8 +152,8 @@ def test_random_results_of_another_build_of_pytorch_are_not_compared(recorded, m
 
 
 def test_code_that_is_absent_or_needs_the_gpu_of_another_machine_is_not_compared(recorded, monkeypatch):
-    assert fingerprints.find_changed_code(recorded) == []
-    monkeypatch.setattr(fingerprints, "_identify_machine", lambda: "another machine")
+    assert checking.find_changed_code(recorded) == []
+    monkeypatch.setattr(single, "identify_machine", lambda: "another machine")
     assert find_changes(recorded, run_script("logits.sigmoid()", "logits.sigmoid().to('meta')")) == []
 
 
@@ -181,7 +182,7 @@ def test_the_options_of_a_loss_show_for_any_task(output, old, new):
     def record(loss):
         with specs.register_temporarily("loss", "own-trial", loss):
             info = make_model_info("cnn-gru", [output], "tiny", {})
-            return {"fingerprints": fingerprints.fingerprint_code(info, find_loss("own-trial"), [])}
+            return {"fingerprints": recording.fingerprint_code(info, find_loss("own-trial"), [])}
 
     assert have_same_code(record(old), record(old))
     assert not have_same_code(record(old), record(new))
@@ -215,10 +216,10 @@ def test_a_metric_s_rules_for_misses_false_alarms_and_sizes_show(classes, old, n
         )
 
     with bring(old):
-        stored = fingerprints.fingerprint_metrics(outputs, ["own-trial"])
-        assert fingerprints.find_changed_metrics(stored, outputs) == []
+        stored = recording.fingerprint_metrics(outputs, ["own-trial"])
+        assert checking.find_changed_metrics(stored, outputs) == []
     with bring(new):
-        assert [change.aspect for change in fingerprints.find_changed_metrics(stored, outputs)] == ["values"]
+        assert [change.aspect for change in checking.find_changed_metrics(stored, outputs)] == ["values"]
 
 
 def test_a_loss_s_limit_on_the_weight_of_a_small_structure_shows():
@@ -229,16 +230,14 @@ def test_a_loss_s_limit_on_the_weight_of_a_small_structure_shows():
 
         with specs.register_temporarily("loss", "own-trial", loss):
             info = make_model_info("unet", [MASK], "tiny", {})
-            return {"fingerprints": fingerprints.fingerprint_code(info, find_loss("own-trial"), [])}
+            return {"fingerprints": recording.fingerprint_code(info, find_loss("own-trial"), [])}
 
     assert have_same_code(record(50), record(50))
     assert not have_same_code(record(50), record(100))
 
 
 def test_our_own_components_have_no_fingerprints():
-    assert (
-        fingerprints.fingerprint_code(make_model_info("unet", [MASK], "tiny", {}), find_loss("dice-ce"), ["dice"]) == {}
-    )
+    assert recording.fingerprint_code(make_model_info("unet", [MASK], "tiny", {}), find_loss("dice-ce"), ["dice"]) == {}
 
 
 def test_a_network_that_cannot_be_tried_is_named():
@@ -247,8 +246,8 @@ def test_a_network_that_cannot_be_tried_is_named():
             return batch["something else"]
 
     with register_model_temporarily(NeedsData(1, 1)) as name:
-        stored = fingerprints.fingerprint_code(make_model_info(name, [MASK], "tiny", {}), find_loss("dice-ce"), [])
-    (note,) = fingerprints.describe_unchecked_code(stored)
+        stored = recording.fingerprint_code(make_model_info(name, [MASK], "tiny", {}), find_loss("dice-ce"), [])
+    (note,) = recording.describe_unchecked_code(stored)
     assert "network needsdata does not run" in note
 
 
@@ -275,7 +274,7 @@ def test_the_check_leaves_no_trace(tmp_path):
     network = medvid.load_model(file, script["build"]).train()
     weights = {name: value.clone() for name, value in network.state_dict().items()}
     states = torch.get_rng_state(), np.random.get_state()[1].copy(), random.getstate()
-    fingerprints.require_same_network(network, file)
+    model_files.require_same_network(network, file)
     assert torch.equal(torch.get_rng_state(), states[0])
     assert np.array_equal(np.random.get_state()[1], states[1])
     assert random.getstate() == states[2]
@@ -300,7 +299,7 @@ def test_a_file_opens_without_a_fingerprint_or_after_a_new_version(tmp_path, mon
 def test_a_damaged_fingerprint_is_named(tmp_path):
     (tmp_path / StoredRun.RECORD).write_text(json.dumps({"format": 2, "fingerprints": {"network": 3}}))
     with pytest.raises(DataError, match="fingerprint of the code is damaged"):
-        fingerprints.find_changed_code(StoredRun(tmp_path))
+        checking.find_changed_code(StoredRun(tmp_path))
 
 
 def test_a_loss_gets_its_buffers_back():

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from medvid.own.fingerprints import fingerprint_trained_model
+from medvid.own.fingerprints.model_files import fingerprint_trained_model
 from medvid.own.stored_fingerprints import drop_machine_details
 from medvid.prediction.capabilities import detect_capabilities
 from medvid.prediction.predictor import Predictor

@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from medvid.own.fingerprints import is_editable
+from medvid.own.fingerprints.single import is_editable
 from medvid.own.preprocessor_probes import make_probe_case
 from medvid.own.sketches import isolate_computation, seed_generators
 from medvid.system.hashes import hash_value
