@@ -18,10 +18,8 @@ from medvid_core.remarks import Note, Remark
 from medvid_standard.annotations.config import AnnotationsConfig
 from medvid_standard.annotations.video_annotation import Tag
 from medvid_standard.annotations.videos import AnnotatedVideo
-from medvid_standard.datasets.manifest_parts.events.marks import (
-    EventTrack,
-    convert_track_to_marks,
-)
+from medvid_standard.datasets.manifest_parts.events.marks import EventTrack
+from medvid_standard.datasets.manifest_parts.events.span_conversion import convert_track_to_marks
 from medvid_standard.datasets.manifest_parts.events.spans import Span
 
 VIDEO_RATE = 0.0  # as a player rate: the player counted at each video's own rate

@@ -42,14 +42,8 @@ from medvid_standard.datasets.manifest_parts.labels import (
     find_columns,
 )
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
-from medvid_standard.datasets.manifest_parts.manifest_rows import (
-    FILE_ALIASES,
-    KNOWN_COLUMNS,
-    ManifestRow,
-    find_manifests,
-    is_manifest,
-    read_rows,
-)
+from medvid_standard.datasets.manifest_parts.manifest_rows import ManifestRow, find_manifests, is_manifest, read_rows
+from medvid_standard.datasets.manifest_parts.manifest_table import FILE_ALIASES, KNOWN_COLUMNS
 from medvid_standard.datasets.manifest_parts.model_columns import choose_columns
 from medvid_standard.datasets.manifest_parts.patient_columns import check_patient_ids
 from medvid_standard.datasets.manifest_parts.points import find_points

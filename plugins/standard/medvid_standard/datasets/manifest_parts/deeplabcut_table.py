@@ -32,6 +32,7 @@ from medvid_standard.tables.text import Line
 
 IMAGE_FOLDER = "labeled-data"
 _NO_INDIVIDUAL = "single"  # DeepLabCut's name of the pseudo-individual for keypoints that belong to no animal
+_NUMBERED_STEM = re.compile(r"\D*(?P<frame>[0-9]{1,9})")  # such as img007
 _VISIBLE = 2  # COCO's flag for a visible point
 
 
@@ -42,40 +43,52 @@ def open_body_parts(path: Path, description: str) -> tuple[dict[str, ParsedTable
     For ``description``, see `ParsedTable`.
     """
     notes: list[Note] = []
-    lines = read_lines(path, {name: (name,) for name in ("coords", "x", "y")}, notes, description)
-    titles = [column_key(next(filter(None, cells))) for _, cells in lines]
+    expected_columns = {name: (name,) for name in ("coords", "x", "y")}
+    lines = read_lines(path, expected_columns, notes, description)  # pairs of a row number and its cells
+    titles = [column_key(next(cell for cell in cells if cell)) for _, cells in lines]
     if not {"bodyparts", "coords"} <= set(titles):
         return {}, {}
     num_header_rows = titles.index("coords") + 1
     header = {title: cells for title, (_, cells) in zip(titles[:num_header_rows], lines, strict=False)}
     body = lines[num_header_rows:]
-    coords = [column_key(cell) for cell in header["coords"]]
+    coords = [column_key(cell) for cell in header["coords"]]  # such as ["coords", "x", "y", "x", "y"]
     columns_by_body_part = _find_columns(path, header, coords, body)
 
     # The cells before the first x identify the row: by a frame number, or by an image's path, whole or in components.
     first_x = coords.index("x")
-    row_names = {row: "/".join(filter(None, cells[:first_x])).replace("\\", "/") for row, cells in body}
-    images = {}
-    if not any(map(parse_number_cell, row_names.values())):
-        is_next_to_images = path.parent.parent.name == IMAGE_FOLDER
-        for row, name in row_names.items():
-            images[row] = path.parent / (Path(name).name if is_next_to_images else name)
+    row_names = {row: _join_path(cells[:first_x]) for row, cells in body}
+    rows_are_images = not any(map(parse_number_cell, row_names.values()))
+    images = {row: _locate_image(path, name) for row, name in row_names.items()} if rows_are_images else {}
 
-    tables = {
-        name: ParsedTable(path, [], {"x": f"{name} x", "y": f"{name} y"}, [], notes, description)
-        for name in columns_by_body_part
-    }
+    tables = {}
+    for name in columns_by_body_part:
+        found = {"x": f"{name} x", "y": f"{name} y"}  # what messages call the columns
+        tables[name] = ParsedTable(path, header=[], found=found, rows=[], notes=notes, description=description)
     for row, cells in body:
         check_width(path, len(coords), row, cells)
-        frame = str(row) if images else row_names[row]
+        frame = str(row) if rows_are_images else row_names[row]
         filled_cells = {position: cell.replace(",", ".") for position, cell in enumerate(cells) if cell not in UNKNOWN}
         for name, columns in columns_by_body_part.items():
             point = {key: filled_cells.get(position, "") for key, position in columns.items()}
-            visibility = parse_number_cell(point.get("visible", ""))
-            # Unlike COCO, Lightning Pose ignores where a hidden point lies.
-            if visibility is None or visibility.value == _VISIBLE:
+            if not _is_hidden(point):
                 tables[name].rows.append((row, point | {"point": name, "frame": frame}))
     return tables, images
+
+
+def _join_path(cells: Sequence[str]) -> str:
+    return "/".join(cell for cell in cells if cell).replace("\\", "/")
+
+
+def _locate_image(table_path: Path, name: str) -> Path:
+    """Return the file of an image. For a table in labeled-data/<video>, only the image's file name counts."""
+    is_next_to_images = table_path.parent.parent.name == IMAGE_FOLDER
+    return table_path.parent / (Path(name).name if is_next_to_images else name)
+
+
+def _is_hidden(point: Mapping[str, str]) -> bool:
+    """Return whether a point is flagged as not visible. Unlike COCO, Lightning Pose ignores where such a point lies."""
+    visibility = parse_number_cell(point.get("visible", ""))
+    return visibility is not None and visibility.value != _VISIBLE
 
 
 def _find_columns(
@@ -85,26 +98,38 @@ def _find_columns(
 
     A table for several animals has a header row ``individuals``. Those without any keypoint are ignored.
     """
-    individuals = dict(enumerate(header.get("individuals", ())))
-    filled_columns = {position for _, cells in body for position, cell in enumerate(cells) if cell not in UNKNOWN}
-    filled_x_columns = [position for position, key in enumerate(coords) if key == "x" and position in filled_columns]
-    annotated_individuals = {individuals.get(position, _NO_INDIVIDUAL) for position in filled_x_columns}
+    individual_by_column = dict(enumerate(header.get("individuals", ())))
+    annotated_individuals = {
+        individual_by_column.get(position, _NO_INDIVIDUAL) for position in _find_filled_x_columns(coords, body)
+    }
     if len(annotated_individuals - {_NO_INDIVIDUAL}) > 1:
         raise DataError(
             f"{path} has points of several individuals, and medvid follows only one. Crop the videos to one each. If "
             "they look different, remove the row 'individuals', and give their body parts different names."
         )
+
+    # In a table without any points, no individual is ignored, so the names of body parts may repeat.
+    has_points = bool(annotated_individuals)
     body_parts: dict[str, dict[str, int]] = {}
     for position, (name, key) in enumerate(zip(header.get("bodyparts", ()), coords, strict=False)):
-        is_ignored = annotated_individuals and individuals.get(position, _NO_INDIVIDUAL) not in annotated_individuals
-        if key in ("", "coords") or is_ignored:
+        if key in ("", "coords"):  # a column that identifies the row
             continue
-        first_position = body_parts.setdefault(name, {}).setdefault(key, position)
-        if first_position != position and annotated_individuals:
+        if has_points and individual_by_column.get(position, _NO_INDIVIDUAL) not in annotated_individuals:
+            continue
+        columns = body_parts.setdefault(name, {})
+        if key not in columns:
+            columns[key] = position
+        elif has_points:
             raise DataError(f"{path}, column {position + 1}: {name!r} has a second {key}. Rename or remove one.")
     if not body_parts or not all(name and {"x", "y"} <= columns.keys() for name, columns in body_parts.items()):
         raise DataError(f"{path}: each x and y in the row 'coords' needs a name above it, in a row 'bodyparts'.")
     return body_parts
+
+
+def _find_filled_x_columns(coords: Sequence[str], body: Sequence[Line]) -> list[int]:
+    """Return the positions of the x columns that have a value in any row."""
+    filled_columns = {position for _, cells in body for position, cell in enumerate(cells) if cell not in UNKNOWN}
+    return [position for position, key in enumerate(coords) if key == "x" and position in filled_columns]
 
 
 def find_frames(images: Mapping[int, Path], video: Source, location: str) -> dict[int, int]:
@@ -115,8 +140,8 @@ def find_frames(images: Mapping[int, Path], video: Source, location: str) -> dic
     if video.reader == "frames":
         frames = {Path(path).stem: frame for frame, path in enumerate(video.paths)}
     else:
-        numbered = (re.fullmatch(r"\D*([0-9]{1,9})", image.stem) for image in images.values())
-        frames = {match[0]: int(match[1]) for match in numbered if match}
+        matches = (_NUMBERED_STEM.fullmatch(image.stem) for image in images.values())
+        frames = {match.string: int(match["frame"]) for match in matches if match}
     size = image_size(video)
     for image in images.values():
         if image.stem not in frames:

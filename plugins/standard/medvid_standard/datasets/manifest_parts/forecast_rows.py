@@ -20,6 +20,7 @@ from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.divided_cases import find_undivided_id
 from medvid_standard.datasets.listing import Listing
+from medvid_standard.datasets.manifest_parts.history_case import make_forecast_output
 from medvid_standard.datasets.manifest_parts.labels import (
     find_number_column,
     make_column_error,
@@ -29,12 +30,7 @@ from medvid_standard.datasets.manifest_parts.manifest_rows import (
     ManifestRow,
 )
 from medvid_standard.datasets.manifest_parts.row_reader import RowReader
-from medvid_standard.datasets.manifest_parts.visits import (
-    ForecastTimes,
-    list_histories,
-    make_forecast_output,
-    name_series,
-)
+from medvid_standard.datasets.manifest_parts.visits import ForecastTimes, list_histories, name_series
 from medvid_standard.tables import ParsedTable
 
 _VISITS_LAYOUT = "several visits of a patient (group_id), each with a visit_time and the number to forecast"

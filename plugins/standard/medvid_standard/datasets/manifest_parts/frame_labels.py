@@ -4,25 +4,28 @@ A cell is ``0`` for a normal clip, ``1`` for an abnormal one, or the abnormal fr
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from medvid.measuring.names import id_key
+from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
-from medvid_standard.datasets.manifest_parts.events.marks import (
-    MAX_OVERRUN_S,
-    EventTrack,
-    convert_track_to_marks,
-    paint_frames,
-)
+from medvid_standard.datasets.manifest_parts.events.clip_times import MAX_OVERRUN_S
+from medvid_standard.datasets.manifest_parts.events.marks import EventTrack, paint_frames
+from medvid_standard.datasets.manifest_parts.events.span_conversion import convert_track_to_marks
 from medvid_standard.datasets.manifest_parts.events.spans import parse_spans
 
-_DATE = re.compile(r"\d{4}-\d\d-\d\d|\d\d?[./]\d\d?[./]\d{2,4}|\d\d?[-. ]+[^\W\d]{3}|[^\W\d]{3}[- ]\d\d")
+_DATE = re.compile(
+    r"\d{4}-\d\d-\d\d"  # 2020-10-20
+    r"|\d\d?[./]\d\d?[./]\d{2,4}"  # 20.10.2020 or 10/20/20
+    r"|\d\d?[-. ]+[^\W\d]{3}"  # 20-Oct
+    r"|[^\W\d]{3}[- ]\d\d"  # Oct-20
+)
 _CLIP_FLAGS = dict.fromkeys(("0", "false", "no"), 0) | dict.fromkeys(("1", "true", "yes"), 1)
 # Frame numbers are suspected of being seconds only at this frame rate or more, and if a clip lasts this long.
 _MIN_FPS = 4
@@ -46,8 +49,11 @@ def read_anomaly(text: str, clip: CineInfo, location: str, notes: list[Note]) ->
     Raises:
         DataError: the cell cannot be read, or does not fit the clip.
     """
-    if (abnormal := parse_clip_flag(text)) is not None:
-        return abnormal, () if abnormal else (0.0,) * clip.frames
+    clip_flag = parse_clip_flag(text)
+    if clip_flag == 0:
+        return 0, (0.0,) * clip.frames
+    if clip_flag == 1:
+        return 1, ()
     normalised = id_key(text)
     if re.fullmatch("[0-9]{1,9}", normalised):
         raise DataError(
@@ -61,10 +67,11 @@ def read_anomaly(text: str, clip: CineInfo, location: str, notes: list[Note]) ->
         )
     if not (spans := parse_spans(text, location, has_labels=False)):
         raise DataError(f"{location}: {text!r} names no frames. Write 0, 1, or frames such as 10-20.")
-    marks = convert_track_to_marks(
-        EventTrack([span._replace(name="abnormal") for span in spans], "bout"), clip, location, notes
+    track = EventTrack([span._replace(name="abnormal") for span in spans], kind="bout")
+    marks = convert_track_to_marks(track, clip, location, notes)
+    return 1, paint_frames(
+        marks, values={"abnormal": 1.0}, unmarked=[0.0] * clip.frames, location=location, notes=notes
     )
-    return 1, paint_frames(marks, {"abnormal": 1.0}, [0.0] * clip.frames, location, notes)
 
 
 def parse_clip_flag(text: str) -> int | None:
@@ -75,21 +82,38 @@ def parse_clip_flag(text: str) -> int | None:
 def check_label_units(cases: Sequence[Case]) -> tuple[Note, ...]:
     """Return warnings if the frame labels of all clips look like seconds, or as if they counted from 1."""
     notes: list[Note] = []
-    for name, column in (("frame_label", "frame_labels"), ("anomaly", "anomaly")):
-        extents = []
-        for case in cases:
-            values = np.asarray(case.frame_targets.get(name, ()))
-            labelled = np.flatnonzero(values == 1 if name == "anomaly" else ~np.isnan(values))
-            if labelled.size:
-                extents.append(_LabelExtent(int(labelled[0]), int(labelled[-1]), case.frames, case.fps or 1.0))
-        fit_as_seconds = all(
-            extent.fps >= _MIN_FPS and extent.last <= extent.num_frames / extent.fps + MAX_OVERRUN_S
-            for extent in extents
-        )
-        has_evidence = any(extent.last > 1 and extent.num_frames >= _MIN_DURATION_S * extent.fps for extent in extents)
-        if fit_as_seconds and has_evidence:
-            text = f"The column {column} names only the first few frames of every clip, no more than it has seconds"
-            notes.append(Remark("guess", f"{text}: if seconds are meant, write them as 4s-9s or 0:04-0:09."))
-        elif name != "anomaly" and len(extents) > 2 and all(extent.first == 1 for extent in extents):
-            notes.append(f"The column {column} starts at frame 1 in every clip, but frames count from 0.")
+    class_extents = _list_extents(cases, "frame_label", is_labelled=lambda values: ~np.isnan(values))
+    if _look_like_seconds(class_extents):
+        notes.append(_make_seconds_warning("frame_labels"))
+    elif len(class_extents) > 2 and all(extent.first == 1 for extent in class_extents):
+        notes.append("The column frame_labels starts at frame 1 in every clip, but frames count from 0.")
+
+    anomaly_extents = _list_extents(cases, "anomaly", is_labelled=lambda values: values == 1)
+    if _look_like_seconds(anomaly_extents):
+        notes.append(_make_seconds_warning("anomaly"))
     return tuple(notes)
+
+
+def _list_extents(cases: Sequence[Case], output_name: str, is_labelled: Callable[[Array], Array]) -> list[_LabelExtent]:
+    """Return the extent of the labelled frames of each case that has any."""
+    extents = []
+    for case in cases:
+        values = np.asarray(case.frame_targets.get(output_name, ()))
+        frames = np.flatnonzero(is_labelled(values))
+        if frames.size:
+            extents.append(_LabelExtent(int(frames[0]), int(frames[-1]), case.frames, case.fps or 1.0))
+    return extents
+
+
+def _look_like_seconds(extents: Sequence[_LabelExtent]) -> bool:
+    """Return whether no clip has a frame number above its duration, as with ``4-9`` in a clip of 10 s at 30 fps."""
+    fit_as_seconds = all(
+        extent.fps >= _MIN_FPS and extent.last <= extent.num_frames / extent.fps + MAX_OVERRUN_S for extent in extents
+    )
+    has_evidence = any(extent.last > 1 and extent.num_frames >= _MIN_DURATION_S * extent.fps for extent in extents)
+    return fit_as_seconds and has_evidence
+
+
+def _make_seconds_warning(column: str) -> Remark:
+    text = f"The column {column} names only the first few frames of every clip, no more than it has seconds"
+    return Remark("guess", f"{text}: if seconds are meant, write them as 4s-9s or 0:04-0:09.")

@@ -15,7 +15,6 @@ which ``column.add_note(…)`` also adds. ``table.found`` maps each recognised c
 """
 
 import functools
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -25,11 +24,10 @@ from medvid.cohort.identifiers import is_identifying
 from medvid.cohort.new_data import NewData
 from medvid.evaluation.analysis.shortcuts.columns import MAX_COLUMNS
 from medvid.media.files import FileVersion
-from medvid_core.errors import DataError, did_you_mean, join_truncated
+from medvid_core.errors import DataError, did_you_mean
 from medvid_core.remarks import Remark
+from medvid_standard.datasets.manifest_parts.duplicate_rows import drop_duplicate_rows
 from medvid_standard.datasets.manifest_parts.events.files import MEDIA_COLUMN
-from medvid_standard.datasets.manifest_parts.labels import make_column_error
-from medvid_standard.datasets.manifest_parts.listed_videos import list_videos
 from medvid_standard.datasets.manifest_parts.manifest_cells import (
     complete_files,
     normalise_ids,
@@ -37,7 +35,13 @@ from medvid_standard.datasets.manifest_parts.manifest_cells import (
     normalise_numbers,
     normalise_scales,
 )
-from medvid_standard.datasets.manifest_parts.patient_columns import is_trial_arm
+from medvid_standard.datasets.manifest_parts.manifest_table import (
+    FILE_ALIASES,
+    ID_COLUMNS,
+    KNOWN_COLUMNS,
+    PATH_COLUMNS,
+    open_manifest,
+)
 from medvid_standard.datasets.tables import respell_path
 from medvid_standard.tables import ParsedTable, TableColumn, column_key, is_table, open_table
 from medvid_standard.tables.columns import format_rows
@@ -46,30 +50,10 @@ from medvid_standard.tables.table import OTHER_SUFFIXES, SUFFIXES
 if TYPE_CHECKING:
     from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
 
-FILE_ALIASES = ("filename", "filepath", "path", "video", "videofile", "videopath", "clip")
-"""Other names of the column ``file``."""
-
-PATH_COLUMNS = ("file", "mask", "points", "frame_labels")
-_ID_COLUMNS = {"group_id": "patient", "study_id": "study"}
-KNOWN_COLUMNS = (
-    *PATH_COLUMNS,
-    *_ID_COLUMNS,
-    "label",
-    "anomaly",
-    "case_id",
-    "split",
-    "fps",
-    "spacing_mm",
-    "stratum",
-    "view",
-    "visit_time",
-)
 SPLITS = {"train": "train", "training": "train", "test": "test", "testing": "test"}
 SPLITS |= dict.fromkeys(("val", "valid", "validation", "validate", "dev"), "val")
 
 _TRUE_WORDS = ("1", "x", "y", "yes", "true")
-
-_NumberedRow = tuple[int, dict[str, str]]
 
 
 @dataclass(frozen=True)
@@ -85,9 +69,11 @@ def find_manifests(folder: Path) -> list[Path]:
     """Return the tables of a folder that are called ``manifest``: one for each format, the preferred format first."""
     suffixes = [variant for suffix in (*SUFFIXES, *OTHER_SUFFIXES) for variant in (suffix, suffix.upper())]
     paths = [folder / f"{name}{suffix}" for suffix in suffixes for name in ("manifest", "Manifest", "MANIFEST")]
-    # In reverse, so that the first spelling of a name overwrites the later ones.
-    by_suffix = {path.suffix.lower(): path for path in reversed(paths) if path.is_file() and _lists_clips(path)}
-    return list(reversed(by_suffix.values()))
+    first_by_format: dict[str, Path] = {}
+    for path in paths:
+        if path.is_file() and _lists_clips(path):
+            first_by_format.setdefault(path.suffix.lower(), path)
+    return list(first_by_format.values())
 
 
 def is_manifest(path: Path) -> bool:
@@ -128,28 +114,24 @@ def read_rows(path: Path, config: ManifestConfig, annotated: bool = True) -> tup
     if trained_model and not (config.labels or config.classes):
         # Its class names must be known before reading, or one called None or NA would be read as an empty cell.
         config = replace(config, labels=trained_model.list_classes("classification", "ordinal", "multilabel"))
-    table = _open_manifest(path, config, numeric_columns, annotated)
+    table = open_manifest(path, config, numeric_columns, annotated)
 
     _normalise_paths(table, path, config.progression)
     complete_files(table)
     _normalise_categories(table)
     if annotated:
         _normalise_label_column(table, config)
-    _replace_column(table, "fps", normalise_scales(table.column("fps"), max_values=1, unit="fps"))
-    _replace_column(table, "spacing_mm", normalise_scales(table.column("spacing_mm"), max_values=2, unit="mm"))
+    _normalise_fps_and_spacing(table)
     _note_excluded(table)
-    for name in numeric_columns:
-        if name in table.found:
-            _replace_column(table, name, normalise_numbers(table, name, is_only_number=len(numeric_columns) == 1))
+    _normalise_numeric_columns(table, numeric_columns)
     _propagate_patients([cells for _, cells in table.rows])
-    if is_identifying(config.group_column):  # as metadata, its cells are pseudonymised wherever the cases go
-        for _, cells in table.rows:
-            cells[config.group_column] = cells["group_id"]
+    _copy_identifying_ids(table, config.group_column)
 
     if annotated:
         _note_untested_columns(table, path)
+    # A row without a file is a planned visit of a forecasting data set.
     planned_visits = [(number, cells) for number, cells in table.rows if not cells["file"]]
-    clip_rows = _drop_duplicate_rows(table, ["label", *_ID_COLUMNS, "split", *numeric_columns])
+    clip_rows = drop_duplicate_rows(table, checked_columns=["label", *ID_COLUMNS, "split", *numeric_columns])
     return [_make_row(number, cells) for number, cells in (*clip_rows, *planned_visits)], table
 
 
@@ -187,7 +169,7 @@ def _normalise_paths(table: ParsedTable, manifest_path: Path, forecast_column: s
 def _normalise_categories(table: ParsedTable) -> None:
     """Give each split, patient, study, view and stratum one spelling, and check the case ids."""
     _replace_column(table, "split", _normalise_splits(table.column("split")))
-    for name, kind in _ID_COLUMNS.items():
+    for name, kind in ID_COLUMNS.items():
         _replace_column(table, name, normalise_ids(table.column(name), kind, dict(table.rows)))
     table.column("case_id").check_ids()
     for name in ("view", "stratum"):
@@ -205,72 +187,31 @@ def _normalise_label_column(table: ParsedTable, config: ManifestConfig) -> None:
             cells["stratum"] = cells.get("label", "")
 
 
+def _normalise_fps_and_spacing(table: ParsedTable) -> None:
+    _replace_column(table, "fps", normalise_scales(table.column("fps"), max_values=1, unit="fps"))
+    _replace_column(table, "spacing_mm", normalise_scales(table.column("spacing_mm"), max_values=2, unit="mm"))
+
+
+def _normalise_numeric_columns(table: ParsedTable, names: Sequence[str]) -> None:
+    for name in names:
+        if name in table.found:
+            _replace_column(table, name, normalise_numbers(table, name, is_only_number=len(names) == 1))
+
+
+def _copy_identifying_ids(table: ParsedTable, group_column: str) -> None:
+    """Repeat the patient ids as metadata if their header, ``dataset.group_column``, says that they identify a person.
+
+    Metadata with such a header is pseudonymised wherever the cases go.
+    """
+    if is_identifying(group_column):
+        for _, cells in table.rows:
+            cells[group_column] = cells["group_id"]
+
+
 def _make_row(number: int, cells: Mapping[str, str]) -> ManifestRow:
     known_cells = {column: text for column, text in cells.items() if column in KNOWN_COLUMNS}
     extra_cells = {column: text for column, text in cells.items() if column not in KNOWN_COLUMNS}
     return ManifestRow(number, known_cells, extra_cells)
-
-
-def _open_manifest(path: Path, config: ManifestConfig, numeric_columns: Sequence[str], annotated: bool) -> ParsedTable:
-    """Read the table, and check that it has rows and the required columns."""
-    header_settings = {"label": config.label_column if annotated else "label", "group_id": config.group_column}
-    custom_headers = {name: header for name, header in header_settings.items() if header != name}
-    # Columns are matched in this order, so those that settings name take precedence over the usual ones.
-    aliases: dict[str, Sequence[str]] = {"file": ("file", *FILE_ALIASES, *MEDIA_COLUMN)}
-    aliases |= {name: (header,) for name, header in custom_headers.items()}
-    for name in (*numeric_columns, *KNOWN_COLUMNS, config.series_column):
-        if name:
-            aliases.setdefault(name, (name,))
-    # These cells are kept as written, even if they look like a missing value.
-    literal_values = {"label": (*config.labels, *config.classes), "mask": ("none", "None", "NONE")}
-    table = open_table(path, (), aliases, keep=literal_values, literal=True, decimals=(*numeric_columns, "fps"))
-    if not table.header:
-        raise DataError(f"{path} is empty. It must be a table with a header and one row for each clip.")
-    for name, header in custom_headers.items():
-        if name not in table.found:
-            raise make_column_error(path, header, f"{name.removesuffix('_id')}_column", table.header)
-    table = list_videos(table, config)
-    if "file" not in table.found:
-        raise DataError(
-            f"{path} has no column 'file'.{did_you_mean('file', table.header)} Columns found: "
-            f"{table.format_columns()}. Rename the column that holds the path of each clip to 'file'."
-        )
-    if not table.rows:
-        raise DataError(f"{path} has a header and no rows. Add one row for each clip.")
-    for name in ("case_id", "study_id", "group_id"):
-        is_loose_match = table.found.get(name, name).lower() != name  # such as "Case ID" for case_id
-        if is_loose_match and name not in custom_headers:
-            _demote_misleading_column(table, name)
-    return table
-
-
-def _demote_misleading_column(table: ParsedTable, name: str) -> None:
-    """Keep a column as metadata if it is not what its name suggests.
-
-    "Case ID" often identifies a patient or an admission, and stored runs and folds identify the clips by their files.
-    A "Study ID" that all rows share is that of a clinical trial, and a "Group ID" may be the trial's arm.
-    """
-    column = table.column(name)
-    if name == "case_id":
-        column.add_note(
-            Remark(
-                "note",
-                "the values are not used: the clips are named by their files. To name them by this column, call it "
-                "case_id",
-            )
-        )
-    elif name == "group_id" and is_trial_arm(table):
-        column.add_note(
-            "the values seem to name groups of patients, and are not used; if they name the patient, call the column "
-            "group_id"
-        )
-    elif name == "study_id" and len(column.texts) > 2 and len(set(column.texts.values())) == 1:
-        column.add_note(f"every row has the same value, so the column is not taken for {name}")
-    else:
-        return
-    del table.found[name]
-    for _, cells in table.rows:
-        cells[column.name] = cells.pop(name)
 
 
 def _replace_column(table: ParsedTable, name: str, texts: Mapping[int, str]) -> None:
@@ -305,62 +246,15 @@ def _note_excluded(table: ParsedTable) -> None:
 
 
 def _propagate_patients(rows: Sequence[dict[str, str]]) -> None:
-    """Copy a study's patient to all its rows, so that no split divides it. Merged cells fill only the first row."""
+    """Copy a study's patient to all rows of the study, so that no split divides it.
+
+    A spreadsheet whose cells are merged across a study gives the patient only in the first row.
+    """
     patients: dict[str, set[str]] = {}
     for cells in rows:
         if cells.get("study_id") and cells.get("group_id"):
             patients.setdefault(cells["study_id"], set()).add(cells["group_id"])
     for cells in rows:
-        if len(study_patients := patients.get(cells.get("study_id", ""), set())) == 1:
+        study_patients = patients.get(cells.get("study_id", ""), set())
+        if len(study_patients) == 1:
             (cells["group_id"],) = study_patients
-
-
-def _drop_duplicate_rows(table: ParsedTable, checked_columns: Sequence[str]) -> list[_NumberedRow]:
-    """Return the rows without duplicates. One file may be several cases if they have different case ids.
-
-    Such cases get a warning if they differ in one of the ``checked_columns``.
-    """
-    first_row_by_case: dict[tuple[str, str], _NumberedRow] = {}
-    first_row_by_file: dict[str, _NumberedRow] = {}
-    duplicate_rows = []
-    contradictions = []
-    for number, cells in table.rows:
-        if not cells["file"]:  # a planned visit
-            continue
-        file = os.path.normpath(cells["file"])
-        case_row, case_cells = first_row_by_case.setdefault((file, cells.get("case_id", "")), (number, cells))
-        file_row, file_cells = first_row_by_file.setdefault(file, (number, cells))
-        is_duplicate = case_row != number
-        if is_duplicate:
-            _require_same_cells(table, (case_row, case_cells), (number, cells))
-            duplicate_rows.append(number)
-        elif differing := [name for name in checked_columns if _contradict(file_cells.get(name), cells.get(name))]:
-            contradictions.append(f"rows {file_row} and {number} ({table.found[differing[0]]})")
-    if duplicate_rows:
-        table.notes.append(
-            Remark(
-                "note", f"In {table.path.name}, repeats of earlier rows are excluded: {format_rows(duplicate_rows)}."
-            )
-        )
-    if contradictions:
-        table.notes.append(
-            f"In {table.path.name}, the same file has different values in {join_truncated(contradictions)}."
-        )
-    return list(first_row_by_case.values())
-
-
-def _require_same_cells(table: ParsedTable, first: _NumberedRow, repeat: _NumberedRow) -> None:
-    """Raise `DataError` if two rows of one case differ in a recognised column."""
-    first_number, first_cells = first
-    number, cells = repeat
-    differing = [name for name in table.found if name != "file" and first_cells.get(name) != cells.get(name)]
-    if differing:
-        headers = [table.found[name] for name in differing]
-        raise DataError(
-            f"{table.path}: rows {first_number} and {number} name the same file but differ in "
-            f"{join_truncated(headers)}. Remove one, or give each a case_id if both are meant."
-        )
-
-
-def _contradict(first_cell: str | None, second_cell: str | None) -> bool:
-    return bool(first_cell and second_cell) and first_cell != second_cell

@@ -12,10 +12,7 @@ from typing import Any
 from medvid.cohort.new_data import NewData
 from medvid.measuring.vocabulary import find_term
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
-from medvid_standard.datasets.manifest_parts.manifest_rows import (
-    FILE_ALIASES,
-    KNOWN_COLUMNS,
-)
+from medvid_standard.datasets.manifest_parts.manifest_table import FILE_ALIASES, KNOWN_COLUMNS
 from medvid_standard.tables import open_table
 from medvid_standard.tables.columns import HeaderIndex, split_header
 

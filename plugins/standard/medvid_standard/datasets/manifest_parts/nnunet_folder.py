@@ -32,13 +32,14 @@ from medvid_standard.formats.detect import reader_by_name
 from medvid_standard.tables import ParsedTable
 
 _SPLIT_BY_SUFFIX = {"Tr": "train", "Val": "val", "Ts": "test"}
-_CHANNEL = re.compile(r"_\d{4}$")
-_BEFORE_FRAME = re.compile(r".+?(?=[-_. ]+(frame|slice)[-_ ]*\d)", re.IGNORECASE)
-_NAMED_PATIENT = re.compile(r".*?(patient|subject|case|video|seq|(?<![a-z])p)[-_ ]*\d+(?=[-_. ]|$)", re.IGNORECASE)
+_CHANNEL = re.compile(r"_\d{4}$")  # "_0000"
+_BEFORE_FRAME = re.compile(r".+?(?=[-_. ]+(frame|slice)[-_ ]*\d)", re.IGNORECASE)  # "a_2CH" of "a_2CH_frame07"
+_NAMED_PATIENT = re.compile(  # "patient01" of "patient01_ED", or "site_p7" of "site_p7_ED"
+    r".*?(patient|subject|case|video|seq|(?<![a-z])p)[-_ ]*\d+(?=[-_. ]|$)", re.IGNORECASE
+)
 _UP_TO_NUMBER = r"\D*\d[^-_. ]*(?=[-_. ])"
-"""The prefix of a name up to the end of its first word with a digit, if another word follows."""
-_MAX_SMALL_COUNT = 4
-"""A prefix is no patient id if it forms at most this many groups, and one of them has more names than this."""
+"""A name up to the end of its first word with a digit, if another word follows: "site1" of "site1_07_ED"."""
+_MAX_FEW = 4  # for `_find_numbered_patients`: at most this many groups are "few", and a larger group is "large"
 
 
 def can_read(root: Path) -> bool:
@@ -53,12 +54,12 @@ def read_folder(root: Path, config: ManifestConfig) -> tuple[list[ManifestRow], 
     Raises:
         DataError: if the folder violates nnU-Net's format.
     """
-    table = ParsedTable(root / "dataset.json", [], {}, [])
+    table = ParsedTable(root / "dataset.json", header=[], found={}, rows=[])
     description = read_json(table.path)
     folds_path = root / "splits_final.json"
     try:
         config = _name_classes(description.get("labels", {}), config, table.notes)
-        val_cases = set(parse_json(folds_path.read_bytes())[0]["val"] if folds_path.is_file() else ())
+        val_cases = _read_val_cases(folds_path)
     except (AttributeError, LookupError, TypeError, ValueError) as error:
         raise DataError(f"{root}: correct the labels in {table.path.name}, or {folds_path.name} ({error}).") from None
     cases = _list_cases(root, description, val_cases)
@@ -73,9 +74,17 @@ def read_folder(root: Path, config: ManifestConfig) -> tuple[list[ManifestRow], 
     return [ManifestRow(number, cells) for number, cells in enumerate(rows, 1)], table, config
 
 
+def _read_val_cases(folds_path: Path) -> set[str]:
+    """Return the validation cases of the first fold in a file such as ``[{"train": […], "val": […]}, …]``."""
+    if not folds_path.is_file():
+        return set()
+    first_fold = parse_json(folds_path.read_bytes())[0]
+    return set(first_fold["val"])
+
+
 def _list_cases(root: Path, description: dict[str, Any], val_cases: Collection[str]) -> dict[str, dict[str, str]]:
     """Return the file, mask and split of each case. Raises `DataError` if there is none, or it has several channels."""
-    # The Decathlon names an image like its mask, and keeps all channels in one file.
+    # The Medical Segmentation Decathlon names an image like its mask, and keeps all channels in one file.
     is_decathlon = any((root / "labelsTr" / path.name).exists() for path in _list_files(root / "imagesTr"))
     has_stacked_channels = is_decathlon and len(description.get("modality", ())) > 1
     cases: dict[str, dict[str, str]] = {}
@@ -107,32 +116,46 @@ def _list_files(folder: Path) -> list[Path]:
 
 def _name_classes(labels: dict[str, Any], config: ManifestConfig, notes: list[Note]) -> ManifestConfig:
     """Return the settings with the classes of ``dataset.json``, unless the user has set them."""
-    if all(map(str.isdecimal, labels)):  # version 1 and the Decathlon give the name of each number
-        labels = {name: number for number, name in labels.items()}
-    regions = {
-        name: list(map(int, value)) if isinstance(value, list) else [int(value)] for name, value in labels.items()
-    }
-    if config.mask_ignore < 0 and "ignore" in regions:
-        config = replace(config, mask_ignore=regions["ignore"][0])
-    values = sorted({0}.union(*regions.values()) - {config.mask_ignore})
-    if config.classes or config.mask_values or config.mask_nonzero or len(values) < 2:
+    values_by_name = _read_label_values(labels)
+    has_ignore_setting = config.mask_ignore >= 0
+    if "ignore" in values_by_name and not has_ignore_setting:
+        config = replace(config, mask_ignore=values_by_name["ignore"][0])
+    mask_values = sorted({0}.union(*values_by_name.values()) - {config.mask_ignore})
+    has_class_settings = config.classes or config.mask_values or config.mask_nonzero
+    if has_class_settings or len(mask_values) < 2:
         return config
-    if any(len(region) > 1 for region in regions.values()):
-        notes.append(
-            Remark("note", "Each value of the masks is a class, and regions of several values are not scored.")
-        )
-    names = {0: "background"} | {region[0]: name for name, region in regions.items() if len(region) == 1}
-    classes = tuple(names.get(value, f"class{value}") for value in values)
-    return replace(config, classes=classes if len(classes) > 2 else classes[1:], mask_values=tuple(values))
+
+    if any(len(values) > 1 for values in values_by_name.values()):
+        text = "Each value of the masks is a class, and regions of several values are not scored."
+        notes.append(Remark("note", text))
+    name_by_value = {0: "background"} | {values[0]: name for name, values in values_by_name.items() if len(values) == 1}
+    classes = tuple(name_by_value.get(value, f"class{value}") for value in mask_values)
+    if len(classes) == 2:
+        classes = classes[1:]  # for binary masks, only the foreground is named
+    return replace(config, classes=classes, mask_values=tuple(mask_values))
+
+
+def _read_label_values(labels: dict[str, Any]) -> dict[str, list[int]]:
+    """Return the mask values of each label. A *region* has several: ``{"wall": 1, "heart": [1, 2]}``."""
+    if all(map(str.isdecimal, labels)):  # version 1 and the Decathlon give the name of each number: {"1": "wall"}
+        labels = {name: number for number, name in labels.items()}
+    return {name: list(map(int, value)) if isinstance(value, list) else [int(value)] for name, value in labels.items()}
 
 
 def _find_patients(cases: Collection[str]) -> dict[str, str]:
-    """Return the patient of each case: what its name begins with, as ``p01`` in ``p01_2CH_ED``, or else the case."""
-    videos = {case: case for case in cases} | _match_prefixes(_BEFORE_FRAME, cases)
-    names = set(videos.values())
-    patients = _match_prefixes(_NAMED_PATIENT, names)
-    patients |= _find_numbered_patients(names - patients.keys())
-    return {case: patients.get(video, video) for case, video in videos.items()}
+    """Guess the patient of each case from the beginning of its name, as ``p01`` from ``p01_2CH_frame07``.
+
+    The number of a frame or slice is cut off first, which leaves the name of a video. Its patient is then:
+
+    1. the name up to a word such as "patient" with a number;
+    2. or else the name up to another number, see `_find_numbered_patients`;
+    3. or else the video itself.
+    """
+    video_by_case = {case: case for case in cases} | _match_prefixes(_BEFORE_FRAME, cases)
+    videos = set(video_by_case.values())
+    patient_by_video = _match_prefixes(_NAMED_PATIENT, videos)
+    patient_by_video |= _find_numbered_patients(videos - patient_by_video.keys())
+    return {case: patient_by_video.get(video, video) for case, video in video_by_case.items()}
 
 
 def _find_numbered_patients(names: Collection[str]) -> dict[str, str]:
@@ -141,10 +164,13 @@ def _find_numbered_patients(names: Collection[str]) -> dict[str, str]:
     A number that makes only a few large groups is that of a hospital, a year or a view.
     """
     for num_numbers in (1, 2, 3):
-        patients = _match_prefixes(re.compile(_UP_TO_NUMBER * num_numbers), names)
-        sizes = Counter(patients.values()).values()
-        if sizes and (len(sizes) > _MAX_SMALL_COUNT or max(sizes) <= _MAX_SMALL_COUNT):
-            return patients
+        prefix_by_name = _match_prefixes(re.compile(_UP_TO_NUMBER * num_numbers), names)
+        if not prefix_by_name:
+            continue
+        group_sizes = Counter(prefix_by_name.values()).values()
+        has_few_large_groups = len(group_sizes) <= _MAX_FEW and max(group_sizes) > _MAX_FEW
+        if not has_few_large_groups:
+            return prefix_by_name
     return {}
 
 

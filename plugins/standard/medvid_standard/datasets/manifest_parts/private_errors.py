@@ -11,13 +11,8 @@ from medvid.media.formats import strip_media_suffix
 from medvid_core.data.cases import Case, Source
 from medvid_core.errors import DataError
 from medvid_standard.datasets.manifest_parts.events.files import MEDIA_COLUMN
-from medvid_standard.datasets.manifest_parts.manifest_rows import (
-    FILE_ALIASES,
-    KNOWN_COLUMNS,
-    PATH_COLUMNS,
-    find_manifests,
-    is_manifest,
-)
+from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests, is_manifest
+from medvid_standard.datasets.manifest_parts.manifest_table import FILE_ALIASES, KNOWN_COLUMNS, PATH_COLUMNS
 from medvid_standard.formats.detect import clip_reader
 from medvid_standard.tables import open_table
 

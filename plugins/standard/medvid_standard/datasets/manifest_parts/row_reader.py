@@ -7,6 +7,9 @@ b.mp4,none,benign           → the case "b", whose masks are all background
 stack.dcm,,malignant        → one case for each slice, if the file holds several
 ```
 
+A *clip* (`Media`) is one sequence of frames, also called a *cine*. A row may name several, such as the slices of a
+cardiac MRI stack; its optional column ``cine`` chooses one. A *covariate* is a number that the model gets as input.
+
 For each row, `RowReader` locates the files, reads the header of each clip, and attaches the annotations. A wrong path
 or cell is an error. A file that exists but cannot be read is only skipped.
 """
@@ -117,19 +120,26 @@ class RowReader:
             case = self._read_clip(row, name, clip, masks, is_only_clip=len(clips) == 1)
             if case is None:
                 continue
-            if self.mask_plan and masks.files:
-                # At least one slice must have masks, so they are required of the last one if no earlier one has any.
-                is_optional = clip is not clips[-1] or any("mask" in earlier.streams for earlier in cases)
-                with self._name_row_in_errors(row, clip, name):
-                    case = attach_masks(case, masks.files, self.mask_plan, clip, optional=is_optional)
-            elif self.mask_plan and masks.are_empty:
-                case = join_masks(case, [], self.mask_plan)
-            cases.append(case)
+            # At least one slice must have masks, so they are required of the last one if no earlier one has any.
+            is_last_chance = clip is clips[-1] and not any("mask" in earlier.streams for earlier in cases)
+            cases.append(self._add_masks(case, row, name, clip, masks, optional=not is_last_chance))
         return cases
+
+    def _add_masks(
+        self, case: Case, row: ManifestRow, name: str, clip: Media, masks: _RowMasks, *, optional: bool
+    ) -> Case:
+        """Return a case with its masks. If they are ``optional``, the files need not have any for this slice."""
+        if self.mask_plan and masks.files:
+            with self._name_row_in_errors(row, clip, name):
+                return attach_masks(case, masks.files, self.mask_plan, clip, optional=optional)
+        if self.mask_plan and masks.are_empty:
+            return join_masks(case, [], self.mask_plan)  # no mask files: every frame is background
+        return case
 
     def _read_clip(self, row: ManifestRow, name: str, clip: Media, masks: _RowMasks, is_only_clip: bool) -> Case | None:
         """Return a clip as a case, still without masks; None if it or its masks are unreadable, which is recorded."""
-        case_id = name if is_only_clip and row.cells.get("case_id") else clip.format_name(name)
+        keeps_given_id = is_only_clip and row.cells.get("case_id")
+        case_id = name if keeps_given_id else clip.format_name(name)
         try:
             info = clip.read_header()
             if masks.files is not None:
@@ -164,7 +174,9 @@ class RowReader:
     def _add_covariates_and_points(self, case: Case, row: ManifestRow, clip: Media) -> Case:
         covariate_streams = _make_covariate_streams(row, self._table_path, self.covariates)
         case = replace(case, streams={**case.streams, **covariate_streams})
-        return case if self.point_column is None else self.point_column.add_to(case, row.number, clip, self._table_path)
+        if self.point_column is None:
+            return case
+        return self.point_column.add_to(case, row.number, clip, self._table_path)
 
     def _make_several_cines_error(
         self, row: ManifestRow, clips: Sequence[Media], mask_files: Media | None
@@ -192,10 +204,12 @@ def _get_metadata_cell(row: ManifestRow, column: str) -> str:
 
 
 def _make_default_name(file: str) -> str:
-    """Return the path without its suffix, or the folder of a glob; only the last component if outside the data."""
+    """Name a row without a case id: ``in/a.mp4`` → ``in/a``; ``a/*.png`` → ``a``; ``../a.mp4`` → ``a``."""
     path = Path(file)
-    path = path.parent if "*" in path.name or "?" in path.name else path.with_name(strip_media_suffix(path))
-    return path.name if path.is_absolute() or ".." in path.parts else path.as_posix()
+    is_glob = "*" in path.name or "?" in path.name
+    path = path.parent if is_glob else path.with_name(strip_media_suffix(path))
+    is_outside_data = path.is_absolute() or ".." in path.parts
+    return path.name if is_outside_data else path.as_posix()
 
 
 def _locate[T](table_path: Path, row: ManifestRow, column: str, find: Callable[[Path, str], T]) -> T:
@@ -215,7 +229,7 @@ def _make_case(
     cells = row.cells
     fps_values = [float(value) for value in cells.get("fps", "").split()]
     fps = fps_values[0] if fps_values else None
-    spacing = [float(value) for value in cells.get("spacing_mm", "").split()]
+    spacing = [float(value) for value in cells.get("spacing_mm", "").split()]  # "0.3 0.4", or "0.3" for both axes
     notes: list[Note] = []
     if fps is not None and info.fps and _is_frame_interval(fps, info.fps):
         notes.append(_FRAME_INTERVAL_WARNING)

@@ -7,7 +7,9 @@ identify a patient, so no message shows one.
 
 import datetime
 import re
+from collections.abc import Mapping
 from dataclasses import replace
+from typing import NamedTuple
 
 from medvid.statistics.forecasting import DAY_S
 from medvid_core.errors import ConfigError, DataError
@@ -28,13 +30,24 @@ _SECONDS_PER_UNIT = {
     "months": YEAR_S / 12,
     "years": YEAR_S,
 }
-_DICOM = re.compile(r"((?:1[89]|2[0-2])\d{6})(\d\d(?:\d\d(?:\d\d(?:\.\d{1,6})?)?)?)?([+-]\d{4})?")  # DA and DT
-_NO_DATE = re.compile(r"0{8}|0000-00-00( 00:00:00)?|00[./]00[./]0{2,4}|9{8}")
+_DICOM = re.compile(  # the value representations DA and DT
+    r"((?:1[89]|2[0-2])\d{6})"  # the day: 20210304
+    r"(\d\d(?:\d\d(?:\d\d(?:\.\d{1,6})?)?)?)?"  # the time: 09, 0930, 093015 or 093015.5
+    r"([+-]\d{4})?"  # the zone: +0100
+)
+_NO_DATE = re.compile(r"0{8}|0000-00-00( 00:00:00)?|00[./]00[./]0{2,4}|9{8}")  # placeholders such as 00.00.0000
 _SHORT_DATE = re.compile(r"(?P<first>\d\d?)(?P<separator>[-/.])\d\d?(?P=separator)(?P<last>\d\d)")  # such as 04.03.21
 _MAX_DAYS = 100_000  # large enough for a spreadsheet's dates, which count days from 1900
 _DAY_COUNT_RANGES = ((693_962, 767_011), (2_415_020, 2_488_070))  # the years 1900 to 2100, as MATLAB and Julian days
 _MISSING_VALUE_CODES = {-99, -999, -9999, 9999, 99999}
 _ADVICE = "Write dates as 2020-12-31, or days since the patient's first visit."
+
+
+class Horizon(NamedTuple):
+    """The time to forecast for: a duration after the last measurement or, if ``is_date``, a visit time."""
+
+    seconds: float
+    is_date: bool
 
 
 def read_visit_seconds(column: TableColumn) -> dict[int, float]:
@@ -43,9 +56,7 @@ def read_visit_seconds(column: TableColumn) -> dict[int, float]:
     Raises:
         DataError: a cell is neither a date nor a time span, the column mixes both, or its numbers cannot be days.
     """
-    filled_column = replace(
-        column, texts=column.drop_placeholders()
-    )  # ``known`` drops the cells that stand for a missing value
+    filled_column = replace(column, texts=column.drop_placeholders())  # without cells such as "?"
     texts = filled_column.drop_placeholders(lambda text: bool(_NO_DATE.fullmatch(text)))
     iso_texts = {row: _convert_dicom_date(text) for row, text in texts.items()}
     dates = {row: text for row, text in iso_texts.items() if parse_date_candidates(text)}
@@ -64,8 +75,8 @@ def read_visit_seconds(column: TableColumn) -> dict[int, float]:
     return _parse_dates(replace(column, texts=dates)) if dates else seconds
 
 
-def read_horizon(text: str, column: TableColumn) -> tuple[float, bool]:
-    """Return ``dataset.horizon`` in seconds, and whether it is a date on the clock of `read_visit_seconds`.
+def read_horizon(text: str, column: TableColumn) -> Horizon:
+    """Read ``dataset.horizon``, such as ``6months`` or ``2030-12-31``. A date is on the clock of `read_visit_seconds`.
 
     Raises:
         ConfigError: it is neither a date nor a time span, or it is a date and the column holds none.
@@ -73,14 +84,15 @@ def read_horizon(text: str, column: TableColumn) -> tuple[float, bool]:
     if re.fullmatch(r"\d{4}-\d\d-\d\d", text) and parse_date_candidates(text):
         if not any(parse_date_candidates(_convert_dicom_date(cell)) for cell in column.texts.values()):
             raise ConfigError(f"dataset.horizon is a date, but {column.table} has none. Give a time, such as 6months.")
-        return datetime.datetime.fromisoformat(text).replace(tzinfo=datetime.UTC).timestamp(), True
+        date = datetime.datetime.fromisoformat(text).replace(tzinfo=datetime.UTC)
+        return Horizon(date.timestamp(), is_date=True)
     span = parse_number_cell(text)
     if span is None or span.unit not in _SECONDS_PER_UNIT or span.value <= 0:
         raise ConfigError(
             "dataset.horizon cannot be read. Give a date, such as 2030-12-31, or a time above 0 with its unit, such "
             "as 90days, 6months or 2years."
         )
-    return span.value * _SECONDS_PER_UNIT[span.unit], False
+    return Horizon(span.value * _SECONDS_PER_UNIT[span.unit], is_date=False)
 
 
 def _convert_dicom_date(text: str) -> str:
@@ -114,29 +126,38 @@ def _parse_durations(column: TableColumn) -> dict[int, float]:
     cell_units = {
         row: number.unit for row in values if (number := parse_number_cell(column.texts[row])) and number.unit
     }
-    header_unit = split_header(column.name)[1]
+    _, header_unit = split_header(column.name)
     unit = header_unit or next(iter(cell_units.values()), "")
+    if not unit:
+        _check_bare_days(column, values)
+        return {row: value * DAY_S for row, value in values.items()}
+
+    cells_need_unit = not header_unit and unit != "days"
     for row, value in values.items():
-        if unit and unit not in _SECONDS_PER_UNIT:
+        if unit not in _SECONDS_PER_UNIT:
             raise DataError(f"{column.format_location(row)}: {unit} is not a unit of time. {_ADVICE}")
-        lacks_unit = not header_unit and row not in cell_units
-        if value and lacks_unit and unit not in ("", "days"):
+        if cells_need_unit and row not in cell_units and value != 0:
             raise DataError(
                 f"{column.format_location(row)}: it has no unit, while others are in {unit}. Use one form for all."
             )
-        if not unit and (resemblance := _describe_implausible_days(column.texts[row], value)):
+    return {row: value * _SECONDS_PER_UNIT[unit] for row, value in values.items()}
+
+
+def _check_bare_days(column: TableColumn, values: Mapping[int, float]) -> None:
+    """Raise or warn if numbers without any unit, which count as days, look like dates, years or missing values."""
+    for row, value in values.items():
+        if resemblance := _describe_implausible_days(column.texts[row], value):
             raise DataError(
                 f"{column.format_location(row)}: it is not a number of days, but looks like {resemblance}. {_ADVICE}"
             )
-    if not unit and values and all(1950 <= value <= 2100 for value in values.values()):
+    if values and all(1950 <= value <= 2100 for value in values.values()):
         raise DataError(
             f"{column.table}, column {column.name}: all numbers look like calendar years, not days. {_ADVICE} If only "
             "years are known, call the column 'visit_time (years)'; if they are days, 'visit_time (days)'."
         )
-    if not unit and _MISSING_VALUE_CODES & set(values.values()):
+    if _MISSING_VALUE_CODES & set(values.values()):
         remedy = "empty the cell if the time is unknown, or else call the column 'visit_time (days)'"
         column.add_note(Remark("guess", f"a code such as -99 or 9999 is taken for days: {remedy}"))
-    return {row: value * _SECONDS_PER_UNIT[unit or "days"] for row, value in values.items()}
 
 
 def _describe_implausible_days(text: str, value: float) -> str:

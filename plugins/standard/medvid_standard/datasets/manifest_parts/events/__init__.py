@@ -1,8 +1,8 @@
 """Convert temporal annotations, from manifest cells or from tools such as BORIS and ELAN, into per-frame labels.
 
 ```
-a file  →  an event table  →  tracks of spans  →  marks on frames  →  outputs and targets
-           `files`            `table_formats`     `marks`             `outputs`, with `unmarked`
+a file  →  an event table         →  tracks of spans  →  marks on frames    →  outputs and targets
+           `files`, `time_table`     `table_formats`     `span_conversion`     `outputs`, with `unmarked`
 ```
 
 - A *span* is a labelled interval as it was written, in frames, seconds or timecodes.

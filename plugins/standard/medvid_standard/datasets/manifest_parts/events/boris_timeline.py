@@ -11,7 +11,8 @@ from collections.abc import Mapping, Sequence
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
-from medvid_standard.datasets.manifest_parts.events.marks import MAX_OVERRUN_S, EventTrack, list_times
+from medvid_standard.datasets.manifest_parts.events.clip_times import MAX_OVERRUN_S, list_times
+from medvid_standard.datasets.manifest_parts.events.marks import EventTrack
 from medvid_standard.tables import ParsedTable
 from medvid_standard.tables.numbers import parse_number_cell
 

@@ -1,9 +1,17 @@
-"""The ``segments.csv`` of a prediction as frame labels, after a user has corrected it.
+"""Read the ``segments.csv`` of a prediction as frame labels, after a user has corrected it.
 
 A row gives its borders both in frames and in seconds. Its cell ``as_predicted`` holds the original values, which shows
-which of them the user has changed. A changed border counts, whether in frames or in seconds, and the user need not
-adjust the neighbouring row: if a row that was predicted as frames 0 to 49 now ends at 59, it takes ten frames from the
-next row. If changed borders contradict each other, the table is rejected.
+which of them the user has changed::
+
+    label,start_frame,end_frame,start_s,end_s,as_predicted
+    cut,0,59,0.000,2.000,frames 0 to 49 at 0.000 to 2.000 s         end_frame was changed from 49 to 59
+    suture,50,99,2.000,4.000,frames 50 to 99 at 2.000 to 4.000 s    unchanged
+
+A changed border counts, whether in frames or in seconds, and the user need not adjust the neighbouring row: here, cut
+takes the frames 50 to 59 from suture. If changed borders contradict each other, the table is rejected.
+
+``get_times`` returns T + 1 times in seconds: when each frame begins, and when the last one ends. It raises for a video
+without a frame rate, so it is only called if seconds were changed.
 """
 
 import bisect
@@ -17,7 +25,8 @@ from medvid.statistics.segments import find_segments
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
-from medvid_standard.datasets.manifest_parts.events.marks import MAX_OVERRUN_S, ROUNDING_S, Kind
+from medvid_standard.datasets.manifest_parts.events.clip_times import MAX_OVERRUN_S, ROUNDING_S
+from medvid_standard.datasets.manifest_parts.events.marks import Kind
 from medvid_standard.tables import ParsedTable
 
 BORDERS = ("start_frame", "end_frame", "start_s", "end_s")
@@ -30,11 +39,24 @@ Cells = Mapping[str, float]
 
 
 class _CorrectedSegment(NamedTuple):
-    """A row's number, the frames that it has now, and those that it was predicted with."""
+    """A row's number, the frames that it has now, and those that it was predicted with (none for an added row)."""
 
     row: int
     frames: range
     predicted: range
+
+    def list_corrected_borders(self) -> list[int]:
+        """Return the first and the last frame, as far as the user has set them."""
+        first = self.frames[0]
+        last = self.frames[-1]
+        if not self.predicted:
+            return [first, last]
+        borders = []
+        if first != self.predicted[0]:
+            borders.append(first)
+        if last != self.predicted[-1]:
+            borders.append(last)
+        return borders
 
 
 def read_corrected_segments(
@@ -54,16 +76,17 @@ def read_corrected_segments(
     """
     labels = table.column("label").texts
     segments = _read_segments(table, num_frames, get_times, kind)
-    segments.sort(key=lambda segment: -len(segment.frames))
+    segments.sort(key=lambda segment: len(segment.frames), reverse=True)
     row_by_frame = _assign_frames(segments, num_frames)
     _check_corrected_borders(table, segments, row_by_frame)
 
     notes.append("The frame labels were predicted by a model: scores on them mean little unless all rows were checked.")
-    if labels.keys() - set(np.unique(row_by_frame).tolist()):
+    covered_rows = labels.keys() - set(np.unique(row_by_frame).tolist())
+    if covered_rows:
         notes.append("A row of the segments is excluded, because corrected rows cover all of its frames.")
     if kind == "phase" and (row_by_frame == _NO_ROW).any():
         notes.append("The corrected segments leave gaps, whose frames are unlabelled.")
-    rows, starts, stops = find_segments(row_by_frame)
+    rows, starts, stops = find_segments(row_by_frame, excluded_class=_NO_ROW)
     return [(int(row), int(start), int(stop) - 1) for row, start, stop in zip(rows, starts, stops, strict=True)]
 
 
@@ -100,9 +123,9 @@ def _assign_frames(segments: Sequence[_CorrectedSegment], num_frames: int) -> Ar
 def _check_corrected_borders(table: ParsedTable, segments: Sequence[_CorrectedSegment], row_by_frame: Array) -> None:
     """Raise `DataError` if a first or last frame that the user has set got another class: two corrections conflict."""
     labels = table.column("label").texts
-    for row, frames, predicted in segments:
-        corrected_borders = [frames[end] for end in (0, -1) if not predicted or frames[end] != predicted[end]]
-        for frame in corrected_borders:
+    for segment in segments:
+        row = segment.row
+        for frame in segment.list_corrected_borders():
             if labels[row_by_frame[frame]] != labels[row]:
                 raise DataError(
                     f"{table.path}: rows {row} and {row_by_frame[frame]} overlap, so frame {frame} has two classes. "
@@ -119,14 +142,20 @@ def _read_row(
     """
     original = _parse_as_predicted(as_predicted)
     predicted = range(int(original["start_frame"]), int(original["end_frame"]) + 1) if original else range(0)
-    changed = {name: value for name, value in cells.items() if abs(value - original.get(name, np.inf)) > ROUNDING_S}
-    if "start_s" in original and changed.keys() & {"start_s", "end_s"}:
+    changed = _find_changes(cells, original)
+    has_changed_seconds = "start_s" in changed or "end_s" in changed
+    if has_changed_seconds and "start_s" in original:
         _check_frame_rate(original, get_times())
-    cells = {**original, **cells}
+    cells = {**original, **cells}  # an emptied cell keeps its predicted value
+
     first = _find_border("start", cells, changed, get_times)
-    stop = first + 1 if kind == "instant" else _find_border("end", cells, changed, get_times)
-    if kind == "instant" and changed and not changed.keys() & {"start_frame", "start_s"}:
-        raise DataError("an instant has only one time. Correct start_s or start_frame.")
+    if kind == "instant":
+        has_changed_start = "start_frame" in changed or "start_s" in changed
+        if changed and not has_changed_start:
+            raise DataError("an instant has only one time. Correct start_s or start_frame.")
+        stop = first + 1
+    else:
+        stop = _find_border("end", cells, changed, get_times)
     if not 0 <= first < stop <= num_frames:
         raise DataError(
             f"the segment runs from frame {first} to {stop - 1}, and the video has frames 0 to {num_frames - 1}. Let "
@@ -135,6 +164,11 @@ def _read_row(
     if "duration_s" in changed and kind != "instant":
         _check_duration(cells, range(first, stop), get_times())
     return range(first, stop), predicted
+
+
+def _find_changes(cells: Cells, original: Cells) -> Cells:
+    """Return the cells that differ from their original value by more than rounding, or that have none."""
+    return {name: value for name, value in cells.items() if abs(value - original.get(name, np.inf)) > ROUNDING_S}
 
 
 def _parse_as_predicted(text: str) -> dict[str, float]:
@@ -161,8 +195,10 @@ def _check_duration(cells: Cells, frames: range, times: Sequence[float]) -> None
 
 def _check_frame_rate(original: Cells, times: Sequence[float]) -> None:
     """Reject corrected seconds if the prediction was made at another frame rate than the video has now."""
-    frame = min(int(original["end_frame"]) + 1, len(times) - 1)
-    if abs(times[frame] - original["end_s"]) > max(MAX_OVERRUN_S, times[frame] - times[frame - 1]):
+    num_frames = len(times) - 1
+    stop = min(int(original["end_frame"]) + 1, num_frames)
+    frame_duration_s = times[stop] - times[stop - 1]
+    if abs(times[stop] - original["end_s"]) > max(MAX_OVERRUN_S, frame_duration_s):
         raise DataError(
             "its seconds were predicted at another frame rate than the video has now. Give that rate in the manifest's "
             "column fps, or correct the frames instead of the seconds."
@@ -170,25 +206,33 @@ def _check_frame_rate(original: Cells, times: Sequence[float]) -> None:
 
 
 def _find_border(side: str, cells: Cells, changed: Cells, get_times: Callable[[], Sequence[float]]) -> int:
-    """Return the first frame of a row (``side`` is "start"), or the frame after its last (``side`` is "end")."""
+    """Return the first frame of a row (``side`` is "start"), or the frame after its last (``side`` is "end").
+
+    The column of frames decides, unless the user has changed only the seconds. If both were changed, they must agree.
+    """
     frame_column = f"{side}_frame"
     seconds_column = f"{side}_s"
-    frame = cells.get(frame_column, np.nan)
+    border = cells.get(frame_column, np.nan)
     if side == "end":
-        frame += 1
+        border += 1  # end_frame is inclusive
     if seconds_column in changed:
-        times = get_times()
-        time = changed[seconds_column]
-        if not 0 <= time <= times[-1] + MAX_OVERRUN_S:
-            raise DataError(
-                f"{seconds_column} is {time:g} s, but the video lasts {times[-1]:.6g} s. Write seconds, or a time with "
-                "its hours, such as 0:01:30."
-            )
-        timed_frame = bisect.bisect_left(times, time - ROUNDING_S, hi=len(times) - 1)
+        border_by_seconds = _convert_to_border(changed[seconds_column], get_times(), seconds_column)
         if frame_column not in changed:
-            return timed_frame
-        if abs(timed_frame - frame) > 1:
+            return border_by_seconds
+        if abs(border_by_seconds - border) > 1:
             raise DataError(f"{seconds_column} and {frame_column} disagree. Empty the cell that is wrong.")
-    if not float(frame).is_integer():
+    if not float(border).is_integer():  # also NaN, for a missing cell
         raise DataError(f"the segment has no valid {side}. Give {seconds_column}, or a whole number as {frame_column}.")
-    return int(frame)
+    return int(border)
+
+
+def _convert_to_border(time_s: float, times: Sequence[float], column: str) -> int:
+    """Return the first frame that begins at or after a time, or the number of frames if none does."""
+    duration_s = times[-1]
+    if not 0 <= time_s <= duration_s + MAX_OVERRUN_S:
+        raise DataError(
+            f"{column} is {time_s:g} s, but the video lasts {duration_s:.6g} s. Write seconds, or a time with "
+            "its hours, such as 0:01:30."
+        )
+    num_frames = len(times) - 1
+    return bisect.bisect_left(times, time_s - ROUNDING_S, hi=num_frames)

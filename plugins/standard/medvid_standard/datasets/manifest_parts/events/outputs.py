@@ -1,6 +1,10 @@
 """Turn the marks of all videos into the outputs of a model, and into the labels of frames.
 
-A mark is a labelled range of frames. `label_frames` decides, for each tier (layer of annotation):
+A *mark* is a labelled range of frames. A mark without a name says that its frames are unknown. Its ``kind`` records how
+it was written: ``single`` (one frame), ``bout`` (an entry in a complete record of events), ``action`` (a bout with its
+own output), ``flag`` (a cell in a column of 0 and 1) or ``instant`` (an event without duration).
+
+`label_frames` decides, for each *tier* (independent layer of annotation):
 
 1. whether unmarked frames are the class ``background`` or unlabelled: by the setting ``dataset.unmarked``, or else from
    the pattern of the marks (`infer_background`);
@@ -9,6 +13,8 @@ A mark is a labelled range of frames. `label_frames` decides, for each tier (lay
 
 For example, separate bouts of walk and run give one output, ``frame_label``, with the classes background, walk and run.
 If they overlap, there are two outputs: ``walk`` (background, walk) and ``run`` (background, run).
+
+``model_outputs`` are the frame outputs of the trained model for which the videos are read. In training there are none.
 """
 
 import math
@@ -40,7 +46,7 @@ INSTANT = "instant"
 
 
 def name_output(*words: str) -> str:
-    """Return the name of the output for a tier or an action."""
+    """Return the name of the output for a tier or an action: ("left hand", "grasp") → ``left_hand_grasp``."""
     return re.sub(r"[\s./\\:,]+", "_", " ".join(filter(None, words)))
 
 
@@ -61,30 +67,52 @@ def label_frames(
     """
     if unmarked not in ("auto", BACKGROUND, "unknown"):
         raise ConfigError(f"dataset.unmarked={unmarked} must be auto, background or unknown.")
-    tiers: dict[str, set[str]] = {}
-    for mark in (mark for video in videos for mark in video.marks if mark.name):
-        tiers.setdefault(mark.tier, set()).add(mark.name)
     model_outputs = []
     # When a trained model is applied to new data, the labels must be interpreted as they were in its training.
     if new_data := NewData.get_current():
         unmarked = new_data.inherit("unmarked").get("unmarked", unmarked)
         model_outputs = [output for output in new_data.outputs if output.task in ("frame_classification", "instants")]
-    # If no video has several tiers, the names of the tiers do not matter, and all marks are treated as one tier.
-    if all(len({mark.tier for mark in video.marks if mark.name}) <= 1 for video in videos):
-        return _label_tier(videos, classes, "", unmarked, model_outputs, notes)
-    tier_names = join_truncated(sorted(tier or join_truncated(sorted(names)) for tier, names in tiers.items()))
-    notes.append(f"Each tier is an output: {tier_names}. If they are observers or subjects, keep only one.")
+    if any(_count_tiers(video) > 1 for video in videos):
+        return _label_each_tier(videos, classes, unmarked, model_outputs, notes)
+    # The names of the tiers do not matter then, and all marks are treated as one tier.
+    return _label_tier(videos, classes, tier="", unmarked=unmarked, model_outputs=model_outputs, notes=notes)
+
+
+def _count_tiers(video: MarkedVideo) -> int:
+    return len({mark.tier for mark in video.marks if mark.name})
+
+
+def _label_each_tier(
+    videos: Sequence[MarkedVideo],
+    classes: Sequence[str],
+    unmarked: str,
+    model_outputs: Sequence[OutputSpec],
+    notes: list[Note],
+) -> list[OutputSpec]:
+    """Label the frames for every tier separately, and return the outputs of all."""
+    classes_by_tier: dict[str, set[str]] = {}
+    for video in videos:
+        for mark in video.marks:
+            if mark.name:
+                classes_by_tier.setdefault(mark.tier, set()).add(mark.name)
+    # The note calls a tier without a name by its classes.
+    titles = sorted(tier or join_truncated(sorted(names)) for tier, names in classes_by_tier.items())
+    notes.append(f"Each tier is an output: {join_truncated(titles)}. If they are observers or subjects, keep only one.")
+
     outputs = []
-    for tier, names in sorted(tiers.items()):
-        tier_videos = []
-        for video in videos:
-            # Marks with neither tier nor label denote unknown frames, and apply to all tiers.
-            marks = [mark for mark in video.marks if mark.tier == tier or not (mark.tier or mark.name)]
-            tier_videos.append(replace(video, marks=marks))
+    for tier, names in sorted(classes_by_tier.items()):
+        tier_videos = [_select_tier(video, tier) for video in videos]
         tier_classes = [name for name in classes if name in names]
         tier_outputs = [output for output in model_outputs if output.name == name_output(tier)]
         outputs += _label_tier(tier_videos, tier_classes, tier, unmarked, tier_outputs, notes)
     return outputs
+
+
+def _select_tier(video: MarkedVideo, tier: str) -> MarkedVideo:
+    """Return a copy with the marks of one tier. It shares its ``targets`` and ``notes`` with the original video."""
+    # Marks with neither tier nor name denote unknown frames, and apply to all tiers.
+    marks = [mark for mark in video.marks if mark.tier == tier or not (mark.tier or mark.name)]
+    return replace(video, marks=marks)
 
 
 def _label_tier(
@@ -95,32 +123,29 @@ def _label_tier(
     model_outputs: Sequence[OutputSpec],
     notes: list[Note],
 ) -> list[OutputSpec]:
-    """Label the frames for one tier, and return its outputs.
-
-    ``model_outputs`` are those of a trained model, if the videos are new data for one. They then decide what unmarked
-    frames mean, and are reused if they have a background and all of the classes. Otherwise the list is empty.
-    """
+    """Label the frames for one tier, and return its outputs."""
     instant_classes: set[str] = set()
     if unmarked != "unknown":
         instant_classes = {mark.name for video in videos for mark in video.marks if mark.kind == "instant"}
-    state_names = {"", *classes} - instant_classes  # a mark without a name denotes unknown frames
+    state_names = {"", *classes} - instant_classes  # "" keeps the marks of unknown frames
     has_background = _decide_background(videos, state_names, unmarked, model_outputs)
     if has_background:
-        for video in videos:
-            if all(mark.kind == "single" for mark in video.marks):
-                video.marks = join_marks(video.marks)  # only joined runs distinguish lasting states from instants
+        _join_single_frames(videos)
         instant_classes |= _find_single_frame_classes(videos, classes)
     states = tuple(name for name in classes if name not in instant_classes)
     instants = tuple(name for name in classes if name in instant_classes)
 
-    outputs = [output for output in model_outputs if has_background and output.classes[0] == BACKGROUND]
-    model_has_all_classes = set(classes) <= {name for output in outputs for name in output.classes}
-    if not model_has_all_classes:
+    reusable_outputs = [output for output in model_outputs if has_background and _has_background_class(output)]
+    reusable_classes = {name for output in reusable_outputs for name in output.classes}
+    if set(classes) <= reusable_classes:
+        outputs = reusable_outputs
+    else:
         outputs = _make_state_outputs(videos, states, tier, has_background)
         outputs += _make_instant_outputs(videos, instants, tier)
     for output in outputs:
         _fill_targets(videos, output, has_background, unmarked)
-    notes += _describe_gaps(videos, outputs, has_background or not states, unmarked)
+    gaps_are_background = has_background or not states  # instants always have a background
+    notes += _describe_gaps(videos, outputs, gaps_are_background, unmarked)
     return outputs
 
 
@@ -134,10 +159,20 @@ def _decide_background(
     if unmarked != "auto":
         return unmarked == BACKGROUND
     if model_outputs:
-        model_has_background = all(output.classes[0] == BACKGROUND for output in model_outputs)
         gaps_may_be_background = "bout" in kinds or not is_rest_marked(videos)
-        return model_has_background and gaps_may_be_background
+        return gaps_may_be_background and all(map(_has_background_class, model_outputs))
     return infer_background(_select_marks(videos, state_names))
+
+
+def _has_background_class(output: OutputSpec) -> bool:
+    return output.classes[0] == BACKGROUND
+
+
+def _join_single_frames(videos: Sequence[MarkedVideo]) -> None:
+    """Join the marks of videos that are labelled frame by frame, in place, so that states do not look like instants."""
+    for video in videos:
+        if all(mark.kind == "single" for mark in video.marks):
+            video.marks = join_marks(video.marks)
 
 
 def _find_single_frame_classes(videos: Sequence[MarkedVideo], classes: Sequence[str]) -> set[str]:
@@ -146,7 +181,7 @@ def _find_single_frame_classes(videos: Sequence[MarkedVideo], classes: Sequence[
     There are none if a table of binary columns has many unknown frames, in which an action may have continued.
     """
     marks = [mark for video in videos for mark in video.marks]
-    num_unknown_frames = sum(mark.last + 1 - mark.first for mark in marks if mark.kind == "flag" and not mark.name)
+    num_unknown_frames = sum(mark.num_frames for mark in marks if mark.kind == "flag" and not mark.name)
     if num_unknown_frames > MAX_SLIP_FRAMES * len(videos):
         return set()
     events = set(classes) - {BACKGROUND}
@@ -187,7 +222,8 @@ def _add_background_class(output: OutputSpec, videos: Sequence[MarkedVideo], pre
     """Put the background before the classes of an output. If they overlap, each gets an output of its own."""
     names = [name for name in output.classes if name.lower() != BACKGROUND]
     videos = _select_marks(videos, names)
-    if any(video.list_overlaps() or any(mark.kind == "action" for mark in video.marks) for video in videos):
+    has_actions = any(mark.kind == "action" for video in videos for mark in video.marks)
+    if has_actions or any(video.list_overlaps() for video in videos):
         return [replace(output, name=name_output(prefix, name), classes=(BACKGROUND, name)) for name in names]
     return [replace(output, classes=(BACKGROUND, *names))] if names else []
 
@@ -199,13 +235,14 @@ def _paint_video(video: MarkedVideo, output: OutputSpec, has_background: bool) -
             "A video without marks is background throughout: if nobody has labelled it, exclude it or write ? as its "
             "frame_labels."
         )
-    # Class 0 is not painted if it is the background: it is the default, and must not conflict with other marks.
-    values = {name: float(index) for index, name in enumerate(output.classes) if index or not has_background}
-    unmarked = [0.0 if has_background else math.nan] * video.frames
+    # The background, class 0, is the default and is not painted, so that its marks cannot conflict with others.
+    first_painted = 1 if has_background else 0
+    index_by_class = {name: float(index) for index, name in enumerate(output.classes) if index >= first_painted}
+    defaults = [0.0 if has_background else math.nan] * video.frames
     for mark in video.marks:
         if not mark.name:
-            unmarked[mark.first : mark.last + 1] = [math.nan] * (mark.last + 1 - mark.first)
-    video.targets[output.name] = paint_frames(video.marks, values, unmarked, video.location, video.notes)
+            defaults[mark.first : mark.last + 1] = [math.nan] * mark.num_frames
+    video.targets[output.name] = paint_frames(video.marks, index_by_class, defaults, video.location, video.notes)
 
 
 def _describe_gaps(
@@ -215,15 +252,13 @@ def _describe_gaps(
     videos = [video for video in videos if any(output.name in video.targets for output in outputs)]
     num_unmarked = sum(len(gap) for video in videos for gap in find_gaps(video.marks, video.frames))
     prefix = f"{num_unmarked:,} of {sum(video.frames for video in videos):,} frames have no mark, and are"
-    if num_unmarked <= (0 if has_background else MAX_SLIP_FRAMES):
+    num_negligible = 0 if has_background else MAX_SLIP_FRAMES
+    if num_unmarked <= num_negligible:
         return []
     if has_background:
         names = join_truncated([output.name for output in outputs])
-        return [
-            Remark(
-                "note", f"{prefix} background in {names}; if nobody has labelled them, set dataset.unmarked=unknown."
-            )
-        ]
+        line = f"{prefix} background in {names}; if nobody has labelled them, set dataset.unmarked=unknown."
+        return [Remark("note", line)]
     line = f"{prefix} unlabelled; if nothing happens in them, set dataset.unmarked=background."
     if unmarked == "auto" and all(map(_ends_early, videos)):
         return [f"{line} The labels of every video end early: were they made at another frame rate?"]

@@ -19,11 +19,12 @@ import numpy as np
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
+from medvid_standard.datasets.manifest_parts.events.clip_times import list_times
 from medvid_standard.datasets.manifest_parts.events.corrected_segments import read_corrected_segments
 from medvid_standard.datasets.manifest_parts.events.files import (
     group_rows,
 )
-from medvid_standard.datasets.manifest_parts.events.marks import BACKGROUND, EventTrack, Kind, list_times
+from medvid_standard.datasets.manifest_parts.events.marks import BACKGROUND, EventTrack, Kind
 from medvid_standard.datasets.manifest_parts.events.outputs import FRAME_LABEL, INSTANT, name_output
 from medvid_standard.datasets.manifest_parts.events.spans import (
     Span,

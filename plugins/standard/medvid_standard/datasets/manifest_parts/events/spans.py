@@ -30,22 +30,28 @@ CLIP_COLUMN = {"video": ("clip", "video_id", "video_name", "case_id")}
 """Names of a column that says which clip a row is about."""
 
 _TIMECODE = re.compile(r"(\d\d?):([0-5]\d):([0-5]\d)([:;])(\d\d)")
-# Three alternatives: a timecode; a clock time, [h:]m:ss with optional decimals; or a number with an optional unit.
-_TIME_POINT = (
-    r"\d\d?:\d\d:\d\d[:;]\d\d(?![\d.,]\d)|(?:\d{1,4}:)?\d{1,6}:\d\d(?:[.,]\d{1,9})?(?!\d)"
-    r"|\d{1,9}(?:[.,]\d{1,9})?(?: ?(?:ms|sec|s|min)\b)?"
-)
+
+# Fragments of the patterns below.
+_TIMECODE_TEXT = r"\d\d?:\d\d:\d\d[:;]\d\d(?![\d.,]\d)"  # 00:00:01:05
+_CLOCK_TEXT = r"(?:\d{1,4}:)?\d{1,6}:\d\d(?:[.,]\d{1,9})?(?!\d)"  # 1:30 or 0:01:30.5
+_NUMBER_TEXT = r"\d{1,9}(?:[.,]\d{1,9})?(?: ?(?:ms|sec|s|min)\b)?"  # 10, 1.5s or 200 ms
+_TIME_POINT = f"(?:{_TIMECODE_TEXT}|{_CLOCK_TEXT}|{_NUMBER_TEXT})"
 _TO = r" ?(?:--?>?|\u2014|~|\.\.|to) ?"  # between the ends of a range: -, --, ->, -->, an em dash, ~, .. or "to"
-# In the next three patterns, groups 1 and 2 are the start and the end; the end is empty for a single time point.
-_RANGE = re.compile(rf"({_TIME_POINT})(?:{_TO}({_TIME_POINT}))?(?= ?(?:[;\n]|, |$))")
-_LABELLED_RANGE = re.compile(rf"({_TIME_POINT}){_TO}({_TIME_POINT}) ?: ?(?=[^;\n])")
-_LABELLED_TIME_POINT = re.compile(rf"({_TIME_POINT})() ?: ?(?=[^;\n])")
-# A label ends at ";", at the end of a line, or at a weaker separator (",", "|", a space) before another entry.
+_COLON_BEFORE_LABEL = r" ?: ?(?=[^;\n])"
+_BEFORE_SEPARATOR = r"(?= ?(?:[;\n]|, |$))"
+
+# The times at the beginning of an entry. A single time point has no ``end``.
+_RANGE = re.compile(f"(?P<start>{_TIME_POINT})(?:{_TO}(?P<end>{_TIME_POINT}))?{_BEFORE_SEPARATOR}")  # "10-20" or "10"
+_LABELLED_RANGE = re.compile(f"(?P<start>{_TIME_POINT}){_TO}(?P<end>{_TIME_POINT}){_COLON_BEFORE_LABEL}")  # "10-20:"
+_LABELLED_TIME_POINT = re.compile(f"(?P<start>{_TIME_POINT}){_COLON_BEFORE_LABEL}")  # "21:"
+
+_ENTRY_START = re.compile(r"[^;,|\n ]")  # any character but a separator
 _LABEL_END = re.compile(
-    rf"[;\n]|$|[,|] ?(?=(?:{_TIME_POINT}) ?:)|[,| ] ?(?=(?:{_TIME_POINT}){_TO}(?:{_TIME_POINT}) ?:)"
+    r"[;\n]|$"  # a semicolon, or the end of a line
+    rf"|[,|] ?(?={_TIME_POINT} ?:)"  # a comma or bar before another time point: "1:a, 2:b"
+    rf"|[,| ] ?(?={_TIME_POINT}{_TO}{_TIME_POINT} ?:)"  # the same, or a space, before another range: "1-2:a 3-4:b"
 )
-_NO_SEPARATOR = re.compile(r"[^;,|\n ]")
-_REST_OF_TIME = re.compile(rf"(?:\d\d(?:[:.,]\d+)*{_TO})?\d+:\d\d(?:[-:]|$)")
+_REST_OF_TIME = re.compile(rf"(?:\d\d(?:[:.,]\d+)*{_TO})?\d+:\d\d(?:[-:]|$)")  # "04-1:30", the rest of "0:04-1:30"
 
 
 @dataclass(frozen=True)
@@ -76,9 +82,9 @@ class Span(NamedTuple):
     Attributes:
         start: where it begins.
         end: where it ends, in the same form; equal to ``start`` for a single frame or moment.
-        name: the label; empty for abnormal frames.
+        name: the label; empty in the column ``anomaly``, whose ranges have none.
         description: how messages refer to it: its text in a cell, or its row in a table.
-        stated_time: when it begins, if its table gives that beside the frame; in seconds if the table names a unit.
+        stated_time: the time that a table gives beside the first frame, if any. It only serves to check the frame rate.
     """
 
     start: TimePoint
@@ -87,6 +93,11 @@ class Span(NamedTuple):
     description: str
     stated_time: float | None = None
 
+    @property
+    def is_in_seconds(self) -> bool:
+        """Whether the span was written in seconds, and not in frames or timecodes."""
+        return isinstance(self.start, float)
+
 
 def parse_spans(text: str, location: str, has_labels: bool) -> list[Span]:
     """Parse ``10-20:systole;21:diastole``, ``0:00-1:30:rest`` or ``1.5s-3s:walk``, or such ranges without labels.
@@ -94,40 +105,55 @@ def parse_spans(text: str, location: str, has_labels: bool) -> list[Span]:
     Raises:
         DataError: an entry is none of these, or mixes frames and times.
     """
-    text = re.sub(r"[^\S\n]+", " ", text)
-    # Typographic dashes and the like are replaced one for one, so that labels can be cut from the original text.
-    normalised = "".join(sign if len(sign := normalise_characters(char)) == 1 else char for char in text)
+    text = re.sub(r"[^\S\n]+", " ", text)  # any white space but line breaks becomes one space
+    # Patterns are matched in the plain text, and labels are cut from the original at the same positions.
+    plain_text = "".join(map(_simplify_character, text))
     spans = []
-    stop = 0
-    while entry_start := _NO_SEPARATOR.search(normalised, stop):
-        position = entry_start.start()
-        patterns = (_LABELLED_RANGE, _LABELLED_TIME_POINT) if has_labels else (_RANGE,)
-        match = next(filter(None, (pattern.match(normalised, position) for pattern in patterns)), None)
-        if match is None:
-            excerpt = re.split("[;\n]", text[position : position + MAX_QUOTED_CHARACTERS])[0]
-            expected = "frames and a label such as 10-20:systole" if has_labels else "0, 1, or frames such as 10-20"
-            raise DataError(
-                f"{location}: {excerpt!r} is not {expected}. Frames count from 0, times are written as 0:04-1:30 or "
-                "4s-90s, and several are separated by ';'."
-            )
-        label_end = _LABEL_END.search(normalised, match.end()) if has_labels else None
-        stop = label_end.start() if label_end else match.end()
-        quoted_entry = repr(text[position:stop].strip()[:MAX_QUOTED_CHARACTERS])
-        start, end = _parse_ends(match[1], match[2] or match[1], f"{location}: {quoted_entry}")
-        name = text[match.end() : stop].strip()
-        # "0:04-1:30" also matches as frame 0 with the label "04-1:30". Reject a label that is the rest of a time.
-        is_rest_of_time = _REST_OF_TIME.match(normalised[match.end() : stop])
-        if is_rest_of_time and not match[2]:
-            raise DataError(f"{location}: {quoted_entry} looks like times without a label. Write 0:04-1:30:rest.")
-        spans.append(Span(start, end, name, quoted_entry))
+    position = 0
+    while entry_start := _ENTRY_START.search(plain_text, position):
+        span, position = _parse_entry(text, plain_text, entry_start.start(), location, has_labels)
+        spans.append(span)
     return spans
 
 
+def _simplify_character(character: str) -> str:
+    """Replace a typographic dash or the like by its plain form, unless that would change the length of the text."""
+    plain = normalise_characters(character)
+    return plain if len(plain) == 1 else character
+
+
+def _parse_entry(text: str, plain_text: str, position: int, location: str, has_labels: bool) -> tuple[Span, int]:
+    """Parse the entry that begins at ``position``. Return its span, and the position at which it ends."""
+    if has_labels:
+        times = _LABELLED_RANGE.match(plain_text, position) or _LABELLED_TIME_POINT.match(plain_text, position)
+    else:
+        times = _RANGE.match(plain_text, position)
+    if times is None:
+        excerpt = re.split("[;\n]", text[position : position + MAX_QUOTED_CHARACTERS])[0]
+        expected = "frames and a label such as 10-20:systole" if has_labels else "0, 1, or frames such as 10-20"
+        raise DataError(
+            f"{location}: {excerpt!r} is not {expected}. Frames count from 0, times are written as 0:04-1:30 or "
+            "4s-90s, and several are separated by ';'."
+        )
+    label_start = times.end()
+    separator = _LABEL_END.search(plain_text, label_start) if has_labels else None
+    entry_end = separator.start() if separator else label_start
+    quoted_entry = repr(text[position:entry_end].strip()[:MAX_QUOTED_CHARACTERS])
+
+    end_text = times.groupdict().get("end")
+    start, end = _parse_ends(times["start"], end_text or times["start"], f"{location}: {quoted_entry}")
+    # "0:04-1:30" also matches as frame 0 with the label "04-1:30".
+    if not end_text and _REST_OF_TIME.match(plain_text[label_start:entry_end]):
+        raise DataError(f"{location}: {quoted_entry} looks like times without a label. Write 0:04-1:30:rest.")
+    label = text[label_start:entry_end].strip()
+    return Span(start, end, label, quoted_entry), entry_end
+
+
 def _parse_ends(first: str, last: str, subject: str) -> tuple[TimePoint, TimePoint]:
-    """Read both ends of a range; a unit behind the second holds for both."""
-    unit = number.unit if (number := parse_number_cell(last)) else ""
-    start = _parse_time_point(first, unit, subject)
-    end = _parse_time_point(last, "", subject)
+    """Read both ends of a range. The unit of the end also holds for the start, as in ``4-9s``."""
+    last_number = parse_number_cell(last)
+    start = _parse_time_point(first, subject, default_unit=last_number.unit if last_number else "")
+    end = _parse_time_point(last, subject, default_unit="")
     if type(start) is not type(end) or first.count(":") > last.count(":"):
         raise DataError(
             f"{subject} mixes frames and times, or lacks its label. Write both ends in one form: 10-20, 0:04-1:30 or "
@@ -136,13 +162,14 @@ def _parse_ends(first: str, last: str, subject: str) -> tuple[TimePoint, TimePoi
     return start, end
 
 
-def _parse_time_point(text: str, unit: str, subject: str) -> TimePoint:
+def _parse_time_point(text: str, subject: str, default_unit: str) -> TimePoint:
+    """Read a timecode, a clock time, a number with a unit of time, or else a frame number."""
     if (timecode := Timecode.parse(text)) is not None:
         return timecode
     if (seconds := clock_seconds(text)) is not None:
         return seconds
     number = parse_number_cell(text)
-    if number is not None and (scale := conversion_factor(number.unit or unit, "s")):
+    if number is not None and (scale := conversion_factor(number.unit or default_unit, "s")):
         return number.value * scale
     if not text.isdecimal():
         raise DataError(

@@ -1,7 +1,6 @@
 """Parse a manifest cell, or an event table in any of its formats, into tracks of labelled intervals (spans).
 
-`read_time_table` opens a file and infers its format and time unit from all rows. `read_tracks` then reads the rows of
-one video. The columns decide the format:
+`read_tracks` reads the rows of one video from a table that `time_table` has opened. The columns decide the format:
 
 | columns                                   | meaning                                      | read by             |
 | ----------------------------------------- | -------------------------------------------- | ------------------- |
@@ -21,9 +20,7 @@ recognised time columns, such as ``("start", "end")`` or ``("frame",)``.
 """
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
-from pathlib import Path
+from dataclasses import replace
 
 from medvid.measuring.names import id_key, name_key
 from medvid_core.data.readers.info import CineInfo
@@ -33,7 +30,6 @@ from medvid_standard.datasets.manifest_parts.events.files import (
     ELAN_FIXED_COLUMN,
     find_time_columns,
     group_rows,
-    open_time_table,
 )
 from medvid_standard.datasets.manifest_parts.events.marks import BACKGROUND, UNKNOWN, EventTrack
 from medvid_standard.datasets.manifest_parts.events.segment_tracks import read_segments
@@ -43,95 +39,18 @@ from medvid_standard.datasets.manifest_parts.events.spans import (
     TimePoint,
     parse_spans,
 )
-from medvid_standard.datasets.manifest_parts.events.time_columns import read_time_points
+from medvid_standard.datasets.manifest_parts.events.time_table import (
+    FLAG_BY_TEXT,
+    POINT_STATUSES,
+    START_STATUSES,
+    STOP_STATUSES,
+    TimeTable,
+    is_prediction,
+    list_other_columns,
+)
 from medvid_standard.tables import ParsedTable, TableColumn
 from medvid_standard.tables.columns import format_rows
 from medvid_standard.tables.spellings import is_spreadsheet_error
-
-_FLAGS = dict.fromkeys(("0", "false", "no", "falsch"), False) | dict.fromkeys(("1", "true", "yes", "wahr", "x"), True)
-_START_STATUSES = ("start", "begin", "onset", "state start")
-_STOP_STATUSES = ("stop", "end", "offset", "state stop")
-_POINT_STATUSES = ("point", "point event", "state point")
-_STATUSES = {*_START_STATUSES, *_STOP_STATUSES, *_POINT_STATUSES, "state"}
-
-
-@dataclass(frozen=True)
-class TimeTable(ParsedTable):
-    """An event table, with its format as inferred from all rows. Subsets for one video or observer inherit it.
-
-    Attributes:
-        time_points: for each time column, such as start and end, the frame or the time of each row.
-        status_column: the column that holds START, STOP or the like, if any.
-        actions: the binary columns, one per action, each with whether it contains explicit zeros.
-    """
-
-    time_points: Sequence[Mapping[int, TimePoint]] = ()
-    status_column: str = ""
-    actions: Mapping[str, bool] = field(default_factory=dict)
-
-
-def read_time_table(path: Path, description: str) -> TimeTable:
-    """Read an event table, and infer its format and its unit. Raises `DataError` if it is unreadable.
-
-    Its notes call it ``description`` and not by its file name, so that they are the same for all cases.
-    """
-    opened = open_time_table(path, description)
-    table = TimeTable(path, opened.header, opened.found, opened.rows, opened.notes, description)
-    if _is_predicted(table):
-        return table
-    _label_by_tier(table)
-    time_keys = find_time_columns(table.found)
-    # Rows with an empty label are ignored, except in a table of starts, where such a row ends the previous label.
-    has_only_starts = time_keys == ("start",)
-    used_rows = [(row, cells) for row, cells in table.rows if cells.get("label") != "" or has_only_starts]
-    if time_keys:
-        table = replace(table, time_points=list(read_time_points(replace(table, rows=used_rows), time_keys)))
-    if "label" not in table.found:
-        return replace(table, actions=_find_action_columns(table))
-    return replace(table, status_column=_find_status_column(table, len(used_rows)))
-
-
-def _find_action_columns(table: ParsedTable) -> dict[str, bool]:
-    """Return the columns whose filled cells all spell true or false, each with whether any of them is false."""
-    texts_by_column = {column.name: set(column.texts.values()) for column in list_other_columns(table)}
-    actions = {}
-    for name, texts in texts_by_column.items():
-        flags = {_FLAGS.get(id_key(text)) for text in texts}  # None for any other text
-        if None not in flags:
-            actions[name] = False in flags
-    return actions
-
-
-def _find_status_column(table: ParsedTable, num_rows: int) -> str:
-    """Return the column that holds START, STOP or the like; "" if there is none.
-
-    A column with a known name needs only one such cell, and any other needs them in most of the rows.
-    """
-    for name in ("status", *(column.name for column in list_other_columns(table))):
-        num_statuses = sum(text.lower() in _STATUSES for text in table.column(name).texts.values())
-        if num_statuses > (0 if name == "status" else num_rows / 2):
-            return name
-    return ""
-
-
-def list_other_columns(table: ParsedTable) -> list[TableColumn]:
-    """Return the columns that have no known name."""
-    return [table.column(name) for name in table.header if name not in table.found.values()]
-
-
-def _is_predicted(table: ParsedTable) -> bool:
-    """Return whether a table is the ``segments.csv`` of a prediction, which alone has these columns."""
-    return "as_predicted" in table.header or "unusual_order" in table.header
-
-
-def _label_by_tier(table: ParsedTable) -> None:
-    """Make the name of a tier the label of its rows, if none of them has a text. Changes the table in place."""
-    if "tier" in table.found and all(ELAN_FIXED_COLUMN.match(column.name) for column in list_other_columns(table)):
-        table.found.setdefault("label", table.found["tier"])
-    for tier, tier_rows in group_rows(table, "tier").items():
-        if tier and "label" in table.found and not tier_rows.column("label").texts:
-            for _, cells in tier_rows.rows:
-                cells.update(label=tier, tier="")
 
 
 def read_cell(text: str, location: str, notes: list[Note]) -> EventTrack:
@@ -146,7 +65,7 @@ def read_tracks(table: TimeTable, clip: CineInfo, notes: list[Note]) -> list[Eve
     """Return the tracks in some rows of a table. Raises `DataError` if a row lacks its label or its time."""
     if not table.rows:
         return []
-    if _is_predicted(table):
+    if is_prediction(table):
         return list(read_segments(table, clip, notes))
     if "label" in table.found:
         return _read_with_label_column(table, notes)
@@ -193,32 +112,37 @@ def _read_without_label_column(table: TimeTable, clip: CineInfo, notes: list[Not
     return [_read_flags(table, other_columns, clip)]
 
 
-def _describe_unlabelled(table: ParsedTable, labels: Sequence[TableColumn]) -> list[str]:
+def _describe_unlabelled(table: ParsedTable, label_columns: Sequence[TableColumn]) -> list[str]:
     """Return a note on the ranges that have no text in any column of labels."""
-    rows = set(table.column("start").texts).difference(*(column.texts for column in labels))
-    tiers = {tier for row, tier in table.column("tier").texts.items() if row in rows}
-    names = join_truncated(sorted(tiers or (column.name for column in labels)))
-    return [f"Ranges without a text ({names}) are excluded: fill {format_rows(rows)} of their table."] if rows else []
+    labelled_rows = {row for column in label_columns for row in column.texts}
+    unlabelled_rows = set(table.column("start").texts) - labelled_rows
+    if not unlabelled_rows:
+        return []
+    tiers = {tier for row, tier in table.column("tier").texts.items() if row in unlabelled_rows}
+    names = join_truncated(sorted(tiers or [column.name for column in label_columns]))
+    return [f"Ranges without a text ({names}) are excluded: fill {format_rows(unlabelled_rows)} of their table."]
 
 
-def _read_spans(table: TimeTable, labels: Mapping[int, str], are_instants: bool = False) -> list[Span]:
-    """Return a span for each row in ``labels``. Without a column of time, the rows are the frames."""
+def _read_spans(table: TimeTable, label_by_row: Mapping[int, str], are_instants: bool = False) -> list[Span]:
+    """Return a span for each row in ``label_by_row``. Without a column of time, the n-th row is frame n."""
     time_keys = find_time_columns(table.found)
     if not time_keys:
-        return [Span(frame, frame, name, f"row {row}") for frame, (row, name) in enumerate(labels.items())]
+        return [Span(frame, frame, name, f"row {row}") for frame, (row, name) in enumerate(label_by_row.items())]
     if are_instants:
-        time_keys = time_keys[:1]
-    time_points = table.time_points[: len(time_keys)]
+        time_keys = time_keys[:1]  # an instant needs no end
+    time_columns = table.time_points[: len(time_keys)]
     stated_times = _read_stated_times(table, time_keys)
-    for key, by_row in zip(time_keys, time_points, strict=True):
-        if missing := [row for row in labels if row not in by_row]:
+    for key, time_by_row in zip(time_keys, time_columns, strict=True):
+        if missing := [row for row in label_by_row if row not in time_by_row]:
             raise DataError(
                 f"{table.column(key).format_location(missing[0])}: the row has a label, so this cell must be filled."
             )
+    start_by_row = time_columns[0]
+    end_by_row = time_columns[-1]  # the starts if there is only one time column; durations in a column duration
     spans = []
-    for row, name in labels.items():
-        start = time_points[0][row]
-        end = time_points[-1][row]  # the same as the start if there is only one time column
+    for row, name in label_by_row.items():
+        start = start_by_row[row]
+        end = end_by_row[row]
         if type(start) is not type(end):
             raise DataError(f"{table.path}, row {row}: start and end mix frames and times. Write both in one form.")
         if "duration" in time_keys:
@@ -232,10 +156,12 @@ def _read_stated_times(table: ParsedTable, time_keys: tuple[str, ...]) -> dict[i
 
     They serve only to check the frame rate, so they are ignored if they are dates or timecodes.
     """
-    with suppress(DataError):
-        column = table.column("time" if time_keys == ("frame",) else "start_time")
-        return replace(column, notes=[]).seconds()
-    return {}
+    time_key = "time" if time_keys == ("frame",) else "start_time"
+    try:
+        silent_column = replace(table.column(time_key), notes=[])  # its warnings are discarded
+        return silent_column.seconds()
+    except DataError:
+        return {}
 
 
 def _add_duration(start: TimePoint, duration: TimePoint, location: str) -> TimePoint:
@@ -258,10 +184,16 @@ def _read_starts(table: TimeTable, tier: str) -> EventTrack:
 
 
 def _read_status_rows(table: TimeTable) -> list[EventTrack]:
-    """Read rows with the status STATE, POINT, START or STOP: one track of bouts, and one for each label of POINTs."""
+    """Read rows with a status. Return one track of bouts, and one track of instants for each label of POINTs::
+
+    time,label,status
+    1.5,walk,START      these two rows are one bout; a row with both a start and an end is one by itself
+    4.0,walk,STOP
+    4.2,fall,POINT      an instant
+    """
     labels = table.column("label").texts
     statuses = {row: text.lower() for row, text in table.column(table.status_column).texts.items()}
-    instant_labels = {row: name for row, name in labels.items() if statuses.get(row) in _POINT_STATUSES}
+    instant_labels = {row: name for row, name in labels.items() if statuses.get(row) in POINT_STATUSES}
     bout_labels = {row: name for row, name in labels.items() if row not in instant_labels}
 
     bouts = _read_spans(table, bout_labels)
@@ -282,25 +214,29 @@ def _pair_starts_with_stops(
     """Return a bout for each STOP. It begins at the earliest unpaired START of the same subject and behaviour."""
     subjects = table.column("subject").texts
     bouts = []
-    unpaired_starts: dict[tuple[str, str], list[Span]] = {}
+    unpaired_starts: dict[tuple[str, str], list[Span]] = {}  # by subject and behaviour
     for row, span in span_by_row.items():
         starts = unpaired_starts.setdefault((subjects.get(row, ""), name_key(span.name)), [])
-        if statuses.get(row) in _START_STATUSES:
+        if statuses.get(row) in START_STATUSES:
             starts.append(span)
-        elif statuses.get(row) in _STOP_STATUSES and starts:
+        elif statuses.get(row) in STOP_STATUSES and starts:
             bouts.append(starts.pop(0)._replace(end=span.end))
         else:
             raise DataError(
                 f"{table.path}, row {row}: {span.name!r} must be a POINT, a START, or a STOP after a START."
             )
-    if unended := next((starts[-1] for starts in unpaired_starts.values() if starts), None):
-        raise DataError(f"{table.path}, {unended.description}: {unended.name!r} has a START but no STOP. Add that row.")
+    for starts in unpaired_starts.values():
+        if starts:
+            unended = starts[-1]
+            raise DataError(
+                f"{table.path}, {unended.description}: {unended.name!r} has a START but no STOP. Add that row."
+            )
     return bouts
 
 
 def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo) -> EventTrack:
     """Read a column of 0 and 1 for each action. An empty cell is unknown if its column has zeros, and else 0."""
-    actions = [column for column in columns if column.name in table.actions]
+    actions = [column for column in columns if column.name in table.has_zeros_by_action]
     can_locate_rows = table.time_points or len(table.rows) == clip.frames
     if not actions or not can_locate_rows:
         raise DataError(
@@ -310,14 +246,13 @@ def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo
     for column in columns:
         if column not in actions and len(set(column.texts.values())) > 1:
             column.add_note("some values are neither 0 nor 1, so the column is not treated as an action")
-    rows = dict.fromkeys(dict(table.rows), BACKGROUND)
     # Every row first gets a background span, which records that its frames were annotated even if no action is set.
-    span_by_row = dict(zip(rows, _read_spans(table, rows), strict=True))
+    background_by_row = {row: BACKGROUND for row, _ in table.rows}
+    span_by_row = dict(zip(background_by_row, _read_spans(table, background_by_row), strict=True))
     spans = list(span_by_row.values())
     for column in actions:
-        flags = {row: _FLAGS[id_key(text)] for row, text in column.texts.items()}
+        flags = {row: FLAG_BY_TEXT[id_key(text)] for row, text in column.texts.items()}
         spans += [span_by_row[row]._replace(name=column.name) for row, is_set in flags.items() if is_set]
-        has_zeros = table.actions[column.name]
-        if has_zeros:
-            spans += [span_by_row[row]._replace(name=UNKNOWN) for row in rows if row not in flags]
+        if table.has_zeros_by_action[column.name]:
+            spans += [span._replace(name=UNKNOWN) for row, span in span_by_row.items() if row not in flags]
     return EventTrack(spans, "flag")
