@@ -58,7 +58,7 @@ def test_every_form_gives_the_same_points(tmp_path, form):
     assert project.outputs[0].classes == ("wrist", "elbow")
     assert [case.group_id for case in project.cases] == ["a", "b"]
     (note,) = map(str, project.notes)
-    assert note.endswith("no table gives them points: labeled-data/a/img07.png, labeled-data/b/img07.png")
+    assert note.endswith("no table gives them points: labeled-data/a/img07.png, labeled-data/b/img07.png.")
     np.testing.assert_array_equal(project.cases[1].positions("points"), POINTS)
     for clip, frames in (("a.avi", [3, 12]), ("labeled-data/a", [0, 2])):
         np.testing.assert_array_equal(open_manifest(tmp_path, clip).cases[0].positions("points")[frames], POINTS)
