@@ -1,49 +1,44 @@
 """Calibrate a model's probabilities, and choose its decision thresholds, on the validation cases of its run.
 
-A calibration replaces each logit by ``slope * logit + intercept``. Exclusive classes and grades share one slope, the
-inverse temperature. Independent labels (a task with ``several``) each get a slope and an intercept: Platt scaling.
-There are two entry points:
+A calibrated model replaces each of an output's K logits by::
 
-- `fit_calibration` runs at the end of training. It smooths the labels, so that it works with very few patients.
-- `calibrate` is the command. It fits by maximum likelihood, can shift the result to another prevalence, and writes a
-  new model file. For models of lesions or anomalies, it changes the threshold instead.
+    slope * logit + intercept + offset
 
-A *finding* is one class, grade or label, seen as a yes-or-no question. The *offset* is the correction for class weights
-in training, which is added to the logits after the calibration, and so must be taken into account when fitting it.
+- Exclusive classes and grades share one slope, the inverse temperature, and no intercept is fitted.
+- The labels of a multi-label output each get a slope and an intercept (Platt scaling).
+- The *offset* undoes the class weights of training (`medvid.fitting.class_weights`). It is given, and not fitted.
+
+There are two entry points. `fit_calibration` runs at the end of training, and smooths the labels, so that it works with
+very few patients. `add_calibration` serves the command ``calibrate``: it fits by maximum likelihood, and can shift the
+result to other prevalences.
+
+A *finding* is one class, grade or label, seen as a yes-or-no question: ``p`` holds the predicted probability of each
+case, and ``y`` the true answer.
 """
 
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from scipy import optimize, special
 
 from medvid.evaluation.analysis.validation_fit import describe_calibration
-from medvid.evaluation.evaluator import score_validation
 from medvid.evaluation.findings import TOO_FEW, encode_binary_targets, has_findings, list_findings
 from medvid.evaluation.gather import stack_predictions
-from medvid.fitting.operating_points import adjust_alarms, set_lesion_threshold
 from medvid.fitting.patients import HeldOutPredictions, predict_validation
 from medvid.fitting.scales import FitTargets, fit_scales
 from medvid.fitting.session import Session
-from medvid.formatting import counted, escape_control_characters
-from medvid.measuring.names import respell
+from medvid.formatting import counted
 from medvid.prediction.calibration import without_calibration
 from medvid.prediction.pooling.bags import is_distribution
-from medvid.prediction.predictor import Predictor
 from medvid.runs.model_warnings import describe_prediction_unit
 from medvid.statistics.calibration import fit_logistic_regression
 from medvid.statistics.decisions import SENSITIVITY, choose_thresholds
-from medvid.system.abandoned import remove_abandoned
-from medvid.system.folder import broadcast_from_main
-from medvid.system.progress import Progress
 from medvid_core.arrays import Floats
-from medvid_core.errors import ConfigError, DataError, did_you_mean, shell_quote
-from medvid_core.io import checkpoint
+from medvid_core.errors import ConfigError, DataError, did_you_mean
 from medvid_core.metrics import ScoredCase
 from medvid_core.models.build import get_model_info
 from medvid_core.models.calibration import Calibration
@@ -51,14 +46,23 @@ from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
-Coefficients = Sequence[tuple[float, float]]
-"""Intercept and slope for each probability of an output; the slope is NaN where no fit is possible."""
-
-_UNFITTED: tuple[float, float] = (0, math.nan)
-
-DEFAULT_NAME = "calibrated"
 MIN_TEMPERATURE = 0.01
 MAX_TEMPERATURE = 1000.0
+
+
+class _Coefficients(NamedTuple):
+    """The calibration of one logit. The slope is NaN where no fit is possible."""
+
+    intercept: float
+    slope: float
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether there is a fit that keeps the ranking of the cases, which a negative slope would reverse."""
+        return self.slope > 0
+
+
+_UNFITTED = _Coefficients(intercept=0, slope=math.nan)
 
 
 @dataclass(frozen=True)
@@ -96,7 +100,7 @@ class CalibrationGoals:
         output_labels = [
             (output.name, label)
             for output in outputs
-            if task_of(output).labels(output) == output.classes
+            if task_of(output).labels(output) == output.classes  # false for grades, which predict "above grade k"
             for label in output.classes
         ]
         known_names = [label if len(outputs) == 1 else f"{name}/{label}" for name, label in output_labels]
@@ -114,101 +118,10 @@ class CalibrationGoals:
         for output in filter(is_distribution, outputs):
             prevalences = self.get_prevalences(output)
             has_unnamed_classes = np.isnan(prevalences).any()
-            is_possible = np.nansum(prevalences) < 1 if has_unnamed_classes else math.isclose(prevalences.sum(), 1)
+            total = np.nansum(prevalences)
+            is_possible = total < 1 if has_unnamed_classes else math.isclose(total, 1)
             if not is_possible:
                 raise ConfigError("--prevalence: all classes must add up to 1. Those you leave out share the rest.")
-
-
-def calibrate(
-    run: Path,
-    data: str | None = None,
-    settings: Sequence[str] = (),
-    aims: CalibrationGoals | None = None,
-    name: str = DEFAULT_NAME,
-) -> Path:
-    """Write a calibrated copy of a run's model beside it, and return the file. The run itself stays as it is.
-
-    Args:
-        run: a run directory, or a model file in it.
-        data: where the run's data are now, if they have moved.
-        settings: ``key=value`` overrides, as for ``evaluate``.
-        aims: the sensitivity, prevalences or threshold to calibrate for; None for the defaults.
-        name: the name of the new file, without ``.safetensors``.
-
-    Raises:
-        ConfigError: the model predicts no probabilities for whole cases, or is a cross-validation; impossible goals.
-        DataError: the file exists; the data are not the run's; there are too few validation cases.
-    """
-    predictor = Predictor.load(run)
-    accelerator = predictor.accelerator
-    stored_model = predictor.stored
-    aims = aims or CalibrationGoals()
-    if stored_model.runs:
-        raise ConfigError(
-            "The mean of several models has no validation cases of its own. Name one run: "
-            f"{shell_quote(stored_model.runs[0])}"
-        )
-    if Path(name).name != name:
-        raise ConfigError(f"--name {name} must be a plain name, such as screening: the file is written into the run.")
-    output_path = stored_model.file.with_name(f"{name.removesuffix('.safetensors')}.safetensors")
-    remove_abandoned(output_path.parent)
-    if broadcast_from_main(accelerator, output_path.exists):
-        raise DataError(f"{output_path} exists already. Remove it, or choose another --name.")
-    info, lines = _apply_goals(predictor, data, settings, aims)
-
-    def write() -> None:
-        tensors, header = checkpoint.read(stored_model.file)
-        checkpoint.write(output_path, tensors, {**header, **info.to_header()})
-        print(*map(escape_control_characters, lines), sep="\n")
-        Progress().say(
-            f"wrote    {output_path}. Use it in place of the run: medvid-run evaluate {shell_quote(output_path)}"
-        )
-
-    broadcast_from_main(accelerator, write)
-    return output_path
-
-
-def _apply_goals(
-    predictor: Predictor, data: str | None, settings: Sequence[str], goals: CalibrationGoals
-) -> tuple[ModelInfo, list[str]]:
-    """Adjust the class probabilities, the lesion threshold or the alarms. Return the metadata, and lines to print."""
-    sets_threshold = goals.threshold is not None or goals.false_alarms is not None
-    if not sets_threshold:
-        info = _calibrate_classes(predictor, data, settings, goals)
-        return info, _describe_calibrations(info)
-    has_class_options = data or settings or goals.prevalence or goals.sensitivity != SENSITIVITY
-    if has_class_options:
-        raise ConfigError("--threshold and --false-alarms need only the model. Leave out the data and other settings.")
-    if predictor.info.lesions:
-        return set_lesion_threshold(predictor.info, goals.threshold)
-    return adjust_alarms(predictor.info, goals.threshold, goals.false_alarms)
-
-
-def _calibrate_classes(
-    predictor: Predictor, data: str | None, settings: Sequence[str], goals: CalibrationGoals
-) -> ModelInfo:
-    """Predict the validation cases without any earlier calibration, and return the metadata with a new one."""
-    outputs = [output for output in predictor.info.outputs if has_findings(output)]
-    if not outputs:
-        remedy = "for its lesions, give --threshold" if predictor.info.lesions else "there is nothing to calibrate"
-        if predictor.info.alarms:
-            remedy = "for its alarms, give --threshold or --false-alarms"
-        raise ConfigError(f"{predictor.stored.home} predicts no classes, grades or labels of whole cases: {remedy}.")
-    prevalences = {_respell_class(name, outputs): prevalence for name, prevalence in goals.prevalence.items()}
-    goals = replace(goals, prevalence=prevalences)
-    goals.check(outputs)
-    cases, dataset_name = score_validation(predictor.uncalibrated().stored, data, settings)
-    return add_calibration(predictor.info, cases, dataset_name, goals)
-
-
-def _respell_class(name: str, outputs: Sequence[OutputSpec]) -> str:
-    """Return ``class``, or ``output/class`` if there are several outputs, as the model spells it."""
-    if len(outputs) == 1:
-        return respell(name, outputs[0].classes)
-    classes = {output.name: output.classes for output in outputs}
-    output_name, _, label = name.partition("/")
-    output_name = respell(output_name, classes)
-    return f"{output_name}/{respell(label, classes[output_name])}" if label and output_name in classes else name
 
 
 def add_calibration(info: ModelInfo, cases: Sequence[ScoredCase], source: str, goals: CalibrationGoals) -> ModelInfo:
@@ -238,19 +151,21 @@ def fit_calibration(session: Session, held_out: HeldOutPredictions) -> dict[str,
     info = get_model_info(session.network)
     fits = []
     for output in filter(has_findings, info.outputs):
-        if labelled_cases := [case for case in cases if output.name in case.true]:
-            coefficients = _fit_with_label_smoothing(output, labelled_cases, _find_offset(info, output))
-            fit = _build_calibration(
-                info, output, labelled_cases, session.config.dataset.name, CalibrationGoals(), coefficients
-            )
-            method_name = "Platt scaling" if task_of(output).several else describe_calibration(fit, output, 0)
-            session.note(f"The output {output.name} is calibrated on {fit.cases}: {method_name}.", "detail")
-            fits.append(fit)
-        else:
+        labelled_cases = [case for case in cases if output.name in case.true]
+        if not labelled_cases:
             session.note(
                 f"The output {output.name} is not calibrated, and may be overconfident: "
                 "that takes validation cases (split.val)."
             )
+            continue
+        coefficients = _fit_with_label_smoothing(output, labelled_cases, _find_offset(info, output))
+        source = session.config.dataset.name
+        fit = _build_calibration(info, output, labelled_cases, source, CalibrationGoals(), coefficients)
+        is_multilabel = task_of(output).several
+        first_column = 0  # stands for all, as they share the temperature
+        method_name = "Platt scaling" if is_multilabel else describe_calibration(fit, output, first_column)
+        session.note(f"The output {output.name} is calibrated on {fit.cases}: {method_name}.", "detail")
+        fits.append(fit)
     return {"calibration": tuple(fits)} if fits else {}
 
 
@@ -259,93 +174,22 @@ def _find_offset(info: ModelInfo, output: OutputSpec) -> Floats:
     return -np.log(info.class_weights.get(output.name, np.ones(len(task_of(output).labels(output)))))
 
 
-def _fit_maximum_likelihood(output: OutputSpec, cases: Sequence[ScoredCase], offset: Floats) -> Coefficients:
+def _fit_maximum_likelihood(output: OutputSpec, cases: Sequence[ScoredCase], offset: Floats) -> list[_Coefficients]:
     """Return the coefficients that minimise the log loss."""
     predicted, true = stack_predictions(cases, output)
-    has_independent_labels = task_of(output).several
-    if not has_independent_labels:  # one temperature for all classes, and no intercept
+    is_multilabel = task_of(output).several
+    if not is_multilabel:  # one temperature for all classes, and no intercept
         temperature = fit_temperature(output, predicted, true, offset)
-        return [(0, 1 / temperature)] * predicted.shape[1]
-    coefficients: list[tuple[float, float]] = []
+        return [_Coefficients(intercept=0, slope=1 / temperature)] * predicted.shape[1]
+    coefficients: list[_Coefficients] = []
     for finding, label_offset in zip(list_findings(output, cases), offset.tolist(), strict=True):
         if finding.has_enough_patients:
             intercept, slope = fit_logistic_regression(_compute_logits(output, finding.p), finding.y)
         else:
             intercept, slope = _UNFITTED
         # The regression has fitted the whole intercept. The offset will be added later, so it is subtracted here.
-        coefficients.append((intercept - label_offset, slope))
+        coefficients.append(_Coefficients(intercept - label_offset, slope))
     return coefficients
-
-
-def _fit_with_label_smoothing(output: OutputSpec, cases: Sequence[ScoredCase], offset: Floats) -> Coefficients:
-    """Return the coefficients that minimise the log loss with label smoothing, which is stronger for few patients."""
-    predicted, true = stack_predictions(cases, output)
-    logits = _compute_logits(output, predicted)[..., None]
-    patients = np.array([case.group_id for case in cases])
-    truth = FitTargets.from_output(output, true, patients)
-    has_independent_labels = task_of(output).several
-    if not has_independent_labels:  # one slope for all classes, and no intercept
-        slope = float(fit_scales(logits, truth, offset=offset).factors[0])
-        return [(0, slope)] * logits.shape[1]
-    coefficients: list[tuple[float, float]] = []
-    for column, finding in zip(range(len(offset)), list_findings(output, cases), strict=True):
-        scales = fit_scales(logits[:, [column]], truth.column(column), intercept=True, offset=offset[column])
-        has_both_outcomes = finding.y.any() and not finding.y.all()
-        if has_both_outcomes:
-            coefficients.append((float(scales.intercept[0]), float(scales.factors[0])))
-        else:
-            coefficients.append(_UNFITTED)
-    return coefficients
-
-
-def _build_calibration(
-    info: ModelInfo,
-    output: OutputSpec,
-    cases: Sequence[ScoredCase],
-    source: str,
-    goals: CalibrationGoals,
-    coefficients: Coefficients,
-) -> Calibration:
-    """Return the calibration with these coefficients, shifted to the prevalences in ``goals``, and its thresholds."""
-    predicted, _ = stack_predictions(cases, output)
-    labels = task_of(output).labels(output)
-    patients = counted(len({case.group_id for case in cases}), "patient")
-    reuse_warning = ", which also fitted the pooling: it may remain too sure" if "fitted" in info.pooling else ""
-    # A negative slope would reverse the ranking, so such a label stays uncalibrated, as does one without a fit.
-    slopes = tuple(slope if slope > 0 else 1.0 for _, slope in coefficients)
-    intercepts = tuple(intercept if slope > 0 else 0.0 for intercept, slope in coefficients)
-    unfitted_labels = tuple(label for label, (_, slope) in zip(labels, coefficients, strict=True) if not slope > 0)
-    fit = Calibration(
-        output=output.name,
-        slope=slopes,
-        intercept=intercepts,
-        unfitted=unfitted_labels,
-        prior=(),
-        cases=f"{len(cases)} validation cases ({patients}) of {source}{reuse_warning}",
-        answers=describe_prediction_unit(info.pooling),
-    )
-
-    def apply_fit(fit: Calibration) -> Floats:
-        """Return the probabilities that the model will give with this calibration and the class weights' offset."""
-        corrected = replace(fit, intercept=tuple(np.add(fit.intercept, _find_offset(info, output))))
-        return corrected.apply(output, torch.tensor(predicted)).numpy()
-
-    # The prior is the mean calibrated probability of each class: the prevalence from which any shift starts.
-    fit = replace(fit, prior=tuple(apply_fit(fit).mean(0).tolist()))
-    fit = _shift_prevalence(fit, output, goals.get_prevalences(output))
-    calibrated_cases = [
-        replace(case, predicted={output.name: p}) for case, p in zip(cases, apply_fit(fit), strict=True)
-    ]
-    thresholds = {
-        finding.name: choose_thresholds(finding.p, finding.y, goals.sensitivity)
-        for finding in list_findings(output, calibrated_cases, keep_normal_class=True)
-        if finding.has_enough_patients
-    }
-    return replace(fit, thresholds=thresholds)
-
-
-def _compute_logits(output: OutputSpec, p: Floats) -> Floats:
-    return task_of(output).logits(torch.tensor(p)).numpy()
 
 
 def fit_temperature(output: OutputSpec, predicted: Floats, true: Floats, offset: Floats | float = 0.0) -> float:
@@ -368,6 +212,77 @@ def fit_temperature(output: OutputSpec, predicted: Floats, true: Floats, offset:
     return 1 / float(optimize.brentq(gradient, 1 / MAX_TEMPERATURE, 1 / MIN_TEMPERATURE))
 
 
+def _fit_with_label_smoothing(output: OutputSpec, cases: Sequence[ScoredCase], offset: Floats) -> list[_Coefficients]:
+    """Return the coefficients that minimise the log loss with label smoothing, which is stronger for few patients."""
+    predicted, true = stack_predictions(cases, output)
+    logits = _compute_logits(output, predicted)[..., None]  # [N,K,1]: the scores of a single model
+    patients = np.array([case.group_id for case in cases])
+    truth = FitTargets.from_output(output, true, patients)
+    is_multilabel = task_of(output).several
+    if not is_multilabel:  # one slope for all classes, and no intercept
+        slope = float(fit_scales(logits, truth, offset=offset).factors[0])
+        return [_Coefficients(intercept=0, slope=slope)] * logits.shape[1]
+    coefficients: list[_Coefficients] = []
+    for column, finding in zip(range(len(offset)), list_findings(output, cases), strict=True):
+        scales = fit_scales(logits[:, [column]], truth.column(column), intercept=True, offset=offset[column])
+        has_both_outcomes = finding.y.any() and not finding.y.all()
+        if has_both_outcomes:
+            coefficients.append(_Coefficients(intercept=float(scales.intercept[0]), slope=float(scales.factors[0])))
+        else:
+            coefficients.append(_UNFITTED)
+    return coefficients
+
+
+def _build_calibration(
+    info: ModelInfo,
+    output: OutputSpec,
+    cases: Sequence[ScoredCase],
+    source: str,
+    goals: CalibrationGoals,
+    coefficients: Sequence[_Coefficients],
+) -> Calibration:
+    """Return the calibration with these coefficients, shifted to the prevalences in ``goals``, and its thresholds."""
+    uncalibrated, _ = stack_predictions(cases, output)
+    offset = _find_offset(info, output)
+    labels = task_of(output).labels(output)
+    fit = Calibration(
+        output=output.name,
+        slope=tuple(pair.slope if pair.is_usable else 1.0 for pair in coefficients),
+        intercept=tuple(pair.intercept if pair.is_usable else 0.0 for pair in coefficients),
+        unfitted=tuple(label for label, pair in zip(labels, coefficients, strict=True) if not pair.is_usable),
+        prior=(),
+        cases=_describe_cases(info, cases, source),
+        answers=describe_prediction_unit(info.pooling),
+    )
+
+    # The prior is the mean calibrated probability of each class: the prevalence from which any shift starts.
+    prior = _apply_calibration(fit, output, uncalibrated, offset).mean(0)
+    fit = replace(fit, prior=tuple(prior.tolist()))
+    fit = _shift_prevalence(fit, output, goals.get_prevalences(output))
+
+    calibrated = _apply_calibration(fit, output, uncalibrated, offset)
+    calibrated_cases = [replace(case, predicted={output.name: p}) for case, p in zip(cases, calibrated, strict=True)]
+    thresholds = {
+        finding.name: choose_thresholds(finding.p, finding.y, goals.sensitivity)
+        for finding in list_findings(output, calibrated_cases, keep_normal_class=True)
+        if finding.has_enough_patients
+    }
+    return replace(fit, thresholds=thresholds)
+
+
+def _describe_cases(info: ModelInfo, cases: Sequence[ScoredCase], source: str) -> str:
+    """Return a text such as "40 validation cases (31 patients) of echonet"."""
+    patients = counted(len({case.group_id for case in cases}), "patient")
+    reuse_warning = ", which also fitted the pooling: it may remain too sure" if "fitted" in info.pooling else ""
+    return f"{len(cases)} validation cases ({patients}) of {source}{reuse_warning}"
+
+
+def _apply_calibration(fit: Calibration, output: OutputSpec, uncalibrated: Floats, offset: Floats) -> Floats:
+    """Return the probabilities [N,K] that the model will give with a calibration and the offset [K]."""
+    fit_with_offset = replace(fit, intercept=tuple(np.add(fit.intercept, offset)))
+    return fit_with_offset.apply(output, torch.tensor(uncalibrated)).numpy()
+
+
 def _shift_prevalence(fit: Calibration, output: OutputSpec, prevalences: Floats) -> Calibration:
     """Shift a calibration's intercepts to other prevalences [K] (prior correction).
 
@@ -388,17 +303,5 @@ def _shift_prevalence(fit: Calibration, output: OutputSpec, prevalences: Floats)
     return replace(fit, intercept=tuple(intercept.tolist()), prior=tuple(new_prior.tolist()), cases=cases)
 
 
-def _describe_calibrations(info: ModelInfo) -> list[str]:
-    lines = []
-    fits = {fit.output: fit for fit in info.calibration}
-    for output in filter(has_findings, info.outputs):
-        if (fit := fits.get(output.name)) is None:
-            lines.append(f"{output.name}: not calibrated: {TOO_FEW}")
-            continue
-        lines.append(f"{output.name}: {fit.cases}")
-        for column, label in enumerate(task_of(output).labels(output)):
-            thresholds = ", ".join(f"{value:.4g} ({rule})" for rule, value in fit.thresholds.get(label, {}).items())
-            lines.append(
-                f"  {label}: {describe_calibration(fit, output, column)}; thresholds: {thresholds or 'too few cases'}"
-            )
-    return lines
+def _compute_logits(output: OutputSpec, p: Floats) -> Floats:
+    return task_of(output).logits(torch.tensor(p)).numpy()

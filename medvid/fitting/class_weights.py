@@ -46,22 +46,32 @@ def find_class_weights(session: Session, held_out: HeldOutPredictions) -> dict[s
 def _find_weights(session: Session, output: OutputSpec) -> Floats:
     """Return the factors [K] by which the loss, the sampling and a linear probe together have raised the odds."""
     task = task_of(output)
-    weights = average_class_weights(session.composed.loss_terms if session.state.step else (), output)
-    network_weight = _get_network_weight(session, output)
-    if task.several:  # independent labels: only the weights in the loss count
-        return weights**network_weight
+    has_used_loss = session.state.step > 0
+    loss_weights = average_class_weights(session.composed.loss_terms if has_used_loss else (), output)
+    blend_factor = _get_blend_factor(session, output)
+    is_multilabel = task.several
+    if is_multilabel:  # only the weights in the loss count
+        return loss_weights**blend_factor
     # The true prior comes from all training cases. A run that uses only some keeps more of the rare classes.
-    prior = _compute_class_fractions(output, task.known_values(session.data.splits["train"], output))
-    training_prior = _compute_class_fractions(output, task.known_values(session.data.list_used("train"), output))
+    true_prior = _compute_class_fractions(output, task.known_values(session.data.splits["train"], output))
+    sampled_prior = _estimate_sampled_prior(session, output)
+    # The blend multiplies the network's logits by a factor, and so raises the network's prior to that power. The probe
+    # assumes a uniform prior, and adds nothing.
+    implied_prior: Floats = (sampled_prior * loss_weights) ** blend_factor
+    return np.asarray(implied_prior / implied_prior.sum() / true_prior)
+
+
+def _estimate_sampled_prior(session: Session, output: OutputSpec) -> Floats:
+    """Return the fraction of each class [K] in the clips that training has sampled."""
+    task = task_of(output)
+    prior = _compute_class_fractions(output, task.known_values(session.data.list_used("train"), output))
     clip = session.config.clip
+    has_sampled_clips = session.state.step > 0
     oversamples_rare_events = task.belongs_to == "frame" and clip.sampling == "random" and clip.rare_share
-    if session.state.step and oversamples_rare_events:
-        rare_prior = _compute_class_fractions(output, _sample_rare_clips(session, output))
-        training_prior = (1 - clip.rare_share) * training_prior + clip.rare_share * rare_prior
-    # The blend multiplies the network's logits by its weight, and so raises its prior to that power. The probe assumes
-    # a uniform prior, and adds nothing.
-    implied_prior: Floats = (training_prior * weights) ** network_weight
-    return np.asarray(implied_prior / implied_prior.sum() / prior)
+    if not (has_sampled_clips and oversamples_rare_events):
+        return prior
+    rare_prior = _compute_class_fractions(output, _sample_rare_clips(session, output))
+    return (1 - clip.rare_share) * prior + clip.rare_share * rare_prior
 
 
 def average_class_weights(terms: Sequence[LossTerm], output: OutputSpec) -> Floats:
@@ -76,11 +86,12 @@ def average_class_weights(terms: Sequence[LossTerm], output: OutputSpec) -> Floa
     return np.where(weights > 0, weights, 1.0)  # a class with weight 0 was not trained, so it is not corrected
 
 
-def _get_network_weight(session: Session, output: OutputSpec) -> float:
-    """Return the network's weight in its blend with a linear probe; 1 without a probe."""
+def _get_blend_factor(session: Session, output: OutputSpec) -> float:
+    """Return the factor on the network's logits in their blend with a linear probe, at most 1; 1 without a probe."""
     for layer in session.network.modules():
         if isinstance(layer, LinearProbe) and output in layer.outputs:
-            return min(1.0, float(cast(OutputBlend, layer.lines[layer.outputs.index(output)]).share))
+            blend = cast(OutputBlend, layer.lines[layer.outputs.index(output)])
+            return min(1.0, float(blend.share))
     return 1.0
 
 

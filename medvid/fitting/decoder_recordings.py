@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -41,46 +42,67 @@ class AnalysedRecording:
     is_validation: bool = False
 
 
+class _DecoderInputs(NamedTuple):
+    """What a decoder receives for a video: the network's logits [T,K], and the encoder's features [T,D]."""
+
+    logits: Tensor
+    features: Tensor
+
+
 def collect_recordings(
     decoders: Mapping[str, SequenceDecoder], outputs: Sequence[OutputSpec], session: Session
 ) -> dict[str, list[AnalysedRecording]]:
     """Run the network over the training and validation videos, and return the inputs of each output's decoder."""
-
-    def read(split: str, case: Case) -> dict[str, list[Tensor]]:
-        """Return by output the logits [T,K] and the features [T,D] that its decoder gets for a video."""
-        inputs = defaultdict(list)
-
-        def record_inputs(decoder: SequenceDecoder, arguments: tuple[Tensor, ...]) -> None:
-            logits = arguments[0][0].cpu()
-            features = arguments[1][0, :, : decoder.width].cpu()
-            inputs[decoder].append((logits, features))
-
-        with ExitStack() as hooks:
-            for decoder in decoders.values():
-                hooks.enter_context(decoder.register_forward_pre_hook(record_inputs))
-            predict_case(session.abilities, outputs, case, choose_windows(session, split))
-        return {name: [*map(torch.cat, zip(*inputs[decoder], strict=True))] for name, decoder in decoders.items()}
-
-    def create_empty_inputs(case: Case) -> dict[str, list[Tensor]]:
-        """Return logits and features of shape [T,0], for a video of which only the labels are needed."""
-        return dict.fromkeys(decoders, [torch.empty(subsample_videos(session.info, [case])[0].frames, 0)] * 2)
-
     recordings = defaultdict(list)
-    has_probe = any(decoder.width for decoder in decoders.values())  # only a probe needs the training frames
+    has_probe = any(decoder.width for decoder in decoders.values())
     for split in ("train", "val"):
-        reader = partial(read, split) if has_probe or split == "val" else create_empty_inputs
+        if has_probe or split == "val":
+            read = partial(_record_inputs, decoders, outputs, session, split)
+        else:  # without a linear probe to fit, only the labels of the training videos are needed
+            read = partial(_create_empty_inputs, decoders, session)
         cases = session.data.splits[split]
-        for case, case_inputs in collect_from_cases(session, cases, outputs, reader, "whole recordings"):
+        for case, inputs_by_output in collect_from_cases(session, cases, outputs, read, "whole recordings"):
             (subsampled,) = subsample_videos(session.info, [case])
-            for name in case_inputs.keys() & subsampled.frame_targets.keys():
+            for name in inputs_by_output.keys() & subsampled.frame_targets.keys():
                 labels = torch.tensor(subsampled.frame_targets[name]).nan_to_num(-1).long()
-                for pass_labels, logits, features in _split_into_passes(session, labels, *case_inputs[name]):
-                    if (pass_labels >= 0).any():
-                        recording = AnalysedRecording(
-                            case.group_id, pass_labels, logits, features, is_validation=split == "val"
-                        )
-                        recordings[name].append(recording)
+                recordings[name] += [
+                    AnalysedRecording(case.group_id, pass_labels, logits, features, is_validation=split == "val")
+                    for pass_labels, logits, features in _split_into_passes(session, labels, *inputs_by_output[name])
+                    if (pass_labels >= 0).any()
+                ]
     return recordings
+
+
+def _record_inputs(
+    decoders: Mapping[str, SequenceDecoder], outputs: Sequence[OutputSpec], session: Session, split: str, case: Case
+) -> dict[str, _DecoderInputs]:
+    """Predict a video, and return by output what its decoder has received."""
+    chunks = defaultdict(list)
+
+    def record_chunk(decoder: SequenceDecoder, arguments: tuple[Tensor, ...]) -> None:
+        logits, features, *_ = arguments  # each has a batch of one video
+        chunks[decoder].append(_DecoderInputs(logits[0].cpu(), features[0, :, : decoder.width].cpu()))
+
+    with ExitStack() as hooks:
+        for decoder in decoders.values():
+            hooks.enter_context(decoder.register_forward_pre_hook(record_chunk))
+        predict_case(session.abilities, outputs, case, choose_windows(session, split))
+    return {
+        name: _DecoderInputs(
+            logits=torch.cat([chunk.logits for chunk in chunks[decoder]]),
+            features=torch.cat([chunk.features for chunk in chunks[decoder]]),
+        )
+        for name, decoder in decoders.items()
+    }
+
+
+def _create_empty_inputs(
+    decoders: Mapping[str, SequenceDecoder], session: Session, case: Case
+) -> dict[str, _DecoderInputs]:
+    """Return by output logits and features of shape [T,0], without running the network."""
+    (subsampled,) = subsample_videos(session.info, [case])
+    empty = torch.empty(subsampled.frames, 0)
+    return dict.fromkeys(decoders, _DecoderInputs(logits=empty, features=empty))
 
 
 def _split_into_passes(

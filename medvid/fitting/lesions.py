@@ -7,8 +7,10 @@ At prediction, a lesion is followed from frame to frame, and two thresholds appl
   at most 0.01 Dice.
 
 Both are picked from the grid `THRESHOLDS`. A *curve* holds a count or a score for each value of that grid, so its first
-entry is the result with the least filtering. With too few lesions to choose from, a fine-tuned model keeps its
-inherited threshold if that loses none of them. The ensemble of a cross-validation uses the means of its folds' values.
+entry is the result without filtering. In shapes, N is the length of the grid.
+
+With too few lesions to choose from, a fine-tuned model keeps its inherited threshold if that loses none of them. The
+ensemble of a cross-validation uses the means of its folds' values.
 """
 
 import copy
@@ -30,13 +32,14 @@ from medvid.formatting import counted
 from medvid.prediction.lesions.classes import has_empty_frames, list_lesion_values
 from medvid.prediction.lesions.following import THRESHOLDS, Components
 from medvid.runs.model_warnings import NO_HEALTHY_FRAMES
-from medvid_core.arrays import Floats
+from medvid_core.arrays import Array, Floats
 from medvid_core.cases import Case
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import score_cases
 from medvid_core.metrics import CaseMetric, Metric, ScoredFrames
 from medvid_core.models.build import update_model_info
+from medvid_core.specs import OutputSpec
 
 _MIN_KEPT_FRACTION = 0.95
 """At least this fraction of the validation lesions that the network detects must pass the threshold."""
@@ -53,22 +56,33 @@ def fit_lesion_threshold(session: Session, held_out: HeldOutPredictions) -> dict
     output = session.scorer.masks
     if output is None or not output.lesions:
         return {}
-    inherited = session.fitting.earlier_lesions
-    had_empty_frames = session.info.lesions.get("had_empty_frames")
-    if had_empty_frames is None:
-        contents = CaseContent.scan_cases(session.data.list_used("train"), [output])
-        had_empty_frames = inherited.get("had_empty_frames") or float(has_empty_frames(output, contents))
+    had_empty_frames = _has_seen_empty_frames(session, output)
     if not had_empty_frames:
         session.note(NO_HEALTHY_FRAMES)
-    train = session.config.train
-    if train.lesion_threshold is not None and not inherited.get("threshold"):
-        fitted = {"threshold": train.lesion_threshold}
-    elif session.scorer.prompter:  # the model segments what a prompt points at, and such a lesion is always kept
-        fitted = {"threshold": 0.0}
-    else:
-        fitted = _fit_on_validation(session)
-    user_level = {"level": train.lesion_level} if train.lesion_level else {}
-    return {"lesions": {"had_empty_frames": had_empty_frames, **fitted, **user_level}}
+    lesions = {"had_empty_frames": had_empty_frames, **_decide_thresholds(session)}
+    if user_level := session.config.train.lesion_level:
+        lesions["level"] = user_level
+    return {"lesions": lesions}
+
+
+def _has_seen_empty_frames(session: Session, output: OutputSpec) -> float:
+    """Return 1.0 if this training, or that of the initial weights, had frames without a lesion, and otherwise 0.0."""
+    recorded = session.info.lesions.get("had_empty_frames")
+    if recorded is not None:
+        return recorded
+    contents = CaseContent.scan_cases(session.data.list_used("train"), [output])
+    return session.fitting.earlier_lesions.get("had_empty_frames") or float(has_empty_frames(output, contents))
+
+
+def _decide_thresholds(session: Session) -> dict[str, float]:
+    """Return the ``threshold``, and the ``level`` if there is one."""
+    configured_threshold = session.config.train.lesion_threshold
+    inherited_threshold = session.fitting.earlier_lesions.get("threshold")
+    if configured_threshold is not None and not inherited_threshold:
+        return {"threshold": configured_threshold}
+    if session.scorer.prompter:  # the model segments what a prompt points at, and such a lesion is always kept
+        return {"threshold": 0.0}
+    return _fit_on_validation(session)
 
 
 def choose_threshold(detected: Floats, false_alarms: Floats) -> int:
@@ -76,8 +90,9 @@ def choose_threshold(detected: Floats, false_alarms: Floats) -> int:
 
     It is the lowest threshold with the fewest errors, so it is raised only if that removes false alarms.
     """
-    errors = false_alarms + detected[0] - detected
-    return int(errors[detected >= _MIN_KEPT_FRACTION * detected[0]].argmin())
+    errors = false_alarms + detected[0] - detected  # false alarms plus lost lesions
+    keeps_enough = detected >= _MIN_KEPT_FRACTION * detected[0]  # true for the lowest thresholds, so indices stay
+    return int(errors[keeps_enough].argmin())
 
 
 def choose_level(dice: Floats, false_components: Floats) -> int:
@@ -124,14 +139,15 @@ def _fit_level(session: Session, threshold: float) -> dict[str, float]:
     network = copy.copy(session.network)
     update_model_info(network, lesions={"threshold": threshold})
     outputs = (session.scorer.masks,) if session.scorer.masks else ()
-    dice, false_components, num_lesion_videos = _sum_curves(
+    dice_sums, false_components, num_lesion_videos = _sum_curves(
         session, [LevelCurves(outputs)], videos, network, num_curves=3
     )
     if not num_lesion_videos[0]:  # nothing shows what a level would cost
         return {}
-    dice /= num_lesion_videos
-    is_usable = threshold >= THRESHOLDS
-    if not (index := choose_level(dice[is_usable], false_components[is_usable])):
+    dice = dice_sums / num_lesion_videos
+    is_candidate = threshold >= THRESHOLDS
+    index = choose_level(dice[is_candidate], false_components[is_candidate])
+    if index == 0:  # the first of the `THRESHOLDS` is 0, which filters nothing
         return {}
     session.note(
         f"Each connected component of a lesion needs a peak probability of {THRESHOLDS[index]:g}. In "
@@ -144,7 +160,7 @@ def _fit_level(session: Session, threshold: float) -> dict[str, float]:
 def _sum_curves(
     session: Session, metrics: Sequence[Metric | CaseMetric], cases: Sequence[Case], network: nn.Module, num_curves: int
 ) -> Floats:
-    """Return the curves of some metrics at all `THRESHOLDS`, summed over the cases, [count,N]."""
+    """Return the curves of some metrics at all `THRESHOLDS`, summed over the cases, [num_curves,N]."""
     scorer = replace(session.scorer, metrics=tuple(metrics))
     sums = np.zeros((num_curves, len(THRESHOLDS)))
     track = partial(session.progress.track, title="threshold of lesions")
@@ -157,27 +173,45 @@ def _sum_curves(
 
 
 class LevelCurves(Metric):
-    """Curves over `THRESHOLDS`: a video's Dice in frames with a lesion, its false components, and if it has lesions."""
+    """Three curves that show what each level does to a video.
+
+    1. The mean Dice of its frames with an annotated lesion.
+    2. The number of false components that remain.
+    3. A constant: 1 if it has an annotated lesion, else 0. Summed over videos, this counts those that have a Dice.
+    """
 
     name = "levels"
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the three curves of each frame, [T,3,N]."""
-        values = list_lesion_values(self.outputs[0])
-        curves = []
-        for maps, mask in zip(frames.probabilities.numpy(), frames.mask_array, strict=True):
-            components = Components(maps, values)
-            is_annotated = np.isin(mask, values)
-            is_kept = components.peaks >= THRESHOLDS[:, None]  # [thresholds, components]
-            areas = np.bincount(components.ids[mask != UNLABELLED], minlength=len(components.peaks) + 1)[1:]
-            overlaps = np.bincount(components.ids[is_annotated], minlength=len(components.peaks) + 1)[1:]
-            dice = 2 * is_kept @ overlaps / (is_kept @ areas + max(1, int(is_annotated.sum())))
-            is_false = (areas > 0) & (overlaps == 0)
-            has_lesion = np.full(len(dice), is_annotated.any())
-            curves.append([dice, is_kept[:, is_false].sum(1), has_lesion])
+        lesion_values = list_lesion_values(self.outputs[0])
+        curves = [
+            _compute_frame_curves(Components(probabilities, lesion_values), mask, lesion_values)
+            for probabilities, mask in zip(frames.probabilities.numpy(), frames.mask_array, strict=True)
+        ]
         return {self.name: torch.from_numpy(np.array(curves))}
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Return the curves of the video, [3,N]."""
-        dice, false_components, lesion_frames = values.get(self.name, np.zeros((0, 3, len(THRESHOLDS)))).sum(0)
-        return {self.name + self.CURVE: np.array([dice / lesion_frames.clip(1), false_components, lesion_frames > 0])}
+        frame_curves = values.get(self.name, np.zeros((0, 3, len(THRESHOLDS))))
+        dice_sums, false_components, num_lesion_frames = frame_curves.sum(0)
+        mean_dice = dice_sums / num_lesion_frames.clip(1)
+        return {self.name + self.CURVE: np.array([mean_dice, false_components, num_lesion_frames > 0])}
+
+
+def _compute_frame_curves(components: Components, mask: Array, lesion_values: list[int]) -> list[Array]:
+    """Return the three `LevelCurves` of one frame, given its predicted components and its annotated mask [H,W]."""
+    is_true_lesion = np.isin(mask, lesion_values)
+    areas = _count_component_pixels(components, within=mask != UNLABELLED)
+    overlaps = _count_component_pixels(components, within=is_true_lesion)
+    is_kept = components.peaks >= THRESHOLDS[:, None]  # [N, components]
+    true_area = max(1, int(is_true_lesion.sum()))
+    dice = 2 * is_kept @ overlaps / (is_kept @ areas + true_area)
+    is_false = (areas > 0) & (overlaps == 0)
+    has_lesion = np.full(len(dice), is_true_lesion.any())
+    return [dice, is_kept[:, is_false].sum(1), has_lesion]
+
+
+def _count_component_pixels(components: Components, within: Array) -> Array:
+    """Return how many pixels of each component lie within a boolean mask [H,W]."""
+    return np.bincount(components.ids[within], minlength=len(components.peaks) + 1)[1:]  # id 0 is the background

@@ -22,7 +22,7 @@ from medvid.fitting.session import Session
 from medvid.fitting.shrinkage_forecasts import add_interval, choose_forecaster
 from medvid.formatting import joined
 from medvid.prediction.pipeline import predict_case
-from medvid.statistics.forecasting import METHODS
+from medvid.statistics.forecasting import METHODS, Forecaster
 from medvid_core.arrays import Array, Floats
 from medvid_core.specs import OutputSpec
 
@@ -35,16 +35,16 @@ def fit_shrinkage(session: Session, held_out: HeldOutPredictions) -> dict[str, A
     if not session.config.train.shrink:
         return {}
     outputs = [output for output in session.info.outputs if output.task == "regression"]
-    fixed_weights = session.config.train.video_shares
+    user_weights = session.config.train.video_shares  # one for each number of all outputs in turn, or empty
     predictions = _collect_predictions(session, outputs, held_out)
     fits = {}
     sentences = []
+    first_target = 0
     for output in outputs:
         num_targets = len(output.classes)
-        fits[output.name], evidence = _fit_output(
-            session, output, predictions.get(output.name, {}), fixed_weights[:num_targets]
-        )
-        fixed_weights = fixed_weights[num_targets:]
+        fixed_weights = user_weights[first_target : first_target + num_targets]
+        first_target += num_targets
+        fits[output.name], evidence = _fit_output(session, output, predictions.get(output.name, {}), fixed_weights)
         sentences += evidence
     weights = [weight for fit in fits.values() for weight in fit["shares"]]
     session.run.update(video_shares=weights, shrinkage=sentences)
@@ -57,7 +57,7 @@ def estimate_network_weight(corrections: Floats, residuals: Floats, patients: Ar
     It is their least-squares slope, reduced by its uncertainty (the non-negative garrote). The standard error comes
     from the jackknife over at least two patients.
     """
-    patient_indices = np.unique(patients, return_inverse=True)[1]
+    _, patient_indices = np.unique(patients, return_inverse=True)
     # The terms of the least-squares slope, summed for each patient.
     products = np.bincount(patient_indices, corrections * residuals)
     squares = np.bincount(patient_indices, corrections**2)
@@ -90,28 +90,26 @@ def _collect_predictions(
 def _fit_output(
     session: Session, output: OutputSpec, predictions: Mapping[str, Floats], fixed_weights: Sequence[float]
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return the fit of one output, and the evidence for each of its numbers. Arrays are [cases, numbers]."""
+    """Return the fit of one output, such as ``{"shares": [0.8]}``, and a sentence on each of its K numbers."""
     training = [case for case in session.data.splits["train"] if output.name in case.targets]
     validation = [case for case in session.data.splits["val"] if output.name in case.targets]
     cases = [*training, *validation]
     patients = np.array([case.group_id for case in cases])
-    true = np.array([case.targets[output.name] for case in cases], np.float64).reshape(len(cases), -1)
-    network_predictions = np.array([predictions.get(case.case_id, np.full(true.shape[1], math.nan)) for case in cases])
+    true = np.array([case.targets[output.name] for case in cases], np.float64).reshape(len(cases), -1)  # [N,K]
+    no_prediction = np.full(true.shape[1], math.nan)
+    network_predictions = np.array([predictions.get(case.case_id, no_prediction) for case in cases])
+
     is_forecast = true.shape[1] == 1 and all(case.history.get(output.name) for case in cases)
     if is_forecast:  # a single number, with earlier values in every case
         forecaster, baseline = choose_forecaster(training, validation, output.name)
-        baseline_name = joined([METHODS[method] for method in forecaster.methods])
-        if len(forecaster.methods) > 1:
-            baseline_name = f"the mean of {baseline_name}"
     else:
         forecaster = None
         baseline = _average_other_patients(true, patients, len(training))
-        baseline_name = "the mean of the training cases"
     corrections = network_predictions - baseline
     residuals = true - baseline
-    inputs = "the videos and the earlier values" if session.info.config.get("history") else "the videos"
+
     # Without enough patients to judge the network, a forecast keeps its baseline, and any other output the network.
-    default_weight = 0.0 if forecaster else 1.0
+    default_weight = 0.0 if is_forecast else 1.0
     weights = []
     sentences = []
     for column, label in enumerate(output.classes):
@@ -119,11 +117,12 @@ def _fit_output(
         if fixed_weights:
             weight = fixed_weights[column]
             evidence = "train.video_shares has set this."
-        verdict = f"the network that sees {inputs} counts {100 * weight:.0f} %" if weight else "the videos add nothing"
         weights.append(weight)
-        sentences.append(f"{label} starts from {baseline_name}, and {verdict}. {evidence}")
+        verdict = _describe_weight(session, weight)
+        sentences.append(f"{label} starts from {_describe_baseline(forecaster)}, and {verdict}. {evidence}")
     if forecaster is None:
         return {"shares": weights}, sentences
+
     final_errors = residuals - weights[0] * corrections
     forecaster = add_interval(forecaster, cases, output.name, residuals[:, 0], final_errors[:, 0])
     if forecaster.half_width is None:
@@ -131,9 +130,23 @@ def _fit_output(
     return {"shares": weights, "forecast": asdict(forecaster)}, sentences
 
 
+def _describe_baseline(forecaster: Forecaster | None) -> str:
+    if forecaster is None:
+        return "the mean of the training cases"
+    methods = joined([METHODS[method] for method in forecaster.methods])
+    return f"the mean of {methods}" if len(forecaster.methods) > 1 else methods
+
+
+def _describe_weight(session: Session, weight: float) -> str:
+    if not weight:
+        return "the videos add nothing"
+    inputs = "the videos and the earlier values" if session.info.config.get("history") else "the videos"
+    return f"the network that sees {inputs} counts {100 * weight:.0f} %"
+
+
 def _average_other_patients(true: Floats, patients: Array, num_training: int) -> Floats:
     """Return for each case [N,K] the mean of the first ``num_training`` cases, excluding those of its patient."""
-    patient_indices = np.unique(patients, return_inverse=True)[1]
+    _, patient_indices = np.unique(patients, return_inverse=True)
     sums = np.zeros_like(true)
     counts = np.zeros_like(true)
     np.add.at(sums, patient_indices[:num_training], np.nan_to_num(true[:num_training]))

@@ -73,17 +73,19 @@ def fit_pooling(session: Session, held_out: HeldOutPredictions) -> dict[str, Any
 
 
 STEPS = (
-    FittingStep("linear probe", fit_probe, "fitted", LinearProbe),
-    FittingStep("decoder", fit_decoders, "is_fitted", Decoders, setting="temporal_steps"),
-    FittingStep("temporal stage", fit_temporal_stage, "strength", TemporalStage, setting="temporal_steps"),
-    FittingStep("memory", fit_memory, "is_fitted", NormalMemory),
+    FittingStep("linear probe", fit_probe, fitted_attribute="fitted", layer=LinearProbe),
+    FittingStep("decoder", fit_decoders, fitted_attribute="is_fitted", layer=Decoders, setting="temporal_steps"),
+    FittingStep(
+        "temporal stage", fit_temporal_stage, fitted_attribute="strength", layer=TemporalStage, setting="temporal_steps"
+    ),
+    FittingStep("memory", fit_memory, fitted_attribute="is_fitted", layer=NormalMemory),
     FittingStep("description of the training videos", describe_training),
-    FittingStep("shrinkage", fit_shrinkage, "shrinkage", setting="video_shares"),
+    FittingStep("shrinkage", fit_shrinkage, fitted_attribute="shrinkage", setting="video_shares"),
     FittingStep("pooling", fit_pooling),
     FittingStep("correction for class weights", find_class_weights),
-    FittingStep("calibration", fit_calibration, "calibration", setting="calibrate"),
-    FittingStep("alarm threshold", fit_thresholds, "alarms", setting="false_alarms_per_hour"),
-    FittingStep("threshold of lesions", fit_lesion_threshold, "lesions", setting="lesion_threshold"),
+    FittingStep("calibration", fit_calibration, fitted_attribute="calibration", setting="calibrate"),
+    FittingStep("alarm threshold", fit_thresholds, fitted_attribute="alarms", setting="false_alarms_per_hour"),
+    FittingStep("threshold of lesions", fit_lesion_threshold, fitted_attribute="lesions", setting="lesion_threshold"),
 )
 
 
@@ -93,30 +95,41 @@ def run_fitting_steps(session: Session, cache: OutputCache) -> None:
     The session's scorer uses the ``cache``. Fitting a layer changes the network, so those steps run without it. The
     exception is the temporal stage, which needs only the outputs for single frames and does not change them.
     """
-    network: Any = session.network
     uncached = replace(session, scorer=replace(session.scorer, run_network=operator.call))
+    _call_after_training(uncached, cache)
+    held_out = session.abilities.collect_held_out_scores()
+    for step in STEPS:
+        if step.layer is None:
+            _fit_metadata(step, session, held_out)
+            continue
+        is_temporal_stage = step.layer is TemporalStage
+        for layer in session.network.modules():
+            requests_fit = isinstance(layer, step.layer) and layer.is_fit_requested
+            if requests_fit and not _keep_inherited(session, step, layer):
+                new_predictions = step.fit(layer, session if is_temporal_stage else uncached)
+                held_out |= new_predictions or {}
+                cache.invalidate(keeps_single_frames=is_temporal_stage)
+
+
+def _call_after_training(session: Session, cache: OutputCache) -> None:
+    """Call ``after_training`` on each layer that has it. A `FittedLayer`'s only sets its ``is_fit_requested``."""
+    network: Any = session.network
     # A plugin's `after_training` may add layers, which would make the cached `Session.abilities` out of date. So it
-    # gets a copy of the session, and those of the original are first detected afterwards.
-    plugin_session = replace(uncached)
+    # gets a copy of the session, and the abilities of the original are first detected afterwards.
+    plugin_session = replace(session)
     for name in plugin_session.abilities.post_training_layers:
         layer = network.get_submodule(name)
         layer.after_training(plugin_session)
         only_requested_fit = getattr(layer.after_training, "__func__", None) is FittedLayer.after_training
         if not only_requested_fit:  # any other method may have changed the network
             cache.invalidate()
-    held_out = session.abilities.collect_held_out_scores()
-    for step in STEPS:
-        if step.layer is None:
-            # Held-out predictions come from a layer that has just been fitted, so inherited metadata no longer suit it.
-            if held_out or not _keep_inherited(session, step, get_model_info(network)):
-                update_model_info(network, **step.fit(session, held_out))
-            continue
-        is_temporal_stage = step.layer is TemporalStage
-        for layer in network.modules():
-            requests_fit = isinstance(layer, step.layer) and layer.is_fit_requested
-            if requests_fit and not _keep_inherited(session, step, layer):
-                held_out |= step.fit(layer, session if is_temporal_stage else uncached) or {}
-                cache.invalidate(keeps_single_frames=is_temporal_stage)
+
+
+def _fit_metadata(step: FittingStep, session: Session, held_out: HeldOutPredictions) -> None:
+    """Run a step that returns fields of the `ModelInfo`, unless the inherited values are kept."""
+    has_refitted_layer = bool(held_out)  # inherited metadata do not suit such a layer
+    if has_refitted_layer or not _keep_inherited(session, step, get_model_info(session.network)):
+        update_model_info(session.network, **step.fit(session, held_out))
 
 
 def _keep_inherited(session: Session, step: FittingStep, owner: object) -> bool:

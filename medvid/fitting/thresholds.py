@@ -83,7 +83,11 @@ def fit_thresholds(session: Session, held_out: HeldOutPredictions) -> dict[str, 
 
 
 def choose_thresholds(session: Session, model: nn.Module, held_out: HeldOutPredictions, title: str) -> dict[str, Any]:
-    """Fit thresholds on the validation cases and held-out training videos. An inherited curve stays if still valid."""
+    """Fit thresholds on the validation cases and held-out training videos.
+
+    Return two fields of `ModelInfo`, each by output. ``alarm_curves`` holds the points of the `AlarmCurve`. ``alarms``
+    holds the `AlarmRule` that was chosen from it, and the task's own thresholds if metrics on a test split need them.
+    """
     outputs = [output for output in session.scorer.non_mask_outputs if task_of(output).alarms]
     validation = predict_validation(session, model, title) if outputs else []
     alarms = {}
@@ -92,26 +96,40 @@ def choose_thresholds(session: Session, model: nn.Module, held_out: HeldOutPredi
         name = output.name
         task = task_of(output)
         cases = [*validation, *held_out.get(name, ())]
-        if cases and list_alarm_metrics(session.scorer.metrics) and session.reported_split == "test":
+        if cases and _scores_alarms_on_test_split(session):
             alarms[name] = task.choose_alarms(output, cases)
-        # A curve from the initial weights is still valid if no layer was fitted again for this output.
-        has_curve = model is session.network and name in session.info.alarm_curves and name not in held_out
-        curve = AlarmCurve.find(session.info, name) if has_curve else None
-        if "frame" not in task.alarms:
+        raises_frame_alarms = "frame" in task.alarms
+        if not raises_frame_alarms:
             continue
-        if curve := curve or fit_alarm_curve(cases, name):
+        curve = _find_inherited_curve(session, model, held_out, name) or fit_alarm_curve(cases, name)
+        if curve is not None:
             rule = curve.choose_by_rate(session.config.train.false_alarms_per_hour)
             alarms[name] = alarms.get(name, {}) | asdict(rule)
             curves[name] = curve.points
     return {"alarms": alarms, "alarm_curves": curves}
 
 
+def _scores_alarms_on_test_split(session: Session) -> bool:
+    return bool(list_alarm_metrics(session.scorer.metrics)) and session.reported_split == "test"
+
+
+def _find_inherited_curve(
+    session: Session, model: nn.Module, held_out: HeldOutPredictions, output: str
+) -> AlarmCurve | None:
+    """Return an output's curve from the initial weights, if there is one and it is still valid for ``model``."""
+    was_refitted = output in held_out  # only a layer that has just been fitted gives held-out predictions
+    if model is not session.network or was_refitted or output not in session.info.alarm_curves:
+        return None
+    return AlarmCurve.find(session.info, output)
+
+
 def fit_alarm_curve(cases: Sequence[ScoredCase], output: str) -> AlarmCurve | None:
     """Return the curve from just below the outlying normal peaks down to the median; None without normal video.
 
-    Each second with a high score counts as an alarm; otherwise one endless alarm would seem best. Each patient's alarms
-    are counted at the threshold of the other patients, which accounts for differences between patients. Videos without
-    a frame rate are used only if there are no others, and then give the highest rate.
+    - Each second with a high score counts as an alarm; otherwise one endless alarm would seem best.
+    - A threshold is a quantile of the normal seconds' scores. A patient's alarms are counted at that quantile of the
+      other patients' scores, which accounts for differences between patients.
+    - Videos without a frame rate are used only if there are no others. Every point then gets the highest rate.
     """
     timed_cases = [case for case in cases if FrameClock(case, len(case.predicted[output])).seconds is not None]
     scores_by_patient = defaultdict[str, list[float]](list)
@@ -129,7 +147,8 @@ def fit_alarm_curve(cases: Sequence[ScoredCase], output: str) -> AlarmCurve | No
     patient_scores = [np.array(scores) for scores in scores_by_patient.values() if scores]
     descending_scores = np.sort(np.concatenate(patient_scores))[::-1]
     ranks = _choose_threshold_ranks(descending_scores, peaks)
-    rates = (_count_held_out_alarms(patient_scores, ranks / len(descending_scores)) + _UNSEEN_ALARMS) / hours
+    alarm_counts = _count_held_out_alarms(patient_scores, fractions=ranks / len(descending_scores))
+    rates = (alarm_counts + _UNSEEN_ALARMS) / hours
     if not timed_cases:
         rates = np.full(len(ranks), _MAX_RATE_PER_HOUR)
     rounded_rates = [float(f"{rate:.2g}") for rate in rates.clip(max=_MAX_RATE_PER_HOUR)]

@@ -11,7 +11,7 @@ scored), and ``encoding_s`` and ``preparing_s`` per frame. ``data.level`` is wha
 ``frame``, or a ``clip`` (the whole video).
 """
 
-from medvid.fitting.training_statistics import MAX_PERTURBED_CLIPS, MAX_REORIENTED_CLIPS
+from medvid.fitting.quality_estimator import MAX_PERTURBED_CLIPS, MAX_REORIENTED_CLIPS
 from medvid.planning.allowances import count_allowed
 from medvid.planning.declared_costs import FRAME_S
 from medvid.planning.rules import is_for_detail
@@ -90,7 +90,7 @@ def estimate_variant_s(workload: Workload) -> float:
 
 
 def estimate_appearance_fitting_s(workload: Workload) -> float:
-    """Return the seconds for `medvid.fitting.training_statistics` to segment rotated and perturbed clips.
+    """Return the seconds for `medvid.fitting.quality_estimator` to segment rotated and perturbed clips.
 
     The features of such clips are not cached, so a frozen encoder has to run on each.
     """

@@ -6,8 +6,8 @@ import torch
 from torch.nn.utils import parameters_to_vector
 
 from medvid.fitting.layers.decoding.probe import FrameProbe
-from medvid.fitting.stage import fit_stage
 from medvid.fitting.stage_examples import SegmentedClip
+from medvid.fitting.stage_training import fit_stage
 from medvid.system.devices import choose_backends, cuda_kernels
 from medvid.system.graphs import CapturedGraph
 from medvid.system.progress import Progress

@@ -12,7 +12,7 @@ from PIL import Image
 import medvid
 from medvid.cli.main import main
 from medvid.fitting import lesions, stage
-from medvid.fitting.calibration import calibrate
+from medvid.fitting.calibrate_command import calibrate
 from medvid.fitting.layers.base import FittedLayer
 from medvid.prediction.lesions.classes import find_lesion_classes
 from medvid.runs.model_warnings import NO_HEALTHY_FRAMES

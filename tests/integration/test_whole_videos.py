@@ -10,6 +10,7 @@ import torch
 
 import medvid as api
 from medvid.fitting import stage as fitting
+from medvid.fitting import stage_training
 from medvid_core.errors import ConfigError, StoppedError
 from medvid_core.io import checkpoint
 from medvid_core.specs import OutputSpec
@@ -33,7 +34,7 @@ def test_a_run_that_is_stopped_in_its_stage_resumes_to_the_bit(model, vtus, tmp_
     data, settings = vtus(), f"{SHORT} {NETWORKS[model]} evaluate.frames_alone=1".split()
     whole = api.train(model, data, settings, out=tmp_path / "whole")
     with (
-        mock.patch.object(fitting, "sample_example", side_effect=KeyboardInterrupt),
+        mock.patch.object(stage_training, "sample_example", side_effect=KeyboardInterrupt),
         pytest.raises((StoppedError, KeyboardInterrupt)),
     ):
         api.train(model, data, settings, out=tmp_path / "stopped")

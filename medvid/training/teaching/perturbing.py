@@ -34,7 +34,8 @@ def augment_geometry(video: Tensor, masks: Tensor, config: AugmentConfig) -> tup
     height, width = video.shape[-2:]
     affine_maps = send(_sample_affine_maps(count, width / height, config), video.device)
     grid = F.affine_grid(affine_maps, [*masks.shape], align_corners=False)
-    deformation = _sample_smooth_fields(video, 2, _DEFORMATION_STD * _sample_flags(count, config.deform))
+    deformation_stds = _DEFORMATION_STD * _sample_flags(count, config.deform)
+    deformation = _sample_smooth_fields(video, channels=2, deviations=deformation_stds)
     grid = grid + deformation.permute(0, 2, 3, 1)
     border = 1 - 1 / max(height, width)  # clamping to this repeats the edge pixels of the image, instead of zeros
     moved = F.grid_sample(video.flatten(1, 2), grid.clamp(-border, border), align_corners=False)
@@ -45,29 +46,37 @@ def augment_geometry(video: Tensor, masks: Tensor, config: AugmentConfig) -> tup
 
 def _sample_affine_maps(count: int, aspect: float, config: AugmentConfig) -> Tensor:
     """Return affine maps [N,2,3] from coordinates in the augmented frame to those in the original, both in [-1, 1]."""
+    is_changed = _sample_flags(count, config.affine)
+    is_wide = _sample_flags(count, config.wide)
     # For each clip: 0 for no affine change, 1 for the usual range, or `WIDE_RANGE_FACTOR` for the wide one.
-    strength = _sample_flags(count, config.affine) * (1 + (WIDE_RANGE_FACTOR - 1) * _sample_flags(count, config.wide))
-    rotation_factor, zoom, *shifts = strength * torch.empty(4, count).uniform_(-1, 1)
+    strength = is_changed * (1 + (WIDE_RANGE_FACTOR - 1) * is_wide)
+    rotation_factor, zoom_exponent, shift_x, shift_y = strength * torch.empty(4, count).uniform_(-1, 1)
     angle = math.radians(config.rotation_deg) * rotation_factor
     rotation = torch.stack([angle.cos(), -angle.sin() / aspect, angle.sin() * aspect, angle.cos()], 1).view(-1, 2, 2)
     flips = torch.stack([_sample_flags(count, config.horizontal_flip), _sample_flags(count, config.vertical_flip)], 1)
-    factors = (1 + config.scale) ** zoom[:, None] * (1 - 2 * flips)  # the zoom along x and y; negative for a flip
-    return torch.cat([rotation * factors[:, None], 2 * config.translate * torch.stack(shifts, 1)[..., None]], 2)
+    signs = 1 - 2 * flips  # [N,2]: -1 where x or y is flipped, and otherwise 1
+    zoom = (1 + config.scale) ** zoom_exponent[:, None] * signs
+    translation = 2 * config.translate * torch.stack([shift_x, shift_y], 1)  # a side of the frame has the length 2
+    return torch.cat([rotation * zoom[:, None], translation[..., None]], 2)
 
 
 def augment_intensity(pixels: Tensor, config: AugmentConfig) -> Tensor:
     """Change the sharpness, gain, contrast and gamma of clips [N,T,C,H,W] with values from 0 to 1."""
     count = len(pixels)
-    brightness, contrast = torch.empty(2, count).uniform_(-1, 1)
+    brightness_change, contrast_change = torch.empty(2, count).uniform_(-1, 1)
+    brightness = 1 + config.brightness * brightness_change
+    contrast = 1 + config.contrast * contrast_change
+    # `config.scanner` is the probability of each effect that imitates another scanner: gamma, blur and uneven gain.
     has_curve = torch.maximum(_sample_flags(count, config.gamma), _sample_flags(count, config.scanner))
     gamma = torch.empty(count).uniform_(*config.gamma_range) ** has_curve  # 1 for the clips that get no gamma curve
-    parameters = [1 + config.brightness * brightness, 1 + config.contrast * contrast, gamma]
-    parameters.append(_sample_flags(count, config.scanner))
-    brightness, contrast, gamma, blur = send(torch.stack(parameters), pixels.device).view(4, count, 1, 1, 1, 1)
+    is_blurred = _sample_flags(count, config.scanner)
+    parameters = send(torch.stack([brightness, contrast, gamma, is_blurred]), pixels.device)  # in a single transfer
+    brightness, contrast, gamma, is_blurred = parameters.view(4, count, 1, 1, 1, 1)
 
-    blurred = F.avg_pool2d(pixels.flatten(1, 2), 3, 1, 1, count_include_pad=False).view_as(pixels)
-    gain = _sample_smooth_fields(pixels, 1, _LOG_GAIN_STD * _sample_flags(count, config.scanner)).exp()[:, None]
-    pixels = pixels.lerp(blurred, blur) * brightness * gain
+    blurred = F.avg_pool2d(pixels.flatten(1, 2), 3, stride=1, padding=1, count_include_pad=False).view_as(pixels)
+    log_gain_stds = _LOG_GAIN_STD * _sample_flags(count, config.scanner)
+    gain = _sample_smooth_fields(pixels, channels=1, deviations=log_gain_stds).exp()[:, None]
+    pixels = pixels.lerp(blurred, is_blurred) * brightness * gain
     mean = pixels.mean((1, 2, 3, 4), keepdim=True)
     return torch.pow((mean + contrast * (pixels - mean)).clamp(0, 1), gamma)
 

@@ -5,7 +5,8 @@ import itertools
 import pytest
 import torch
 
-from medvid.fitting.decoder import AnalysedRecording, _compute_patient_jaccard, _HeldOutRecording, fit_decoder
+from medvid.fitting.decoder import AnalysedRecording, fit_decoder
+from medvid.fitting.decoder_trials import Trial, compute_patient_jaccard
 from medvid.fitting.layers.decoding.chain import MarkovChain, list_segments
 from medvid.fitting.layers.decoding.decoder import Blend
 from medvid.prediction.capabilities import LIVE_SUFFIX, SINGLE_FRAMES_SUFFIX
@@ -159,12 +160,7 @@ def test_a_rare_class_is_not_given_up_for_the_sake_of_accuracy():
     recordings = [record((0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0), seed, length=8) for seed in range(4)]
     decoder = fit(recordings)[0].each[0]
     decoder.plain.bias[0] += 100
-    assert (
-        _compute_patient_jaccard(
-            Blend(network=0, probe=1), [_HeldOutRecording(each, decoder) for each in recordings]
-        ).max()
-        < 0.5
-    )
+    assert compute_patient_jaccard(Blend(network=0, probe=1), [Trial(each, decoder) for each in recordings]).max() < 0.5
 
 
 def test_mamba_does_not_learn_from_the_patients_whose_score_is_reported():

@@ -11,8 +11,10 @@ import torch
 from medvid.fitting.layers.temporal_stage import cues
 from medvid.fitting.layers.temporal_stage.stage import MARGIN, SECTION_FRAMES, fit_parabolas
 from medvid.fitting.layers.temporal_stage.views import VIEW, Views
-from medvid.fitting.stage import _split_videos, fit_stage, measure_overlap
+from medvid.fitting.stage import measure_overlap
+from medvid.fitting.stage_clips import split_videos
 from medvid.fitting.stage_examples import SegmentedClip, sample_example
+from medvid.fitting.stage_training import fit_stage
 from medvid.fitting.stage_validation import AnnotatedClip, validate_stage
 from medvid.system.progress import Progress
 from medvid_core.inference.sliding_windows import WindowBatch
@@ -262,8 +264,8 @@ def test_validation_videos_are_scaled_and_turned_like_those_of_training(monkeypa
     stored, harmonised = mock.Mock(frames=8), mock.Mock()
     stored.drop_model_labels.return_value = stored
     session = mock.Mock(items=[], **{"data.list_used.return_value": [stored]})
-    monkeypatch.setattr("medvid.fitting.stage.harmonise_all", lambda info, videos: [harmonised])
-    assert _split_videos(session, np.random.default_rng(0))[1] == [harmonised]
+    monkeypatch.setattr("medvid.fitting.stage_clips.harmonise_all", lambda info, videos: [harmonised])
+    assert split_videos(session, np.random.default_rng(0))[1] == [harmonised]
 
 
 def test_a_stage_is_unproven_without_drawn_structures():

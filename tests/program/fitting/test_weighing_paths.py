@@ -5,7 +5,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from medvid.fitting.probe import RidgeFit, VideoFeatures, _weigh_appearance_and_motion
+from medvid.fitting.probe_blend import VideoFeatures, weigh_appearance_and_motion
+from medvid.fitting.ridge import RidgeFit
 from medvid_core import OutputSpec
 
 LABEL = OutputSpec(name="label", task="classification", classes=("a", "b"))
@@ -16,4 +17,4 @@ def test_few_patients_take_at_most_half_of_the_answer_from_a_useful_probe(patien
     cases = [SimpleNamespace(case_id=f"v{n}", group_id=f"p{n}", targets={"label": n % 2}) for n in range(patients)]
     judges = [VideoFeatures(case, np.zeros(3), {"label": 3 * np.eye(2)[case.targets["label"]]}) for case in cases]
     undecided = RidgeFit(np.zeros((2, 3)), np.zeros(2), np.zeros(patients), np.zeros((patients, 2)))
-    assert _weigh_appearance_and_motion(LABEL, undecided, is_useful, judges, None)[0] == share
+    assert weigh_appearance_and_motion(LABEL, undecided, is_useful, judges, None)[0] == share

@@ -7,7 +7,7 @@ ROOT = Path(__file__).parents[3]
 PACKAGES = ("evaluation", "experiments", "measuring", "prediction", "reports", "runs", "statistics")
 FILES = (
     *(file for package in PACKAGES for file in (ROOT / "medvid" / package).rglob("*.py")),
-    *(ROOT / "medvid/fitting" / name for name in ("training_statistics.py", "thresholds.py")),
+    *(ROOT / "medvid/fitting" / name for name in ("training_statistics.py", "quality_estimator.py", "thresholds.py")),
     *ROOT.glob("plugins/*/medvid_*/**/*.py"),
 )
 WARNS = re.compile(

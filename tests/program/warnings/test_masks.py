@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from medvid.evaluation.analysis.quality_estimate import evaluate_quality_estimate
-from medvid.fitting.training_statistics import ClipResult, fit_quality_and_orientations
+from medvid.fitting.clip_tester import ClipResult
+from medvid.fitting.quality_estimator import fit_quality_and_orientations
 from medvid.prediction.adapting.quality import estimate_dice
 from medvid_core.models.training_videos import AppearanceStatistics, QualityFit
 

@@ -5,7 +5,7 @@ import pytest
 from PIL import Image
 
 import medvid as api
-from medvid.fitting import training_statistics as fitting
+from medvid.fitting import clip_tester, quality_estimator
 from medvid.prediction.adapting.anatomy import measure_anatomy
 from medvid.prediction.adapting.form import get_appearance_statistics
 from medvid_core.models.training_videos import QualityFit
@@ -48,10 +48,10 @@ def test_anatomy_has_one_piece_even_if_some_slices_miss_it(tmp_path, name, missi
 
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory):
-    folder, tried, segment = tmp_path_factory.mktemp("pairs"), set(), fitting.segment_case
+    folder, tried, segment = tmp_path_factory.mktemp("pairs"), set(), clip_tester.segment_case
     settings = SETTINGS | {"dataset.classes": ["background", "one", "other"], "split.val": 0.2}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(fitting, "segment_case", lambda *given: tried.add(given[2].case_id) or segment(*given))
+        patch.setattr(clip_tester, "segment_case", lambda *given: tried.add(given[2].case_id) or segment(*given))
         return api.train(
             "unet", data=write_pairs(folder / "data", range(20)), out=folder / "run", settings=settings
         ), tried
@@ -88,5 +88,5 @@ def test_the_caution_finds_the_failures_and_evaluate_agrees(trained, tmp_path):
 def test_the_weights_follow_the_data_and_keep_their_default_without_any():
     random, start = np.random.default_rng(0), QualityFit(usual=(0, 0, 0))
     symptoms = random.uniform(0, 0.1, (2000, 3)) * (1, 1, np.nan)
-    trials = [fitting.ClipResult(each, 0.9 * np.exp(-2 * each[0] - 0.7 * each[1])) for each in symptoms]
-    assert fitting._fit_weights(start, trials).weights == pytest.approx([2, 0.7, start.weights[2]], abs=0.03)
+    trials = [clip_tester.ClipResult(each, 0.9 * np.exp(-2 * each[0] - 0.7 * each[1])) for each in symptoms]
+    assert quality_estimator._fit_weights(start, trials).weights == pytest.approx([2, 0.7, start.weights[2]], abs=0.03)

@@ -43,7 +43,8 @@ def _parse_prevalence(text: str) -> tuple[str, float]:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``calibrate``."""
-    from medvid.fitting.calibration import CalibrationGoals, calibrate
+    from medvid.fitting.calibrate_command import calibrate
+    from medvid.fitting.calibration import CalibrationGoals
 
     aims = CalibrationGoals(
         arguments.sensitivity, dict(arguments.prevalence), arguments.threshold, arguments.false_alarms
