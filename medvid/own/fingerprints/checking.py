@@ -59,7 +59,7 @@ def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChan
         *_compare_network(run, stored, info, strictness),
         *_compare_losses(stored, info, strictness),
         *_compare_optimizer_and_transform(stored, info, strictness),
-        *find_changed_metrics(record["fingerprints"].get("metrics", {}), info.outputs, strictness),
+        *_compare_metrics(record["fingerprints"].get("metrics", {}), info.outputs, strictness),
     ]
 
 
@@ -115,9 +115,18 @@ def _compare_optimizer_and_transform(
 
 
 def find_changed_metrics(
-    fingerprints: Mapping[str, Any], outputs: tuple[OutputSpec, ...], strictness: Strictness = REUSING_RUN
+    fingerprints: Mapping[str, Any], outputs: tuple[OutputSpec, ...], allows_upgrade: bool = False
 ) -> list[CodeChange]:
-    """Compare the stored fingerprints of metrics, given by name, with the current metrics. Missing ones are skipped."""
+    """Compare the stored fingerprints of metrics, given by name, with the current metrics. Missing ones are skipped.
+
+    With ``allows_upgrade``, so are the metrics of a plugin whose version has changed.
+    """
+    return _compare_metrics(fingerprints, outputs, REUSING_RUN._replace(allows_upgrade=allows_upgrade))
+
+
+def _compare_metrics(
+    fingerprints: Mapping[str, Any], outputs: tuple[OutputSpec, ...], strictness: Strictness
+) -> list[CodeChange]:
     changes: list[CodeChange] = []
     for name, fingerprint in parse_fingerprints(fingerprints, dict[str, Fingerprint]).items():
         if is_present("metric", name) and is_comparable("metric", fingerprint, strictness):

@@ -54,13 +54,11 @@ def fingerprint_code(
     if is_editable("model", info.name):
         network_fingerprint = take_fingerprint("model", info.name, partial(probe_new_network, info))
     configs = {term.label: dataclasses.asdict(term.config) for term in loss_terms}
-    loss_fingerprints = {
-        term.label: take_fingerprint(
-            "loss", term.name, partial(probe_registered_loss, info, term.name, configs[term.label])
-        )
-        for term in loss_terms
-        if is_editable("loss", term.name)
-    }
+    loss_fingerprints = {}
+    for term in loss_terms:
+        if is_editable("loss", term.name):
+            probe = partial(probe_registered_loss, info, term.name, configs[term.label])
+            loss_fingerprints[term.label] = take_fingerprint("loss", term.name, probe)
     metric_fingerprints = fingerprint_metrics(info.outputs, metrics)
     # A loss may need inputs that the network does not read. Their preprocessors are fingerprinted too.
     streams = dict.fromkeys(stream for term in loss_terms for stream in term.spec.streams)
