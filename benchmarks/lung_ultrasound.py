@@ -18,7 +18,8 @@ from rivals.frozen_features import compute_features, predict_folds
 
 from medvid.cli.main import main as medvid_run
 from medvid.cohort.folds import Folds
-from medvid.statistics.intervals import Interval, bootstrap_indices
+from medvid.statistics.bootstrap import bootstrap_indices
+from medvid.statistics.intervals import Interval
 from medvid_core.io.tables import read_rows
 
 Array = npt.NDArray[Any]

@@ -21,9 +21,10 @@ import torch
 from measuring import machine, table
 
 from medvid.evaluation.decisions import compute_f1
-from medvid.statistics import intervals as statistics
 from medvid.statistics import permutation
+from medvid.statistics.bootstrap import BootstrapDistribution, bootstrap, resample, sample_groups
 from medvid.statistics.curves import auroc
+from medvid.statistics.intervals import Interval, mean_interval
 from medvid_core.metrics import compute_confusion_matrix
 
 Floats = np.ndarray[Any, np.dtype[np.float64]]
@@ -172,19 +173,17 @@ def by_swapping(clips: Floats, setting: Setting, seed: int) -> dict[str, float]:
     }
 
 
-def by_bootstrap(clips: Floats, setting: Setting, seed: int) -> dict[str, statistics.Interval]:
-    """Return the intervals of `statistics.bootstrap` for the first model and for its lead over the second."""
+def by_bootstrap(clips: Floats, setting: Setting, seed: int) -> dict[str, Interval]:
+    """Return the intervals of `bootstrap` for the first model and for its lead over the second."""
     count, weighted = len(clips), Weighted(clips)
-    drawn = statistics.sample_groups(count, setting.resamples, seed)
+    drawn = sample_groups(count, setting.resamples, seed)
     flat = (drawn + count * np.arange(len(drawn))[:, None]).ravel()
     weights = np.bincount(flat, minlength=drawn.size).reshape(drawn.shape).astype(float)
     sets = (np.ones((1, count)), weights, 1 - np.eye(count))
     alone = [weighted.alone(each) for each in sets]
     leads = [weighted.lead(each, np.zeros_like(each)) for each in sets]
     return {
-        prefix + name: statistics.BootstrapDistribution(
-            found[0][name].item(), found[1][name], found[2][name]
-        ).estimate_interval()
+        prefix + name: BootstrapDistribution(found[0][name].item(), found[1][name], found[2][name]).estimate_interval()
         for prefix, found in (("", alone), ("difference of ", leads))
         for name in WHOLE
     }
@@ -213,8 +212,8 @@ def coverage(setting: Setting, truth: Mapping[str, float], repeat: int) -> dict[
     for unit, clips in units(data).items():
         first, second = per_clip(clips, 0), per_clip(clips, 1)
         for name in MEANS:
-            found[name, "t", unit] = statistics.mean_interval(grouped(first[name]))
-            found[f"difference of {name}", "t", unit] = statistics.mean_interval(grouped(first[name] - second[name]))
+            found[name, "t", unit] = mean_interval(grouped(first[name]))
+            found[f"difference of {name}", "t", unit] = mean_interval(grouped(first[name] - second[name]))
         for name, interval in by_bootstrap(clips, setting, repeat).items():
             found[name, "BCa bootstrap", unit] = interval
     return {row: interval.low <= truth[row[0]] <= interval.high for row, interval in found.items()}
@@ -230,9 +229,9 @@ def disagreements(setting: Setting) -> Iterator[str]:
             if abs(tests[name].p_value - p) > 1e-12:
                 yield f"{name}: p = {p}, by swap_test {tests[name].p_value}"
         alone = {group: [one for one, _ in parts] for group, parts in both.items()}
-        slow = statistics.bootstrap(alone, over_clips, setting.resamples, 0)
+        slow = bootstrap(alone, over_clips, setting.resamples, 0)
         sides = [[[pair[side] for pair in both[group]] for group in sorted(both)] for side in (0, 1)]
-        first, second = (statistics.resample(groups, over_clips, setting.resamples) for groups in sides)
+        first, second = (resample(groups, over_clips, setting.resamples) for groups in sides)
         slow |= {f"difference of {name}": (first[name] - second[name]).estimate_interval() for name in first}
         for name, interval in by_bootstrap(clips, setting, 0).items():
             ends = [interval.low, interval.high], [slow[name].low, slow[name].high]

@@ -67,7 +67,8 @@ from medvid.reports.show import show_predicted
 from medvid.runs.model_warnings import POSITION_WARNING, describe_prediction_unit
 from medvid.settings.datasets import require_dataset_overrides
 from medvid.settings.parsing import GivenSettings, to_overrides
-from medvid.system.background import Worker, has_safe_readers
+from medvid.system.background.jobs import Worker
+from medvid.system.background.readers import has_safe_readers
 from medvid.system.header import show_scan_backend
 from medvid.system.nvidia import format_gpu_warning
 from medvid.system.open_files import releasing_files

@@ -23,10 +23,11 @@ from medvid.cohort.index import index_data
 from medvid.cohort.memory import CaseMemory
 from medvid.cohort.new_data import NewData
 from medvid.runs.records import read_identities, read_unlabelled
+from medvid.settings.config_file import read_config_file
 from medvid.settings.datasets import find_matching_datasets, parse_location
 from medvid.settings.defaults import list_default_settings, read_defaults
 from medvid.settings.layers import SAFETY_OPT_OUTS
-from medvid.settings.parsing import format_override, format_value, parse_overrides, quote_setting, read_config_file
+from medvid.settings.parsing import format_override, format_value, parse_overrides, quote_setting
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.data.cases import Index
 from medvid_core.errors import ConfigError, DataError

@@ -26,7 +26,7 @@ from medvid.cohort.memory import CaseMemory
 from medvid.cohort.recognition import Recognition, recognise_patients
 from medvid.runs.flaws import Flaw
 from medvid.runs.records import read_identities, read_unlabelled
-from medvid.settings.parsing import read_config_file
+from medvid.settings.config_file import read_config_file
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import RunConfig
 from medvid_core.caller import spell_option

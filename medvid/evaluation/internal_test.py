@@ -7,7 +7,7 @@ from typing import Any
 from medvid.evaluation.plan import EvaluationPlan
 from medvid.prediction.loading import LoadedModel
 from medvid.runs.flaws import Flaw, collect_flaws, read_flaws
-from medvid.settings.parsing import read_config_file
+from medvid.settings.config_file import read_config_file
 from medvid_core.models.loading import MODEL_FILE
 from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import find_mask_output

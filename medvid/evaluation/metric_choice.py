@@ -15,8 +15,8 @@ from typing import Any
 from medvid.cohort.contents import CaseContent
 from medvid.components import build_metric
 from medvid.settings.compatibility import require_tasks
+from medvid.settings.config_file import read_config_file
 from medvid.settings.origins import COMMAND_LINE, OriginKind, read_origins
-from medvid.settings.parsing import read_config_file
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
 from medvid_core.metrics.base import CaseMetric, Metric

@@ -34,13 +34,9 @@ from medvid.prediction.stages.adapting import choose_adaptation
 from medvid.prediction.studies import note_unreadable_clips
 from medvid.prediction.windows import Windows
 from medvid.settings.evaluation import EvaluateConfig
-from medvid.system.background import (
-    has_safe_readers,
-    iterate_until_cancelled,
-    map_in_background,
-    prefetch_in_order,
-    thread_safe,
-)
+from medvid.system.background.jobs import iterate_until_cancelled, map_in_background
+from medvid.system.background.prefetch import prefetch_in_order
+from medvid.system.background.readers import has_safe_readers, thread_safe
 from medvid_core import limits
 from medvid_core.data.cases import Case
 from medvid_core.evaluation.masks import FrameScorer, MaskScores

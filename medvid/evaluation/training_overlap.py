@@ -23,7 +23,8 @@ from medvid.cohort.recognition import SAME_IDS, NamesakesError, Recognition, rec
 from medvid.prediction.loading import LoadedModel, merge_fold_splits
 from medvid.runs.flaws import Flaw
 from medvid.runs.records import read_identities, read_unlabelled
-from medvid.settings.parsing import parse_overrides, read_config_file
+from medvid.settings.config_file import read_config_file
+from medvid.settings.parsing import parse_overrides
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import join_truncated

@@ -26,9 +26,10 @@ from medvid.evaluation.analysis.finished import read_settings
 from medvid.evaluation.staleness.check import check_result, list_changed_scoring
 from medvid.evaluation.staleness.inputs import CurrentData, ResultInputs
 from medvid.settings.composition import resolve_config
+from medvid.settings.config_file import read_config_file
 from medvid.settings.evaluation import SCORING_KEYS, VALIDATION_KEYS
 from medvid.settings.origins import DEFAULT, OriginKind, read_origins
-from medvid.settings.parsing import format_override, read_config_file
+from medvid.settings.parsing import format_override
 from medvid.settings.resolved import ResolvedConfig
 from medvid.training.precision import PRECISION_KEYS
 from medvid.training.weights import PlanAndWeights

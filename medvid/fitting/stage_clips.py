@@ -19,7 +19,7 @@ from medvid.fitting.stage_examples import Random
 from medvid.fitting.stage_validation import AnnotatedClip
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.prediction.batching.sizes import choose_gpu_batch_size
-from medvid.system.background import has_safe_readers
+from medvid.system.background.readers import has_safe_readers
 from medvid.system.helper_threads import map_on_cores
 from medvid_core.cases import UNLABELLED, Case, Sample
 from medvid_core.data.loader import ClipPlan, load_sample

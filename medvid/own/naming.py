@@ -17,8 +17,8 @@ from typing import Any
 
 from medvid.own.conventions import unwrap_partial
 from medvid.own.specs import add_name_suffix, choose_name, get_registered_objects, is_custom_name
+from medvid.settings.config_file import read_config_file
 from medvid.settings.loss_terms import list_term_names
-from medvid.settings.parsing import read_config_file
 from medvid_core.runs.stored import StoredRun
 
 

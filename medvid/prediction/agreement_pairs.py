@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from medvid.runs.flaws import Flaw, read_flaws
-from medvid.settings.parsing import read_config_file
+from medvid.settings.config_file import read_config_file
 from medvid_core.runs.stored import StoredRun
 
 _TOLERATED_FLAWS = (Flaw.UNTESTED_CLASSES, Flaw.SKIPPED_CASES)

@@ -32,7 +32,7 @@ from medvid.prediction.batching.groups import run_in_groups
 from medvid.prediction.videos import VideoListing
 from medvid.runs.weights import hash_weights
 from medvid.system.abandoned import remove_abandoned
-from medvid.system.background import prefetch_in_order
+from medvid.system.background.prefetch import prefetch_in_order
 from medvid.system.bfloat16 import uses_bfloat16
 from medvid.system.folder import broadcast_from_main, make_folder
 from medvid.system.hashes import hash_value

@@ -40,7 +40,7 @@ from medvid.prediction.stages.pacing import LiveSubsampler, Subsampler
 from medvid.prediction.stages.restoring import RateRestorer, SizeRestorer
 from medvid.prediction.studies import DEFAULT_POOLING, get_pooling_spec
 from medvid.prediction.windows import Windows
-from medvid.system.background import has_safe_readers, thread_safe
+from medvid.system.background.readers import has_safe_readers, thread_safe
 from medvid_core.data.cases import Case
 from medvid_core.inference.running import Answers, Values
 from medvid_core.models.info import ModelInfo

@@ -33,14 +33,9 @@ from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.batching.groups import run_network
 from medvid.prediction.batching.running import NetworkCall, NetworkResult, upload
 from medvid.prediction.batching.sizes import choose_gpu_batch_size
-from medvid.system.background import (
-    ChunkReads,
-    has_frame_readers,
-    has_safe_readers,
-    iterate_until_cancelled,
-    read_ahead,
-    thread_safe,
-)
+from medvid.system.background.jobs import iterate_until_cancelled
+from medvid.system.background.prefetch import ChunkReads, read_ahead
+from medvid.system.background.readers import has_frame_readers, has_safe_readers, thread_safe
 from medvid.system.helper_threads import map_on_cores
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Batch, Case, Sample

@@ -14,7 +14,7 @@ from medvid.media.held import get_frame_cache
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.case_folders import PROVENANCE_FILE
 from medvid.prediction.colours import palette
-from medvid.system.background import iterate_until_cancelled, map_in_background
+from medvid.system.background.jobs import iterate_until_cancelled, map_in_background
 from medvid.system.helper_threads import map_on_cores
 from medvid_core.data.cases import Array
 from medvid_core.io.json import read_json, write_json

@@ -7,8 +7,9 @@ from typing import Any
 
 from medvid.cohort.omitted import interleave_patients
 from medvid.evaluation.scored import Scored
+from medvid.settings.config_file import read_config_file
 from medvid.settings.origins import COMMAND_LINE, read_origins
-from medvid.settings.parsing import quote_setting, read_config_file
+from medvid.settings.parsing import quote_setting
 from medvid_core.data.cases import Case
 from medvid_core.errors import shell_quote
 from medvid_core.runs.stored import StoredRun

@@ -26,7 +26,9 @@ from medvid.reports.render.draw import as_webp, compute_display_size, data_uri
 from medvid.reports.render.tables import TextTable
 from medvid.reports.result_tables import name_with_arrow
 from medvid.reports.rundata import RunData
-from medvid.statistics.intervals import bootstrap, fall_back_to_wilson, group_by_patient
+from medvid.statistics.bootstrap import bootstrap
+from medvid.statistics.intervals import fall_back_to_wilson
+from medvid.statistics.patients import group_by_patient
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError

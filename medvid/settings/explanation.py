@@ -10,9 +10,10 @@
 import textwrap
 from collections.abc import Iterable, Mapping
 
+from medvid.settings.config_file import SETTING_SEPARATOR
 from medvid.settings.method import describe_method, summarise_method
 from medvid.settings.origins import COMMAND_LINE, DEFAULT, Origin, OriginKind
-from medvid.settings.parsing import SETTING_SEPARATOR, format_value
+from medvid.settings.parsing import format_value
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import TOP_LEVEL
 from medvid.system.console import open_console

@@ -19,9 +19,10 @@ from pathlib import Path
 from typing import Any
 
 from medvid.media.augmenting.settings import AUGMENT_PRESETS, AugmentConfig
+from medvid.settings.config_file import read_config_file
 from medvid.settings.launcher import read_launcher_settings
 from medvid.settings.origins import COMMAND_LINE, DEFAULT, FROM_LAUNCHER, Origin, OriginKind
-from medvid.settings.parsing import parse_overrides, read_config_file
+from medvid.settings.parsing import parse_overrides
 from medvid.settings.run import AUTO_PRESET, TOP_LEVEL
 from medvid_core.caller import spell_option
 from medvid_core.config.settings import check_setting

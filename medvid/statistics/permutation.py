@@ -12,15 +12,8 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from medvid.statistics.intervals import (
-    RESAMPLES,
-    UNDEFINED_HERE,
-    Statistic,
-    StatisticalEstimate,
-    drop_nan_values,
-    extract_column,
-    warn_of_few_patients,
-)
+from medvid.statistics.bootstrap import RESAMPLES, Statistic, extract_column
+from medvid.statistics.intervals import UNDEFINED_HERE, StatisticalEstimate, drop_nan_values, warn_of_few_patients
 from medvid_core.arrays import Floats
 from medvid_core.remarks import Remark
 
@@ -88,7 +81,7 @@ def swap_test[T](
     Otherwise like `sign_flip_test`, with which it agrees if the metric is a mean over cases.
 
     Args:
-        pairs_by_group: the result of `medvid.statistics.intervals.pair_by_patient`.
+        pairs_by_group: the result of `medvid.statistics.patients.pair_by_patient`.
         statistic: function of the cases of one model; called twice for each permutation and each patient.
         permutations: the number of permutations to sample.
         seed: the random seed.

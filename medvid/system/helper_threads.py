@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import cv2
 
-from medvid.system.background import Job, Worker, has_safe_readers, is_helper, mark_as_helper
+from medvid.system.background.jobs import Job, Worker, is_helper, mark_as_helper
+from medvid.system.background.readers import has_safe_readers
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 

@@ -12,9 +12,10 @@ line or a default.
 import os
 from pathlib import Path
 
+from medvid.settings.config_file import read_config_file
 from medvid.settings.layers import SAFETY_OPT_OUTS
 from medvid.settings.origins import COMMAND_LINE, OriginKind, read_origins
-from medvid.settings.parsing import format_override, read_config_file
+from medvid.settings.parsing import format_override
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import Settings
 

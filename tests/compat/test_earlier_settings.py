@@ -11,7 +11,7 @@ import yaml
 
 import medvid
 from medvid.settings.composition import resolve_config
-from medvid.settings.parsing import read_config_file
+from medvid.settings.config_file import read_config_file
 from medvid.settings.stored import format_config
 from medvid_core import OutputSpec, plugins
 from medvid_core.config.legacy_defaults import FORMAT, read_earlier_defaults

@@ -14,7 +14,7 @@ def test_the_package_starts_the_program():
 def test_readers_of_the_program_count_as_our_own():
     """Stored fingerprints name them without their package, and they may run in any thread."""
     from medvid.media import video
-    from medvid.system.background import thread_safe
+    from medvid.system.background.readers import thread_safe
     from medvid.system.hashes import get_stable_reader_name
 
     assert get_stable_reader_name("medvid.testing.samples:read_video") == "read_video"

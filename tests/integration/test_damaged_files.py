@@ -258,7 +258,7 @@ def read_data(path: Path) -> None:
 
 def read_record(path: Path) -> None:
     from medvid.cohort.folds import Folds
-    from medvid.settings.parsing import read_config_file
+    from medvid.settings.config_file import read_config_file
     from medvid_core import OutputSpec, load_model
     from medvid_core.data.cases import Case, Source
     from medvid_core.weights import read_state

@@ -7,7 +7,7 @@ import torch
 
 import medvid as package
 from medvid.settings.composition import resolve_config
-from medvid.settings.parsing import read_config_file
+from medvid.settings.config_file import read_config_file
 from medvid.training.inputs import build_model_info
 from medvid.training.planner import resolve_run
 from medvid.training.request import TrainingRequest

@@ -25,7 +25,8 @@ from medvid.evaluation.findings import MIN_PATIENTS, has_findings, list_findings
 from medvid.evaluation.results import MetricValue, ResultRow, Results
 from medvid.evaluation.scorer import list_absent_classes
 from medvid.evaluation.subgroups import UNKNOWN
-from medvid.statistics.intervals import RESAMPLES, Interval
+from medvid.statistics.bootstrap import RESAMPLES
+from medvid.statistics.intervals import Interval
 from medvid.system.file_names import natural_key
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.metrics import CaseMetric

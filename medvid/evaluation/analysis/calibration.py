@@ -25,9 +25,10 @@ from medvid.evaluation.gather import stack_predictions
 from medvid.evaluation.scored import Scored
 from medvid.prediction.pooling.bags import is_distribution
 from medvid.statistics import decisions
+from medvid.statistics.bootstrap import bootstrap_indices
 from medvid.statistics.calibration import adaptive_ece, assign_bins, brier, ece, ece_by_chance, intercept, slope
 from medvid.statistics.curves import auroc
-from medvid.statistics.intervals import bootstrap_indices, compute_wilson_interval, fall_back_to_wilson
+from medvid.statistics.intervals import compute_wilson_interval, fall_back_to_wilson
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec

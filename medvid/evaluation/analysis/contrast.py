@@ -20,20 +20,18 @@ import numpy as np
 from medvid.evaluation.analysis.case_results import CaseResults, Metrics, MetricStatistic
 from medvid.evaluation.analysis.proportions import count_denominator_patients
 from medvid.evaluation.results import Difference, MetricValue, get_metric_name
+from medvid.statistics.bootstrap import BootstrapDistribution, resample
 from medvid.statistics.intervals import (
     UNDEFINED_HERE,
-    BootstrapDistribution,
     Interval,
     clip_interval,
     drop_nan_values,
     fall_back_to_wilson,
     find_value_range,
-    group_by_patient,
     mean_interval,
-    pair_by_patient,
-    resample,
     sample_std,
 )
+from medvid.statistics.patients import group_by_patient, pair_by_patient
 from medvid.statistics.permutation import sign_flip_test, swap_test
 from medvid_core.arrays import Floats
 from medvid_core.metrics import CaseMetric, Metric, mean

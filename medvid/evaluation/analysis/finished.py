@@ -27,8 +27,8 @@ from medvid.own.specs import shorten_name
 from medvid.own.stored_fingerprints import TRAINING_COMPONENTS, have_same_code
 from medvid.runs.flaws import Flaw, read_flaws
 from medvid.runs.records import IS_SCORING, VALIDATED_WITH, read_validation_metric
+from medvid.settings.config_file import read_config_file
 from medvid.settings.defaults import list_default_settings
-from medvid.settings.parsing import read_config_file
 from medvid_core.errors import CheckpointError, DataError
 from medvid_core.io import checkpoint
 from medvid_core.metrics import ScoredCase

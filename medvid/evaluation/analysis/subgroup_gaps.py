@@ -5,10 +5,8 @@ from collections.abc import Sequence
 
 from medvid.evaluation.analysis.case_results import CaseResults, Metrics, MetricStatistic
 from medvid.evaluation.analysis.contrast import ModelScores
-from medvid.statistics.intervals import (
-    Interval,
-    bootstrap_indices,
-)
+from medvid.statistics.bootstrap import bootstrap_indices
+from medvid.statistics.intervals import Interval
 from medvid_core.arrays import Integers
 from medvid_core.metrics import mean
 

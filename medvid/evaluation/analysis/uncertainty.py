@@ -16,7 +16,7 @@ from medvid.evaluation.analysis.contrast import ModelScores
 from medvid.evaluation.results import get_metric_name
 from medvid.evaluation.scored import Scored
 from medvid.formatting import as_float
-from medvid.statistics.intervals import bootstrap_indices
+from medvid.statistics.bootstrap import bootstrap_indices
 from medvid_core.arrays import Integers
 from medvid_core.evaluation.scoring import CaseRow, summarise
 from medvid_core.metrics import CaseMetric, Metric

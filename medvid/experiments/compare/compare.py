@@ -33,7 +33,7 @@ from medvid.experiments.presentation import merge_row_notes
 from medvid.formatting import counted, metric_name, number
 from medvid.runs.flaws import Flaw
 from medvid.runs.records import read_omitted
-from medvid.statistics.intervals import RESAMPLES
+from medvid.statistics.bootstrap import RESAMPLES
 from medvid.statistics.permutation import holm
 from medvid_core.remarks import Remark, make_remarks
 

@@ -54,7 +54,7 @@ from medvid.runs.experiment import group_runs
 from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.parsing import parse_overrides
 from medvid.settings.resolved import ResolvedConfig
-from medvid.statistics.intervals import RESAMPLES
+from medvid.statistics.bootstrap import RESAMPLES
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import reserve_folder
 from medvid.system.progress import Progress

@@ -37,10 +37,11 @@ from medvid.experiments.train_many import LogFunction, log_reused_runs, train_or
 from medvid.formatting import counted
 from medvid.runs.experiment import group_runs
 from medvid.runs.records import VALIDATED_WITH, require_resumable
+from medvid.settings.config_file import read_config_file
 from medvid.settings.evaluation import VALIDATION_KEYS
 from medvid.settings.explanation import explain_settings
 from medvid.settings.origins import COMMAND_LINE
-from medvid.settings.parsing import format_override, quote_setting, read_config_file
+from medvid.settings.parsing import format_override, quote_setting
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import reserve_folder

@@ -23,7 +23,7 @@ from medvid.experiments.cv.page import log_cv_result, write_cv
 from medvid.experiments.cv.pooled import pool_folds
 from medvid.reports.breakdown import describe_multiple_comparisons, format_breakdown, write_breakdowns
 from medvid.reports.show import show_scored
-from medvid.statistics.intervals import RESAMPLES
+from medvid.statistics.bootstrap import RESAMPLES
 from medvid.system.console import open_console
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import broadcast_from_main, reserve_folder

@@ -23,7 +23,7 @@ from medvid.evaluation.results import average_rows, get_metric_name, read_baseli
 from medvid.runs.flaws import Flaw, read_flaws
 from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.method import summarise_method
-from medvid.statistics.intervals import RESAMPLES
+from medvid.statistics.bootstrap import RESAMPLES
 from medvid_core.arrays import Floats
 from medvid_core.errors import DataError
 from medvid_core.metrics import ScoredCase

@@ -9,9 +9,9 @@ from medvid.experiments.cv.folds import DEFAULT_FOLDS, find_fold_runs
 from medvid.experiments.cv.grid import GridPoint, check_points_comparable, expand_grid
 from medvid.experiments.train_many import check_resamples
 from medvid.settings.composition import resolve_dataset_config
-from medvid.settings.parsing import read_config_file
+from medvid.settings.config_file import read_config_file
 from medvid.settings.resolved import ResolvedConfig
-from medvid.statistics.intervals import RESAMPLES
+from medvid.statistics.bootstrap import RESAMPLES
 from medvid.training.planner import Planner
 from medvid.training.request import TrainingRequest
 from medvid.training.weights import PlanAndWeights

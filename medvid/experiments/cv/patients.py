@@ -12,7 +12,7 @@ import numpy as np
 
 from medvid.evaluation.analysis.case_results import CaseResults, Metrics
 from medvid.evaluation.results import get_metric_name
-from medvid.statistics.intervals import group_by_patient
+from medvid.statistics.patients import group_by_patient
 from medvid_core.metrics import WEIGHTED_SUFFIX, CaseMetric, Metric, ScoredCase, mean
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of

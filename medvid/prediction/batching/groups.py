@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from medvid.prediction.batching.running import NetworkCall, NetworkResult
-from medvid.system.background import POLL_INTERVAL_S
+from medvid.system.background.jobs import POLL_INTERVAL_S
 from medvid.system.helper_threads import count_helpers, start_helpers
 
 MAX_GROUP_SIZE = 32

@@ -19,7 +19,8 @@ from medvid.prediction.outcome import Prediction
 from medvid.prediction.plotting.stills import draw_stills, read_stills
 from medvid.prediction.prompts import Prompts
 from medvid.prediction.windows import Windows
-from medvid.system.background import Worker, has_safe_readers, iterate_until_cancelled, map_in_background
+from medvid.system.background.jobs import Worker, iterate_until_cancelled, map_in_background
+from medvid.system.background.readers import has_safe_readers
 from medvid_core.data.cases import Array, Case
 from medvid_core.data.geometry import resample_to_source
 from medvid_core.metrics.base import Integers

@@ -12,7 +12,7 @@ from typing import override
 
 import numpy as np
 
-from medvid.system.background import thread_safe
+from medvid.system.background.readers import thread_safe
 from medvid_core.arrays import Array
 from medvid_core.metrics.base import CaseMetric, Row, mean
 from medvid_core.tasks import task_of

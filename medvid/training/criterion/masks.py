@@ -12,7 +12,7 @@ from typing import Any, cast, override
 import numpy as np
 from torch import Tensor
 
-from medvid.system.background import thread_safe
+from medvid.system.background.readers import thread_safe
 from medvid.training.criterion.frame_penalty import FramePenaliser
 from medvid_core.arrays import Floats
 from medvid_core.cases import Case

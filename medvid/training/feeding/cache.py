@@ -21,7 +21,7 @@ import numpy as np
 
 from medvid.media.fan import fan_box
 from medvid.media.files import FileVersion
-from medvid.system.background import reads_by_frame
+from medvid.system.background.readers import reads_by_frame
 from medvid.system.clocks import time_cache_filling
 from medvid.system.hashes import hash_value
 from medvid.training.feeding import chunks

@@ -17,7 +17,7 @@ from PIL import Image
 
 import medvid
 from medvid.cli.main import main
-from medvid.settings import parsing
+from medvid.settings.config_file import read_config_file
 from medvid_core.data.readers import read_images
 from medvid_core.errors import (
     CheckpointError,
@@ -170,7 +170,7 @@ def test_weights_may_not_unpack_to_many_times_their_size(tmp_path):
 def test_a_large_file_is_not_read_as_settings(tmp_path):
     (tmp_path / "video.yaml").write_bytes(b"#" * 10_000_001)
     with pytest.raises(ConfigError, match="limit of 10,000,000 bytes"):
-        parsing.read_config_file(tmp_path / "video.yaml")
+        read_config_file(tmp_path / "video.yaml")
 
 
 LACKS = [

@@ -12,8 +12,9 @@ from omegaconf import OmegaConf
 
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.settings.composition import resolve_config
+from medvid.settings.config_file import read_config_file
 from medvid.settings.explanation import explain_settings
-from medvid.settings.parsing import parse_overrides, read_config_file
+from medvid.settings.parsing import parse_overrides
 from medvid.settings.stored import format_config
 from medvid_core.config.values import flatten
 from medvid_core.errors import ConfigError, PluginError

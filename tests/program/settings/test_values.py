@@ -5,7 +5,8 @@ from dataclasses import dataclass, field, replace
 import pytest
 from omegaconf import OmegaConf
 
-from medvid.settings.parsing import parse_overrides, read_config_file
+from medvid.settings.config_file import read_config_file
+from medvid.settings.parsing import parse_overrides
 from medvid_core.config.model import get_implied_settings
 from medvid_core.config.sections import build_section
 from medvid_core.errors import ConfigError

@@ -8,7 +8,8 @@ import pytest
 
 from medvid.experiments.cv.grid import expand_grid
 from medvid.settings.composition import resolve_config
-from medvid.settings.parsing import format_override, format_value, parse_overrides, read_config_file
+from medvid.settings.config_file import read_config_file
+from medvid.settings.parsing import format_override, format_value, parse_overrides
 from medvid.settings.stored import format_config, to_yaml
 from medvid.settings.yaml import parse_yaml
 from medvid_core import limits

@@ -14,16 +14,9 @@ from scipy import stats
 from sklearn import metrics as sk
 
 from medvid import create_metric
-from medvid.statistics.intervals import (
-    MIN_RELIABLE_GROUPS,
-    bootstrap,
-    clip_interval,
-    find_value_range,
-    group_by_patient,
-    mean_interval,
-    pair_by_patient,
-    resample,
-)
+from medvid.statistics.bootstrap import bootstrap, resample
+from medvid.statistics.intervals import MIN_RELIABLE_GROUPS, clip_interval, find_value_range, mean_interval
+from medvid.statistics.patients import group_by_patient, pair_by_patient
 from medvid.statistics.permutation import holm, sign_flip_test, swap_test
 from medvid_core import DataError, OutputSpec
 from medvid_core.metrics import ScoredCase

@@ -15,14 +15,9 @@ from medvid.evaluation.scorer import Scorer
 from medvid.prediction.arrays import as_case
 from medvid.prediction.windows import Windows
 from medvid.settings.evaluation import EvaluateConfig
-from medvid.system import background as threads
-from medvid.system.background import (
-    has_safe_readers,
-    iterate_until_cancelled,
-    map_in_background,
-    prefetch_in_order,
-    read_ahead,
-)
+from medvid.system.background.jobs import _WORKER_CLOSED, iterate_until_cancelled, map_in_background
+from medvid.system.background.prefetch import prefetch_in_order, read_ahead
+from medvid.system.background.readers import has_safe_readers
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan
@@ -125,7 +120,7 @@ def test_ctrl_c_ends_a_long_job_at_its_next_frame():
         for frame in iterate_until_cancelled(range(64)):
             done.append(frame)
             began.set()
-            cancellations.put(threads._WORKER_CLOSED.get().wait(WAIT_S))
+            cancellations.put(_WORKER_CLOSED.get().wait(WAIT_S))
 
     def blocks():
         yield 0
@@ -251,7 +246,7 @@ def test_a_batch_is_given_up_between_windows_and_read_again_if_it_is_wanted(monk
         read.append(start)
         if start == 2 and not began.is_set():
             began.set()
-            cancellations.put(threads._WORKER_CLOSED.get().wait(WAIT_S))
+            cancellations.put(_WORKER_CLOSED.get().wait(WAIT_S))
         return start
 
     monkeypatch.setattr(Windows, "read", window)

@@ -11,7 +11,7 @@ from accelerate.state import PartialState
 
 import medvid
 from medvid.system import devices
-from medvid.system.background import Worker
+from medvid.system.background.jobs import Worker
 from medvid.system.device_scope import on_device
 from medvid.system.isolation import isolate_global_state
 from medvid_annotate import tracking

@@ -8,13 +8,9 @@ from medvid.evaluation.analysis.proportions import count_denominator_patients
 from medvid.evaluation.analysis.shortcuts.find import TASKS, Shortcut, predict_from_column, select_strongest
 from medvid.evaluation.gather import ResampledCases
 from medvid.evaluation.scored import Scored
-from medvid.statistics.intervals import (
-    MIN_SIGN_TEST_GROUPS,
-    Interval,
-    bootstrap_indices,
-    fall_back_to_wilson,
-    group_by_patient,
-)
+from medvid.statistics.bootstrap import bootstrap_indices
+from medvid.statistics.intervals import MIN_SIGN_TEST_GROUPS, Interval, fall_back_to_wilson
+from medvid.statistics.patients import group_by_patient
 from medvid_core.arrays import Integers
 from medvid_core.data.cases import Case
 from medvid_core.evaluation.scoring import CaseRow

@@ -13,7 +13,7 @@ from typing import Any
 from medvid.evaluation.results import ResultRow, Results, get_metric_name, read_results
 from medvid.formatting import counted
 from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw, read_flaws
-from medvid.settings.parsing import read_config_file
+from medvid.settings.config_file import read_config_file
 from medvid_core.errors import DataError, shell_quote
 from medvid_core.models.info import ModelInfo
 from medvid_core.runs.stored import StoredRun

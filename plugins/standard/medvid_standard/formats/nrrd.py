@@ -36,7 +36,7 @@ from medvid_standard.formats.nrrd_times import read_timing
 from medvid_standard.formats.planes import describe_volume
 
 by_frame = True
-"""Declares that each frame is decoded independently of the others; see `medvid.system.background.reads_by_frame`."""
+"""Each frame is decoded independently of the others; see `medvid.system.background.readers.reads_by_frame`."""
 
 _COLOUR_KINDS = ("rgb-color", "rgba-color", "3-color", "4-color", "vector", "3-vector", "4-vector")
 _MASK_FILE_NAME = re.compile(r"[-_.](?:label(?:map)?s?|masks?|gt|seg(?:mentation)?)(?:\.seq)?\.nrrd$", re.IGNORECASE)

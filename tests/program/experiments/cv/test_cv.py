@@ -14,7 +14,7 @@ from PIL import Image
 from medvid.cohort.folds import Folds
 from medvid.formatting import as_float
 from medvid.prediction.loading import load
-from medvid.settings.parsing import read_config_file
+from medvid.settings.config_file import read_config_file
 from medvid_core.runs.stored import StoredRun
 
 TINY = (
