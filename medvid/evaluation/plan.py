@@ -14,7 +14,8 @@ from medvid.cohort.index import index_data
 from medvid.cohort.inheritance import InheritedDatasetSettings
 from medvid.cohort.partial_labels import mark_unknown_classes, warn_of_scribbles
 from medvid.evaluation.config import check_settings, read_config_and_index
-from medvid.evaluation.mapping.match import DatasetMapping, match
+from medvid.evaluation.mapping.dataset_mapping import DatasetMapping
+from medvid.evaluation.mapping.match import match
 from medvid.evaluation.metric_choice import choose_first_metric, resolve_metric_names
 from medvid.evaluation.selection import Selection, select_cases
 from medvid.evaluation.subgroups import get_subgroup_values

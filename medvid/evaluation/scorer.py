@@ -20,7 +20,7 @@ from functools import partial
 from torch import Tensor, nn
 
 from medvid.cohort.split_data import find_classes, list_classes
-from medvid.evaluation.mapping.match import DatasetMapping
+from medvid.evaluation.mapping.dataset_mapping import DatasetMapping
 from medvid.evaluation.metric_choice import resolve_metric_names
 from medvid.evaluation.on_device import DeviceFrameScorer
 from medvid.prediction.adaptation import Adaptation

@@ -28,7 +28,7 @@ from medvid.evaluation.staleness.inputs import CurrentData, ResultInputs
 from medvid.settings.composition import resolve_config
 from medvid.settings.config_file import read_config_file
 from medvid.settings.evaluation import SCORING_KEYS, VALIDATION_KEYS
-from medvid.settings.origins import DEFAULT, OriginKind, read_origins
+from medvid.settings.origins import DEFAULT, Origin, OriginKind, read_origins
 from medvid.settings.parsing import format_override
 from medvid.settings.resolved import ResolvedConfig
 from medvid.training.precision import PRECISION_KEYS
@@ -46,6 +46,12 @@ def restore_original_defaults(
 ) -> dict[Path, ResolvedConfig]:
     """Give all runs of a model the defaults that were in force when the first of them started.
 
+    Each setting that differs between that first run and the current command is treated by the first rule that applies:
+
+    1. It is *free*, such as a path, or an evaluation setting that the user gave: the current value is used.
+    2. It is explicit: this is an error.
+    3. It is automatic: the stored value is used.
+
     Args:
         configs: for each run directory, the config of the current command.
         log: receives a note on the settings that are kept.
@@ -57,41 +63,52 @@ def restore_original_defaults(
     if first_run is None:
         return dict(configs)
     configs = {directory: replace(resolved, joins_earlier_runs=True) for directory, resolved in configs.items()}
+    current = configs[first_run]
     stored_settings = read_settings(first_run)
     stored_origins = read_origins(StoredRun(first_run).record)
-    current_settings = configs[first_run].settings
-    current_origins = configs[first_run].origins
-    explicit_keys = {
-        key
-        for key in current_settings
-        if not (stored_origins.get(key, DEFAULT).is_automatic and current_origins.get(key, DEFAULT).is_automatic)
-    }
-    ignored_keys = _list_ignored_keys(first_run, configs[first_run]) | explicit_keys.intersection(SCORING_KEYS)
+    current_settings = current.settings
+    explicit_keys = _list_explicit_keys(current, stored_origins)
+    rescoring_keys = explicit_keys.intersection(SCORING_KEYS)  # a change of these needs no new training
+    free_keys = _list_ignored_keys(first_run, current) | rescoring_keys
     changed_keys = sorted(
-        key for key in current_settings.keys() - ignored_keys if stored_settings.get(key) != current_settings[key]
+        key for key, value in current_settings.items() if key not in free_keys and stored_settings.get(key) != value
     )
     if not changed_keys:
         return dict(configs)
 
     # Earlier releases kept the output heads that the loss does not train, so this difference is not the user's.
-    explicit_keys -= {key for key, origin in current_origins.items() if origin.kind is OriginKind.UNTRAINED_HEAD}
+    explicit_keys -= {key for key, origin in current.origins.items() if origin.kind is OriginKind.UNTRAINED_HEAD}
     explicit_changes = {key: current_settings[key] for key in changed_keys if key in explicit_keys}
     _reject_explicit_changes(first_run, stored_settings, explicit_changes)
     _log_kept_settings(first_run, stored_settings, current_settings, changed_keys, log)
 
-    def restore(resolved: ResolvedConfig) -> ResolvedConfig:
-        """Return the first run's stored config, with the settings that are specific to this run, such as its fold."""
-        overrides = {
-            key: value
-            for key, value in resolved.settings.items()
-            if key in ignored_keys or value != current_settings.get(key)
-        }
-        restored = _resolve_stored_config(first_run, overrides)
-        restored_origins = {key: stored_origins.get(key, DEFAULT) for key in restored.origins}
-        restored_origins |= {key: resolved.origins[key] for key in overrides if key in restored.origins}
-        return replace(restored, origins=restored_origins, weights=resolved.weights, joins_earlier_runs=True)
+    restored_configs = {}
+    for directory, resolved in configs.items():
+        # The settings that are specific to this run, such as its fold or seed.
+        own_keys = {key for key, value in resolved.settings.items() if value != current_settings.get(key)}
+        restored_configs[directory] = _restore_config(first_run, stored_origins, resolved, free_keys | own_keys)
+    return restored_configs
 
-    return {directory: restore(resolved) for directory, resolved in configs.items()}
+
+def _list_explicit_keys(current: ResolvedConfig, stored_origins: Mapping[str, Origin]) -> set[str]:
+    """Return the settings that the user gave, in the stored run or in the current command."""
+    return {
+        key
+        for key in current.settings
+        if not stored_origins.get(key, DEFAULT).is_automatic or not current.origins.get(key, DEFAULT).is_automatic
+    }
+
+
+def _restore_config(
+    first_run: Path, stored_origins: Mapping[str, Origin], resolved: ResolvedConfig, keys_to_keep: Set[str]
+) -> ResolvedConfig:
+    """Return the first run's stored config, except that ``keys_to_keep`` have the value and origin of ``resolved``."""
+    overrides = {key: value for key, value in resolved.settings.items() if key in keys_to_keep}
+    restored = _resolve_stored_config(first_run, overrides)
+    origins = {
+        key: resolved.origins[key] if key in overrides else stored_origins.get(key, DEFAULT) for key in restored.origins
+    }
+    return replace(restored, origins=origins, weights=resolved.weights, joins_earlier_runs=True)
 
 
 def _reject_explicit_changes(directory: Path, stored_settings: Mapping[str, Any], changes: Mapping[str, Any]) -> None:
@@ -152,8 +169,9 @@ def _resolve_stored_config(directory: Path, overrides: Mapping[str, Any]) -> Res
 
 def _list_ignored_keys(directory: Path, resolved: ResolvedConfig) -> set[str]:
     """Return the settings in which the command may differ from a stored run."""
-    # Runs of earlier releases lack this setting. If its value changes their split, the check of the split rejects them.
-    unset_keys = [SAME_IDS] if read_settings(directory).get(SAME_IDS) is None else []
+    # Runs of earlier releases lack split.same_ids. If it changes their split, the check of the split rejects them.
+    lacks_same_ids = read_settings(directory).get(SAME_IDS) is None
+    unset_keys = [SAME_IDS] if lacks_same_ids else []
     precision_keys = _list_float32_overrides(directory, resolved)
     return {*_MACHINE_KEYS, "train.trackers", *unset_keys, *precision_keys, *_list_imported_keys(directory, resolved)}
 
@@ -166,7 +184,10 @@ def _list_imported_keys(directory: Path, resolved: ResolvedConfig) -> list[str]:
 
 
 def _list_float32_overrides(directory: Path, resolved: ResolvedConfig) -> list[str]:
-    """Return the keys with which the user turns off the bfloat16 that a run's plan chose, as on a CPU without it."""
+    """Return the precision settings that ``preset=auto`` chose for a run, and that are now "no" (float32).
+
+    The user may turn mixed precision off to resume a run on a machine without bfloat16.
+    """
     origins = read_origins(StoredRun(directory).record)
     return [
         key

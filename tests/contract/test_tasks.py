@@ -109,7 +109,7 @@ def test_masks_are_told_from_the_rest():
 FOR_CERTAIN_TASKS = (
     "evaluation/analysis/proportions.py",
     "evaluation/analysis/shortcuts/annotation.py",
-    "evaluation/analysis/shortcuts/find.py",
+    "evaluation/analysis/shortcuts/problems.py",
     "evaluation/best_threshold.py",
     "evaluation/decisions.py",
     "experiments/cv/pooled.py",

@@ -181,7 +181,7 @@ def test_a_frame_damaged_during_a_cross_validation_costs_its_case(medvid, refuse
 
     words = ("cv", *WORDS, "--data", root, "--folds", 3, "train.max_steps=8", "--resamples", 100, "--out", tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr("medvid.experiments.train_many.train_resolved", trained)
+        patch.setattr("medvid.experiments.train_one.train_resolved", trained)
         medvid(*words)
     records = [json.loads((tmp_path / f"fold{number}" / "run.json").read_text("utf-8")) for number in range(3)]
     assert any("c" in record.get("damaged", ()) for record in records)

@@ -380,9 +380,9 @@ EVERY_COMMAND = """
 import functools, os, sys
 import medvid
 from medvid.cli.main import main
-from medvid.experiments.compare import cost
+from medvid.experiments.compare import benchmarking
 
-cost.CostSettings = functools.partial(cost.CostSettings, 1, 0.01, 0.0, (1,))  # brief timings
+benchmarking.CostSettings = functools.partial(benchmarking.CostSettings, 1, 0.01, 0.0, (1,))  # brief timings
 for line in sys.argv[1:]:
     main(line.split())
 if os.environ["RANK"] == "0":

@@ -10,7 +10,7 @@ severe`` and data with ``ill, healthy, unclear`` give:
 | ill | 1, 2 | 0 | yes |
 | unclear | | 2 | no |
 
-What happens to a group that only one side has depends on the task; see the subclasses in the module `kinds`.
+What happens to a group that only one side has depends on the task; see the table in the module `kinds`.
 
 "Classes" are whatever `list_members` returns for an output: its labels, numbers or points, or its mask classes without
 the background. In shapes, K is the number of the model's classes, and N that of the videos of a study.

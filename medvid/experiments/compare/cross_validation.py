@@ -16,6 +16,7 @@ from typing import NamedTuple
 from medvid.evaluation.staleness.check import check_result
 from medvid.evaluation.staleness.inputs import ResultInputs
 from medvid.evaluation.staleness.video_files import check_video_files
+from medvid.experiments.comparable import list_missing_metrics
 from medvid.experiments.cv.cv import check_split, train_and_pool
 from medvid.experiments.cv.folds import FoldedData, find_fold_runs, load_or_create_folds
 from medvid.experiments.cv.grid import GridPoint
@@ -26,7 +27,6 @@ from medvid.experiments.train_many import (
     TrainingRow,
     check_rows,
     get_row_folder,
-    list_missing_metrics,
     list_seeds,
     resolve_first_config,
     resolve_row_config,
@@ -98,7 +98,7 @@ def cross_validate_rows(
     configs = [restore_original_defaults(row_configs, log=lambda line: None) for row_configs in requested_configs]
     outputs = check_rows(rows, configs, check_model)
     missing_metrics = list_missing_metrics(configs, outputs)
-    configs = list(map(add_metrics, configs, missing_metrics, strict=True))
+    configs = [add_metrics(row_configs, names) for row_configs, names in zip(configs, missing_metrics, strict=True)]
 
     # Check all existing results first, so that no row is trained before a later one is rejected.
     for row, row_configs in zip(rows, configs, strict=True):

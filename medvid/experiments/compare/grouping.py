@@ -23,8 +23,8 @@ from medvid.cohort.folds import Folds
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.staleness.data import describe_other_key
 from medvid.evaluation.staleness.training import identify_weights
+from medvid.experiments.comparable import describe_output_specs
 from medvid.experiments.cv.joining import read_run_or_folds
-from medvid.experiments.train_many import describe_output_specs
 from medvid.formatting import counted
 from medvid.own.fingerprints.checking import find_changed_metrics
 from medvid.own.specs import shorten_name

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from medvid.experiments.compare.cost import MIB, make_inference_call, time_calls
+from medvid.experiments.compare.benchmarking import MIB, make_inference_call, time_calls
 from medvid.experiments.compare.cost_tables import format_quantity
 from medvid.experiments.presentation import log_table
 from medvid.experiments.train_many import TrainingRow

@@ -33,7 +33,7 @@ from medvid.experiments.cv.page import log_cv_result, write_cv
 from medvid.experiments.cv.pooled import CrossValidation, FinalModel, pool_folds
 from medvid.experiments.cv.tracking import track_result
 from medvid.experiments.resuming import add_metrics, list_inputs, restore_original_defaults
-from medvid.experiments.train_many import LogFunction, log_reused_runs, train_or_resume
+from medvid.experiments.train_one import LogFunction, log_reused_runs, train_or_resume
 from medvid.formatting import counted
 from medvid.runs.experiment import group_runs
 from medvid.runs.records import VALIDATED_WITH, require_resumable

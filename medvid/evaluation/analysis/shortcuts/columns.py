@@ -1,13 +1,18 @@
-"""Turn a case's metadata and recording properties into categories from which a label might be predicted."""
+"""Turn a case's metadata and recording properties into categories from which a label might be predicted.
+
+A column holds one text (a "cell") per case; "" is an empty cell. Each distinct cell is a category. A numeric column is
+also divided into "bands", ranges with equally many cases, because few patients have exactly the same age, for example.
+"""
 
 import contextlib
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
 from medvid.evaluation.cells import read_numbers, unify_cells
 from medvid.measuring.names import name_key
-from medvid_core.arrays import Integers
+from medvid_core.arrays import Floats, Integers
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError
@@ -20,6 +25,13 @@ MAX_COLUMNS = 100
 
 PROPERTIES = ("frame size", "frame rate", "pixel size", "number of frames")
 """The properties of the recording itself that are tested."""
+
+
+class ColumnKey(NamedTuple):
+    """A column, and whether its categories are its bands instead of its distinct cells."""
+
+    name: str
+    in_bands: bool
 
 
 def read_columns(cases: Sequence[Case], required_column: str = "") -> dict[str, list[str]]:
@@ -39,22 +51,27 @@ def read_columns(cases: Sequence[Case], required_column: str = "") -> dict[str, 
     return {name: unify_cells(cells) for name, cells in columns.items()}
 
 
-def categorise(cases: Sequence[Case], columns: Mapping[str, Sequence[str]]) -> dict[tuple[str, bool], Integers]:
-    """Return the category of each case [N], by column and whether it is in bands; a missing value is a category too.
-
-    The `PROPERTIES` are added to the columns.
-    """
+def categorise(cases: Sequence[Case], columns: Mapping[str, Sequence[str]]) -> dict[ColumnKey, Integers]:
+    """Return the category of each case [N] in these columns and in the `PROPERTIES`. Missing values form a category."""
     serial_columns = {name for name, cells in columns.items() if _are_serial_numbers(cells, cases)}
-    properties = zip(*map(_read_properties, cases), strict=True)
-    texts = {**dict(zip(PROPERTIES, properties, strict=True)), **columns}
+    properties_by_case = [_read_properties(case) for case in cases]
+    property_columns = dict(zip(PROPERTIES, zip(*properties_by_case, strict=True), strict=True))
     categories = {}
-    for name, cells in texts.items():
-        distinct, categories[name, False] = np.unique(cells, return_inverse=True)
-        needs_bands = len(distinct) > NUM_BANDS and name not in serial_columns
-        if needs_bands and (numbers := read_numbers(cells)) is not None:
-            edges = np.nanquantile(numbers, np.linspace(0, 1, NUM_BANDS + 1)[1:-1])
-            categories[name, True] = np.where(np.isnan(numbers), NUM_BANDS, np.searchsorted(edges, numbers))
+    for name, cells in {**property_columns, **columns}.items():
+        distinct_cells, cell_categories = np.unique(cells, return_inverse=True)
+        categories[ColumnKey(name, in_bands=False)] = cell_categories
+        if len(distinct_cells) <= NUM_BANDS or name in serial_columns:
+            continue
+        numbers = read_numbers(cells)
+        if numbers is not None:
+            categories[ColumnKey(name, in_bands=True)] = _divide_into_bands(numbers)
     return categories
+
+
+def _divide_into_bands(numbers: Floats) -> Integers:
+    """Return the index of each number's band, from 0; NaN gets the index `NUM_BANDS`."""
+    inner_edges = np.nanquantile(numbers, np.linspace(0, 1, NUM_BANDS + 1)[1:-1])
+    return np.where(np.isnan(numbers), NUM_BANDS, np.searchsorted(inner_edges, numbers))
 
 
 def _read_properties(case: Case) -> tuple[str, str, str, str]:

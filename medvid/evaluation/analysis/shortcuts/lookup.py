@@ -6,9 +6,15 @@ nothing.
 
 For example, if the overall mean is 0.5, and the three other patients from a site all have the target 1, the
 prediction for a patient of that site is (3 + 0.5) / (3 + 1) = 0.875.
+
+Shapes: N cases have known targets, M are new, and a target has K values, such as K one-hot classes. Means are computed
+from "sums" [...,K+1]: the K weighted sums of the values, followed by the sum of the weights. So the sums of a set of
+cases can be subtracted from those of a larger set.
 """
 
+import itertools
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import numpy as np
@@ -17,6 +23,11 @@ from medvid_core.arrays import Floats, Integers
 
 _MAX_PERMUTATIONS = 2000
 """The limit on the permutations of a test, unless its significance level cannot be reached with so few."""
+
+_MAX_EXCEEDANCES = 10
+"""The most permutations that may do as well as the real categories in a test that passes."""
+
+_ROUNDING_ERROR = 1e-9
 
 
 @dataclass(frozen=True)
@@ -38,58 +49,74 @@ class Targets:
     @classmethod
     def build(cls, values: Floats, patients: Integers, balanced: bool) -> Targets:
         """Weigh every case the same, as training and metrics do; if ``balanced``, every class."""
-        patients = np.unique(patients, return_inverse=True)[1]
-        weights = 1 / (values @ values.sum(0)) if balanced else np.ones(len(values))
-        return cls(values, patients, weights * (patients.max() + 1) / weights.sum(), balanced)
+        _, patients = np.unique(patients, return_inverse=True)
+        num_patients = patients.max() + 1
+        if balanced:
+            size_of_own_class = values @ values.sum(0)
+            weights = 1 / size_of_own_class
+        else:
+            weights = np.ones(len(values))
+        return cls(values, patients, weights * num_patients / weights.sum(), balanced)
 
     def sum_by_group(self, groups: Integers, min_groups: int = 0) -> Floats:
-        """Return the weighted sum of the values in each group, and last the sum of the weights, [groups,K+1]."""
+        """Return the sums [G,K+1] of G groups of cases, given the group of each case [N]."""
         columns = (*(self.values.T * self.weights), self.weights)
         return np.stack([np.bincount(groups, column, min_groups) for column in columns], 1)
 
 
 def predict(targets: Targets, categories: Integers, new_categories: Integers) -> Floats:
     """Return the prediction [M,K] for new cases from their categories [M], given those of the known cases [N]."""
-    sums = targets.sum_by_group(categories, int(new_categories.max()) + 1)
-    total = sums.sum(0)
-    return _compute_shrunk_mean(sums[new_categories], total[:-1] / total[-1])
+    category_sums = targets.sum_by_group(categories, min_groups=int(new_categories.max()) + 1)
+    overall_mean = _compute_mean(category_sums.sum(0))
+    return _compute_shrunk_mean(category_sums[new_categories], overall_mean)
 
 
-def _compute_shrunk_mean(sums: Floats, overall: Floats) -> Floats:
-    """Return the means [N,K] of `Targets.sum_by_group`'s sums [N,K+1], with ``overall`` added at weight 1."""
-    mean: Floats = (sums[:, :-1] + overall) / (sums[:, -1:] + 1)
+def _split_sums(sums: Floats) -> tuple[Floats, Floats]:
+    """Split sums [...,K+1] into those of the values [...,K] and that of the weights [...,1]."""
+    return sums[..., :-1], sums[..., -1:]
+
+
+def _compute_mean(sums: Floats) -> Floats:
+    value_sums, weight_sum = _split_sums(sums)
+    mean: Floats = value_sums / weight_sum
+    return mean
+
+
+def _compute_shrunk_mean(sums: Floats, overall_mean: Floats) -> Floats:
+    """Return the means [...,K] after adding one more patient, whose target is ``overall_mean``."""
+    value_sums, weight_sum = _split_sums(sums)
+    mean: Floats = (value_sums + overall_mean) / (weight_sum + 1)
     return mean
 
 
 class LeaveOnePatientOut:
     """Predicts each patient's cases from all other patients. It needs at least two patients.
 
-    Attributes:
-        targets: the targets of the N cases.
-        rebalance: for each case, the factor [N,K] that restores each class's total weight without its patient.
-        overall: for each case, the mean target [N,K] of all other patients: the prediction without a category.
-        error: the weighted squared error of that prediction.
+    Holding out a patient lowers the total weight of that patient's class, which would bias the prediction against the
+    true class. So the other patients are "rebalanced": each class is scaled back to its original total weight.
     """
 
     def __init__(self, targets: Targets) -> None:
         self.targets = targets
         patient_sums = targets.sum_by_group(targets.patients)
         total_sums = patient_sums.sum(0)
-        other_sums = (total_sums - patient_sums)[targets.patients]
-        # Holding out a patient lowers the weight of their classes, which would bias against the true class.
-        other_class_weights = other_sums[:, :-1]
-        is_class_left = other_class_weights > 1e-9
-        self.rebalance = total_sums[:-1] / np.maximum(other_class_weights, 1e-9) * is_class_left
-        other_sums = self._rebalance_sums(other_sums)
-        self.overall = other_sums[:, :-1] / other_sums[:, -1:]
-        self.error = self._compute_error(self.overall)
+        other_sums = (total_sums - patient_sums)[targets.patients]  # for each case, of all other patients
 
-    def _rebalance_sums(self, sums: Floats) -> Floats:
-        """Return sums over the other patients [N,K+1] with the weights that these alone would get."""
+        total_class_weights, _ = _split_sums(total_sums)
+        other_class_weights, _ = _split_sums(other_sums)
+        is_class_left = other_class_weights > _ROUNDING_ERROR
+        self._class_factors = total_class_weights / np.maximum(other_class_weights, _ROUNDING_ERROR) * is_class_left
+
+        self._overall_means = _compute_mean(self._rebalance(other_sums))  # the prediction [N,K] without a category
+        self._error_of_overall_means = self._compute_error(self._overall_means)
+
+    def _rebalance(self, sums: Floats) -> Floats:
+        """Rebalance each case's sums [N,K+1] over other patients. Targets that are not classes stay as they are."""
         if not self.targets.balanced:
             return sums
-        classes = sums[:, :-1] * self.rebalance
-        return np.hstack([classes, classes.sum(1, keepdims=True)])
+        class_weights, _ = _split_sums(sums)
+        class_weights = class_weights * self._class_factors
+        return np.hstack([class_weights, class_weights.sum(1, keepdims=True)])
 
     def _compute_error(self, predicted: Floats) -> float:
         return float(self.targets.weights @ ((predicted - self.targets.values) ** 2).sum(1))
@@ -98,39 +125,48 @@ class LeaveOnePatientOut:
         """Return the prediction [N,K] from the categories [N]."""
         targets = self.targets
         # Number each combination of a category and a patient, to subtract a patient's own cases from their category.
-        combinations = np.unique(categories * len(categories) + targets.patients, return_inverse=True)[1]
+        _, combinations = np.unique(categories * len(categories) + targets.patients, return_inverse=True)
         category_sums = targets.sum_by_group(categories)[categories]
         same_patient_sums = targets.sum_by_group(combinations)[combinations]
-        return _compute_shrunk_mean(self._rebalance_sums(category_sums - same_patient_sums), self.overall)
+        return _compute_shrunk_mean(self._rebalance(category_sums - same_patient_sums), self._overall_means)
 
     def compute_explained(self, categories: Integers) -> float:
         """Return the fraction of the overall mean's squared error that the categories [N] remove."""
-        return 1 - self._compute_error(self.predict(categories)) / self.error
+        return 1 - self._compute_error(self.predict(categories)) / self._error_of_overall_means
 
     def beats_chance(self, categories: Integers, level: float) -> bool:
         """Whether a permutation test over patients has a p-value of at most ``level``.
 
-        Each patient gets the categories of another (the "donor"), in random order, repeated if that one has fewer
-        cases. The test stops as soon as too many permutations have done as well as the real categories.
+        The p-value is the fraction of "exceedances": permutations that explain as much as the real categories. The
+        test stops as soon as there are too many.
         """
-        patients = self.targets.patients
         observed = self.compute_explained(categories)
-        rng = np.random.default_rng(0)
-        case_counts = np.bincount(patients)
-        starts = case_counts.cumsum() - case_counts  # where each patient's cases begin, once sorted by patient
-        index_in_patient = np.empty_like(patients)
-        index_in_patient[np.argsort(patients, kind="stable")] = np.arange(len(patients)) - np.repeat(
-            starts, case_counts
-        )
-        max_exceedances = max(1, min(10, int(level * _MAX_PERMUTATIONS)))
-        num_exceedances = 1  # the observed data count as one permutation
-        for _ in range(math.ceil(max_exceedances / level) - 1):
-            # Sort the cases by patient, and at random within each patient.
-            shuffled = categories[np.argsort(patients + rng.random(len(patients)))]
-            donors = rng.permutation(len(case_counts))[patients]
-            permuted = shuffled[starts[donors] + index_in_patient % case_counts[donors]]
-            if self.compute_explained(permuted) >= observed - 1e-9:
+        max_exceedances = max(1, min(_MAX_EXCEEDANCES, int(level * _MAX_PERMUTATIONS)))
+        num_permutations = math.ceil(max_exceedances / level)
+        num_exceedances = 1  # the real categories count as the first permutation
+        permutations = _permute_among_patients(categories, self.targets.patients)
+        for permuted in itertools.islice(permutations, num_permutations - 1):
+            if self.compute_explained(permuted) >= observed - _ROUNDING_ERROR:
                 num_exceedances += 1
             if num_exceedances > max_exceedances:
                 return False
         return True
+
+
+def _permute_among_patients(categories: Integers, patients: Integers) -> Iterator[Integers]:
+    """Yield categories [N] without end, in which each patient has those of a random patient, the "donor".
+
+    The donor's categories come in random order, and are repeated if the donor has fewer cases: a patient with three
+    cases may get (b, a, b) from a donor with (a, b).
+    """
+    rng = np.random.default_rng(0)
+    case_counts = np.bincount(patients)
+    first_positions = case_counts.cumsum() - case_counts  # where each patient's cases begin, once sorted by patient
+    sorted_positions = np.argsort(np.argsort(patients, kind="stable"))  # where each case is then
+    index_in_patient = sorted_positions - first_positions[patients]
+    while True:
+        random_order_within_patients = np.argsort(patients + rng.random(len(patients)))
+        sorted_categories = categories[random_order_within_patients]
+        donors = rng.permutation(len(case_counts))[patients]
+        index_in_donor = index_in_patient % case_counts[donors]
+        yield sorted_categories[first_positions[donors] + index_in_donor]

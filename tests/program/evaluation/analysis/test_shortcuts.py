@@ -8,8 +8,8 @@ import pytest
 from PIL import Image
 
 from medvid.evaluation.analysis.shortcuts import columns
-from medvid.evaluation.analysis.shortcuts.baselines import compare_with_shortcuts
-from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, list_shortcut_warnings, predict_from_column
+from medvid.evaluation.analysis.shortcuts.baselines import compare_with_shortcuts, predict_from_column
+from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, list_shortcut_warnings
 from medvid.evaluation.metric_choice import build_metrics
 from medvid_core import Case, OutputSpec, Source
 from medvid_core.inference.scored_cases import make_scored_case

@@ -7,15 +7,9 @@ import pytest
 import torch
 from torch import nn
 
-from medvid.experiments.compare import cost
-from medvid.experiments.compare.cost import (
-    CostSettings,
-    load_first_test_clip,
-    measure_cost,
-    measure_memory_mib,
-    measure_throughput,
-    time_calls,
-)
+from medvid.experiments.compare import benchmarking
+from medvid.experiments.compare.benchmarking import CostSettings, measure_memory_mib, measure_throughput, time_calls
+from medvid.experiments.compare.measure_cost import load_first_test_clip, measure_cost
 from medvid.experiments.compare.operations import count_operations
 from medvid.experiments.compare.whole_video import VideoBenchmark
 from medvid.prediction.adapting import choosing
@@ -110,7 +104,7 @@ def test_the_scan_is_counted():
 def test_calls_are_bounded_by_number_or_time(each_s, seconds, expected, monkeypatch):
     """As many as asked for, more if they are short, and fewer if the time is up; never none."""
     calls = []
-    monkeypatch.setattr(cost, "time", types.SimpleNamespace(perf_counter=lambda: sum(calls)))
+    monkeypatch.setattr(benchmarking, "time", types.SimpleNamespace(perf_counter=lambda: sum(calls)))
     assert time_calls(lambda: calls.append(each_s), calls=5, seconds=seconds) == [each_s] * expected
 
 
@@ -135,8 +129,8 @@ def sample():
 
 
 def best_of(model, sample, monkeypatch, clip_mib=1.0, free=100.0, seconds=1e9):
-    monkeypatch.setattr(cost, "time", types.SimpleNamespace(perf_counter=lambda: model.now))
-    monkeypatch.setattr(cost, "_get_free_mib", lambda device: free)
+    monkeypatch.setattr(benchmarking, "time", types.SimpleNamespace(perf_counter=lambda: model.now))
+    monkeypatch.setattr(benchmarking, "_get_free_mib", lambda device: free)
     settings = CostSettings(runs=3, seconds=seconds, batch_sizes=(1, 2, 4, 8))
     return measure_throughput(model, sample, CPU, settings, clip_mib, clip_s=1.0)
 
@@ -239,7 +233,7 @@ def square_layer():
 def test_memory_is_the_weights_and_the_peak_of_the_tensors():
     """Three layers of 1 MiB, and two of their outputs of 2 MiB at a time, whatever else the process holds."""
     model = OfVideo(nn.Sequential(square_layer(), square_layer(), square_layer()))
-    run = cost.make_inference_call(model, {"video": torch.zeros(1024, 512)}, CPU)
+    run = benchmarking.make_inference_call(model, {"video": torch.zeros(1024, 512)}, CPU)
     assert measure_memory_mib(model, run, CPU) == 3 + 2 * 2
     held = torch.ones(2**22)
     assert measure_memory_mib(model, lambda: (run(), held[0]), CPU) == 3 + 2 * 2

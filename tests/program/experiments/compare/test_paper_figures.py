@@ -11,8 +11,9 @@ from PIL import Image
 
 import medvid
 from medvid.experiments.compare.compare import compare
+from medvid.experiments.compare.difference_figure import subtract_by_patient
 from medvid.experiments.compare.examples import choose_examples
-from medvid.experiments.compare.figures import subtract_by_patient, write_figures
+from medvid.experiments.compare.figures import write_figures
 from medvid.experiments.compare.grouping import read_groups
 from medvid.experiments.compare.page import write_comparison
 from medvid.formatting import number
