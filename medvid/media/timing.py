@@ -19,19 +19,32 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from medvid_core.arrays import Bools, Integers
+
 if TYPE_CHECKING:
     from av.video.frame import VideoFrame
 
 NO_TIMESTAMP = -(1 << 63)
 """FFmpeg's own value for a missing time stamp."""
 
+_MILLISECOND_S = 0.001
 _COARSEST_TICK_S = 0.01  # GIF counts in hundredths of a second
-_MAX_JITTER = 0.05  # as a fraction of the frame interval
-# In frame intervals. An MPEG program stream stamps its packets, and FFmpeg may give a stamp to a neighbouring frame.
-_MAX_MISPLACEMENT = 2.5
+# Factors that move a limit off a round number, at which rounding errors would decide a comparison.
+_JUST_BELOW = 0.999
+_JUST_ABOVE = 1.001
+
+_MAX_JITTER_INTERVALS = 0.05
+"""How far a frame may lie from where a constant rate would put it, in frame intervals."""
+
+_MAX_MPEG_JITTER_INTERVALS = 2.5
+"""The same in an MPEG program stream. It stamps its packets, and FFmpeg may give a stamp to a neighbouring frame."""
+
 _MIN_JUMP_S = 10.0  # FFmpeg's threshold for a new start of the clock in MPEG streams
+_MIN_JUMP_INTERVALS = 10
 _MAX_FPS = 50_000  # frames per second, above those of high-speed laryngoscopy
-_REORDER_DEPTH = 4  # a cut leaves gaps among this many last frames, which are stored in another order
+
+_REORDER_DEPTH = 4
+"""Frames are stored up to this far out of order. So a video that was cut may have gaps among this many last frames."""
 
 _DROPPED_FRAMES_NOTE = (
     "Frames are missing from an otherwise constant frame rate, though the file shows no damage: they were dropped "
@@ -47,6 +60,10 @@ _CLOCK_RATE_NOTE = (
     "The video states 1000 frames a second or more, one for each tick of its clock, as files without true times do. "
     "Unless it is from a high-speed camera, give the rate in a table's column fps."
 )
+
+
+type _Ticks = npt.NDArray[np.float64]
+"""Timestamps or intervals, in ticks. Interpolated ones need not be whole numbers."""
 
 
 class FrameTiming(NamedTuple):
@@ -68,7 +85,7 @@ def infer_timing(stamps: Sequence[int], tick_s: float, rates: Sequence[float], f
     """
     ticks, has_jumps = _repair_timestamps(stamps, tick_s, clock_may_restart=format_name in ("mpeg", "mpegts"))
     notes = [_CLOCK_JUMPS_NOTE] if has_jumps else []
-    if ticks is None:
+    if ticks is None:  # too few stamps are usable
         header_rate = rates[0] if rates else None
         if header_rate and header_rate > _MAX_FPS:
             return FrameTiming(fps=None, notes=(_IMPOSSIBLE_RATE_NOTE,))
@@ -77,9 +94,7 @@ def infer_timing(stamps: Sequence[int], tick_s: float, rates: Sequence[float], f
     if rate > _MAX_FPS:
         return FrameTiming(fps=None, notes=(_IMPOSSIBLE_RATE_NOTE,))
     if is_constant:
-        is_one_frame_per_tick = ticks[-1] == len(ticks) - 1
-        is_clock_rate = round(rate) == 1000 if format_name == "avi" else rate >= 1000
-        if is_one_frame_per_tick and is_clock_rate:
+        if _is_rate_of_clock(rate, ticks, format_name):
             notes.append(_CLOCK_RATE_NOTE)
         return FrameTiming(rate, notes=tuple(notes))
     if _has_dropped_frames(np.diff(ticks)):
@@ -88,45 +103,63 @@ def infer_timing(stamps: Sequence[int], tick_s: float, rates: Sequence[float], f
     return FrameTiming(rate, tuple(times_s.tolist()), tuple(notes))
 
 
-def _choose_rate(
-    ticks: npt.NDArray[np.float64], tick_s: float, header_rates: Sequence[float], format_name: str
-) -> tuple[float, bool]:
-    """Return the frame rate for increasing timestamps from 0, and whether it is constant."""
+def _is_rate_of_clock(rate: float, ticks: _Ticks, format_name: str) -> bool:
+    """Return whether the stamps merely count the ticks of a fast clock (0, 1, 2, …), as if the true times were lost."""
+    is_one_frame_per_tick = ticks[-1] == len(ticks) - 1
+    if not is_one_frame_per_tick:
+        return False
+    if format_name == "avi":
+        return round(rate) == 1000
+    return rate >= 1000
+
+
+def _choose_rate(ticks: _Ticks, tick_s: float, header_rates: Sequence[float], format_name: str) -> tuple[float, bool]:
+    """Return the frame rate for increasing timestamps from 0, and whether it is constant.
+
+    The rate is the first of these that exists:
+
+    1. a rate in the header that explains every timestamp;
+    2. a rate in the header within 0.2 % of the mean rate;
+    3. the mean rate.
+    """
     times_s = ticks * tick_s
-    indices = np.arange(len(times_s))
     mean_interval_s = float(times_s[-1]) / (len(times_s) - 1)
     tolerance_s = _compute_tolerance_s(np.diff(ticks), tick_s, mean_interval_s, format_name)
 
-    def fits(rate: float, max_error_s: float) -> bool:
-        """Whether every frame lies within this error of where a constant rate would put it."""
-        return bool(np.abs(times_s - indices / rate).max() < max_error_s)
-
-    # Prefer a header's rate that explains every timestamp, then one within 0.2 % of the mean, then the mean itself.
-    header_tolerance_s = max(tolerance_s, 0.999 * min(tick_s, 0.001))
+    header_tolerance_s = max(tolerance_s, _JUST_BELOW * min(tick_s, _MILLISECOND_S))
     for rate in header_rates:
-        if fits(rate, header_tolerance_s):
+        if _measure_deviation_s(times_s, rate) < header_tolerance_s:
             return rate, True
-    close_rates = [rate for rate in header_rates if math.isclose(rate * mean_interval_s, 1, rel_tol=2e-3)]
-    mean_rate = float(f"{1 / mean_interval_s:.12g}")
-    is_constant = fits(1 / mean_interval_s, tolerance_s)
-    return close_rates[0] if close_rates else mean_rate, is_constant
+
+    mean_rate = 1 / mean_interval_s
+    is_constant = _measure_deviation_s(times_s, mean_rate) < tolerance_s
+    for rate in header_rates:
+        if math.isclose(rate * mean_interval_s, 1, rel_tol=0.002):
+            return rate, is_constant
+    return float(f"{mean_rate:.12g}"), is_constant  # 24.999999999999996 becomes 25.0
 
 
-def _compute_tolerance_s(
-    intervals: npt.NDArray[np.float64], tick_s: float, mean_interval_s: float, format_name: str
-) -> float:
+def _measure_deviation_s(times_s: npt.NDArray[np.float64], rate: float) -> float:
+    """Return the largest distance of a frame from where a constant rate would put it."""
+    return float(np.abs(times_s - np.arange(len(times_s)) / rate).max())
+
+
+def _compute_tolerance_s(intervals: _Ticks, tick_s: float, mean_interval_s: float, format_name: str) -> float:
     """Return how far a frame may deviate from a constant rate, by the rounding of timestamps or their usual jitter."""
     # The true resolution may be coarser than a tick, so it is measured as the greatest common divisor of the intervals.
     resolution_ticks = int(np.gcd.reduce(intervals.round().astype(np.int64)))
-    resolution_s = max(0.001, resolution_ticks * tick_s)
-    may_be_rounding = resolution_s <= min(1.001 * _COARSEST_TICK_S, mean_interval_s / 2)
+    resolution_s = max(_MILLISECOND_S, resolution_ticks * tick_s)
+    may_be_rounding = resolution_s <= min(_JUST_ABOVE * _COARSEST_TICK_S, mean_interval_s / 2)
     rounding_s = resolution_s if may_be_rounding else 0.0
-    jitter_s = (_MAX_MISPLACEMENT if format_name == "mpeg" else _MAX_JITTER) * mean_interval_s
-    return 0.999 * max(rounding_s, jitter_s)  # a deviation of a whole step of the resolution is not rounding
+    jitter_s = (_MAX_MPEG_JITTER_INTERVALS if format_name == "mpeg" else _MAX_JITTER_INTERVALS) * mean_interval_s
+    return _JUST_BELOW * max(rounding_s, jitter_s)  # a deviation of a whole step of the resolution is not rounding
 
 
-def _has_dropped_frames(intervals: npt.NDArray[np.float64]) -> bool:
-    """Return whether the intervals between frames are those of a constant rate from which some frames are missing."""
+def _has_dropped_frames(intervals: _Ticks) -> bool:
+    """Return whether the intervals between frames are those of a constant rate from which some frames are missing.
+
+    For example, 40, 40, 80, 40 has a dropped frame, whereas 40, 55, 63, 40 is a variable rate.
+    """
     multiples = intervals[:-_REORDER_DEPTH] / np.median(intervals)
     rounded = multiples.round()
     has_gaps = (rounded > 1).any()
@@ -143,56 +176,86 @@ def attach_times(frames: Iterable[VideoFrame], tick_s: float, rate: float) -> It
     A frame whose timestamp is missing, does not increase or jumps ahead is placed one frame interval after the last.
     """
     interval_ticks = 1 / (rate * tick_s)
-    ticks = -interval_ticks  # the time of the previous frame, chosen so that the first frame is at 0
-    start = None  # the timestamp that corresponds to time 0; it is moved after every jump
+    elapsed_ticks = -interval_ticks  # the time of the previous frame, chosen so that the first frame is at 0
+    origin = None  # the timestamp that corresponds to time 0; it is moved after every jump
     for frame in frames:
-        if frame.pts is not None and start is not None and 0 < frame.pts - start - ticks <= _MIN_JUMP_S / tick_s:
-            ticks = frame.pts - start
+        stamped_ticks = None if frame.pts is None or origin is None else frame.pts - origin
+        if stamped_ticks is not None and 0 < stamped_ticks - elapsed_ticks <= _MIN_JUMP_S / tick_s:
+            elapsed_ticks = stamped_ticks
         else:
-            ticks += interval_ticks
-            start = start if frame.pts is None else frame.pts - ticks
-        yield frame, ticks * tick_s
+            elapsed_ticks += interval_ticks
+            if frame.pts is not None:
+                origin = frame.pts - elapsed_ticks
+        yield frame, elapsed_ticks * tick_s
 
 
-def _repair_timestamps(
-    stamps: Sequence[int], tick_s: float, clock_may_restart: bool
-) -> tuple[npt.NDArray[np.float64] | None, bool]:
+def _repair_timestamps(stamps: Sequence[int], tick_s: float, clock_may_restart: bool) -> tuple[_Ticks | None, bool]:
     """Return increasing timestamps from 0 (None if too few are usable), and whether the clock jumps.
 
     Missing and non-increasing timestamps are interpolated. If the ``clock_may_restart`` where files were joined,
-    each jump is replaced by the median interval.
+    each jump is replaced by the median interval:
+
+        500, 540, missing, 620        ->  0, 40, 80, 120
+        500, 540, 540, 620            ->  0, 40, 80, 120
+        500, 540, 580, 0, 40 (joined) ->  0, 40, 80, 120, 160
     """
     all_stamps = np.asarray(stamps, np.int64)
-    indices = np.flatnonzero(all_stamps != NO_TIMESTAMP)
-    valid_stamps = all_stamps[indices].astype(np.float64)
-    # Many decreasing steps mean that the stamps are in decoding order.
-    if not clock_may_restart or (np.diff(valid_stamps) < 0).sum() > max(2, len(valid_stamps) / 10):
-        valid_stamps = np.sort(valid_stamps)
-    index_gaps = np.diff(indices)
-    intervals = np.diff(valid_stamps) / index_gaps
+    stamped_frames = np.flatnonzero(all_stamps != NO_TIMESTAMP)
+    known_stamps = all_stamps[stamped_frames].astype(np.float64)
+    if not clock_may_restart or _is_in_decoding_order(known_stamps):
+        known_stamps = np.sort(known_stamps)
+
+    # A step leads from one known stamp to the next. It spans several frames where stamps are missing.
+    step_ticks = np.diff(known_stamps)
+    step_frames = np.diff(stamped_frames)
+    intervals = step_ticks / step_frames
     if not tick_s or not (intervals > 0).any():
         return None, False
     median_interval = float(np.median(intervals[intervals > 0]))
-    is_backward_jump = intervals < -_MAX_MISPLACEMENT * median_interval
-    is_forward_jump = intervals > max(_MIN_JUMP_S / tick_s, 10 * median_interval)
-    is_jump = clock_may_restart & (is_backward_jump | is_forward_jump)
-    # The stamps near a jump are FFmpeg's guesses, so they are replaced too.
-    is_near_jump = np.convolve(is_jump, np.ones(2 * _REORDER_DEPTH + 1))[_REORDER_DEPTH:-_REORDER_DEPTH] > 0
-    steps = np.where(is_near_jump, median_interval * index_gaps, np.diff(valid_stamps))
-    valid_stamps = np.append(0, np.cumsum(steps))
-    is_increasing = np.append(True, np.diff(np.maximum.accumulate(valid_stamps)) > 0)
-    indices = indices[is_increasing]
-    valid_stamps = valid_stamps[is_increasing]
-    all_indices = np.arange(len(all_stamps))
-    frames_outside = all_indices - all_indices.clip(indices[0], indices[-1])  # before the first or after the last stamp
-    ticks = np.interp(all_indices, indices, valid_stamps) + median_interval * frames_outside
-    return ticks - ticks[0], bool(is_near_jump.any())
+
+    has_jumps = False
+    if clock_may_restart:
+        is_near_jump = _find_steps_near_jumps(intervals, median_interval, tick_s)
+        step_ticks = np.where(is_near_jump, median_interval * step_frames, step_ticks)
+        has_jumps = bool(is_near_jump.any())
+    known_ticks = np.append(0, np.cumsum(step_ticks))
+    ticks = _interpolate_ticks(stamped_frames, known_ticks, len(all_stamps), median_interval)
+    return ticks - ticks[0], has_jumps
+
+
+def _is_in_decoding_order(stamps: _Ticks) -> bool:
+    """Return whether the stamps decrease too often for restarts of the clock to explain it."""
+    num_decreases = (np.diff(stamps) < 0).sum()
+    return bool(num_decreases > max(2, len(stamps) / 10))
+
+
+def _find_steps_near_jumps(intervals: _Ticks, median_interval: float, tick_s: float) -> Bools:
+    """Mark each jump of the clock, and the `_REORDER_DEPTH` steps on either side, whose stamps FFmpeg has guessed."""
+    is_backward_jump = intervals < -_MAX_MPEG_JITTER_INTERVALS * median_interval
+    is_forward_jump = intervals > max(_MIN_JUMP_S / tick_s, _MIN_JUMP_INTERVALS * median_interval)
+    is_near_jump = np.zeros(len(intervals), bool)
+    for jump in np.flatnonzero(is_backward_jump | is_forward_jump).tolist():
+        is_near_jump[max(0, jump - _REORDER_DEPTH) : jump + _REORDER_DEPTH + 1] = True
+    return is_near_jump
+
+
+def _interpolate_ticks(frames: Integers, ticks: _Ticks, num_frames: int, median_interval: float) -> _Ticks:
+    """Return the ticks of all frames from those of some ``frames``. A tick counts only if it exceeds all before it."""
+    is_increasing = np.append(True, np.diff(np.maximum.accumulate(ticks)) > 0)
+    trusted_frames = frames[is_increasing]
+    all_frames = np.arange(num_frames)
+    interpolated = np.interp(all_frames, trusted_frames, ticks[is_increasing])
+    # Before the first and after the last trusted frame, extrapolate with the median interval.
+    frames_beyond = all_frames - all_frames.clip(trusted_frames[0], trusted_frames[-1])
+    extrapolated: _Ticks = interpolated + median_interval * frames_beyond
+    return extrapolated
 
 
 def find_slow_motion_factor(tags: Mapping[str, str], fps: float | None, times_s: Sequence[float]) -> float:
     """Return the factor by which an Android slow-motion or time-lapse video plays slower than real time; else 1.
 
-    Ordinary videos have the capture-rate tag too. In dim light they fall short of it, so the shortest intervals count.
+    Ordinary videos have the capture-rate tag too, and in dim light their mean rate falls short of it. So slow motion is
+    judged by the shortest intervals between frames.
     """
     try:
         capture_fps = float(tags.get("com.android.capture.fps", ""))

@@ -10,8 +10,9 @@ uses the latter, for example, to keep new layers trainable among frozen ones.
 
 import dataclasses
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -26,7 +27,10 @@ _CHANGED_ATTRIBUTE = "medvid_is_changed"
 _CONTAINERS = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
 
 type Snapshot = list[tuple[object, ...]]
-"""The state of a layer: one tuple per attribute, with its name followed by a description of its value."""
+"""The state of a layer: one tuple per attribute, with its name followed by a description of its value. For example:
+
+    ("__class__", nn.Linear), ("in_features", "64"), ("weight", id, shape, requires_grad, checksum), ("norm", child)
+"""
 
 
 @dataclass(frozen=True)
@@ -37,13 +41,20 @@ class ParameterChanges:
         new: the names of the parameters that the change added, including replacements of others.
         former_names: for each retained parameter, its name in the base network.
         original: the names of all parameters of the base network.
-        learning: ``requires_grad`` of the new parameters, and of those that the change froze or unfroze.
+        requires_grad: that flag of the new parameters, and of those that the change froze or unfroze, by name.
     """
 
     new: frozenset[str] = frozenset()
     former_names: Mapping[str, str] = dataclasses.field(default_factory=dict)
     original: tuple[str, ...] = ()
-    learning: Mapping[str, bool] = dataclasses.field(default_factory=dict)
+    requires_grad: Mapping[str, bool] = dataclasses.field(default_factory=dict)
+
+
+class _BaseParameter(NamedTuple):
+    """A parameter as it was before the change."""
+
+    name: str
+    requires_grad: bool
 
 
 def get_changes(network: nn.Module) -> ParameterChanges:
@@ -56,56 +67,6 @@ def is_changed(module: nn.Module) -> bool:
     return any(getattr(layer, _CHANGED_ATTRIBUTE, False) for layer in module.modules())
 
 
-def apply_change(network: nn.Module, change: Callable[[nn.Module], object], model_name: str) -> nn.Module:
-    """Apply ``change`` and return the derived network. The random generator is left as the base model would leave it.
-
-    Raises:
-        ConfigError: the change fails, returns something other than a network, or adds lazy layers.
-    """
-    original_names = {weight: name for name, weight in network.named_parameters()}
-    was_trainable = {weight: weight.requires_grad for weight in original_names}
-    for layer in network.modules():
-        setattr(layer, _CHANGED_ATTRIBUTE, False)  # copies inherit the attribute, which identifies them below
-    snapshots = {layer: _take_snapshot(layer) for layer in network.modules()}
-    change_name = getattr(unwrap_partial(change), "__name__", type(change).__name__)
-    error_subject = f"The change of {model_name}, {change_name},"
-    changed_network = _call_change(network, change, error_subject)
-    lazy_names = [name for name, weight in changed_network.named_parameters() if nn.parameter.is_lazy(weight)]
-    if lazy_names:
-        raise ConfigError(
-            f"{error_subject} adds the lazy {join_truncated(lazy_names)}. State their sizes, as in nn.Linear(64, 2)."
-        )
-    if changed_network is network:
-        _reject_misspelt_layer(snapshots, error_subject)
-    for layer in changed_network.modules():
-        is_copy = layer not in snapshots and hasattr(layer, _CHANGED_ATTRIBUTE)
-        if is_copy:  # a copy counts as a new layer, and is trainable even if its original is frozen
-            for weight in layer.parameters(recurse=False):
-                weight.requires_grad_(weight.requires_grad or weight not in original_names)
-        setattr(layer, _CHANGED_ATTRIBUTE, snapshots.get(layer) != _take_snapshot(layer))
-    _expose_temporal_stage(network, changed_network)
-    weights = dict(changed_network.named_parameters())
-    changed_network.medvid_changes = ParameterChanges(  # type: ignore[assignment]  # plain data on a module
-        new=frozenset(name for name, weight in weights.items() if weight not in original_names),
-        former_names={name: original_names[weight] for name, weight in weights.items() if weight in original_names},
-        original=tuple(original_names.values()),
-        learning={
-            name: weight.requires_grad
-            for name, weight in weights.items()
-            if was_trainable.get(weight) != weight.requires_grad
-        },
-    )
-    return changed_network
-
-
-def _expose_temporal_stage(network: nn.Module, changed_network: nn.Module) -> None:
-    """If the change wrapped the network, put its ``temporal_stage`` on the wrapper, where prediction looks for it."""
-    temporal_stage = getattr(network, "temporal_stage", None)
-    contains_stage = any(layer is temporal_stage for layer in changed_network.modules())
-    if contains_stage and not hasattr(changed_network, "temporal_stage"):
-        vars(changed_network)["temporal_stage"] = temporal_stage  # `setattr` would register the submodule again
-
-
 def require_modified_network(network: nn.Module, spec: ModelSpec) -> None:
     """Raise a `ConfigError` if a derived model's change left the base network unmodified."""
     if spec.change and not is_changed(network):
@@ -115,26 +76,36 @@ def require_modified_network(network: nn.Module, spec: ModelSpec) -> None:
         )
 
 
-def _reject_misspelt_layer(snapshots: Mapping[nn.Module, Snapshot], error_subject: str) -> None:
-    """Raise a `ConfigError` if a change only added layers under new attribute names, which no ``forward`` calls."""
-    unused_layers = []
-    for layer, snapshot in snapshots.items():
-        # A new `temporal_stage` is not reported as unused, since prediction looks it up by this name.
-        known_names = {key for key, *_ in snapshot} | {"temporal_stage"}
-        added_names = []
-        # Layers that are added to a container are not reported either: the container or its owner iterates over them.
-        if not isinstance(layer, _CONTAINERS):
-            added_names = [name for name in layer._modules if name not in known_names]
-        if [entry for entry in _take_snapshot(layer) if entry[0] not in added_names] != snapshot:
-            return  # the change also modified something that existed
-        unused_layers += [(layer, name) for name in added_names]
-    if unused_layers:
-        layer, name = unused_layers[0]
-        suggestion = did_you_mean(name, [child for child in layer._modules if child != name])
-        raise ConfigError(
-            f"{error_subject} gives a {type(layer).__name__} the new layer {name!r}, which nothing calls.{suggestion} "
-            "Replace a block that the system's page names, or wrap one."
-        )
+def apply_change(network: nn.Module, change: Callable[[nn.Module], object], model_name: str) -> nn.Module:
+    """Apply ``change`` and return the derived network. The random generator is left as the base model would leave it.
+
+    Raises:
+        ConfigError: the change fails, returns something other than a network, or adds lazy layers.
+    """
+    base_parameters = {
+        weight: _BaseParameter(name, weight.requires_grad) for name, weight in network.named_parameters()
+    }
+    for layer in network.modules():
+        setattr(layer, _CHANGED_ATTRIBUTE, False)  # copies inherit the attribute, which identifies them below
+    snapshots = {layer: _take_snapshot(layer) for layer in network.modules()}
+
+    change_name = getattr(unwrap_partial(change), "__name__", type(change).__name__)
+    error_subject = f"The change of {model_name}, {change_name},"
+    changed_network = _call_change(network, change, error_subject)
+    _reject_lazy_layers(changed_network, error_subject)
+    if changed_network is network:
+        _reject_misspelt_layer(snapshots, error_subject)
+
+    for layer in changed_network.modules():
+        is_copy_of_base_layer = layer not in snapshots and hasattr(layer, _CHANGED_ATTRIBUTE)
+        if is_copy_of_base_layer:
+            _unfreeze_copy(layer, base_parameters.keys())
+        is_new_or_modified = snapshots.get(layer) != _take_snapshot(layer)
+        setattr(layer, _CHANGED_ATTRIBUTE, is_new_or_modified)
+    _expose_temporal_stage(network, changed_network)
+    parameter_changes = _compare_parameters(changed_network, base_parameters)
+    changed_network.medvid_changes = parameter_changes  # type: ignore[assignment]  # plain data on a module
+    return changed_network
 
 
 def _call_change(network: nn.Module, change: Callable[[nn.Module], object], error_subject: str) -> nn.Module:
@@ -151,6 +122,74 @@ def _call_change(network: nn.Module, change: Callable[[nn.Module], object], erro
     if not isinstance(result, nn.Module | None):
         raise ConfigError(f"{error_subject} returned a {type(result).__name__}. Return nothing, or the whole network.")
     return network if result is None else result
+
+
+def _reject_lazy_layers(network: nn.Module, error_subject: str) -> None:
+    lazy_names = [name for name, weight in network.named_parameters() if nn.parameter.is_lazy(weight)]
+    if lazy_names:
+        raise ConfigError(
+            f"{error_subject} adds the lazy {join_truncated(lazy_names)}. State their sizes, as in nn.Linear(64, 2)."
+        )
+
+
+def _reject_misspelt_layer(snapshots: Mapping[nn.Module, Snapshot], error_subject: str) -> None:
+    """Raise a `ConfigError` if a change only added layers under new attribute names, which no ``forward`` calls.
+
+    An example is ``network.haed = nn.Linear(64, 2)``, which was meant to replace ``network.head``.
+    """
+    unused_layers = []
+    for layer, snapshot in snapshots.items():
+        added_names = _list_added_children(layer, snapshot)
+        snapshot_without_added = [(key, *value) for key, *value in _take_snapshot(layer) if key not in added_names]
+        if snapshot_without_added != snapshot:
+            return  # the change also modified something that existed, which may call the added layers
+        unused_layers += [(layer, name) for name in added_names]
+    if unused_layers:
+        layer, name = unused_layers[0]
+        suggestion = did_you_mean(name, [child for child in layer._modules if child != name])
+        raise ConfigError(
+            f"{error_subject} gives a {type(layer).__name__} the new layer {name!r}, which nothing calls.{suggestion} "
+            "Replace a block that the system's page names, or wrap one."
+        )
+
+
+def _list_added_children(layer: nn.Module, snapshot: Snapshot) -> list[str]:
+    """Return the names of a layer's children that are not in its snapshot, and that its old code would not call."""
+    if isinstance(layer, _CONTAINERS):  # a container or its owner iterates over all children
+        return []
+    known_names = {key for key, *_ in snapshot} | {"temporal_stage"}  # prediction looks up this child by its name
+    return [name for name in layer._modules if name not in known_names]
+
+
+def _unfreeze_copy(layer: nn.Module, base_weights: Container[nn.Parameter]) -> None:
+    """Make a copied layer trainable, like any new layer. Weights that it shares with the base keep their flag."""
+    for weight in layer.parameters(recurse=False):
+        weight.requires_grad_(weight.requires_grad or weight not in base_weights)
+
+
+def _compare_parameters(network: nn.Module, base_parameters: Mapping[nn.Parameter, _BaseParameter]) -> ParameterChanges:
+    """Compare the parameters of a changed network with those of its base. They are matched by identity."""
+    new_names = set()
+    former_names = {}
+    requires_grad = {}
+    for name, weight in network.named_parameters():
+        base = base_parameters.get(weight)
+        if base is None:
+            new_names.add(name)
+        else:
+            former_names[name] = base.name
+        if base is None or base.requires_grad != weight.requires_grad:
+            requires_grad[name] = weight.requires_grad
+    original_names = tuple(base.name for base in base_parameters.values())
+    return ParameterChanges(frozenset(new_names), former_names, original_names, requires_grad)
+
+
+def _expose_temporal_stage(network: nn.Module, changed_network: nn.Module) -> None:
+    """If the change wrapped the network, put its ``temporal_stage`` on the wrapper, where prediction looks for it."""
+    temporal_stage = getattr(network, "temporal_stage", None)
+    contains_stage = any(layer is temporal_stage for layer in changed_network.modules())
+    if contains_stage and not hasattr(changed_network, "temporal_stage"):
+        vars(changed_network)["temporal_stage"] = temporal_stage  # `setattr` would register the submodule again
 
 
 def _take_snapshot(layer: nn.Module) -> Snapshot:

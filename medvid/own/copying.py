@@ -15,23 +15,19 @@ same weights. `copy.deepcopy` is not enough for that, because it does not copy f
 
 import copy
 import functools
-import sys
 import weakref
-from collections import OrderedDict, defaultdict
-from collections.abc import Container, Iterable, Mapping
-from contextlib import suppress
-from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from collections import OrderedDict
+from collections.abc import Iterable, Mapping
+from types import BuiltinMethodType, CellType, FunctionType, MethodType
 from typing import Any
 
 from torch import Tensor, fx, nn
 
+from medvid.own.references import TENSOR_HOOK_ATTRIBUTES, ReferenceGraph, read_globals
 from medvid_core.errors import ConfigError
 
 type Memo = dict[int, Any]
 """The memo of `copy.deepcopy`: the copy of each object, by the ``id`` of the original."""
-
-_ATOMIC_TYPES = int | float | str | bytes | type | ModuleType | None
-_PARAMETER_HOOKS = ("_backward_hooks", "_post_accumulate_grad_hooks")
 
 
 def copy_module[T](module: T, replacements: Mapping[int, Tensor] | None = None) -> T:
@@ -53,8 +49,8 @@ def copy_module[T](module: T, replacements: Mapping[int, Tensor] | None = None) 
     try:
         module_copy = copy.deepcopy(module, memo)
         for weight in filter(_has_attributes, module.parameters()):
-            # With the same memo, `deepcopy` only looks up the weight's existing copy.
-            vars(copy.deepcopy(weight, memo)).update(copy.deepcopy(vars(weight), memo))
+            weight_copy = copy.deepcopy(weight, memo)  # only looks up the existing copy in the memo
+            vars(weight_copy).update(copy.deepcopy(vars(weight), memo))
         for layer in module.modules():
             if isinstance(layer, fx.GraphModule):
                 _complete_graph_module(layer, memo)
@@ -88,7 +84,7 @@ def _complete_graph_module(original: fx.GraphModule, memo: Memo) -> None:
 
 def _copy_unusual_tensors(module: nn.Module) -> Memo:
     """Copy the tensors that `copy.deepcopy` rejects: lazy buffers, and non-leaf tensors as in ``weight_norm``."""
-    reachable_objects, _referrers = _trace_references([module], copied_ids=())
+    reachable_objects = ReferenceGraph([module], copied_ids=()).objects
     tensors = [value for value in reachable_objects.values() if isinstance(value, Tensor)]
     memo: Memo = {id(tensor): tensor.detach().clone() for tensor in tensors if not tensor.is_leaf}
     for buffer in filter(nn.parameter.is_lazy, module.buffers()):
@@ -113,10 +109,16 @@ def _find_uncopyable(module: nn.Module) -> str:
 class _Rebinder:
     """Replaces, in all objects that `copy.deepcopy` made, the functions that still refer to the original module.
 
+    Three methods call each other:
+
+    - `_rebind_contents` edits a copy in place, by passing each of its items and attributes to `_rebind`.
+    - `_rebind` takes a value inside a copy, and rebuilds it if `copy.deepcopy` has left it pointing to the original.
+    - `_copy` takes a value of the original, such as a closure variable, and both deep-copies and rebinds it.
+
     Attributes:
         memo: the copy of each object, by the ``id`` of its original. Rebinding adds to it.
         originals: the objects that were copied.
-        values: all objects that are reachable from them, by ``id``. Holding them keeps their ids valid.
+        graph: all objects that are reachable from them. Holding it keeps their ids valid.
         dependent_ids: the ids of the module's objects, and of everything that refers to them, even indirectly. For
             ``lambda x: net.norm(x)``, these include ``net``, the closure cell that holds it, and the lambda.
     """
@@ -126,8 +128,8 @@ class _Rebinder:
         # `deepcopy` keeps every object that it copies alive in a list under this key. Later copies extend that list.
         self.originals: list[Any] = memo[id(memo)]
         module_objects = [*self.originals, *module.parameters(), *module.buffers()]
-        self.values, referrers = _trace_references(module_objects, memo)
-        self.dependent_ids = _find_dependent_ids({id(value) for value in module_objects}, referrers)
+        self.graph = ReferenceGraph(module_objects, copied_ids=memo)
+        self.dependent_ids = self.graph.find_dependent_ids(module_objects)
 
     def rebind_copies(self) -> None:
         """Rebind the contents of every copy, including the copies that are made during this loop."""
@@ -162,7 +164,7 @@ class _Rebinder:
                 container[key] = rebound
 
     def _copy_hooks(self, original: Tensor, duplicate: Tensor) -> None:
-        for name in _PARAMETER_HOOKS:
+        for name in TENSOR_HOOK_ATTRIBUTES:
             if hooks := getattr(original, name):
                 setattr(duplicate, name, OrderedDict((key, self._copy(hook)) for key, hook in hooks.items()))
 
@@ -195,23 +197,25 @@ class _Rebinder:
 
     def _copy_function(self, function: FunctionType) -> FunctionType:
         """Rebuild a function with a closure, globals and defaults that refer to the copied objects."""
+        # 1. Make the function with empty closure cells (a cell holds one variable). The function and its cells enter
+        # the memo before they are filled, since functions may refer to themselves, or share a cell.
         cells = function.__closure__ or ()
-        # A cell holds one closure variable. New cells enter the memo, so that functions that shared a variable in the
-        # original also share it in the copy. They are filled below.
-        new_cells = [cell for cell in cells if id(cell) in self.dependent_ids and id(cell) not in self.memo]
-        self.memo |= {id(cell): CellType() for cell in new_cells}
-        used_globals = {
-            name: value for name, value in _read_globals(function).items() if id(value) in self.dependent_ids
-        }
-        namespace = _Globals(function.__globals__) if used_globals else function.__globals__
+        cells_to_copy = [cell for cell in cells if id(cell) in self.dependent_ids and id(cell) not in self.memo]
+        self.memo |= {id(cell): CellType() for cell in cells_to_copy}
         closure = tuple(self.memo.get(id(cell), cell) for cell in cells)
+        globals_to_copy = {
+            name: value for name, value in read_globals(function).items() if id(value) in self.dependent_ids
+        }
+        namespace = _Globals(function.__globals__) if globals_to_copy else function.__globals__
         duplicate = FunctionType(function.__code__, namespace, closure=closure)
-        self.memo[id(function)] = duplicate  # before it is filled, since a function may refer to itself
-        for name in functools.WRAPPER_ASSIGNMENTS:
+        self.memo[id(function)] = duplicate
+        for name in functools.WRAPPER_ASSIGNMENTS:  # __name__, __doc__ and the like
             setattr(duplicate, name, getattr(function, name))
-        for cell in new_cells:
+
+        # 2. Fill in copies of its closure variables, globals, defaults and attributes.
+        for cell in cells_to_copy:
             self.memo[id(cell)].cell_contents = self._copy(cell.cell_contents)
-        namespace.update(self._copy_values(used_globals))
+        namespace.update(self._copy_values(globals_to_copy))
         duplicate.__defaults__ = tuple(map(self._copy, function.__defaults__ or ())) or None
         duplicate.__kwdefaults__ = self._copy_values(function.__kwdefaults__ or {}) or None
         vars(duplicate).update(self._copy_values(vars(function)))
@@ -230,82 +234,3 @@ class _Globals(dict[str, Any]):
 
     def __missing__(self, name: str) -> Any:
         return self.shared[name]
-
-
-def _find_dependent_ids(target_ids: set[int], referrers: Mapping[int, list[int]]) -> set[int]:
-    """Return the ids of the targets, and of all objects that refer to one of them, directly or indirectly."""
-    dependent_ids = set(target_ids)
-    pending_ids = list(target_ids)
-    while pending_ids:
-        new_ids = set(referrers[pending_ids.pop()]) - dependent_ids
-        dependent_ids |= new_ids
-        pending_ids += new_ids
-    return dependent_ids
-
-
-def _trace_references(roots: Iterable[Any], copied_ids: Container[int]) -> tuple[dict[int, Any], dict[int, list[int]]]:
-    """Return all objects that are reachable from ``roots``, and the referrers of each. Both are keyed by ``id``."""
-    values = {id(root): root for root in roots}
-    referrers = defaultdict(list)
-    pending = list(values.values())
-    while pending:
-        referrer = pending.pop()
-        for value in _list_references(referrer, id(referrer) in copied_ids):
-            if not isinstance(value, _ATOMIC_TYPES):
-                referrers[id(value)].append(id(referrer))
-                if id(value) not in values:
-                    values[id(value)] = value
-                    pending.append(value)
-    return values, referrers
-
-
-def _list_references(value: Any, is_copied: bool) -> list[Any]:
-    """List the objects that an object refers to. Library objects are not traversed: a logger may reach everything."""
-    if isinstance(value, dict):
-        return [*value, *value.values()]
-    if isinstance(value, list | tuple | set | frozenset):
-        return list(value)
-    if isinstance(value, FunctionType):
-        namespaces = (value.__kwdefaults__ or {}, vars(value), _read_globals(value))
-        variables = [variable for namespace in namespaces for variable in namespace.values()]
-        return [*(value.__closure__ or ()), *(value.__defaults__ or ()), *variables]
-    if isinstance(value, CellType):
-        with suppress(ValueError):  # the enclosing function has not set the variable
-            return [value.cell_contents]
-    if isinstance(value, MethodType | BuiltinMethodType):
-        return [value.__self__, getattr(value, "__func__", None)]
-    if isinstance(value, functools.partial):
-        return [value.func, value.args, value.keywords]
-    if type(value) is weakref.ref:
-        return [value()]
-    is_always_traversed = is_copied or isinstance(value, nn.Module | Tensor | SimpleNamespace)
-    if not is_always_traversed and _is_library(type(value).__module__):
-        return []
-    hooks = [getattr(value, name) for name in _PARAMETER_HOOKS] if isinstance(value, Tensor) else []
-    return [*getattr(value, "__dict__", {}).values(), *hooks]
-
-
-def _read_globals(function: FunctionType) -> dict[str, Any]:
-    """Return the global variables that a function of the user's program names."""
-    if _is_library(function.__globals__.get("__name__", "")):
-        return {}
-    variables = {}
-    for name in _list_names(function.__code__):
-        with suppress(KeyError):  # the name of an attribute or of a built-in
-            variables[name] = function.__globals__[name]
-    return variables
-
-
-def _list_names(code: CodeType) -> list[str]:
-    nested = [constant for constant in code.co_consts if isinstance(constant, CodeType)]
-    return [*code.co_names, *(name for inner in nested for name in _list_names(inner))]
-
-
-@functools.cache
-def _is_library(module_name: str) -> bool:
-    """Whether a Python module belongs to the standard library, to medvid or to an installed package."""
-    package = str(module_name).partition(".")[0]
-    file = str(getattr(sys.modules.get(module_name), "__file__", ""))
-    library_packages = {*sys.stdlib_module_names, "medvid", "medvid_core"} - {"__main__"}
-    is_installed = "-packages" in file  # site-packages or dist-packages
-    return package in library_packages or is_installed

@@ -142,7 +142,7 @@ def freeze(model: nn.Module, spec: ModelSpec, choice: str) -> None:
     changes = get_changes(model)
     for name, parameter in model.named_parameters():
         is_chosen = any(_matches(changes.former_names.get(name, name), pattern) for pattern in spec.trainable[choice])
-        parameter.requires_grad_(changes.learning.get(name, is_chosen))
+        parameter.requires_grad_(changes.requires_grad.get(name, is_chosen))
 
 
 def compute_learning_rate(

@@ -35,8 +35,8 @@ class Pixels(NamedTuple):
     Attributes:
         frames: [N,T,C,H,W], with C 1 or 3.
         masks: [N,T,1,H,W].
-        sector: 1 in the imaged area before the clip was moved, [N,1,1,H,W]; see `anatomy.FindSector`.
-        region: on a GPU, 1 where the imaged area may lie, [N,1,1,H,W]; see `anatomy.MarkRegion`.
+        sector: 1 in the imaged area before the clip was moved, [N,1,1,H,W]; see `sectors.FindSector`.
+        region: on a GPU, 1 where the imaged area may lie, [N,1,1,H,W]; see `sectors.MarkRegion`.
     """
 
     frames: Values
@@ -57,7 +57,7 @@ class ImageOperations(Protocol):
 
     def to_float(self, values: Values) -> Values: ...  # noqa: D102
     def to_bytes(self, values: Values) -> Values: ...  # noqa: D102
-    def count_to(self, end: int, like: Values) -> Values: ...  # noqa: D102
+    def arange(self, end: int, like: Values) -> Values: ...  # noqa: D102
     def enlarge(self, grids: Values, size: tuple[int, int]) -> Values: ...  # noqa: D102
     def look_up(self, frames: Values, tables: Values) -> Values: ...  # noqa: D102
     def mix_channels(self, frames: Values, matrices: Values) -> Values: ...  # noqa: D102

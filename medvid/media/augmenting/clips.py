@@ -101,7 +101,7 @@ def _augment(clip: Clip, config: AugmentConfig, random: Random) -> None:
         return
     clip.video = sampling.drop_equal_channels(clip.video)
     image_names = [name for name, kind in clip.kinds.items() if kind == "image"]
-    sector = None  # passed on from `anatomy.FindSector` to `anatomy.RefillSector`
+    sector = None  # passed on from `sectors.FindSector` to `sectors.RefillSector`
 
     def list_labels() -> list[int]:
         return anatomy.list_labels(clip.mask.numpy())

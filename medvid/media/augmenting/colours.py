@@ -58,7 +58,7 @@ class Tone(NamedTuple):
         scale = self.brightness / 255
         axes = CLIP_AXES if self.brightness.shape[1] == 1 else CLIP_AXES[1:]
         mean = (scale * frames[..., ::8, ::8]).clip(0, 1).mean(axis=axes, keepdims=True)
-        levels = (scale * ops.count_to(256, frames)).clip(0, 1)
+        levels = (scale * ops.arange(256, frames)).clip(0, 1)
         tables = ops.to_bytes(255 * (mean + self.contrast * (levels - mean)).clip(0, 1) ** self.gamma)
         return pixels._replace(frames=ops.look_up(frames, tables))
 

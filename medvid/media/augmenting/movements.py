@@ -121,7 +121,7 @@ def warp(clip: Clip, movement: AffineMap, border_repeating_kinds: Collection[str
     Streams of the ``border_repeating_kinds`` repeat their border instead. The video is of the kind ``image``.
     """
     centre = (np.array(clip.size[::-1]) - 1) / 2
-    # OpenCV counts from the top left pixel, and a `AffineMap` from the centre.
+    # OpenCV counts from the top left pixel, and an `AffineMap` from the centre.
     affine = np.column_stack([movement.matrix, movement.shift + centre - movement.matrix @ centre])
 
     def resample(images: Tensor, kind: str) -> Tensor:

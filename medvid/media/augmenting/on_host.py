@@ -39,7 +39,7 @@ def to_bytes(values: Array) -> Array:
     return np.asarray(np.clip(values + 0.5, 0, 255), np.uint8)
 
 
-def count_to(end: int, like: Array) -> Array:
+def arange(end: int, like: Array) -> Array:
     """Return 0 to ``end - 1`` as float32, on the device of another array."""
     return np.arange(end, dtype=np.float32)
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 import numpy as np
 from torch import Tensor
 
-from medvid.media.augmenting import anatomy, movements
+from medvid.media.augmenting import anatomy, movements, sectors
 from medvid.media.augmenting.changes import ClipAugmentation, Random
 from medvid.media.augmenting.colours import COLOUR_CHANGES, sample_colour_changes
 from medvid.media.augmenting.scanners import SCANNER_CHANGES, Shape
@@ -14,14 +14,14 @@ from medvid.media.augmenting.settings import WIDE_RANGE_FACTOR, AugmentConfig
 from medvid_core.box import Box
 
 ORDER: tuple[type[ClipAugmentation], ...] = (
-    anatomy.MarkRegion,
+    sectors.MarkRegion,
     movements.Mirroring,
     movements.ResizedCrop,
     anatomy.Deformation,
     anatomy.Contraction,
-    anatomy.FindSector,
+    sectors.FindSector,
     movements.AffineWarp,
-    anatomy.RefillSector,
+    sectors.RefillSector,
     anatomy.Effusion,
     *SCANNER_CHANGES,
     *COLOUR_CHANGES,
@@ -95,9 +95,9 @@ def _sample_movement(
         # would be the strongest edge in the image, so their border pixels are repeated instead.
         yield movements.AffineWarp(*movement, repeats_border=not config.sector)
         return
-    yield anatomy.FindSector.sample(random)
+    yield sectors.FindSector.sample(random)
     yield movements.AffineWarp(*movement, repeats_border=False)
-    yield anatomy.RefillSector.sample(size, random)
+    yield sectors.RefillSector.sample(size, random)
     if random.random() < _EFFUSION_PROBABILITY and list_labels():
         yield anatomy.Effusion.sample(random)
 

@@ -1,6 +1,6 @@
 """Intensity augmentations that imitate other scanners: clutter, smoothing, gain, tint and overlays.
 
-Each class holds the parameters of one augmentation, and follows the protocol `changes.Change`.
+Each class holds the parameters of one augmentation, and follows the protocol `changes.ClipAugmentation`.
 """
 
 import math
@@ -113,7 +113,7 @@ class GainChange(NamedTuple):
         frames = pixels.frames
         gain = ops.xp.exp(self.log_gain + 0.25 * ops.enlarge(self.grid, pixels.size))
         floor = self.floor * _estimate_mean(frames, ops)  # ``self.floor`` is a fraction of the clip's mean intensity
-        levels = ((ops.count_to(256, frames) - floor) / (255 - floor)).clip(0, 1)
+        levels = ((ops.arange(256, frames) - floor) / (255 - floor)).clip(0, 1)
         return pixels._replace(frames=ops.to_bytes(ops.look_up(frames, 255 * levels**self.gamma) * gain))
 
 

@@ -15,7 +15,7 @@ import time
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from medvid.media.augmenting import anatomy, sampling
+from medvid.media.augmenting import anatomy, sampling, sectors
 from medvid.media.augmenting.changes import ClipAugmentation
 from medvid.media.augmenting.clips import RandomAugmentation
 from medvid.media.augmenting.packing import MAX_GROUP_PIXELS
@@ -88,9 +88,9 @@ class _UnaugmentedClip:
         return anatomy.list_labels(self.sample["mask"].numpy())
 
     @functools.cached_property
-    def region(self) -> anatomy.MarkRegion:
+    def region(self) -> sectors.MarkRegion:
         """The imaged area of the frames, such as an ultrasound sector, which is slow to find on a GPU."""
-        return anatomy.MarkRegion.find(self.sample["video"].numpy())
+        return sectors.MarkRegion.find(self.sample["video"].numpy())
 
     @property
     def num_bytes(self) -> int:
@@ -102,7 +102,7 @@ class _UnaugmentedClip:
         """Return random augmentations for this clip, in the order in which they are to be applied."""
         rng = sampling.make_generator(seed)
         changes = list(sampling.sample_changes(self.sample["video"].shape, lambda: self.labels, config, rng))
-        needs_region = any(type(change) is anatomy.FindSector for change in changes)
+        needs_region = any(type(change) is sectors.FindSector for change in changes)
         return [self.region, *changes] if needs_region else changes
 
 

@@ -51,7 +51,7 @@ class DataParallel(Strategy):
         parameters = dict(session.network.named_parameters())
         unused_patterns = session.composed.model.unused_parameters
         self.unused = [name for pattern in unused_patterns for name in fnmatch.filter(parameters, pattern)]
-        is_trained_by_name = get_changes(session.network).learning
+        is_trained_by_name = get_changes(session.network).requires_grad
         self.always_trained = [name for name, is_trained in is_trained_by_name.items() if is_trained]
         self.first_phase = self._get_trainable_flags()
         self.late_parameters: list[nn.Parameter] = []

@@ -12,7 +12,7 @@ from medvid import open_dataset
 from medvid.cohort import contents, file_cache, recordings
 from medvid.cohort.splits.opening import open_data
 from medvid.cohort.splits.scanning import scan_contents_cached
-from medvid.media import video
+from medvid.media import video_info
 from medvid.media.files import FileVersion
 from medvid.settings.composition import resolve_config
 from medvid_core.data.cases import TimeStamps
@@ -46,7 +46,7 @@ def manifest(tmp_path):
 
 def start_again(manifest, monkeypatch):
     """Return the index as a new process would make it, and the names of the files that it has opened."""
-    for cached in (video._probe, recordings._hash_image_data):
+    for cached in (video_info.read_video_info, recordings._hash_image_data):
         cached.cache_clear()
     opened, real = set(), av.open
     with monkeypatch.context() as patch:

@@ -26,6 +26,7 @@ from av.video.reformatter import VideoReformatter
 
 from medvid.media import video
 from medvid.media.containers import get_decoder_options, prepare_live_stream
+from medvid.media.frame_conversion import convert_to_upright_rgb
 from medvid.media.frames import SUFFIXES, read_image
 from medvid.prediction.stages.base import LiveFrame
 from medvid.system.file_names import natural_key
@@ -127,7 +128,7 @@ def _decode_live_source(path: str, device_format: str | None) -> Iterator[LiveFr
                     raise DataError(
                         f"{source_name} is damaged at frame {frame_index}; all frames before it are predicted."
                     )
-                yield LiveFrame(frame_index, video.convert_to_upright_rgb(frame, reformatter, source_name), frame.time)
+                yield LiveFrame(frame_index, convert_to_upright_rgb(frame, reformatter, source_name), frame.time)
                 frame_index += 1
         except MemoryError:
             raise
