@@ -99,7 +99,7 @@ def test_the_script_agrees_with_predict(kind, tmp_path):
             for output in predictor.info.outputs:
                 np.testing.assert_allclose(found[output.name], wanted[output.name], atol=1e-4)
         tick_ms = 800 if taken_fps else 200
-        assert len(exported.read_subsampled(video, None)["video"]) == len(set(times_ms // tick_ms))
+        assert len(predict.read_subsampled(exported.clip, video, None)["video"]) == len(set(times_ms // tick_ms))
 
     lengths, encode = [], exported.encode
     exported.encode = lambda batch: lengths.append(batch["video"].shape[1]) or encode(batch)
@@ -107,7 +107,7 @@ def test_the_script_agrees_with_predict(kind, tmp_path):
         wanted = predictor(frames).scored.predicted["phase"]
         np.testing.assert_allclose(exported.predict({"video": frames})["phase"], wanted, atol=1e-4)
     assert max(lengths) <= predict.ENCODER_CHUNK_FRAMES + 1
-    assert "taken to be 25 fps" in exported.cautions({"video": IMAGES})[-1]
+    assert "taken to be 25 fps" in predict.list_cautions(exported, {"video": IMAGES})[-1]
     (tmp_path / "model.onnx").write_bytes((out / "model.onnx").read_bytes())
     with pytest.raises(ValueError, match="Copy the whole folder"):
         predict.Model(tmp_path / "model.onnx")

@@ -225,7 +225,7 @@ def test_a_model_with_a_rate_is_adapted_by_frames_that_it_does_not_analyse(tmp_p
     predictor, model = export_both(tmp_path, [PHASE], rate=5.0)
     for name in ("ordinary", "on a whole screen"):
         file = write_video(tmp_path / f"{name}.mp4", VARIATIONS[name](film(0, 40)))
-        assert_same(model.answer(model.read_subsampled(file, None), file=file), wanted := predictor(file))
+        assert_same(model.answer(predict.read_subsampled(model.clip, file, None), file=file), wanted := predictor(file))
     assert wanted.adaptation.matrix
 
 
@@ -238,7 +238,7 @@ def test_a_model_with_a_rate_withholds_by_the_frames_that_predict_compares(tmp_p
         frames[odd_frames] = 255 - frames[odd_frames]
         assert np.isnan(compare((predictor, model), frames).scored.predicted["x"][0]) == is_withheld
         file = write_video(tmp_path / f"{is_withheld}.mp4", frames)
-        assert_same(model.answer(model.read_subsampled(file, None), file=file), predictor(file))
+        assert_same(model.answer(predict.read_subsampled(model.clip, file, None), file=file), predictor(file))
 
 
 @pytest.mark.exhaustive

@@ -5,7 +5,6 @@ import json
 import subprocess
 import sys
 from dataclasses import replace
-from types import SimpleNamespace
 
 import av
 import numpy as np
@@ -68,7 +67,7 @@ def test_windows_are_those_of_medvid():
     for count, frames, stride, way in itertools.product((1, 3, 8, 23), (3, 4), (1, 3), (0, 2, "centre")):
         overlap, blend = (0, way) if way == "centre" else (way, "mean")
         clip = ClipConfig(frames=frames, stride=stride, overlap=overlap, blend=blend)
-        found = predict.Model.windows(SimpleNamespace(clip=vars(clip)), count, overlap)
+        found = predict.list_sliding_windows(vars(clip), count, overlap)
         wanted = Windows(ClipPlan(clip, ClipSpec()), 1, torch.device("cpu")).starts(count)
         assert sorted(window[0] for window in found) == wanted
 
@@ -76,7 +75,7 @@ def test_windows_are_those_of_medvid():
 def test_a_limited_number_of_windows_lie_where_medvid_puts_them():
     for count, stride, overlap, most in itertools.product((1, 8, 23, 61), (1, 3), (0, 2), (1, 2, 5)):
         clip = ClipConfig(frames=4, stride=stride, overlap=overlap, windows=most)
-        found = predict.Model.choose_spread_windows(SimpleNamespace(clip=vars(clip)), count, overlap)
+        found = predict.list_spread_windows(vars(clip), count, overlap)
         wanted = Windows(ClipPlan(clip, ClipSpec()), 1, torch.device("cpu"), is_video_level=True).starts(count)
         assert [window[0] for window in found] == wanted
 

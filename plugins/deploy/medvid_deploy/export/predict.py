@@ -21,14 +21,21 @@ model with a fixed frame rate analyses only some frames, and interpolates betwee
 metadata of model.onnx. A model with a threshold for lesions also needs SciPy, and following.py in this folder.
 """
 
-# The script is one file, so that it can be copied. It has five sections, in this order:
+# The script is one file, so that it can be copied. Its sections:
 #
-#   1. `Model`               cuts a video into windows, runs the ONNX graph on them, and blends the predictions
-#   2. Probabilities         post-processing of the network's outputs
-#   3. Images                resizing, and statistics for out-of-distribution detection
-#   4. Reading files         video files, .npy and .npz
-#   5. Command line          `main`
+#    1. Metadata           the settings in model.onnx, which drive everything else
+#    2. The model          `Model`, which takes a video through the steps of sections 3 to 8
+#    3. Validation         refuses input that does not fit the model
+#    4. Subsampling        picks the frames that a model with a fixed frame rate analyses
+#    5. Windows            cuts a video into clips, and weights their frames for blending
+#    6. Graph inputs       resizes and standardises the frames of one window
+#    7. Post-processing    calibration, smoothing, and label maps
+#    8. Reliability        out-of-distribution detection, withheld predictions, and warnings
+#    9. Self-test          comparisons for --check
+#   10. Reading files      video files, .npy and .npz
+#   11. Command line       `main`
 #
+# A video is passed as ``data``: its *streams* (frames, masks, optical flow, …) by name, as in an .npz input.
 # Shapes: N frames of the video, T frames of a window, K classes or points, H and W of the video, h and w of the model.
 
 import argparse
@@ -43,7 +50,7 @@ import zipfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # else it sends usage data and a device id to Microsoft
 
@@ -70,7 +77,10 @@ DEFAULT_FPS = 25.0
 """The frame rate for tracking lesions if the video's is unknown."""
 
 FRAME_POSITIONS = "frame/places"
-"""Key in subsampled data: the fractional position of each original frame among the analysed frames, [N]."""
+"""Key in subsampled data: the fractional position of each original frame among the analysed frames, [N].
+
+If every second frame is analysed, it is 0, 0.5, 1, 1.5, …. Data that have this key are already subsampled.
+"""
 
 ASPECT = "pixel/aspect"
 """Key in data from a video file with non-square pixels: their width over their height."""
@@ -87,8 +97,12 @@ _MAX_MISMATCHED_PIXEL_FRACTION = 0.01
 _LUMA_WEIGHTS = (0.299, 0.587, 0.114)  # of red, green and blue, by ITU-R BT.601
 _MAX_BLACK_VALUE = 4
 """A frame counts as black if no pixel is brighter than this."""
+
 _MIN_PEAK_PROBABILITY = 0.05
 """A lower peak in the probability of an event is ignored."""
+
+_MIN_PROBABILITY = 2.0**-150  # half of the smallest float32 above 0
+_MAX_PROBABILITY = 1 - 2**-25  # halfway between 1 and the largest float32 below it
 
 _MAX_FPS_RATIO = 3
 """A frame rate gets a warning if it differs from those of the training videos by more than this factor."""
@@ -118,67 +132,142 @@ class VideoPredictions(NamedTuple):
     withheld: tuple[str, ...] = ()
 
 
-# 1. The model
+# 1. Metadata
+#
+# model.onnx holds a `Metadata` as JSON. Only the keys that this script reads are listed. Early formats lack some of
+# them. A feature is off if its key is missing, empty or 0.
+
+
+class Metadata(TypedDict, total=False):
+    """The description of an exported model."""
+
+    format: int  # see `FORMAT`
+    streams: dict[str, str]  # the kind of each input: "image", "mask", "vector", "points" or "numbers"
+    clip: ClipSettings
+    outputs: list[OutputSettings]
+    tolerance: float  # the largest difference from PyTorch that --check accepts
+    # Before the network
+    preparation: str  # a sentence on the preprocessing that is left to the user
+    preprocess: dict[str, Any]  # the name and settings of medvid's preprocessor
+    adapting: dict[str, Any]  # the settings of test-time normalisation
+    # The network
+    split: bool  # the encoder is a separate graph, `ENCODER`
+    lacks_state: bool  # medvid carries a state from window to window, and the graph cannot
+    streaming: bool  # medvid can run the model on a live stream
+    # Messages
+    notes: list[str]  # the limits of this script
+    cautions: list[str]  # warnings that apply to every video
+    pictures: dict[str, Any]  # the distribution of `statistics` over the training images
+
+
+class ClipSettings(TypedDict, total=False):
+    """How a video is subsampled, cut into windows, and resized."""
+
+    # Frame rates
+    rate: float  # the fixed frame rate to which videos are subsampled
+    assumed_fps: float  # for a video whose frame rate is unknown
+    fps: list[float]  # the range of the training videos' frame rates
+    # Windows
+    frames: int  # the length of a window
+    stride: int  # the distance between its frames
+    overlap: int  # the number of frames that neighbouring windows share
+    blend: str  # "centre": each frame gets its own window; otherwise windows are averaged
+    margin: int  # frames of context on both sides of a window, for temporal refinement
+    windows: int  # the largest number of windows for a video-level output
+    decoder: bool  # a sequence decoder reads the whole video at once, without padding
+    padding: str  # "zero": frames outside the video are 0; otherwise they repeat the nearest frame
+    # Pixels
+    fan_crop: str  # how the ultrasound sector is found, to which the frames are cropped
+    own_framing: bool  # the encoder has its own way to crop and resize, which the user must apply
+    size: Any  # [h, w]
+    channels: int
+    mean: list[float]
+    std: list[float]
+
+
+class OutputSettings(TypedDict, total=False):
+    """What one output is, and how it is post-processed."""
+
+    name: str
+    of: str  # what a value belongs to: "clip" (the whole video), "frame" or "pixel"
+    labels: list[str]  # the names of its K values
+    numeric: bool  # the values are regressed numbers
+    positions: bool  # the values are coordinates
+    instants: bool  # the classes are events that last one frame
+    activation: str  # such as "softmax" or "sigmoid"; the graph has applied it
+    one_pass: bool  # a causal model computes it from the whole video at once
+    blends_passes: bool  # see `blend_passes`
+    calibration: dict[str, Any]  # the ``slope`` and ``intercept`` for the logits
+    class_weights: list[float]  # those of the training loss
+    lesions: dict[str, Any]  # the mask classes that are lesions, and their detection threshold
+    decisions: dict[str, dict[str, float]]  # label → the name of a rule → threshold
+    withholding: list[WithholdingRule]  # one for each value, or a single one for all classes
+
+
+class WithholdingRule(TypedDict):
+    """When a predicted value is replaced by NaN."""
+
+    name: str  # of the value, for messages
+    constant: str  # if the model predicts the same for every video: the reason to show
+    possible: list[float] | None  # the physically possible range
+
+
+# 2. The model
 
 
 class Model:
-    """An exported model. `answer` is the entry point, and takes these steps::
+    """An exported model. `answer` is the entry point. Each of these methods adds its steps to the next one::
 
-        require_valid_input    refuse data that do not fit the model
-        subsample              keep only the analysed frames, if the model has a fixed frame rate
-        run_network            cut the video into `windows`, run the graph and blend the results (`joined`), calibrate
-        erase_lesions          remove the lesions below the detection threshold
-        withhold               replace predictions that are known to be wrong by NaN
+        answer         validates the input
+        compute        normalises the video, turns masks into label maps, and withholds unreliable predictions
+        predict        erases the lesions below the detection threshold
+        run_network    runs the graph on `windows`, blends them (`joined`), and post-processes each output
 
-    A video is passed as ``data``: its streams by name, as in an .npz input. ``is_prepared`` stands for --prepared.
+    The code in the `ARCHIVE` of every earlier export uses ``about``, ``clip``, `run_network`, `erase_lesions`,
+    `windows` and `joined`, so these keep their names. It also makes shallow copies with another ``about`` and ``clip``.
+
+    Args:
+        file: model.onnx.
+        options: onnxruntime's session options.
+        is_prepared: whether the user has already cropped or preprocessed the videos (--prepared).
 
     Attributes:
-        about: the metadata of model.onnx. These entries matter most::
-
-            streams    the kind of each input, such as {"video": "image"}
-            outputs    for each output, its ``name``, its post-processing, and what a value is ``of``:
-                       "clip" (the whole video), "frame" or "pixel"
-
-        clip: the part of the metadata that says how a video is cut into windows and resized::
-
-            frames, stride    a window has this many frames, this far apart
-            overlap           the number of frames that neighbouring windows share
-            blend             "centre": each frame gets its own window; otherwise windows are averaged
-            margin            frames of context on both sides of a window, for temporal refinement
-            windows           the largest number of windows for a video-level output
-            rate              the fixed frame rate to which videos are subsampled
-            fan_crop          how the ultrasound sector is found, to which the frames are cropped
-
-        preparation: the preprocessing that the user has yet to do, as a sentence; empty if there is none.
-        answering: the module in `ARCHIVE` that predicts with test-time normalisation; None if the model has none.
-        lesions: the detection threshold of each output that has one.
-        following: the module that tracks lesions; None if no output has a threshold.
-        encoder: the session of the encoder, if that is a separate graph.
+        session: the onnxruntime session of model.onnx.
+        about: its metadata.
+        clip: the part of the metadata that says how a video is cut into windows.
+        pending_preparation: the preprocessing that the user has yet to do, as a sentence; empty if there is none.
+        normalising_inference: the module in `ARCHIVE` that predicts with test-time normalisation; None without that.
+        lesion_rules: the detection threshold of each output that has one.
+        lesion_tracking: the module that tracks lesions; None if no output has a threshold.
+        encoder: the session of the encoder; None unless that is a separate graph.
     """
 
     def __init__(self, file: Path, options: Any = None, is_prepared: bool = False) -> None:
-        self.session = onnxruntime.InferenceSession(str(file), options, providers=["CPUExecutionProvider"])
-        self.about = json.loads(self.session.get_modelmeta().custom_metadata_map["medvid"])  # noqa: TID251
+        self.session = _open_session(file, options)
+        self.about: Metadata = json.loads(self.session.get_modelmeta().custom_metadata_map["medvid"])  # noqa: TID251
         if self.about["format"] > FORMAT:
             raise ValueError(f"{file} was exported by a later version of medvid. Use the predict.py that came with it.")
-        self.clip = self.about["clip"]
-        if is_prepared or self.clip.get("fan_crop") == "mask":
-            self.clip["fan_crop"] = "none"
-        self.preparation = "" if is_prepared else self.about.get("preparation", "")
-        self.answering: Any = None
-        if self.about.get("adapting"):  # the settings of test-time normalisation
-            self.answering = load_normalising_inference(Path(file).with_name(ARCHIVE), self.clip["fan_crop"] != "none")
-        self.lesions = {output["name"]: output["lesions"] for output in self.about["outputs"] if output.get("lesions")}
-        self.following: Any = load_lesion_tracking(Path(file).with_name(LESION_TRACKING_FILE)) if self.lesions else None
-        self.encoder: Any = None
-        has_separate_encoder = self.about.get("split")
-        if has_separate_encoder:
-            encoder = Path(file).with_name(ENCODER)
-            if not encoder.is_file():
-                raise ValueError(f"{encoder} is missing. Copy the whole folder of the export.")
-            self.encoder = onnxruntime.InferenceSession(str(encoder), options, providers=["CPUExecutionProvider"])
+        folder = Path(file).parent
 
-    # From a video to its predictions
+        self.clip = self.about["clip"]
+        is_cropped_by_user = is_prepared or self.clip.get("fan_crop") == "mask"
+        if is_cropped_by_user:
+            self.clip["fan_crop"] = "none"
+        self.pending_preparation = "" if is_prepared else self.about.get("preparation", "")
+
+        self.normalising_inference: Any = None
+        if self.about.get("adapting"):
+            needs_sector_crop = self.clip["fan_crop"] != "none"
+            self.normalising_inference = load_normalising_inference(folder / ARCHIVE, needs_sector_crop)
+
+        outputs = self.about["outputs"]
+        self.lesion_rules = {output["name"]: output["lesions"] for output in outputs if output.get("lesions")}
+        self.lesion_tracking: Any = load_lesion_tracking(folder / LESION_TRACKING_FILE) if self.lesion_rules else None
+
+        self.encoder: Any = None
+        if self.about.get("split"):
+            _require_export_file(folder / ENCODER)
+            self.encoder = _open_session(folder / ENCODER, options)
 
     def answer(
         self, data: Mapping[str, Array], overlap: int | None = None, file: Path | None = None
@@ -188,51 +277,33 @@ class Model:
         Raises:
             ValueError: the data or the overlap do not fit the model, or predict would give a different result.
         """
-        if self.preparation:
-            raise ValueError(f"{self.preparation} Use medvid-run predict, or do so yourself and add --prepared.")
-        self.require_valid_input(data, overlap or 0)
+        if self.pending_preparation:
+            raise ValueError(
+                f"{self.pending_preparation} Use medvid-run predict, or do so yourself and add --prepared."
+            )
+        require_valid_input(self, data, overlap or 0)
         loses_state_between_windows = self.about.get("lacks_state") and not overlap
-        if loses_state_between_windows and len(self.subsample(data)["video"]) > self.clip["frames"]:
+        if loses_state_between_windows and len(subsample(self, data)["video"]) > self.clip["frames"]:
             raise ValueError(
                 "medvid carries this model's state through the whole video, and the graph cannot. Use medvid-run "
                 "predict, or add --overlap 1 to get the predictions that it gives with that option."
             )
         return self.compute(data, self.clip["overlap"] if overlap is None else overlap, file)
 
-    def require_valid_input(self, data: Mapping[str, Array], overlap: int) -> None:
-        """Raise a ValueError if the data or the overlap do not fit the model."""
-        if missing := [name for name in self.about["streams"] if name not in data]:
-            raise ValueError(f"The data lack {', '.join(missing)}. Give an .npz with {list(self.about['streams'])}.")
-        video = data["video"]
-        require_frames(video)
-        for name, kind in self.about["streams"].items():
-            if kind != "numbers" and len(data[name]) != len(video):
-                raise ValueError(f"{name} has {len(data[name])} frames. Give one for each of the video's {len(video)}.")
-            if kind in ("image", "mask") and data[name].dtype != np.uint8:
-                raise ValueError(f"{name} is {data[name].dtype}. Give it as uint8, from 0 to 255.")
-        if "time_s" in data and data["time_s"].shape != (len(video),):
-            raise ValueError(f"time_s is {list(data['time_s'].shape)}. Give one time for each of {len(video)} frames.")
-        if self.clip["own_framing"] and list(video.shape[1:3]) != self.clip["size"]:
-            raise ValueError(f"Crop and resize the frames to {self.clip['size']} first, as the model's encoder does.")
-        reads_times = any(node.name == "time_s" for node in (self.encoder or self.session).get_inputs())
-        if reads_times and "time_s" not in data and not self.clip.get("rate"):  # with a rate, there is a caution
-            raise ValueError("The model reads the times of frames. Give the frame rate with --fps.")
-        max_overlap = 0 if self.clip["blend"] == "centre" else self.clip["frames"] - 1
-        if not 0 <= overlap <= max_overlap:
-            raise ValueError(f"--overlap must be from 0 to {max_overlap} for this model.")
-
     def compute(self, data: Mapping[str, Array], overlap: int, file: Path | None = None) -> VideoPredictions:
-        """Like `answer`, but without validating the data."""
-        subsampled = self.subsample(data)
-        read = functools.partial(_read_original_frames, data, file)
-        if self.answering:  # it normalises the video, and then calls `run_network` and `erase_lesions`
-            return self.withhold(self.answering.answer(self, subsampled, read, overlap))
+        """Like `answer`, but without its refusals."""
+        subsampled = subsample(self, data)
+        read_frames = functools.partial(_read_original_frames, data, file)
+        if self.normalising_inference:  # it normalises the video, and then calls `run_network` and `erase_lesions`
+            return withhold(self.about, self.normalising_inference.answer(self, subsampled, read_frames, overlap))
+
         arrays = self.predict(subsampled, overlap)
-        for name in (output["name"] for output in self.about["outputs"] if output["of"] == "pixel"):
-            arrays[name] = classes(arrays[name], data["video"].shape[1:3])
+        for output in self.about["outputs"]:
+            if output["of"] == "pixel":
+                arrays[output["name"]] = classes(arrays[output["name"]], data["video"].shape[1:3])
         num_original_frames = len(subsampled.get(FRAME_POSITIONS, subsampled["video"]))
         sampled_indices = sample_frames(np.arange(num_original_frames))
-        return self.withhold(VideoPredictions(arrays, seen=read(sampled_indices.tolist())))
+        return withhold(self.about, VideoPredictions(arrays, seen=read_frames(sampled_indices.tolist())))
 
     def predict(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
         """Return every output without test-time normalisation; masks as probabilities [N,K,h,w] at the model's size.
@@ -240,7 +311,7 @@ class Model:
         Raises:
             ValueError: the data or the overlap do not fit the model.
         """
-        self.require_valid_input(data, overlap or 0)
+        require_valid_input(self, data, overlap or 0)
         return {
             name: self.erase_lesions(name, values, data) for name, values in self.run_network(data, overlap).items()
         }
@@ -248,363 +319,29 @@ class Model:
     def run_network(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
         """Like `predict` for data that fit the model, but lesions below the threshold stay in the masks."""
         overlap = self.clip["overlap"] if overlap is None else overlap
-        data = self.subsample(data)
+        data = subsample(self, data)
         predictions = self._run_windows(data, overlap)
         for output in self.about["outputs"]:
             name = output["name"]
-            predictions[name] = self._postprocess(output, predictions[name], data)
+            predictions[name] = postprocess(self, output, predictions[name], data)
             if weights := output.get("class_weights"):  # undo the bias that training with class weights causes
                 predictions[name + WEIGHTED] = predictions[name]
-                predictions[name] = rescale_odds(predictions[name], output["activation"], 1, -np.log(weights))
+                predictions[name] = rescale_odds(
+                    predictions[name], output["activation"], slope=1, intercept=-np.log(weights)
+                )
         return predictions
-
-    def _run_windows(self, data: Mapping[str, Array], overlap: int) -> dict[str, Array]:
-        """Return the blended predictions of all outputs. Each output is computed in one of three ways:
-
-        1. in one pass through the whole video, for the per-frame outputs of a causal model;
-        2. in a few evenly spaced windows, for video-level outputs if the number of windows is limited;
-        3. otherwise in sliding windows.
-        """
-        num_frames = len(data["video"])
-        stride = self.clip["stride"]
-        outputs = self.about["outputs"]
-        has_decoder = self.clip.get("decoder")  # a sequence decoder reads the whole video, without padding
-
-        one_pass_outputs = [output for output in outputs if output["one_pass"] and (has_decoder or not overlap)]
-        padded_length = num_frames if has_decoder else max(num_frames, stride * self.clip["frames"])
-        passes = [np.arange(phase, padded_length, stride) for phase in range(min(stride, num_frames))]
-        predictions = self.joined(data, one_pass_outputs, passes)
-
-        spread_outputs = [output for output in outputs if output["of"] == "clip" and self.clip.get("windows")]
-        if spread_outputs:
-            predictions |= self.joined(data, spread_outputs, self.choose_spread_windows(num_frames, overlap))
-
-        sliding_outputs = [output for output in outputs if output not in one_pass_outputs + spread_outputs]
-        return predictions | self.joined(data, sliding_outputs, self.windows(num_frames, overlap))
-
-    def _postprocess(self, output: Mapping[str, Any], values: Array, data: Mapping[str, Array]) -> Array:
-        """Apply to one output's blended predictions the steps that its metadata list."""
-        stride = self.clip["stride"]
-        speed = max(1, stride / self.about["clip"]["stride"])  # the factor by which normalisation raised the stride
-        if output["positions"]:  # from fractions of the frame to pixels
-            height, width = data["video"].shape[1:3]
-            values = values * (width, height) - 0.5
-        if fit := output["calibration"]:
-            values = rescale_odds(values, output["activation"], fit["slope"], fit["intercept"])
-        if output.get("blends_passes"):
-            values = blend_passes(values, stride, follows_stream=speed > 1 and self.about["streaming"])
-        if FRAME_POSITIONS in data and output["of"] == "frame":  # from the analysed frames to all
-            values = interpolate(values, data[FRAME_POSITIONS])
-        if output.get("instants"):  # events that last one frame
-            values = gather_peaks(values / speed)
-        return values
 
     def erase_lesions(self, name: str, maps: Array, data: Mapping[str, Array]) -> Array:
         """Erase, in place, the lesions below an output's threshold, if it has one. Return the probabilities."""
-        if rule := self.lesions.get(name):
-            times_s = data.get("time_s", np.arange(len(maps)) / DEFAULT_FPS)
-            follower = self.following.LesionFollower(**rule, gap_s=self.following.measure_gap(times_s))
-            frames = ((index, time_s, maps[index], None) for index, time_s in enumerate(times_s))
-            for index, (erased, _) in enumerate(follower.follow(frames)):
-                maps[index] = erased
+        rule = self.lesion_rules.get(name)
+        if not rule:
+            return maps
+        times_s = data.get("time_s", np.arange(len(maps)) / DEFAULT_FPS)
+        tracker = self.lesion_tracking.LesionFollower(**rule, gap_s=self.lesion_tracking.measure_gap(times_s))
+        frames = ((index, time_s, maps[index], None) for index, time_s in enumerate(times_s))
+        for index, (erased, _) in enumerate(tracker.follow(frames)):
+            maps[index] = erased
         return maps
-
-    # Subsampling to a fixed frame rate
-
-    def subsample(self, data: Mapping[str, Array]) -> Mapping[str, Array]:
-        """Return the data with only the frames that the model analyses."""
-        if not self.clip.get("rate") or FRAME_POSITIONS in data:
-            return data
-        analysed, positions = self.choose_frames(len(data["video"]), data.get("time_s"))
-        per_frame_names = ["time_s", *(name for name, kind in self.about["streams"].items() if kind != "numbers")]
-        return {
-            **data,
-            **{name: data[name][analysed] for name in per_frame_names if name in data},
-            FRAME_POSITIONS: positions,
-        }
-
-    def choose_frames(self, num_frames: int, times_s: Array | None) -> tuple[Array, Array]:
-        """Subsample to the model's rate: return the index of the first frame in each tick, and `FRAME_POSITIONS`."""
-        elapsed_s = np.arange(num_frames) / self.clip["assumed_fps"] if times_s is None else times_s - times_s[0]
-        if not (np.diff(elapsed_s, prepend=0) >= 0).all():
-            raise ValueError("The times in time_s must rise. Correct them, or give --fps.")
-        ticks = count_ticks(elapsed_s, self.clip["rate"])
-        analysed = np.flatnonzero(np.diff(ticks, prepend=-1))
-        positions = np.interp(elapsed_s, elapsed_s[analysed], np.arange(len(analysed)))
-        return analysed, positions
-
-    def read_subsampled(self, file: Path, fps: float | None) -> dict[str, Array]:
-        """Read only the analysed frames of a video file, to save memory.
-
-        The frame times are known only after reading. The frames are therefore chosen as if the frame rate were
-        constant. If that turns out to be wrong, the file is read again.
-        """
-        is_selected = []
-
-        def begins_tick(index: int, stated_fps: float) -> bool:
-            times_s = np.array([index - 1, index]) / (fps or stated_fps or self.clip["assumed_fps"])
-            previous_tick, tick = count_ticks(times_s, self.clip["rate"])
-            is_selected.append(index == 0 or bool(tick != previous_tick))
-            return is_selected[-1]
-
-        data = read_video(file, begins_tick)
-        num_frames = len(is_selected)
-        times_s = np.arange(num_frames) / fps if fps else data.get("time_s")
-        analysed, positions = self.choose_frames(num_frames, times_s)
-        needed_frames = set(analysed)
-        if needed_frames != set(np.flatnonzero(is_selected)):
-            data.clear()  # frees the memory first
-            data = read_video(file, lambda index, _: index in needed_frames)
-        data.pop("time_s", None)
-        data[FRAME_POSITIONS] = positions
-        if times_s is not None:
-            data["time_s"] = times_s[analysed]
-        return data
-
-    # Windows
-
-    def windows(self, num_frames: int, overlap: int) -> list[Array]:
-        """Return the frame indices of each sliding window. Indices outside of the video stand for padding.
-
-        For a video of 6 frames, and windows of 3::
-
-            overlap 0            [0 1 2] [3 4 5]
-            overlap 1            [0 1 2] [2 3 4] [3 4 5]
-            stride 2             [0 2 4] [1 3 5]
-            margin 1             [0 1 2 3] [2 3 4 5]
-            blend "centre"       [-1 0 1] [0 1 2] … [4 5 6]
-        """
-        length = self.clip["frames"]
-        stride = self.clip["stride"]
-        if margin := self.clip.get("margin"):
-            return [
-                np.arange(max(0, start - margin), min(num_frames, start + length + margin))
-                for start in range(0, num_frames, length)
-            ]
-        steps = stride * np.arange(length)
-        if self.clip["blend"] == "centre":
-            return [frame + steps - steps[(length - 1) // 2] for frame in range(num_frames)]
-        windows = []
-        for phase in range(min(stride, num_frames)):  # one interleaved pass for each offset within the stride
-            num_pass_frames = len(range(phase, num_frames, stride))
-            last_start = max(0, num_pass_frames - length)
-            starts = (*range(0, last_start, length - overlap), last_start)
-            windows += [phase + stride * start + steps for start in starts]
-        return windows
-
-    def choose_spread_windows(self, num_frames: int, overlap: int) -> list[Array]:
-        """Return evenly spaced windows for video-level outputs, for a model that limits the number of windows."""
-        length = self.clip["frames"]
-        stride = self.clip["stride"]
-        num_strided_frames = len(range(0, num_frames, stride))
-        last_start = max(0, num_strided_frames - length)
-        num_sliding_windows = len(range(0, last_start, length - overlap)) + 1
-        num_windows = min(self.clip["windows"], num_sliding_windows)
-        if num_windows > 1:
-            starts = [last_start * index // (num_windows - 1) for index in range(num_windows)]
-        else:
-            starts = [last_start // 2]
-        return [stride * (start + np.arange(length)) for start in starts]
-
-    def joined(self, data: Mapping[str, Array], outputs: list[Any], windows: list[Array]) -> dict[str, Array]:
-        """Run the graph on windows, and blend their predictions.
-
-        Video-level outputs are averaged. Per-frame outputs are weighted towards the middle of each window.
-        """
-        if not outputs:
-            return {}
-        num_frames = len(data["video"])
-        sums: dict[str, Array] = {}
-        weight_sums = np.zeros(num_frames, np.float32)
-        for window_index, window in enumerate(windows):
-            weights = self._compute_blend_weights(window, window_index, num_frames)
-            is_used = weights > 0
-            weight_sums[window[is_used]] += weights[is_used]
-            for output, value in zip(outputs, self._run_graph(data, outputs, window), strict=True):
-                name = output["name"]
-                if output["of"] == "clip":
-                    sums[name] = sums.get(name, 0) + value
-                else:
-                    total = sums.setdefault(name, np.zeros((num_frames, *value.shape[1:]), np.float32))
-                    total[window[is_used]] += (value[is_used].T * weights[is_used]).T
-        means = {}
-        for output in outputs:
-            divisor = len(windows) if output["of"] == "clip" else weight_sums
-            means[output["name"]] = (sums[output["name"]].T / divisor).T
-        return means
-
-    def _compute_blend_weights(self, window: Array, window_index: int, num_frames: int) -> Array:
-        """Return the weight of each frame of a window in the blend; 0 for padding."""
-        positions = np.arange(len(window))
-        if self.clip.get("margin"):  # temporal refinement sees the margins, but only the frames between them count
-            weights = window // self.clip["frames"] == window_index
-        elif self.clip["blend"] == "centre":
-            weights = positions == (len(window) - 1) // 2
-        else:
-            weights = np.minimum(positions, positions[::-1]) + 1
-        return np.asarray(weights * (window >= 0) * (window < num_frames), np.float32)
-
-    def _run_graph(self, data: Mapping[str, Array], outputs: list[Any], window: Array) -> list[Array]:
-        """Return the value of each of these outputs for one window, without the batch axis."""
-        inputs = self.encode_window(data, window) if self.encoder else self.build_inputs(data, window)
-        feed = {node.name: inputs[node.name][None] for node in self.session.get_inputs()}
-        names = [output["name"] for output in outputs]
-        return [value for (value,) in self.session.run(names, feed)]
-
-    # The graph's inputs
-
-    def build_inputs(self, data: Mapping[str, Array], window: Array) -> dict[str, Array]:
-        """Return the graph's inputs for one window, without the batch axis."""
-        frames = window.clip(0, len(data["video"]) - 1)
-        is_real = frames == window
-        times_s = data["time_s"][frames] if "time_s" in data else np.full(len(frames), np.nan)
-        graph_inputs = {"frame_real": is_real, "time_s": times_s.astype(float)}
-        for name, kind in self.about["streams"].items():
-            if kind == "numbers":
-                values = data[name]
-            else:
-                values = self.preprocess_stream(kind, data[name][frames], data["video"].shape[1:3])
-            if name == "video":
-                values = self._standardise(values)
-            if kind == "vector":  # optical flow is valid only if the window's next frame is the video's next frame
-                values[np.append(np.diff(frames) != 1, True)] = 0
-            if self.clip["padding"] == "zero" and kind not in ("points", "numbers"):
-                values[~is_real] = 0
-            graph_inputs[name] = np.asarray(values, np.float32)
-        return graph_inputs
-
-    def preprocess_stream(self, kind: str, values: Array, source_size: tuple[int, ...]) -> Array:
-        """Resize and scale frames of a stream for the network. ``source_size`` is the video's height and width."""
-        size = self.clip["size"]
-        if kind == "points":
-            fractions = (values + 0.5) / source_size[::-1]
-            is_inside = ((fractions >= 0) & (fractions <= 1)).all(-1, keepdims=True)
-            return np.where(is_inside, fractions, np.nan)
-        if kind == "vector":
-            scale_xy = np.divide(size, values.shape[2:])[::-1, None, None]
-            return np.asarray(resize(values, size) * scale_xy)
-        if kind == "mask":
-            return resize(values[:, None] / np.float32(255), size)
-        colours = values if values.ndim == 4 else np.stack([values] * 3, -1)
-        return np.asarray(np.stack([resize(frame.transpose(2, 0, 1), size) for frame in colours]) / 255)
-
-    def _standardise(self, frames: Array) -> Array:
-        """Convert frames [T,3,h,w] to grey if the model has one channel, and apply its mean and standard deviation."""
-        if self.clip["channels"] == 1:
-            frames = (frames * np.reshape(_LUMA_WEIGHTS, (3, 1, 1))).sum(1, keepdims=True)
-        mean = np.reshape(self.clip["mean"], (-1, 1, 1))
-        std = np.reshape(self.clip["std"], (-1, 1, 1))
-        return np.asarray((frames - mean) / std)
-
-    def encode_window(self, data: Mapping[str, Array], window: Array) -> dict[str, Array]:
-        """Like `build_inputs`, for a graph after a separate encoder. Each chunk begins a frame early, for motion."""
-        chunks = []
-        for start in range(0, len(window), ENCODER_CHUNK_FRAMES):
-            num_context_frames = min(start, 1)
-            inputs = self.build_inputs(data, window[start - num_context_frames : start + ENCODER_CHUNK_FRAMES])
-            chunks.append(self.encode({name: value[None] for name, value in inputs.items()})[0, num_context_frames:])
-        return {ENCODED: np.concatenate(chunks), "frame_real": (window >= 0) & (window < len(data["video"]))}
-
-    def encode(self, batch: Mapping[str, Array]) -> Array:
-        """Run the encoder's own graph on a batch; return [B,T,D]."""
-        feed = {node.name: batch[node.name] for node in self.encoder.get_inputs()}
-        return np.asarray(self.encoder.run(None, feed)[0])
-
-    # Decisions, warnings and the self-test
-
-    def decisions(self, predictions: Mapping[str, Array]) -> dict[str, Array]:
-        """Return ``decision/<output>/<label>/<rule>`` and ``threshold/…`` for the result of `predict`."""
-        entries = {}
-        for output in self.about["outputs"]:
-            for label, rules in output.get("decisions", {}).items():
-                probability = predictions[output["name"]][output["labels"].index(label)]
-                if np.isnan(probability):  # withheld
-                    continue
-                for rule, threshold in rules.items():
-                    entries[f"decision/{output['name']}/{label}/{rule}"] = np.array(probability >= threshold)
-                    entries[f"threshold/{output['name']}/{label}/{rule}"] = np.array(threshold)
-        return entries
-
-    def withhold(self, predictions: VideoPredictions) -> VideoPredictions:
-        """Replace unreliable predictions by NaN: constant outputs, impossible values, and numbers of an unfit video."""
-        video_problem = ""
-        if self.list_differences(predictions.seen):
-            video_problem = "the video is unlike the model's training images"
-        if predictions.doubt:
-            video_problem = "the masks cannot be trusted"
-        withheld = []
-        for output in self.about["outputs"]:
-            rules = output.get("withholding", ())  # one for each predicted value
-            for column, rule in enumerate(rules):
-                reason = rule["constant"]  # set if the model predicts the same value for every video
-                is_video_level_number = output["numeric"] and output["of"] == "clip"
-                if not reason and is_video_level_number:
-                    value = predictions.arrays[output["name"]][column]
-                    reason = video_problem or _check_range(value, rule["possible"])
-                if not reason:
-                    continue
-                withheld.append(f"{rule['name']} is withheld, because {reason}.")
-                columns = column if len(rules) > 1 else slice(None)  # a single rule covers all classes
-                for name in predictions.arrays.keys() & {output["name"], output["name"] + WEIGHTED}:
-                    predictions.arrays[name][..., columns] = np.nan
-        return predictions._replace(withheld=tuple(withheld))
-
-    def list_differences(self, video: Array) -> list[str]:
-        """Return the aspects, such as colour, in which a video is out of the training distribution."""
-        video_statistics = statistics(video)
-        aspects = []
-        for aspect, reference in self.about.get("pictures", {}).items():  # the statistics of the training images
-            whitened = np.dot(reference["whitening"], video_statistics[aspect] - reference["mean"])
-            if np.sqrt(np.square(whitened).mean()) > reference["limit"]:
-                aspects.append(aspect)
-        return aspects
-
-    def cautions(self, data: Mapping[str, Array], predictions: VideoPredictions | None = None) -> list[str]:
-        """Return warnings about why the predictions for a video may be wrong, as sentences."""
-        data = self.subsample(data)
-        messages = list(self.about.get("cautions", ()))
-        if predictions:
-            messages += [text for text in (predictions.doubt, *predictions.withheld) if text and text not in messages]
-        if ood_aspects := self.list_differences(predictions.seen if predictions else data["video"]):
-            listed = " and ".join(filter(None, (", ".join(ood_aspects[:-1]), ood_aspects[-1])))
-            messages.append(
-                f"The video is unlike the model's training images in {listed}: the prediction may be wrong."
-            )
-        num_frames = len(data["video"])
-        if num_black := sum(frame.max() <= _MAX_BLACK_VALUE for frame in data["video"]):
-            messages.append(
-                f"{num_black} of the {num_frames} frames are black, and the model predicts for them as for any other."
-            )
-        num_seen = self.clip.get("windows", 0) * self.clip["frames"] * self.clip["stride"]  # 0: there is no limit
-        sees_less_than_half = 0 < 2 * num_seen < num_frames
-        has_video_level_output = any(output["of"] == "clip" for output in self.about["outputs"])
-        if sees_less_than_half and has_video_level_output:
-            messages.append(
-                f"The model did not see most of the video: its windows span {num_seen} of the {num_frames} frames."
-            )
-        if frame_rate_problem := self._check_frame_rate(data):
-            messages.append(frame_rate_problem)
-        return messages
-
-    def _check_frame_rate(self, data: Mapping[str, Array]) -> str:
-        """Return a warning if the frame rate of subsampled data is unknown or does not suit the model; else ""."""
-        training_fps = self.clip.get("fps")
-        times_s = data.get("time_s", np.zeros(1))
-        num_intervals = len(times_s) - 1
-        duration_s = times_s[-1] - times_s[0]
-        if self.clip.get("rate"):  # the model subsamples videos to a fixed frame rate
-            needed_fps = min([self.clip["rate"], *training_fps])
-            if "time_s" not in data:
-                return f"The frame rate is taken to be {self.clip['assumed_fps']:g} fps. If not, give --fps."
-            analyses_every_frame = len(data[FRAME_POSITIONS]) == len(data["video"])
-            is_far_too_slow = 1.5 * num_intervals < needed_fps * duration_s
-            if analyses_every_frame and is_far_too_slow:
-                return f"The model analyses {needed_fps:.3g} frames a second, far more than the video has."
-        elif training_fps and not self.about["preprocess"] and duration_s > 0:
-            fps = num_intervals / duration_s
-            if not min(training_fps) / _MAX_FPS_RATIO <= fps <= _MAX_FPS_RATIO * max(training_fps):
-                return f"The model was trained at {training_fps[0]:g} to {training_fps[-1]:g} fps, far from {fps:.3g}."
-        return ""
 
     def check(self, golden: Path) -> float:
         """Return the largest `difference` from PyTorch's predictions for the stored test video.
@@ -621,11 +358,93 @@ class Model:
                 differences.append(_compare_predictions(values, stored[f"answer/{name}"]))
         return max(differences)
 
+    def _run_windows(self, data: Mapping[str, Array], overlap: int) -> dict[str, Array]:
+        """Return the blended predictions of all outputs. Each output is computed in one of three ways:
+
+        1. in one pass through the whole video, for the per-frame outputs of a causal model;
+        2. in a few evenly spaced windows, for video-level outputs if the number of windows is limited;
+        3. otherwise in sliding windows.
+        """
+        num_frames = len(data["video"])
+        outputs = self.about["outputs"]
+        allows_one_pass = self.clip.get("decoder") or not overlap
+        one_pass_outputs = [output for output in outputs if output["one_pass"] and allows_one_pass]
+        spread_outputs = [output for output in outputs if output["of"] == "clip" and self.clip.get("windows")]
+        sliding_outputs = [output for output in outputs if output not in one_pass_outputs + spread_outputs]
+
+        predictions = self.joined(data, one_pass_outputs, list_whole_passes(self.clip, num_frames))
+        if spread_outputs:
+            predictions |= self.joined(data, spread_outputs, list_spread_windows(self.clip, num_frames, overlap))
+        return predictions | self.joined(data, sliding_outputs, self.windows(num_frames, overlap))
+
+    def windows(self, num_frames: int, overlap: int) -> list[Array]:
+        """Return the frame indices of each sliding window."""
+        return list_sliding_windows(self.clip, num_frames, overlap)
+
+    def joined(
+        self, data: Mapping[str, Array], outputs: list[OutputSettings], windows: list[Array]
+    ) -> dict[str, Array]:
+        """Run the graph on windows, and blend their predictions.
+
+        Video-level outputs are averaged. Per-frame outputs are weighted towards the middle of each window.
+        """
+        if not outputs:
+            return {}
+        num_frames = len(data["video"])
+        sums: dict[str, Array] = {}
+        weight_sums = np.zeros(num_frames, np.float32)
+        for window_index, window in enumerate(windows):
+            weights = compute_blend_weights(self.clip, window, window_index, num_frames)
+            is_used = weights > 0
+            weight_sums[window[is_used]] += weights[is_used]
+            for output, value in zip(outputs, self._run_graph(data, outputs, window), strict=True):
+                name = output["name"]
+                if output["of"] == "clip":
+                    sums[name] = sums.get(name, 0) + value
+                else:
+                    total = sums.setdefault(name, np.zeros((num_frames, *value.shape[1:]), np.float32))
+                    total[window[is_used]] += _scale_frames(value[is_used], weights[is_used])
+        means = {}
+        for output in outputs:
+            divisor = len(windows) if output["of"] == "clip" else weight_sums
+            means[output["name"]] = (sums[output["name"]].T / divisor).T  # divides along the first axis
+        return means
+
+    def _run_graph(self, data: Mapping[str, Array], outputs: list[OutputSettings], window: Array) -> list[Array]:
+        """Return the value of each of these outputs for one window, without the batch axis."""
+        inputs = self._encode_window(data, window) if self.encoder else build_inputs(self, data, window)
+        feed = {node.name: inputs[node.name][None] for node in self.session.get_inputs()}
+        names = [output["name"] for output in outputs]
+        return [value for (value,) in self.session.run(names, feed)]
+
+    def _encode_window(self, data: Mapping[str, Array], window: Array) -> dict[str, Array]:
+        """Like `build_inputs`, for a graph after a separate encoder. Each chunk begins a frame early, for motion."""
+        chunks = []
+        for start in range(0, len(window), ENCODER_CHUNK_FRAMES):
+            num_context_frames = min(start, 1)
+            inputs = build_inputs(self, data, window[start - num_context_frames : start + ENCODER_CHUNK_FRAMES])
+            batch = {name: value[None] for name, value in inputs.items()}
+            chunks.append(self.encode(batch)[0, num_context_frames:])
+        return {ENCODED: np.concatenate(chunks), "frame_real": (window >= 0) & (window < len(data["video"]))}
+
+    def encode(self, batch: Mapping[str, Array]) -> Array:
+        """Run the encoder's own graph on a batch; return [B,T,D]."""
+        feed = {node.name: batch[node.name] for node in self.encoder.get_inputs()}
+        return np.asarray(self.encoder.run(None, feed)[0])
+
+
+def _open_session(file: Path, options: Any) -> Any:
+    return onnxruntime.InferenceSession(str(file), options, providers=["CPUExecutionProvider"])
+
+
+def _require_export_file(file: Path) -> None:
+    if not file.is_file():
+        raise ValueError(f"{file} is missing. Copy the whole folder of the export.")
+
 
 def load_normalising_inference(archive: Path, needs_sector_crop: bool) -> Any:
     """Return the module ``answering`` of an export's `ARCHIVE`; raise a ValueError if it, or a library, is missing."""
-    if not archive.is_file():
-        raise ValueError(f"{archive} is missing. Copy the whole folder of the export.")
+    _require_export_file(archive)
     package = ModuleType(f"_exported_{uuid.uuid4().hex}")  # a program may load exports of several releases
     package.__path__ = [str(archive.resolve())]
     sys.modules[package.__name__] = package
@@ -640,14 +459,49 @@ def load_normalising_inference(archive: Path, needs_sector_crop: bool) -> Any:
 
 def load_lesion_tracking(file: Path) -> Any:
     """Return the export's copy of `LESION_TRACKING_FILE` as a module; raise a ValueError if it or SciPy is missing."""
-    if not file.is_file():
-        raise ValueError(f"{file} is missing. Copy the whole folder of the export.")
+    _require_export_file(file)
     module = sys.modules["exported_following"] = ModuleType("exported_following")  # dataclasses look it up there
     try:
         exec(compile(file.read_bytes(), file, "exec"), vars(module))  # an import would leave a cache in the folder
     except ImportError:
         raise ValueError("This model tracks lesions, which needs SciPy: pip install scipy") from None
     return module
+
+
+# 3. Validation
+
+
+def require_valid_input(model: Model, data: Mapping[str, Array], overlap: int) -> None:
+    """Raise a ValueError if the data or the overlap do not fit the model."""
+    clip = model.clip
+    _require_streams(model.about["streams"], data)
+    if clip["own_framing"] and list(data["video"].shape[1:3]) != clip["size"]:
+        raise ValueError(f"Crop and resize the frames to {clip['size']} first, as the model's encoder does.")
+
+    first_graph = model.encoder or model.session
+    reads_times = any(node.name == "time_s" for node in first_graph.get_inputs())
+    can_assume_fps = bool(clip.get("rate"))  # the user then gets a warning instead
+    if reads_times and "time_s" not in data and not can_assume_fps:
+        raise ValueError("The model reads the times of frames. Give the frame rate with --fps.")
+
+    max_overlap = 0 if clip["blend"] == "centre" else clip["frames"] - 1
+    if not 0 <= overlap <= max_overlap:
+        raise ValueError(f"--overlap must be from 0 to {max_overlap} for this model.")
+
+
+def _require_streams(kinds: Mapping[str, str], data: Mapping[str, Array]) -> None:
+    """Raise a ValueError if a stream is missing, or has the wrong length or type."""
+    if missing := [name for name in kinds if name not in data]:
+        raise ValueError(f"The data lack {', '.join(missing)}. Give an .npz with {list(kinds)}.")
+    video = data["video"]
+    require_frames(video)
+    for name, kind in kinds.items():
+        if kind != "numbers" and len(data[name]) != len(video):
+            raise ValueError(f"{name} has {len(data[name])} frames. Give one for each of the video's {len(video)}.")
+        if kind in ("image", "mask") and data[name].dtype != np.uint8:
+            raise ValueError(f"{name} is {data[name].dtype}. Give it as uint8, from 0 to 255.")
+    if "time_s" in data and data["time_s"].shape != (len(video),):
+        raise ValueError(f"time_s is {list(data['time_s'].shape)}. Give one time for each of {len(video)} frames.")
 
 
 def require_frames(video: Array) -> None:
@@ -668,6 +522,35 @@ def require_frames(video: Array) -> None:
         raise ValueError(f"If {shape} is [H,W,N], move the last axis to the front; else give [N,H,W,3].")
 
 
+# 4. Subsampling
+#
+# A model with a fixed frame rate divides time into *ticks* of 1 / rate seconds, and analyses the first frame of each.
+
+
+def subsample(model: Model, data: Mapping[str, Array]) -> Mapping[str, Array]:
+    """Return the data with only the frames that the model analyses."""
+    if not model.clip.get("rate") or FRAME_POSITIONS in data:
+        return data
+    analysed, positions = choose_frames(model.clip, len(data["video"]), data.get("time_s"))
+    per_frame_names = ["time_s", *(name for name, kind in model.about["streams"].items() if kind != "numbers")]
+    return {
+        **data,
+        **{name: data[name][analysed] for name in per_frame_names if name in data},
+        FRAME_POSITIONS: positions,
+    }
+
+
+def choose_frames(clip: ClipSettings, num_frames: int, times_s: Array | None) -> tuple[Array, Array]:
+    """Subsample to the model's rate: return the index of the first frame in each tick, and `FRAME_POSITIONS`."""
+    elapsed_s = np.arange(num_frames) / clip["assumed_fps"] if times_s is None else times_s - times_s[0]
+    if not (np.diff(elapsed_s, prepend=0) >= 0).all():
+        raise ValueError("The times in time_s must rise. Correct them, or give --fps.")
+    ticks = count_ticks(elapsed_s, clip["rate"])
+    analysed = np.flatnonzero(np.diff(ticks, prepend=-1))
+    positions = np.interp(elapsed_s, elapsed_s[analysed], np.arange(len(analysed)))
+    return analysed, positions
+
+
 def count_ticks(elapsed_s: Array | float, rate: float) -> Array:
     """Return the index of each frame's interval ("tick") of 1 / rate seconds.
 
@@ -678,12 +561,51 @@ def count_ticks(elapsed_s: Array | float, rate: float) -> Array:
     return np.asarray(np.floor(elapsed_s * rate + jitter_ticks))
 
 
+def read_subsampled(clip: ClipSettings, file: Path, fps: float | None) -> dict[str, Array]:
+    """Read only the analysed frames of a video file, to save memory.
+
+    The frame times are known only after reading. The frames are therefore chosen as if the frame rate were
+    constant. If that turns out to be wrong, the file is read again.
+    """
+    selector = _ConstantRateSelector(clip, fps)
+    data = read_video(file, selector.select)
+    num_frames = len(selector.is_selected)
+    times_s = np.arange(num_frames) / fps if fps else data.get("time_s")
+    analysed, positions = choose_frames(clip, num_frames, times_s)
+    needed_frames = set(analysed)
+    if needed_frames != set(np.flatnonzero(selector.is_selected)):
+        data.clear()  # frees the memory first
+        data = read_video(file, lambda index, _: index in needed_frames)
+    data.pop("time_s", None)
+    data[FRAME_POSITIONS] = positions
+    if times_s is not None:
+        data["time_s"] = times_s[analysed]
+    return data
+
+
+class _ConstantRateSelector:
+    """Selects the first frame of each tick while a file is decoded. ``is_selected`` records each choice."""
+
+    def __init__(self, clip: ClipSettings, user_fps: float | None) -> None:
+        self.clip = clip
+        self.user_fps = user_fps
+        self.is_selected: list[bool] = []
+
+    def select(self, index: int, file_fps: float) -> bool:
+        fps = self.user_fps or file_fps or self.clip["assumed_fps"]
+        previous_tick, tick = count_ticks(np.array([index - 1, index]) / fps, self.clip["rate"])
+        begins_tick = index == 0 or bool(tick != previous_tick)
+        self.is_selected.append(begins_tick)
+        return begins_tick
+
+
 def _read_original_frames(data: Mapping[str, Array], file: Path | None, frames: list[int]) -> Array:
     """Return frames by their index in the original video. Those that subsampling dropped are decoded from ``file``."""
     if FRAME_POSITIONS not in data:
         return np.asarray(data["video"][np.array(frames, int)])
     positions = data[FRAME_POSITIONS][frames]
-    are_all_in_memory = (np.searchsorted(data[FRAME_POSITIONS], positions.round()) == frames).all()
+    nearest_analysed_frames = np.searchsorted(data[FRAME_POSITIONS], positions.round())  # as original indices
+    are_all_in_memory = (nearest_analysed_frames == frames).all()
     if file is None or are_all_in_memory:
         return np.asarray(data["video"][positions.astype(int)])
     unique_frames, order = np.unique(frames, return_inverse=True)
@@ -691,29 +613,177 @@ def _read_original_frames(data: Mapping[str, Array], file: Path | None, frames: 
     return np.asarray(decoded["video"][order])
 
 
-def _check_range(value: float, possible_range: list[float] | None) -> str:
-    """Return the reason to withhold a value that is outside its possible range; else ""."""
-    low, high = possible_range or (-np.inf, np.inf)
-    return "" if low < value < high else "the value is impossible"
+# 5. Windows
+#
+# A *window* is an array of frame indices. Indices outside of the video stand for padding. With a stride above 1, the
+# video is covered in several interleaved *passes*: with a stride of 2, the frames 0, 2, 4, … and the frames 1, 3, 5, ….
 
 
-def _compare_predictions(actual: Array, expected: Array) -> float:
-    """Return the `difference` of final predictions; for masks, the fraction of unequal pixels, unless it is small."""
-    is_mask = actual.dtype == np.uint8
-    if not is_mask:
-        return difference(*np.nan_to_num([actual, expected]))  # NaN: withheld
-    mismatched_fraction = float(np.mean(actual != expected))
-    return mismatched_fraction if mismatched_fraction > _MAX_MISMATCHED_PIXEL_FRACTION else 0.0
+def list_sliding_windows(clip: ClipSettings, num_frames: int, overlap: int) -> list[Array]:
+    """Return the frame indices of each sliding window.
+
+    For a video of 6 frames, and windows of 3::
+
+        overlap 0            [0 1 2] [3 4 5]
+        overlap 1            [0 1 2] [2 3 4] [3 4 5]
+        stride 2             [0 2 4] [1 3 5]
+        margin 1             [0 1 2 3] [2 3 4 5]
+        blend "centre"       [-1 0 1] [0 1 2] … [4 5 6]
+    """
+    length = clip["frames"]
+    stride = clip["stride"]
+    if margin := clip.get("margin"):
+        return [
+            np.arange(max(0, start - margin), min(num_frames, start + length + margin))
+            for start in range(0, num_frames, length)
+        ]
+    offsets = stride * np.arange(length)
+    if clip["blend"] == "centre":
+        centre_offset = offsets[(length - 1) // 2]
+        return [frame + offsets - centre_offset for frame in range(num_frames)]
+    windows = []
+    for pass_start in range(min(stride, num_frames)):
+        num_pass_frames = len(range(pass_start, num_frames, stride))
+        last_start = max(0, num_pass_frames - length)
+        starts = (*range(0, last_start, length - overlap), last_start)
+        windows += [pass_start + stride * start + offsets for start in starts]
+    return windows
 
 
-def difference(actual: Array, expected: Array) -> float:
-    """Return the largest difference; relative to the largest value, if that is above 1. NaN counts as infinite."""
-    if actual.shape != expected.shape or not (np.isfinite(actual).all() and np.isfinite(expected).all()):
-        return np.inf
-    return float(np.abs(actual - expected).max() / max(1, np.abs(expected).max()))
+def list_spread_windows(clip: ClipSettings, num_frames: int, overlap: int) -> list[Array]:
+    """Return evenly spaced windows for video-level outputs, for a model that limits the number of windows."""
+    length = clip["frames"]
+    stride = clip["stride"]
+    num_strided_frames = len(range(0, num_frames, stride))
+    last_start = max(0, num_strided_frames - length)
+    num_sliding_windows = len(range(0, last_start, length - overlap)) + 1
+    num_windows = min(clip["windows"], num_sliding_windows)
+    if num_windows > 1:
+        starts = [last_start * index // (num_windows - 1) for index in range(num_windows)]
+    else:
+        starts = [last_start // 2]
+    return [stride * (start + np.arange(length)) for start in starts]
 
 
-# 2. Probabilities
+def list_whole_passes(clip: ClipSettings, num_frames: int) -> list[Array]:
+    """Return each pass as a single window. A short video is padded to the usual length, unless a decoder reads it."""
+    stride = clip["stride"]
+    padded_length = num_frames if clip.get("decoder") else max(num_frames, stride * clip["frames"])
+    return [np.arange(pass_start, padded_length, stride) for pass_start in range(min(stride, num_frames))]
+
+
+def compute_blend_weights(clip: ClipSettings, window: Array, window_index: int, num_frames: int) -> Array:
+    """Return the weight of each frame of a window in the blend; 0 for padding."""
+    positions = np.arange(len(window))
+    if clip.get("margin"):  # temporal refinement sees the margins, but only the frames between them count
+        weights = window // clip["frames"] == window_index
+    elif clip["blend"] == "centre":
+        weights = positions == (len(window) - 1) // 2
+    else:  # a triangle, such as 1 2 3 2 1
+        weights = np.minimum(positions, positions[::-1]) + 1
+    is_in_video = (window >= 0) & (window < num_frames)
+    return np.asarray(weights * is_in_video, np.float32)
+
+
+def _scale_frames(values: Array, factors: Array) -> Array:
+    """Multiply each frame of values [N,...] by its factor in [N]."""
+    return np.asarray((values.T * factors).T)
+
+
+# 6. Graph inputs
+
+
+def build_inputs(model: Model, data: Mapping[str, Array], window: Array) -> dict[str, Array]:
+    """Return the graph's inputs for one window, without the batch axis."""
+    frames = window.clip(0, len(data["video"]) - 1)
+    is_real = frames == window  # false for padding
+    times_s = data["time_s"][frames] if "time_s" in data else np.full(len(frames), np.nan)
+    graph_inputs = {"frame_real": is_real, "time_s": times_s.astype(float)}
+    for name, kind in model.about["streams"].items():
+        if kind == "numbers":
+            values = data[name]
+        else:
+            values = preprocess_stream(kind, data[name][frames], data["video"].shape[1:3], model.clip["size"])
+        if name == "video":
+            values = _standardise(model.clip, values)
+        if kind == "vector":  # optical flow is valid only if the window's next frame is the video's next frame
+            lacks_next_frame = np.append(np.diff(frames) != 1, True)
+            values[lacks_next_frame] = 0
+        if model.clip["padding"] == "zero" and kind not in ("points", "numbers"):
+            values[~is_real] = 0
+        graph_inputs[name] = np.asarray(values, np.float32)
+    return graph_inputs
+
+
+def preprocess_stream(kind: str, values: Array, source_size: tuple[int, ...], size: tuple[int, ...]) -> Array:
+    """Resize and scale frames of a stream from the video's ``source_size`` (H, W) to the network's (h, w)."""
+    if kind == "points":  # from pixels (x, y) to fractions of the frame
+        fractions = (values + 0.5) / source_size[::-1]
+        is_inside = ((fractions >= 0) & (fractions <= 1)).all(-1, keepdims=True)
+        return np.where(is_inside, fractions, np.nan)
+    if kind == "vector":
+        scale_xy = np.divide(size, values.shape[2:])[::-1, None, None]
+        return np.asarray(resize(values, size) * scale_xy)
+    if kind == "mask":
+        return resize(values[:, None] / np.float32(255), size)
+    colours = values if values.ndim == 4 else np.stack([values] * 3, -1)
+    return np.asarray(np.stack([resize(frame.transpose(2, 0, 1), size) for frame in colours]) / 255)
+
+
+def _standardise(clip: ClipSettings, frames: Array) -> Array:
+    """Convert frames [T,3,h,w] to grey if the model has one channel, and apply its mean and standard deviation."""
+    if clip["channels"] == 1:
+        frames = (frames * np.reshape(_LUMA_WEIGHTS, (3, 1, 1))).sum(1, keepdims=True)
+    mean = np.reshape(clip["mean"], (-1, 1, 1))
+    std = np.reshape(clip["std"], (-1, 1, 1))
+    return np.asarray((frames - mean) / std)
+
+
+def resize(images: Array, size: tuple[int, ...], antialias: bool = True) -> Array:
+    """Resize [...,H,W] to float32; uint8 is rounded as by PyTorch, which uses 16-bit weights, the width first."""
+    is_uint8 = images.dtype == np.uint8
+    for new_size in size[::-1]:  # each round resizes the last axis, and then swaps the last two
+        weights = compute_resize_weights(images.shape[-1], new_size, antialias).T
+        if is_uint8:  # fixed-point arithmetic, with as many fractional bits as fit into int16
+            fractional_bits = max(bits for bits in range(23) if weights.max() * 2**bits + 0.5 < 2**15)
+            unit = 2.0**fractional_bits
+            integer_weights = np.floor(weights * unit + 0.5)
+            images = np.floor(images @ integer_weights / unit + 0.5).clip(0, 255)
+        else:
+            images = images @ weights.astype(np.float32)
+        images = images.swapaxes(-1, -2)
+    return images.astype(np.float32)
+
+
+@functools.lru_cache(maxsize=16)
+def compute_resize_weights(old_size: int, new_size: int, antialias: bool) -> Array:
+    """Return the weights [new,old] of bilinear resizing along one axis."""
+    scale = old_size / new_size
+    distance = np.abs(np.arange(old_size) + 0.5 - scale * (np.arange(new_size)[:, None] + 0.5))
+    weights = np.maximum(0, 1 - distance / (max(scale, 1) if antialias else 1))
+    return np.asarray(weights / weights.sum(1, keepdims=True))
+
+
+# 7. Post-processing
+
+
+def postprocess(model: Model, output: OutputSettings, values: Array, data: Mapping[str, Array]) -> Array:
+    """Apply to one output's blended predictions the steps that its metadata list."""
+    stride = model.clip["stride"]
+    exported_stride = model.about["clip"]["stride"]
+    speedup = max(1, stride / exported_stride)  # above 1 if test-time normalisation has raised the stride
+    if output["positions"]:  # from fractions of the frame to pixels
+        height, width = data["video"].shape[1:3]
+        values = values * (width, height) - 0.5
+    if fit := output["calibration"]:
+        values = rescale_odds(values, output["activation"], fit["slope"], fit["intercept"])
+    if output.get("blends_passes"):
+        values = blend_passes(values, stride, follows_stream=speedup > 1 and model.about["streaming"])
+    if FRAME_POSITIONS in data and output["of"] == "frame":  # from the analysed frames to all
+        values = interpolate(values, data[FRAME_POSITIONS])
+    if output.get("instants"):
+        values = gather_peaks(values / speedup)
+    return values
 
 
 def classes(probabilities: Array, size: tuple[int, ...]) -> Array:
@@ -724,7 +794,7 @@ def classes(probabilities: Array, size: tuple[int, ...]) -> Array:
     masks = np.zeros((len(probabilities), *size), np.uint8)
     for mask, maps in zip(masks, probabilities, strict=True):  # class by class: argmax is slow on large frames
         best = row_weights @ (maps[0] @ column_weights.T)
-        if len(maps) == 1:
+        if len(maps) == 1:  # a binary mask
             mask[:] = best > 0.5
         for class_index in range(1, len(maps)):
             values = row_weights @ (maps[class_index] @ column_weights.T)
@@ -736,10 +806,10 @@ def classes(probabilities: Array, size: tuple[int, ...]) -> Array:
 def rescale_odds(probabilities: Array, activation: str, slope: Any, intercept: Any) -> Array:
     """Return probabilities [...,K] whose logits are multiplied by a slope, and moved by an intercept."""
     if activation == "softmax":
-        p = probabilities.astype(float).clip(2.0**-150, None)
+        p = probabilities.astype(float).clip(_MIN_PROBABILITY, None)
         logits = np.log(p) * slope + intercept
         return np.asarray(np.exp(logits - np.logaddexp.reduce(logits, -1, keepdims=True)))
-    p = probabilities.astype(float).clip(2.0**-150, 1 - 2**-25)
+    p = probabilities.astype(float).clip(_MIN_PROBABILITY, _MAX_PROBABILITY)
     logits = np.log(p / (1 - p)) * slope + intercept
     return np.asarray(np.exp(-np.logaddexp(0, -logits)))  # a sigmoid that cannot overflow
 
@@ -748,15 +818,14 @@ def interpolate(values: Array, positions: Array) -> Array:
     """Interpolate values [n,...] linearly at positions [N]: 2.5 is halfway from the third to the fourth."""
     before = values[positions.astype(int)]
     after = values[np.ceil(positions).astype(int)]
-    return np.asarray(before + ((after - before).T * (positions % 1)).T, values.dtype)
+    return np.asarray(before + _scale_frames(after - before, positions % 1), values.dtype)
 
 
 def blend_passes(probabilities: Array, stride: int, follows_stream: bool = False) -> Array:
     """Remove flicker from probabilities [N,K]: average over one stride where the class changes more than once nearby.
 
-    With a stride of 2, one pass through the video predicts the frames 0, 2, 4, … and another the frames 1, 3, 5, ….
-    Where the passes disagree, the class flickers. With ``follows_stream``, the first pass is used there instead of the
-    mean, since live streaming makes only that pass.
+    The class flickers where the interleaved passes disagree. With ``follows_stream``, the first pass is used there
+    instead of the mean, since live streaming makes only that pass.
     """
     class_changes = np.pad(np.diff(probabilities.argmax(1)) != 0, stride)
     num_nearby_changes = np.lib.stride_tricks.sliding_window_view(class_changes, 2 * stride).sum(1, keepdims=True)
@@ -788,45 +857,166 @@ def gather_peaks(probabilities: Array) -> Array:
             mass = cumulative[-1]
             median_frame = start + cumulative.searchsorted(mass / 2)
             gathered_curve[median_frame] = mass
-    gathered /= gathered.sum(1, keepdims=True).clip(1)
-    gathered[:, 0] = (1 - gathered.sum(1)).clip(0)
+    gathered /= gathered.sum(1, keepdims=True).clip(min=1)  # the events of a frame add up to at most 1
+    gathered[:, 0] = (1 - gathered.sum(1)).clip(min=0)
     return gathered
 
 
 def _find_peaks(curve: Array) -> list[tuple[int, int]]:
-    """Return the start and end of each run of frames that reach a fifth of the maximum within four frames."""
-    highest_nearby = np.lib.stride_tricks.sliding_window_view(np.pad(curve, 4), 9).max(1)
-    is_high = curve > np.maximum(0.02, 0.2 * highest_nearby)
-    runs = np.flatnonzero(np.diff(np.pad(is_high, 1))).reshape(-1, 2)
-    return [(start, end) for start, end in runs if curve[start:end].max() >= _MIN_PEAK_PROBABILITY]
+    """Return the start and end of each run of frames whose probability is high, compared with the frames nearby."""
+    radius = 4
+    noise_floor = 0.02
+    min_fraction_of_highest = 0.2
+    highest_nearby = np.lib.stride_tricks.sliding_window_view(np.pad(curve, radius), 2 * radius + 1).max(1)
+    is_high = curve > np.maximum(noise_floor, min_fraction_of_highest * highest_nearby)
+    edges = np.flatnonzero(np.diff(np.pad(is_high, 1)))  # start, end, start, end, …
+    return [(start, end) for start, end in edges.reshape(-1, 2) if curve[start:end].max() >= _MIN_PEAK_PROBABILITY]
 
 
-# 3. Images
+def apply_thresholds(about: Metadata, predictions: Mapping[str, Array]) -> dict[str, Array]:
+    """Return ``decision/<output>/<label>/<rule>`` and ``threshold/…`` for the result of `Model.predict`."""
+    entries = {}
+    for output in about["outputs"]:
+        for label, rules in output.get("decisions", {}).items():
+            probability = predictions[output["name"]][output["labels"].index(label)]
+            if np.isnan(probability):  # withheld
+                continue
+            for rule, threshold in rules.items():
+                entries[f"decision/{output['name']}/{label}/{rule}"] = np.array(probability >= threshold)
+                entries[f"threshold/{output['name']}/{label}/{rule}"] = np.array(threshold)
+    return entries
 
 
-def resize(images: Array, size: tuple[int, ...], antialias: bool = True) -> Array:
-    """Resize [...,H,W] to float32; uint8 is rounded as by PyTorch, which uses 16-bit weights, the width first."""
-    is_uint8 = images.dtype == np.uint8
-    for new_size in size[::-1]:
-        weights = compute_resize_weights(images.shape[-1], new_size, antialias).T
-        if is_uint8:  # fixed-point arithmetic, with as many fractional bits as fit into int16
-            fractional_bits = max(bits for bits in range(23) if weights.max() * 2**bits + 0.5 < 2**15)
-            unit = 2.0**fractional_bits
-            integer_weights = np.floor(weights * unit + 0.5)
-            images = np.floor(images @ integer_weights / unit + 0.5).clip(0, 255)
-        else:
-            images = images @ weights.astype(np.float32)
-        images = images.swapaxes(-1, -2)
-    return images.astype(np.float32)
+# 8. Reliability
 
 
-@functools.lru_cache(maxsize=16)
-def compute_resize_weights(old_size: int, new_size: int, antialias: bool) -> Array:
-    """Return the weights [new,old] of bilinear resizing along one axis."""
-    scale = old_size / new_size
-    distance = np.abs(np.arange(old_size) + 0.5 - scale * (np.arange(new_size)[:, None] + 0.5))
-    weights = np.maximum(0, 1 - distance / (max(scale, 1) if antialias else 1))
-    return np.asarray(weights / weights.sum(1, keepdims=True))
+def withhold(about: Metadata, predictions: VideoPredictions) -> VideoPredictions:
+    """Overwrite unreliable values in the arrays with NaN, and return the predictions with a sentence for each."""
+    video_problem = _find_video_problem(about, predictions)
+    arrays = predictions.arrays
+    sentences = []
+    for output in about["outputs"]:
+        rules = output.get("withholding", [])
+        for column, rule in enumerate(rules):
+            reason = _find_reason_to_withhold(output, column, arrays, video_problem)
+            if not reason:
+                continue
+            sentences.append(f"{rule['name']} is withheld, because {reason}.")
+            columns = column if len(rules) > 1 else slice(None)  # a single rule covers all classes
+            for name in (output["name"], output["name"] + WEIGHTED):
+                if name in arrays:
+                    arrays[name][..., columns] = np.nan
+    return predictions._replace(withheld=tuple(sentences))
+
+
+def _find_video_problem(about: Metadata, predictions: VideoPredictions) -> str:
+    """Return why no number that is predicted for this video can be trusted; else ""."""
+    ood_aspects = list_ood_aspects(about, predictions.seen)
+    if predictions.doubt:
+        return "the masks cannot be trusted"
+    if ood_aspects:
+        return "the video is unlike the model's training images"
+    return ""
+
+
+def _find_reason_to_withhold(
+    output: OutputSettings, column: int, arrays: Mapping[str, Array], video_problem: str
+) -> str:
+    """Return why one value of an output is withheld; else ""."""
+    rule = output["withholding"][column]
+    is_video_level_number = output["numeric"] and output["of"] == "clip"
+    if rule["constant"]:
+        return rule["constant"]
+    if not is_video_level_number:
+        return ""
+    if video_problem:
+        return video_problem
+    low, high = rule["possible"] or (-np.inf, np.inf)
+    return "" if low < arrays[output["name"]][column] < high else "the value is impossible"
+
+
+def list_cautions(model: Model, data: Mapping[str, Array], predictions: VideoPredictions | None = None) -> list[str]:
+    """Return warnings about why the predictions for a video may be wrong, as sentences."""
+    data = subsample(model, data)
+    messages = list(model.about.get("cautions", ()))
+    if predictions:
+        messages += [text for text in (predictions.doubt, *predictions.withheld) if text and text not in messages]
+    warnings = [  # each check returns "" if it finds no problem
+        _check_appearance(model.about, predictions.seen if predictions else data["video"]),
+        _check_black_frames(data["video"]),
+        _check_coverage(model, len(data["video"])),
+        _check_fixed_rate(model.clip, data) if model.clip.get("rate") else _check_training_rate(model, data),
+    ]
+    return messages + [warning for warning in warnings if warning]
+
+
+def _check_appearance(about: Metadata, video: Array) -> str:
+    aspects = list_ood_aspects(about, video)
+    if not aspects:
+        return ""
+    *others, last = aspects
+    listed = f"{', '.join(others)} and {last}" if others else last
+    return f"The video is unlike the model's training images in {listed}: the prediction may be wrong."
+
+
+def _check_black_frames(video: Array) -> str:
+    num_black = sum(frame.max() <= _MAX_BLACK_VALUE for frame in video)
+    if not num_black:
+        return ""
+    return f"{num_black} of the {len(video)} frames are black, and the model predicts for them as for any other."
+
+
+def _check_coverage(model: Model, num_frames: int) -> str:
+    """Warn if a limited number of windows covers less than half of the video."""
+    max_windows = model.clip.get("windows", 0)
+    has_video_level_output = any(output["of"] == "clip" for output in model.about["outputs"])
+    if not max_windows or not has_video_level_output:
+        return ""
+    num_seen = max_windows * model.clip["frames"] * model.clip["stride"]
+    if 2 * num_seen >= num_frames:
+        return ""
+    return f"The model did not see most of the video: its windows span {num_seen} of the {num_frames} frames."
+
+
+def _check_fixed_rate(clip: ClipSettings, subsampled: Mapping[str, Array]) -> str:
+    """For a model that subsamples: warn if the video's frame rate is unknown, or far below the model's."""
+    if "time_s" not in subsampled:
+        return f"The frame rate is taken to be {clip['assumed_fps']:g} fps. If not, give --fps."
+    times_s = subsampled["time_s"]
+    num_intervals = len(times_s) - 1
+    duration_s = times_s[-1] - times_s[0]
+    needed_fps = min([clip["rate"], *clip["fps"]])
+    analyses_every_frame = len(subsampled[FRAME_POSITIONS]) == len(subsampled["video"])
+    is_far_too_slow = 1.5 * num_intervals < needed_fps * duration_s
+    if analyses_every_frame and is_far_too_slow:
+        return f"The model analyses {needed_fps:.3g} frames a second, far more than the video has."
+    return ""
+
+
+def _check_training_rate(model: Model, data: Mapping[str, Array]) -> str:
+    """For a model that reads every frame: warn if the video's frame rate is far from those in training."""
+    training_fps = model.clip.get("fps")
+    if not training_fps or model.about["preprocess"] or "time_s" not in data:
+        return ""
+    times_s = data["time_s"]
+    duration_s = times_s[-1] - times_s[0]
+    if not duration_s > 0:
+        return ""
+    fps = (len(times_s) - 1) / duration_s
+    if min(training_fps) / _MAX_FPS_RATIO <= fps <= _MAX_FPS_RATIO * max(training_fps):
+        return ""
+    return f"The model was trained at {training_fps[0]:g} to {training_fps[-1]:g} fps, far from {fps:.3g}."
+
+
+def list_ood_aspects(about: Metadata, video: Array) -> list[str]:
+    """Return the aspects, such as colour, in which a video is out of the training distribution."""
+    video_statistics = statistics(video)
+    aspects = []
+    for aspect, reference in about.get("pictures", {}).items():  # the statistics of the training images
+        whitened = np.dot(reference["whitening"], video_statistics[aspect] - reference["mean"])
+        if np.sqrt(np.square(whitened).mean()) > reference["limit"]:
+            aspects.append(aspect)
+    return aspects
 
 
 def sample_frames(video: Array) -> Array:
@@ -843,22 +1033,41 @@ def statistics(video: Array) -> dict[str, Array]:
     channels = np.moveaxis(frames, -1, 0) if frames.ndim == 4 else np.stack([frames] * 3)
     r, g, b = resize(channels, (64, 64)) / 255
     grey = 0.299 * r + 0.587 * g + 0.114 * b  # luma of ITU-R BT.601
-    red = r - g  # the two opponent colour channels
-    yellow = (r + g) / 2 - b
+    red_green = r - g  # the two opponent colour channels
+    yellow_blue = (r + g) / 2 - b
     level = (grey - grey.mean()) / (grey.std() + 0.02)  # the finest level of an image pyramid
     texture = []
     for side in (32, 16, 8, 4):
         texture += [np.abs(np.diff(level, axis=axis)).mean() for axis in (1, 2)]
-        level = level.reshape(-1, side, 2, side, 2).mean((2, 4))
+        level = level.reshape(-1, side, 2, side, 2).mean((2, 4))  # 2 × 2 average pooling, to [3,side,side]
     return {
-        "colour": np.array([red.mean(), yellow.mean(), np.hypot(red, yellow).mean()]),
+        "colour": np.array([red_green.mean(), yellow_blue.mean(), np.hypot(red_green, yellow_blue).mean()]),
         "brightness": np.sqrt(np.quantile(grey, [0.1, 0.3, 0.5, 0.7, 0.9, 0.99])),
         "layout": level.mean(0).ravel(),
         "texture": np.log(np.array(texture) + 0.02),
     }
 
 
-# 4. Reading files
+# 9. Self-test
+
+
+def _compare_predictions(actual: Array, expected: Array) -> float:
+    """Return the `difference` of final predictions; for masks, the fraction of unequal pixels, unless it is small."""
+    is_mask = actual.dtype == np.uint8
+    if not is_mask:
+        return difference(*np.nan_to_num([actual, expected]))  # NaN: withheld
+    mismatched_fraction = float(np.mean(actual != expected))
+    return mismatched_fraction if mismatched_fraction > _MAX_MISMATCHED_PIXEL_FRACTION else 0.0
+
+
+def difference(actual: Array, expected: Array) -> float:
+    """Return the largest difference; relative to the largest value, if that is above 1. NaN counts as infinite."""
+    if actual.shape != expected.shape or not (np.isfinite(actual).all() and np.isfinite(expected).all()):
+        return np.inf
+    return float(np.abs(actual - expected).max() / max(1, np.abs(expected).max()))
+
+
+# 10. Reading files
 
 
 def read_video(
@@ -876,22 +1085,22 @@ def read_video(
         raise ValueError("This is no .npy or .npz file. To read video files, install PyAV: pip install av") from None
     pixels = bytearray()
     shapes = set()
-    stamps: list[float | None] = []
+    timestamps_s: list[float | None] = []
     reformatter = VideoReformatter()
     try:
         with av.open(f"file:{file}") as container:
             stream = _choose_video_stream(container, av.stream.Disposition.attached_pic)
-            rate = float(stream.average_rate or 0)
-            for frame in itertools.islice(container.decode(stream), max_frames):
+            file_fps = float(stream.average_rate or 0)
+            for index, frame in enumerate(itertools.islice(container.decode(stream), max_frames)):
                 if frame.is_corrupt:
                     raise ValueError("It contains damaged frames. Copy or export it again.")
-                if select_frame is None or select_frame(len(stamps), rate):
+                if select_frame is None or select_frame(index, file_fps):
                     image = convert_upright(frame, reformatter)
                     pixels += image.tobytes()  # stacking a list would take twice the memory
                     shapes.add(image.shape)
-                    is_turned = image.shape[:2] != (frame.height, frame.width) or frame.rotation % 180 == 90
-                stamps.append(frame.time)
-            if max_frames is None and is_truncated(container, stream, stamps):
+                    is_sideways = image.shape[:2] != (frame.height, frame.width) or frame.rotation % 180 == 90
+                timestamps_s.append(frame.time)
+            if max_frames is None and is_truncated(container, stream, timestamps_s):
                 raise ValueError("It ends before its header says: it is truncated. Copy or export it again.")
             tags = dict(container.metadata)
             aspect = float(stream.sample_aspect_ratio or 1)
@@ -903,8 +1112,8 @@ def read_video(
     data: dict[str, Array] = {"video": video}
     is_aspect_plausible = 1 / 8 <= aspect <= 8
     if aspect != 1 and is_aspect_plausible:
-        data[ASPECT] = np.array(1 / aspect if is_turned else aspect)
-    return data | correct_capture_speed(compute_frame_times(stamps, rate), tags)
+        data[ASPECT] = np.array(1 / aspect if is_sideways else aspect)
+    return data | correct_capture_speed(compute_frame_times(timestamps_s, file_fps), tags)
 
 
 def load(file: Path, read: Callable[[Path], dict[str, Array]] = read_video) -> dict[str, Array]:
@@ -974,9 +1183,9 @@ def _has_colour(image: Array) -> bool:
     return bool(np.ptp(image, axis=-1).max() > 16)
 
 
-def is_truncated(container: Any, stream: Any, stamps: list[float | None]) -> bool:
+def is_truncated(container: Any, stream: Any, timestamps_s: list[float | None]) -> bool:
     """Return whether the decoded frames end clearly before the duration in the header."""
-    times = sorted(stamp for stamp in stamps if stamp is not None)
+    times = sorted(stamp for stamp in timestamps_s if stamp is not None)
     if len(times) < 2:
         return False
     if container.format.name == "avi":
@@ -989,9 +1198,9 @@ def is_truncated(container: Any, stream: Any, stamps: list[float | None]) -> boo
     return bool(times[-1] + 3 * longest_gap_s < end_s)
 
 
-def compute_frame_times(stamps: list[float | None], rate: float) -> dict[str, Array]:
+def compute_frame_times(timestamps_s: list[float | None], rate: float) -> dict[str, Array]:
     """Return ``time_s`` from the time stamps. A constant rate is used if they only round it, or are unusable."""
-    times = np.sort(np.array(stamps, float))  # AVI has them in the order of decoding
+    times = np.sort(np.array(timestamps_s, float))  # AVI has them in the order of decoding
     times -= times[0]
     constant_rate_times = np.arange(len(times)) / rate if rate else np.full(len(times), np.nan)
     are_increasing = (np.diff(times) > 0).all()
@@ -1010,13 +1219,13 @@ def correct_capture_speed(timing: dict[str, Array], tags: Mapping[str, str]) -> 
         return timing
     if not len(steps_s) or not 0 < capture_fps < np.inf:
         return timing
-    slowdown = capture_fps * steps_s.mean()
+    slowdown = capture_fps * steps_s.mean()  # such as 8 for a video that is captured at 240 fps, and stored at 30
     is_slowed = capture_fps * np.quantile(steps_s, 0.1) >= 1.5  # in dim light, only the quickest frames keep the rate
     is_time_lapse = slowdown <= 1 / 3
     return {"time_s": timing["time_s"] / slowdown} if is_slowed or is_time_lapse else timing
 
 
-# 5. The command line
+# 11. Command line
 
 
 def main() -> None:
@@ -1087,12 +1296,14 @@ def _choose_output_file(requested: Path | None, inputs: list[Path]) -> Path:
 
 def _load_input(model: Model, file: Path, fps: float | None) -> dict[str, Array]:
     """Return the streams in the user's file, with the frame times that ``fps`` gives, if it is set."""
-    read_subsampled = functools.partial(model.read_subsampled, fps=fps)
-    data = load(file, read_subsampled if model.clip.get("rate") else read_video)
+    if model.clip.get("rate"):
+        data = load(file, functools.partial(read_subsampled, model.clip, fps=fps))
+    else:
+        data = load(file, read_video)
     if fps and "video" in data and FRAME_POSITIONS not in data:
         data["time_s"] = np.arange(len(data["video"])) / fps
     has_fan_mask = any(other.stem == f"{file.stem}_fan" for other in file.parent.glob("*_fan.*"))
-    if model.clip.get("fan_crop") == "auto" and model.answering and has_fan_mask:
+    if model.clip.get("fan_crop") == "auto" and model.normalising_inference and has_fan_mask:
         raise ValueError("medvid crops it with the fan mask beside it. Crop it yourself, and add --prepared.")
     return data
 
@@ -1103,10 +1314,10 @@ def _report_and_save(
     """Print the predictions, decisions and warnings, and write them to ``out``."""
     if predictions.adaptation:
         print(f"note: The video was {predictions.adaptation} for the model.", file=sys.stderr)
-    decisions = model.decisions(predictions.arrays)
+    decisions = apply_thresholds(model.about, predictions.arrays)
     _print_predictions(model, predictions.arrays, decisions)
     results = predictions.arrays | decisions
-    if cautions := model.cautions(data, predictions):
+    if cautions := list_cautions(model, data, predictions):
         print(*(f"caution: {text}" for text in cautions), sep="\n", file=sys.stderr)
         results["cautions"] = np.array(cautions)
     if keeps_earlier_file and out.exists():  # it may be another video's

@@ -70,6 +70,9 @@ _AXIS_NAMES = {_BATCH_AXIS: "batch size", _TIME_AXIS: "clip length"}
 _MIN_DYNAMIC_SIZE = 2
 """The exporter treats an axis of size 1 as fixed, so dynamic axes are traced with at least this size."""
 
+type _VideoShape = tuple[int | str, ...]
+"""The shape of a graph's input ``video``. Dynamic axes have names, as in ``("batch", "frames", 3, 112, 112)``."""
+
 
 @dataclass(frozen=True)
 class ExportReport:
@@ -131,24 +134,31 @@ def _require_inputs(predictor: Predictor) -> None:
     if forecasts_from_history:
         raise ExportError("its forecast needs earlier values, which a graph does not take. Use medvid-run predict")
     for spec in registry.specs(PreprocessorSpec):
-        if spec.run and (computed_streams := sorted({*spec.provides} & {*info.clip.streams})):
+        runs_for_each_clip = bool(spec.run)
+        computed_streams = sorted({*spec.provides} & {*info.clip.streams})
+        if runs_for_each_clip and computed_streams:
             raise ExportError(
                 f"the preprocessor {spec.name} computes {', '.join(computed_streams)} for each clip, in Python"
             )
-    # A model's own cropping and resizing is tried on one video, since it raises if the model needs whole studies.
-    if info.spec.framing:
-        case = make_golden_case(info)
-        clip = info.clip_config(fan_crop="none")
-        plan = plan_clips(info, clip, [case])[0]
-        assert plan.framing is not None
-        plan.framing(case, *plan.window(case), clip)
+    has_own_cropping = bool(info.spec.framing)
+    if has_own_cropping:
+        _require_cropping_of_single_videos(info)
     _require_forward_pass(predictor)
+
+
+def _require_cropping_of_single_videos(info: ModelInfo) -> None:
+    """Try a model's own cropping and resizing (its ``framing``) on one video. It raises if it needs whole studies."""
+    case = make_golden_case(info)
+    clip = info.clip_config(fan_crop="none")
+    plan = plan_clips(info, clip, [case])[0]
+    assert plan.framing is not None
+    plan.framing(case, *plan.window(case), clip)
 
 
 def _require_forward_pass(predictor: Predictor) -> None:
     """Run the network on a synthetic clip with only the inputs of a graph; raise an ExportError if that fails."""
     info = predictor.info
-    batch = make_graph_inputs(info, 1, info.frames)
+    batch = make_graph_inputs(info, num_clips=1, num_frames=info.frames)
     try:
         with silence_exporter(), torch.no_grad():
             ExportModule(predictor)(batch)
@@ -168,20 +178,25 @@ def _require_forward_pass(predictor: Predictor) -> None:
 
 def _write_most_flexible_graph(predictor: Predictor, folder: Path, tolerance: float) -> ExportReport:
     """Write the graph with dynamic batch size and clip length. Where that fails, fix the axis, and record why."""
-    info = predictor.info
-    fixed_axis_notes = list[str]()
-    if has_temporal_stage(predictor) or has_decoder(predictor):  # it needs clips of any length
-        return _write_and_verify(predictor, folder, (_BATCH_AXIS, _TIME_AXIS), fixed_axis_notes, tolerance)
-    # Each attempt lists the dynamic axes. The last resort, without any, follows the loop.
-    attempts: list[tuple[int, ...]] = [(_BATCH_AXIS,)]
-    if not info.spec.clip.fixed_frames:
-        attempts.insert(0, (_BATCH_AXIS, _TIME_AXIS))
-    for axes in attempts:
+    *attempts, last_attempt = _list_attempts(predictor)
+    fixed_axis_notes: list[str] = []
+    for dynamic_axes in attempts:
         try:
-            return _write_and_verify(predictor, folder, axes, fixed_axis_notes, tolerance)
+            return _write_and_verify(predictor, folder, dynamic_axes, fixed_axis_notes, tolerance)
         except ExportError as error:
-            fixed_axis_notes.append(f"The {_AXIS_NAMES[axes[-1]]} is fixed. If it may vary, {error}.")
-    return _write_and_verify(predictor, folder, (), fixed_axis_notes, tolerance)
+            axis_to_fix = dynamic_axes[-1]
+            fixed_axis_notes.append(f"The {_AXIS_NAMES[axis_to_fix]} is fixed. If it may vary, {error}.")
+    return _write_and_verify(predictor, folder, last_attempt, fixed_axis_notes, tolerance)
+
+
+def _list_attempts(predictor: Predictor) -> list[tuple[int, ...]]:
+    """Return the dynamic axes of each attempt, the most flexible first."""
+    needs_any_clip_length = has_temporal_stage(predictor) or has_decoder(predictor)
+    if needs_any_clip_length:
+        return [(_BATCH_AXIS, _TIME_AXIS)]
+    if predictor.info.spec.clip.fixed_frames:
+        return [(_BATCH_AXIS,), ()]
+    return [(_BATCH_AXIS, _TIME_AXIS), (_BATCH_AXIS,), ()]
 
 
 def _write_and_verify(
@@ -198,15 +213,16 @@ def _write_and_verify(
     program, shape = _trace(predictor, graph, dynamic_axes, folder)
     _require_dynamic_axes(shape, dynamic_axes, predictor.info.frames)
 
-    metadata = build_metadata(predictor, find_max_frames(program))
+    max_frames = find_max_frames(program)
+    metadata = build_metadata(predictor, max_frames)
     metadata["tolerance"] = tolerance
     program.model.metadata_props["medvid"] = json.dumps(metadata)
     _save(program, folder / MODEL)
-    del program
+    del program  # frees its memory
     _copy_script_modules(metadata, folder)
     _write_golden_data(predictor, metadata["clip"]["overlap"], folder / GOLDEN)
 
-    batches = _make_test_batches(predictor.info, shape, metadata["most_frames"])
+    batches = _make_test_batches(predictor.info, shape, max_frames)
     comparison = _compare_with_pytorch(graph, folder, batches, tolerance)
     lengths = tuple(sorted({batch["video"].shape[_TIME_AXIS] for batch in batches}))
     return ExportReport(
@@ -216,7 +232,7 @@ def _write_and_verify(
 
 def _trace(
     predictor: Predictor, graph: ExportModule, dynamic_axes: tuple[int, ...], folder: Path
-) -> tuple[torch.onnx.ONNXProgram, tuple[int | str, ...]]:
+) -> tuple[torch.onnx.ONNXProgram, _VideoShape]:
     """Convert the model to ONNX. Return it and the shape of its input video, in which dynamic axes have names.
 
     A separate encoder is written to the folder at once, and only the rest of the model is returned.
@@ -232,26 +248,32 @@ def _trace(
     axes_without_time = tuple(axis for axis in dynamic_axes if axis != _TIME_AXIS)
     axes_by_input = {name: axes_without_time if name in streams_without_time else dynamic_axes for name in batch}
     program = convert_to_onnx(graph, batch, axes_by_input)
-    sizes = [size if isinstance(size, int) else str(size) for size in program.model.graph.inputs[0].shape or ()]
-    return program, (*sizes[:2], *frame_shape)
+    # After a separate encoder, the first input is features [B,T,D]. It shares only its first two axes with the video.
+    input_shape = [size if isinstance(size, int) else str(size) for size in program.model.graph.inputs[0].shape or ()]
+    return program, (*input_shape[:2], *frame_shape)
 
 
-def _require_dynamic_axes(shape: tuple[int | str, ...], dynamic_axes: tuple[int, ...], clip_length: int) -> None:
+def _is_dynamic(shape: _VideoShape, axis: int) -> bool:
+    return isinstance(shape[axis], str)
+
+
+def _require_dynamic_axes(shape: _VideoShape, dynamic_axes: tuple[int, ...], clip_length: int) -> None:
     """Raise an ExportError if the exporter has fixed an axis, as it silently does if the code depends on its size."""
-    is_batch_frozen = _BATCH_AXIS in dynamic_axes and isinstance(shape[_BATCH_AXIS], int)
+    is_batch_frozen = _BATCH_AXIS in dynamic_axes and not _is_dynamic(shape, _BATCH_AXIS)
     # A length that is fixed at the model's own clip length is acceptable, but not one that was chosen for tracing.
     has_tracing_length = shape[_TIME_AXIS] == _MIN_DYNAMIC_SIZE and clip_length != _MIN_DYNAMIC_SIZE
-    if is_batch_frozen or (_TIME_AXIS in dynamic_axes and has_tracing_length):
+    is_length_frozen = _TIME_AXIS in dynamic_axes and has_tracing_length
+    if is_batch_frozen or is_length_frozen:
         raise ExportError("the network's code depends on it, for example through len(x) instead of x.shape[0]")
 
 
 def _copy_script_modules(metadata: Mapping[str, Any], folder: Path) -> None:
     """Copy the modules of medvid that the script needs for this model: lesion tracking, test-time normalisation."""
     if any(output["lesions"] for output in metadata["outputs"]):
-        (folder / predict.LESION_TRACKING_FILE).write_bytes(
-            (files("medvid.prediction.lesions") / "following.py").read_bytes()
-        )
-    if metadata["adapting"]:
+        source = files("medvid.prediction.lesions") / "following.py"
+        (folder / predict.LESION_TRACKING_FILE).write_bytes(source.read_bytes())
+    has_normalisation = bool(metadata["adapting"])
+    if has_normalisation:
         write_archive(folder / predict.ARCHIVE)
 
 
@@ -261,9 +283,10 @@ def _write_golden_data(predictor: Predictor, overlap: int, file: Path) -> None:
     The keys begin with ``in/`` for the video, ``out/`` for the outputs without cropping or normalisation, and
     ``answer/`` for the final predictions.
     """
-    # With a decoder, the video spans three of the encoder's chunks; 0 selects the default length.
-    num_frames = 3 * predict.ENCODER_CHUNK_FRAMES if has_decoder(predictor) else 0
-    case = make_golden_case(predictor.info, num_frames)
+    if has_decoder(predictor):
+        case = make_golden_case(predictor.info, frames=3 * predict.ENCODER_CHUNK_FRAMES)
+    else:
+        case = make_golden_case(predictor.info)
     groups = {
         "in": read_case_arrays(case),
         "out": compute_reference_outputs(predictor, case, overlap),
@@ -278,7 +301,7 @@ def _split_off_encoder(
 ) -> tuple[ExportModule, dict[str, Tensor]]:
     """Write the encoder's graph. Return the rest of the model, and its input batch."""
     encoder = EncoderGraph(predictor)
-    example = make_graph_inputs(predictor.info, 2, 3)
+    example = make_graph_inputs(predictor.info, num_clips=2, num_frames=3)
     dynamic_axes = dict.fromkeys(example, (_BATCH_AXIS, _TIME_AXIS))
     _save(convert_to_onnx(encoder, example, dynamic_axes), folder / predict.ENCODER)
     with torch.no_grad():
@@ -292,17 +315,16 @@ def _save(program: torch.onnx.ONNXProgram, file: Path) -> None:
     program.save(file, external_data=num_bytes > MAX_EMBEDDED_WEIGHT_BYTES)
 
 
-def _make_test_batches(
-    info: ModelInfo, shape: tuple[int | str, ...], max_frames: int | None
-) -> list[dict[str, Tensor]]:
+def _make_test_batches(info: ModelInfo, shape: _VideoShape, max_frames: int | None) -> list[dict[str, Tensor]]:
     """Return test batches with other sizes than the traced one, within the limits of the graph."""
-    sizes = [(1, info.frames)]
-    if isinstance(shape[_TIME_AXIS], str):
-        lengths = (max(2, info.frames // 2), info.frames + 1, 2 * info.frames + 3)
-        sizes += [(1, frames) for frames in lengths if frames <= (max_frames or frames)]
-    if isinstance(shape[_BATCH_AXIS], str):
-        sizes.append((3, info.frames))
-    return [make_graph_inputs(info, *size) for size in sizes]
+    lengths = [info.frames]
+    if _is_dynamic(shape, _TIME_AXIS):
+        other_lengths = (max(2, info.frames // 2), info.frames + 1, 2 * info.frames + 3)
+        lengths += [length for length in other_lengths if not max_frames or length <= max_frames]
+    batches = [make_graph_inputs(info, num_clips=1, num_frames=length) for length in lengths]
+    if _is_dynamic(shape, _BATCH_AXIS):
+        batches.append(make_graph_inputs(info, num_clips=3, num_frames=info.frames))
+    return batches
 
 
 def _compare_with_pytorch(

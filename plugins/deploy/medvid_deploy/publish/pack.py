@@ -50,39 +50,42 @@ def pack(
         Notes on calibrations that are not published.
 
     Raises:
-        CheckpointError: the model cannot be loaded. ConfigError: it is a cross-validation, or holds something that
+        CheckpointError: the model cannot be stored. ConfigError: it is a cross-validation, or holds something that
             must not be published. DataError: an evaluation is not of this model.
     """
     predictor = Predictor.load(run, device="cpu")
-    loaded = predictor.stored
-    if loaded.runs:
+    stored = predictor.stored
+    fold_runs = stored.runs
+    if fold_runs:
         raise ConfigError(
             f"{run} is a cross-validation, and push takes one model. Name its final run (cv --final), or one of its "
-            f"folds, such as {shell_quote(loaded.runs[0])}."
+            f"folds, such as {shell_quote(fold_runs[0])}."
         )
     private_info = predictor.info
-    tensors, file_header = checkpoint.read(loaded.file)
-    record = _find_training_record(StoredRun(loaded.home), tensors, loaded.model)
+    run_folder = stored.home
+    tensors, file_header = checkpoint.read(stored.file)
+    record = _find_training_record(StoredRun(run_folder), tensors, stored.model)
+
     importers = _list_weight_importers(record, file_header, path_overrides)
     initial_weights = header.describe_initial_weights(private_info, importers, statement.pretrained_license)
-    info = header.sanitise_model_info(private_info, path_overrides, initial_weights)
+    public_info = header.sanitise_model_info(private_info, path_overrides, initial_weights)
     file_notes = [
         f"It needs your own copy of {value} (setting {key})." for key, value in path_overrides.items() if value
     ]
-    file_notes += _write_model_file(folder / StoredRun.MODEL, loaded.model, info, tensors, file_header)
+    file_notes += _write_model_file(folder / StoredRun.MODEL, stored.model, public_info, tensors, file_header)
 
     evaluation_results = [
-        results.read_evaluation_result(evaluation, loaded.file, private_info, hash_weights(loaded.model))
+        results.read_evaluation_result(evaluation, stored.file, private_info, hash_weights(stored.model))
         for evaluation in evaluations
     ]
     dataset_record = record.get("dataset", {})
     content = ModelCardContent(
-        info=info,
+        info=public_info,
         statement=statement,
         dataset=dataset_record.get("name", ""),
         num_videos_by_split=_count_used_videos(dataset_record),
-        results=[*results.read_training_results(loaded.home, record, private_info), *evaluation_results],
-        required_plugins=_list_required_distributions(info),
+        results=[*results.read_training_results(run_folder, record, private_info), *evaluation_results],
+        required_plugins=_list_required_distributions(public_info),
         missing_file_notes=file_notes,
         mask_counts=dataset_record.get("training_masks", {}),
         remembers_patients=predictor.capabilities.remembers_patients,
@@ -96,7 +99,11 @@ def _list_weight_importers(
     record: Mapping[str, Any], file_header: Mapping[str, Any], path_overrides: Settings
 ) -> list[str | None]:
     """Return the importer of each set of initial weights, whose licence the model inherits; None if it is unknown."""
-    initial_weights = (record.get("begun_from"), file_header.get("imported"), file_header.get("base"))
+    initial_weights = (
+        record.get("begun_from"),  # those that training started from
+        file_header.get("imported"),  # those that the model file was converted from
+        file_header.get("base"),  # the frozen ones that the model file refers to
+    )
     importers = [weights.get("source") for weights in initial_weights if weights]
     importers += [None for key in path_overrides if key.startswith("model.")]  # such a path leads to weights
     return importers
@@ -146,29 +153,49 @@ def _write_card_and_manifest(folder: Path, content: ModelCardContent) -> None:
 
 
 def _find_training_record(run: StoredRun, tensors: Mapping[str, Tensor], model: nn.Module) -> dict[str, Any]:
-    """Return the training record of a model file's run if that run ended with these weights; otherwise an empty dict.
+    """Return a run's training record if the run ended with these tensors; otherwise an empty dict.
 
-    This prevents a card from showing the results of other weights. The last checkpoint normally holds a hash of the
-    weights that were scored. Without one, the tensors are compared with the best checkpoint. If that is missing too,
-    they are compared with the run's model file, and the record is returned without its results.
+    This prevents a card from showing the results of other weights. The tensors are compared with the first of these
+    that the run has:
+
+    1. the hash of the weights that were scored, in the last checkpoint;
+    2. the best checkpoint;
+    3. the run's model file. The record is then returned without its results.
     """
-    if scored_hash := checkpoint.read_header(run / run.LAST).get("model_hash"):
+    scored_hash = checkpoint.read_header(run / run.LAST).get("model_hash")
+    if scored_hash:
         return run.training_record if scored_hash == hash_tensors(sorted(tensors.items())) else {}
-    best = run / run.BEST
-    file = best if best.is_file() else run.model_file
-    final_tensors = checkpoint.read(file)[0] if checkpoint.read_header(file) else {}
-    post_training_prefixes = tuple(name and f"{name}." for name in detect_capabilities(model).post_training_layers)
-    # Some layers are trained only after the best checkpoint is saved, so their tensors come from the run's model file.
-    if any(name.startswith(post_training_prefixes) for name in final_tensors):
-        model_file_tensors = checkpoint.read(run.model_file)[0] if checkpoint.read_header(run.model_file) else {}
-        final_tensors |= {
-            name: tensor for name, tensor in model_file_tensors.items() if name.startswith(post_training_prefixes)
-        }
-    if final_tensors.keys() != tensors.keys() or not all(
-        torch.equal(final_tensors[name], tensors[name]) for name in final_tensors
-    ):
+
+    has_best_checkpoint = (run / run.BEST).is_file()
+    reference_file = run / run.BEST if has_best_checkpoint else run.model_file
+    if not _are_tensors_equal(_read_final_tensors(run, reference_file, model), tensors):
         return {}
-    return run.training_record | ({} if file == best else {"results": {}})
+    if has_best_checkpoint:
+        return run.training_record
+    return run.training_record | {"results": {}}
+
+
+def _read_final_tensors(run: StoredRun, file: Path, model: nn.Module) -> dict[str, Tensor]:
+    """Return a checkpoint's tensors. Layers that are fitted after training get theirs from the run's model file."""
+    tensors = _read_tensors(file)
+    late_layers = detect_capabilities(model).post_training_layers
+    late_prefixes = tuple(f"{name}." if name else "" for name in late_layers)  # "" stands for the whole network
+    if any(name.startswith(late_prefixes) for name in tensors):
+        fitted = _read_tensors(run.model_file)
+        tensors |= {name: tensor for name, tensor in fitted.items() if name.startswith(late_prefixes)}
+    return tensors
+
+
+def _read_tensors(file: Path) -> dict[str, Tensor]:
+    """Return the tensors of a checkpoint; none if the file is missing, or is no checkpoint."""
+    if not checkpoint.read_header(file):
+        return {}
+    tensors, _ = checkpoint.read(file)
+    return tensors
+
+
+def _are_tensors_equal(first: Mapping[str, Tensor], second: Mapping[str, Tensor]) -> bool:
+    return first.keys() == second.keys() and all(torch.equal(first[name], second[name]) for name in first)
 
 
 def _list_required_distributions(info: ModelInfo) -> dict[str, str]:

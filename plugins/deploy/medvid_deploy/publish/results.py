@@ -2,10 +2,10 @@
 
 ``pack.py`` reads the result of the training run, and those of the evaluations that the publisher names. Each gets
 *caveats*: sentences that the card prints above its numbers, for every way in which the measurement was optimistic or
-differed from how the published model predicts. They are built as a dict from each sentence to whether it applies.
+differed from how the published model predicts.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -54,22 +54,32 @@ def read_training_results(run: Path, record: Mapping[str, Any], info: ModelInfo)
     if not record.get("results") or not all((run / name).is_file() for name in (StoredRun.CASES, StoredRun.CONFIG)):
         return []
     split = record["split"]
-    settings = read_config_file(run / StoredRun.CONFIG)
-    evaluate_settings = {key.partition(".")[2]: value for key, value in settings.items() if key.startswith("evaluate.")}
-    calibration_by_output = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in info.calibration}
-    run_warnings = read_flaws(record)
-    caveats = {
-        "These cases also chose the best weights, so the result is optimistic.": split == "val",
-        "The model was trained on these cases, so the result says nothing about others.": split == "train",
-        "Some patients were on both sides of the split.": Flaw.STRADDLING in run_warnings,
-        "The model may have been trained on some of these patients.": Flaw.UNKNOWN_PATIENTS in run_warnings,
-        "The initial weights were trained on some of these patients.": Flaw.LEARNT_BEFORE in run_warnings,
-        "Measured before the probabilities were calibrated.": calibration_by_output != record.get("calibration", {}),
-        "Measured at another threshold than the model's own.": _has_other_threshold(record, info),
-        "Some cases of the run could not be read.": bool(record.get("damaged")),
-        **_check_evaluation_settings(evaluate_settings, settings.get("clip.overlap", 0), info),
-    }
+    caveats = list(_list_training_caveats(record, read_config_file(run / StoredRun.CONFIG), info))
     return [_build_result(run, record, info, split, _count_requested_cases(record, split), caveats)]
+
+
+def _list_training_caveats(record: Mapping[str, Any], settings: Mapping[str, Any], info: ModelInfo) -> Iterator[str]:
+    """Yield the caveats of the result at the end of training, given the run's record and settings."""
+    if record["split"] == "val":
+        yield "These cases also chose the best weights, so the result is optimistic."
+    if record["split"] == "train":
+        yield "The model was trained on these cases, so the result says nothing about others."
+    flaws = read_flaws(record)
+    if Flaw.STRADDLING in flaws:
+        yield "Some patients were on both sides of the split."
+    if Flaw.UNKNOWN_PATIENTS in flaws:
+        yield "The model may have been trained on some of these patients."
+    if Flaw.LEARNT_BEFORE in flaws:
+        yield "The initial weights were trained on some of these patients."
+    published_calibration = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in info.calibration}
+    if published_calibration != record.get("calibration", {}):
+        yield "Measured before the probabilities were calibrated."
+    if _has_other_threshold(record, info):
+        yield "Measured at another threshold than the model's own."
+    if record.get("damaged"):
+        yield "Some cases of the run could not be read."
+    evaluate_settings = {key.partition(".")[2]: value for key, value in settings.items() if key.startswith("evaluate.")}
+    yield from _list_setting_caveats(evaluate_settings, settings.get("clip.overlap", 0), info)
 
 
 def _count_requested_cases(record: Mapping[str, Any], split: str) -> int:
@@ -101,18 +111,26 @@ def read_evaluation_result(folder: Path, file: Path, info: ModelInfo, weights_ha
     if record.get("weights_hash") != weights_hash or evaluated_info.calibration != info.calibration:
         raise DataError(f"{folder} holds the evaluation of other weights, or of another calibration. {advice}")
     data = record["dataset"]
-    pooling_text = _format_pooling(evaluated_info)
-    has_other_pooling = pooling_text != _format_pooling(info)
-    caveats = {
-        "The model was trained or validated on some of these cases.": bool(data.get("learnt_by_the_run")),
-        "The model's classes were mapped to those of these data.": bool(record.get("mapping")),
-        f"Measured with {pooling_text}, which is not the model's own pooling.": has_other_pooling,
-        "Measured at another threshold than the model's own.": _has_other_threshold(record, info),
-        "Measured on another choice of views than the model's own.": _get_views(evaluated_info) != _get_views(info),
-        f"Measured with clip.blend={record['blend']}, not the model's own.": record["blend"] != info.blend,
-        **_check_evaluation_settings(record["evaluate"], record["overlap"], info),
-    }
-    return _build_result(folder, record, info, data["split"], data["cases"], caveats)
+    caveats = list(_list_evaluation_caveats(record, evaluated_info, info))
+    return _build_result(folder, record, info, data["split"], num_requested=data["cases"], caveats=caveats)
+
+
+def _list_evaluation_caveats(record: Mapping[str, Any], evaluated_info: ModelInfo, info: ModelInfo) -> Iterator[str]:
+    """Yield the caveats of an evaluation. It ran the model as ``evaluated_info``, and ``info`` is published."""
+    if record["dataset"].get("learnt_by_the_run"):
+        yield "The model was trained or validated on some of these cases."
+    if record.get("mapping"):
+        yield "The model's classes were mapped to those of these data."
+    evaluated_pooling = _format_pooling(evaluated_info)
+    if evaluated_pooling != _format_pooling(info):
+        yield f"Measured with {evaluated_pooling}, which is not the model's own pooling."
+    if _has_other_threshold(record, info):
+        yield "Measured at another threshold than the model's own."
+    if _get_views(evaluated_info) != _get_views(info):
+        yield "Measured on another choice of views than the model's own."
+    if record["blend"] != info.blend:
+        yield f"Measured with clip.blend={record['blend']}, not the model's own."
+    yield from _list_setting_caveats(record["evaluate"], record["overlap"], info)
 
 
 def _has_other_threshold(record: Mapping[str, Any], info: ModelInfo) -> bool:
@@ -124,16 +142,16 @@ def _has_other_threshold(record: Mapping[str, Any], info: ModelInfo) -> bool:
     )
 
 
-def _check_evaluation_settings(evaluate_settings: Mapping[str, Any], overlap: int, info: ModelInfo) -> dict[str, bool]:
-    """Map each warning about the settings ``evaluate.*`` and ``clip.overlap`` of a result to whether it applies."""
+def _list_setting_caveats(evaluate_settings: Mapping[str, Any], overlap: int, info: ModelInfo) -> Iterator[str]:
+    """Yield the caveats about the settings ``evaluate.*`` and ``clip.overlap`` of a result."""
     prompt = evaluate_settings.get("prompt", "none")
+    if prompt != "none":
+        yield f"The model got a {prompt} from the annotation as its prompt."
     has_masks = find_mask_output(info.outputs) is not None
-    is_at_model_resolution = has_masks and evaluate_settings.get("at") == "model"
-    return {
-        f"The model got a {prompt} from the annotation as its prompt.": prompt != "none",
-        "Masks were scored at the model's resolution, not the video's.": is_at_model_resolution,
-        f"Measured with clip.overlap={overlap}.": overlap != info.overlap,
-    }
+    if has_masks and evaluate_settings.get("at") == "model":
+        yield "Masks were scored at the model's resolution, not the video's."
+    if overlap != info.overlap:
+        yield f"Measured with clip.overlap={overlap}."
 
 
 def _format_pooling(info: ModelInfo) -> str:
@@ -153,23 +171,22 @@ def _build_result(
     info: ModelInfo,
     split: str,
     num_requested: int,
-    caveats: Mapping[str, bool],
+    caveats: Iterable[str],
 ) -> PublishedResult:
     """Return a record's scores, with a warning if fewer than ``num_requested`` cases were scored."""
-    patients = [row["group_id"] for row in StoredRun(folder).table() if int(row["scored_frames"])]
-    num_unscored = num_requested - len(patients)
-    is_model_labelled = Flaw.MODEL_LABELLED in read_flaws(record)
-    caveats = {
-        MODEL_LABELLED_NOTE.text: is_model_labelled,
-        f"{num_unscored} more could not be scored.": num_unscored > 0,
-        **caveats,
-    }
+    patient_of_each_case = [row["group_id"] for row in StoredRun(folder).table() if int(row["scored_frames"])]
+    num_unscored = num_requested - len(patient_of_each_case)
+    case_caveats = []
+    if Flaw.MODEL_LABELLED in read_flaws(record):
+        case_caveats.append(MODEL_LABELLED_NOTE.text)
+    if num_unscored > 0:
+        case_caveats.append(f"{num_unscored} more could not be scored.")
     # Each metric maps to whether higher is better. A card does not show that, so the value is arbitrary.
     metrics = dict.fromkeys(map(get_metric_name, record["results"]), True)
     return PublishedResult(
         dataset=record["dataset"]["name"],
         split=_SPLIT_LABELS[split],
         unit="study" if record.get("studies") else "video",
-        scores=read_results(record, metrics, info.outputs, patients),
-        caveats=tuple(text for text, applies in caveats.items() if applies),
+        scores=read_results(record, metrics, info.outputs, patient_of_each_case),
+        caveats=(*case_caveats, *caveats),
     )
