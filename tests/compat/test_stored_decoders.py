@@ -32,7 +32,7 @@ def test_the_present_onnx_format_has_a_sample():
 def test_an_export_that_adapts_gives_its_answers_with_its_own_modules(answers):
     model = predict.Model(Path("onnx/model.onnx"))
     found = model.answer({"video": answers.pop("video")})
-    assert "cropped to the imaging area" in found.adaptation
+    assert "cut to its ultrasound sector" in found.adaptation  # the wording of the stored archive
     assert np.mean(found.arrays["mask"] != answers.pop("mask")) < 0.001
     for name, wanted in answers.items():
         np.testing.assert_allclose(found.arrays[name], wanted, atol=0.01)

@@ -173,7 +173,7 @@ def test_masks_are_those_of_predict_however_the_video_is_adapted(of_masks):
         "divided into temporal segments",
     }
     assert steps >= {"mirrored", "flipped vertically", "rotated by 90 degrees", "straightened"}
-    assert "pace" in compare(of_masks, film(0, 30), fps=75).adaptation.summary
+    assert "frame rate" in compare(of_masks, film(0, 30), fps=75).adaptation.summary
 
 
 def test_oblong_pixels_count_as_in_predict(of_masks, tmp_path):
@@ -205,7 +205,7 @@ def test_classes_of_frames_follow_the_pace_and_numbers_are_withheld_as_in_predic
     settings = {"frames": 4, "blends_passes": True, "shrinkage": shrinkage, "class_weights": {"phase": (1.0, 4.0)}}
     both = export_both(tmp_path, [PHASE, NUMBERS], **settings)
     assert np.isnan(compare(both, film(0)).scored.predicted["x"]).tolist() == [False, True, True]
-    assert "pace" in compare(both, film(1, 40), fps=75).adaptation.summary
+    assert "frame rate" in compare(both, film(1, 40), fps=75).adaptation.summary
     assert np.isnan(compare(both, 255 - film(2)).scored.predicted["x"]).all()
     for seed, name in enumerate(("on a whole screen", "tinted", "upside down", "switched")):
         compare(both, VARIATIONS[name](film(seed)))
