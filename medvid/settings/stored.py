@@ -30,6 +30,8 @@ _LEGACY_RUN_SETTINGS = {"clip.blend": "mean", "clip.black_out": False, "clip.ada
 """The behaviour of runs that are older than these settings. It does not apply to a file copied out of its run."""
 
 _TAG = "tag:yaml.org,2002:"
+_LOOKS_LIKE_NUMBER_OR_BOOLEAN = re.compile(r"[-+]?([_.]*\d[\d_.]*(e[-+]?\d+)?|inf(inity)?|nan)|[yn]", re.IGNORECASE)
+"""Matches texts such as ``1.10``, ``2_1``, ``1e3``, ``inf`` and ``n``."""
 
 
 def format_config(config: RunConfig) -> str:
@@ -43,7 +45,7 @@ def upgrade_config(settings: dict[str, Any], path: Path) -> dict[str, Any]:
     Raises:
         ConfigError: a later release has written the file.
     """
-    if settings.keys() >= TOP_LEVEL.keys():
+    if _was_stored_by_medvid(settings):
         settings = _replace_method_preset(drop_removed_settings(settings))
         settings.setdefault("split.keep_folders", True)  # up to 0.9.0
     if "format" in settings:
@@ -52,9 +54,14 @@ def upgrade_config(settings: dict[str, Any], path: Path) -> dict[str, Any]:
         return current
     if StoredRun(path.parent).is_run:
         settings = settings | {key: value for key, value in _LEGACY_RUN_SETTINGS.items() if key not in settings}
-    if not settings.keys() >= TOP_LEVEL.keys():  # written by hand
+    if not _was_stored_by_medvid(settings):
         return settings
     return settings | list_missing_settings(settings) | _infer_legacy_data_settings(settings)
+
+
+def _was_stored_by_medvid(settings: dict[str, Any]) -> bool:
+    """Return whether a file has every top-level key (``preset``, ``seed``, …). One written by hand lacks some."""
+    return settings.keys() >= TOP_LEVEL.keys()
 
 
 def is_method_name(model: ModelSpec, preset: object) -> bool:
@@ -98,7 +105,7 @@ class _Dumper(yaml.SafeDumper):  # type: ignore[misc]
         return True
 
     def represent_text(self, text: str) -> Any:
-        is_ambiguous = re.fullmatch(r"[-+]?([_.]*\d[\d_.]*(e[-+]?\d+)?|inf(inity)?|nan)|[yn]", text, re.IGNORECASE)
+        is_ambiguous = _LOOKS_LIKE_NUMBER_OR_BOOLEAN.fullmatch(text)
         style = None
         if not text.isprintable():
             style = '"'
@@ -107,8 +114,9 @@ class _Dumper(yaml.SafeDumper):  # type: ignore[misc]
         return self.represent_scalar(f"{_TAG}str", text, style)
 
     def process_tag(self) -> None:
+        """Write the tag ``!!str``, which PyYAML would omit as implicit, before a text that contains ``${``."""
         if isinstance(self.event, yaml.ScalarEvent) and "${" in self.event.value:
-            self.event.implicit = (False, False)  # written with !!str
+            self.event.implicit = (False, False)  # whether the tag is implicit without quotes, and with them
         super().process_tag()
 
 

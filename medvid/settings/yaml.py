@@ -15,17 +15,24 @@ A setting that is declared as a number or a boolean converts such a text later.
 
 import re
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import yaml
 
 from medvid_core import limits
 
 _TAG = "tag:yaml.org,2002:"
-_EXPONENT = re.compile(r"[-+]?[0-9](\.[0-9]+)?e[-+][0-9]+|[-+]?\.(inf|nan)")  # as programs write numbers
+_EXPONENT = re.compile(r"[-+]?[0-9](\.[0-9]+)?e[-+][0-9]+|[-+]?\.(inf|nan)")  # as programs write: 1e-03, 2.5e+8, -.inf
 _CHARACTERS_PER_VALUE = 100
 """A long text counts as several values, since aliases multiply its length too."""
 MAX_YAML_BYTES = limits.YAML_NODES * _CHARACTERS_PER_VALUE
+
+
+class _Size(NamedTuple):
+    """The size of a YAML node with its aliases expanded. ``[a, [b, c]]`` has 5 values, lists included, and 2 levels."""
+
+    num_values: int
+    num_levels: int
 
 
 class _Loader(yaml.SafeLoader):  # type: ignore[misc]
@@ -39,47 +46,57 @@ class _Loader(yaml.SafeLoader):  # type: ignore[misc]
         super().__init__(text)
         self.literal_texts: set[str] = set()
         self._num_values = 0
-        self._depth = 0
-        self._max_depth = 0
-        self._anchor_sizes: dict[str, tuple[int, int]] = {}  # anchor → its number of values and of levels
+        # For each list or mapping that is being read, outermost first: the levels of its deepest item so far.
+        self._open_collections: list[int] = []
+        self._anchor_sizes: dict[str, _Size] = {}
 
     def compose_node(self, parent: Any, index: Any) -> Any:
         """Compose a node as PyYAML does, and count its values and levels. An alias counts as much as its anchor."""
         event = self.peek_event()
-        if isinstance(event, yaml.AliasEvent):
-            if event.anchor in self.anchors and event.anchor not in self._anchor_sizes:
-                problem = f"the alias *{event.anchor} contains itself"
-                raise yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
-            self._count(*self._anchor_sizes.get(event.anchor, (0, 0)), event)
-            return super().compose_node(parent, index)
         num_values_before = self._num_values
-        outer_max_depth = self._max_depth
-        self._max_depth = self._depth  # to measure the depth of this node alone
-        is_scalar = isinstance(event, yaml.ScalarEvent)
-        num_levels = 0 if is_scalar else 1
-        num_values = 1 + len(event.value) // _CHARACTERS_PER_VALUE if is_scalar else 1
-        self._count(num_values, num_levels, event)
-        self._depth += num_levels
-        node = super().compose_node(parent, index)
-        self._depth -= num_levels
+        if isinstance(event, yaml.AliasEvent):
+            self._count(self._get_alias_size(event), event)
+            return super().compose_node(parent, index)
+        if isinstance(event, yaml.ScalarEvent):
+            self._count(_Size(num_values=1 + len(event.value) // _CHARACTERS_PER_VALUE, num_levels=0), event)
+            node = super().compose_node(parent, index)
+            num_levels = 0
+            if event.tag == f"{_TAG}str":
+                self.literal_texts.add(event.value)
+        else:
+            self._count(_Size(num_values=1, num_levels=1), event)
+            self._open_collections.append(0)
+            node = super().compose_node(parent, index)  # calls this method for each item
+            num_levels = 1 + self._open_collections.pop()
+            self._record_item_levels(num_levels)
         if event.anchor:
-            self._anchor_sizes[event.anchor] = (self._num_values - num_values_before, self._max_depth - self._depth)
-        self._max_depth = max(outer_max_depth, self._max_depth)
-        if is_scalar and event.tag == f"{_TAG}str":
-            self.literal_texts.add(event.value)
+            self._anchor_sizes[event.anchor] = _Size(self._num_values - num_values_before, num_levels)
         return node
 
-    def _count(self, num_values: int, num_levels: int, event: Any) -> None:
+    def _get_alias_size(self, event: Any) -> _Size:
+        """Return the size of the node that an alias refers to."""
+        if event.anchor in self._anchor_sizes:
+            return self._anchor_sizes[event.anchor]
+        if event.anchor in self.anchors:  # the anchored node has begun, but not ended
+            problem = f"the alias *{event.anchor} contains itself"
+            raise yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
+        return _Size(num_values=0, num_levels=0)  # PyYAML reports the undefined alias
+
+    def _count(self, size: _Size, event: Any) -> None:
         """Count a node or an alias, and raise an error if a limit is exceeded."""
-        self._num_values += num_values
-        self._max_depth = max(self._max_depth, self._depth + num_levels)
-        if self._max_depth > limits.NESTING:
+        self._num_values += size.num_values
+        self._record_item_levels(size.num_levels)
+        if len(self._open_collections) + size.num_levels > limits.NESTING:
             problem = f"it is nested too deeply: the limit is {limits.NESTING} levels"
-        elif self._num_values > limits.YAML_NODES:
+            raise yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
+        if self._num_values > limits.YAML_NODES:
             problem = f"it holds too many values: the limit is {limits.YAML_NODES:,}, with aliases expanded"
-        else:
-            return
-        raise yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
+            raise yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
+
+    def _record_item_levels(self, num_levels: int) -> None:
+        """Note that the innermost open collection has an item with this many levels."""
+        if self._open_collections:
+            self._open_collections[-1] = max(self._open_collections[-1], num_levels)
 
 
 class _ValueLoader(_Loader):
@@ -111,26 +128,32 @@ def _preserve_spelling(construct: Callable[[Any, Any], Any]) -> Callable[[Any, A
 
     def construct_or_keep_text(loader: Any, node: Any) -> Any:
         text = loader.construct_scalar(node)
+        if ":" in text:  # YAML 1.1 reads 1:30 as the number 90
+            return text
         try:
-            value = text if ":" in text else construct(loader, node)
-            return value if text == str(value).lower() or _EXPONENT.fullmatch(text) else text
+            value = construct(loader, node)
+            keeps_spelling = text == str(value).lower()
         except ValueError, LookupError:  # thousands of digits, or a tag that does not fit
             return text
+        return value if keeps_spelling or _EXPONENT.fullmatch(text) else text
 
     return construct_or_keep_text
+
+
+def _construct_path(loader: Any, class_name: str, node: Any) -> str:
+    """Read a path as OmegaConf writes it: ``!!python/object/apply:pathlib.PosixPath [data, a]`` is ``data/a``."""
+    return "/".join(map(str, loader.construct_sequence(node)))
 
 
 # Replace PyYAML's table of constructors, so that every other tag is an error. Dates, "=" and "<<" are read as text.
 _SAFE = yaml.SafeLoader.yaml_constructors
 _ValueLoader.yaml_constructors = {
-    None: _SAFE[None],
+    None: _SAFE[None],  # raises the error for an unknown tag
     **{_TAG + name: _SAFE[_TAG + name] for name in ("null", "str", "seq", "map")},
     **{_TAG + name: _preserve_spelling(_SAFE[_TAG + name]) for name in ("bool", "int", "float")},
     **{_TAG + name: _SAFE[f"{_TAG}str"] for name in ("timestamp", "value", "merge")},
 }
-_ValueLoader.add_multi_constructor(  # how OmegaConf writes a path
-    f"{_TAG}python/object/apply:pathlib.", lambda loader, _, node: "/".join(map(str, loader.construct_sequence(node)))
-)
+_ValueLoader.add_multi_constructor(f"{_TAG}python/object/apply:pathlib.", _construct_path)
 _ValueLoader.add_implicit_resolver(  # YAML 1.1 takes 1e-3 for text
     f"{_TAG}float", re.compile(r"[-+]?[0-9]+(_[0-9]+)*(\.[0-9_]*)?[eE][-+]?[0-9]+$"), list("-+0123456789")
 )

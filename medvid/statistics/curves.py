@@ -66,9 +66,8 @@ def find_alarm_threshold(normal_scores: Floats) -> float:
     """
     if not len(normal_scores) or np.isnan(normal_scores).any():
         return math.nan
-    rank = max(
-        0, math.ceil(SPECIFICITY * len(normal_scores) - 1e-9) - 1
-    )  # 0.95 n may lie a rounding error above an integer
+    num_at_or_below = math.ceil(SPECIFICITY * len(normal_scores) - 1e-9)  # rounding may lift 0.95 n above an integer
+    rank = max(0, num_at_or_below - 1)
     return float(np.partition(normal_scores, rank)[rank])
 
 

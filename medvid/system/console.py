@@ -1,4 +1,10 @@
-"""Console output of a command: filter lines by kind, wrap them to the terminal, and write all of them to the log."""
+"""Console output of a command: filter lines by kind, wrap them to the terminal, and write all of them to the log.
+
+`LineKind` explains the kinds. Many lines begin with a *label*, padded to nine columns, and wrap below their text:
+
+    warning  The first part of a long line,
+             and the rest of it.
+"""
 
 import os
 import re
@@ -26,10 +32,10 @@ LOG_FILE = "log.txt"
 
 _LABEL = re.compile(r"[a-z][a-z: ]{7} (?=\S)")
 """The label, padded to nine columns, that begins a header line, as in ``warning  …``."""
-_VERBATIM = re.compile(
-    r"(medvid-run|srun|torchrun|accelerate launch|(?<!\S)\S+ -m pip|uv pip) .*"
-    r"""|^(watch|report|wrote|list|log|page)  .*|".*?"|\B'.*?'"""
-)
+_COMMAND = r"(medvid-run|srun|torchrun|accelerate launch|(?<!\S)\S+ -m pip|uv pip) .*"  # up to the end of the line
+_LINE_WITH_PATH = r"^(watch|report|wrote|list|log|page)  .*"  # as in "wrote    runs/my run/model"
+_QUOTED_TEXT = r"""".*?"|\B'.*?'"""  # an apostrophe within a word opens no quote
+_VERBATIM = re.compile(f"{_COMMAND}|{_LINE_WITH_PATH}|{_QUOTED_TEXT}")
 """Commands, paths and quoted text. They are never wrapped, so that the user can copy them."""
 
 
@@ -39,6 +45,7 @@ class Printer:
     Attributes:
         log: the log file of the current run; None outside a run.
         unlogged: lines that have not yet been written to it.
+        shown_once: the lines of the kind ``once`` that have been shown.
     """
 
     def __init__(self, command: str, verbose: bool) -> None:
@@ -61,14 +68,7 @@ class Printer:
     def __call__(self, console: Console, text: str, kind: LineKind, stdout: bool) -> None:
         """Print a text if its kind is to be shown, and log it in any case."""
         if self.verbose or self._should_show(text, kind):
-            should_wrap = kind != "script" and _is_terminal(sys.stdout if stdout else console.file)
-            shown = "\n".join(wrap_line(line, console.width) for line in text.split("\n")) if should_wrap else text
-            if stdout:
-                print(shown, flush=kind != "script")  # a closed pipe must not fail before the results page is written
-            else:
-                styled = Text(shown)
-                styled.highlight_regex(r"^(note|caution|warning|terms)(?=  )", "yellow")
-                console.print(styled, soft_wrap=True)
+            _print_text(console, text, is_for_script=kind == "script", to_stdout=stdout)
         if kind == "once":
             self.shown_once.add(text)
         self.record(text)
@@ -76,7 +76,8 @@ class Printer:
     def _should_show(self, text: str, kind: LineKind) -> bool:
         """Return whether a line is shown without ``--verbose``. `Progress.say` explains the kinds."""
         # A command such as ``cv`` prints its own summary at the end, in place of one for each run that it makes.
-        has_own_summary = self.log is not None and self.command not in ("train", "evaluate")
+        is_inside_run = self.log is not None
+        has_own_summary = is_inside_run and self.command not in ("train", "evaluate")
         if kind == "closing":
             return not has_own_summary
         if kind == "script":
@@ -96,16 +97,25 @@ class Printer:
                 self.unlogged.clear()
 
 
+def _print_text(console: Console, text: str, is_for_script: bool, to_stdout: bool) -> None:
+    """Print a text to standard output or to the console. On a terminal it is wrapped, unless a script reads it."""
+    if not is_for_script and _is_terminal(sys.stdout if to_stdout else console.file):
+        text = "\n".join(wrap_line(line, console.width) for line in text.split("\n"))
+    if to_stdout:
+        print(text, flush=not is_for_script)  # a closed pipe must not fail before the results page is written
+        return
+    styled = Text(text)
+    styled.highlight_regex(r"^(note|caution|warning|terms)(?=  )", "yellow")
+    console.print(styled, soft_wrap=True)
+
+
 def _is_terminal(stream: object) -> bool:
     return hasattr(stream, "isatty") and stream.isatty()  # a script's own logger may only write and flush
 
 
 def wrap_line(line: str, width: int) -> str:
     """Wrap a line at spaces. Continuation lines are indented past the line's label or its own indentation."""
-    margin = len(line) - len(line.lstrip())
-    indent = margin + 2 if margin else 0
-    if label := _LABEL.match(line):
-        indent = label.end()
+    indent = _choose_continuation_indent(line)
     # Replace the white space inside verbatim spans with control characters, at which textwrap does not break.
     protected = _VERBATIM.sub(lambda match: match[0].replace(" ", "\0").replace("\t", "\1"), line)
     wrapped = textwrap.fill(
@@ -115,13 +125,19 @@ def wrap_line(line: str, width: int) -> str:
     return wrapped.replace("\0", " ").replace("\1", "\t")
 
 
+def _choose_continuation_indent(line: str) -> int:
+    if label := _LABEL.match(line):
+        return label.end()
+    margin = len(line) - len(line.lstrip())
+    return margin + 2 if margin else 0
+
+
 @contextmanager
 def open_console(command: str, verbose: bool = False) -> Iterator[Printer]:
     """Install a `Printer` for all progress lines until the block ends. A nested command reuses the outer one."""
     previous_printer = Progress.printer
-    Progress.printer = printer = (
-        previous_printer if isinstance(previous_printer, Printer) else Printer(command, verbose)
-    )
+    printer = previous_printer if isinstance(previous_printer, Printer) else Printer(command, verbose)
+    Progress.printer = printer
     try:
         yield printer
     finally:

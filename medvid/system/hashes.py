@@ -6,8 +6,12 @@ default, or its meaning, the hash stays the same: change the version, too. That 
 `PreprocessorSpec` for prepared videos, and ``FORMAT`` in `medvid_core.runs.stored` for what runs store.
 
 A value is converted to JSON types (`to_plain_data`), encoded as JSON with sorted keys, and hashed with SHA-256.
-`hash_value` does all of that. The other functions are a faster route for long lists, such as the sources of a million
-cases. They assemble the same text piece by piece, so they must give exactly the JSON that `hash_value` would hash.
+`hash_value` does all of that. For example, ``Source(reader="video", paths=("a.mp4",), ignore=255)`` is hashed as the text
+
+    {"ignore": 255, "reader": "video"}
+
+The functions from `hash_json_items` on are a faster route for long lists, such as the sources of a million cases. They
+assemble the same text piece by piece, so they must give exactly the JSON that `hash_value` would hash.
 """
 
 import dataclasses
@@ -18,9 +22,9 @@ import json
 import operator
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
-from json.encoder import encode_basestring_ascii as quote
+from json.encoder import encode_basestring_ascii
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -30,11 +34,12 @@ from medvid_core.errors import ConfigError
 _encode_json = json.JSONEncoder(sort_keys=True).encode
 _SCALAR_TYPES = frozenset((str, int, float, bool, type(None)))
 _SCALAR_ENCODERS: dict[type, Callable[[Any], str]] = {
-    str: quote,
+    str: encode_basestring_ascii,
     int: repr,
     bool: {True: "true", False: "false"}.__getitem__,
     type(None): {None: "null"}.__getitem__,
 }
+"""For these types, faster equivalents of `_encode_json`."""
 _type_name = functools.cache(str)  # NumPy takes microseconds to name a type
 OUR_PACKAGES = ("medvid", "medvid_core", "medvid_standard")
 """medvid's own packages. Their names are omitted from hashes, so that a reader may move between them."""
@@ -50,84 +55,6 @@ class Prehashed:
 def hash_value(value: Any) -> str:
     """Return the hash of plain data (see `to_plain_data`). The order of the keys in a mapping does not affect it."""
     return hashlib.sha256(_encode_json(to_plain_data(value)).encode()).hexdigest()
-
-
-def hash_json_items(texts: Iterable[str]) -> str:
-    """Return the `hash_value` of a list, given the `to_canonical_json` of each item. Few are in memory at a time."""
-    digest = hashlib.sha256(b"[")
-    separator = b""
-    for chunk in itertools.batched(texts, 100, strict=False):
-        digest.update(separator + ", ".join(chunk).encode())
-        separator = b", "
-    digest.update(b"]")
-    return digest.hexdigest()
-
-
-def to_canonical_json(value: Any) -> str:
-    """Return the JSON text that `hash_value` hashes: that of the plain data, with sorted keys."""
-    encode_scalar = _SCALAR_ENCODERS.get(type(value))
-    return encode_scalar(value) if encode_scalar else _encode_json(to_plain_data(value))
-
-
-def to_canonical_json_items(values: Sequence[Any]) -> Iterable[str]:
-    """Apply `to_canonical_json` to all values.
-
-    Sources and short tuples are encoded column by column, which is faster.
-    """
-    types = set(map(type, values))
-    common_type = types.pop() if len(types) == 1 else object
-    if common_type in _SCALAR_ENCODERS:
-        return map(_SCALAR_ENCODERS[common_type], values)
-    if common_type is Source:
-        return _encode_sources(values)
-    if issubclass(common_type, tuple) and _is_tall_table(values):  # encode each column, then join the rows
-        columns = map(to_canonical_json_items, zip(*values, strict=True))
-        return [f"[{', '.join(row)}]" for row in zip(*columns, strict=True)]
-    return map(to_canonical_json, values)
-
-
-def _is_tall_table(rows: Sequence[tuple[Any, ...]]) -> bool:
-    """Return whether tuples form a table with at least one column, and with more rows than columns."""
-    num_columns = len(rows[0])
-    return 0 < num_columns < len(rows) and len(set(map(len, rows))) == 1
-
-
-def _encode_sources(sources: Sequence[Source]) -> list[str]:
-    """Apply `to_canonical_json` to sources. Most differ only in their options, so the rest of the text is reused."""
-    texts = []
-    before = ""  # the text before the options, and after them
-    after = ""
-    previous_fields: tuple[object, ...] = (object(),)  # differs from the fields of any source
-    encoded_options = to_canonical_json_items([source.options for source in sources])
-    for source, options in zip(sources, encoded_options, strict=True):
-        fields = source.as_recorded, source.ignore, source.kind, source.nonzero, source.reader, source.values
-        # Compare by identity: 1 and 1.0 are equal, but their JSON is not.
-        if any(map(operator.is_not, fields, previous_fields, strict=False)):
-            before, after = _encode_around_options(*fields)
-            previous_fields = fields
-        texts.append(f"{before}{after}" if source.options is None else f'{before}"options": {options}, {after}')
-    return texts
-
-
-def _encode_around_options(
-    as_recorded: bool, ignore: int, kind: str, nonzero: bool, reader: str, values: Sequence[int]
-) -> tuple[str, str]:
-    """Return the JSON text of a source before and after its options: the fields that differ from their default.
-
-    For a default source of the reader ``video``, the two texts are ``{`` and ``"reader": "video"}``.
-
-    This repeats the defaults of `Source` and the alphabetical order of its fields, and must be kept in step with it.
-    """
-    before = f'"as_recorded": {to_canonical_json(as_recorded)}, ' if as_recorded else ""
-    if ignore != -1:
-        before += f'"ignore": {to_canonical_json(ignore)}, '
-    if kind != "image":
-        before += f'"kind": {to_canonical_json(kind)}, '
-    if nonzero:
-        before += f'"nonzero": {to_canonical_json(nonzero)}, '
-    values_json = to_canonical_json(values)
-    after = "" if values_json == "[]" else f', "values": {values_json}'
-    return f"{{{before}", f'"reader": {quote(get_stable_reader_name(reader))}{after}}}'
 
 
 def to_plain_data(value: Any) -> Any:
@@ -193,3 +120,96 @@ def get_stable_reader_name(reader: str) -> str:
     module, separator, function = reader.rpartition(":")
     package = module.partition(".")[0]
     return function if not separator or package in OUR_PACKAGES else f"{package}:{function}"
+
+
+# The fast route for long lists: hash_json_items(to_canonical_json_items(values)) == hash_value(values)
+
+
+def hash_json_items(texts: Iterable[str]) -> str:
+    """Return the `hash_value` of a list, given the `to_canonical_json` of each item. Few are in memory at a time."""
+    digest = hashlib.sha256(b"[")
+    separator = b""
+    for chunk in itertools.batched(texts, 100, strict=False):
+        digest.update(separator + ", ".join(chunk).encode())
+        separator = b", "
+    digest.update(b"]")
+    return digest.hexdigest()
+
+
+def to_canonical_json(value: Any) -> str:
+    """Return the JSON text that `hash_value` hashes: that of the plain data, with sorted keys."""
+    encode_scalar = _SCALAR_ENCODERS.get(type(value))
+    return encode_scalar(value) if encode_scalar else _encode_json(to_plain_data(value))
+
+
+def to_canonical_json_items(values: Sequence[Any]) -> Iterable[str]:
+    """Apply `to_canonical_json` to all values.
+
+    Sources and short tuples are encoded column by column, which is faster.
+    """
+    types = set(map(type, values))
+    common_type = types.pop() if len(types) == 1 else object
+    if common_type in _SCALAR_ENCODERS:
+        return map(_SCALAR_ENCODERS[common_type], values)
+    if common_type is Source:
+        return _encode_sources(values)
+    if issubclass(common_type, tuple) and _is_tall_table(values):  # encode each column, then join the rows
+        columns = map(to_canonical_json_items, zip(*values, strict=True))
+        return [f"[{', '.join(row)}]" for row in zip(*columns, strict=True)]
+    return map(to_canonical_json, values)
+
+
+def _is_tall_table(rows: Sequence[tuple[Any, ...]]) -> bool:
+    """Return whether tuples form a table with at least one column, and with more rows than columns."""
+    num_columns = len(rows[0])
+    return 0 < num_columns < len(rows) and len(set(map(len, rows))) == 1
+
+
+def _encode_sources(sources: Sequence[Source]) -> list[str]:
+    """Apply `to_canonical_json` to sources. Most differ only in their options, so the rest of the text is reused."""
+    texts = []
+    template = _SourceTemplate(prefix="", suffix="")
+    template_fields: tuple[object, ...] | None = None
+    encoded_options = to_canonical_json_items([source.options for source in sources])
+    for source, options_json in zip(sources, encoded_options, strict=True):
+        fields = source.as_recorded, source.ignore, source.kind, source.nonzero, source.reader, source.values
+        # Compare by identity: 1 and 1.0 are equal, but their JSON is not.
+        if template_fields is None or any(map(operator.is_not, fields, template_fields, strict=False)):
+            template = _build_source_template(source)
+            template_fields = fields
+        options_entry = "" if source.options is None else f'"options": {options_json}, '
+        texts.append(f"{template.prefix}{options_entry}{template.suffix}")
+    return texts
+
+
+class _SourceTemplate(NamedTuple):
+    """The JSON text of a source around its options.
+
+    Attributes:
+        prefix: the fields that sort before ``options``, such as ``{"ignore": 255, ``.
+        suffix: the fields that sort after it, such as ``"reader": "video", "values": [0, 1]}``.
+    """
+
+    prefix: str
+    suffix: str
+
+
+def _build_source_template(source: Source) -> _SourceTemplate:
+    """Encode the fields of a source, other than ``options``, that differ from their default.
+
+    This repeats the defaults of `Source` and the alphabetical order of its fields, and must be kept in step with it.
+    """
+    prefix = "{"
+    if source.as_recorded:
+        prefix += f'"as_recorded": {to_canonical_json(source.as_recorded)}, '
+    if source.ignore != -1:
+        prefix += f'"ignore": {to_canonical_json(source.ignore)}, '
+    if source.kind != "image":
+        prefix += f'"kind": {to_canonical_json(source.kind)}, '
+    if source.nonzero:
+        prefix += f'"nonzero": {to_canonical_json(source.nonzero)}, '
+    values_json = to_canonical_json(source.values)
+    suffix = f'"reader": {encode_basestring_ascii(get_stable_reader_name(source.reader))}'
+    if values_json != "[]":
+        suffix += f', "values": {values_json}'
+    return _SourceTemplate(prefix, suffix + "}")

@@ -43,6 +43,7 @@ JOIN_TIMEOUT_S = 120.0
 _WAIT_FOR_CAUSE_S = 2.0
 """Seconds that a failed process waits for another's failure, which may be the cause of its own."""
 
+_MAIN_RANK = 0
 _RANK_BYTES = 4
 _POLL_INTERVAL_S = 0.2
 
@@ -53,7 +54,11 @@ _DONE = b"\n"
 class PeerMonitor:
     """A context manager that ends this process if another one fails or dies. All processes must enter it.
 
+    A listener thread (`_listen`) waits for the failure of a peer. When the enclosed code ends, the caller's thread
+    sends this process's own final message.
+
     Attributes:
+        hosts: the host name of each rank.
         peers: the open connections, each with the rank at its other end.
         failure: the description of the job's first failure; empty while there is none.
         failure_announced: set once that description has been forwarded to the peers.
@@ -76,9 +81,9 @@ class PeerMonitor:
     def __enter__(self) -> None:
         try:
             if self.accelerator.is_main_process:
-                self._accept()
+                self.peers = _accept_peers(self.accelerator, len(self.hosts), self.is_single_host)
             else:
-                self._connect()
+                self.peers = {_connect_to_main(self.accelerator, self.hosts[0], self.is_single_host): _MAIN_RANK}
         except OSError as error:
             raise MedvidError(
                 f"Not all processes can reach {self.hosts[0]}: {error}. Let the firewall pass all TCP ports between "
@@ -90,10 +95,13 @@ class PeerMonitor:
         self.thread.start()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """Send the final message. After an error, find out whether it was the job's first: only that one is printed."""
         if error is None:
             self._leave(_DONE)
-            return
+        else:
+            self._leave_after_error(error)
+
+    def _leave_after_error(self, error: BaseException) -> None:
+        """Send this process's error, and find out whether it was the job's first: only that one is printed."""
         reason = str(error).partition("\n")[0] or type(error).__name__
         own_name = self._describe_rank(self.accelerator.process_index)
         message = f"{own_name} has failed: {reason}".encode(errors="backslashreplace")
@@ -107,8 +115,10 @@ class PeerMonitor:
             self._send_final_message(message)
             self.failure_announced.wait(GRACE_S)  # for the main process's reply, which names the first failure
         self._leave(message)
-        ExitReport.is_reported_elsewhere = self.failure not in ("", message.decode())
-        if ExitReport.is_reported_elsewhere and may_be_collective and not self.failure.endswith(reason):
+        peer_failed_first = self.failure not in ("", message.decode())
+        ExitReport.is_reported_elsewhere = peer_failed_first
+        peer_had_same_error = self.failure.endswith(reason)
+        if peer_failed_first and may_be_collective and not peer_had_same_error:
             raise SystemExit(2)  # the process group is broken, so a user's script must not catch the error and go on
 
     def _leave(self, message: bytes) -> None:
@@ -119,44 +129,26 @@ class PeerMonitor:
         for peer in self.peers:
             peer.close()
 
-    def _accept(self) -> None:
-        """Accept a connection from every other process. Each authenticates with a random token, then sends its rank."""
-        token = secrets.token_bytes(16)
-        is_dual_stack = socket.has_dualstack_ipv6() and not self.is_single_host
-        family = socket.AF_INET6 if is_dual_stack else socket.AF_INET
-        address = ("127.0.0.1" if self.is_single_host else "", 0)
-        with socket.create_server(
-            address, family=family, backlog=len(self.hosts), dualstack_ipv6=is_dual_stack
-        ) as server:
-            server.settimeout(JOIN_TIMEOUT_S)
-            broadcast_from_main(self.accelerator, lambda: (server.getsockname()[1], token))
-            while len(self.peers) < len(self.hosts) - 1:
-                peer, _ = server.accept()
-                rank = _authenticate(peer, token)
-                if rank is None:
-                    peer.close()
-                else:
-                    self.peers[peer] = rank
-
-    def _connect(self) -> None:
-        """Connect to the main process, which broadcasts its port and token. The lambda is never called here."""
-        port, token = broadcast_from_main(self.accelerator, lambda: (0, b""))
-        host = "127.0.0.1" if self.is_single_host else os.environ.get("MASTER_ADDR", self.hosts[0])
-        peer = socket.create_connection((host, port), JOIN_TIMEOUT_S)
-        peer.sendall(token + self.accelerator.process_index.to_bytes(_RANK_BYTES))
-        self.peers[peer] = 0
-
     def _listen(self) -> None:
         """Wait for a failure, forward it, and end this process unless it exits by itself."""
+        self._wait_for_failure()
+        if self.failure:
+            self._announce_failure_and_exit()
+
+    def _wait_for_failure(self) -> None:
+        """Set ``failure`` to the first one of a peer. Return early if all peers, or the enclosed code, have ended."""
         with selectors.DefaultSelector() as selector:
-            for peer, rank in self.peers.items():
-                selector.register(peer, selectors.EVENT_READ, (peer, rank))
+            for peer in self.peers:
+                selector.register(peer, selectors.EVENT_READ, data=peer)
             while selector.get_map() and not self.failure and not self.exited.is_set():
-                for key, _ in selector.select(_POLL_INTERVAL_S):
-                    selector.unregister(key.fileobj)
-                    self.failure = self.failure or self._receive_final_message(*key.data)
-        if not self.failure:
-            return
+                for ready, _ in selector.select(_POLL_INTERVAL_S):
+                    peer = ready.data
+                    selector.unregister(peer)  # a peer sends only one message
+                    if not self.failure:
+                        self.failure = self._receive_final_message(peer, self.peers[peer])
+
+    def _announce_failure_and_exit(self) -> None:
+        """Log ``failure`` and forward it to the peers. End this process if it does not exit within `GRACE_S`."""
         ExitReport.is_reported_elsewhere = True  # unless it turns out to be this process's own failure
         # After a stop signal, this process may be saving a checkpoint. Ending it is then left to its watchdog.
         is_stopping = Watchdog.has_signal()
@@ -178,9 +170,11 @@ class PeerMonitor:
             return self._report_lost_peer(
                 f"Host {self.hosts[rank]} has stopped answering: it is down, or cut off.", lost_ranks
             )
+        if message == _DONE:
+            return ""
         if message:
-            return "" if message == _DONE else message.decode(errors="replace")
-        if Watchdog.has_signal():
+            return message.decode(errors="replace")
+        if Watchdog.has_signal():  # a stop signal, such as SIGTERM, is ending all processes
             return ""
         return self._report_lost_peer(
             f"{self._describe_rank(rank)} was killed, perhaps because memory ran out.", [rank]
@@ -188,7 +182,8 @@ class PeerMonitor:
 
     def _report_lost_peer(self, failure: str, lost_ranks: list[int]) -> str:
         """Print a failure that the dead process cannot report, and return it. Only the lowest surviving rank prints."""
-        if all(earlier in lost_ranks for earlier in range(self.accelerator.process_index)):
+        is_lowest_survivor = all(rank in lost_ranks for rank in range(self.accelerator.process_index))
+        if is_lowest_survivor:
             advice = ExitReport.advice or "Start the same command again: it keeps what is done."
             print(escape_control_characters(f"medvid-run: error: {failure} {advice}"), file=sys.__stderr__, flush=True)
             print_after_torchrun(ExitReport.advice)
@@ -204,6 +199,39 @@ class PeerMonitor:
         for peer in self.peers:
             with suppress(OSError):
                 peer.sendall(message)
+
+
+def _accept_peers(accelerator: Accelerator, num_processes: int, is_single_host: bool) -> dict[socket.socket, int]:
+    """On the main process: accept a connection from every other one, and return the rank at the end of each.
+
+    The port and a random token are broadcast through PyTorch. Each process connects, and sends the token and its rank.
+    """
+    token = secrets.token_bytes(16)
+    is_dual_stack = socket.has_dualstack_ipv6() and not is_single_host
+    family = socket.AF_INET6 if is_dual_stack else socket.AF_INET
+    address = ("127.0.0.1" if is_single_host else "", 0)  # port 0: any free one
+    peers: dict[socket.socket, int] = {}
+    with socket.create_server(address, family=family, backlog=num_processes, dualstack_ipv6=is_dual_stack) as server:
+        server.settimeout(JOIN_TIMEOUT_S)
+        port = server.getsockname()[1]
+        broadcast_from_main(accelerator, lambda: (port, token))
+        while len(peers) < num_processes - 1:
+            peer, _ = server.accept()
+            rank = _authenticate(peer, token)
+            if rank is None:
+                peer.close()
+            else:
+                peers[peer] = rank
+    return peers
+
+
+def _connect_to_main(accelerator: Accelerator, main_host: str, is_single_host: bool) -> socket.socket:
+    """On any other process: return a connection to the main one; see `_accept_peers`."""
+    port, token = broadcast_from_main(accelerator, lambda: (0, b""))  # only the main process calls its lambda
+    host = "127.0.0.1" if is_single_host else os.environ.get("MASTER_ADDR", main_host)
+    connection = socket.create_connection((host, port), JOIN_TIMEOUT_S)
+    connection.sendall(token + accelerator.process_index.to_bytes(_RANK_BYTES))
+    return connection
 
 
 def _authenticate(peer: socket.socket, token: bytes) -> int | None:
