@@ -6,7 +6,7 @@ default, or its meaning, the hash stays the same: change the version, too. That 
 `PreprocessorSpec` for prepared videos, and ``FORMAT`` in `medvid_core.runs.stored` for what runs store.
 
 A value is converted to JSON types (`to_plain_data`), encoded as JSON with sorted keys, and hashed with SHA-256.
-`hash_value` does all of that. For example, ``Source(reader="video", paths=("a.mp4",), ignore=255)`` is hashed as the text
+`hash_value` does all of that. For ``Source(reader="video", paths=("a.mp4",), ignore=255)``, it hashes the text
 
     {"ignore": 255, "reader": "video"}
 
