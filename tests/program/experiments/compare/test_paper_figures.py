@@ -143,7 +143,7 @@ def test_masks_come_from_the_fold_that_tested_them(tmp_path, texts, monkeypatch)
     said = []
     found.rows[0].find_run(median).joinpath("model.safetensors").write_bytes(b"damaged")
     write_comparison(found, out, write_figures(found, out, CPU, said.append))
-    assert re.match(r"note +comparison-cases\.pdf .* cannot be predicted again by Base", said[0])
+    assert re.match(r"note +The figure comparison-cases\.pdf .* cannot be predicted again by Base", said[0])
     assert "cannot be predicted again by Base" in (out / "comparison.html").read_text("utf-8")
     assert not list(out.glob("comparison-cases.*"))
 
