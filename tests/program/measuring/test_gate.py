@@ -19,7 +19,7 @@ from medvid_core.inference.scored_cases import make_case_columns, make_scored_ca
 from medvid_core.tasks import task_of
 from medvid_standard.formats import stored
 from medvid_standard.phantoms.heart import volume_curve
-from medvid_standard.shards.layout import deserialise_case, serialise_case
+from medvid_standard.shards.index_rows import deserialise_case, serialise_case
 
 PANES = ((0, 0, 64, 48, 4.0, 4.0), (0, 48, 64, 96, 2.0, 2.0), (64, 0, 80, 96, 0.0, 0.0))
 Y, X = np.mgrid[:80, :96]

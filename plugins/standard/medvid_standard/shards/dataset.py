@@ -16,16 +16,8 @@ from medvid_core.io.json import parse_json
 from medvid_core.specs import DatasetSpec, OutputSpec, Settings
 from medvid_core.tasks import find_mask_output
 from medvid_standard import limits
-from medvid_standard.shards.layout import (
-    HEADER_FILE,
-    INDEX_FILE,
-    PREFIX,
-    ShardsHeader,
-    deserialise_case,
-    digest,
-    read_header,
-    restore_notes,
-)
+from medvid_standard.shards.index_rows import deserialise_case, restore_notes
+from medvid_standard.shards.layout import HEADER_FILE, INDEX_FILE, PREFIX, ShardsHeader, digest, read_header
 from medvid_standard.shards.store import read_file
 
 _PHANTOMS = ("echo-phantom", "echo-landmarks", "segment-phantom", "motion-phantom", "gait-phantom")

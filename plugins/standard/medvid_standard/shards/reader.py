@@ -1,4 +1,11 @@
-"""Read frames from shards with range requests: one for a case's frame table, and one for each run of frames."""
+"""Read frames from shards with range requests: one for a case's frame table, and one for each run of frames.
+
+A shard is a tar file with one PNG or NumPy file for each frame. A case's *frame table* says where these files are::
+
+    {"size": [112, 112], "streams": {"video": [[1536, 4210, 3735928559], …], "mask": [null, …]}, "times_s": […]}
+
+Each entry is the offset, length and CRC-32 of a frame's file, or null for a frame without a mask.
+"""
 
 import bisect
 import functools
@@ -6,7 +13,6 @@ import io
 import warnings
 import zlib
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -47,21 +53,30 @@ def read_packed(source: Source, frames: Sequence[int]) -> Array:
     table = read_frame_table(source)
     entries = table["streams"][location.stream]
     check_range("a packed video", sorted(frames), len(entries))
-    stored_frames = sorted({frame for frame in frames if entries[frame]})  # a frame without a mask has no entry
+    decoded = _fetch_frames(source, entries, sorted({frame for frame in frames if entries[frame]}))
+    arrays = [decoded[frame] if frame in decoded else np.full(table["size"], UNLABELLED, np.uint8) for frame in frames]
+    if not arrays:
+        return np.empty((0, *table["size"]), np.uint8)
+    has_colour = source.kind == "image" and any(array.ndim == 3 for array in arrays)
+    if has_colour:  # the grey frames of a colour video are stored with one channel
+        arrays = [array if array.ndim == 3 else np.repeat(array[..., None], 3, -1) for array in arrays]
+    return np.stack(arrays)
+
+
+def _fetch_frames(source: Source, entries: Sequence[Any], stored_frames: Sequence[int]) -> dict[int, Array]:
+    """Return frame → decoded array, for frames in ascending order that have an entry in the frame table."""
     byte_ranges = []
     checksums = []
     for frame in stored_frames:
         offset, length, checksum = entries[frame]
         byte_ranges.append((offset, offset + length))
         checksums.append(checksum)
-    files = _fetch_intact(
-        source.url, location, byte_ranges, is_intact=lambda files: [zlib.crc32(file) for file in files] == checksums
-    )
-    decoded = {frame: _decode(file, source.kind) for frame, file in zip(stored_frames, files, strict=True)}
-    arrays = [decoded[frame] if frame in decoded else np.full(table["size"], UNLABELLED, np.uint8) for frame in frames]
-    if source.kind == "image" and any(array.ndim == 3 for array in arrays):  # grey frames are stored as such
-        arrays = [array if array.ndim == 3 else np.repeat(array[..., None], 3, -1) for array in arrays]
-    return np.stack(arrays) if arrays else np.empty((0, *table["size"]), np.uint8)
+
+    def is_intact(files: list[bytes]) -> bool:
+        return [zlib.crc32(file) for file in files] == checksums
+
+    files = _fetch_intact(source.url, source.options, byte_ranges, is_intact)
+    return {frame: _decode(file, source.kind) for frame, file in zip(stored_frames, files, strict=True)}
 
 
 def read_frame_table(source: Source) -> dict[str, Any]:
@@ -88,52 +103,60 @@ def _fetch_intact(
 ) -> list[bytes]:
     """Fetch and verify files of a shard.
 
-    They count as damaged data only if the check fails twice, and the shard has the right size. Any other failure is
-    attributed to the store.
+    Raises:
+        DataError: the files fail ``is_intact`` twice, although the shard has the size that the index records.
+        StoreError: any other failure.
     """
     url = f"{root}/{format_shard_name(location.shard)}"
-
-    def fetch_size(filesystem: Any, path: str) -> int | None:
-        filesystem.invalidate_cache()
-        size: int | None = filesystem.size(path)
-        return size
-
-    def require_size(size: int | None) -> None:
-        if size not in (None, location.size):
-            raise StoreError(
-                f"{url} is truncated or replaced: it has {size} bytes, but the index says {location.size}. No case is "
-                f"counted as damaged. To mend it, {_REPACK_ADVICE}. {_suggest_resuming()}"
-            ) from None
-
     try:
-        contents = _fetch_ranges(url, byte_ranges)
+        files = _fetch_ranges(url, byte_ranges)
     except StoreError:
-        size = None
-        with suppress(Exception):  # the store may be unreachable
-            size = fetch_size(*open_filesystem(url))
-        require_size(size)
+        _reject_wrong_size(url, _try_fetch_size(url), location.size)  # a truncated shard is the better explanation
         raise
-    if is_intact(contents):
-        return contents
-    if (size := retry(url, fetch_size, _suggest_checking_store())) is None:
+    if is_intact(files):
+        return files
+
+    size = retry(url, _fetch_size, _suggest_checking_store())
+    if size is None:
         raise StoreError(f"{url} gave wrong bytes, and the store does not tell its size. {_suggest_checking_store()}")
-    require_size(size)
-    contents = _fetch_ranges(url, byte_ranges)
-    if is_intact(contents):
-        return contents
+    _reject_wrong_size(url, size, location.size)
+
+    files = _fetch_ranges(url, byte_ranges)  # the first transfer may have been faulty
+    if is_intact(files):
+        return files
+    start, _ = byte_ranges[0]
+    _, end = byte_ranges[-1]
     raise DataError(
-        f"{url} has been altered between bytes {byte_ranges[0][0]} and {byte_ranges[-1][1]}. To mend it, remove the "
-        f"shard and {_REPACK_ADVICE}."
+        f"{url} has been altered between bytes {start} and {end}. To mend it, remove the shard and {_REPACK_ADVICE}."
     )
+
+
+def _fetch_size(filesystem: Any, path: str) -> int | None:
+    """Return the current size of a file; None if the store does not tell it."""
+    filesystem.invalidate_cache()
+    size: int | None = filesystem.size(path)
+    return size
+
+
+def _try_fetch_size(url: str) -> int | None:
+    """Ask once for the size of a file; None if that fails."""
+    try:
+        return _fetch_size(*open_filesystem(url))
+    except Exception:  # the store may be unreachable
+        return None
+
+
+def _reject_wrong_size(url: str, size: int | None, expected_size: int) -> None:
+    if size is not None and size != expected_size:
+        raise StoreError(
+            f"{url} is truncated or replaced: it has {size} bytes, but the index says {expected_size}. No case is "
+            f"counted as damaged. To mend it, {_REPACK_ADVICE}. {_suggest_resuming()}"
+        ) from None
 
 
 def _fetch_ranges(url: str, byte_ranges: Sequence[ByteRange]) -> list[bytes]:
     """Fetch byte ranges, given in ascending order, with one request for all that lie close together."""
-    merged_ranges: list[ByteRange] = []
-    for start, end in byte_ranges:
-        if merged_ranges and start - merged_ranges[-1][1] < MERGE_GAP_BYTES:
-            start, _ = merged_ranges.pop()
-        merged_ranges.append((start, end))
+    merged_ranges = _merge_close_ranges(byte_ranges)
     chunks = read_ranges(url, merged_ranges, _suggest_checking_store()) if merged_ranges else []
     chunk_starts = [start for start, _ in merged_ranges]
     contents = []
@@ -142,6 +165,18 @@ def _fetch_ranges(url: str, byte_ranges: Sequence[ByteRange]) -> list[bytes]:
         chunk_start = chunk_starts[chunk_index]
         contents.append(chunks[chunk_index][start - chunk_start : end - chunk_start])
     return contents
+
+
+def _merge_close_ranges(byte_ranges: Sequence[ByteRange]) -> list[ByteRange]:
+    merged: list[ByteRange] = []
+    for start, end in byte_ranges:
+        if merged:
+            previous_start, previous_end = merged[-1]
+            if start - previous_end < MERGE_GAP_BYTES:
+                merged[-1] = (previous_start, end)
+                continue
+        merged.append((start, end))
+    return merged
 
 
 def _decode(file: bytes, kind: str) -> Array:

@@ -20,7 +20,8 @@ from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import find_mask_output
 from medvid_standard.formats.series import is_dicom
-from medvid_standard.shards.layout import digest, serialise_case
+from medvid_standard.shards.index_rows import serialise_case
+from medvid_standard.shards.layout import digest
 from medvid_standard.shards.times import frame_times
 
 MAX_DECODED_BYTES = 100_000_000

@@ -14,12 +14,14 @@ rows that are struck out or marked in a column ``exclude`` are refused.
 """
 
 from medvid.measuring.names import id_key
-from medvid_standard.tables.columns import HeaderIndex, TableColumn, column_key, format_rows
+from medvid_standard.tables.columns import TableColumn, format_rows
 from medvid_standard.tables.dates import parse_date_candidates
+from medvid_standard.tables.headers import HeaderIndex, column_key
 from medvid_standard.tables.lines import read_lines
 from medvid_standard.tables.numbers import strip_decimal_zeros
 from medvid_standard.tables.ranges import read_measurements
-from medvid_standard.tables.table import SUFFIXES, UNKNOWN, ParsedTable, is_table, open_table
+from medvid_standard.tables.rows import UNKNOWN
+from medvid_standard.tables.table import SUFFIXES, ParsedTable, is_table, open_table
 from medvid_standard.tables.text import read_label_file
 
 __all__ = [

@@ -6,13 +6,12 @@ For example:
 - ``03/04/2021`` is the 3rd of April in a column that also has ``25/04/2021``.
 - ``benign`` becomes ``Benign`` in a column where that spelling is commoner.
 
-A number or date that the table does not settle raises a `DataError` that names its row. `HeaderIndex` looks columns up
-by name.
+A number or date that the table does not settle raises a `DataError` that names its row. A *placeholder* is a
+cell that means "unknown", such as ``?``. A *note* is a warning for the user; the methods add theirs to ``notes``.
 """
 
 import datetime
 import re
-import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -20,27 +19,30 @@ from pathlib import Path
 
 from medvid.cohort.identifiers import is_identifying
 from medvid.cohort.notes import reword
-from medvid.measuring.names import id_key, is_missing_value, normalise_characters
+from medvid.measuring.names import id_key, is_missing_value
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note
-from medvid_standard.tables.classes import warn_of_suspicious_classes
-from medvid_standard.tables.dates import clock_seconds, parse_date_candidates
-from medvid_standard.tables.numbers import (
-    ParsedNumber,
-    advise_on_non_number,
-    conversion_factor,
-    normalise_unit,
-    parse_number_cell,
-    strip_decimal_zeros,
+from medvid_standard.tables.classes import (
+    find_class_placeholders,
+    normalise_numeric_classes,
+    warn_of_suspicious_classes,
 )
+from medvid_standard.tables.column_numbers import resolve_numbers
+from medvid_standard.tables.dates import (
+    clock_seconds,
+    explain_unreadable_date,
+    find_proven_orders,
+    list_possible_dates,
+    parse_date_candidates,
+)
+from medvid_standard.tables.numbers import ParsedNumber, advise_on_non_number, normalise_unit, parse_number_cell
 from medvid_standard.tables.spellings import group_spellings, is_placeholder, loose_key, quote_spellings
 
 MAX_QUOTED_CHARACTERS = 60
 """How much of a cell a message quotes."""
 
+_MAX_LISTED_IDS = 3
 _SCIENTIFIC_NOTATION = re.compile(r"\d(?:[.,]\d+)?[Ee]\+\d\d")
-
-_NAME_WITH_UNIT = re.compile(r"(.+?)(?:[(\[]([^()\[\]]{1,12})[)\]]|(%))")
 
 
 def format_rows(numbers: Iterable[int]) -> str:
@@ -50,69 +52,6 @@ def format_rows(numbers: Iterable[int]) -> str:
         return f"row {names[0]}"
     total = f" ({len(names)} in all)" if len(names) > 5 else ""
     return f"rows {join_truncated(names)}{total}"
-
-
-def _is_placeholder_id(text: str) -> bool:
-    """Whether an id is ``same``, or a placeholder of more than two characters, such as ``unknown``."""
-    return (len(text) > 2 and is_placeholder(text)) or text.lower() == "same"
-
-
-def _find_proven_orders(all_candidates: Iterable[Mapping[str, datetime.datetime]]) -> set[str]:
-    """Return the orders of day and month that some cell proves: ``25/04/2021`` proves ``dmy``."""
-    orders = {order for date_by_order in all_candidates if len(date_by_order) == 1 for order in date_by_order}
-    return orders - {""}  # the key of a date whose order does not matter, such as 3 April 2021
-
-
-def _list_possible_dates(
-    text: str, date_by_order: Mapping[str, datetime.datetime], proven_orders: set[str]
-) -> set[datetime.datetime]:
-    """Return the dates that a cell may mean, given the orders of day and month that its column proves."""
-    if len(date_by_order) == 1:
-        return set(date_by_order.values())
-    if proven_orders:
-        orders = proven_orders
-    elif re.match(r"\d+\. ?\d+\.", text):  # 03.04.2021
-        orders = {"dmy"}
-    else:
-        orders = set(date_by_order)
-    return {date_by_order[order] for order in orders if order in date_by_order}
-
-
-def _explain_unreadable_date(text: str, has_candidates: bool) -> str:
-    if re.fullmatch(r"\d{5}([.,]\d+)?", text):
-        return "it may be a spreadsheet's count of days"
-    if has_candidates:
-        return "day and month could be in either order"
-    return "it is not a calendar date"
-
-
-def _find_class_placeholders(texts: set[str], configured_names: set[str]) -> set[str]:
-    """Return the texts in a column of classes that mean "unknown"."""
-    possible_classes = {text for text in texts if text.isalpha() and len(text) == 2}  # such as ND
-    if any(text.startswith("+") for text in texts):
-        possible_classes.add("-")  # the opposite of +
-    return {text for text in texts - configured_names - possible_classes if is_missing_value(text)}
-
-
-def _normalise_numeric_classes(class_by_text: Mapping[str, str], configured_names: set[str]) -> dict[str, str]:
-    """Return text → class, with classes that are numbers in their plain form. Configured names stay as they are.
-
-    A typographic minus becomes ``-``, so that the classes are ordered by value. ``1.0`` becomes ``1`` if all classes
-    are integers, or if ``1`` is configured.
-    """
-    normalised = dict(class_by_text)
-    for text, name in class_by_text.items():
-        is_negative_number = re.fullmatch(r"-[\d.]+", normalise_characters(name))
-        if is_negative_number and name not in configured_names:
-            normalised[text] = normalise_characters(name)
-    short_name_by_text = {text: strip_decimal_zeros(name) for text, name in normalised.items() if name}
-    are_all_integers = all(name.lstrip("+-").isdecimal() for name in short_name_by_text.values())
-    for text, short_name in short_name_by_text.items():
-        if normalised[text] in configured_names:
-            continue
-        if are_all_integers or short_name in configured_names:
-            normalised[text] = short_name
-    return normalised
 
 
 @dataclass(frozen=True)
@@ -132,7 +71,7 @@ class TableColumn:
     name: str
     texts: Mapping[int, str]
     notes: list[Note] = field(default_factory=list)
-    get_decimal_mark: Callable[[], str] = str
+    get_decimal_mark: Callable[[], str] = str  # str() is "": unknown
     table_description: str = ""
 
     def format_location(self, row: int) -> str:
@@ -149,17 +88,20 @@ class TableColumn:
     def drop_placeholders(self, is_unknown: Callable[[str], bool] = is_placeholder) -> dict[int, str]:
         """Return the cells that are not placeholders such as ``?``; the placeholders get a note."""
         placeholders = {text for text in set(self.texts.values()) if is_unknown(text)}
+        self._note_placeholders(placeholders)
+        return {row: text for row, text in self.texts.items() if text not in placeholders}
+
+    def _note_placeholders(self, placeholders: set[str]) -> None:
         if placeholders:
             rows = format_rows(row for row, text in self.texts.items() if text in placeholders)
             self.add_note(f"{quote_spellings(sorted(placeholders))} in {rows} is treated as unknown")
-        return {row: text for row, text in self.texts.items() if text not in placeholders}
 
     def numbers(self, unit: str = "") -> dict[int, float]:
         """Read numbers.
 
         Args:
-            unit: the unit to convert to, and that of bare numbers if the header names none. Default: the header's,
-                else the one that the cells share.
+            unit: the unit to convert to. A cell without a unit is in the header's, or else in this one. By default,
+                numbers are converted to the header's unit; if it names none, all cells must have the same.
 
         Raises:
             DataError: a cell is not one number, ``1,234`` could mean two, or units do not fit.
@@ -174,94 +116,7 @@ class TableColumn:
                     f"{advise_on_non_number(text)}"
                 )
             numbers[row] = number
-        values = self._resolve_separators(numbers)
-        return self._convert_units(numbers, values, target_unit=normalise_unit(unit) or unit)
-
-    def _resolve_separators(self, numbers: Mapping[int, ParsedNumber]) -> dict[int, float]:
-        """Return the values, after deciding whether ``1,234`` or ``1.234`` has a decimal or a thousands separator.
-
-        Such an ambiguous cell was parsed as 1.234. Its mark is, by the first rule that applies:
-
-        1. a thousands separator, if other cells use it only as that;
-        2. a decimal mark, if it is the only one that other cells use, or if it is a point and none uses a comma;
-        3. an error.
-        """
-        values = {row: number.value for row, number in numbers.items()}
-        ambiguous_marks = {row: number.decimal_mark for row, number in numbers.items() if number.is_ambiguous}
-        if not ambiguous_marks:
-            return values
-        # What the unambiguous cells use: those of this column, or else those of the whole table.
-        decimal_marks = {
-            number.decimal_mark for number in numbers.values() if number.decimal_mark and not number.is_ambiguous
-        }
-        decimal_marks = decimal_marks or set(self.get_decimal_mark())
-        thousands_marks = {number.thousands_separator for number in numbers.values()}
-        for row, mark in ambiguous_marks.items():
-            is_thousands_mark = mark in thousands_marks and mark not in decimal_marks
-            is_point_by_default = mark != "," and "," not in decimal_marks
-            is_decimal_mark = decimal_marks == {mark} or is_point_by_default
-            if is_thousands_mark:
-                values[row] = float(round(values[row] * 1000))
-            elif not is_decimal_mark:
-                text = self.texts[row]
-                raise DataError(
-                    f"{self.format_location(row)}: {text!r} may mean {values[row]:g} or {values[row] * 1000:.0f}. "
-                    "Write numbers without thousands separators, and decimals with a point throughout."
-                )
-        return values
-
-    def _convert_units(
-        self, numbers: Mapping[int, ParsedNumber], values: dict[int, float], target_unit: str
-    ) -> dict[int, float]:
-        """Convert the values to one unit; by default, to that of the header."""
-        first_row_by_unit = {number.unit: row for row, number in reversed(list(numbers.items())) if number.unit}
-        header_unit = split_header(self.name)[1]
-        target_unit = target_unit or header_unit
-        if not target_unit:
-            self._require_one_unit(first_row_by_unit)
-        if "%" in first_row_by_unit:
-            self._reject_fractions(numbers, values, percentage_row=first_row_by_unit["%"])
-        if not target_unit:
-            return values
-        rows_with_other_unit = [row for unit, row in first_row_by_unit.items() if unit != target_unit]
-        for row, number in numbers.items():
-            stated_unit = number.unit or header_unit
-            if not stated_unit and rows_with_other_unit:
-                other_row = rows_with_other_unit[0]
-                raise DataError(
-                    f"{self.format_location(row)}: {self.texts[row]!r} has no unit, "
-                    f"unlike {self.texts[other_row]!r} in row {other_row}. Write all in {target_unit}."
-                )
-            unit = stated_unit or target_unit
-            if (scale := conversion_factor(unit, target_unit)) is None:
-                raise DataError(
-                    f"{self.format_location(row)}: the unit of {self.texts[row]!r} is {unit}. "
-                    f"Write it in {target_unit}."
-                )
-            if scale != 1:
-                values[row] = float(f"{values[row] * scale:.12g}")  # without floating-point error in the last digits
-        return values
-
-    def _require_one_unit(self, first_row_by_unit: Mapping[str, int]) -> None:
-        """Raise a `DataError` if the cells have different units."""
-        if len(first_row_by_unit) > 1:
-            first, second = sorted(first_row_by_unit.values())[:2]
-            raise DataError(
-                f"{self.format_location(second)}: "
-                f"{self.texts[second]!r} has a different unit from {self.texts[first]!r} in row {first}. "
-                "Use one unit in the whole column."
-            )
-
-    def _reject_fractions(
-        self, numbers: Mapping[int, ParsedNumber], values: Mapping[int, float], percentage_row: int
-    ) -> None:
-        """Raise a `DataError` for a bare ``0.55`` beside ``60%``: it may mean 55 % or 0.55 %."""
-        fraction_rows = [row for row, number in numbers.items() if not number.unit and 0 < number.value < 1]
-        if fraction_rows and max(values[row] for row in numbers if numbers[row].unit) > 1:
-            raise DataError(
-                f"{self.format_location(fraction_rows[0])}: {self.texts[fraction_rows[0]]!r} may be a fraction, "
-                f"while row {percentage_row} has {self.texts[percentage_row]!r}. Use one unit in the whole column."
-            )
+        return resolve_numbers(self, numbers, target_unit=normalise_unit(unit) or unit)
 
     def seconds(self) -> dict[int, float]:
         """Read seconds, or clock times: ``1:05`` is 65 seconds, and so is ``0:01:05``.
@@ -278,25 +133,25 @@ class TableColumn:
     def dates(self) -> dict[int, datetime.datetime]:
         """Read dates, with or without a time of day; only one in ISO form can have a time zone.
 
-        ``03/04/2021`` is read in the day-month order that unambiguous cells establish; ``03.04.2021`` has the day first
-        unless they establish the opposite. Errors do not quote the cell, since a date may identify a patient.
+        The other cells decide whether ``03/04/2021`` has the day first; see `list_possible_dates`. Errors do not quote
+        the cell, since a date may identify a patient.
 
         Raises:
             DataError: a cell is no date, or the order of day and month is unknown.
         """
         texts = self.drop_placeholders()
         candidates_by_text = {text: parse_date_candidates(text) for text in set(texts.values())}
-        proven_orders = _find_proven_orders(candidates_by_text.values())
+        proven_orders = find_proven_orders(candidates_by_text.values())
         date_by_row = {}
         for row, text in texts.items():
-            candidates = _list_possible_dates(text, candidates_by_text[text], proven_orders)
-            if len(candidates) != 1:
-                reason = _explain_unreadable_date(text, has_candidates=bool(candidates))
+            dates = list_possible_dates(text, candidates_by_text[text], proven_orders)
+            if len(dates) != 1:
+                reason = explain_unreadable_date(text, is_ambiguous=len(dates) > 1)
                 raise DataError(
                     f"{self.format_location(row)}: the date is ambiguous or invalid ({reason}). "
                     "Write it as year-month-day: 2020-12-31."
                 )
-            (date_by_row[row],) = candidates
+            date_by_row[row] = dates.pop()
         return date_by_row
 
     def unify_spellings(
@@ -305,9 +160,9 @@ class TableColumn:
         """Map each text to its canonical spelling: the configured one, else the commonest. Merges get a note.
 
         Args:
-            configured: names that stay distinct, however similar they are.
-            setting: the setting that configures them, for the notes.
-            texts: the names in the cells, if a cell may hold several.
+            configured: names that the user has listed in a setting. They stay distinct, however similar they are.
+            setting: the name of that setting without ``dataset.``, for the notes.
+            texts: the single names, if a cell may hold several, as ``a|b`` does. Default: the cells.
         """
         texts = texts or list(self.texts.values())
         configured_names = set(configured)
@@ -315,7 +170,7 @@ class TableColumn:
         remedy = f"; if they are separate classes, list all in dataset.{setting}" if setting else ""
         for group in group_spellings([*texts, *configured_names]):
             configured_spellings = [text for text in group if text in configured_names]
-            if len(configured_spellings) > 1:
+            if len(configured_spellings) > 1:  # the user tells them apart
                 continue
             used_spellings = [text for text in group if text in canonical]
             name = configured_spellings[0] if configured_spellings else group[0]  # the commonest comes first
@@ -332,10 +187,10 @@ class TableColumn:
         """
         texts = texts or list(self.texts.values())
         configured_names = set(configured)
-        placeholders = _find_class_placeholders(set(texts), configured_names)
-        self.drop_placeholders(placeholders.__contains__)  # adds the note on them
+        placeholders = find_class_placeholders(set(texts), configured_names)
+        self._note_placeholders(placeholders.intersection(self.texts.values()))
         class_by_text = self.unify_spellings(configured, setting, texts) | dict.fromkeys(placeholders, "")
-        class_by_text = _normalise_numeric_classes(class_by_text, configured_names)
+        class_by_text = normalise_numeric_classes(class_by_text, configured_names)
         class_counts = Counter(class_by_text[text] for text in texts if class_by_text[text])
         for warning in warn_of_suspicious_classes(class_counts, configured_names):
             self.add_note(warning)
@@ -352,24 +207,27 @@ class TableColumn:
         """
         self.check_ids()
         known_ids = self.drop_placeholders(lambda text: is_missing_value(text) and not text.isalpha())
-        groups = group_spellings(known_ids.values(), id_key)
-        if groups:
-            self.add_note(f"{self._name_spellings(groups)} are treated as one {kind}: spell it in one way")
-        canonical = {text: group[0] for group in groups for text in group}
-        id_by_row = {row: canonical.get(text, text) for row, text in known_ids.items()}
+
+        # Ids with the same `id_key` are merged. Those that are merely similar, as P-01 and p1 are, only get a note.
+        merged_groups = group_spellings(known_ids.values(), id_key)
+        if merged_groups:
+            self.add_note(f"{self._describe_spellings(merged_groups)} are treated as one {kind}: spell it in one way")
+        commonest_spelling = {text: group[0] for group in merged_groups for text in group}
+        id_by_row = {row: commonest_spelling.get(text, text) for row, text in known_ids.items()}
         if similar_groups := group_spellings(id_by_row.values(), loose_key):
-            spellings = self._name_spellings(similar_groups)
+            spellings = self._describe_spellings(similar_groups)
             self.add_note(f"{spellings} are treated as different: if they are one {kind}, spell it one way")
         if placeholders := sorted({text for text in id_by_row.values() if _is_placeholder_id(text)}):
             self.add_note(f"all rows with {quote_spellings(placeholders)} are treated as one {kind}")
         return id_by_row
 
-    def _name_spellings(self, groups: Sequence[Sequence[str]]) -> str:
+    def _describe_spellings(self, groups: Sequence[Sequence[str]]) -> str:
         """Return the spellings of the first few ids for a note; only their rows if they identify patients."""
         if not is_identifying(self.name):
-            return join_truncated([quote_spellings(group) for group in groups], 3)
-        rows_of_ids = ([row for row, text in self.texts.items() if text in group] for group in groups[:4])
-        return join_truncated([f"the spellings in {format_rows(rows)}" for rows in rows_of_ids], 3)
+            return join_truncated([quote_spellings(group) for group in groups], _MAX_LISTED_IDS)
+        first_groups = groups[: _MAX_LISTED_IDS + 1]  # one more, so that the list is shown as truncated
+        rows_of_ids = ([row for row, text in self.texts.items() if text in group] for group in first_groups)
+        return join_truncated([f"the spellings in {format_rows(rows)}" for rows in rows_of_ids], _MAX_LISTED_IDS)
 
     def check_ids(self) -> None:
         """Raise a `DataError` for ids such as ``1.23E+11``, whose last digits a spreadsheet has dropped."""
@@ -381,42 +239,6 @@ class TableColumn:
                 )
 
 
-def column_key(name: str) -> str:
-    """Return a name without case, spaces and punctuation: ``groupid`` for ``Group ID``."""
-    name = unicodedata.normalize("NFKC", name).casefold()
-    return name if name.isalnum() else re.sub(r"[\W_]", "", name)
-
-
-def split_header(name: str) -> tuple[str, str]:
-    """Return a column's name and the unit behind it, if any: ``LVIDd`` and ``mm`` for ``LVIDd (mm)``."""
-    match = _NAME_WITH_UNIT.fullmatch(name) if name.endswith((")", "]", "%")) else None
-    unit = normalise_unit(match[2] or match[3]) if match else ""
-    return (match[1].strip(), unit) if match and unit else (name, "")
-
-
-class HeaderIndex:
-    """The column names of a header line, indexed for lookup by exact, normalised or unit-less name."""
-
-    def __init__(self, names: Iterable[str]) -> None:
-        self._by_lower_case: dict[str, list[str]] = {}
-        self._by_key: dict[str, list[str]] = {}
-        self._by_key_without_unit: dict[str, list[str]] = {}
-        for name in filter(None, names):
-            self._by_lower_case.setdefault(name.lower(), []).append(name)
-            self._by_key.setdefault(column_key(name), []).append(name)
-            base_name, unit = split_header(name)
-            if unit:
-                self._by_key_without_unit.setdefault(column_key(base_name), []).append(name)
-
-    def matches(self, names: Sequence[str]) -> list[str]:
-        """Return the best matching columns for the first of these names that has any; several if they tie."""
-        for name in names:
-            columns = self._by_lower_case.get(name.lower(), [])
-            is_exact_with_capitals = name in columns and name != name.lower()  # then "EF" is preferred to "ef"
-            if is_exact_with_capitals:
-                return [column for column in columns if column == name]
-            if key := column_key(name):
-                columns = columns or self._by_key.get(key) or self._by_key_without_unit.get(key, [])
-            if columns:
-                return columns
-        return []
+def _is_placeholder_id(text: str) -> bool:
+    """Whether an id is ``same``, or a placeholder of more than two characters, such as ``unknown``."""
+    return (len(text) > 2 and is_placeholder(text)) or text.lower() == "same"

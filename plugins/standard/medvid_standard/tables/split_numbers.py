@@ -13,7 +13,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from medvid_standard.tables.columns import column_key
+from medvid_standard.tables.headers import column_key
 from medvid_standard.tables.text import Line
 
 _INTEGER = re.compile(r"-?[0-9]+")

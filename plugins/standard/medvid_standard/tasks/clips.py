@@ -27,8 +27,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from medvid.formatting import UNDEFINED, joined
-from medvid.formatting import number as as_text
+from medvid.formatting import UNDEFINED, joined, number
 from medvid.measuring.reasons import IMPLAUSIBLE
 from medvid.measuring.vocabulary import find_normal, is_ejection_fraction_name, rate_health
 from medvid_core.arrays import Floats
@@ -378,7 +377,7 @@ class Regression(Task):
         """Return true and predicted numbers."""
         cells = []
         for suffix in list_column_suffixes(output)[:_MAX_REPORTED_NUMBERS]:
-            true, predicted = (as_text(row.get(f"{kind}/{suffix}", math.nan)) for kind in ("true", "predicted"))
+            true, predicted = (number(row.get(f"{kind}/{suffix}", math.nan)) for kind in ("true", "predicted"))
             cells += [true, predicted + _format_warning_suffix(row, suffix)]
         return cells
 

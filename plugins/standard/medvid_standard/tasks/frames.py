@@ -11,8 +11,7 @@ from typing import Any
 import numpy as np
 
 from medvid.cohort.targets import collect_frame_labels
-from medvid.formatting import UNDEFINED
-from medvid.formatting import number as as_text
+from medvid.formatting import UNDEFINED, number
 from medvid.measuring.vocabulary import find_background
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
@@ -214,7 +213,7 @@ class Anomaly(Task):
         """Return whether a video is abnormal, and its score."""
         true = row.get(f"true/{output.name}", math.nan)
         true_label = UNDEFINED if math.isnan(true) else _name_anomaly_label(true)
-        return [true_label, as_text(row.get(f"score/{output.name}", math.nan))]
+        return [true_label, number(row.get(f"score/{output.name}", math.nan))]
 
     def pictures(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
         """Return the score distributions of normal and abnormal frames and videos, and their ROC curves."""

@@ -42,17 +42,15 @@ class Instants(FrameClassification):
         A network that is sure of an event, but not of its frame, thus gives one time with a high probability.
         """
         concentrated = np.zeros_like(predicted)
-        for curve, peaks in zip(predicted.T[1:], concentrated.T[1:], strict=True):
-            nearby = np.lib.stride_tricks.sliding_window_view(np.pad(curve, _NEARBY_FRAMES), 2 * _NEARBY_FRAMES + 1)
-            is_high = curve > np.maximum(_MIN_PROBABILITY, _MIN_PEAK_FRACTION * nearby.max(1))
-            runs = np.flatnonzero(np.diff(np.pad(is_high, 1))).reshape(-1, 2)
-            for start, stop in runs:
+        for class_index in range(1, predicted.shape[1]):
+            curve = predicted[:, class_index]
+            for start, stop in _find_peaks(curve):
                 cumulative = curve[start:stop].cumsum()
-                if curve[start:stop].max() >= _MIN_PEAK_HEIGHT:
-                    median_frame = start + cumulative.searchsorted(cumulative[-1] / 2)
-                    peaks[median_frame] = cumulative[-1]
-        concentrated /= concentrated.sum(1, keepdims=True).clip(1)
-        concentrated[:, 0] = (1 - concentrated.sum(1)).clip(0)  # the background gets the remainder
+                mass = cumulative[-1]
+                median_frame = start + cumulative.searchsorted(mass / 2)
+                concentrated[median_frame, class_index] = mass
+        concentrated /= concentrated.sum(1, keepdims=True).clip(min=1)  # a frame's total must not exceed 1
+        concentrated[:, 0] = (1 - concentrated.sum(1)).clip(min=0)  # the background gets the remainder
         return concentrated
 
     def fit(self, output: OutputSpec, case: ScoredCase) -> float:
@@ -63,9 +61,19 @@ class Instants(FrameClassification):
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
         """Return a line that states how many of the labelled instants were detected."""
         matched, predicted, true = _count_instants(output, case)
-        return (
-            [f"{output.name}: {matched} of {true} found, and {predicted - matched} false"] if predicted + true else []
-        )
+        if predicted + true == 0:
+            return []
+        return [f"{output.name}: {matched} of {true} found, and {predicted - matched} false"]
+
+
+def _find_peaks(curve: Floats) -> list[tuple[int, int]]:
+    """Return the first frame, and the one after the last, of each peak in a class's probabilities [T]."""
+    windows = np.lib.stride_tricks.sliding_window_view(np.pad(curve, _NEARBY_FRAMES), 2 * _NEARBY_FRAMES + 1)
+    nearby_maximum = windows.max(1)
+    is_high = curve > np.maximum(_MIN_PROBABILITY, _MIN_PEAK_FRACTION * nearby_maximum)
+    edges = np.flatnonzero(np.diff(np.pad(is_high, 1)))  # where runs of high frames start and stop, in turn
+    runs = zip(edges[0::2], edges[1::2], strict=True)
+    return [(start, stop) for start, stop in runs if curve[start:stop].max() >= _MIN_PEAK_HEIGHT]
 
 
 def _count_instants(output: OutputSpec, case: ScoredCase) -> list[int]:

@@ -28,7 +28,7 @@ from medvid_standard.datasets.layouts import class_folders, ovarian, videos, vos
 from medvid_standard.datasets.layouts.unlabelled import _find_cases
 from medvid_standard.formats import dicom_seg, nifti, series
 from medvid_standard.tools.check.findings import check_data
-from medvid_standard.tools.check.page import format_findings
+from medvid_standard.tools.check.summary import format_findings
 
 FRAMES, SIZE = 5, (13, 18)  # the bits of a frame do not fill whole bytes
 RIGHT, DOWN = np.array([0.6, 0.8, 0]), np.array([0, 0, -1.0])

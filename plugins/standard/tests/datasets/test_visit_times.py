@@ -8,7 +8,7 @@ from PIL import Image
 from medvid_core import DataError
 from medvid_standard.datasets.manifest import index, unlabelled
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
-from medvid_standard.shards.layout import serialise_case
+from medvid_standard.shards.index_rows import serialise_case
 
 
 def read(folder, *times, header="visit_time", values=(50, 51, 52)):

@@ -34,7 +34,7 @@ from medvid_core.plugins import registry
 from medvid_core.remarks import Remark
 from medvid_standard.baselines import trivial as baselines
 from medvid_standard.datasets.stills import FRAMES_NOTE, STILLS_NOTE
-from medvid_standard.shards import dataset, layout, reader, store, writer
+from medvid_standard.shards import dataset, index_rows, layout, reader, store, writer
 from medvid_standard.shards.times import frame_times
 from medvid_standard.tools.pack import pack as packing
 from medvid_standard.tools.pack.pack import pack
@@ -151,7 +151,7 @@ def test_each_case_keeps_its_notes_and_their_kind(tmp_path):
     ],
 )
 def test_a_stored_note_is_recognised_in_each_of_its_wordings(text, code):
-    assert layout.restore_notes([text], [text]) == (Remark("note", text, code=code),)
+    assert index_rows.restore_notes([text], [text]) == (Remark("note", text, code=code),)
 
 
 def everything(folder):
@@ -186,7 +186,7 @@ def test_streams_of_every_kind_are_kept(tmp_path, monkeypatch):
     case = Case(case_id="a", group_id="b", frames=5, streams=streams)
     with open(tmp_path / layout.format_shard_name(0), "wb") as tar:
         row = {**writer.write_case(tar, "0", case, ()), "shard": [0, tar.tell()]}
-    copy = layout.deserialise_case(json.loads(json.dumps(row)), str(tmp_path))
+    copy = index_rows.deserialise_case(json.loads(json.dumps(row)), str(tmp_path))
     assert_same(Index(cases=(copy,), outputs=()), Index(cases=(case,), outputs=()))
     with pytest.raises(DataError, match="Frame 5 was requested"):
         read_images(copy.streams["video"], [5])

@@ -27,7 +27,7 @@ from medvid_core.remarks import Note
 from medvid_standard.tables import UNKNOWN, ParsedTable, column_key
 from medvid_standard.tables.lines import read_lines
 from medvid_standard.tables.numbers import parse_number_cell
-from medvid_standard.tables.table import check_width
+from medvid_standard.tables.rows import check_width
 from medvid_standard.tables.text import Line
 
 IMAGE_FOLDER = "labeled-data"

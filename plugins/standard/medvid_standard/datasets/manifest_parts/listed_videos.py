@@ -26,7 +26,7 @@ from medvid_standard.datasets.manifest_parts.video_events import select_rows
 from medvid_standard.datasets.manifest_parts.video_rows import FileFinder
 from medvid_standard.formats.detect import reader_by_name
 from medvid_standard.tables import ParsedTable
-from medvid_standard.tables.columns import HeaderIndex
+from medvid_standard.tables.headers import HeaderIndex
 
 if TYPE_CHECKING:
     from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig

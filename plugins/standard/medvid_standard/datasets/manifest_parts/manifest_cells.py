@@ -22,9 +22,11 @@ from medvid.media.formats import strip_media_suffix
 from medvid_core.errors import DataError
 from medvid_standard.datasets.manifest_parts.labels import split_labels
 from medvid_standard.tables import ParsedTable, TableColumn, is_table
-from medvid_standard.tables.columns import format_rows, split_header
+from medvid_standard.tables.columns import format_rows
+from medvid_standard.tables.headers import split_header
 from medvid_standard.tables.numbers import conversion_factor, parse_number_cell
-from medvid_standard.tables.ranges import drop_impossible_values, note_other_scale
+from medvid_standard.tables.outliers import note_other_scale
+from medvid_standard.tables.ranges import drop_impossible_values
 from medvid_standard.tables.spellings import is_placeholder, quote_spellings
 
 _NUMBER_SEPARATOR = re.compile(r",? +(?=[\d.])|[x×\\;]")

@@ -14,7 +14,7 @@ from medvid.measuring.vocabulary import find_term
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
 from medvid_standard.datasets.manifest_parts.manifest_table import FILE_ALIASES, KNOWN_COLUMNS
 from medvid_standard.tables import open_table
-from medvid_standard.tables.columns import HeaderIndex, split_header
+from medvid_standard.tables.headers import HeaderIndex, split_header
 
 
 def choose_columns(table_path: Path, config: ManifestConfig, trained_model: NewData) -> ManifestConfig:

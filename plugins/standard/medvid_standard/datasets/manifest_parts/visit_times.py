@@ -15,8 +15,8 @@ from medvid.statistics.forecasting import DAY_S
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.remarks import Remark
 from medvid_standard.tables import TableColumn, strip_decimal_zeros
-from medvid_standard.tables.columns import split_header
 from medvid_standard.tables.dates import parse_date_candidates
+from medvid_standard.tables.headers import split_header
 from medvid_standard.tables.numbers import parse_number_cell
 
 YEAR_S = 365.25 * DAY_S

@@ -27,7 +27,8 @@ def run(arguments: argparse.Namespace) -> None:
     from medvid.system.progress import Progress
     from medvid_core.errors import DataError
     from medvid_standard.tools.check.findings import check_data
-    from medvid_standard.tools.check.page import format_findings, holds_other_data, write_findings
+    from medvid_standard.tools.check.page import holds_other_data, write_findings
+    from medvid_standard.tools.check.summary import format_findings
 
     require_dataset_overrides(arguments.settings)
     data = Path(arguments.data).resolve()

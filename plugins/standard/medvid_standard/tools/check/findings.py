@@ -1,6 +1,6 @@
 """Inspect every video and mask of a data set, and list what would stop a training or bias its result.
 
-`check_data` implements ``medvid-run data check``, and `medvid_standard.tools.check.page` presents its findings.
+`check_data` implements ``medvid-run data check``, and the modules ``summary`` and ``page`` present its findings.
 They have three levels:
 
 - *problems* stop a training, or cost it cases;

@@ -43,6 +43,7 @@ from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard.datasets.layouts.unlabelled import has_no_layout
 from medvid_standard.shards.dataset import filter_safe_defaults
+from medvid_standard.shards.index_rows import list_informational_notes, serialise_case
 from medvid_standard.shards.layout import (
     FORMAT,
     HEADER_FILE,
@@ -51,9 +52,7 @@ from medvid_standard.shards.layout import (
     ShardsHeader,
     digest,
     format_shard_name,
-    list_informational_notes,
     read_header,
-    serialise_case,
 )
 from medvid_standard.shards.writer import write_case
 from medvid_standard.tools.pack.destination import (

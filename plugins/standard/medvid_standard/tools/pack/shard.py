@@ -24,11 +24,8 @@ from medvid.media.files import FileVersion
 from medvid.system.hashes import hash_value
 from medvid_core.data.cases import Case, Index
 from medvid_core.io.json import parse_json
-from medvid_standard.shards.layout import (
-    format_shard_name,
-    serialise_case,
-    serialise_case_in_format_1,
-)
+from medvid_standard.shards.index_rows import serialise_case, serialise_case_in_format_1
+from medvid_standard.shards.layout import format_shard_name
 from medvid_standard.shards.store import read_file
 from medvid_standard.shards.writer import TAR_END_MARKER
 from medvid_standard.tools.pack.destination import has_size, upload_tar, write_file

@@ -22,9 +22,10 @@ from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard.datasets.manifest_parts.events.spans import CLIP_COLUMN, FRAME_COLUMN
 from medvid_standard.tables import ParsedTable, column_key, is_table, open_table
-from medvid_standard.tables.columns import HeaderIndex
-from medvid_standard.tables.lines import read_lines, split_lines
-from medvid_standard.tables.table import UNKNOWN
+from medvid_standard.tables.delimited import split_lines
+from medvid_standard.tables.headers import HeaderIndex
+from medvid_standard.tables.lines import read_lines
+from medvid_standard.tables.rows import UNKNOWN
 from medvid_standard.tables.text import Line, decode
 
 MEDIA_COLUMN = ("media file name", "media file path", "media file")

@@ -22,7 +22,7 @@ from medvid_standard.datasets.manifest_parts.events.spans import (
     read_frame_numbers,
 )
 from medvid_standard.tables import ParsedTable, TableColumn, column_key
-from medvid_standard.tables.columns import split_header
+from medvid_standard.tables.headers import split_header
 from medvid_standard.tables.numbers import parse_number_cell
 
 
