@@ -18,7 +18,8 @@ from medvid_core.errors import DataError
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.shapes import Origin, RunLengthMask, Shape, Size
 from medvid_standard.annotations.video_annotation import VideoAnnotation
-from medvid_standard.datasets.masks.mask_nrrd import find_reference_grid, place_nrrd
+from medvid_standard.datasets.masks.mask_nrrd import place_nrrd
+from medvid_standard.datasets.masks.nrrd_reference import find_reference_grid
 from medvid_standard.formats import nrrd
 from medvid_standard.formats.nrrd_segments import iter_labelled_frames, read_segment_list, time_axis
 from medvid_standard.formats.nrrd_storage import NrrdHeader, header

@@ -9,6 +9,7 @@ from PIL import Image, ImageDraw
 from pydicom import uid
 
 import medvid_core
+from medvid.media.fan_estimate import choose_sample_frames
 from medvid.media.text import read_redacted_frame
 from medvid.prediction.videos import plan_clips
 from medvid.testing.parity import load_module
@@ -169,7 +170,7 @@ def test_no_pixel_of_a_real_sector_is_changed(pattern):
     assert paths
     for path in paths:
         case = locate(path.parent, path.name).case("a")
-        source, frames = case.streams["video"], dicom.choose_sample_frames(case.frames)
+        source, frames = case.streams["video"], choose_sample_frames(case.frames)
         before = read_images(replace(source, as_recorded=True), frames)
         after = (
             read_images(source, frames)

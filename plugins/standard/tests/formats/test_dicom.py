@@ -183,7 +183,7 @@ def test_a_remembered_header_is_the_same_and_holds_no_identifier(tmp_path, monke
     dicom.release()
     first = find_loose_videos(folder)
     dicom.release()
-    monkeypatch.setattr(dicom, "_read_header", None)
+    monkeypatch.setattr(dicom.summary, "_read_header", None)
     assert find_loose_videos(folder) == first
     (kept,) = tmp_path.glob("cache/medvid/files/*")
     assert not any(word.encode() in kept.read_bytes() for word in ("Miller", NAME, ID, BIRTH, "1.2.3"))

@@ -42,7 +42,7 @@ from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
 from medvid_standard.datasets.masks.mask_names import is_healthy
 from medvid_standard.datasets.masks.mask_numbers import pair_by_frame_number
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
-from medvid_standard.datasets.masks.model_masks import are_numbered, are_predicted
+from medvid_standard.datasets.masks.prediction_traces import are_numbered, are_predicted
 
 LAYOUT = "what medvid-run predict wrote: a folder for each video, with masks/ and made.json"
 _ONLY_IMAGES_NOTE = Remark(

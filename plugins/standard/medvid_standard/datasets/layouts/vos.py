@@ -34,7 +34,7 @@ from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.masks.mask_classes import plan_classes
 from medvid_standard.datasets.masks.mask_noise import NOISE_MARGIN, WHITE, drop_noise_values
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
-from medvid_standard.datasets.masks.model_masks import are_predicted
+from medvid_standard.datasets.masks.prediction_traces import are_predicted
 from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.datasets.tables import respell_path
 from medvid_standard.tables import read_label_file

@@ -101,14 +101,24 @@ def read_frame_geometry(video: Source, num_frames: int) -> list[FrameGeometry]:
             )
             for frame in series.list_frames_metadata(video)
         ]
-    plane = None
-    layout = nifti.read_geometry(video.paths[0]) if video.reader in ("nifti", nifti.SLICE_READER) else None
-    if layout is not None and not layout.is_default:
-        across, down, normal, origin = layout.affines[0][:3].T
-        slice_index = (video.options or (0,))[0]
-        origin = origin + normal * slice_index
-        plane = Plane(*(tuple(vector.tolist()) for vector in (origin, across, down)))
-    return [FrameGeometry("", frame + 1, num_frames, "", plane) for frame in range(num_frames)]
+    plane = _read_nifti_plane(video)
+    return [
+        FrameGeometry(instance_id="", frame_number=frame + 1, frames=num_frames, frame_of_reference="", plane=plane)
+        for frame in range(num_frames)
+    ]
+
+
+def _read_nifti_plane(video: Source) -> Plane | None:
+    """Return the image plane of a clip; None unless it is a NIfTI file with a position."""
+    if video.reader not in ("nifti", nifti.SLICE_READER):
+        return None
+    layout = nifti.read_geometry(video.paths[0])
+    if layout.is_default:
+        return None
+    x_step, y_step, slice_step, volume_origin = layout.affines[0][:3].T
+    slice_index = video.options[0] if video.options else 0  # `nifti.SLICE_READER` reads one slice of a stack
+    origin = volume_origin + slice_step * slice_index
+    return Plane(tuple(origin.tolist()), tuple(x_step.tolist()), tuple(y_step.tolist()))
 
 
 def align_with_stack(path: str, video: Source, times: int) -> MaskAlignment | None:
@@ -117,9 +127,11 @@ def align_with_stack(path: str, video: Source, times: int) -> MaskAlignment | No
         return None
     mask = nifti.read_geometry(path)
     stack = nifti.read_geometry(video.paths[0])
-    if mask.shape != (*stack.shape[:3], times) or not (mask.is_default or stack.is_default):
+    has_stack_shape = mask.shape == (*stack.shape[:3], times)
+    if not has_stack_shape or not (mask.is_default or stack.is_default):
         return None
-    return MaskAlignment(tuple((video.options[0], time) for time in range(times)))
+    slice_index = video.options[0]
+    return MaskAlignment(tuple((slice_index, time) for time in range(times)))
 
 
 def align_nifti_mask(path: str, geometries: Sequence[FrameGeometry], size: tuple[int, int]) -> MaskAlignment:
@@ -134,10 +146,12 @@ def align_nifti_mask(path: str, geometries: Sequence[FrameGeometry], size: tuple
         DataError: the mask lies elsewhere, has another number of frames, or its header is ambiguous.
     """
     layout = nifti.read_geometry(path)
+    if not all(image.plane for image in geometries):
+        return _align_as_stored(path, layout, geometries, size)
+
     alignments: list[MaskAlignment] = []
     errors: list[DataError] = []
-    affines = layout.affines if all(image.plane for image in geometries) else ()
-    for affine in affines:
+    for affine in layout.affines:  # a header may have two, the qform and the sform; one that fits suffices
         try:
             alignments.append(_align_by_position(path, affine, layout.shape, geometries, size))
         except DataError as error:
@@ -147,11 +161,14 @@ def align_nifti_mask(path: str, geometries: Sequence[FrameGeometry], size: tuple
             f"The orientation of the mask {path} is ambiguous: its qform and sform contradict each other, and programs "
             "differ in which they follow. Save it with one affine in both forms."
         )
-    if alignments:
-        fits_only_by_chance = layout.is_default and alignments[0].turn != InPlaneTransform()
-        if not fits_only_by_chance:
+
+    if layout.is_default:  # such a header is no evidence for a flip or rotation, or for a misplaced mask
+        if alignments and alignments[0].turn == InPlaneTransform():
             return alignments[0]
-    if errors and not layout.is_default:
+        return _align_as_stored(path, layout, geometries, size)
+    if alignments:
+        return alignments[0]
+    if errors:
         raise errors[0]
     return _align_as_stored(path, layout, geometries, size)
 
@@ -174,10 +191,15 @@ def _align_as_stored(
             "choose one. Save the mask of each slice as a file of axes (x, y, time)."
         )
     indices = _match_time_points(path, slices * times, geometries)
-    axes = layout.affines[0][:2, :2] if layout.affines else np.eye(2)
-    is_upright = axes[0, 0] * axes[1, 1] > abs(axes[0, 1] * axes[1, 0])  # neither mirrored nor with swapped axes
-    positions = tuple((0, number) if times > 1 else (number, 0) for number in indices)
-    return MaskAlignment(positions, notes=(_NO_POSITION_WARNING if is_upright else _MIRRORED_WARNING,))
+    has_time_axis = times > 1  # otherwise the slices stand for time
+    slice_time_indices = tuple((0, index) if has_time_axis else (index, 0) for index in indices)
+    is_mirrored = bool(layout.affines) and not _is_upright(layout.affines[0])
+    return MaskAlignment(slice_time_indices, notes=(_MIRRORED_WARNING if is_mirrored else _NO_POSITION_WARNING,))
+
+
+def _is_upright(affine: Array) -> bool:
+    """Return whether an affine neither mirrors nor swaps x and y."""
+    return bool(affine[0, 0] * affine[1, 1] > abs(affine[0, 1] * affine[1, 0]))
 
 
 def _match_time_points(path: str, num_masks: int, geometries: Sequence[FrameGeometry]) -> list[int]:
@@ -233,7 +255,8 @@ def _align_by_position(
             f"is. {SINGLE_PHASE_ADVICE}"
         )
     time_indices = _match_time_points(path, slices, geometries)
-    return MaskAlignment(tuple((abs(first_slice - time), 0) for time in time_indices), depth_axis, turn)
+    slices_in_time_order = [abs(first_slice - time) for time in time_indices]  # 0, 1, 2, … or from the last one down
+    return MaskAlignment(tuple((index, 0) for index in slices_in_time_order), depth_axis, turn)
 
 
 def _find_slice(

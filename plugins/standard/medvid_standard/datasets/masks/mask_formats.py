@@ -9,9 +9,12 @@
 
 A `Media` is the files of a clip or of its masks; a `Source` adds how to decode them. Both have a ``reader``, the name
 of their format, where ``"frames"`` means image files. In a tuple with a mask path for each frame, ``""`` means no mask.
+
+If the n-th stored image is not simply the mask of frame n, the source gets a special reader (`SLICES`, `PAGES`,
+`VOLUME`, `NIFTI_FILES` or `DICOM_FILES`), and a `MaskStack` that tells this reader where each frame's mask is.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -35,7 +38,7 @@ from medvid_standard.datasets.masks.mask_nrrd import place_nrrd
 from medvid_standard.datasets.masks.mask_numbers import pair_by_frame_number
 from medvid_standard.datasets.masks.mask_segments import make_segments_source
 from medvid_standard.datasets.masks.masks import MaskPlan
-from medvid_standard.datasets.masks.model_masks import are_predicted
+from medvid_standard.datasets.masks.prediction_traces import are_predicted
 from medvid_standard.formats import dicom, nifti, nrrd_segments, nrrd_storage, series
 from medvid_standard.formats.placed_masks import (
     DICOM_FILES,
@@ -77,21 +80,17 @@ def match_masks(images: Media, num_frames: int, masks: Media, plan: MaskPlan) ->
         source, labelled, notes = make_segments_source(distinct_paths, geometries, image_size(video), plan)
         return MaskMatch(source, labelled, notes)
     if _has_dicom_file_per_frame(masks, num_frames):
-        size = image_size(video)
-        paths, alignment = pair_dicom(masks, video, num_frames, size, sparse=plan.sparse)
-        return _match_files(DICOM_FILES, paths, alignment, size, plan)
+        return _match_dicom_files(video, num_frames, masks, plan)
     if masks.reader == "nrrd":
         return _match_nrrd(video, num_frames, paths[0], plan)
-    if is_one_per_frame(masks, num_frames):  # NIfTI files
-        paths, notes = _pair_by_name(images, num_frames, masks, plan)
-        size = image_size(video)
-        alignment = place_volumes(paths, video, size)
-        return _match_files(NIFTI_FILES, paths, alignment._replace(notes=(*notes, *alignment.notes)), size, plan)
-    if masks.reader == "nifti" and (images.reader != "nifti" or _has_several_slices_and_times(paths[0])):
-        return _match_nifti(video, num_frames, paths[0], plan)
+    if masks.reader == "nifti":
+        if is_one_per_frame(masks, num_frames):
+            return _match_nifti_files(images, num_frames, masks, plan)
+        if images.reader != "nifti" or _has_several_slices_and_times(paths[0]):
+            return _match_nifti(video, num_frames, paths[0], plan)
     if masks.reader == "frames":
         return _match_images(images, num_frames, masks, plan)
-    return _match_frame_by_frame(images, num_frames, masks, plan)
+    return _match_frame_by_frame(images, num_frames, masks, plan)  # also a NIfTI cine with its NIfTI mask
 
 
 def are_segmentations(masks: Media) -> bool:
@@ -107,7 +106,25 @@ def _has_dicom_file_per_frame(masks: Media, num_frames: int) -> bool:
 
 
 def _has_several_slices_and_times(nifti_path: str) -> bool:
-    return min(nifti.read_geometry(nifti_path).shape[2:]) > 1
+    num_slices, num_times = nifti.read_geometry(nifti_path).shape[2:]
+    return num_slices > 1 and num_times > 1
+
+
+def _match_dicom_files(video: Source, num_frames: int, masks: Media, plan: MaskPlan) -> MaskMatch:
+    """Match masks that are ordinary DICOM images."""
+    size = image_size(video)
+    paths, alignment = pair_dicom(masks, video, num_frames, size, sparse=plan.sparse)
+    return _match_files(DICOM_FILES, paths, alignment, size, plan)
+
+
+def _match_nifti_files(images: Media, num_frames: int, masks: Media, plan: MaskPlan) -> MaskMatch:
+    """Match NIfTI masks that hold one time point each."""
+    video = images.source()
+    paths, pairing_notes = _pair_by_name(images, num_frames, masks, plan)
+    size = image_size(video)
+    alignment = place_volumes(paths, video, size)
+    alignment = alignment._replace(notes=(*pairing_notes, *alignment.notes))
+    return _match_files(NIFTI_FILES, paths, alignment, size, plan)
 
 
 def _match_images(images: Media, num_frames: int, masks: Media, plan: MaskPlan) -> MaskMatch:
@@ -118,7 +135,7 @@ def _match_images(images: Media, num_frames: int, masks: Media, plan: MaskPlan) 
         paths, notes = _pair_by_name(images, num_frames, masks, plan)
         return MaskMatch(plan.source("frames", paths), find_labelled_frames(paths), notes)
     _require_count(images, num_frames, masks, num_pages)
-    stack = MaskStack(plan.source("frames", ()), image_size(images.source()))
+    stack = MaskStack(plan.source("frames", paths=()), image_size(images.source()))
     return MaskMatch(_make_stack_source(PAGES, paths, stack, plan))
 
 
@@ -126,12 +143,13 @@ def _match_frame_by_frame(images: Media, num_frames: int, masks: Media, plan: Ma
     """Match a file that holds one mask for each frame in the same order, such as a video."""
     _require_count(images, num_frames, masks, masks.read_header().frames)
     paths = tuple(map(str, masks.paths))
-    if images.reader == masks.reader and get_format_spec(masks.reader).located:
-        # The format stores positions, and its reader aligns the mask with the clip given as a further path.
+    have_positions = images.reader == masks.reader and get_format_spec(masks.reader).located
+    if have_positions:  # the reader then aligns the mask with the clip, which it gets as a further path
         paths = (*paths, str(images.paths[0]))
         load_format(masks.reader).size(*paths)  # raises if the mask is at another position
     has_other_rate = masks.reader == "video" and _describe_rate_mismatch(images, masks)
-    return MaskMatch(plan.source(masks.reader, paths), notes=(_FRAME_RATE_NOTE,) if has_other_rate else ())
+    notes = (_FRAME_RATE_NOTE,) if has_other_rate else ()
+    return MaskMatch(plan.source(masks.reader, paths), notes=notes)
 
 
 def _match_nifti(video: Source, num_frames: int, path: str, plan: MaskPlan) -> MaskMatch:
@@ -146,7 +164,7 @@ def _match_nifti(video: Source, num_frames: int, path: str, plan: MaskPlan) -> M
     is_already_aligned = positions == file_order and depth_axis == 2 and transform == InPlaneTransform()
     if is_already_aligned:
         return MaskMatch(plan.source("nifti", (path,)), notes=notes)
-    stack = MaskStack(plan.source("nifti", ()), size, positions, depth_axis, transform)
+    stack = MaskStack(plan.source("nifti", paths=()), size, positions, depth_axis, transform)
     return MaskMatch(_make_stack_source(SLICES, (path,), stack, plan), notes=notes)
 
 
@@ -161,14 +179,23 @@ def _match_nrrd(video: Source, num_frames: int, path: str, plan: MaskPlan) -> Ma
             f"Give {spell_option('data')} a folder without a "
             "manifest, in which each segmentation has the name of its clip: each segment's name is then a class."
         )
-    volume = NrrdMaskVolume(plan.source("nrrd", ()), size, placement=place_nrrd(header, video, num_frames, size))
+    volume = NrrdMaskVolume(plan.source("nrrd", paths=()), size, placement=place_nrrd(header, video, num_frames, size))
     source = _make_stack_source(VOLUME, (path,), volume, plan)
-    if not segments:  # the frames between the items of a sequence are unlabelled
-        has_gaps = nrrd_segments.time_axis(header) is not None and len(volume.placement.frames) < num_frames
-        return MaskMatch(source, tuple(sorted(volume.placement.frames)) if has_gaps else None)
+    if segments:
+        return _match_nrrd_segments(source, header, volume.placement, num_frames, plan)
+    is_sequence = nrrd_segments.time_axis(header) is not None  # it has a time axis, and may skip frames
+    if is_sequence and len(volume.placement.frames) < num_frames:
+        return MaskMatch(source, labelled=tuple(sorted(volume.placement.frames)))
+    return MaskMatch(source)
+
+
+def _match_nrrd_segments(
+    source: Source, header: nrrd_storage.NrrdHeader, placement: nrrd_segments.Placement, num_frames: int, plan: MaskPlan
+) -> MaskMatch:
+    """Find the frames that an NRRD segmentation labels, and those of them that a model predicted."""
     is_predicted_by_frame = {
         frame: is_predicted
-        for frame, _, is_predicted in nrrd_segments.iter_labelled_frames(header, volume.placement, num_frames)
+        for frame, _, is_predicted in nrrd_segments.iter_labelled_frames(header, placement, num_frames)
     }
     are_all_labelled = len(is_predicted_by_frame) == num_frames or plan.empty_meaning == "absent"
     labelled = None if are_all_labelled else tuple(is_predicted_by_frame)
@@ -181,7 +208,7 @@ def _match_files(
 ) -> MaskMatch:
     """Return masks that have a NIfTI or DICOM file for each frame."""
     stack = MaskStack(
-        plan.source("frames", ()), size, alignment.slice_time_indices, alignment.depth_axis, alignment.turn
+        plan.source("frames", paths=()), size, alignment.slice_time_indices, alignment.depth_axis, alignment.turn
     )
     return MaskMatch(_make_stack_source(reader, paths, stack, plan), find_labelled_frames(paths), alignment.notes)
 
@@ -215,13 +242,20 @@ def _pair_by_dicom_name(files: Sequence[Path], masks: Sequence[Path]) -> tuple[s
         return ()
     mask_by_frame = {}
     for mask in masks:
-        # "IM3_gt.png" has the prefixes "IM3" and "IM3_gt". The longest one that names a frame counts.
-        prefixes = [mask.name[:end] for end, letter in enumerate(mask.name) if letter in "._- "]
-        frame = next((frame_by_name[prefix] for prefix in reversed(prefixes) if prefix in frame_by_name), None)
+        frame = _find_named_frame(mask.name, frame_by_name)
         if frame is None or frame in mask_by_frame:
             return ()
         mask_by_frame[frame] = str(mask)
     return tuple(mask_by_frame.get(frame, "") for frame in range(len(files)))
+
+
+def _find_named_frame(mask_name: str, frame_by_name: Mapping[str, int]) -> int | None:
+    """Return the frame named by the longest prefix of a mask's name: ``IM3_gt.png`` tries ``IM3_gt``, then ``IM3``."""
+    prefixes = [mask_name[:end] for end, letter in enumerate(mask_name) if letter in "._- "]
+    for prefix in reversed(prefixes):
+        if prefix in frame_by_name:
+            return frame_by_name[prefix]
+    return None
 
 
 def _make_stack_source(reader: str, paths: tuple[str, ...], stack: MaskStack, plan: MaskPlan) -> Source:

@@ -2,10 +2,13 @@
 
 *Role words*, which only distinguish images from masks, are ignored. So ``mask_01`` belongs to ``image_01``, and the
 folder ``Ground Truth`` to ``Original``. The image that a mask belongs to is called its *owner*.
+
+The *words* of a name are its runs of letters and of digits. Its *prefixes* end before a separator: ``a_cyst_2`` has the
+prefixes ``a_cyst_2``, ``a_cyst`` and ``a``. Its *pattern* hides its numbers: ``a_cyst_#``.
 """
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from medvid.media.formats import strip_media_suffix
@@ -14,6 +17,7 @@ from medvid_core.remarks import Note, Remark
 from medvid_standard.datasets.name_words import MASK_WORD, Words, has_mask_word, split_words
 
 _ROLE_WORD = re.compile(rf"{MASK_WORD.pattern}|(image|img|picture|frame|video|original|input|jpegimage)s?")
+_LETTERS = re.compile(r"[^\W\d_]+")
 
 
 def strip_roles(name: str) -> Words:
@@ -34,39 +38,54 @@ def are_parallel(folders: Sequence[Path]) -> bool:
 
 def find_owners(images: Sequence[Path], masks: Sequence[Path]) -> dict[Path, Path]:
     """Return the image of each mask that has one. The longest matching name wins, and no file is its own mask."""
-    by_stem = {strip_media_suffix(path): path for path in images}
-    by_words = {strip_roles(name): by_stem[name] for name in sorted(by_stem, key=has_mask_word, reverse=True)}
+    image_by_name = {strip_media_suffix(path): path for path in images}
+    # If "a" and "a_mask" are both among the images, they have the same words. The later one, "a", stays in the dict.
+    mask_like_names_first = sorted(image_by_name, key=has_mask_word, reverse=True)
+    image_by_words = {strip_roles(name): image_by_name[name] for name in mask_like_names_first}
     owners = {}
     for mask in masks:
-        name = strip_media_suffix(mask)
-        words = strip_roles(name)
-        candidates = [by_stem.get(prefix) for prefix in _list_prefixes(name)]
-        candidates += [by_words.get(words[:end]) for end in range(len(words) or 1, 0, -1)]
-        if owner := next((path for path in candidates if path not in (None, mask)), None):
-            owners[mask] = owner
+        for image in _iter_candidates(strip_media_suffix(mask), image_by_name, image_by_words):
+            if image != mask:
+                owners[mask] = image
+                break
     return owners
+
+
+def _iter_candidates(
+    mask_name: str, image_by_name: Mapping[str, Path], image_by_words: Mapping[Words, Path]
+) -> Iterator[Path]:
+    """Yield the images named like a prefix of a mask's name, then those named like its first words; longest first."""
+    for prefix in _list_prefixes(mask_name):
+        if prefix in image_by_name:
+            yield image_by_name[prefix]
+    words = strip_roles(mask_name)
+    if not words and () in image_by_words:  # both have only role words, as mask.png and image.png do
+        yield image_by_words[()]
+    for num_words in range(len(words), 0, -1):
+        if words[:num_words] in image_by_words:
+            yield image_by_words[words[:num_words]]
 
 
 def describe_foreign_masks(images: Sequence[Path], masks: Mapping[Path, Iterable[Path]]) -> list[Note]:
     """Return a warning if a mask was paired by a prefix of its name, but probably belongs to a missing image.
 
-    If there is an image ``b_2``, the mask ``a_2`` is likely that of an image ``a_2``, and not a second mask of ``a``.
+    ``masks`` holds the masks of each image. The mask ``a_2`` of the image ``a`` is suspect in two cases:
+
+    - An image has the same pattern, as ``a_3`` does.
+    - An image's name extends that of another image by the same *ending*, as ``b_2`` extends ``b`` by ``_#``.
     """
-    patterns = {path: _to_pattern(strip_media_suffix(path)) for path in images}
-    image_patterns = set(patterns.values())
-    # What the names of some images add to those of others, such as "_#" if there are both b and b_2.
+    pattern_by_image = {image: _to_pattern(strip_media_suffix(image)) for image in images}
+    image_patterns = set(pattern_by_image.values())
     image_endings = {
-        patterns[path].removeprefix(patterns[owner]) for path, owner in find_owners(images, images).items()
+        pattern_by_image[longer].removeprefix(pattern_by_image[shorter])
+        for longer, shorter in find_owners(images, images).items()
     }
     foreign = []
     for image, image_masks in masks.items():
-        num_image_words = len(strip_roles(strip_media_suffix(image)))
         for mask in image_masks:
-            prefixes = _list_prefixes(strip_media_suffix(mask))
-            longer_patterns = {_to_pattern(prefix) for prefix in prefixes if len(strip_roles(prefix)) > num_image_words}
-            mask_endings = {pattern.removeprefix(patterns[image]) for pattern in longer_patterns}
-            is_named_like_an_image = longer_patterns & image_patterns or mask_endings & image_endings
-            if is_named_like_an_image:
+            mask_patterns = _list_longer_patterns(mask, image)
+            mask_endings = {pattern.removeprefix(pattern_by_image[image]) for pattern in mask_patterns}
+            if mask_patterns & image_patterns or mask_endings & image_endings:
                 foreign.append(f"{mask.name} to {image.name}")
     text = (
         "Masks that are named after another image would be given to one with a shorter name: "
@@ -76,16 +95,23 @@ def describe_foreign_masks(images: Sequence[Path], masks: Mapping[Path, Iterable
     return [Remark("guess", text)] if foreign else []
 
 
+def _list_longer_patterns(mask: Path, image: Path) -> set[str]:
+    """Return the patterns of those prefixes of a mask's name that have more words than its image's name."""
+    num_image_words = len(_list_words(image))
+    prefixes = _list_prefixes(strip_media_suffix(mask))
+    return {_to_pattern(prefix) for prefix in prefixes if len(strip_roles(prefix)) > num_image_words}
+
+
 def describe_spare_masks(masks: Mapping[Path, Sequence[Path]]) -> list[Note]:
     """Return a warning for a mask ``a_2`` next to a mask ``a``: it may be a second lesion, or of a deleted image."""
     spare = []
     for image, image_masks in masks.items():
-        words = strip_roles(strip_media_suffix(image))
-        unmarked = [
+        # Plain masks add at most numbers to the name of their image: a and a_2, but not a_mask_2 or a_cyst.
+        plain_masks = [
             mask for mask in image_masks if not has_mask_word(strip_media_suffix(mask)) and not find_suffix(image, mask)
         ]
-        numbered = [mask for mask in unmarked if strip_roles(strip_media_suffix(mask)) != words]
-        has_unnumbered_mask = len(numbered) < len(unmarked)
+        numbered = [mask for mask in plain_masks if _list_words(mask) != _list_words(image)]
+        has_unnumbered_mask = len(numbered) < len(plain_masks)
         if has_unnumbered_mask:
             spare += [mask.name for mask in numbered]
     text = (
@@ -95,14 +121,19 @@ def describe_spare_masks(masks: Mapping[Path, Sequence[Path]]) -> list[Note]:
     return [Remark("guess", text)] if spare else []
 
 
+def _list_words(path: Path) -> Words:
+    """Return the words of a file's name, without role words."""
+    return strip_roles(strip_media_suffix(path))
+
+
 def _list_prefixes(name: str) -> list[str]:
     """Return a name, and what precedes each of its separators, the longest first."""
     return [name[: separator.start()] for separator in re.finditer(r"[-_. ]|$", name)][::-1]
 
 
 def _to_pattern(name: str) -> str:
-    """Return a name with ``#`` for each number, and ``@`` for each inner word that means image or mask."""
-    marked = re.sub(r"[^\W\d_]+", lambda word: "@" if _ROLE_WORD.fullmatch(word[0]) else word[0], name.lower())
+    """Replace numbers by ``#`` and inner role words by ``@``: ``Img_A_mask_12`` becomes ``a_@_#``."""
+    marked = _LETTERS.sub(lambda word: "@" if _ROLE_WORD.fullmatch(word[0]) else word[0], name.lower())
     return re.sub(r"\d+", "#", marked).strip("@-_. ")
 
 
@@ -122,5 +153,6 @@ def _list_numbers(path: Path) -> Words:
 
 def find_suffix(image: Path, mask: Path) -> str:
     """Return what a mask's name adds to that of its image, without numbers: ``cyst`` for ``a_cyst_2``."""
-    added = strip_roles(strip_media_suffix(mask))[len(strip_roles(strip_media_suffix(image))) :]
-    return "_".join(word for word in added if not word.isdecimal())
+    num_image_words = len(_list_words(image))
+    added_words = _list_words(mask)[num_image_words:]
+    return "_".join(word for word in added_words if not word.isdecimal())

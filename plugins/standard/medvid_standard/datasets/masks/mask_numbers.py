@@ -38,6 +38,7 @@ _UNNUMBERED_WARNING = (
 )
 _NUMBER = re.compile(r"[0-9]+")
 _DECIMAL = re.compile(r"[0-9]+\.[0-9]+")
+# A cardiac view, such as 2CH or A4C, or a numbered patient, such as patient3 or sub-07.
 _VIEW_OR_PATIENT = re.compile(
     r"(?<![a-z0-9])(?:a?[2-5]ch?(?![a-z0-9])|(?:patient|subject|case|pat|pt|sub|p)[-_ ]?[0-9]+)", re.IGNORECASE
 )
@@ -46,9 +47,8 @@ _VIEW_OR_PATIENT = re.compile(
 def infer_frame_numbers(masks: Sequence[Path], num_frames: int, clip: str) -> list[int] | None:
     """Return the frame number in each mask's name; None if there is none, or it is unclear which number it is.
 
-    In order of preference, it is the number after the word "frame", the last number that differs in all names and is
-    small enough for a frame, or the first one that differs in all. Numbers are ignored if they belong to the name of
-    the ``clip`` at the start of all names, or to a view or patient that all share, as in ``patient3_2CH_ED``.
+    Numbers are ignored if they belong to the name of the ``clip`` at the start of all names, or to a view or patient
+    that all share, as in ``patient3_2CH_ED``. `_choose_numbers` has the rules for the remaining numbers.
 
     Raises:
         DataError: two masks have the number of one frame.
@@ -89,35 +89,66 @@ def _strip_shared_words(masks: Sequence[Path], clip: str) -> list[str]:
 
 
 def _choose_numbers(masks: Sequence[Path], num_frames: int, clip: str) -> list[int] | None:
-    """Return the likeliest frame number of each mask, see `infer_frame_numbers`. The numbers may repeat.
+    """Return the likeliest frame number of each mask. The result may hold repeats, which the caller reports.
 
     The numbers in the names form a table with a row for each mask: ``s1_04`` and ``s1_11`` give the columns [1, 1] and
-    [4, 11]. Columns are taken from both ends of the names, which may hold different counts of numbers.
+    [4, 11]. The first rule that applies decides:
+
+    1. The numbers after the word "frame", unless they are all equal and another column can count the frames.
+    2. A column in which every mask has a number of its own.
+    3. None if the names hold no number, or if there is a mask for each frame and several columns count together.
+    4. The first column that varies, or else the very first.
     """
     rows = [[int(digits) for digits in _NUMBER.findall(name)] for name in _strip_shared_words(masks, clip)]
-    min_length = min(map(len, rows))
-    columns = [[row[position] for row in rows] for position in (*range(min_length), *range(-min_length, 0))]
-    varying_columns = [column for column in columns if len(set(column)) > 1]
+    columns = _list_columns(rows)
     unique_columns = [column for column in columns if len(set(column)) == len(masks)]
     is_sparse = len(masks) < num_frames
 
-    explicit_numbers = parse_frame_numbers(masks)  # those after the word "frame"
-    if explicit_numbers and (len(set(explicit_numbers)) > 1 or not unique_columns or is_sparse):
-        return explicit_numbers
+    numbers_after_frame_word = parse_frame_numbers(masks)
+    if numbers_after_frame_word:
+        are_all_equal = len(set(numbers_after_frame_word)) == 1
+        can_other_column_count = bool(unique_columns) and not is_sparse
+        if not (are_all_equal and can_other_column_count):
+            return numbers_after_frame_word
     if unique_columns:
-        columns_in_range = [column for column in unique_columns if max(column) <= num_frames]
-        is_ambiguous = len({tuple(column) for column in columns_in_range}) > 1
-        if is_sparse and is_ambiguous:
-            return None
-        return columns_in_range[-1] if columns_in_range else unique_columns[0]
-    if not columns or (len(masks) == num_frames and _is_counter(varying_columns, rows)):
+        return _choose_unique_column(unique_columns, num_frames, is_sparse=is_sparse)
+    if not columns:
         return None
-    return (varying_columns or columns)[0]  # these repeat, which the caller reports
+    varying_columns = [column for column in columns if len(set(column)) > 1]
+    if len(masks) == num_frames and _is_counter(varying_columns, rows):
+        return None
+    return varying_columns[0] if varying_columns else columns[0]
+
+
+def _list_columns(rows: Sequence[Sequence[int]]) -> list[list[int]]:
+    """Return the columns with the rows aligned left, and then with the rows aligned right.
+
+    The two differ only for rows of unequal length: [1, 4] and [11] give the columns [1, 11] and [4, 11].
+    """
+    min_length = min(map(len, rows))
+    left_aligned = [[row[position] for row in rows] for position in range(min_length)]
+    right_aligned = [[row[position] for row in rows] for position in range(-min_length, 0)]
+    return left_aligned + right_aligned
+
+
+def _choose_unique_column(columns: Sequence[list[int]], num_frames: int, *, is_sparse: bool) -> list[int] | None:
+    """Return the last column whose numbers are small enough for frames, or else the first column.
+
+    If only some frames have a mask and several different columns are small enough, the result is None.
+    """
+    columns_in_range = [column for column in columns if max(column) <= num_frames]
+    if not columns_in_range:
+        return columns[0]
+    is_ambiguous = len({tuple(column) for column in columns_in_range}) > 1
+    if is_sparse and is_ambiguous:
+        return None
+    return columns_in_range[-1]
 
 
 def _is_counter(varying_columns: Sequence[Sequence[int]], rows: Sequence[Sequence[int]]) -> bool:
     """Return whether several numbers may count together, as seconds and frames do in 0_00, 0_01, 1_00, 1_01."""
-    if not varying_columns or len({tuple(row) for row in rows}) < len(rows):
+    has_equal_rows = len({tuple(row) for row in rows}) < len(rows)
+    if not varying_columns or has_equal_rows:
         return False
     leading_values = set(varying_columns[0])
     are_consecutive = max(leading_values) - min(leading_values) + 1 == len(leading_values)
@@ -136,7 +167,8 @@ def infer_first_frame(numbers: Sequence[int], num_frames: int) -> int | None:
 def may_be_renumbered(numbers: Collection[int], num_frames: int) -> bool:
     """Return whether masks of every Nth frame seem to be renumbered: without gaps, and ending in the first half."""
     are_consecutive = len(numbers) == max(numbers) - min(numbers) + 1
-    return min(numbers) <= 1 and are_consecutive and 2 < len(numbers) <= (num_frames + 1) // 2
+    half_of_frames = (num_frames + 1) // 2
+    return min(numbers) <= 1 and are_consecutive and 2 < len(numbers) <= half_of_frames
 
 
 def pair_by_frame_number(
@@ -158,31 +190,41 @@ def pair_by_frame_number(
         DataError: two masks belong to one frame, one to none, or a frame lacks one although ``sparse`` is off.
     """
     numbers = infer_frame_numbers(masks, num_frames, strip_media_suffix(video))
-    mismatch = (
-        f"{masks[0] if len(masks) == 1 else masks[0].parent}: {len(masks)} masks do not match the {num_frames} frames"
-    )
-    if len(masks) == num_frames and (first < 0 or numbers is None or num_frames == 1):
-        return _pair_in_order(masks, numbers)
-    needs_sparse = len(masks) < num_frames and not sparse
-    if len(masks) > num_frames or numbers is None or needs_sparse:
-        problem = (
-            f"{mismatch} of {video}. Give one mask per frame, named by the number of its frame, as in frame_12.png"
-        )
-        raise make_sparse_error(problem) if needs_sparse else DataError(f"{problem}.")
-    known_first = first if first >= 0 else infer_first_frame(numbers, num_frames)
-    start = known_first or 0
-    valid_numbers = range(start, start + num_frames)
-    out_of_range = [path.name for path, number in zip(masks, numbers, strict=True) if number not in valid_numbers]
+    is_first_given = first >= 0
+    if len(masks) == num_frames:
+        must_follow_numbers = is_first_given and numbers is not None and num_frames != 1
+        if not must_follow_numbers:
+            return _pair_in_order(masks, numbers)
+
+    mismatch = _describe_mismatch(masks, num_frames, video)
+    problem = f"{mismatch}. Give one mask per frame, named by the number of its frame, as in frame_12.png"
+    if len(masks) < num_frames and not sparse:
+        raise make_sparse_error(problem)
+    if len(masks) > num_frames or numbers is None:
+        raise DataError(f"{problem}.")
+
+    notes: list[Note] = []
+    first_number = first if is_first_given else infer_first_frame(numbers, num_frames)
+    if first_number is None:
+        first_number = 0
+        notes.append(COUNTED_FROM_0)
+    if not is_first_given and may_be_renumbered(numbers, num_frames):
+        notes.append(_RENUMBERED_WARNING)
+
+    valid_numbers = range(first_number, first_number + num_frames)
+    path_by_number = dict(zip(numbers, masks, strict=True))
+    out_of_range = [path.name for number, path in path_by_number.items() if number not in valid_numbers]
     if out_of_range:
         raise DataError(
-            f"{mismatch} of {video}, numbered {start} to {start + num_frames - 1}: there is no frame for "
+            f"{mismatch}, numbered {first_number} to {valid_numbers.stop - 1}: there is no frame for "
             f"{join_truncated(out_of_range, 3)}. Name each mask after the number of its frame in this video."
         )
-    paths = {number - start: str(path) for path, number in zip(masks, numbers, strict=True)}
-    notes: tuple[Note, ...] = (COUNTED_FROM_0,) if known_first is None else ()
-    if first < 0 and may_be_renumbered(numbers, num_frames):
-        notes += (_RENUMBERED_WARNING,)
-    return tuple(paths.get(frame, "") for frame in range(num_frames)), notes
+    return tuple(str(path_by_number.get(number, "")) for number in valid_numbers), tuple(notes)
+
+
+def _describe_mismatch(masks: Sequence[Path], num_frames: int, video: Path) -> str:
+    location = masks[0] if len(masks) == 1 else masks[0].parent
+    return f"{location}: {len(masks)} masks do not match the {num_frames} frames of {video}"
 
 
 def _pair_in_order(masks: Sequence[Path], numbers: Sequence[int] | None) -> tuple[tuple[str, ...], tuple[Note, ...]]:
@@ -195,5 +237,6 @@ def _pair_in_order(masks: Sequence[Path], numbers: Sequence[int] | None) -> tupl
         return tuple(map(str, masks)), (_UNNUMBERED_WARNING,)
     ordered = sorted(zip(numbers, masks, strict=True))
     steps = {later - earlier for earlier, later in itertools.pairwise(sorted(numbers))}
-    has_gaps = max(steps) >= 2 * min(steps)  # times in ms rise in nearly equal steps
-    return tuple(str(path) for _, path in ordered), (_GAPS_WARNING,) if has_gaps else ()
+    has_gaps = max(steps) >= 2 * min(steps)  # the numbers may be times in ms, whose steps are only nearly equal
+    notes = (_GAPS_WARNING,) if has_gaps else ()
+    return tuple(str(path) for _, path in ordered), notes

@@ -7,7 +7,7 @@ matches its checksum is model-labelled; a frame that differs was corrected by ha
                            header comment        model-labelled masks 1c291ca3 9e83486d
     PNG                    text chunk            medvid-annotate: 0a1b2c3d
 
-For the PNG files of ``predict``, see `model_masks`.
+For the PNG files of ``predict``, see `prediction_traces`.
 """
 
 import functools

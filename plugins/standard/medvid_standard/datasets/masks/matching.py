@@ -15,6 +15,8 @@ An empty mask means either that the object is *absent* (the frame is trained on 
 | otherwise | absent |
 
 A `Media` is the files of a clip or of its masks. Its ``reader`` names their format: ``"frames"`` means image files.
+The reader `SEGMENTS` is that of DICOM Segmentations. ``case.labelled`` lists the frames that have a mask, or is None if
+all do; ``case.model_labelled`` lists those whose mask is a model's prediction.
 """
 
 from collections.abc import Collection, Sequence
@@ -30,6 +32,7 @@ from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.masks.joined_masks import is_declared_healthy, join_masks
 from medvid_standard.datasets.masks.mask_alignment import OtherSliceError
 from medvid_standard.datasets.masks.mask_first_frame import unify_first_frame
+from medvid_standard.datasets.masks.mask_fitting import fit_to_model
 from medvid_standard.datasets.masks.mask_formats import are_segmentations, match_masks
 from medvid_standard.datasets.masks.mask_inspection import (
     add_shared_mask_warnings,
@@ -40,9 +43,8 @@ from medvid_standard.datasets.masks.mask_inspection import (
     measure_areas,
 )
 from medvid_standard.datasets.masks.mask_names import find_owners
-from medvid_standard.datasets.masks.mask_values import adopt_only_value, fit_to_model
-from medvid_standard.datasets.masks.masks import ABSENT_IN_IMAGES, MaskConfig, MaskPlan, check_masks
-from medvid_standard.datasets.masks.masks import make_mask_plan as plan_masks
+from medvid_standard.datasets.masks.mask_values import adopt_only_value
+from medvid_standard.datasets.masks.masks import ABSENT_IN_IMAGES, MaskConfig, MaskPlan, check_masks, make_mask_plan
 from medvid_standard.datasets.masks.model_masks import apply_model_masks
 from medvid_standard.datasets.masks.segment_classes import assign_segment_classes
 from medvid_standard.formats import dicom_seg, nifti, nrrd_storage
@@ -131,28 +133,42 @@ def resolve_masks(
         if not trained_model.list_classes("segmentation"):  # the masks are not used
             return list(cases), [plan.output()]
         cases, config = fit_to_model(cases, config, trained_model)
-        plan = replace(plan_masks(config), sparse=config.mask_sparse)
+        plan = replace(make_mask_plan(config), sparse=config.mask_sparse)
     cases = unify_first_frame(cases)
     cases, plan = assign_segment_classes(cases, plan, config)
     cases, plan, predicted_indices = apply_model_masks(cases, plan, config)
-    if len(plan.values) == 2 and not config.mask_values:
+    is_binary = len(plan.values) == 2
+    if is_binary and not config.mask_values:
         cases = adopt_only_value(cases, plan)
 
     manual_cases = [case for index, case in enumerate(cases) if _has_masks(case) and index not in predicted_indices]
-    # Mask values that the user gave, now or for training, switch the checks off. Values that were inferred do not.
-    uses_training_values = trained_model and config.mask_values == trained_model.run_settings.get("mask_values")
-    checked_config = config if uses_training_values else user_config
-    check_masks([case for case in manual_cases if case.streams["mask"].reader != SEGMENTS], checked_config)
+    _check_manual_masks(manual_cases, user_config, config, trained_model)
 
     omits_unlabelled = _omits_unlabelled_files(manual_cases, trained_model)
+    resolved_cases = []
     for index, case in enumerate(cases):
         if not _has_masks(case):
+            resolved_cases.append(case)
             continue
         is_empty_absent = index in predicted_indices or _is_empty_absent(case, plan, omits_unlabelled)
-        cases[index] = _interpret_empty_masks(case, plan, is_empty_absent, trained_model)
+        resolved = _interpret_empty_masks(case, plan, is_empty_absent, trained_model)
         if has_exif_mismatch(case):
-            cases[index] = replace(cases[index], notes=(*cases[index].notes, _EXIF_WARNING))
-    return add_shared_mask_warnings(cases), [plan.output()]
+            resolved = replace(resolved, notes=(*resolved.notes, _EXIF_WARNING))
+        resolved_cases.append(resolved)
+    return add_shared_mask_warnings(resolved_cases), [plan.output()]
+
+
+def _check_manual_masks(
+    cases: Sequence[Case], user_config: MaskConfig, fitted_config: MaskConfig, trained_model: NewData | None
+) -> None:
+    """Reject masks that would be misread. ``fitted_config`` is ``user_config`` after `fit_to_model`.
+
+    `check_masks` checks nothing if ``mask_values`` is set. That is right for values that the user gave, now or for
+    training. Values that were merely inferred must not switch the checks off, so it does not get to see them.
+    """
+    uses_training_values = trained_model and fitted_config.mask_values == trained_model.run_settings.get("mask_values")
+    config = fitted_config if uses_training_values else user_config
+    check_masks([case for case in cases if case.streams["mask"].reader != SEGMENTS], config)
 
 
 def _has_masks(case: Case) -> bool:
@@ -197,12 +213,14 @@ def _interpret_empty_masks(case: Case, plan: MaskPlan, is_empty_absent: bool, tr
 def _unlabel_empty_frames(case: Case, plan: MaskPlan) -> Case:
     """Return the case with frames whose mask is empty, or only a stray mark, as unlabelled."""
     areas = measure_areas(case)
-    updated = case if areas is None else label_outlined_frames(case, areas, find_stray_marks(case, areas))
+    updated = case
+    if areas is not None:  # unreadable masks are reported later
+        updated = label_outlined_frames(case, marked=areas.keys(), strays=find_stray_marks(case, areas))
     has_lost_frames = updated.labelled != case.labelled
-    needs_note = has_lost_frames and not plan.empty_meaning and has_image_masks(case)
-    model_frames = tuple(filter(updated.is_labelled, case.model_labelled))
-    notes = (*updated.notes, _EMPTY_FILES_NOTE) if needs_note else updated.notes
-    return replace(updated, model_labelled=model_frames, notes=notes)
+    if has_lost_frames and not plan.empty_meaning and has_image_masks(case):
+        updated = replace(updated, notes=(*updated.notes, _EMPTY_FILES_NOTE))
+    model_frames = tuple(frame for frame in case.model_labelled if updated.is_labelled(frame))
+    return replace(updated, model_labelled=model_frames)
 
 
 def _may_be_sparse(case: Case, trained_model: NewData) -> bool:

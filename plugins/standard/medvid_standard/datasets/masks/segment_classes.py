@@ -9,8 +9,10 @@ A *segment* is one labelled structure, with a number and a label. For the segmen
 | ``classes=[background,wall,cavity]`` | matched by label: segment 2 is class 1, and segment 1 is class 2 |
 | ``classes=[background,a,b]`` | matched by number: segment 1 is ``a``, and segment 2 is ``b`` |
 
-Labels are compared by their *key* (`term_key`), which is the same for different spellings. Functions with a list
-``notes`` append warnings for the user to it.
+Labels are compared by their *key* (`term_key`), which is the same for different spellings.
+
+The masks of a case are a `Source` whose options are `SegmentationMasks`. Their ``parts`` hold, for each frame, its
+*layers*: the stored images that make up its mask, usually one for each segment.
 """
 
 import contextlib
@@ -47,6 +49,13 @@ class _Segment(NamedTuple):
     label: str
 
 
+class _ClassMap(NamedTuple):
+    """The class index of each segment, and notes for the user on how it was chosen."""
+
+    class_by_segment: dict[_Segment, int]
+    notes: tuple[Note, ...] = ()
+
+
 def assign_segment_classes(
     cases: Sequence[Case], mask_plan: MaskPlan, config: MaskConfig
 ) -> tuple[list[Case], MaskPlan]:
@@ -67,7 +76,7 @@ def assign_segment_classes(
     if not labels_by_file:
         return list(cases), mask_plan
     segments = sorted({_Segment(number, label) for labels in labels_by_file for number, label in labels.items()})
-    label_by_key: dict[str, str] = {}  # a key is a label normalised by `term_key`, so that spellings compare equal
+    label_by_key: dict[str, str] = {}
     for segment in segments:
         label_by_key.setdefault(term_key(segment.label), segment.label)
 
@@ -76,19 +85,28 @@ def assign_segment_classes(
         config = replace(config, **trained_model.inherit("classes", "mask_values"))
         mask_plan = make_mask_plan(config)
 
-    notes: list[Note] = []
+    label_notes: tuple[Note, ...] = ()
     are_all_segmentations = len(segment_sources) == len(sources)
     if are_all_segmentations and not _defines_classes(config):  # each label becomes a class
         foreground = tuple(label for key, label in label_by_key.items() if key != "background")
         classes = foreground if len(foreground) < 2 else ("background", *foreground)
         mask_plan = make_mask_plan(replace(config, classes=classes))
-        if len(foreground) > 1 and all(len(labels) == 1 for labels in labels_by_file):
-            notes.append(
-                "The DICOM Segmentations have one segment each, and each label is a class: "
-                f"{join_truncated(foreground)}. If they all mean the same, set dataset.mask_nonzero=true."
-            )
-    class_map = _map_segments_to_classes(segments, label_by_key, mask_plan, bool(config.mask_values), notes)
-    return [_apply_class_map(case, class_map, mask_plan, config, notes) for case in cases], mask_plan
+        label_notes = _describe_possible_synonyms(foreground, labels_by_file)
+    class_by_segment, mapping_notes = _map_segments_to_classes(segments, label_by_key, mask_plan, config)
+    class_map = _ClassMap(class_by_segment, notes=(*label_notes, *mapping_notes))
+    return [_apply_class_map(case, class_map, mask_plan, config) for case in cases], mask_plan
+
+
+def _describe_possible_synonyms(
+    foreground: Sequence[str], labels_by_file: Sequence[Mapping[int, str]]
+) -> tuple[Note, ...]:
+    """Return a warning if no file has two of the labels, so that they may all be names of one structure."""
+    if len(foreground) < 2 or any(len(labels) != 1 for labels in labels_by_file):
+        return ()
+    return (
+        "The DICOM Segmentations have one segment each, and each label is a class: "
+        f"{join_truncated(foreground)}. If they all mean the same, set dataset.mask_nonzero=true.",
+    )
 
 
 def _defines_classes(config: MaskConfig) -> bool:
@@ -104,30 +122,40 @@ def _are_unknown_to_model(label_by_key: Mapping[str, str], trained_model: NewDat
 
 
 def _map_segments_to_classes(
-    segments: Sequence[_Segment],
-    label_by_key: Mapping[str, str],
-    mask_plan: MaskPlan,
-    has_mask_values: bool,
-    notes: list[Note],
-) -> dict[_Segment, int]:
+    segments: Sequence[_Segment], label_by_key: Mapping[str, str], mask_plan: MaskPlan, config: MaskConfig
+) -> _ClassMap:
     """Return the class index of each segment: by label if the labels and class names agree, or else by number."""
     if mask_plan.nonzero:
-        return dict.fromkeys(segments, 1)
-    num_classes = max(2, len(mask_plan.classes))
+        return _ClassMap(dict.fromkeys(segments, 1))
     foreground = mask_plan.classes[1:] or mask_plan.classes  # a binary task does not name its background
     class_by_key = {term_key(name): index for index, name in enumerate(foreground, 1)}
+    is_each_label_a_class = label_by_key.keys() <= class_by_key.keys()
+    is_each_class_a_label = class_by_key.keys() <= label_by_key.keys()
+    if is_each_label_a_class or is_each_class_a_label:
+        return _map_by_label(segments, label_by_key, class_by_key)
+    is_binary = len(mask_plan.classes) <= 2
+    if is_binary and len(label_by_key) == 1:
+        return _ClassMap(dict.fromkeys(segments, 1))
+    return _map_by_number(segments, class_by_key, mask_plan, has_mask_values=bool(config.mask_values))
 
-    labels_fit_classes = label_by_key.keys() <= class_by_key.keys() or class_by_key.keys() <= label_by_key.keys()
-    if labels_fit_classes:
-        if unused := [label for key, label in label_by_key.items() if key not in class_by_key and key != "background"]:
-            text = f"Segments that dataset.classes does not name count as background: {join_truncated(unused)}."
-            notes.append(Remark("note", text))
-        return {segment: class_by_key.get(term_key(segment.label), 0) for segment in segments}
-    if len(label_by_key) == 1 and num_classes == 2:
-        return dict.fromkeys(segments, 1)
 
-    # Read the number of a segment like the pixel value of any other mask.
-    values = mask_plan.values if has_mask_values else range(num_classes)
+def _map_by_label(
+    segments: Sequence[_Segment], label_by_key: Mapping[str, str], class_by_key: Mapping[str, int]
+) -> _ClassMap:
+    """Give each segment the class that its label names, or else the background."""
+    class_by_segment = {segment: class_by_key.get(term_key(segment.label), 0) for segment in segments}
+    unused = [label for key, label in label_by_key.items() if key not in class_by_key and key != "background"]
+    if not unused:
+        return _ClassMap(class_by_segment)
+    note = Remark("note", f"Segments that dataset.classes does not name count as background: {join_truncated(unused)}.")
+    return _ClassMap(class_by_segment, notes=(note,))
+
+
+def _map_by_number(
+    segments: Sequence[_Segment], class_by_key: Mapping[str, int], mask_plan: MaskPlan, *, has_mask_values: bool
+) -> _ClassMap:
+    """Read the number of each segment like the pixel value of any other mask."""
+    values = mask_plan.values if has_mask_values else range(max(2, len(mask_plan.classes)))
     class_by_number = {value: index for index, value in enumerate(values)}
     if mask_plan.ignore > 0:
         class_by_number[mask_plan.ignore] = UNLABELLED
@@ -139,10 +167,13 @@ def _map_segments_to_classes(
             "dataset.classes nor dataset.mask_values, which makes a class of each label; or set "
             "dataset.mask_nonzero=true for one class."
         )
-    labels_share_a_number = len({segment.number for segment in segments}) < len(label_by_key)
-    if not has_mask_values or labels_share_a_number:
-        notes.append(f"Segments are assigned to classes by their numbers, whatever their labels: {segment_list}.")
-    return {segment: class_by_number[segment.number] for segment in segments}
+    class_by_segment = {segment: class_by_number[segment.number] for segment in segments}
+    num_labels = len({term_key(segment.label) for segment in segments})
+    labels_share_a_number = len({segment.number for segment in segments}) < num_labels
+    if has_mask_values and not labels_share_a_number:
+        return _ClassMap(class_by_segment)
+    note = f"Segments are assigned to classes by their numbers, whatever their labels: {segment_list}."
+    return _ClassMap(class_by_segment, notes=(note,))
 
 
 def _do_numbers_fit(
@@ -152,43 +183,45 @@ def _do_numbers_fit(
     number_by_key: dict[str, int] = {}
     for number, label in segments:
         key = term_key(label)
-        if number_by_key.setdefault(key, number) != number or number not in class_by_number:
+        first_number = number_by_key.setdefault(key, number)
+        if number != first_number or number not in class_by_number:
             return False
         if key in class_by_key and class_by_key[key] != class_by_number[number]:
             return False
     return True
 
 
-def _apply_class_map(
-    case: Case, class_map: Mapping[_Segment, int], mask_plan: MaskPlan, config: MaskConfig, notes: Sequence[Note]
-) -> Case:
-    """Return a case whose segments have these classes."""
+def _apply_class_map(case: Case, class_map: _ClassMap, mask_plan: MaskPlan, config: MaskConfig) -> Case:
+    """Return a case whose segments have these classes, with notes and the frames that a model has labelled."""
     source = case.streams.get("mask")
     if source is None or source.reader != SEGMENTS:
         return case
-    segmentations = [dicom_seg.read_segmentation_header(path) for path in source.paths]
-    classes = tuple(
-        tuple((number, class_map[_Segment(number, label)]) for number, label in segmentation.labels.items())
-        for segmentation in segmentations
-    )
-    values = tuple(range(max(2, len(mask_plan.classes))))
-    options = replace(source.options, classes=classes)
-    source = replace(source, values=values, ignore=UNLABELLED, configured=True, options=options)
-    if (config.mask_values or config.mask_nonzero) and _reads_as_plain_cine(options, segmentations[0], mask_plan):
+    headers = [dicom_seg.read_segmentation_header(path) for path in source.paths]
+    options = replace(source.options, classes=tuple(_list_segment_classes(header, class_map) for header in headers))
+    class_indices = tuple(range(max(2, len(mask_plan.classes))))
+    source = replace(source, values=class_indices, ignore=UNLABELLED, configured=True, options=options)
+
+    notes = [*case.notes, *class_map.notes]
+    has_several_files = len(headers) > 1
+    are_values_configured = bool(config.mask_values or config.mask_nonzero)
+    if are_values_configured and _reads_as_plain_cine(options, headers[0], mask_plan):
         source = mask_plan.source("dicom", source.paths)
-    elif (len(segmentations) > 1 or segmentations[0].may_overlap) and _has_overlap(source):
-        notes = [*notes, _OVERLAP_WARNING]
-    if len(segmentations) > 1 and _is_annotated_twice(source):
-        notes = [*notes, _DUPLICATE_WARNING]
+    elif (has_several_files or headers[0].may_overlap) and _has_overlap(source):
+        notes.append(_OVERLAP_WARNING)
+    if has_several_files and _is_annotated_twice(source):
+        notes.append(_DUPLICATE_WARNING)
+
     # A frame counts as manually annotated only if no model has contributed to it.
     model_frames = tuple(
-        frame
-        for frame, layers in enumerate(options.parts)
-        if any(segmentations[layer.file].predicted for layer in layers)
+        frame for frame, layers in enumerate(options.parts) if any(headers[layer.file].predicted for layer in layers)
     )
-    return replace(
-        case, streams={**case.streams, "mask": source}, model_labelled=model_frames, notes=(*case.notes, *notes)
-    )
+    return replace(case, streams={**case.streams, "mask": source}, model_labelled=model_frames, notes=tuple(notes))
+
+
+def _list_segment_classes(header: SegmentationHeader, class_map: _ClassMap) -> tuple[tuple[int, int], ...]:
+    """Return (segment number, class index) for each segment of one file."""
+    segments = [_Segment(number, label) for number, label in header.labels.items()]
+    return tuple((segment.number, class_map.class_by_segment[segment]) for segment in segments)
 
 
 def _reads_as_plain_cine(segments: SegmentationMasks, segmentation: SegmentationHeader, mask_plan: MaskPlan) -> bool:
@@ -207,16 +240,30 @@ def _reads_as_plain_cine(segments: SegmentationMasks, segmentation: Segmentation
     if not is_label_map and height * width % 8:  # pydicom needs frames of whole bytes
         return False
 
-    has_one_layer_per_frame = len(segmentation.layers) == len(segments.parts) and all(
-        layers == (SegmentationFrame(0, frame, InPlaneTransform()),) for frame, layers in enumerate(segments.parts)
+    return _are_layers_the_frames(segments, segmentation) and _do_values_fit(segments, mask_plan, is_label_map)
+
+
+def _are_layers_the_frames(segments: SegmentationMasks, segmentation: SegmentationHeader) -> bool:
+    """Return whether the n-th layer of the only file is the whole mask of frame n, neither flipped nor rotated."""
+    return len(segmentation.layers) == len(segments.parts) and all(
+        layers == (SegmentationFrame(file=0, layer=frame, turn=InPlaneTransform()),)
+        for frame, layers in enumerate(segments.parts)
     )
+
+
+def _do_values_fit(segments: SegmentationMasks, mask_plan: MaskPlan, is_label_map: bool) -> bool:
+    """Return whether the plan gives the stored pixel values of the only file the classes of their segments."""
     value_by_class = dict(enumerate(mask_plan.values))
-    values_give_same_classes = mask_plan.nonzero or all(
-        value_by_class.get(class_index) == (number if is_label_map else 1)
-        for number, class_index in segments.classes[0]
-    )
-    is_background_zero = value_by_class.get(0, 0) == 0
-    return has_one_layer_per_frame and values_give_same_classes and is_background_zero
+    background_value = value_by_class.get(0, 0)
+    if background_value != 0:
+        return False
+    if mask_plan.nonzero:
+        return True
+    for number, class_index in segments.classes[0]:
+        stored_value = number if is_label_map else 1
+        if value_by_class.get(class_index) != stored_value:
+            return False
+    return True
 
 
 def _has_overlap(source: Source) -> bool:
@@ -237,8 +284,12 @@ def _is_annotated_twice(source: Source) -> bool:
     with contextlib.suppress(DataError):
         for frame, layers in enumerate(source.options.parts):
             files = {layer.file for layer in layers}
-            areas_by_file = [read_masks_by_class(source, frame, file) for file in files] if len(files) > 1 else []
+            if len(files) < 2:
+                continue
+            areas_by_file = [read_masks_by_class(source, frame, file) for file in files]
             for first, second in itertools.combinations(areas_by_file, 2):
-                if any((first[number] & second[number]).any() for number in first.keys() & second.keys()):
+                if any(
+                    (first[class_index] & second[class_index]).any() for class_index in first.keys() & second.keys()
+                ):
                     return True
     return False

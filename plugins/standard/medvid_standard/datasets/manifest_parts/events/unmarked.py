@@ -5,7 +5,10 @@ labels the surgical phase of every 25th frame, the others are merely unlabelled.
 ``dataset.unmarked=auto``, `infer_background` decides from the marks (labelled ranges of frames) of all videos.
 
 A *run* is a maximal range of frames with one label. A *slip* is an overlap or gap of one or two frames, which counts as
-imprecision; a *gap* here is a longer range of unmarked frames.
+imprecision; a *gap* here is a longer range of unmarked frames. *Neighbours* are a run and the next one in its video.
+
+A mark's ``kind`` tells how it was annotated: ``single`` is one frame, ``flag`` a cell in a binary column, and ``bout``
+an interval from a complete record of all events. ``phase``, ``start`` and ``line`` are meant to cover a whole video.
 """
 
 import itertools
@@ -25,7 +28,9 @@ from medvid_standard.datasets.manifest_parts.events.marks import (
 
 MIN_COMPLETE_FRACTION = 0.9  # the fraction of the frames from which labels count as complete
 _REST_LABELS = {BACKGROUND, "rest", "none", "normal"}
-_GAPLESS_KINDS = ("phase", "start", "line")  # meant to cover a whole video, so their gaps are no evidence of background
+_GAPLESS_KINDS = ("phase", "start", "line")  # gaps between these are no evidence of background
+
+type _Neighbours = Sequence[tuple[EventMark, EventMark]]
 
 
 @dataclass
@@ -104,8 +109,15 @@ class _Coverage:
 def infer_background(videos: Sequence[MarkedVideo]) -> bool:
     """Return whether unmarked frames are background, judging by the pattern of the marks.
 
-    Sparse, recurring or overlapping events suggest background. Phases that cover nearly all frames, or frames that are
-    sampled at regular intervals, suggest that the remaining frames are just unlabelled.
+    The first rule that applies decides:
+
+    1. Marks are bouts: background, if they leave gaps or overlap.
+    2. Nearly all frames are marked, or rest has a label of its own: unknown.
+    3. Neighbours overlap: background.
+    4. Nearly all frames are marked up to where the annotator stopped: unknown.
+    5. There is a single class, which would be useless without a background: background.
+    6. The spacing of the marks is typical of events (background), or of sampled frames or phases (unknown).
+    7. Several classes fill a whole video, and leave no rest: unknown.
 
     Raises:
         DataError: if the marks are inconclusive.
@@ -116,28 +128,37 @@ def infer_background(videos: Sequence[MarkedVideo]) -> bool:
     neighbours = [pair for video in videos for pair in video.list_neighbours()]
     coverage = _measure_coverage(videos)
 
-    # The rules are tried in order, and the first that applies decides.
-    if any(mark.kind == "bout" for mark in marks):  # bouts come from a complete record of events
+    if any(mark.kind == "bout" for mark in marks):  # rule 1
         return any(video.list_gaps() or video.list_overlaps() for video in videos)
-    if coverage.is_complete() or is_rest_marked(videos):
+    if coverage.is_complete() or is_rest_marked(videos):  # rule 2
         return False
-    if any(later.first + MAX_SLIP_FRAMES < earlier.last < later.last for earlier, later in neighbours):
-        return True  # actions overlap
-    if coverage.is_complete(num_ignored=coverage.num_trailing):
-        return False  # the annotator stopped before the end
-    if len(class_names) == 1:
-        return True  # a single class would be useless without a background
+    if any(_overlap_partly(earlier, later) for earlier, later in neighbours):  # rule 3
+        return True
+    if coverage.is_complete(num_ignored=coverage.num_trailing):  # rule 4
+        return False
+    if len(class_names) == 1:  # rule 5
+        return True
 
     marks_are_single_frames = are_single_frames(marks) or all(mark.first == mark.last for mark in marks)
-    if marks_are_single_frames:
-        has_background = _infer_from_single_frames(videos, neighbours, coverage, len(class_names))
+    if marks_are_single_frames:  # rule 6
+        if _are_sampled_frames(videos, neighbours):
+            return False
+        if _are_alternating_instants(videos, neighbours, coverage, len(class_names)):
+            return True
     else:
-        has_background = _infer_from_ranges(neighbours, coverage)
-    if has_background is not None:
-        return has_background
-    if any(video.list_neighbours() and not video.list_gaps() for video in videos):
-        return False  # several classes fill a whole video, and leave no rest
+        if _are_separate_events(neighbours, coverage):
+            return True
+        if _are_phases_without_ends(neighbours, coverage):
+            return False
+
+    if any(video.list_neighbours() and not video.list_gaps() for video in videos):  # rule 7
+        return False
     raise _make_inconclusive_error(coverage, marks_are_single_frames)
+
+
+def _overlap_partly(earlier: EventMark, later: EventMark) -> bool:
+    """Return whether the later run starts well before the earlier one ends, and outlasts it."""
+    return later.first + MAX_SLIP_FRAMES < earlier.last < later.last
 
 
 def _measure_coverage(videos: Sequence[MarkedVideo]) -> _Coverage:
@@ -151,36 +172,41 @@ def _measure_coverage(videos: Sequence[MarkedVideo]) -> _Coverage:
     )
 
 
-def _infer_from_single_frames(
-    videos: Sequence[MarkedVideo],
-    neighbours: Sequence[tuple[EventMark, EventMark]],
-    coverage: _Coverage,
-    num_classes: int,
-) -> bool | None:
-    """Return True for instants of alternating classes, False for regularly sampled frames, and None if unclear."""
-    num_repeats = _count_repeats(neighbours)
-    if num_repeats and all(map(_is_evenly_spaced, videos)):
-        return False
+def _are_sampled_frames(videos: Sequence[MarkedVideo], neighbours: _Neighbours) -> bool:
+    """Return whether every Nth frame seems to be labelled: the marks are evenly spaced, and a class repeats."""
+    return _count_repeats(neighbours) > 0 and all(_is_evenly_spaced(video) for video in videos)
+
+
+def _are_alternating_instants(
+    videos: Sequence[MarkedVideo], neighbours: _Neighbours, coverage: _Coverage, num_classes: int
+) -> bool:
+    """Return whether single frames mark instants that take turns, such as end diastole and end systole."""
     # With three or more classes and no more marks than classes in any video, each mark may be the start of a phase.
     may_be_phase_starts = num_classes > 2 and all(len(video.marks) <= num_classes for video in videos)
-    classes_alternate = num_repeats < (1 - MIN_COMPLETE_FRACTION) * len(neighbours)
-    if coverage.num_leading and classes_alternate and not may_be_phase_starts:
-        return True
-    return None
+    classes_alternate = _count_repeats(neighbours) < (1 - MIN_COMPLETE_FRACTION) * len(neighbours)
+    has_leading_gap = coverage.num_leading > 0
+    return has_leading_gap and classes_alternate and not may_be_phase_starts
 
 
-def _infer_from_ranges(neighbours: Sequence[tuple[EventMark, EventMark]], coverage: _Coverage) -> bool | None:
-    """Return True for separate bouts, False for phases that lack only the start and the end, and None if unclear."""
-    num_separated = sum(later.first - earlier.last - 1 > MAX_SLIP_FRAMES for earlier, later in neighbours)
-    are_mostly_separated = 2 * num_separated >= len(neighbours)
-    if are_mostly_separated:
-        classes_often_repeat = 4 * _count_repeats(neighbours) > len(neighbours)
-        return True if coverage.is_sparse or classes_often_repeat else None
+def _are_separate_events(neighbours: _Neighbours, coverage: _Coverage) -> bool:
+    """Return whether ranges have gaps between them, and either cover few frames or often repeat their class."""
+    classes_often_repeat = _count_repeats(neighbours) > len(neighbours) / 4
+    return _are_mostly_separated(neighbours) and (coverage.is_sparse or classes_often_repeat)
+
+
+def _are_phases_without_ends(neighbours: _Neighbours, coverage: _Coverage) -> bool:
+    """Return whether ranges adjoin and cover most frames, leaving only the start and end of the videos unmarked."""
     is_middle_complete = coverage.is_complete(num_ignored=coverage.num_leading + coverage.num_trailing)
-    return False if is_middle_complete and not coverage.is_sparse else None
+    return not _are_mostly_separated(neighbours) and is_middle_complete and not coverage.is_sparse
 
 
-def _count_repeats(neighbours: Sequence[tuple[EventMark, EventMark]]) -> int:
+def _are_mostly_separated(neighbours: _Neighbours) -> bool:
+    """Return whether at least half of the neighbours have a gap between them."""
+    num_separated = sum(later.first - earlier.last - 1 > MAX_SLIP_FRAMES for earlier, later in neighbours)
+    return num_separated >= len(neighbours) / 2
+
+
+def _count_repeats(neighbours: _Neighbours) -> int:
     """Return how often a run is followed by one of the same class."""
     return sum(earlier.name == later.name for earlier, later in neighbours)
 
