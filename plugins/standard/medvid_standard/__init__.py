@@ -19,6 +19,7 @@ Data:
   annotations. ``datasets/masks/`` matches masks to frames.
 - ``annotations/`` reads and writes the files of annotation tools. ``annotated.py`` reads the folder of ``annotate``.
 - ``formats/`` reads DICOM, NIfTI and NRRD, ``tables/`` reads CSV and Excel, and ``shards/`` reads and writes tar files.
+  ``formats/dicom/`` reads a single DICOM file.
 - ``phantoms/`` generates synthetic videos. ``limits.py`` limits the sizes of inputs.
 
 Commands:
