@@ -4,18 +4,30 @@ Throughout, ``numbers`` maps a row number to its parsed cell, and ``values`` map
 unit or mark means that none is written.
 """
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
+from typing import Protocol
 
 from medvid_core.errors import DataError
 from medvid_standard.tables.headers import split_header
 from medvid_standard.tables.numbers import ParsedNumber, conversion_factor
 
-if TYPE_CHECKING:
-    from medvid_standard.tables.columns import TableColumn
+
+class _Column(Protocol):
+    """What this module uses of a `medvid_standard.tables.columns.TableColumn`, which documents these members."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def texts(self) -> Mapping[int, str]: ...
+
+    @property
+    def get_decimal_mark(self) -> Callable[[], str]: ...
+
+    def format_location(self, row: int) -> str: ...
 
 
-def resolve_numbers(column: TableColumn, numbers: Mapping[int, ParsedNumber], target_unit: str) -> dict[int, float]:
+def resolve_numbers(column: _Column, numbers: Mapping[int, ParsedNumber], target_unit: str) -> dict[int, float]:
     """Return the values in ``target_unit``, or else in the header's unit. Without either, nothing is converted.
 
     Raises:
@@ -48,7 +60,7 @@ def resolve_numbers(column: TableColumn, numbers: Mapping[int, ParsedNumber], ta
     return converted
 
 
-def _resolve_separators(column: TableColumn, numbers: Mapping[int, ParsedNumber]) -> dict[int, float]:
+def _resolve_separators(column: _Column, numbers: Mapping[int, ParsedNumber]) -> dict[int, float]:
     """Return the values, after deciding whether ``1,234`` or ``1.234`` has a decimal or a thousands separator.
 
     Such an ambiguous cell was parsed as 1.234. Its mark is, by the first rule that applies:
@@ -82,7 +94,7 @@ def _resolve_separators(column: TableColumn, numbers: Mapping[int, ParsedNumber]
     return values
 
 
-def _require_one_unit(column: TableColumn, first_row_by_unit: Mapping[str, int]) -> None:
+def _require_one_unit(column: _Column, first_row_by_unit: Mapping[str, int]) -> None:
     """Raise a `DataError` if the cells have different units."""
     if len(first_row_by_unit) > 1:
         first, second = sorted(first_row_by_unit.values())[:2]
@@ -94,7 +106,7 @@ def _require_one_unit(column: TableColumn, first_row_by_unit: Mapping[str, int])
 
 
 def _reject_fractions(
-    column: TableColumn, numbers: Mapping[int, ParsedNumber], values: Mapping[int, float], percentage_row: int
+    column: _Column, numbers: Mapping[int, ParsedNumber], values: Mapping[int, float], percentage_row: int
 ) -> None:
     """Raise a `DataError` for a bare ``0.55`` beside ``60%``: it may mean 55 % or 0.55 %."""
     fraction_rows = [row for row, number in numbers.items() if not number.unit and 0 < number.value < 1]
@@ -106,7 +118,7 @@ def _reject_fractions(
         )
 
 
-def _convert(column: TableColumn, row: int, value: float, unit: str, target_unit: str) -> float:
+def _convert(column: _Column, row: int, value: float, unit: str, target_unit: str) -> float:
     """Return the value of a row in the target unit."""
     factor = conversion_factor(unit, target_unit)
     if factor is None:
