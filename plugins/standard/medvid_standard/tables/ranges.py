@@ -10,6 +10,7 @@ Throughout, ``values`` maps row numbers to numbers.
 
 import itertools
 from collections.abc import Mapping
+from dataclasses import replace
 from statistics import median
 
 from medvid.cohort.new_data import NewData
@@ -68,7 +69,7 @@ def read_measurements(column: TableColumn, name: str, unit: str) -> dict[int, fl
     """Return a column's values of the quantity ``name`` by row, converted to ``unit``, without impossible ones."""
     values = column.numbers(unit)
     name_without_unit, _ = split_header(column.name)  # the header's unit no longer applies
-    converted_column = TableColumn(column.table, name_without_unit, column.texts, column.notes)
+    converted_column = replace(column, name=name_without_unit)
     return drop_impossible_values(converted_column, values, find_quantity(name))
 
 
