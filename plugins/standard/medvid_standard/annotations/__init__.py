@@ -5,8 +5,8 @@ Every format is read into the same representation, a `VideoAnnotation`: the anno
 each annotation to its video in four steps: ``picture_clips`` groups loose images into clips, ``names`` finds the video
 by name, ``evidence`` finds the frame that an image shows by its pixels, and ``joining`` merges all annotations of one
 video. ``dataset`` builds an index of the result, with masks from ``outlines``, labels from ``tags``, or points from
-``landmarks``. ``video_finder`` and ``image_numbers`` serve the steps that match names. The other modules read or write
-a format, or a part of one.
+``landmarks``. ``video_listing``, ``file_search``, ``video_finder``, ``image_numbers`` and ``label_spellings`` serve
+``videos`` and its steps. The other modules read or write a format, or a part of one.
 """
 
 import lazy_loader

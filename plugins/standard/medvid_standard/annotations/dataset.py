@@ -36,13 +36,8 @@ from medvid_standard.annotations.files import iter_candidate_files
 from medvid_standard.annotations.landmarks import WHAT_LANDMARKS_ARE, add_landmarks, name_landmarks
 from medvid_standard.annotations.tags import add_labels
 from medvid_standard.annotations.video_annotation import BACKGROUND, VideoAnnotation
-from medvid_standard.annotations.videos import (
-    AnnotatedVideo,
-    find_video_folder,
-    holds_annotations,
-    list_videos,
-    read_annotated_videos,
-)
+from medvid_standard.annotations.video_listing import find_video_folder, holds_annotations, list_videos
+from medvid_standard.annotations.videos import AnnotatedVideo, read_annotated_videos
 from medvid_standard.datasets.folders import require_folder
 from medvid_standard.datasets.layouts import class_folders
 from medvid_standard.datasets.layouts.deeplabcut import NUM_PSEUDO_PATIENTS, SINGLE_RECORDING_WARNING, build_image_cases

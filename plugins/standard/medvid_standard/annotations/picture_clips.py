@@ -22,8 +22,9 @@ from medvid_core.data.cases import Case
 from medvid_standard.annotations.cvat.tasks import list_saved_frames
 from medvid_standard.annotations.files import AnnotationFile, iter_annotation_files
 from medvid_standard.datasets.clips import Media
+from medvid_standard.datasets.frame_series import group_series
 from medvid_standard.datasets.manifest_parts.manifest_rows import SPLITS
-from medvid_standard.datasets.recordings import are_named_videos, group_series
+from medvid_standard.datasets.recordings import are_named_videos
 from medvid_standard.datasets.stills import ADDED_BY_ROBOFLOW, VIDEO_ENDING, find_numbered_folder
 
 GENERIC_FOLDERS = frozenset(("images", "image", "imgs", "img", "frames", "pictures", "default", "data", *SPLITS))

@@ -1,4 +1,4 @@
-"""Look up videos and frame files by a name from an annotation file. `names` decides which names are tried.
+"""Look up videos and frame files by a name from an annotation file.
 
 Tools record the paths of another computer, so paths are compared from their end, ignoring suffix and case. With
 ``p1/scan.mp4`` and ``p2/scan.mp4`` on disk:
@@ -8,7 +8,8 @@ Tools record the paths of another computer, so paths are compared from their end
   file (see `_MatchRank`). A remaining tie is an error.
 
 An integer ``video`` is an index into `VideoFinder.cases`. The methods take the annotation ``file`` and the
-``annotation`` from which a name comes, to break such ties.
+``annotation`` from which a name comes, to break such ties. That file may lie inside an archive: ``file.path`` is then
+the archive, and ``file.member`` the path within it.
 """
 
 import functools
@@ -33,11 +34,13 @@ PathParts = tuple[str, ...]
 """A normalised path: its folders, then its last name without suffix."""
 
 _CVAT_ARCHIVE = re.compile(r"task_(.+?)(?:_annotations|_dataset)?[-_][0-9]{4}(?:_[0-9]{2}){5}[-_].*")
+"""Captures "scan" in ``task_scan_annotations_2024_01_31_12_30_00_cvat``."""
 EXPORT_FOLDERS = frozenset(("annotations", "labels", *GENERIC_FOLDERS))
 """Generic folders inside an export. The export's name is that of the folder above them."""
 _ANNOTATION_SUFFIX = re.compile(
     r"[-_. ](xml|json|zip|nrrd|seg|segmentation|annotations?|label(map)?s?|masks?|gt|cvat|coco)$"
 )
+"""Matches "_masks" in ``scan_masks``."""
 
 
 class FrameFile(NamedTuple):
@@ -80,9 +83,10 @@ class VideoFinder:
         self.paths = [split_path(get_video_path(case)) for case in cases]
         self.case_ids = [split_path(case.case_id) for case in cases]
         self.videos_by_name: dict[str, set[int]] = {}  # the last component of a path or case id → videos
-        for video, names in enumerate(zip(self.paths, self.case_ids, strict=True)):
-            for name in filter(None, names):
-                self.videos_by_name.setdefault(name[-1], set()).add(video)
+        for video in range(len(cases)):
+            for parts in (self.paths[video], self.case_ids[video]):
+                if parts:
+                    self.videos_by_name.setdefault(parts[-1], set()).add(video)
 
     def find_by_name(
         self, name: PathParts, file: AnnotationFile, annotation: VideoAnnotation, *, files_only: bool = False
@@ -112,7 +116,8 @@ class VideoFinder:
         export_name = next(
             (folder.name for folder in file.path.parents if folder.name.lower() not in EXPORT_FOLDERS), ""
         )
-        archive_folders = reversed(split_path(file.member)[:-1])
+        # For "scan/annotations/a.zip" with the member "b/c.json", these are tried: c.json, b, a.zip, annotations, scan.
+        archive_folders = reversed(_split_parent(file.member))
         for candidate in (file.name, *archive_folders, file.path.name, file.path.parent.name, export_name):
             name = self._strip_export_affixes(candidate)
             if videos := self.find_by_name((name,), file, annotation, files_only=files_only):
@@ -124,18 +129,23 @@ class VideoFinder:
 
         "task_scan_annotations_DATE_cvat.zip" and "scan_masks.json" both become "scan".
         """
-        name = "".join(split_path(file_name))
-        if name not in self.videos_by_name and (cvat_archive := _CVAT_ARCHIVE.fullmatch(name)):
-            name = "".join(split_path(cvat_archive[1]))
-        while name not in self.videos_by_name and (suffix := _ANNOTATION_SUFFIX.search(name)):
-            name = "".join(split_path(name[: suffix.start()]))
+        name = _normalise_name(file_name)
+        if name in self.videos_by_name:
+            return name
+        if cvat_archive := _CVAT_ARCHIVE.fullmatch(name):
+            name = _normalise_name(cvat_archive[1])
+        while name not in self.videos_by_name:
+            suffix = _ANNOTATION_SUFFIX.search(name)
+            if suffix is None:
+                break
+            name = _normalise_name(name[: suffix.start()])
         return name
 
     def find_only_video(self, file: AnnotationFile) -> list[int]:
         """Return the only video in the folder of an annotation file or, if none is there, the only one of all."""
-        folder = split_path(str(file.path))[:-1]
-        videos = [video for video, path in enumerate(self.paths) if path[: len(folder)] == folder]
-        videos = videos or list(range(len(self.cases)))
+        folder = _split_parent(str(file.path))
+        videos_in_folder = [video for video, path in enumerate(self.paths) if path[: len(folder)] == folder]
+        videos = videos_in_folder or list(range(len(self.cases)))
         return videos if self.has_all_videos and len(videos) == 1 else []
 
     def find_by_dicom_uids(self, uids: Iterable[str]) -> list[int]:
@@ -155,11 +165,12 @@ class VideoFinder:
 
         Every folder may have a 0001.png, so all folders are searched only if the likely ones have none.
         """
-        if len(name) > 1:
+        names_its_folder = len(name) > 1
+        if names_its_folder:
             likely_endings = [name[-2:]]
-        else:
-            nearby_paths = (split_path(annotation.task), _split_folder(file), split_path(str(file.path))[:-1])
-            likely_endings = [(*path[-1:], *name) for path in nearby_paths]
+        else:  # the folder may be named like the task, or like the folder of the annotation file or its archive
+            likely_folders = (split_path(annotation.task), _split_folder(file), _split_parent(str(file.path)))
+            likely_endings = [(*folder[-1:], *name) for folder in likely_folders]
         for ending in likely_endings:
             has_folder = len(ending) > 1
             if has_folder and ending in self._frame_files_by_ending:
@@ -196,7 +207,7 @@ class VideoFinder:
 
     @functools.cached_property
     def _frame_files_by_ending(self) -> dict[PathParts, list[FrameFile]]:
-        """The files that are one frame each, by the last component of their path and by the last two."""
+        """The files that are one frame each. ``p1/0001.png`` is listed under ``("0001",)`` and ``("p1", "0001")``."""
         frame_files: dict[PathParts, list[FrameFile]] = {}
         for video, case in enumerate(self.cases):
             paths = case.streams["video"].paths
@@ -229,19 +240,31 @@ def get_video_path(case: Case) -> str:
 @functools.lru_cache(maxsize=64)
 def split_path(text: str) -> PathParts:
     """Split a path of any system, or a URL: ``Export/P2/Scan.avi`` becomes ``("export", "p2", "scan")``."""
-    text = unquote(text.partition("?")[0]) if "://" in text else text
-    components = [
-        component
-        for component in re.split(r"[\\/]", unicodedata.normalize("NFC", text).casefold())
-        if component.strip(".")
-    ]
-    return (*components[:-1], strip_media_suffix(Path(components[-1])).removesuffix(".seq")) if components else ()
+    is_url = "://" in text
+    if is_url:
+        without_query, _, _ = text.partition("?")
+        text = unquote(without_query)
+    text = unicodedata.normalize("NFC", text).casefold()
+    components = [component for component in re.split(r"[\\/]", text) if component.strip(".")]  # not "", "." or ".."
+    if not components:
+        return ()
+    *folders, file_name = components
+    return (*folders, strip_media_suffix(Path(file_name)).removesuffix(".seq"))
+
+
+def _normalise_name(file_name: str) -> str:
+    """Return a file name as `split_path` spells it: ``Scan.avi`` becomes ``scan``."""
+    return "".join(split_path(file_name))
+
+
+def _split_parent(path: str) -> PathParts:
+    return split_path(path)[:-1]
 
 
 @functools.lru_cache(maxsize=1)
 def _split_folder(file: AnnotationFile) -> PathParts:
     """Return the folders of a file, with those inside its archive."""
-    return (*split_path(str(file.path))[:-1], *split_path(file.member)[:-1])
+    return (*_split_parent(str(file.path)), *_split_parent(file.member))
 
 
 def count_common_end(first: PathParts, second: PathParts) -> int:

@@ -6,7 +6,7 @@ A *layout* is a module that lists the cases of one folder structure. It typicall
 listing = Listing(root, LAYOUT)
 cases = []
 for path in paths:
-    with listing.skipping(path.stem):  # an unreadable clip is reported, and does not stop the listing
+    with listing.skip_on_error(path.stem):  # an unreadable clip is reported, and does not stop the listing
         cases.append(read_case(path))
 return listing.make_index(cases, outputs)
 ```
@@ -28,9 +28,9 @@ from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note, Remark, has_code
 from medvid_core.specs import OutputSpec
+from medvid_standard.datasets.auxiliary_streams import drop_other_streams
 from medvid_standard.datasets.divided_cases import divide_case
 from medvid_standard.datasets.folders import list_files
-from medvid_standard.datasets.recordings import drop_other_streams
 
 BESIDE_CINE = Remark(
     "note",

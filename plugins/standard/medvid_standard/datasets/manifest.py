@@ -12,7 +12,7 @@ relative to the table. docs/how-to/own-data.md describes all columns.
 `index` lists annotated cases, and `unlabelled` only the videos, for prediction. Both work in three steps:
 
 1. `_read_manifest` reads the rows. nnU-Net folders and lists of classes are converted to rows too, without a header.
-2. `RowReader` finds the files of each row and makes its case, or one case per slice of a DICOM or NIfTI stack.
+2. A `RowReader` finds the files of each row and makes its case, or one case per slice of a DICOM or NIfTI stack.
 3. A `Listing` checks the cases and builds the index.
 
 With the setting ``dataset.progression``, each row is a patient's visit, and the cases are histories of visits.
@@ -21,43 +21,30 @@ Notes for the user are appended to ``table.notes``. The listing shares that list
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import fields, replace
 from pathlib import Path
 
 from medvid.cohort.new_data import NewData
 from medvid.cohort.notes import UnannotatedError
 from medvid_core.caller import spell_argument, spell_option
-from medvid_core.data.cases import Case, Index
+from medvid_core.data.cases import Index
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.remarks import Note
-from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts import class_lists, nnunet_folder
+from medvid_standard.datasets.manifest_parts.annotated_cases import list_annotated_cases
 from medvid_standard.datasets.manifest_parts.events.files import is_table_path
 from medvid_standard.datasets.manifest_parts.forecast_rows import list_forecasts
-from medvid_standard.datasets.manifest_parts.frame_column import add_frame_labels
-from medvid_standard.datasets.manifest_parts.frame_labels import check_label_units
-from medvid_standard.datasets.manifest_parts.labels import (
-    find_columns,
-)
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
 from medvid_standard.datasets.manifest_parts.manifest_rows import ManifestRow, find_manifests, is_manifest, read_rows
 from medvid_standard.datasets.manifest_parts.manifest_table import FILE_ALIASES, KNOWN_COLUMNS
 from medvid_standard.datasets.manifest_parts.model_columns import choose_columns
-from medvid_standard.datasets.manifest_parts.patient_columns import check_patient_ids
-from medvid_standard.datasets.manifest_parts.points import find_points
 from medvid_standard.datasets.manifest_parts.private_errors import pseudonymise_errors
 from medvid_standard.datasets.manifest_parts.row_reader import RowReader
-from medvid_standard.datasets.masks.joined_masks import READER as JOINED
-from medvid_standard.datasets.masks.mask_names import describe_foreign_masks
-from medvid_standard.datasets.masks.masks import make_mask_plan
-from medvid_standard.datasets.masks.matching import resolve_masks
 from medvid_standard.datasets.unused_settings import describe_unused
 from medvid_standard.tables import ParsedTable, is_table, open_table
 
 __all__ = ["can_read", "index", "unlabelled"]
-
 
 LAYOUT = "a CSV or Excel table with a column file and a column mask, label, frame_labels, anomaly or points"
 _MAX_CANDIDATE_TABLES = 3  # a folder with more tables probably has one annotation table per clip
@@ -68,11 +55,13 @@ _SETTINGS_OF_COLUMNS = {
     "frame_labels": ("frame_classes", "unmarked"),
     "points": ("points", "min_likelihood"),
 }
+"""The settings that have no effect unless a column is filled."""
 
 
 def can_read(root: Path) -> bool:
     """Return whether this is a table, or a folder with a ``manifest.csv`` or the like, or with lists of classes."""
-    return bool((is_manifest(root) if root.is_file() else find_manifests(root)) or class_lists.find_lists(root))
+    has_manifest = is_manifest(root) if root.is_file() else bool(find_manifests(root))
+    return bool(has_manifest or class_lists.find_lists(root))
 
 
 def hint(root: Path) -> str:
@@ -82,12 +71,7 @@ def hint(root: Path) -> str:
     paths = [path for path in sorted(root.iterdir()) if is_table(path) and path.suffix != ".txt"]
     if len(paths) > _MAX_CANDIDATE_TABLES:
         return ""
-    tables = []
-    for path in paths:
-        with suppress(DataError):
-            table = open_table(path, optional=dict.fromkeys(KNOWN_COLUMNS, ()) | {"file": FILE_ALIASES})
-            if table.found or any("file" in column.lower() for column in table.header):
-                tables.append(table)
+    tables = [table for table in map(_open_if_like_manifest, paths) if table is not None]
     if len(tables) != 1:
         return ""
     path = tables[0].path
@@ -97,6 +81,19 @@ def hint(root: Path) -> str:
         "and mask, label, frame_labels, anomaly, points or numbers (dataset.targets); "
         f"it has {tables[0].format_columns()}."
     )
+
+
+def _open_if_like_manifest(path: Path) -> ParsedTable | None:
+    """Return the table if it is readable, and has a column of a manifest or one with "file" in its name."""
+    aliases_by_column = dict.fromkeys(KNOWN_COLUMNS, ()) | {"file": FILE_ALIASES}
+    try:
+        table = open_table(path, optional=aliases_by_column)
+    except DataError:
+        return None
+    has_known_column = bool(table.found)
+    if has_known_column or any("file" in column.lower() for column in table.header):
+        return table
+    return None
 
 
 def index(root: Path | None, config: ManifestConfig) -> Index:
@@ -116,29 +113,91 @@ def _index_annotated(root: Path | None, config: ManifestConfig) -> Index:
     unlabelled_rows = []
     if _is_converted(table):  # its test split often has no labels
         unlabelled_rows = [row for row in rows if not _is_labelled(row)]
-        rows = _clear_split_if_all_train(list(filter(_is_labelled, rows)))
-        if not rows:
+        labelled_rows = [row for row in rows if _is_labelled(row)]
+        if not labelled_rows:
             raise UnannotatedError(
                 f"{root} has no mask and no label in any row. Put masks into labelsTr, or a class on each line of "
                 "a list."
             )
-    for row in unlabelled_rows:
-        listing.skip_unannotated(row.cells["case_id"], "it has no label")
-    _check_settings(table, [] if config.progression else rows, config)
+        rows = _clear_split_if_all_train(labelled_rows)
+        for row in unlabelled_rows:
+            listing.skip_unannotated(row.cells["case_id"], "it has no label")
+
+    rows_with_annotations = [] if config.progression else rows  # a forecast reads no masks, labels or points
+    _check_settings(table, rows_with_annotations, config)
     with _append_notes_to_errors(table):
         if config.progression:
             cases, outputs = list_forecasts(table, rows, config, listing)
         else:
-            cases, outputs = _list_annotated(table, rows, config, listing)
-        if listing.skipped or config.progression:  # of a patient's last visit only the target is used, not the clip
+            cases, outputs = list_annotated_cases(table, rows, config, listing)
+        # A forecast uses only the target of a patient's last visit, and not its clip.
+        has_unread_rows = listing.skipped or config.progression
+        if has_unread_rows:
             listing.unread_files = _list_referenced_files([*unlabelled_rows, *rows])
         return listing.make_index(cases, outputs)
 
 
-def _list_referenced_files(rows: Sequence[ManifestRow]) -> dict[str, str]:
-    """Return the files of these rows as `Listing.unread_files`, so that they are not reported as overlooked."""
-    cells = (row.cells.get(column) for row in rows for column in ("file", "mask"))
-    return {cell: "" for cell in cells if cell and "*" not in cell}
+def unlabelled(root: Path | None, config: ManifestConfig) -> Index:
+    """List the clips of all rows to predict on; annotations are ignored, except for a history of visits.
+
+    Raises:
+        DataError: if the table, a file or a cell is missing or does not fit; the message names the row.
+        ConfigError: if settings contradict each other.
+    """
+    with pseudonymise_errors(root):
+        return _index_videos(root, config)
+
+
+def _index_videos(root: Path | None, config: ManifestConfig) -> Index:
+    rows, table, config = _read_manifest(root, config, annotated=bool(config.progression))
+    if _is_converted(table):
+        rows = _clear_split_if_all_train(rows)
+    listing = Listing(
+        table.path, "a table with a column file", notes=table.notes, unread_files=_list_referenced_files(rows)
+    )
+    if config.progression:
+        with _append_notes_to_errors(table):
+            cases, outputs = list_forecasts(table, rows, config, listing, includes_future_visits=True)
+            return listing.make_index(cases, outputs)
+    with _append_notes_to_errors(table):
+        cases, _ = RowReader(listing, config.covariates).read(rows)
+    return listing.make_index(cases)
+
+
+def _read_manifest(
+    root: Path | None, config: ManifestConfig, *, annotated: bool = True
+) -> tuple[list[ManifestRow], ParsedTable, ManifestConfig]:
+    """Read the table, which is the root itself or the manifest in it; also return the settings that apply to it."""
+    if root is None:
+        raise DataError(f"No table was given. Name one with {spell_option('data', 'PATH')}: {LAYOUT}.")
+    if (config.horizon or config.series_column) and not config.progression:
+        raise ConfigError("dataset.horizon and dataset.series_column are for forecasts. Set dataset.progression too.")
+    if nnunet_folder.can_read(root):
+        return nnunet_folder.read_folder(root, config)
+    if lists := class_lists.find_lists(root):
+        return class_lists.read_lists(lists, config)
+    path, *other_manifests = _list_table_paths(root)
+    if not path.is_file():
+        raise DataError(
+            f"The table {path} does not exist. Name with {spell_option('data')} {LAYOUT}, "
+            "or a folder with manifest.csv."
+        )
+    if trained_model := NewData.get_current():
+        config = choose_columns(path, config, trained_model)
+    rows, table = read_rows(path, config, annotated)
+    newer_names = [other.name for other in other_manifests if other.stat().st_mtime > path.stat().st_mtime]
+    if newer_names:
+        table.notes.append(
+            f"The table {path.name} was read, but {newer_names[0]} is newer: to read that, name it with --data."
+        )
+    return rows, table, config
+
+
+def _list_table_paths(root: Path) -> list[Path]:
+    """Return the tables that the user may mean, the preferred one first. That one need not exist."""
+    if not root.is_dir():
+        return [root]
+    return list(find_manifests(root)) or [root / "manifest.csv"]
 
 
 def _is_converted(table: ParsedTable) -> bool:
@@ -175,113 +234,10 @@ def _check_settings(table: ParsedTable, rows: Sequence[ManifestRow], config: Man
         table.notes.extend(describe_unused(config, "masks", "classes"))
 
 
-def _list_annotated(
-    table: ParsedTable, rows: Sequence[ManifestRow], config: ManifestConfig, listing: Listing
-) -> tuple[list[Case], list[OutputSpec]]:
-    """Return the annotated cases, and the outputs that a model can learn from them."""
-    has_masks = any(row.cells.get("mask") for row in rows)
-    mask_plan = make_mask_plan(config) if has_masks else None
-    if config.classes and not config.labels and not has_masks:
-        config = replace(config, labels=tuple(config.classes))
-    numbered_rows = [(row.number, row.cells | row.extra) for row in rows]
-    has_frame_labels = any(row.cells.get("frame_labels") for row in rows)
-    target_columns = find_columns(numbered_rows, config, table.path)
-    point_column = find_points(numbered_rows, config.points, table.path, min_likelihood=config.min_likelihood)
-    has_other_annotations = bool(target_columns) or point_column is not None or has_frame_labels
-    if not has_masks and not has_other_annotations:
-        purpose = "score" if NewData.get_current() else "learn"
-        raise UnannotatedError(
-            f"{table.path} has no mask and no label in any row: there is nothing to {purpose}. Fill the column mask, "
-            "label, frame_labels, anomaly or points, or name a column of classes with dataset.label_column=… or "
-            f"columns of numbers with dataset.targets=[…]; columns found: {table.format_columns()}."
-        )
-
-    reader = RowReader(
-        listing, config.covariates, mask_plan, target_columns, point_column, needs_mask=not has_other_annotations
-    )
-    cases, rows_of_cases = reader.read(rows)
-    table.notes.extend((*check_patient_ids(table, cases), *check_label_units(cases), *_describe_joined_masks(cases)))
-    frame_outputs: list[OutputSpec] = []
-    if has_frame_labels and cases:
-        cases, frame_outputs = add_frame_labels(cases, rows_of_cases, table, config)
-    cases, mask_outputs = resolve_masks(cases, mask_plan, config)
-
-    clip_outputs = [column.output for column in target_columns if column.output.name != "anomaly"]
-    anomaly_outputs = [column.output for column in target_columns if column.output.name == "anomaly"]
-    point_outputs = [point_column.output] if point_column else []
-    outputs = [*mask_outputs, *clip_outputs, *frame_outputs, *anomaly_outputs, *point_outputs]
-    _require_unique_names(outputs, table.path)
-    return cases, outputs
-
-
-def _require_unique_names(outputs: Sequence[OutputSpec], table_path: Path) -> None:
-    names = [output.name for output in outputs]
-    if duplicates := [name for name in names if names.count(name) > 1]:
-        raise DataError(
-            f"{table_path}: two outputs would be called {duplicates[0]!r}. Rename that action, tier or column."
-        )
-
-
-def _describe_joined_masks(cases: Sequence[Case]) -> list[Note]:
-    """Return a warning if a mask pattern such as ``a*.png`` also matches the masks of another image."""
-    masks = {Path(case.streams["video"].paths[0]): case.streams.get("mask") for case in cases if case.frames == 1}
-    joined = {image: map(Path, source.paths) for image, source in masks.items() if source and source.reader == JOINED}
-    return describe_foreign_masks(list(masks), joined) if joined else []
-
-
-def unlabelled(root: Path | None, config: ManifestConfig) -> Index:
-    """List the clips of all rows to predict on; annotations are ignored, except for a history of visits.
-
-    Raises:
-        DataError: if the table, a file or a cell is missing or does not fit; the message names the row.
-        ConfigError: if settings contradict each other.
-    """
-    with pseudonymise_errors(root):
-        return _index_videos(root, config)
-
-
-def _index_videos(root: Path | None, config: ManifestConfig) -> Index:
-    rows, table, config = _read_manifest(root, config, annotated=bool(config.progression))
-    if _is_converted(table):
-        rows = _clear_split_if_all_train(rows)
-    listing = Listing(
-        table.path, "a table with a column file", notes=table.notes, unread_files=_list_referenced_files(rows)
-    )
-    if config.progression:
-        with _append_notes_to_errors(table):
-            return listing.make_index(*list_forecasts(table, rows, config, listing, includes_future_visits=True))
-    with _append_notes_to_errors(table):
-        cases, _ = RowReader(listing, config.covariates).read(rows)
-    return listing.make_index(cases)
-
-
-def _read_manifest(
-    root: Path | None, config: ManifestConfig, annotated: bool = True
-) -> tuple[list[ManifestRow], ParsedTable, ManifestConfig]:
-    """Read the table, which is the root itself or the manifest in it; also return the settings that apply to it."""
-    if root is None:
-        raise DataError(f"No table was given. Name one with {spell_option('data', 'PATH')}: {LAYOUT}.")
-    if (config.horizon or config.series_column) and not config.progression:
-        raise ConfigError("dataset.horizon and dataset.series_column are for forecasts. Set dataset.progression too.")
-    if nnunet_folder.can_read(root):
-        return nnunet_folder.read_folder(root, config)
-    if lists := class_lists.find_lists(root):
-        return class_lists.read_lists(lists, config)
-    candidates = (find_manifests(root) or [root / "manifest.csv"]) if root.is_dir() else [root]
-    path = candidates[0]
-    if not path.is_file():
-        raise DataError(
-            f"The table {path} does not exist. Name with {spell_option('data')} {LAYOUT}, "
-            "or a folder with manifest.csv."
-        )
-    if trained_model := NewData.get_current():
-        config = choose_columns(path, config, trained_model)
-    rows, table = read_rows(path, config, annotated)
-    if newer_names := [other.name for other in candidates[1:] if other.stat().st_mtime > path.stat().st_mtime]:
-        table.notes.append(
-            f"The table {path.name} was read, but {newer_names[0]} is newer: to read that, name it with --data."
-        )
-    return rows, table, config
+def _list_referenced_files(rows: Sequence[ManifestRow]) -> dict[str, str]:
+    """Return the files of these rows as `Listing.unread_files`, so that they are not reported as overlooked."""
+    cells = (row.cells.get(column) for row in rows for column in ("file", "mask"))
+    return {cell: "" for cell in cells if cell and "*" not in cell}
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Find the clips and masks that a path refers to, such as the path in a cell of a manifest.
+"""Find the clips that a path refers to, such as the path in a cell of a manifest.
 
 | path | clips |
 | --- | --- |
@@ -6,8 +6,8 @@
 | ``a/`` or ``a/*.png``, with images | one, whose frames are the images |
 | ``a/`` or ``a/*.dcm``, with DICOM frames | one per *cine*, which is the time series of one slice |
 
-A clip is a `Media`: the files of one video, not yet read. `locate_all` and `locate` find clips, and `locate_masks`
-finds masks. Files that exist but form no valid clip give a `Media` with an ``error_message``, here called its *fault*.
+A clip is a `Media`: the files of one video, not yet read. `locate_all` and `locate` find clips. Files that exist but
+form no valid clip give a `Media` with an ``error_message``, here called its *fault*.
 """
 
 import glob
@@ -16,66 +16,21 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
 
 from medvid.media import frames as frame_files
-from medvid.media.files import FileVersion
 from medvid.media.formats import list_clip_suffixes, strip_media_suffix
 from medvid.system.file_names import natural_key
 from medvid_core.errors import DataError, join_truncated
-from medvid_standard.datasets.clips import Media, convert_cine, group_into_clips, join_folders, list_clips
+from medvid_standard.datasets.auxiliary_streams import drop_other_streams
+from medvid_standard.datasets.cine_lookup import FrameInFile, find_cine_with_frame
+from medvid_standard.datasets.clips import Media, convert_cine, group_into_clips, list_clips
 from medvid_standard.datasets.folders import is_fan_mask, list_files, list_folders
 from medvid_standard.datasets.frame_order import sort_frame_paths
 from medvid_standard.datasets.listing import BESIDE_CINE
-from medvid_standard.datasets.masks.mask_files import is_one_per_frame
-from medvid_standard.datasets.recordings import drop_other_streams
-from medvid_standard.formats import cines, dicom, nifti, series
+from medvid_standard.formats import cines, dicom, series
 from medvid_standard.formats.detect import clip_reader, reader_by_name
 
 _FRAME_SELECTOR = re.compile(r"frame-(?P<number>[0-9]{1,9})(?:-up-(?P<levels>[0-9]{1,2}))?")  # "frame-7-up-1"
-
-
-def get_relative_name(folder: Path, media: Media) -> str:
-    """Return the path from a folder to a clip's file or folder, without ending; its own name for the folder itself."""
-    if media.origin == folder:
-        return folder.resolve().name if folder.name in ("", "..") else folder.name
-    relative_path = media.origin.relative_to(folder)
-    is_file = media.origin in media.paths
-    if is_file:
-        relative_path = relative_path.with_name(strip_media_suffix(relative_path))
-    return relative_path.as_posix()
-
-
-def holds_dicom_cines(folder: Path) -> bool:
-    """Return whether a folder holds the DICOM frames of one cine or more, and no images."""
-    files = [] if list_files(folder, frame_files.SUFFIXES) else list_clips(folder)
-    return are_dicom(files) and any(clip.origin == folder for clip in group_into_clips(files))
-
-
-def is_one_series(folder: Path) -> bool:
-    """Return whether the first and the last clip of a folder are single DICOM frames of one series of MR or CT."""
-    files = list_clips(folder)
-    try:
-        if not are_dicom(files):
-            return False
-        first_frames = dicom.read_frame_layout(str(files[0]))
-        last_frames = dicom.read_frame_layout(str(files[-1]))
-    except DataError:
-        return False
-    are_single_frames = len(first_frames) == 1 and len(last_frames) == 1
-    return are_single_frames and bool(first_frames[0].position) and first_frames[0].series == last_frames[0].series
-
-
-def join_frames(folder: Path, frames: Sequence[Path]) -> Media:
-    """Return some images of a folder as a clip. It has a fault if the folder also holds clips, which would be lost."""
-    fault = ""
-    if clips := list_clips(folder):
-        images = list_files(folder, frame_files.SUFFIXES)
-        fault = (
-            f"{folder} holds {len(images)} image(s) (first: {images[0].name}) and {len(clips)} video(s) (first: "
-            f"{clips[0].name}): neither one case of frames nor a folder of videos. Move one kind elsewhere."
-        )
-    return Media("frames", tuple(drop_other_streams(frames)), error_message=fault)
 
 
 def locate(base: Path, path_text: str) -> Media:
@@ -109,8 +64,8 @@ def locate_all(base: Path, text: str, cine: str = "", *, masks: str = "") -> lis
     """
     selector = _FRAME_SELECTOR.fullmatch(cine)
     if selector and (base / text).is_file():
-        frame = _FrameInFile(base / text, int(selector["number"]) - 1)
-        return [_find_cine_with_frame(frame, levels_up=int(selector["levels"] or 0))]
+        frame = FrameInFile(base / text, frame_index=int(selector["number"]) - 1)
+        return [find_cine_with_frame(frame, levels_up=int(selector["levels"] or 0))]
     clips = _find_clips_at(base, text, masks)
     if not cine or len(clips) == 1:
         return clips
@@ -122,7 +77,7 @@ def locate_all(base: Path, text: str, cine: str = "", *, masks: str = "") -> lis
 def _find_clips_at(base: Path, text: str, masks: str) -> list[Media]:
     """Return all clips at a file, folder or glob; see `locate_all`."""
     path = base / text
-    if reader_by_name(text) == "video" and os.path.isfile(path):  # a manifest may list a million
+    if reader_by_name(text) == "video" and os.path.isfile(path):  # a shortcut: a manifest may list a million
         return [Media("video", (path,))]
     if path.is_dir():
         return _find_clips_in_folder(path, base, masks)
@@ -130,13 +85,14 @@ def _find_clips_at(base: Path, text: str, masks: str) -> list[Media]:
         return _group_files([path])
     if not glob.has_magic(text):
         raise DataError(f"there is no file or folder {path}")
-    paths = _expand_glob(base, text)
+    paths = expand_glob(base, text)
     if not paths:
         raise DataError(f"no file matches {path}")
     return _group_files([path for path in paths if path.is_file() and not is_fan_mask(path)])
 
 
-def _expand_glob(base: Path, pattern: str) -> list[Path]:
+def expand_glob(base: Path, pattern: str) -> list[Path]:
+    """Return the paths that match a pattern, which may be relative to ``base``, in natural order."""
     return [base / name for name in sorted(glob.glob(pattern, root_dir=base), key=natural_key)]
 
 
@@ -158,158 +114,6 @@ def _find_clips_in_folder(folder: Path, base: Path, masks: str) -> list[Media]:
     raise DataError(f"the folder {folder} holds no images, but {len(files)} file(s) of clips: name {example} itself")
 
 
-class _FrameInFile(NamedTuple):
-    file: Path
-    frame_index: int
-
-
-class _CachedCine(NamedTuple):
-    clip: Media
-    file_versions: list[FileVersion]
-
-
-class _FolderScan(NamedTuple):
-    """The cine of each frame in a folder, and the folder's modification time when it was scanned."""
-
-    modified_ns: int
-    cine_by_frame: dict[_FrameInFile, _CachedCine]
-
-
-_CINE_CACHE: dict[tuple[Path, bool], _FolderScan] = {}
-"""The latest scan for each (folder, whether subfolders are included).
-
-A flat DICOM export has thousands of cines in one folder, which the cache lets us scan only once.
-"""
-
-
-def _find_cine_with_frame(frame: _FrameInFile, levels_up: int) -> Media:
-    """Return the cine that contains a frame of a DICOM file, searching from ``levels_up`` folders above the file's."""
-    folder = frame.file.parents[min(levels_up, len(frame.file.parents) - 1)]
-    is_recursive = levels_up > 0
-    modified_ns = folder.stat().st_mtime_ns
-    scan = _CINE_CACHE.get((folder, is_recursive))
-    cached = scan.cine_by_frame.get(frame) if scan and scan.modified_ns == modified_ns else None
-    if cached and cached.file_versions == _get_file_versions(cached.clip):
-        return cached.clip
-    cine_by_frame = _scan_cines(folder, is_recursive)
-    _CINE_CACHE[folder, is_recursive] = _FolderScan(modified_ns, cine_by_frame)
-    if frame not in cine_by_frame:
-        raise DataError(f"no cine holds frame {frame.frame_index + 1} of {frame.file}")
-    return cine_by_frame[frame].clip
-
-
-def _scan_cines(folder: Path, is_recursive: bool) -> dict[_FrameInFile, _CachedCine]:
-    """Group all files of a folder into cines, and return the cine of each frame."""
-    folders = [Path(subfolder) for subfolder, _, _ in os.walk(folder)] if is_recursive else [folder]
-    clips = [clip for subfolder in folders for clip in group_into_clips(list_clips(subfolder))]
-    cine_by_frame = {}
-    for clip in join_folders(clips):
-        stored_indices = clip.frame_indices or (0,) * len(clip.paths)
-        frames = list(map(_FrameInFile, clip.paths, stored_indices, strict=True))
-        if _has_frame_layout(clip):  # a whole file has one path for all of its frames
-            num_frames = len(dicom.read_frame_layout(str(clip.paths[0])))
-            frames += [_FrameInFile(clip.paths[0], index) for index in range(num_frames)]
-        cine = _CachedCine(replace(clip, label=""), _get_file_versions(clip))
-        cine_by_frame.update(dict.fromkeys(frames, cine))
-    return cine_by_frame
-
-
-def _get_file_versions(media: Media) -> list[FileVersion]:
-    return [FileVersion.require(str(path), "file") for path in dict.fromkeys(media.paths)]
-
-
-def _has_frame_layout(media: Media) -> bool:
-    """Return whether this is a whole DICOM file whose header describes each of its frames."""
-    try:
-        return media.reader == "dicom" and bool(dicom.read_frame_layout(str(media.paths[0])))
-    except DataError:
-        return False
-
-
-def are_dicom(paths: list[Path]) -> bool:
-    """Return whether these are several DICOM files."""
-    return len(paths) > 1 and all(clip_reader(path) == "dicom" for path in paths)
-
-
-def _group_dicom_files(paths: list[Path]) -> list[Media]:
-    """Group DICOM files that were given together into cines; empty if one of them is a video of another kind.
-
-    Single frames and static volumes are dropped. If nothing else is there, the result is a clip with a fault.
-    """
-    if any(clip_reader(path) != "dicom" for path in paths):
-        return []
-    all_cines, other_files = series.arrange(paths, pool_all_files=True)
-    if any(map(_is_video, other_files)):
-        return []
-    clips = [
-        convert_cine(cine) for cine in all_cines if cine.fault not in (cines.SINGLE_FRAME_FAULT, cines.VOLUME_FAULT)
-    ]
-    if not clips:
-        are_unrelated_frames = len(all_cines) > 1 and all(cine.fault == cines.SINGLE_FRAME_FAULT for cine in all_cines)
-        if are_unrelated_frames:
-            return [Media(series.READER, tuple(paths), error_message=cines.UNRELATED_FAULT)]
-        volumes = [replace(convert_cine(cine), label="") for cine in all_cines if cine.fault == cines.VOLUME_FAULT]
-        return volumes[:1]
-    are_others_masks = all(dicom.is_segmentation(str(path)) for path in other_files)
-    has_unused_files = not are_others_masks or len(clips) < len(all_cines)
-    notes = (BESIDE_CINE,) if has_unused_files else ()
-    return [replace(clip, notes=(*clip.notes, *notes)) for clip in clips]
-
-
-def _is_video(path: Path) -> bool:
-    """Return whether a DICOM file is readable, and no segmentation."""
-    try:
-        dicom.probe(str(path))
-    except DataError:
-        return False
-    return not dicom.is_segmentation(str(path))
-
-
-def locate_masks(base: Path, path_text: str) -> Media:
-    """Find the masks of a clip. The first row that applies decides.
-
-    | the path holds | masks |
-    | --- | --- |
-    | a folder or glob of DICOM Segmentations | all of them |
-    | a folder with images | as in `locate` |
-    | one or more NIfTI files | all of them |
-    | a folder with one other file, such as a video | that file |
-    | anything else | as in `locate` |
-    """
-    path = base / path_text
-    files = []
-    if path.is_dir():
-        files = list_clips(path) or list_clips(path, volumes=True)
-    elif not path.exists() and glob.has_magic(path_text):
-        files = _expand_glob(base, path_text)
-    if files and all(clip_reader(file) == "dicom" and dicom.is_segmentation(str(file)) for file in files):
-        return Media("dicom", tuple(files))
-    if path.is_dir() and list_files(path, frame_files.SUFFIXES):
-        return locate(base, path_text)
-    if path.is_file():
-        files = [path]
-    if files and all(reader_by_name(file.name) == "nifti" for file in files):
-        return Media("nifti", tuple(files))
-    if path.is_dir() and len(files) == 1:
-        return locate(base, str(Path(path_text, files[0].name)))
-    return locate(base, path_text)
-
-
-def has_slice_positions(masks: Media) -> bool:
-    """Return whether mask files record the slice of each mask, so that one file can serve a whole stack."""
-    if masks.reader != "nifti":
-        return masks.reader == "dicom" and dicom.is_segmentation(str(masks.paths[0]))
-    try:
-        geometry = nifti.read_geometry(str(masks.paths[0]))
-    except DataError:
-        return False
-    has_several_slices = geometry.shape[2] > 1  # the axes are x, y, slice and time
-    has_time_axis = geometry.shape[3] > 1
-    if geometry.is_default:
-        return has_several_slices and (has_time_axis or len(masks.paths) > 1)
-    return has_time_axis or is_one_per_frame(masks)
-
-
 def _group_files(paths: list[Path]) -> list[Media]:
     """Return the clips in these files, which must be images, exactly one file with a clip, or DICOM frames."""
     if len(paths) == 1 and clip_reader(paths[0]):
@@ -325,3 +129,96 @@ def _group_files(paths: list[Path]) -> list[Media]:
         f"{len(paths)} files are named, and not all of them are images or frames of a cine "
         f"(first: {', '.join(map(str, paths[:1]))})"
     )
+
+
+def _group_dicom_files(paths: list[Path]) -> list[Media]:
+    """Group DICOM files that were given together into cines; empty if one of them is a video of another kind.
+
+    Single frames and static volumes are dropped. If nothing else is there, the result is a clip with a fault.
+    """
+    if any(clip_reader(path) != "dicom" for path in paths):
+        return []
+    all_cines, files_in_no_cine = series.arrange(paths, pool_all_files=True)
+    if any(map(_is_video, files_in_no_cine)):
+        return []
+    moving_cines = [cine for cine in all_cines if cine.fault not in (cines.SINGLE_FRAME_FAULT, cines.VOLUME_FAULT)]
+    if not moving_cines:
+        return _make_faulty_clip(all_cines, paths)
+
+    clips = [convert_cine(cine) for cine in moving_cines]
+    are_other_files_masks = all(dicom.is_segmentation(str(path)) for path in files_in_no_cine)
+    are_all_files_used = are_other_files_masks and len(moving_cines) == len(all_cines)
+    if are_all_files_used:
+        return clips
+    return [replace(clip, notes=(*clip.notes, BESIDE_CINE)) for clip in clips]
+
+
+def _make_faulty_clip(static_cines: Sequence[cines.Cine], paths: Sequence[Path]) -> list[Media]:
+    """Return one clip whose fault says that the files are unrelated frames or a volume; none if they are neither."""
+    are_unrelated_frames = len(static_cines) > 1 and all(
+        cine.fault == cines.SINGLE_FRAME_FAULT for cine in static_cines
+    )
+    if are_unrelated_frames:
+        return [Media(series.READER, tuple(paths), error_message=cines.UNRELATED_FAULT)]
+    volumes = [replace(convert_cine(cine), label="") for cine in static_cines if cine.fault == cines.VOLUME_FAULT]
+    return volumes[:1]
+
+
+def _is_video(path: Path) -> bool:
+    """Return whether a DICOM file is readable, and no segmentation."""
+    try:
+        dicom.probe(str(path))
+    except DataError:
+        return False
+    return not dicom.is_segmentation(str(path))
+
+
+def join_frames(folder: Path, frames: Sequence[Path]) -> Media:
+    """Return some images of a folder as a clip. It has a fault if the folder also holds clips, which would be lost."""
+    fault = ""
+    if clips := list_clips(folder):
+        images = list_files(folder, frame_files.SUFFIXES)
+        fault = (
+            f"{folder} holds {len(images)} image(s) (first: {images[0].name}) and {len(clips)} video(s) (first: "
+            f"{clips[0].name}): neither one case of frames nor a folder of videos. Move one kind elsewhere."
+        )
+    return Media("frames", tuple(drop_other_streams(frames)), error_message=fault)
+
+
+def get_relative_name(folder: Path, media: Media) -> str:
+    """Return the path from a folder to a clip's file or folder, without ending; its own name for the folder itself."""
+    if media.origin == folder:
+        return folder.resolve().name if folder.name in ("", "..") else folder.name
+    relative_path = media.origin.relative_to(folder)
+    is_file = media.origin in media.paths
+    if is_file:
+        relative_path = relative_path.with_name(strip_media_suffix(relative_path))
+    return relative_path.as_posix()
+
+
+def are_dicom(paths: list[Path]) -> bool:
+    """Return whether these are several DICOM files."""
+    return len(paths) > 1 and all(clip_reader(path) == "dicom" for path in paths)
+
+
+def holds_dicom_cines(folder: Path) -> bool:
+    """Return whether a folder holds the DICOM frames of one cine or more, and no images."""
+    if list_files(folder, frame_files.SUFFIXES):
+        return False
+    files = list_clips(folder)
+    # The origin of a clip is the folder only if the clip spans several files.
+    return are_dicom(files) and any(clip.origin == folder for clip in group_into_clips(files))
+
+
+def is_one_series(folder: Path) -> bool:
+    """Return whether the first and the last clip of a folder are single DICOM frames of one series of MR or CT."""
+    files = list_clips(folder)
+    try:
+        if not are_dicom(files):
+            return False
+        first_frames = dicom.read_frame_layout(str(files[0]))
+        last_frames = dicom.read_frame_layout(str(files[-1]))
+    except DataError:
+        return False
+    are_single_frames = len(first_frames) == 1 and len(last_frames) == 1
+    return are_single_frames and bool(first_frames[0].position) and first_frames[0].series == last_frames[0].series

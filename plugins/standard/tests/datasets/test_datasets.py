@@ -26,12 +26,13 @@ from medvid_core.data.readers import image_size, read_images, read_masks
 from medvid_core.errors import ConfigError, DataError, MedvidError
 from medvid_core.specs import DatasetSpec
 from medvid_standard.datasets import manifest
-from medvid_standard.datasets.folders import fits_another_layout, pair_masks_with_frames
+from medvid_standard.datasets.folders import fits_another_layout
 from medvid_standard.datasets.layouts import echo_phantom, videos, vos, vtus
 from medvid_standard.datasets.layouts.videos import VideosConfig
 from medvid_standard.datasets.layouts.vos import VOSConfig
 from medvid_standard.datasets.layouts.vtus import VTUSConfig
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
+from medvid_standard.datasets.mask_pairing import pair_masks_with_frames
 from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
 from medvid_standard.phantoms.echo import EchoPhantomConfig
 from medvid_standard.tables import UNKNOWN

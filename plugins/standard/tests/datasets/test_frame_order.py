@@ -9,8 +9,8 @@ from PIL import Image
 from medvid.system.file_names import natural_key
 from medvid_core.errors import DataError
 from medvid_standard.datasets.frame_order import check_frame_order, sort_frame_names
+from medvid_standard.datasets.frame_series import group_series
 from medvid_standard.datasets.media import locate
-from medvid_standard.datasets.recordings import group_series
 from medvid_standard.tools.stream.live import iterate_live_frames
 
 

@@ -14,7 +14,7 @@ import medvid
 from medvid_core.data.cases import UNLABELLED, Source
 from medvid_core.data.readers import image_size, read_images, read_masks
 from medvid_core.errors import DataError
-from medvid_standard.datasets.folders import pair_masks_with_frames
+from medvid_standard.datasets.mask_pairing import pair_masks_with_frames
 
 Y, X = np.mgrid[:48, :64]
 

@@ -18,8 +18,10 @@ from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
 from medvid_standard.annotated import AnnotatedFolder, VideoIdentity
 from medvid_standard.annotations.picture_clips import divide_folder
+from medvid_standard.datasets.auxiliary_streams import drop_other_streams
 from medvid_standard.datasets.clips import Media
-from medvid_standard.datasets.recordings import drop_other_streams, find_recordings, group_series
+from medvid_standard.datasets.frame_series import group_series
+from medvid_standard.datasets.recordings import find_recordings
 from medvid_standard.tools.stream.live import iterate_live_frames
 
 

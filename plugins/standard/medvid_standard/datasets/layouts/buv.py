@@ -17,10 +17,11 @@ from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError
 from medvid_core.io.json import read_json
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets.folders import list_folders, pair_with_folder, require_folder
+from medvid_standard.datasets.folders import list_folders, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.layouts.vos import read_splits
 from medvid_standard.datasets.listing import Listing
+from medvid_standard.datasets.mask_pairing import pair_with_folder
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
 
 LAYOUT = "rawframes/benign|malignant/<case>/*.png, perhaps with masks/benign|malignant/<case>/*.png"

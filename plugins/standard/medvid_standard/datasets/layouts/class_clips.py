@@ -23,11 +23,12 @@ from medvid.media.frames import SUFFIXES as IMAGES
 from medvid.system.file_names import natural_key
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
+from medvid_standard.datasets.auxiliary_streams import drop_other_streams
 from medvid_standard.datasets.clips import Media, group_into_clips, join_folders, list_clips
 from medvid_standard.datasets.folders import list_files, list_folders
+from medvid_standard.datasets.frame_series import group_series
 from medvid_standard.datasets.mask_detection import find_masks_among
 from medvid_standard.datasets.media import get_relative_name, join_frames
-from medvid_standard.datasets.recordings import drop_other_streams, group_series
 from medvid_standard.datasets.stills import Stills, divide_stills
 from medvid_standard.formats.series import READER as DICOM_SERIES_READER
 

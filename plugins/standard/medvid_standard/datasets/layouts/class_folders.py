@@ -37,7 +37,8 @@ from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
 from medvid_standard.datasets.mask_detection import find_masks_among
 from medvid_standard.datasets.masks.mask_names import are_parallel
 from medvid_standard.datasets.media import get_relative_name, is_one_series
-from medvid_standard.datasets.stills import Stills, merge_same_name_patients
+from medvid_standard.datasets.same_name_patients import merge_same_name_patients
+from medvid_standard.datasets.stills import Stills
 from medvid_standard.formats import dicom
 from medvid_standard.formats.detect import reader_by_name
 from medvid_standard.formats.series import DICOM_READERS

@@ -19,10 +19,11 @@ from medvid.media.frames import SUFFIXES
 from medvid.settings.parsing import quote_setting
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.errors import DataError, did_you_mean
-from medvid_standard.datasets.folders import find_labelled_frames, list_files, list_folders, require_folder
+from medvid_standard.datasets.folders import list_files, list_folders, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts.case_table import apply_case_row, read_cases
+from medvid_standard.datasets.mask_pairing import find_labelled_frames
 from medvid_standard.datasets.masks.mask_names import is_healthy
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
 from medvid_standard.formats import class_masks

@@ -17,13 +17,15 @@ from medvid_core.errors import DataError, join_truncated
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec
 from medvid_standard.datasets.clips import Media
-from medvid_standard.datasets.folders import fits_another_layout, is_output_folder, make_sparse_error, require_folder
+from medvid_standard.datasets.folders import fits_another_layout, is_output_folder, require_folder
 from medvid_standard.datasets.layouts.healthy import declare_healthy, index_with_masks
 from medvid_standard.datasets.layouts.pairing import PairedFolder, list_cases, walk_pairs
 from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 from medvid_standard.datasets.layouts.videos import VideosConfig
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
+from medvid_standard.datasets.mask_pairing import make_sparse_error
+from medvid_standard.datasets.mask_paths import locate_masks
 from medvid_standard.datasets.masks.joined_masks import join_masks
 from medvid_standard.datasets.masks.mask_names import (
     describe_foreign_masks,
@@ -33,7 +35,6 @@ from medvid_standard.datasets.masks.mask_names import (
 )
 from medvid_standard.datasets.masks.masks import MaskPlan, make_mask_plan
 from medvid_standard.datasets.masks.matching import attach_masks
-from medvid_standard.datasets.media import locate_masks
 from medvid_standard.datasets.stills import divide_stills
 from medvid_standard.formats.series import DICOM_READERS
 

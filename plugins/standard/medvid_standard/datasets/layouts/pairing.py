@@ -24,6 +24,7 @@ from medvid.media.formats import strip_media_suffix
 from medvid.media.frames import SUFFIXES
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
+from medvid_standard.datasets.auxiliary_streams import drop_other_streams
 from medvid_standard.datasets.clips import Media, group_into_clips, list_clips
 from medvid_standard.datasets.folders import is_output_folder, list_files, list_folders
 from medvid_standard.datasets.listing import Listing
@@ -39,8 +40,9 @@ from medvid_standard.datasets.masks.mask_names import (
 )
 from medvid_standard.datasets.media import get_relative_name
 from medvid_standard.datasets.name_words import has_mask_word, split_words
-from medvid_standard.datasets.recordings import drop_other_streams, find_recordings
-from medvid_standard.datasets.stills import Stills, divide_stills, find_numbered_folder, merge_same_name_patients
+from medvid_standard.datasets.recordings import find_recordings
+from medvid_standard.datasets.same_name_patients import merge_same_name_patients
+from medvid_standard.datasets.stills import Stills, divide_stills, find_numbered_folder
 
 _MAX_DEPTH = 6
 _NUM_INSPECTED = 5

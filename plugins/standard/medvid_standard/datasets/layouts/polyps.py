@@ -21,11 +21,12 @@ from pathlib import Path, PurePosixPath
 from medvid.faults import collect_data_errors
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError
-from medvid_standard.datasets.folders import list_folders, pair_with_folder, require_folder
+from medvid_standard.datasets.folders import list_folders, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
+from medvid_standard.datasets.mask_pairing import pair_with_folder
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
-from medvid_standard.datasets.stills import find_hospital
+from medvid_standard.datasets.same_name_patients import find_hospital
 
 LAYOUT = "<video>/Frame/*.jpg with <video>/GT/*.png, or Frame/<video>/*.jpg with GT/<video>/*.png"
 _PROBE_DEPTH = 4

@@ -28,17 +28,12 @@ from medvid_core.io.json import read_json
 from medvid_core.io.tables import read_rows
 from medvid_core.remarks import Remark
 from medvid_standard.datasets.clips import list_clips
-from medvid_standard.datasets.folders import (
-    find_labelled_frames,
-    list_files,
-    list_folders,
-    pair_masks_with_frames,
-    require_folder,
-)
+from medvid_standard.datasets.folders import list_files, list_folders, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.layouts.predicted_videos import PredictionFolder, find_videos
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
+from medvid_standard.datasets.mask_pairing import find_labelled_frames, pair_masks_with_frames
 from medvid_standard.datasets.masks.mask_names import is_healthy
 from medvid_standard.datasets.masks.mask_numbers import pair_by_frame_number
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan

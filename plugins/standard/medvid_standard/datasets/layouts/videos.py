@@ -25,9 +25,9 @@ from medvid_standard.datasets.folders import fits_another_layout, list_folders, 
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
+from medvid_standard.datasets.mask_paths import locate_masks
 from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
 from medvid_standard.datasets.masks.matching import attach_masks, require_readable
-from medvid_standard.datasets.media import locate_masks
 from medvid_standard.formats.detect import reader_by_name
 
 LAYOUT = "video files name.mp4 (or another kind), each with a folder name_mask/ of PNGs or a video name_mask.avi"

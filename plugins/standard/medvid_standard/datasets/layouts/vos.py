@@ -28,14 +28,15 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import Index
 from medvid_core.data.readers.masks import make_colour_error
 from medvid_core.errors import DataError, did_you_mean
-from medvid_standard.datasets.folders import list_files, list_folders, pair_masks_with_frames, require_folder
+from medvid_standard.datasets.auxiliary_streams import drop_other_streams
+from medvid_standard.datasets.folders import list_files, list_folders, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
+from medvid_standard.datasets.mask_pairing import pair_masks_with_frames
 from medvid_standard.datasets.masks.mask_classes import plan_classes
 from medvid_standard.datasets.masks.mask_noise import NOISE_MARGIN, WHITE, drop_noise_values
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
 from medvid_standard.datasets.masks.prediction_traces import are_predicted
-from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.datasets.tables import respell_path
 from medvid_standard.tables import read_label_file
 

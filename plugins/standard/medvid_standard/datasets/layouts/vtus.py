@@ -10,9 +10,10 @@ from medvid.cohort.new_data import NewData
 from medvid.faults import collect_data_errors
 from medvid_core.data.cases import Index
 from medvid_core.errors import DataError
-from medvid_standard.datasets.folders import list_folders, pair_with_folder, require_folder
+from medvid_standard.datasets.folders import list_folders, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
+from medvid_standard.datasets.mask_pairing import pair_with_folder
 from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
 
 LAYOUT = "Train/<case>/*.jpg with Train_GT/<case>/*.png, and Test/ with Test_GT/ likewise"

@@ -19,9 +19,9 @@ from medvid.media.frames import SUFFIXES as IMAGES
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard import limits
+from medvid_standard.datasets.auxiliary_streams import drop_other_streams
 from medvid_standard.datasets.folders import list_files
 from medvid_standard.datasets.manifest_parts.manifest_table import FILE_ALIASES
-from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.formats.detect import reader_by_name
 from medvid_standard.tables.text import decode
 

@@ -40,11 +40,12 @@ from medvid_standard.datasets.manifest_parts.manifest_rows import (
     ManifestRow,
 )
 from medvid_standard.datasets.manifest_parts.points import PointColumn
+from medvid_standard.datasets.mask_paths import has_slice_positions, locate_masks
 from medvid_standard.datasets.masks.joined_masks import join_masks
 from medvid_standard.datasets.masks.mask_alignment import SINGLE_PHASE_ADVICE
 from medvid_standard.datasets.masks.masks import MaskPlan
 from medvid_standard.datasets.masks.matching import attach_masks, require_readable
-from medvid_standard.datasets.media import has_slice_positions, locate_all, locate_masks
+from medvid_standard.datasets.media import locate_all
 
 _FRAME_INTERVAL_WARNING = Remark(
     "guess", "The column fps seems to hold the seconds between two frames: give frames per second."

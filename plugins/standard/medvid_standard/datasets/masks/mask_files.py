@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from medvid_core.data.cases import Source
 from medvid_core.errors import DataError
-from medvid_standard.datasets.folders import make_sparse_error, parse_frame_numbers
+from medvid_standard.datasets.mask_pairing import make_sparse_error, parse_frame_numbers
 from medvid_standard.datasets.masks.mask_alignment import (
     MaskAlignment,
     OtherSliceError,

@@ -11,7 +11,7 @@ from medvid.cohort.new_data import NewData
 from medvid.media.formats import strip_media_suffix
 from medvid_core.data.cases import Case
 from medvid_core.remarks import as_remark, has_code
-from medvid_standard.datasets.folders import find_labelled_frames
+from medvid_standard.datasets.mask_pairing import find_labelled_frames
 from medvid_standard.datasets.masks.mask_inspection import has_file_per_frame
 from medvid_standard.datasets.masks.mask_numbers import COUNTED_FROM_0, infer_first_frame, infer_frame_numbers
 from medvid_standard.formats import series

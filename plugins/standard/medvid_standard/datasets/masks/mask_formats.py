@@ -26,7 +26,7 @@ from medvid_core.data.readers import image_size
 from medvid_core.data.readers.formats import get_format_spec, load_format
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
-from medvid_standard.datasets.folders import find_labelled_frames, make_sparse_error, pair_masks_with_frames
+from medvid_standard.datasets.mask_pairing import find_labelled_frames, make_sparse_error, pair_masks_with_frames
 from medvid_standard.datasets.masks.mask_alignment import (
     MaskAlignment,
     align_nifti_mask,

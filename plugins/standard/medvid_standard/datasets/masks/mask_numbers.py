@@ -14,7 +14,7 @@ from pathlib import Path
 from medvid.media.formats import strip_media_suffix
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note, Remark
-from medvid_standard.datasets.folders import make_sparse_error, parse_frame_numbers
+from medvid_standard.datasets.mask_pairing import make_sparse_error, parse_frame_numbers
 
 COUNTED_FROM_0 = Remark(
     "guess",

@@ -22,7 +22,7 @@ from medvid_core.data.readers import image_size, read_masks
 from medvid_core.data.readers.masks import MIN_WHITE, get_white_value
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets.folders import find_labelled_frames
+from medvid_standard.datasets.mask_pairing import find_labelled_frames
 from medvid_standard.formats import class_masks
 
 ABSENT_IN_IMAGES = "absent_in_images"

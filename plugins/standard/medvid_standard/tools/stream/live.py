@@ -34,10 +34,11 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import read_images
 from medvid_core.errors import DataError, join_truncated
+from medvid_standard.datasets.auxiliary_streams import drop_other_streams
 from medvid_standard.datasets.folders import is_fan_mask
 from medvid_standard.datasets.frame_order import check_frame_order, sort_frame_names
 from medvid_standard.datasets.media import holds_dicom_cines, locate
-from medvid_standard.datasets.recordings import drop_other_streams, find_recordings
+from medvid_standard.datasets.recordings import find_recordings
 from medvid_standard.datasets.timed_frames import UnclearTimesError
 
 POLL_INTERVAL_S = 0.02
