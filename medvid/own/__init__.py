@@ -10,5 +10,5 @@ An optimiser or a transform needs no spec: ``training_components.py`` writes its
 the modification.
 
 ``fingerprints/`` detects edits to these objects, and to plugins. It runs them on fixed synthetic inputs ("probes",
-in ``probes.py`` and ``preprocessor_probes.py``) and compares the results with those that were stored.
+in ``probes/`` and ``preprocessor_probes.py``) and compares the results with those that were stored.
 """

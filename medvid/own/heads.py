@@ -7,7 +7,6 @@ entry depends on. Frozen layers, and layers that a batch does not run, belong to
 import fnmatch
 import inspect
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from typing import Any, cast
 
 import torch
@@ -31,7 +30,7 @@ from medvid_core.losses.base import Loss
 from medvid_core.models.build import get_model_info
 from medvid_core.optional_methods import find_optional_methods
 from medvid_core.plugins import registry
-from medvid_core.specs import OutputSpec, Settings
+from medvid_core.specs import Head, OutputSpec, Settings
 
 
 def require_trained_heads(
@@ -51,7 +50,7 @@ def require_trained_heads(
     outputs = get_model_info(network).outputs
     if not needs_head_check(resolved, outputs):
         return
-    former_names = get_changes(network).former_names
+    former_names = get_changes(network).former_names  # for a derived model, each weight's name in its base model
     for key, names in find_untrained_heads(network, loss, resolved.loss.streams).items():
         random_names = [
             name for name in names if name not in loaded_names and former_names.get(name) not in loaded_names
@@ -63,21 +62,27 @@ def require_trained_heads(
 def needs_head_check(resolved: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> bool:
     """Return whether a test run is needed to see that the loss trains every head.
 
-    It is not needed for a built-in model whose declared heads are all trained by the loss's terms, unless it has
-    several outputs and a term is third-party code, which may skip one. Nor is it needed if nothing is trained, or if
-    the run must be trained like earlier runs of its cross-validation or comparison.
+    A model's spec may declare its auxiliary heads, and the losses that train each. medvid trusts this declaration only
+    for built-in code.
     """
-    if resolved.config.train.max_steps == 0 or resolved.joins_earlier_runs:
+    if resolved.config.train.max_steps == 0:
         return False
-    if is_editable("model", resolved.config.model.name):
+    if resolved.joins_earlier_runs:  # it must be trained like the earlier runs of its cross-validation or comparison
+        return False
+    is_third_party_model = is_editable("model", resolved.config.model.name)
+    if is_third_party_model:
         return True
-    settings = resolved.settings.items()
-    # `head.without` holds the settings that remove a head. If the run has all of them, the network lacks that head.
-    heads = [head for head in resolved.model.heads if not (head.without and head.without.items() <= settings)]
+    declared_heads = [head for head in resolved.model.heads if not _is_removed(head, resolved.settings)]
     terms = select_active_terms(resolved.loss_terms)
-    if not all(is_trained_as_declared(registry(), head, terms) for head in heads):
+    if not all(is_trained_as_declared(registry(), head, terms) for head in declared_heads):
         return True
+    # A third-party loss may skip one of several outputs.
     return len(outputs) > 1 and any(is_editable("loss", term.name) for term in terms)
+
+
+def _is_removed(head: Head, settings: Mapping[str, Any]) -> bool:
+    """Return whether a run has all the settings that build the network without this head."""
+    return bool(head.without) and head.without.items() <= settings.items()
 
 
 def find_untrained_heads(network: nn.Module, loss: Loss, streams: tuple[str, ...] = ()) -> dict[str, list[str]]:
@@ -89,30 +94,35 @@ def find_untrained_heads(network: nn.Module, loss: Loss, streams: tuple[str, ...
     # The test never calls `after_step`, in which a loss may start to read any head, so such a loss cannot be judged.
     if any(find_optional_methods(inspect.unwrap(term)).after_step for term in split_loss(loss)):
         return {}
-    user_network = network.network if isinstance(network, CustomNetwork) else network
-    # Likewise, a network may start to use its extra heads in `after_step`. Only its predicted outputs are then checked.
-    may_rewire = find_optional_methods(user_network).after_step is not None
-    predicted_names = [output.name for output in get_model_info(network).outputs]
-    with isolate_computation(), torch.enable_grad(), suppress(Exception):  # a real fault shows in the first step
-        trial_loss = copy_loss(loss)
-        parameters_by_output: dict[str, set[str]] = {}
-        trained_names: set[str] = set()
-        for network_copy, outputs, batch in run_training_steps(network, trial_loss, streams):
-            names: dict[Tensor, str] = {weight: name for name, weight in network_copy.named_parameters()}
-            trained_names |= _find_parameter_names(trial_loss(outputs, cast(Batch, batch)), names)
-            for key, value in outputs.items():
-                if key in predicted_names or not may_rewire:
-                    parameters_by_output.setdefault(key, set()).update(_find_parameter_names(value, names))
-        if not trained_names:  # a loss without any gradient is rejected elsewhere
+    with isolate_computation(), torch.enable_grad():
+        try:
+            names_by_output, trained_names = _trace_parameters(network, loss, streams)
+        except Exception:  # a real fault shows in the first step
             return {}
-        if isinstance(network, CustomNetwork):  # library networks often have auxiliary heads, which may go unused
-            trained_names |= parameters_by_output.get(AUXILIARY, set())
-        return {
-            key: sorted(head_names - trained_names)
-            for key, head_names in parameters_by_output.items()
-            if head_names - trained_names
-        }
-    return {}
+    if not trained_names:  # a loss without any gradient is rejected elsewhere
+        return {}
+    if isinstance(network, CustomNetwork):  # library networks often have auxiliary heads, which may go unused
+        trained_names |= names_by_output.get(AUXILIARY, set())
+    untrained_by_output = {key: sorted(names - trained_names) for key, names in names_by_output.items()}
+    return {key: names for key, names in untrained_by_output.items() if names}
+
+
+def _trace_parameters(network: nn.Module, loss: Loss, streams: tuple[str, ...]) -> tuple[dict[str, set[str]], set[str]]:
+    """Return the names of the parameters that each output depends on, and of those that the loss depends on."""
+    user_network = network.network if isinstance(network, CustomNetwork) else network
+    # A network may start to use its extra heads in `after_step`, which is never called here. Those are then skipped.
+    checks_extra_heads = find_optional_methods(user_network).after_step is None
+    predicted_keys = [output.name for output in get_model_info(network).outputs]
+    trial_loss = copy_loss(loss)
+    names_by_output: dict[str, set[str]] = {}
+    trained_names: set[str] = set()
+    for network_copy, outputs, batch in run_training_steps(network, trial_loss, streams):
+        name_of: dict[Tensor, str] = {weight: name for name, weight in network_copy.named_parameters()}
+        trained_names |= _find_parameter_names(trial_loss(outputs, cast(Batch, batch)), name_of)
+        for key, value in outputs.items():
+            if key in predicted_keys or checks_extra_heads:
+                names_by_output.setdefault(key, set()).update(_find_parameter_names(value, name_of))
+    return names_by_output, trained_names
 
 
 def _find_parameter_names(result: Any, names: Mapping[Tensor, str]) -> set[str]:
@@ -126,10 +136,12 @@ def _describe_untrained_head(
 ) -> str:
     declared_head = next((head for head in resolved.model.heads if fnmatch.fnmatchcase(key, head.output)), None)
     other_outputs = [output.name for output in outputs if output.name != key]
+    is_one_of_several_outputs = 0 < len(other_outputs) < len(outputs)
     if declared_head:
-        choices = filter(None, (declared_head.without, *declared_head.trained_by[:1]))
-        advice = f"Set {', or '.join(map(_format_settings, choices))}."
-    elif 0 < len(other_outputs) < len(outputs):
+        # Offer the settings that remove the head, if there are any, and the first way to train it.
+        remedies = [settings for settings in (declared_head.without, *declared_head.trained_by[:1]) if settings]
+        advice = f"Set {', or '.join(map(_format_settings, remedies))}."
+    elif is_one_of_several_outputs:
         advice = f"Set {quote_setting('outputs', other_outputs)}, or add the term auto to the loss."
     else:
         advice = (

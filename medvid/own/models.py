@@ -6,12 +6,15 @@ weights, and it must be registered under the name that the file has. Each functi
     `register_model_temporarily`    for a new run; it chooses a name
     `register_model_for_weights`    to start from stored weights; a derived model may take those of its base model
     `register_trained_model`        to use a stored model as it is; a derived model must be the stored one
+
+A *derived* model is the `ModelSpec` that `medvid.derive` returns: an installed *base* model with another recipe, or
+with a ``change`` to its network. A *plain* module is a user's ``nn.Module`` that medvid has not built.
 """
 
 import os
 import warnings
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -31,6 +34,7 @@ from medvid.own.specs import DISTRIBUTION, is_custom_name, register_temporarily
 from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
 from medvid_core.models import build, loading, saving
+from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import normalise_name, registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec
@@ -40,13 +44,20 @@ CLIPS_INFO = "_medvid_info"
 
 _WRAPPERS = (nn.DataParallel, nn.parallel.DistributedDataParallel, AveragedModel)
 
+_INNER_MODULE_NAMES = {"_orig_mod", "_checkpoint_wrapped_module"}
+"""The wrappers of torch.compile and of activation checkpointing keep the module under these names."""
+
 
 def register_model_temporarily(
     model: Network | str | None, name: str = "", out: Path | None = None, row: Path | None = None
 ) -> AbstractContextManager[str | None]:
     """Return a context manager that makes a model available in the registry, and yields its name.
 
-    See `choose_free_name` for ``out`` and ``row``.
+    Args:
+        model: what the user passed. A name or None is yielded as it is.
+        name: the name to register it under. By default, one is chosen.
+        out: the folder of a cross-validation or a comparison. The model keeps the name that it has there.
+        row: the folder of its row in a comparison, if other rows have other models.
 
     Raises:
         ConfigError: ``model`` is not a name, a module, a spec or a function that builds a module.
@@ -67,9 +78,13 @@ def register_model_temporarily(
             f"model has the type {type(model).__name__}. Give a name, such as 'unet', a module, or a function that "
             "builds one. list_models() has the names that plugins offer."
         )
-    if isinstance(model, ModelSpec) and model.base:
+    if isinstance(model, ModelSpec) and _is_derived(model):
         return _register_derived_model(model, out, row)
     return register_temporarily("model", name or choose_free_name("model", model, out, row), model)
+
+
+def _is_derived(spec: ModelSpec) -> bool:
+    return bool(spec.base)
 
 
 @contextmanager
@@ -88,12 +103,15 @@ def register_model_for_weights(
     """Like `register_model_temporarily`, but under the network's name in a stored run, cross-validation or file."""
     if isinstance(model, str | None):
         return nullcontext(model)
-    if isinstance(model, ModelSpec) and model.base:  # it keeps its own name, also with the weights of its base model
+    if isinstance(model, ModelSpec) and _is_derived(model):
+        # It keeps its own name, also with the weights of its base model.
         return register_model_temporarily(model, out=out)
     name = read_model_name(Path(stored))
-    if name and not is_custom_name(name) and not isinstance(model, ModelSpec):
-        remedy = "needs what derive returns" if name.startswith(DISTRIBUTION) else "its plugin builds. Leave model out"
-        raise ConfigError(f"{os.fspath(stored)} holds {name}, which {remedy}.")
+    is_stored_from_spec = bool(name) and not is_custom_name(name)  # a derived model, or that of a plugin
+    if is_stored_from_spec and not isinstance(model, ModelSpec):
+        if name.startswith(DISTRIBUTION):  # the prefix of a model that was derived in a script
+            raise ConfigError(f"{os.fspath(stored)} holds {name}, which needs what derive returns.")
+        raise ConfigError(f"{os.fspath(stored)} holds {name}, which its plugin builds. Leave model out.")
     return register_model_temporarily(model, name, out)
 
 
@@ -102,7 +120,7 @@ def register_trained_model(
 ) -> AbstractContextManager[str | None]:
     """Like `register_model_for_weights`, but also check that a derived model is the one that was stored."""
     path = Path(stored)
-    if isinstance(model, ModelSpec) and model.base:
+    if isinstance(model, ModelSpec) and _is_derived(model):
         name = read_model_name(path).rpartition("/")[2]
         # A derived model without a change has the network of its base model, and is stored under that model's name.
         network_name = model.name if model.change else model.base.rpartition("/")[2]
@@ -114,7 +132,8 @@ def register_trained_model(
 
 def read_model_name(path: Path) -> str:
     """Return the name of the model in a run, a cross-validation or a file; empty if there is none."""
-    run = next(iter(StoredRun(path).runs), StoredRun(path))
+    folder = StoredRun(path)
+    run = next(iter(folder.runs), folder)  # of a cross-validation, the first fold
     file = path if path.is_file() else run.model_file
     record = checkpoint.read_header(file) if file.is_file() else run.training_record
     return str(record["model"].get("name", "")) if isinstance(record.get("model"), dict) else ""
@@ -133,28 +152,36 @@ def wrap_plain_module(model: nn.Module) -> nn.Module:
         return model
     with register_temporarily("model", info.name, lambda: model):
         wrapped = build.build_model(info)
-    with suppress(KeyError), set_to_evaluation(wrapped):  # a blank batch may lack an entry that the network reads
-        wrapped.training = True  # the wrapper then returns all heads, while its layers stay in evaluation mode
-        outputs = wrapped(make_trial_batch(wrapped, info.trained_clip, info.frames))
-        problems = (
-            describe_probabilities(info.outputs, outputs),
-            describe_foreign_parameters(wrapped, outputs),
-            describe_unclear_heads(wrapped, outputs),
-        )
-        for problem in filter(None, problems):
-            warnings.warn(problem, stacklevel=3)  # an error would lose the weights that the user's loop has trained
+    for problem in _list_problems(wrapped, info):
+        warnings.warn(problem, stacklevel=3)  # an error would lose the weights that the user's loop has trained
     wrapped.training = model.training
     return wrapped
+
+
+def _list_problems(wrapped: nn.Module, info: ModelInfo) -> list[str]:
+    """Run a wrapped module on a blank clip, and return a message for each common mistake that this shows."""
+    with set_to_evaluation(wrapped):
+        wrapped.training = True  # the wrapper then returns all heads, while its layers stay in evaluation mode
+        try:
+            outputs = wrapped(make_trial_batch(wrapped, info.trained_clip, info.frames))
+            messages = (
+                describe_probabilities(info.outputs, outputs),
+                describe_foreign_parameters(wrapped, outputs),
+                describe_unclear_heads(wrapped, outputs),
+            )
+        except KeyError:  # a blank batch may lack an entry that the network reads
+            return []
+    return [message for message in messages if message]
 
 
 def _unwrap(model: nn.Module) -> nn.Module:
     """Remove PyTorch's wrappers, down to the first module that carries a `ModelInfo`."""
     while CLIPS_INFO not in vars(model) and not hasattr(model, "medvid"):
+        inner_names = model._modules.keys() & _INNER_MODULE_NAMES
         if isinstance(model, _WRAPPERS):
             model = model.module
-        elif inner := model._modules.keys() & {"_orig_mod", "_checkpoint_wrapped_module"}:
-            # The wrappers of torch.compile and of activation checkpointing keep the module under these names.
-            model = model.get_submodule(inner.pop())
+        elif inner_names:
+            model = model.get_submodule(inner_names.pop())
         else:
             break
     return model

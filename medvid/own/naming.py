@@ -1,8 +1,9 @@
 """Choose names for custom components that match the names in a folder's existing runs. Imports no torch.
 
-A custom object is stored under a name such as ``own-my-loss``. Different objects with the same name are numbered, as in
-``own-my-loss--2``. When a cross-validation or a comparison is continued, each object must get the name that it had
-before, or its finished runs would seem to have other settings. So the names are read from those runs' configurations.
+A custom object is stored under a *base name* such as ``own-my-loss``. Different objects with the same base name get
+numbered *variants* of it, such as ``own-my-loss--2``. When a cross-validation or a comparison is continued, each object
+must get the name that it had before, or its finished runs would seem to have other settings. So the names are read from
+those runs' configurations.
 """
 
 import inspect
@@ -35,25 +36,44 @@ def choose_free_name(kind: str, component: Any, out: Path | None = None, row: Pa
     if not is_custom_name(base_name):
         return base_name
     registered = get_registered_objects(kind)
-    stored_names = _list_stored_names(kind, out)
-    candidates = stored_names if row is None else _list_stored_names(kind, row)
-    pattern = re.compile(rf"{re.escape(base_name)}(--\d+)?")
-    matching_names = sorted(filter(pattern.fullmatch, candidates), key=lambda name: (len(name), name))
-    if candidates - set(matching_names):
-        # The runs also hold other names. One of them may be this object's, in the style of releases up to 0.9.0.
+    folder_names = _list_stored_names(kind, out)
+    row_names = folder_names if row is None else _list_stored_names(kind, row)
+    stored_variants = _select_variants(base_name, row_names)
+
+    # 1. A stored name in the style of releases up to 0.9.0. Only runs that hold other names than variants can have it.
+    if len(stored_variants) < len(row_names):
         legacy_name = _make_legacy_name(base_name, component)
-        if legacy_name in candidates:
+        if legacy_name in row_names:
             return legacy_name
-    # In order of preference: a stored name, the name that this object already has in this call, a new name.
+
+    # 2. A stored variant that this object already has in the current call.
     current_names = [name for name, other in registered.items() if other is component]
-    reusable_names = [name for name in matching_names if name in current_names]
-    reusable_names += [name for name in matching_names if name not in registered]
-    numbered_names = (add_name_suffix(base_name, number) for number in itertools.count(1))
-    unused_names = (name for name in numbered_names if name not in registered and name not in stored_names)
-    return next(itertools.chain(reusable_names, current_names, unused_names))
+    for name in stored_variants:
+        if name in current_names:
+            return name
+
+    # 3. A stored variant that no object has yet.
+    for name in stored_variants:
+        if name not in registered:
+            return name
+
+    # 4. Any name that this object already has.
+    if current_names:
+        return current_names[0]
+
+    # 5. The first variant that is neither registered nor stored.
+    variants = (add_name_suffix(base_name, number) for number in itertools.count(1))
+    return next(name for name in variants if name not in registered and name not in folder_names)
+
+
+def _select_variants(base_name: str, names: set[str]) -> list[str]:
+    """Return the names that are the base name, with or without a number, in the order ``x``, ``x--2``, ``x--10``."""
+    pattern = re.compile(rf"{re.escape(base_name)}(--\d+)?")
+    return sorted(filter(pattern.fullmatch, names), key=lambda name: (len(name), name))
 
 
 def _list_stored_names(kind: str, folder: Path | None) -> set[str]:
+    """Return the short names of the components of this kind that the runs in a folder use."""
     key = "augment.transform" if kind == "transform" else f"{kind}.name"
     runs = StoredRun.find(folder) if folder else []
     settings = (read_config_file(run.config_file) for run in runs if run.config_file)
@@ -73,8 +93,9 @@ def _make_legacy_name(name: str, component: Any) -> str:
         parts += [constant for constant in code.co_consts if isinstance(constant, int | float | str)]
         with suppress(OSError):  # code that was typed into a console has no source
             parts.append(inspect.getsource(component))
-    description = re.sub(r" at 0x\w+", "", repr(parts))
-    return f"{name}-{zlib.crc32(description.encode()) % 16**6:06x}"
+    description = re.sub(r" at 0x\w+", "", repr(parts))  # without memory addresses, as in <function f at 0x7f3a>
+    checksum = zlib.crc32(description.encode()) % 16**6
+    return f"{name}-{checksum:06x}"  # such as own-dropout-bbc5fd
 
 
 def _select_scalars(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -85,7 +106,9 @@ def _select_scalars(values: Mapping[str, Any]) -> dict[str, Any]:
 
 def _hash_weights(component: Any) -> list[object]:
     """Hash the weights of a module. Distributed training ignores them, since each process initialises its own."""
-    if isinstance(component, type) or not hasattr(component, "state_dict") or os.environ.get("WORLD_SIZE", "1") != "1":
+    has_weights = not isinstance(component, type) and hasattr(component, "state_dict")
+    is_distributed = os.environ.get("WORLD_SIZE", "1") != "1"
+    if not has_weights or is_distributed:
         return []
     from medvid.runs.weights import hash_weights
 

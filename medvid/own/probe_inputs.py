@@ -1,7 +1,11 @@
-"""The fixed batches and predictions on which ``probes.py`` runs a user's code, to detect later edits to it.
+"""The fixed batches and predictions on which ``probes/`` runs a user's code, to detect later edits to it.
 
 All values come from `draw_noise`, which depends only on a name, so they are the same on every machine. Stored
 fingerprints depend on every value here, including those names.
+
+A batch has the entries of medvid's `Batch`, with a video [B,T,C,H,W] and a mask [B,T,H,W]. In an *empty* batch, every
+label is the first class, such as the background. A prediction is noise that is shifted towards the target by a
+*margin*, in logits.
 """
 
 import math
@@ -25,6 +29,12 @@ _BLOB_GRID = (5, 5)
 
 _AREA_GROWTH = 1.25
 """The factor by which the disc's area grows from one frame to the next; see `_make_growing_batch`."""
+
+_RANDOM_MARGIN = 0.0
+_GOOD_MARGIN = 3.0
+_CONFIDENT_MARGIN = 12.0
+
+_NUM_JOINTS = 17
 
 type Example = tuple[dict[str, Tensor], dict[str, Any]]
 """Predictions, and their batch."""
@@ -79,11 +89,11 @@ def _draw_video(name: str, num_clips: int, clip: ClipSpec, channels: int) -> Ten
 def _draw_stream(name: str, num_clips: int, clip: ClipSpec) -> Tensor:
     """Return a synthetic stream of a built-in preprocessor. An unknown stream gets one number per clip."""
     if name == "flow":
-        return _draw_video(name, num_clips, clip, 2)
+        return _draw_video(name, num_clips, clip, channels=2)
     if name == "person_mask":
-        return (draw_blobs(name, num_clips, clip, 1) > 0).float()
+        return (draw_blobs(name, num_clips, clip, channels=1) > 0).float()
     if name == "joints":
-        return draw_noise(name, (num_clips, clip.frames, 17, 2)).sigmoid()
+        return draw_noise(name, (num_clips, clip.frames, _NUM_JOINTS, 2)).sigmoid()
     return draw_noise(name, (num_clips, 1))
 
 
@@ -98,7 +108,7 @@ def _add_target(batch: dict[str, Any], output: OutputSpec, clip: ClipSpec, is_em
         batch["mask"] = draw_blobs("mask", num_clips, clip, num_used_classes).max(2).indices
         batch["mask"][0, 0, :2] = UNLABELLED  # two rows of one frame, to show how code treats unlabelled pixels
         batch["mask_labelled"] = batch["frame_real"].clone()
-    elif task.located:
+    elif task.located:  # points (x, y)
         batch["frame_targets"][name] = draw_noise("points", (num_clips, clip.frames, num_classes, 2)).sigmoid()
     elif task.belongs_to == "frame":
         batch["frame_targets"][name] = _draw_classes((num_clips, clip.frames), num_used_classes).float()
@@ -106,7 +116,7 @@ def _add_target(batch: dict[str, Any], output: OutputSpec, clip: ClipSpec, is_em
         numbers = _destandardise(output, draw_noise("numbers", (num_clips, num_classes)))
         batch["targets"][name] = numbers.squeeze(1)
         batch["history"][name] = draw_noise("history", (num_clips, 8, 2)).abs().cumsum(1)
-    elif task.several:
+    elif task.several:  # multi-label
         batch["targets"][name] = _draw_classes((num_clips, num_classes), min(2, num_used_classes)).float()
     else:
         batch["targets"][name] = _draw_classes((num_clips,), num_used_classes)
@@ -115,7 +125,9 @@ def _add_target(batch: dict[str, Any], output: OutputSpec, clip: ClipSpec, is_em
 def _draw_classes(shape: tuple[int, ...], classes: int) -> Tensor:
     """Return shuffled class indices. The first class is the most frequent, so that class weighting has an effect."""
     ranks = draw_noise("classes", (math.prod(shape),)).argsort(stable=True)
-    return (ranks % (classes + 1) % classes).reshape(shape)
+    indices = ranks % (classes + 1)
+    indices[indices == classes] = 0  # the first class also gets the share of one extra class
+    return indices.reshape(shape)
 
 
 def _destandardise(output: OutputSpec, standardised: Tensor) -> Tensor:
@@ -126,24 +138,26 @@ def _destandardise(output: OutputSpec, standardised: Tensor) -> Tensor:
 
 def make_examples(num_clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]) -> Iterator[Example]:
     """Yield random predictions, good ones, confident ones for empty labels, and good ones for small structures."""
-    for accuracy, is_empty in ((0.0, False), (3.0, False), (12.0, True)):
-        batch = make_batch(num_clips, clip, outputs, is_empty)
-        yield _predict_all(outputs, batch, accuracy), batch
+    for margin in (_RANDOM_MARGIN, _GOOD_MARGIN):
+        batch = make_batch(num_clips, clip, outputs)
+        yield _predict_all(outputs, batch, margin), batch
+    empty = make_batch(num_clips, clip, outputs, is_empty=True)
+    yield _predict_all(outputs, empty, _CONFIDENT_MARGIN), empty
     if find_mask_output(outputs):
         batch = _make_growing_batch(num_clips, clip, outputs)
-        yield _predict_all(outputs, batch, 3.0), batch
+        yield _predict_all(outputs, batch, _GOOD_MARGIN), batch
 
 
 def make_edge_cases(num_clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]) -> Iterator[Example]:
     """Yield the edge cases of metrics: only false negatives, only false positives, and structures of all sizes."""
     full = make_batch(num_clips, clip, outputs)
     empty = make_batch(num_clips, clip, outputs, is_empty=True)
-    yield _predict_all(outputs, empty, 12.0), full
-    yield _predict_all(outputs, full, 12.0), empty
+    yield _predict_all(outputs, empty, _CONFIDENT_MARGIN), full
+    yield _predict_all(outputs, full, _CONFIDENT_MARGIN), empty
     if find_mask_output(outputs):
         batch = _make_growing_batch(num_clips, replace(clip, frames=12, size=(64, 64)), outputs)
         shifted = {**batch, "mask": batch["mask"].roll(1, dims=-1)}
-        yield _predict_all(outputs, shifted, 12.0), batch
+        yield _predict_all(outputs, shifted, _CONFIDENT_MARGIN), batch
 
 
 def _make_growing_batch(num_clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
@@ -162,31 +176,43 @@ def _make_growing_batch(num_clips: int, clip: ClipSpec, outputs: Sequence[Output
     return batch
 
 
-def _predict_all(outputs: Sequence[OutputSpec], batch: dict[str, Any], accuracy: float) -> dict[str, Tensor]:
-    return {output.name: _predict(output, batch, accuracy) for output in outputs}
+def _predict_all(outputs: Sequence[OutputSpec], batch: dict[str, Any], margin: float) -> dict[str, Tensor]:
+    return {output.name: _predict(output, batch, margin) for output in outputs}
 
 
-def _predict(output: OutputSpec, batch: dict[str, Any], accuracy: float) -> Tensor:
-    """Return a synthetic network output: noise, shifted towards the target by ``accuracy`` (in logits)."""
+def _predict(output: OutputSpec, batch: dict[str, Any], margin: float) -> Tensor:
+    """Return a synthetic network output. For points and numbers, a larger ``margin`` shrinks the error."""
     task = task_of(output)
-    name = output.name
     noise = 2 * draw_noise("prediction", task.shape(output, tuple(batch["video"].shape)))
     if task.belongs_to == "pixel":
-        classes = torch.arange(noise.shape[2]) if noise.shape[2] > 1 else torch.ones(1)
-        is_true: Tensor = batch["mask"].unsqueeze(2) == classes.reshape(-1, 1, 1)
-        return noise + accuracy * (2 * is_true - 1)
-    target: Tensor = batch["targets" if task.belongs_to == "clip" else "frame_targets"][name]
-    if task.located:
-        return target + 0.1 * noise / (1 + accuracy)
+        is_true = _encode_mask(batch["mask"], num_channels=noise.shape[2])
+        return noise + margin * (2 * is_true - 1)
+    targets = batch["targets"] if task.belongs_to == "clip" else batch["frame_targets"]
+    target: Tensor = targets[output.name]
+    if task.located:  # points (x, y)
+        return target + 0.1 * noise / (1 + margin)
     if task.numeric:
-        error = _destandardise(output, noise / (1 + accuracy)) - _destandardise(output, 0 * noise)
+        # The difference of two destandardised values has the target's unit, but not its mean.
+        error = _destandardise(output, noise / (1 + margin)) - _destandardise(output, 0 * noise)
         return target.reshape(noise.shape) + error
-    if task.alarms:  # scores may be errors, which are positive
-        return noise.abs() + accuracy * target
-    if target.shape != noise.shape:
-        # The target holds class indices. Convert it to one boolean per logit.
-        indices = torch.arange(noise.shape[-1])
-        target = target.unsqueeze(-1)
-        has_grades = len(indices) < len(output.classes)  # logit k then means "above grade k"
-        target = target > indices if has_grades else target == indices
-    return noise + accuracy * (2 * target - 1)
+    if task.alarms:  # anomaly scores may be errors, which are positive
+        return noise.abs() + margin * target
+    holds_class_indices = target.shape != noise.shape
+    if holds_class_indices:
+        target = _encode_classes(target, num_logits=noise.shape[-1], num_classes=len(output.classes))
+    return noise + margin * (2 * target - 1)
+
+
+def _encode_mask(mask: Tensor, num_channels: int) -> Tensor:
+    """Return class indices [B,T,H,W] as booleans [B,T,K,H,W]. A single channel stands for class 1."""
+    classes = torch.arange(num_channels) if num_channels > 1 else torch.ones(1)
+    return mask.unsqueeze(2) == classes.reshape(-1, 1, 1)
+
+
+def _encode_classes(classes: Tensor, num_logits: int, num_classes: int) -> Tensor:
+    """Return class indices as one boolean per logit, on a new last axis."""
+    logit_index = torch.arange(num_logits)
+    is_ordinal = num_logits < num_classes
+    if is_ordinal:  # logit k means "above grade k"
+        return classes.unsqueeze(-1) > logit_index
+    return classes.unsqueeze(-1) == logit_index

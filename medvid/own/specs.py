@@ -37,9 +37,9 @@ _SUFFIX = r"--\d+|-[0-9a-f]{6}"
 """The suffix that distinguishes objects with the same name: a number or, up to 0.9.0, a checksum."""
 
 _ADAPTERS = {
-    "model": "medvid.own.network:build_network",
-    "loss": "medvid.own.functions:FunctionLoss",
-    "metric": "medvid.own.functions:build_metric",
+    "model": "medvid.own.network.building:build_network",
+    "loss": "medvid.own.functions.losses:FunctionLoss",
+    "metric": "medvid.own.functions.metrics:build_metric",
 }
 """For each kind that has a spec, what builds the component from a name. Optimisers and transforms have no spec."""
 

@@ -16,6 +16,6 @@ results fixed.
 - ``component_probes.py``: builds a component from its name, and probes it
 - ``initial_losses.py``: keeps a custom loss as it was before training
 
-In `medvid.own`, ``probes.py`` holds the synthetic inputs, ``sketches.py`` summarises the results, and
+In `medvid.own`, ``probes/`` runs the code on synthetic inputs, ``sketches.py`` summarises the results, and
 ``stored_fingerprints.py`` defines the stored form.
 """

@@ -13,7 +13,7 @@ from torch import nn
 
 import medvid
 from medvid.fitting.class_weights import average_class_weights
-from medvid.own.loss_forms import LossProbe
+from medvid.own.loss_forms import LossProbe, check_loss, choose_form
 from medvid.settings.loss_terms import combine_terms, configure_terms, find_terms
 from medvid.training.planner import Planner
 from medvid.training.request import TrainingRequest
@@ -127,17 +127,17 @@ def test_probabilities_are_corrected_for_the_class_weights_of_all_terms():
 @pytest.mark.parametrize("classes", [1, 3])
 def test_a_term_that_ignores_the_target_gets_the_plain_logits(regulariser, classes):
     probe = LossProbe(regulariser, (classes, 10, 10), has_class_indices=classes > 1)
-    form = probe.choose_form()
+    form = choose_form(probe)
     assert not form.adds_background
-    assert probe.check(form, is_alone=False) == []
+    assert check_loss(probe, form, is_alone=False) == []
 
 
 def test_a_loss_for_inverted_labels_is_named_and_a_negated_one_refused():
     probe = LossProbe(lambda logits, target: F.binary_cross_entropy_with_logits(logits, 1 - target), (1, 8, 8))
-    assert "learns the opposite" in probe.check(probe.choose_form())[0]
+    assert "learns the opposite" in check_loss(probe, choose_form(probe))[0]
     probe = LossProbe(lambda logits, target: -F.binary_cross_entropy_with_logits(logits, target), (1, 8, 8))
     with pytest.raises(medvid.ConfigError):
-        probe.check(probe.choose_form())
+        check_loss(probe, choose_form(probe))
 
 
 @pytest.mark.slow

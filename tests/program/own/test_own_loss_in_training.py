@@ -7,7 +7,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 import medvid
-from medvid.own.loss_forms import LossProbe
+from medvid.own.loss_forms import LossProbe, choose_form, is_mean_of_samples
 from medvid_core.training import counting, step
 
 QUICK = {"preset": "tiny", "train.max_steps": 3, "train.batch_size": 4, "evaluate.overlays": 0, "metrics": "dice"}
@@ -50,7 +50,7 @@ def hardest_pixels(logits, target):
 )
 def test_only_a_mean_of_samples_is_added_up(loss, shape, is_mean):
     probe = LossProbe(loss, shape, has_class_indices=shape[0] > 1)
-    assert probe.is_mean_of_samples(probe.choose_form(), 16) == is_mean
+    assert is_mean_of_samples(probe, choose_form(probe), 16) == is_mean
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ def test_the_second_pass_repeats_dropout_and_does_not_count_for_batch_normalisat
 
     arguments = F.binary_cross_entropy_with_logits, {"train.accumulate": 2}, build_noisy
     added_up = train("added", *arguments)
-    monkeypatch.setattr(LossProbe, "is_mean_of_samples", lambda *_: False)
+    monkeypatch.setattr("medvid.own.functions.losses.is_mean_of_samples", lambda *_: False)
     torch.testing.assert_close(train("cached", *arguments), added_up)
 
 

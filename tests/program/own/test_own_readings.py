@@ -8,7 +8,7 @@ import torch.nn.functional as F
 import medvid
 from medvid import OutputSpec
 from medvid.own import specs
-from medvid.own.loss_forms import LossProbe
+from medvid.own.loss_forms import LossProbe, check_loss, choose_form
 from medvid.own.metric_forms import MetricCall
 
 ONE = OutputSpec(name="mask", task="segmentation", classes=("a",))
@@ -152,4 +152,4 @@ def test_a_loss_is_not_called_in_a_form_that_broadcasts():
 def test_a_score_is_refused_as_a_loss():
     probe = LossProbe(lambda logits, target: dice(logits.sigmoid(), target, None), (1, 8, 8))
     with pytest.raises(medvid.ConfigError, match="return 1 - score"):
-        probe.check(probe.choose_form())
+        check_loss(probe, choose_form(probe))

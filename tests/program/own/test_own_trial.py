@@ -15,7 +15,7 @@ import medvid
 from medvid import ClipSpec, FrameByFrame, OutputSpec
 from medvid.own import specs
 from medvid.own.components import register_components
-from medvid.own.loss_forms import LossForm, LossProbe
+from medvid.own.loss_forms import LossForm, LossProbe, check_loss
 from medvid.own.network import build_network
 from medvid.training import begin
 from medvid_core.training import loop
@@ -128,7 +128,7 @@ def test_losses_and_metrics_of_monai():
             return super().forward(logits.sigmoid(), target)
 
     for loss in (Activated(), losses.MaskedDiceLoss(sigmoid=True)):
-        assert not LossProbe(loss, logits.shape[1:]).check(LossForm())
+        assert not check_loss(LossProbe(loss, logits.shape[1:]), LossForm())
     assert compute_metric(metrics.DiceMetric(), ONE, logits, 0 * mask) == (math.nan, True)
     logits, mask = make_masks(THREE)
     assert compute_loss(usual, THREE, logits, mask).allclose(usual(logits, mask[:, None]))

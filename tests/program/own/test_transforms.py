@@ -28,7 +28,7 @@ ZOOM = v2.Compose([v2.CenterCrop((24, 32)), v2.Resize((48, 64))])
 
 @pytest.fixture(autouse=True)
 def few_trials(monkeypatch):
-    monkeypatch.setattr(transforms, "_TRIAL_PIXELS", 16 * 2 * 48 * 64)
+    monkeypatch.setattr(transforms.trials, "_TRIAL_PIXELS", 16 * 2 * 48 * 64)
 
 
 def describe(output=MASK, frames=2):

@@ -1,47 +1,46 @@
-"""Adapters that turn a user's plain Python functions into medvid's losses and metrics.
+"""Turn a user's loss function into a medvid `Loss`.
 
-medvid's own losses and metrics work on whole batches of clips, in which only some frames may have labels. A user's
-function is written as usual in PyTorch, so the adapters select the labelled clips or frames, and pass only these:
+medvid's own losses work on whole batches of clips, in which only some frames may have labels. A user's function is
+written as usual in PyTorch, with one of two signatures:
 
-    function                    adapter                 called with
-    loss(logits, target)        `FunctionLoss`          the N labelled samples of a batch, [N,K] or [N,K,H,W]
-    loss(outputs, batch)        `FunctionLoss`          all outputs and the whole batch, unfiltered
-    metric(predicted, true)     `_MaskMetric`           the masks of one labelled frame
-    metric(predicted, true)     `_PredictionMetric`     the predictions of all labelled videos or frames at once
+    loss(logits, target)    the *plain* one: gets only the N labelled clips or frames, [N,K] or [N,K,H,W]
+    loss(outputs, batch)    gets all outputs and the whole batch, unfiltered
 
-``loss_forms.py`` and ``metric_forms.py`` find the exact argument format that a function expects. The adapters get the
-function's name and not the function itself, which they fetch from ``specs.py``.
+The format of a plain function's target, such as class indices or one-hot, is found by trial; see `choose_form`.
 """
 
 import copy
-import functools
-import math
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid.own.conventions import takes_batch, unwrap_partial
+from medvid.own.conventions import takes_batch
 from medvid.own.copying import copy_module
-from medvid.own.loss_forms import LossForm, LossProbe, takes_all_heads
-from medvid.own.metric_forms import MetricCall
+from medvid.own.loss_forms import (
+    LossForm,
+    LossProbe,
+    check_loss,
+    choose_form,
+    has_gradient,
+    is_mean_of_samples,
+    takes_all_heads,
+)
 from medvid.own.network import AUXILIARY, reject_lazy_layers
 from medvid.own.probing import copy_for_trial
-from medvid.own.specs import get_registered_object, set_direction
+from medvid.own.specs import get_registered_object
 from medvid_core.data.cases import UNLABELLED, Batch
 from medvid_core.errors import ConfigError, PluginError
-from medvid_core.metrics.base import CaseMetric, Metric
-from medvid_core.metrics.scored_frames import ScoredFrames
 from medvid_core.optional_methods import find_optional_methods
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import find_mask_output, task_of
-from medvid_core.tasks.scored_case import ScoredCase
+from medvid_core.tasks import task_of
 
 _SATURATED_LOGIT = 20.0
 """A logit whose probability is 1 in float32."""
+
+_LOG_SOFTMAX_TOLERANCE = 0.05
+"""Outputs count as log-probabilities if the logarithm of their summed exponentials is this close to 0."""
 
 _PLAIN_TASKS = ("segmentation", "classification", "multilabel", "regression", "frame_classification", "instants")
 """The tasks for which a loss may have the arguments ``(logits, target)``."""
@@ -107,7 +106,7 @@ class FunctionLoss:
             # A zero that still belongs to the autograd graph, so that the backward pass can run.
             return {self.name: 0 * logits.sum()}
         if self.form is None:
-            self.form = LossForm() if self.takes_batch else self._make_probe(logits.shape).choose_form()
+            self.form = LossForm() if self.takes_batch else choose_form(self._make_probe(logits.shape))
         if isinstance(self.function, nn.Module):  # it may hold the weights of classes
             self.function.to(logits.device)
         value = self.function(outputs, batch) if self.takes_batch else self._call_plain(outputs, batch, labelled)
@@ -119,23 +118,23 @@ class FunctionLoss:
         return {self.name: value.mean() * labelled.sum()}
 
     def check(self, outputs: Mapping[str, Tensor], batch: Batch, is_alone: bool = True) -> list[str]:
-        """Return warnings about the function, given a network's real outputs; see `LossProbe.check`."""
+        """Return warnings about the function, given a network's real outputs; see `check_loss`."""
         if self.takes_batch or task_of(self.output).numeric:
             return []
         logits = outputs[self.output.name]
         if task_of(self.output).belongs_to != "clip":
             logits = logits[batch["frame_real"]]
         # If the network ends in log_softmax, a loss for log-probabilities such as nn.NLLLoss is right: skip the check.
-        is_log_softmax = logits.shape[1] > 1 and logits.logsumexp(1).abs().max() < 0.05
+        is_log_softmax = logits.shape[1] > 1 and logits.logsumexp(1).abs().max() < _LOG_SOFTMAX_TOLERANCE
         probe = self._make_probe(outputs[self.output.name].shape)
-        return [] if is_log_softmax else probe.check(probe.choose_form(), is_alone)
+        return [] if is_log_softmax else check_loss(probe, choose_form(probe), is_alone)
 
     def has_gradient(self, outputs: Mapping[str, Tensor], batch: Batch) -> bool | None:
         """Return whether a wrong prediction would give this network a gradient, or None if that cannot be tested."""
         if self.takes_batch or task_of(self.output).numeric:
             return None
         probe = self._make_probe(outputs[self.output.name].shape)
-        return outputs[self.output.name].requires_grad and probe.has_gradient(probe.choose_form())
+        return outputs[self.output.name].requires_grad and has_gradient(probe, choose_form(probe))
 
     def is_divisible(self, batch: Batch, batch_size: int) -> bool:
         """Return whether a test shows the loss to be a mean over samples, so that gradient accumulation is exact.
@@ -149,11 +148,13 @@ class FunctionLoss:
             return False
         probe = self._make_probe(task_of(self.output).shape(self.output, tuple(batch["video"].shape)))
         samples_per_clip = 1 if task_of(self.output).belongs_to == "clip" else batch["video"].shape[1]
-        return probe.is_mean_of_samples(probe.choose_form(), batch_size * samples_per_clip)
+        return is_mean_of_samples(probe, choose_form(probe), batch_size * samples_per_clip)
 
     def _make_probe(self, output_shape: Sequence[int]) -> LossProbe:
+        """Return a probe, which calls a copy of the function on synthetic samples for an output of this shape."""
         task = task_of(self.output)
-        sample_shape = tuple(output_shape[1 if task.belongs_to == "clip" else 2 :])
+        num_leading_axes = 1 if task.belongs_to == "clip" else 2  # [B] or [B,T]
+        sample_shape = tuple(output_shape[num_leading_axes:])
         has_class_indices = sample_shape[0] > 1 if task.belongs_to == "pixel" else task.exclusive
         return LossProbe(self.function, sample_shape, has_class_indices=has_class_indices, is_numeric=task.numeric)
 
@@ -164,9 +165,10 @@ class FunctionLoss:
         if takes_all_heads(self.function):
             heads += [head for head in outputs.get(AUXILIARY, ()) if head.shape == heads[0].shape]
         pairs = [self._pair_with_target(head.float()[labelled], batch, labelled) for head in heads]
-        logits, target = pairs[0]
+        all_logits = [head_logits for head_logits, _ in pairs]
+        logits, target = pairs[0]  # the target is the same for all heads
         try:
-            return self.form.call(self.function, [head for head, _ in pairs], target)
+            return self.form.call(self.function, all_logits, target)
         except Exception as error:
             error.add_note(f"Your loss got logits {list(logits.shape)} and a target {list(target.shape)}.")
             raise
@@ -211,83 +213,3 @@ def _pair_with_mask(logits: Tensor, mask: Tensor) -> tuple[Tensor, Tensor]:
     mask = mask.masked_fill(is_unlabelled, 0)
     target = mask[:, None].float() if is_binary else mask
     return logits, target
-
-
-def build_metric(name: str, outputs: tuple[OutputSpec, ...]) -> Metric | CaseMetric:
-    """Build the metric for a function ``(predicted, true) -> number``. It scores masks if the model predicts any."""
-    masks = find_mask_output(outputs)
-    metric = _MaskMetric((masks,)) if masks else _PredictionMetric(outputs)
-    metric.name = name
-    with suppress(PluginError):  # the tables of a stored run can be read without the function
-        # A metric whose direction is unknown counts as one for which higher is better.
-        set_direction(name, metric.find_direction() is not False)
-    return metric
-
-
-class FunctionMetric:
-    """Base class of the metrics that wrap a user's function."""
-
-    name: str
-    outputs: tuple[OutputSpec, ...]
-
-    @functools.cached_property
-    def calls(self) -> dict[str, MetricCall]:
-        """An adapter that calls the function, for each output by name."""
-        return {output.name: MetricCall(get_registered_object("metric", self.name), output) for output in self.outputs}
-
-    def find_direction(self) -> bool | None:
-        """Return whether higher is better, or None if that is unknown.
-
-        The function's attribute ``higher_is_better`` decides. Without it, the scores of synthetic predictions do.
-        """
-        directions = {call.higher_is_better for call in self.calls.values()}
-        function = get_registered_object("metric", self.name)
-        for source in (function, unwrap_partial(function)):
-            declared_direction = getattr(source, "higher_is_better", None)
-            if declared_direction is not None:
-                return bool(declared_direction)
-        return directions.pop() if len(directions) == 1 else None
-
-    def find_failure(self) -> Exception | None:
-        """Return the error that the function raised on synthetic predictions, if any."""
-        return next((call.failure for call in self.calls.values() if call.failure), None)
-
-
-class _MaskMetric(FunctionMetric, Metric):
-    """Calls the function for each labelled frame. Unlabelled pixels count as correctly predicted background."""
-
-    def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        call = self.calls[self.outputs[0].name]
-        values = []
-        for probabilities, mask, valid in zip(frames.probabilities, frames.mask.cpu(), frames.valid.cpu(), strict=True):
-            # Unlabelled pixels get probability 0 for every structure, and 1 for the background if it has a channel.
-            valid_probabilities = probabilities.cpu() * valid
-            if len(valid_probabilities) > 1:
-                valid_probabilities[0] += ~valid
-            values.append(call(valid_probabilities, mask * valid))
-        return {self.name: torch.tensor(values, dtype=torch.float64)}
-
-
-class _PredictionMetric(FunctionMetric, CaseMetric):
-    """Calls the function once for each output, with the predictions and labels of all labelled videos or frames."""
-
-    def summarise(self, cases: Sequence[ScoredCase]) -> dict[str, float]:
-        return {self.column(output): self._score(output, cases) for output in self.outputs}
-
-    def _score(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> float:
-        name = output.name
-        task = task_of(output)
-        pairs = []
-        for case in cases:
-            prediction = case.get_weighted(name) if self.calls[name].takes_predicted_classes else case.predicted[name]
-            if task.belongs_to == "clip":
-                if name in case.true:
-                    pairs.append((prediction[None], case.true[name][None]))
-            elif name in case.true_frames:
-                pairs.append((prediction, case.true_frames[name]))
-        if not pairs:
-            return math.nan
-        predictions, targets = (torch.from_numpy(np.concatenate(arrays)) for arrays in zip(*pairs, strict=True))
-        is_labelled = targets.reshape(len(targets), -1).isfinite().all(1)
-        targets = targets[is_labelled]
-        return self.calls[name](predictions[is_labelled], targets.long() if task.exclusive else targets)
