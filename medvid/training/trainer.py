@@ -4,8 +4,9 @@
   and the user's callbacks), and recovery from out-of-memory errors.
 - `build_trial_trainer` builds one without any of these, for steps that are only measured.
 
-`add_caches_and_replay` lends the loop a copy of the run's trainer that holds disk space and GPU memory. The run's own
-trainer holds neither. It outlives the loop, and is the one that scores any weights other than the current ones.
+The training loop runs on a copy of the run's trainer, to which `add_caches_and_replay` adds the frame caches and CUDA
+graphs. Their disk space and GPU memory are freed when the loop ends. The original trainer holds neither. It outlives
+the loop, and is the one that scores any weights other than the current ones.
 """
 
 import copy
@@ -44,7 +45,7 @@ from medvid.training.replay import open_step_replay
 from medvid.training.scaling.strategies import DataParallel
 from medvid.training.scaling.whole_batch import WholeBatchLoss
 from medvid.training.teaching.teacher import MeanTeacher
-from medvid.training.trial import RebuildCheck
+from medvid.training.trial.rebuilding import RebuildCheck
 from medvid_core.cases import Batch
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import count_steps_per_epoch
@@ -68,7 +69,9 @@ def build_trackers(config: RunConfig) -> dict[str, object]:
     trackers = {}
     for name in config.train.trackers:
         spec = registry().get(TrackerSpec, name)
-        trackers[f"{registry().find('tracker', name).distribution}:{spec.name}"] = resolve(spec.build)(config)
+        tracker = resolve(spec.build)(config)
+        distribution = registry().find("tracker", name).distribution
+        trackers[f"{distribution}:{spec.name}"] = tracker
     return trackers
 
 
@@ -84,7 +87,11 @@ def choose_strategy(session: Session) -> DataParallel:
 def choose_method(session: Session) -> TrainingMethod:
     """Return the training method of a plugin, or else the mean teacher if there are unlabelled videos."""
     plugin_method: TrainingMethod | None = session.registry.manager.hook.medvid_method(session=session)
-    return plugin_method or (MeanTeacher(session) if session.data.unlabelled else TrainingMethod())
+    if plugin_method:
+        return plugin_method
+    if session.data.unlabelled:
+        return MeanTeacher(session)
+    return TrainingMethod()  # plain supervised training
 
 
 def build_trainer(
@@ -100,23 +107,17 @@ def build_trainer(
     dataset = _build_dataset(session)
     report = LiveReport(session) if session.run.main else None
     pace_watcher = watch_pace(session)
-    optional_observers = {"medvid:pace": pace_watcher, "medvid:report": report}
-    builtin_observers = {name: observer for name, observer in optional_observers.items() if observer}
-    observers = {**trackers, **builtin_observers, "medvid:callbacks": callbacks}
+    observers = _name_observers(trackers, pace_watcher, report, callbacks)
     scorer = _build_validation_scorer(session, report)
-    divider = BatchDivider(session, is_new=not session.is_resumed)  # uses smaller micro-batches if memory runs out
-    run_in_chunks = announce_first_call(divider, session.progress)
+    run_passes = _build_pass_runner(session)
     loss, explain_divergence = _wrap_loss(session)
-    # A loss that wraps a user's function may need the whole batch at once, not micro-batch by micro-batch.
-    run_accumulation: Callable[..., Any] = operator.call
-    if list_function_losses(session.loss):
-        run_accumulation = WholeBatchLoss(session)
+    run_accumulation = _choose_accumulation(session)
     # The loop calls `before_step` and `after_step` on those of these objects that define them.
     listeners = (session.network, inspect.unwrap(session.loss), strategy, _AverageAttributeSync(session))
-    check_reloading = RebuildCheck(session)
+    check_rebuilding = RebuildCheck(session)
 
     def after_saving() -> None:
-        check_reloading()
+        check_rebuilding()
         if pace_watcher:
             pace_watcher.skip_pause()
 
@@ -134,7 +135,7 @@ def build_trainer(
         model=model,
         optimizer=optimizer,
         strategy=strategy,
-        run_passes=cuda_kernels(config.train.tf32, config.train.cudnn_benchmark)(run_in_chunks),
+        run_passes=run_passes,
         # Validation and checkpoints
         validation_cases=session.list_cases_to_score("val"),
         scorer=scorer,
@@ -146,6 +147,34 @@ def build_trainer(
         listeners=[find_optional_methods(listener) for listener in listeners],
         between_steps=callbacks.handle_pending,
     )
+
+
+def _name_observers(
+    trackers: Mapping[str, object], pace_watcher: object | None, report: LiveReport | None, callbacks: CallbackWatch
+) -> dict[str, object]:
+    """Return the observers of a run, keyed by the names used to report their failures."""
+    observers = dict(trackers)
+    if pace_watcher:
+        observers["medvid:pace"] = pace_watcher
+    if report:
+        observers["medvid:report"] = report
+    observers["medvid:callbacks"] = callbacks
+    return observers
+
+
+def _build_pass_runner(session: Session) -> Callable[..., Any]:
+    """Return the wrapper through which the loop calls the forward and backward passes of a step."""
+    train = session.config.train
+    divider = BatchDivider(session, is_new=not session.is_resumed)  # uses smaller micro-batches if memory runs out
+    with_cuda_settings = cuda_kernels(train.tf32, train.cudnn_benchmark)
+    return with_cuda_settings(announce_first_call(divider, session.progress))
+
+
+def _choose_accumulation(session: Session) -> Callable[..., Any]:
+    """Return the wrapper through which the loop calls its gradient accumulation; `operator.call` adds nothing."""
+    if list_function_losses(session.loss):  # a user's function may need the whole batch, not micro-batches
+        return WholeBatchLoss(session)
+    return operator.call
 
 
 def build_trial_trainer(session: Session, method: TrainingMethod) -> Trainer:

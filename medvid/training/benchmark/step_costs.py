@@ -1,4 +1,17 @@
-"""Measure the memory and the time of a training step."""
+"""Measure the memory and the time of a training step.
+
+`time_steps` yields these costs:
+
+    weights_gb        the memory of the weights, their gradients and the optimiser's state
+    clip_gb           the memory that each clip of a micro-batch adds
+    training_s        the seconds of a step, per clip
+    training_bf16_s   the same in bfloat16; only on a CPU that has it
+    overhead_s        the seconds per micro-batch that do not depend on its size; only on a GPU
+    compiling_s       the seconds that only the first steps take
+
+Throughout, ``load()`` returns a micro-batch on the device, and ``seconds`` is how long a timing may last. In a
+distributed run, ``lockstep`` makes all processes take equally many steps.
+"""
 
 from collections.abc import Iterator
 
@@ -61,9 +74,7 @@ def _time_gpu_steps(step: TrialStep, load: LoadBatch, seconds: float, lockstep: 
 
     The model is ``step time = overhead + clips × time per clip``, solved from the times of two batch sizes.
     """
-    train = step.session.config.train
-    may_replay = not train.compile and _time_step(step, load, ONCE, lockstep) < _LONG_STEP_S * train.accumulate
-    time_step = _time_replayed_step if may_replay else _time_step
+    time_step = _time_replayed_step if _may_gain_from_cuda_graphs(step, load, lockstep) else _time_step
     step_s = time_step(step, load, seconds, lockstep)
 
     num_clips = len(load()["case_id"])
@@ -75,6 +86,14 @@ def _time_gpu_steps(step: TrialStep, load: LoadBatch, seconds: float, lockstep: 
     small_step_s = time_step(step, lambda: small_batch, seconds / 3, lockstep)
     clip_s = max(0.0, step_s - small_step_s) / (num_clips - small_size)
     return {"training_s": step_s, "overhead_s": max(0.0, step_s - num_clips * clip_s)}
+
+
+def _may_gain_from_cuda_graphs(step: TrialStep, load: LoadBatch, lockstep: Lockstep) -> bool:
+    """Return whether the step is not compiled, and is short. To find that out, one step is taken."""
+    train = step.session.config.train
+    if train.compile:
+        return False
+    return _time_step(step, load, ONCE, lockstep) < _LONG_STEP_S * train.accumulate
 
 
 def _time_step(step: TrialStep, load: LoadBatch, seconds: float, lockstep: Lockstep) -> float:

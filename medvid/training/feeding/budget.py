@@ -74,14 +74,18 @@ class Budget:
                     f"only {RESERVED_BYTES / GB:g} GB are left on its disk. Make room, or choose another: cache=DIR"
                 )
             while account.unspent_bytes < size and not account.is_closed:
-                if account.next_quota == NUM_QUOTAS:
-                    self.close("it is full. For more room, raise train.cache_gb")
-                    break
-                if create_exclusively(self.folder / f"share-{account.next_quota}"):
-                    account.unspent_bytes += self.size // NUM_QUOTAS
-                account.next_quota += 1
+                self._try_next_quota(account)
             account.unspent_bytes -= size
             return not account.is_closed
+
+    def _try_next_quota(self, account: _Account) -> None:
+        """Add the next quota to the account, unless another process has it. Close the account if none is left."""
+        if account.next_quota == NUM_QUOTAS:
+            self.close("it is full. For more room, raise train.cache_gb")
+            return
+        if create_exclusively(self.folder / f"share-{account.next_quota}"):
+            account.unspent_bytes += self.size // NUM_QUOTAS
+        account.next_quota += 1
 
     def close(self, reason: str) -> None:
         """Stop caching in this process, and store the reason for `remark`."""

@@ -4,7 +4,11 @@
 - `open_output_cache` caches the network's outputs, so that the fits and scores after training can share them.
 
 The folders are made in the one that the setting ``cache`` names, or else in a temporary folder on a disk. The first
-process of each host creates them, and the other processes of that host use them too.
+process of each host creates them, and the other processes of that host use them too::
+
+    PARENT/PRIVATE/frames/train     PRIVATE is a folder that only this user can read
+    PARENT/PRIVATE/frames/val
+    PARENT/PRIVATE/frames/outputs   in another PRIVATE folder
 """
 
 import itertools
@@ -15,7 +19,6 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 import psutil
 from accelerate import Accelerator
@@ -33,6 +36,8 @@ MAX_DEFAULT_BYTES = 100 * GB
 """The largest size of a cache if ``train.cache_gb`` is not set."""
 _MAX_INSPECTED_CASES = 1000
 """This many cases of each split are inspected to decide whether any video is read from files."""
+_PLANES_PER_FRAME = 4  # three colours and a mask, with one byte per pixel
+_FRAME_OVERHEAD_BYTES = 8192  # two disk blocks
 _WINDOWS_DRIVE = Path("/mnt/c")
 
 Caches = tuple[DiskCache, DiskCache]
@@ -96,14 +101,15 @@ def open_output_cache(config: RunConfig, network: nn.Module, accelerator: Accele
 @contextmanager
 def _open_once_per_host[T](open_cache: Callable[[ExitStack], T], accelerator: Accelerator | None) -> Iterator[T]:
     """Yield what the first process of this host has opened. That process closes it at the end of the block."""
-
-    def gather_objects(value: Any) -> list[Any]:
-        return [value] if accelerator is None else accelerator.gather_objects(value)
-
-    first_rank = gather_objects(platform.node()).index(platform.node())
     with ExitStack() as exit_stack:
-        is_first = accelerator is None or accelerator.process_index == first_rank
-        yield gather_objects(open_cache(exit_stack) if is_first else None)[first_rank]
+        if accelerator is None:
+            yield open_cache(exit_stack)
+            return
+        host_by_rank = accelerator.gather_objects(platform.node())
+        first_rank_on_host = host_by_rank.index(platform.node())
+        opened = open_cache(exit_stack) if accelerator.process_index == first_rank_on_host else None
+        opened_by_rank = accelerator.gather_objects(opened)
+        yield opened_by_rank[first_rank_on_host]
 
 
 def _make_folder(config: RunConfig, exit_stack: ExitStack) -> tuple[Path, int]:
@@ -113,16 +119,16 @@ def _make_folder(config: RunConfig, exit_stack: ExitStack) -> tuple[Path, int]:
         OSError: there is no writable disk with enough space.
     """
     parent = Path(config.cache).expanduser().absolute() if config.cache else _find_temporary_disk()
-    # An exit stack unwinds in reverse, so whatever is added to this inner one is closed after the folder's removal.
+    # The clean-up has three steps:
+    # 1. `_rename_for_removal` keeps loader processes from writing any more;
+    # 2. `open_private_folder` removes the folder;
+    # 3. the process that `remove_after_exit` has started, in case this one is killed, ends.
+    # An exit stack unwinds in reverse, so reserve the place of step 3 first.
     closed_last = exit_stack.enter_context(ExitStack())
     # Open it before measuring the free space, because this removes the caches that killed runs have left.
     private_folder = exit_stack.enter_context(open_private_folder(parent))
     free_bytes = shutil.disk_usage(private_folder).free
-    if config.train.cache_gb is None:
-        requested_bytes = min(free_bytes / 2, _measure_wsl_free_bytes(private_folder) / 2, MAX_DEFAULT_BYTES)
-    else:
-        requested_bytes = config.train.cache_gb * GB
-    budget_bytes = int(min(free_bytes - RESERVED_BYTES, requested_bytes))
+    budget_bytes = _choose_budget_bytes(config.train.cache_gb, private_folder, free_bytes)
     if free_bytes <= RESERVED_BYTES:
         raise OSError(f"{parent} has only {free_bytes / GB:.1f} GB free")
     closed_last.enter_context(remove_after_exit(private_folder))
@@ -132,23 +138,37 @@ def _make_folder(config: RunConfig, exit_stack: ExitStack) -> tuple[Path, int]:
     return folder, budget_bytes
 
 
+def _choose_budget_bytes(cache_gb: float | None, folder: Path, free_bytes: int) -> int:
+    """Return the size of a cache: ``cache_gb``, or by default half of the free space, as far as the disk has room."""
+    if cache_gb is None:
+        requested_bytes = min(free_bytes / 2, _measure_wsl_free_bytes(folder) / 2, MAX_DEFAULT_BYTES)
+    else:
+        requested_bytes = cache_gb * GB
+    return int(min(free_bytes - RESERVED_BYTES, requested_bytes))
+
+
 def _create_frame_caches(
     config: RunConfig, validation: Sequence[Case], epochs: float, exit_stack: ExitStack, display: Display
 ) -> Caches:
     """Create the frame caches of training and of validation. Raises an OSError as `_make_folder` does."""
     folder, budget_bytes = _make_folder(config, exit_stack)
-    requested_gb = config.train.cache_gb
     validation_bytes = _estimate_validation_bytes(validation, config.clip.size, budget_bytes // 2)
     training_budget = Budget(folder / "train", budget_bytes - validation_bytes)
     validation_budget = Budget(folder / "val", validation_bytes)
     training_budget.create()
     validation_budget.create()
-    is_reduced = requested_gb is not None and budget_bytes < int(requested_gb * GB)
-    reason = f"the disk has no room for train.cache_gb={requested_gb:g}" if is_reduced else "train.cache_gb"
-    line = f"frames   are kept in {folder.parents[1]} until training ends, up to {budget_bytes / GB:.3g} GB ({reason})"
-    display.say(line, "message" if is_reduced else "detail")
+    _announce_frame_caches(display, folder.parents[1], budget_bytes, config.train.cache_gb)
     clips_per_video = epochs * config.clip.per_case if config.clip.sampling == "random" else 0
     return DiskCache(training_budget, clips_per_video), DiskCache(validation_budget)
+
+
+def _announce_frame_caches(display: Display, parent: Path, budget_bytes: int, requested_gb: float | None) -> None:
+    """Say where the frames are cached: as a mere detail, unless the user has asked for more space than there is."""
+    line = f"frames   are kept in {parent} until training ends, up to {budget_bytes / GB:.3g} GB"
+    if requested_gb is not None and budget_bytes < int(requested_gb * GB):
+        display.say(f"{line} (the disk has no room for train.cache_gb={requested_gb:g})", "message")
+    else:
+        display.say(f"{line} (train.cache_gb)", "detail")
 
 
 def _measure_wsl_free_bytes(folder: Path) -> float:
@@ -161,11 +181,10 @@ def _measure_wsl_free_bytes(folder: Path) -> float:
 
 def _estimate_validation_bytes(cases: Sequence[Case], frame_size: Sequence[int], max_bytes: int) -> int:
     """Return the bytes to reserve for validation, which reads each of its frames again and again."""
+    frame_bytes = _PLANES_PER_FRAME * math.prod(frame_size) + _FRAME_OVERHEAD_BYTES
     needed_bytes = 0
     for case in cases:
-        needed_bytes += case.frames * (
-            4 * math.prod(frame_size) + 8192
-        )  # three colours, a mask, and two disk blocks of overhead
+        needed_bytes += case.frames * frame_bytes
         if needed_bytes >= max_bytes:
             return max_bytes
     return needed_bytes

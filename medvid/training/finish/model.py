@@ -10,7 +10,7 @@ from medvid.fitting.steps import run_fitting_steps
 from medvid.own.fingerprints.model_files import fingerprint_trained_model
 from medvid.prediction.position_dependence import depends_on_position
 from medvid.training.followed_method import record_epochs
-from medvid.training.trial import verify_model_file
+from medvid.training.trial.rebuilding import verify_model_file
 from medvid_core.cases import Case
 from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint

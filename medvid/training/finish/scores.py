@@ -1,4 +1,13 @@
-"""Score the finished model and its baselines, and add the results to the run's record."""
+"""Score the finished model and its baselines, and add the results to the run's record.
+
+The baselines show what the model must beat:
+
+- the trivial predictors of `medvid.evaluation.baselines`;
+- "single-frames": the network's own predictions before its temporal refinement, if it outputs them too;
+- "untrained": the network before training, unless it refines its predictions over time.
+
+Scores come as *rows*, one for each case, and as a *summary* over all cases, such as ``{"dice": 0.83}``.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -86,39 +95,35 @@ def _score_model(session: Session, cases: Sequence[Case]) -> tuple[list[CaseRow]
 
 
 def _add_baselines(session: Session, cases: Sequence[Case], rows: list[CaseRow], summary: _Summary) -> FinalScores:
-    """Score the baselines, and return their scores together with the model's ``rows`` and ``summary``.
+    """Score the baselines, and return their scores together with the model's ``rows`` and ``summary``."""
+    unrefined_baseline = score_single_frames(rows, session.scorer)  # {"single-frames": summary}, or empty
+    wants_untrained_baseline = not unrefined_baseline and not session.abilities.revises_predictions
+    has_taken_steps = session.state.step != 0
 
-    The baselines are:
-
-    - the trivial predictors of `medvid.evaluation.baselines`;
-    - "single-frames", if the network also outputs its predictions before temporal refinement;
-    - "untrained", the network before training, unless the network refines its predictions.
-    """
-    single_frames_baseline = score_single_frames(rows, session.scorer)  # empty if the network has no such outputs
-    refines_predictions = bool(single_frames_baseline or session.abilities.revises_predictions)
     baselines: dict[str, _Summary] = {}
     if not scores_training_sample(session):
-        baselines = _score_baselines(session, cases, with_untrained=not refines_predictions) | single_frames_baseline
+        baselines = _score_baselines(session, cases, with_untrained=wants_untrained_baseline and has_taken_steps)
+        baselines |= unrefined_baseline
     # "single-frames" already shows what temporal context adds, which saves a second pass over the videos.
-    single_frame_rows = [] if single_frames_baseline else score_without_context(session, cases, rows)
-    is_model_untrained = not session.state.step and not session.info.weights
-    if is_model_untrained and not refines_predictions:  # the model is its own baseline
+    single_frame_rows = [] if unrefined_baseline else score_without_context(session, cases, rows)
+    has_random_weights = not has_taken_steps and not session.info.weights
+    if wants_untrained_baseline and has_random_weights:  # the model is its own baseline
         baselines = {"untrained": summary, **baselines}
     return FinalScores(cases, rows, summary, baselines, single_frame_rows)
 
 
 def _score_baselines(session: Session, cases: Sequence[Case], with_untrained: bool) -> dict[str, _Summary]:
-    """Score what a model must beat: the untrained network, if this run has trained, and the trivial baselines."""
+    """Return the summaries of the untrained network, if ``with_untrained``, and of the trivial predictors."""
     torch.manual_seed(session.config.seed)
     training_cases = drop_damaged(session, session.data.splits["train"])
     summaries = {}
-    if with_untrained and session.state.step:
+    if with_untrained:
         summaries["untrained"] = _score_baseline(session, _build_untrained_network(session), cases, "untrained")
     return summaries | score_baselines(
         session.accelerator,
-        (training_cases, cases, session.scorer.outputs, session.config.clip),
-        lambda baseline, name: _score_baseline(session, baseline, cases, name),
-        session.note,
+        data=(training_cases, cases, session.scorer.outputs, session.config.clip),
+        score=lambda baseline, name: _score_baseline(session, baseline, cases, name),
+        warn=session.note,
     )
 
 
@@ -144,8 +149,8 @@ def _score_baseline(session: Session, network: nn.Module, cases: Sequence[Case],
     if predicts_from_metadata:
         # It opens no video, and would also score the unreadable ones, which the model has skipped.
         cases = [case for case in cases if case.case_id not in session.run.damaged]
-    alarms = choose_thresholds(session, network, {}, f"alarm thresholds of the {name} baseline")["alarms"]
-    _, summary = score_and_summarise(session, network, cases, f"{name} baseline", alarms)
+    thresholds = choose_thresholds(session, network, held_out={}, title=f"alarm thresholds of the {name} baseline")
+    _, summary = score_and_summarise(session, network, cases, f"{name} baseline", thresholds["alarms"])
     return summary
 
 
@@ -157,15 +162,9 @@ def score_without_context(session: Session, cases: Sequence[Case], rows_with_con
     """
     scorer = drop_extra_metrics(session.scorer, session.config.metrics)
     max_cases = session.config.evaluate.frames_alone
-    clip_frames = scorer.clip_plan.config.frames
-    has_temporal_context = clip_frames > 1 or session.abilities.uses_temporal_stage(scorer.windows)
-    is_prompted = bool(scorer.prompter)
-    is_worth_scoring = has_temporal_context and not is_prompted and session.reported_split != "train"
-    if not max_cases or not is_worth_scoring:
+    if not max_cases or not _is_context_worth_testing(session, scorer):
         return []
-    were_frames_independent = clip_frames == 1 and session.abilities.has_inactive_temporal_stage
-    predicts_only_masks = not scorer.non_mask_outputs
-    if were_frames_independent and predicts_only_masks and max_cases >= len(cases):
+    if max_cases >= len(cases) and _predicts_frames_alone(session, scorer):
         return rows_with_context
     scorer = _make_single_frame_scorer(scorer)
     sampled_cases = select_evenly(cases, min(max_cases, len(cases)))
@@ -183,6 +182,18 @@ def score_without_context(session: Session, cases: Sequence[Case], rows_with_con
             raise
         session.note(f"The model could not be scored with each frame alone: {str(error).removesuffix('.')}.")
         return []
+
+
+def _is_context_worth_testing(session: Session, scorer: Scorer) -> bool:
+    """Return whether the model sees several frames, and is scored on held-out cases without prompts."""
+    has_temporal_context = scorer.clip_plan.config.frames > 1 or session.abilities.uses_temporal_stage(scorer.windows)
+    return has_temporal_context and not scorer.prompter and session.reported_split != "train"
+
+
+def _predicts_frames_alone(session: Session, scorer: Scorer) -> bool:
+    """Return whether the model predicts only masks, from clips of one frame, with a refinement that has no effect."""
+    are_frames_independent = scorer.clip_plan.config.frames == 1 and session.abilities.has_inactive_temporal_stage
+    return are_frames_independent and not scorer.non_mask_outputs
 
 
 def _make_single_frame_scorer(scorer: Scorer) -> Scorer:

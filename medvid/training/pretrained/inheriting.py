@@ -10,6 +10,9 @@ fields of `ModelInfo`. A run that trains fits them anew. A run without steps (``
     calibration                         the classes, the clips and the pooling of studies are the same
     lesion threshold                    the lesion classes and the clips are the same
 
+*Lesion classes* are the mask classes that are detected as separate objects. A *study* is several videos with one label,
+whose predictions are *pooled*.
+
 Throughout, ``info`` describes the model of the new run, and ``stored`` the model in the file of ``--weights``.
 """
 
@@ -23,9 +26,7 @@ from medvid.settings.origins import COMMAND_LINE, DEFAULT
 from medvid.settings.resolved import ResolvedConfig
 from medvid.training.run_setup import RunSetup
 from medvid.training.transfer import TransferReport, are_outputs_equivalent
-from medvid_core.errors import (
-    ConfigError,
-)
+from medvid_core.errors import ConfigError
 from medvid_core.models.info import INFERENCE_FLAG_FIELDS, ModelInfo
 from medvid_core.models.loading import read_model_info
 from medvid_core.specs import OutputSpec
@@ -38,7 +39,10 @@ _CLASS_INDEPENDENT_FITS = ("pictures", "form", "alarms", "alarm_curves", *INFERE
 _CLASS_DEPENDENT_FITS = frozenset({"shrinkage", "class_weights", "constants"})
 """Fields of `ModelInfo` that hold only for the same outputs, with the same classes."""
 
-_CLIP_DEPENDENT_FITS = frozenset({"alarms", "alarm_curves", "calibration", "lesions"})
+_LESION_THRESHOLD_FIT = "lesions"
+"""`ModelInfo.lesions` holds the lesion threshold, whereas `OutputSpec.lesions` names the lesion classes."""
+
+_CLIP_DEPENDENT_FITS = frozenset({"alarms", "alarm_curves", "calibration", _LESION_THRESHOLD_FIT})
 """Fields of `ModelInfo` that were fitted to the network's scores, which change if its clips are made differently."""
 
 _FIT_DESCRIPTIONS = {"alarms": "alarm thresholds", "calibration": "calibration", "lesions": "threshold of lesions"}
@@ -52,20 +56,28 @@ def inherit_from_model_file(
     resolved = setup.resolved
     stored = read_model_info(weights_file, header)
     will_train = resolved.config.train.max_steps != 0 or must_refit(resolved, import_report)
-    if not will_train:
-        _require_same_temporal_context(info, stored, weights_file)
-        info = _inherit_fits(info, stored, resolved)
-        if isinstance(import_report, TransferReport):
-            import_report = dataclasses.replace(import_report, lost_fits=_list_lost_fits(info, stored))
-        return info, import_report
+    if will_train:
+        return _inherit_lesion_classes(info, stored, resolved, import_report)
 
-    # A run that trains inherits only which classes are lesions, unless the user has set these.
-    lesions = _map_lesion_classes(info, stored) if resolved.config.train.lesions is None else ()
-    if not lesions:
+    _require_same_temporal_context(info, stored, weights_file)
+    info = _inherit_fits(info, stored, resolved)
+    if isinstance(import_report, TransferReport):
+        import_report = dataclasses.replace(import_report, lost_fits=_list_lost_fits(info, stored))
+    return info, import_report
+
+
+def _inherit_lesion_classes(
+    info: ModelInfo, stored: ModelInfo, resolved: ResolvedConfig, import_report: ImportReport | None
+) -> tuple[ModelInfo, ImportReport | None]:
+    """Mark the stored model's lesion classes in ``info``, and pass its lesion threshold on in the import report."""
+    if resolved.config.train.lesions is not None:  # the user has chosen the classes
+        return info, import_report
+    lesion_classes = _map_lesion_classes(info, stored)
+    if not lesion_classes:
         return info, import_report
     if isinstance(import_report, TransferReport):
         import_report = dataclasses.replace(import_report, lesions=stored.lesions)
-    return _add_lesions(info, lesions), import_report
+    return _add_lesion_classes(info, lesion_classes), import_report
 
 
 def must_refit(resolved: ResolvedConfig, import_report: ImportReport | None) -> bool:
@@ -105,7 +117,7 @@ def _map_lesion_classes(info: ModelInfo, stored: ModelInfo) -> tuple[str, ...]:
     return tuple(masks.classes[stored_masks.classes.index(name)] for name in stored_masks.lesions)
 
 
-def _add_lesions(info: ModelInfo, lesions: tuple[str, ...]) -> ModelInfo:
+def _add_lesion_classes(info: ModelInfo, lesions: tuple[str, ...]) -> ModelInfo:
     """Mark these classes as lesions. The few patients of a fine-tuning may not suffice to detect that again."""
     masks = find_mask_output(info.outputs)
     assert masks is not None
@@ -116,29 +128,47 @@ def _add_lesions(info: ModelInfo, lesions: tuple[str, ...]) -> ModelInfo:
 
 def _inherit_fits(info: ModelInfo, stored: ModelInfo, resolved: ResolvedConfig) -> ModelInfo:
     """Return ``info`` with the stored fits that still apply; see the table at the top of this module."""
-    config = resolved.config
-    fits = set(_CLASS_INDEPENDENT_FITS)
-    outputs = info.outputs
-    if _list_classes(stored) == _list_classes(info):
-        fits |= _CLASS_DEPENDENT_FITS | _choose_pooling_fits(info, stored, config.study)
-        outputs = stored.outputs  # regression outputs keep their centre, their scale and their baseline
+    has_same_classes = _list_classes(stored) == _list_classes(info)
+    # The stored outputs hold the centre, the scale and the baseline of regression targets.
+    outputs = stored.outputs if has_same_classes else info.outputs
+    field_names = set(_CLASS_INDEPENDENT_FITS)
+    if has_same_classes:
+        field_names |= _CLASS_DEPENDENT_FITS | _choose_pooling_fits(info, stored, resolved.config.study)
 
     masks = find_mask_output(info.outputs)
     if masks and _has_equivalent_masks(stored, masks):
-        stored_lesions = _map_lesion_classes(info, stored)
-        is_set_by_user = config.train.lesions is not None or (config.train.lesion_threshold and not stored_lesions)
-        lesions = masks.lesions if is_set_by_user else stored_lesions
-        outputs = tuple(
-            dataclasses.replace(output, lesions=lesions) if output.name == masks.name else output for output in outputs
-        )
-        if set(lesions) == set(stored_lesions):
-            fits.add("lesions")  # the lesion threshold
+        stored_classes = _map_lesion_classes(info, stored)
+        lesion_classes = _choose_lesion_classes(masks.lesions, stored_classes, resolved)
+        outputs = _set_lesion_classes(outputs, masks.name, lesion_classes)
+        if set(lesion_classes) == set(stored_classes):
+            field_names.add(_LESION_THRESHOLD_FIT)
 
     if _has_other_clips(info, stored):
-        fits -= _CLIP_DEPENDENT_FITS
-    fits -= _list_disabled_fits(resolved)
-    inherited = {name: getattr(stored, name) for name in fits}
+        field_names -= _CLIP_DEPENDENT_FITS
+    field_names -= _list_disabled_fits(resolved)
+    inherited = {name: getattr(stored, name) for name in field_names}
     return dataclasses.replace(info, outputs=outputs, synthetic=info.synthetic or stored.synthetic, **inherited)
+
+
+def _choose_lesion_classes(
+    run_classes: tuple[str, ...], stored_classes: tuple[str, ...], resolved: ResolvedConfig
+) -> tuple[str, ...]:
+    """Return the lesion classes of a run without steps: the stored model's, unless the settings call for its own."""
+    train = resolved.config.train
+    if train.lesions is not None:
+        return run_classes
+    if train.lesion_threshold and not stored_classes:  # the threshold needs classes to apply to
+        return run_classes
+    return stored_classes
+
+
+def _set_lesion_classes(
+    outputs: tuple[OutputSpec, ...], output_name: str, lesion_classes: tuple[str, ...]
+) -> tuple[OutputSpec, ...]:
+    return tuple(
+        dataclasses.replace(output, lesions=lesion_classes) if output.name == output_name else output
+        for output in outputs
+    )
 
 
 def _list_classes(info: ModelInfo) -> list[tuple[str, tuple[str, ...]]]:

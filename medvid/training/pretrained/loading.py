@@ -69,22 +69,28 @@ def load_initial_weights(model: nn.Module, weights: Path, source: str | None) ->
 def _load_model_file(model: nn.Module, weights: Path, header: dict[str, Any]) -> ImportReport:
     """Load a model file of medvid. If it has other outputs, load it into a second network, and transfer from that."""
     tensors = read_weights(weights)
-    loaded_network = model
-    if isinstance(header.get("model"), dict):
+    if isinstance(header.get("model"), dict):  # the file describes its model
         info = get_model_info(model)
         stored = ModelInfo.from_header(header)
         record_normalisation(model, stored.clip.mean, stored.clip.std)
-        if stored.spec is info.spec and not are_outputs_equivalent(info.outputs, stored.outputs):
-            loaded_network = build_for_outputs(info, stored.outputs)
-    tensors = _reset_incompatible_temporal_stage(tensors, loaded_network)
+        is_same_architecture = stored.spec is info.spec
+        if is_same_architecture and not are_outputs_equivalent(info.outputs, stored.outputs):
+            stored_network = build_for_outputs(info, stored.outputs)
+            _load_tensors(stored_network, tensors, weights)
+            return transfer_weights(stored_network, model)
+    loaded_keys = _load_tensors(model, tensors, weights)
+    return TransferReport(source="", loaded=loaded_keys, summary=f"all weights of {weights.name}", is_complete=True)
+
+
+def _load_tensors(network: nn.Module, tensors: dict[str, torch.Tensor], weights: Path) -> tuple[str, ...]:
+    """Load the tensors of the file ``weights`` strictly, and return the keys that were loaded."""
+    tensors = _reset_incompatible_temporal_stage(tensors, network)
     try:
-        loaded_network.load_state_dict(tensors)
+        network.load_state_dict(tensors)
     except RuntimeError as error:
-        reason = _explain_mismatch(loaded_network, tensors, error)
+        reason = _explain_mismatch(network, tensors, error)
         raise CheckpointError(f"The weights in {weights} do not fit this model: {reason}") from error
-    if loaded_network is not model:
-        return transfer_weights(loaded_network, model)
-    return TransferReport(source="", loaded=tuple(tensors), summary=f"all weights of {weights.name}", is_complete=True)
+    return tuple(tensors)
 
 
 def _explain_unknown_file(model: nn.Module, weights: Path) -> str:
@@ -108,7 +114,10 @@ def read_weights(file: Path) -> dict[str, torch.Tensor]:
 
 
 def _reset_incompatible_temporal_stage(tensors: dict[str, torch.Tensor], model: nn.Module) -> dict[str, torch.Tensor]:
-    """Keep the temporal stage in ``tensors`` if it is of the model's kind; else put in the model's untrained one."""
+    """Return ``tensors``, with the model's own untrained temporal stage if the stored one has other parameters.
+
+    The *temporal stage* is an optional submodule that refines the predictions for single frames over time.
+    """
     initial_stage = {name: tensor for name, tensor in model.state_dict().items() if name.startswith("temporal_stage.")}
     other_tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith("temporal_stage.")}
     buffers = {*dict(model.named_buffers()), "temporal_stage.is_lesion"}  # not every stage has all of them
@@ -121,8 +130,11 @@ def _load_plain_state(model: nn.Module, weights: Path) -> ImportReport:
     """Load a plain state dict into a user-defined network, ignoring wrappers such as DDP's on either side."""
     state = read_state(weights)
     model = model.network if isinstance(model, CustomNetwork) else model
-    model_keys = {stripped: key for key, stripped in _strip_wrappers(model.state_dict()).items()}
-    renamed = {model_keys.get(stripped, key): state[key] for key, stripped in _strip_wrappers(state).items()}
+    model_key_by_stripped = {stripped: key for key, stripped in _strip_wrappers(model.state_dict()).items()}
+    renamed = {}
+    for file_key, stripped in _strip_wrappers(state).items():
+        model_key = model_key_by_stripped.get(stripped, file_key)
+        renamed[model_key] = state[file_key]
     hint = "To take a part of them, call load_state_dict on that part in the function that builds your network."
     return load_strictly(model, renamed, source=weights.name, dead={}, hint=hint)
 

@@ -1,6 +1,10 @@
 """``train.shard``: each process holds a shard of the weights, gradients and optimiser state (FSDP2).
 
 Model files and checkpoints are stored unsharded, so a run can resume on any number of processes.
+
+An *optional* parameter is one that, as its model declares, may get no gradient in a step. DDP leaves its gradient None
+if no process has used it, whereas FSDP exchanges gradients for all parameters. So `Sharded` notes which optional
+parameters each step has used, and drops the gradients of the others.
 """
 
 import copy
@@ -27,8 +31,8 @@ class Sharded(DataParallel):
 
     Attributes:
         block_class_names: the classes of the modules that are each sharded, and gathered, as one unit.
-        hooked_names: those of the `unused` parameters that have a hook, which reports when they get a gradient.
-        used_names: those of them that have got a gradient in this process during the current step.
+        hooked_names: the optional parameters that have a hook, which adds them to `used_names`.
+        used_names: the optional parameters that have got a gradient in this process during the current step.
         meta_network: the network's structure without data, which `distribute` sets.
 
     Raises:
@@ -41,6 +45,15 @@ class Sharded(DataParallel):
         super().__init__(session)
         blocks = find_blocks(session, "train.shard")
         self.block_class_names = sorted({type(block).__name__ for block in blocks})
+        self._require_shardable()
+        self.hooked_names: set[str] = set()
+        self.used_names: set[str] = set()
+        self.notes.append(
+            f"The network is sharded over {self.accelerator.num_processes} processes in {len(blocks)} blocks."
+        )
+
+    def _require_shardable(self) -> None:
+        session = self.session
         if session.config.optimizer.is_custom:
             raise ConfigError("train.shard cannot shard the state of your own optimiser. Leave one of them out.")
         if self.train.precision == "fp16":
@@ -49,13 +62,8 @@ class Sharded(DataParallel):
             raise ConfigError("train.shard cannot run on the CPU of a machine with a GPU. Leave it out.")
         if scalars := [name for name, weight in session.network.named_parameters() if not weight.ndim]:
             raise ConfigError(f"train.shard cannot shard scalar weights: {join_truncated(scalars)}. Leave it out.")
-        if self.unused and not hasattr(FSDPModule, "set_reduce_scatter_unused_params"):
+        if self.optional_names and not hasattr(FSDPModule, "set_reduce_scatter_unused_params"):
             raise ConfigError("This model leaves some weights unused. To shard it, install PyTorch 2.15 or later.")
-        self.hooked_names: set[str] = set()
-        self.used_names: set[str] = set()
-        self.notes.append(
-            f"The network is sharded over {self.accelerator.num_processes} processes in {len(blocks)} blocks."
-        )
 
     def distribute(self) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Shard the network, its moving average and the optimiser's state."""
@@ -67,20 +75,19 @@ class Sharded(DataParallel):
         self._shard(network)
         if session.average is not None:
             self._shard(session.average)
-        if self.unused:  # processes may use different ones, but must exchange the same gradients
-            assert isinstance(network, FSDPModule)
-            network.set_reduce_scatter_unused_params(True)
-            for unit in (module for module in network.modules() if isinstance(module, FSDPModule)):
-                unit.register_forward_pre_hook(torch.compiler.disable(self._hook_optional_weights))  # type: ignore[no-untyped-call]
-        # Sharding has replaced the parameters, so point the optimiser to the new ones.
-        shards: dict[Tensor, Any] = {unsharded[name]: shard for name, shard in network.named_parameters()}
-        for group in session.optimizer.param_groups:
-            group["params"] = [shards[weight] for weight in group["params"]]
-        state = session.optimizer.state
-        for weight in list(state):
-            shard = shards[weight]
-            state[shard] = {name: _shard_like(value, shard) for name, value in state.pop(weight).items()}
+        if self.optional_names:
+            self._track_optional_weights(network)
+        shard_by_weight = {unsharded[name]: shard for name, shard in network.named_parameters()}
+        _shard_optimizer(session.optimizer, shard_by_weight)
         return network, session.optimizer
+
+    def _track_optional_weights(self, network: nn.Module) -> None:
+        """Let the processes use different optional weights, and note which ones this process uses."""
+        assert isinstance(network, FSDPModule)
+        network.set_reduce_scatter_unused_params(True)  # all processes must exchange the same gradients
+        for module in network.modules():
+            if isinstance(module, FSDPModule):  # its weights are unsharded only once its forward pass begins
+                module.register_forward_pre_hook(torch.compiler.disable(self._hook_optional_weights))  # type: ignore[no-untyped-call]
 
     def _shard(self, network: nn.Module) -> None:
         """Shard a network with Accelerate. Its ``prepare`` would do so only on GPUs, and silently use DDP on a CPU."""
@@ -98,7 +105,7 @@ class Sharded(DataParallel):
 
     def _hook_optional_weights(self, *_: object) -> None:
         """Register hooks on the optional weights that FSDP has just gathered, to note when they get a gradient."""
-        for name in set(self.unused) - self.hooked_names:
+        for name in set(self.optional_names) - self.hooked_names:
             weight = self.session.network.get_parameter(name)
             if weight.requires_grad and not isinstance(weight, DTensor):
                 weight.register_post_accumulate_grad_hook(lambda _, name=name: self.used_names.add(name))  # type: ignore[no-untyped-call]
@@ -108,11 +115,11 @@ class Sharded(DataParallel):
         """Add the gradients. As with DDP, a weight that no process has used in this step gets none, and stays as is."""
         network = self.session.network
         # A parameter without a gradient has not been used in this step yet, so forget its use in the last one.
-        self.used_names -= {name for name in self.unused if network.get_parameter(name).grad is None}
+        self.used_names -= {name for name in self.optional_names if network.get_parameter(name).grad is None}
         super().backward(loss)
-        if self.unused:
-            usage_flags = self.accelerator.reduce_max([int(name in self.used_names) for name in self.unused])
-            for name, is_used in zip(self.unused, usage_flags, strict=True):
+        if self.optional_names:
+            usage_flags = self.accelerator.reduce_max([int(name in self.used_names) for name in self.optional_names])
+            for name, is_used in zip(self.optional_names, usage_flags, strict=True):
                 if not is_used:
                     network.get_parameter(name).grad = None
 
@@ -132,9 +139,10 @@ class Sharded(DataParallel):
         average = None if trainer.average is None else self._build_unsharded_copy(trainer.average, device)
         optimizer = copy.copy(trainer.optimizer)
         optimizer.state = copy.copy(optimizer.state)
-        for weight in (weight for weight in trainer.network.parameters() if weight in optimizer.state):
-            slots = sorted(optimizer.state[weight].items())
-            optimizer.state[weight] = {name: _gather_tensor(value, device) for name, value in slots}
+        for weight in trainer.network.parameters():
+            if weight in optimizer.state:
+                entries = sorted(optimizer.state[weight].items())
+                optimizer.state[weight] = {name: _gather_tensor(value, device) for name, value in entries}
         return network, optimizer, average
 
     def _build_unsharded_copy(self, sharded: nn.Module, device: torch.device) -> nn.Module:
@@ -150,6 +158,16 @@ def _clone_views(module: nn.Module, inputs: Any, outputs: Any) -> Any:
 def _gather_tensor(value: Any, device: torch.device) -> Any:
     """Return the unsharded value of a sharded tensor on a device; anything else as it is."""
     return value.full_tensor().detach().to(device) if isinstance(value, DTensor) else value
+
+
+def _shard_optimizer(optimizer: torch.optim.Optimizer, shard_by_weight: Mapping[Any, Any]) -> None:
+    """Point an optimiser to the shards that have replaced its parameters, and shard its state in the same way."""
+    for group in optimizer.param_groups:
+        group["params"] = [shard_by_weight[weight] for weight in group["params"]]
+    for weight in list(optimizer.state):
+        shard = shard_by_weight[weight]
+        entries = optimizer.state.pop(weight)
+        optimizer.state[shard] = {name: _shard_like(value, shard) for name, value in entries.items()}
 
 
 def _shard_like(value: Tensor, weight: DTensor) -> Tensor:

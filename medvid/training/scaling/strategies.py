@@ -3,6 +3,9 @@
 A *strategy* is the object through which the training loop does whatever depends on how the network is distributed over
 processes: the backward pass, the exchange of gradients, and collecting the weights to score or save them.
 `DataParallel` is the default, also for a single process. `medvid.training.scaling.sharding` has the other one.
+
+A network may train in *phases*: its step hooks, ``before_step`` and ``after_step``, may change which parameters are
+trainable. A *derived model* is an installed model that a function of the user modifies.
 """
 
 import fnmatch
@@ -30,12 +33,10 @@ from medvid_core.training.trainer import Strategy
 class DataParallel(Strategy):
     """Each process holds the whole network (DistributedDataParallel). Create it before any step or checkpoint loading.
 
-    A network may train in phases: its ``before_step`` or ``after_step`` may change which parameters are trainable.
-
     Attributes:
-        unused: the names of the parameters that, as the model declares, may receive no gradient.
-        always_trained: the names of the parameters that a derived model has added, which no phase may freeze.
-        first_phase: whether each parameter is trainable in the first phase.
+        optional_names: the names of the parameters that, as the model declares, may receive no gradient.
+        always_trained_names: the parameters that a derived model has added; no phase may freeze them.
+        first_phase_flags: whether each parameter is trainable in the first phase.
         late_parameters: the parameters that begin frozen, if the network may unfreeze them in a later phase.
         recomputed_blocks: the blocks with activation checkpointing.
         notes: messages for the user.
@@ -50,10 +51,10 @@ class DataParallel(Strategy):
         self.train = session.config.train
         parameters = dict(session.network.named_parameters())
         unused_patterns = session.composed.model.unused_parameters
-        self.unused = [name for pattern in unused_patterns for name in fnmatch.filter(parameters, pattern)]
+        self.optional_names = [name for pattern in unused_patterns for name in fnmatch.filter(parameters, pattern)]
         is_trained_by_name = get_changes(session.network).requires_grad
-        self.always_trained = [name for name, is_trained in is_trained_by_name.items() if is_trained]
-        self.first_phase = self._get_trainable_flags()
+        self.always_trained_names = [name for name, is_trained in is_trained_by_name.items() if is_trained]
+        self.first_phase_flags = self._get_trainable_flags()
         self.late_parameters: list[nn.Parameter] = []
         self.notes: list[Note] = []
         if self.train.shard and self.accelerator.num_processes == 1:  # no error: a sharded run may resume on one
@@ -74,18 +75,15 @@ class DataParallel(Strategy):
         is compiled; evaluation runs the network as it is, like every other command.
         """
         network = self.session.network
-        current_phase = self._get_trainable_flags()
+        current_flags = self._get_trainable_flags()
         self.accelerator.wait_for_everyone()
-        self._set_trainable_flags(self.first_phase)
+        self._set_trainable_flags(self.first_phase_flags)
         model, optimizer = self.distribute()
-        if find_optional_methods(network).has_step_hooks:
+        if self._trains_in_phases():
             self.late_parameters = [weight for weight in network.parameters() if not weight.requires_grad]
-            self._set_trainable_flags(current_phase)
+            self._set_trainable_flags(current_flags)
         if self.accelerator.num_processes > 1:
-            for weight in network.parameters():
-                is_unsharded = type(weight) is nn.Parameter
-                if is_unsharded and weight.requires_grad and 1 in weight.shape:
-                    weight.register_post_accumulate_grad_hook(_match_strides)  # type: ignore[no-untyped-call]
+            _register_stride_hooks(network)
         if self.session.state.scaler and self.accelerator.scaler is not None:
             self.accelerator.scaler.load_state_dict(self.session.state.scaler)
         if self.train.compile:
@@ -94,12 +92,8 @@ class DataParallel(Strategy):
 
     def distribute(self) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Return the network and the optimiser, wrapped for the processes."""
-        # DDP must be told if some parameters may get no gradient: the model declares some, a user has modified it, or
-        # it trains in phases.
-        may_have_unused = (
-            bool(self.unused or self.session.composed.model.change)
-            or find_optional_methods(self.session.network).has_step_hooks
-        )
+        is_modified_by_user = bool(self.session.composed.model.change)
+        may_have_unused = bool(self.optional_names) or is_modified_by_user or self._trains_in_phases()
         self.accelerator.ddp_handler = DistributedDataParallelKwargs(find_unused_parameters=may_have_unused)
         model, optimizer = self.accelerator.prepare(self.session.network, self.session.optimizer)
         # Accelerate has made every call of the network use mixed precision. Undo that, so that scoring uses float32.
@@ -108,9 +102,10 @@ class DataParallel(Strategy):
 
     def before_step(self, step: int, steps: int) -> None:
         """Keep new layers trainable, and reject a new phase if a setting relies on parameters staying frozen."""
-        for name in self.always_trained:  # by name, since sharding replaces the parameters
+        for name in self.always_trained_names:  # by name, since sharding replaces the parameters
             self.session.network.get_parameter(name).requires_grad_(True)
-        must_stay_frozen = self.train.shard or self.session.base is not None
+        omits_frozen_weights = self.session.base is not None  # from the model file, for train.save=trained
+        must_stay_frozen = self.train.shard or omits_frozen_weights
         if must_stay_frozen and any(weight.requires_grad for weight in self.late_parameters):
             setting = "train.shard" if self.train.shard else "train.save=trained"
             raise ConfigError(
@@ -124,32 +119,30 @@ class DataParallel(Strategy):
             super().backward(loss)
 
     def sync_gradients(self) -> None:
-        """Average the gradients that DDP does not cover: those of the loss, and of weights that began frozen."""
+        """Synchronise what DDP does not: the gradients of the loss and of `late_parameters`, and some buffers."""
         accelerator = self.accelerator
         if accelerator.num_processes == 1:
             return
-        loss = self.session.loss_module
-        loss_parameters = () if loss is None else loss.parameters()
+        loss_module = self.session.loss_module
+        loss_parameters = () if loss_module is None else loss_module.parameters()
         weights = [weight for weight in (*self.late_parameters, *loss_parameters) if weight.requires_grad]
         if weights:
-            # Average only the gradients that some process has. A process that lacks one contributes zeros.
-            usage_flags = accelerator.reduce_max([int(weight.grad is not None) for weight in weights])
-            for weight in itertools.compress(weights, usage_flags):
-                local_gradient = torch.zeros_like(weight) if weight.grad is None else weight.grad
-                weight.grad = accelerator.reduce(local_gradient, "mean")
+            _average_gradients(accelerator, weights)
         # With a mean teacher, all processes take the main one's batch-norm statistics after each step. A checkpoint
         # stores only those, so the teachers then predict the same whether or not the run was resumed.
         if self.session.data.unlabelled:
             broadcast_buffers(accelerator, self.session.network)
-        if loss is not None:
-            shapes_by_process = accelerator.gather_objects(tuple(buffer.shape for buffer in loss.buffers()))
-            if len(set(shapes_by_process)) == 1:  # a memory bank may grow unevenly, and is then not shared
-                share_buffers(accelerator, loss)
+        # A memory bank of the loss may grow unevenly, and is then not shared.
+        if loss_module is not None and _have_same_buffer_shapes(accelerator, loss_module):
+            share_buffers(accelerator, loss_module)
 
     def gather_weights(self, network: nn.Module) -> nn.Module:
         """Return the network with the main process's batch-norm statistics."""
         share_buffers(self.accelerator, network)
         return network
+
+    def _trains_in_phases(self) -> bool:
+        return find_optional_methods(self.session.network).has_step_hooks
 
     def _get_trainable_flags(self) -> list[bool]:
         return [weight.requires_grad for weight in self.session.network.parameters()]
@@ -157,6 +150,20 @@ class DataParallel(Strategy):
     def _set_trainable_flags(self, flags: list[bool]) -> None:
         for weight, flag in zip(self.session.network.parameters(), flags, strict=True):
             weight.requires_grad_(flag)
+
+
+def _average_gradients(accelerator: Accelerator, weights: Sequence[nn.Parameter]) -> None:
+    """Average the gradients that any process has. A process that lacks one contributes zeros."""
+    has_gradient_anywhere = accelerator.reduce_max([int(weight.grad is not None) for weight in weights])
+    for weight in itertools.compress(weights, has_gradient_anywhere):
+        local_gradient = torch.zeros_like(weight) if weight.grad is None else weight.grad
+        weight.grad = accelerator.reduce(local_gradient, "mean")
+
+
+def _have_same_buffer_shapes(accelerator: Accelerator, module: nn.Module) -> bool:
+    """Return whether all processes agree on the shapes of a module's buffers."""
+    shapes_by_process = accelerator.gather_objects(tuple(buffer.shape for buffer in module.buffers()))
+    return len(set(shapes_by_process)) == 1
 
 
 def share_buffers(accelerator: Accelerator, module: nn.Module) -> None:
@@ -174,6 +181,14 @@ def preserve_buffers(buffers: Sequence[Tensor]) -> Iterator[None]:
     finally:
         for buffer, values in zip(buffers, saved, strict=True):
             buffer.copy_(values)
+
+
+def _register_stride_hooks(network: nn.Module) -> None:
+    """Apply `_match_strides` after each backward pass to the trained, unsharded weights with an axis of length 1."""
+    for weight in network.parameters():
+        is_unsharded = type(weight) is nn.Parameter
+        if is_unsharded and weight.requires_grad and 1 in weight.shape:
+            weight.register_post_accumulate_grad_hook(_match_strides)  # type: ignore[no-untyped-call]
 
 
 def _match_strides(weight: nn.Parameter) -> None:
