@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 from medvid.cohort.index import index_dataset
 from medvid.plain_loss import PlainLoss
 from medvid.settings.compatibility import require_tasks
-from medvid.settings.datasets import detect_dataset, find_root, parse_location
+from medvid.settings.dataset_root import find_root
+from medvid.settings.datasets import detect_dataset, parse_location
 from medvid.settings.loss_terms import LossSumConfig, configure_terms, find_terms, is_sum
 from medvid.system.open_files import releasing_files
 from medvid_core import plugins

@@ -14,7 +14,8 @@ from typing import Any, NoReturn
 
 import medvid_core
 from medvid.formatting import escape_control_characters
-from medvid.settings.launcher import find_program, reject_launcher_sharding
+from medvid.settings.launch_command import find_program
+from medvid.settings.launcher import reject_launcher_sharding
 from medvid.system.device_scope import on_device
 from medvid.system.error_reporting import is_distributed_launch, is_first_on_host, report_error_once
 from medvid.system.lifetime import is_cli_process, reduce_gc_frequency, skip_teardown

@@ -27,7 +27,8 @@ from medvid.cohort.unread_files import describe_unread_files
 from medvid.faults import summarise_failures
 from medvid.media.whole_folders import keep_folders
 from medvid.runs.experiment import get_experiment_folder
-from medvid.settings.datasets import parse_location, parse_loose_settings, reject_dataset_subfolder
+from medvid.settings.dataset_root import reject_dataset_subfolder
+from medvid.settings.datasets import parse_location, parse_loose_settings
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.hashes import hash_json_items
 from medvid.system.packages import install_command

@@ -22,7 +22,8 @@ from medvid.media.video import frame_times
 from medvid.prediction.segments import Timeline
 from medvid.reports.render.pages import render
 from medvid.reports.render.previews import compute_frame_times, draw_segment_thumbnails
-from medvid.reports.render.timeline import choose_cards, render_cards, render_timeline
+from medvid.reports.render.segment_cards import choose_cards, render_cards
+from medvid.reports.render.timeline import render_timeline
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.io.json import read_json, write_json

@@ -9,6 +9,9 @@
 4. ``--config file.yaml``
 5. ``key=value`` overrides
 
+A *plan* holds the settings that medvid has derived from the data, and a *method* those of a paper (``train.method``).
+Both belong to source 1. A *spec*, such as `ModelSpec`, is a plugin's declaration of a component.
+
 A `Layers` object maps dotted keys such as ``train.epochs`` to a value and its origin. Here, ``layers`` holds source 1,
 and ``user`` holds the rest. They stay apart until the end, because the user's choices decide which defaults apply. If
 the user names another loss, for example, the recipe's settings for its own loss are dropped.
@@ -18,7 +21,7 @@ rejected unless it is marked as text or is part of an existing path. In the othe
 """
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -93,11 +96,11 @@ def resolve_config(
     layers = collect_defaults(choices, _choose_base_preset(choices))
     _balance_positions_in_new_runs(layers, user, choices.method)
     task_loss = _get_task_loss(choices)
-    # A plan may set class weights. `choose_loss` would drop them if the defaults named no loss.
-    plan_needs_loss_name = plan is not None and layers.get("loss.name") is None
-    if default_loss or plan_needs_loss_name:
-        layers.drop("loss")
-        layers.add({"loss.name": default_loss or task_loss}, DEFAULT)
+    if default_loss:
+        _replace_loss(layers, default_loss)
+    elif plan is not None and layers.get("loss.name") is None:
+        # A plan may set class weights, which `choose_loss` would drop if the defaults named no loss.
+        _replace_loss(layers, task_loss)
     add_implied_settings(layers, user, choices, weights, plan, command)
 
     # If the user names another loss or preprocessor, choosing it removes the default one's settings from `layers`.
@@ -141,11 +144,7 @@ def _resolve_choices(
 
     recipe_dataset = str(expand_short_keys(model.recipe).get("dataset.name", DEFAULT_DATASET))
     dataset, root = choose_dataset(registry, data, user, recipe_dataset)
-    named_dataset = user.get("dataset.name")
-    if named_dataset is not None and registry.find("dataset", str(named_dataset)).spec is not dataset:
-        user.drop("dataset", user.file_origin)  # the file's settings belong to another data set
-    if not is_resumed:
-        user.drop_safety_opt_outs(root)
+    _drop_settings_of_other_data(registry, user, dataset, root, is_resumed)
 
     has_user_data = bool(data or root or user.get("dataset.name"))
     preset = _choose_preset(model, user, plan, has_user_data)
@@ -153,10 +152,26 @@ def _resolve_choices(
 
     is_installed = normalise_name(recipe_dataset) in registry.names("dataset")
     is_recipe_dataset = is_installed and registry.find("dataset", recipe_dataset).spec is dataset
-    original_dataset = dataset
-    if dataset.origin and root:
-        original_dataset = resolve(dataset.origin)(parse_location(root))
-    return RunChoices(model, dataset, root, original_dataset, is_recipe_dataset, preset, method)
+    return RunChoices(model, dataset, root, _find_original_dataset(dataset, root), is_recipe_dataset, preset, method)
+
+
+def _drop_settings_of_other_data(
+    registry: Registry, user: UserLayers, dataset: DatasetSpec, root: str, is_resumed: bool
+) -> None:
+    """Remove from ``user`` what a config file has set for other data than the chosen ``dataset`` at ``root``."""
+    named_dataset = user.get("dataset.name")
+    if named_dataset is not None and registry.find("dataset", str(named_dataset)).spec is not dataset:
+        user.drop("dataset", user.file_origin)
+    if not is_resumed:
+        user.drop_safety_opt_outs(root)
+
+
+def _find_original_dataset(dataset: DatasetSpec, root: str) -> DatasetSpec:
+    """Return the data set from which a converted copy, such as shards, was made; else the data set itself."""
+    if not dataset.origin or not root:
+        return dataset
+    read_original: Callable[[Path | str], DatasetSpec] = resolve(dataset.origin)  # imports a "module:function"
+    return read_original(parse_location(root))
 
 
 def choose_model(registry: Registry, model: str | None, user: Layers) -> ModelSpec:
@@ -230,11 +245,19 @@ def _balance_positions_in_new_runs(layers: Layers, user: UserLayers, method: Pub
         layers.add({"clip.balance_positions": True}, DEFAULT)
 
 
+def _replace_loss(layers: Layers, name: str) -> None:
+    """Make ``name`` the default loss, and drop the settings of the previous one."""
+    layers.drop("loss")
+    layers.add({"loss.name": name}, DEFAULT)
+
+
 def _get_task_loss(choices: RunChoices) -> str:
     """Return the default loss of the first task that the model and the data share. Segmentation takes precedence."""
     shared_tasks = [get_task(name) for name in choices.model.tasks if name in choices.original_dataset.tasks]
-    tasks = shared_tasks or [Task()]
-    return next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
+    if not shared_tasks:
+        return Task().loss
+    pixel_tasks = [task for task in shared_tasks if task.belongs_to == "pixel"]
+    return (pixel_tasks or shared_tasks)[0].loss
 
 
 def _record_choices(
@@ -265,7 +288,8 @@ def _make_unlabelled_path_absolute(layers: Layers) -> None:
 
 def _get_stored_model_name(registry: Registry, model: ModelSpec) -> str:
     """Return the model name that a run stores. For a model derived by a recipe alone, it is the base model's name."""
-    has_base_network = model.base and not model.change  # it then loads without the user's code
+    # ``change`` is the user's code that alters the ``base`` network. Without it, a run loads as the base model.
+    has_base_network = model.base and not model.change
     stored_model = registry.get(ModelSpec, model.base) if has_base_network else model
     return registry.name_of("model", stored_model)
 

@@ -5,41 +5,85 @@ Plugins declare data sets as `DatasetSpec` objects. Most describe a *layout*, an
 split. A *generic* one, such as class folders, fits many folders, so it is used only if no specific one does.
 
 `choose_dataset` is the entry point. For a path, it first corrects the folder (`find_root`), and then detects the layout
-(`detect_dataset`). If ``downloads/echo`` holds a published data set:
-
-    --data downloads/echo           is read with that data set's layout
-    --data downloads                is corrected to downloads/echo, if it holds no other data
-    --data downloads/echo/Videos    is rejected, since a generic layout would lose the patients and the split
-
-Throughout this module, a location of type `Path` is local, and one of type `str` is a URL. Each *spec* is a
-`DatasetSpec`, and a *reader* of a folder is a spec whose ``can_read`` accepts it.
+(`detect_dataset`). Throughout this module, a location of type `Path` is local, and one of type `str` is a URL.
 """
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from medvid.settings.dataset_root import find_root, list_readers
 from medvid.settings.layers import Layers
-from medvid.settings.media_files import find_media, is_image_file, is_result_folder
 from medvid.settings.origins import COMMAND_LINE
 from medvid.settings.parsing import parse_overrides
 from medvid.system.reuse import get_or_compute
 from medvid_core import remedies
-from medvid_core.caller import spell_argument, spell_option
+from medvid_core.caller import spell_option
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.plugins import PluginProblem, Registry, normalise_name
-from medvid_core.specs import DatasetSpec, resolve
+from medvid_core.specs import DatasetSpec
 
 _CREDENTIALS = re.compile(r"://[^/]*:.*@|https?://[^/]*@|\?", re.IGNORECASE)
 """In a URL: a password, a token in place of the user, or a query, which may be a signature."""
-_MAX_SEARCH_DEPTH = 3
-"""How many folder levels are searched for a data set. An archive often unpacks into two nested folders of one name."""
-_MAX_FOLDERS_PER_LEVEL = 20
-"""How many folders of one level are searched. A level with more holds cases, so the search ends there."""
-_MAX_FIGURES = 5
-"""Up to this many images beside a data set are assumed to be its previews and figures."""
+
+
+def choose_dataset(registry: Registry, data: str | None, user: Layers, default_name: str) -> tuple[DatasetSpec, str]:
+    """Return the data set, and its root as an absolute path or a URL. The root is "" if the user has given none.
+
+    The data set is, in this order:
+
+    1. the one that ``--data NAME`` or the user's setting ``dataset=NAME`` names;
+    2. the one whose layout the root has;
+    3. the one called ``default_name``.
+    """
+    name, given_root = _read_name_and_root(registry, data, user)
+    if not given_root:
+        return registry.get(DatasetSpec, str(name or default_name)), ""
+
+    location = parse_location(given_root)
+    if isinstance(location, Path):
+        named_spec = registry.get(DatasetSpec, str(name)) if name else None
+        # `get_or_compute` reuses an earlier result with the same key, so that a folder is not searched again.
+        location = get_or_compute(("root", location, named_spec), partial(find_root, registry, location, named_spec))
+    root = str(location.resolve()) if isinstance(location, Path) else location
+    if name is None:
+        return get_or_compute(("layout", location), partial(detect_dataset, registry, location)), root
+
+    spec = registry.get(DatasetSpec, str(name or default_name))
+    is_url = isinstance(location, str)
+    if is_url and not spec.urls:
+        raise ConfigError(f"dataset={spec.name} reads no URL. Leave it out, or copy the data to a folder.")
+    return spec, root
+
+
+def _read_name_and_root(registry: Registry, data: str | None, user: Layers) -> tuple[object, str]:
+    """Return the data set's name (None if none is given) and its root ("" if none is given), both unchecked.
+
+    They come from the settings ``dataset.name`` and ``dataset.root``, unless ``--data`` gives a name or a path.
+    """
+    name = user.get("dataset.name")
+    root = user.get("dataset.root") or ""
+    if data is None:
+        return name, root
+    if not data.strip():  # probably an unset shell variable: the built-in phantom must not replace the user's data
+        raise ConfigError(
+            f"{spell_option('data')} is empty. Name a data set, or a folder or file of your own; or leave it out."
+        )
+
+    is_location = normalise_name(data) not in registry.names("dataset") or Path(data).exists()
+    if is_location:
+        # A name in a stored configuration is that of the earlier data, so only a typed one applies to this location.
+        typed_name = name if user.origin("dataset.name") == COMMAND_LINE else None
+        return typed_name, data
+
+    named_spec = registry.find("dataset", data).spec
+    if isinstance(named_spec, DatasetSpec) and named_spec.can_read and not root:  # a layout, which needs a folder
+        raise ConfigError(
+            f"{spell_option('data')} {data}: there is no such folder or file here. {named_spec.name!r} is also the "
+            "name of a data set layout: give the folder that holds the data."
+        )
+    return data, ""
 
 
 def parse_location(location: str | Path) -> Path | str:
@@ -62,14 +106,15 @@ def detect_dataset(registry: Registry, root: Path | str) -> DatasetSpec:
     Raises:
         ConfigError: the path does not exist, no data set can read it, or several can.
     """
-    if isinstance(root, str) and (remote_specs := find_matching_datasets(registry, root)):
-        return remote_specs[0]
-    if isinstance(root, str) or not root.exists():
-        names = [spec.name for spec in registry.specs(DatasetSpec) if not spec.can_read]
-        remedy = did_you_mean(str(root), names).strip() or "Check the path, or see the names in: medvid-run plugins."
-        raise ConfigError(f"There is no folder, file or data set {root}. {remedies.advise_on_path(root, remedy)}")
+    if isinstance(root, str):
+        url_readers = _list_url_readers(registry)
+        if not url_readers:
+            raise _make_not_found_error(registry, root)
+        return url_readers[0]
+    if not root.exists():
+        raise _make_not_found_error(registry, root)
     problems: list[PluginProblem] = []
-    readers = _list_readers(registry, root, problems)
+    readers = list_readers(registry, root, problems)
     if len(readers) == 1:
         return readers[0]
     if not readers:
@@ -78,6 +123,17 @@ def detect_dataset(registry: Registry, root: Path | str) -> DatasetSpec:
     raise ConfigError(
         f"{spell_option('data')} {root} can be read as {reader_names}. Say which: dataset={readers[0].name}."
     )
+
+
+def _list_url_readers(registry: Registry) -> list[DatasetSpec]:
+    return [spec for spec in registry.specs(DatasetSpec) if spec.urls and spec.can_read]
+
+
+def _make_not_found_error(registry: Registry, root: Path | str) -> ConfigError:
+    """Return the error for a location that does not exist. It may be the misspelt name of a data set without files."""
+    names = [spec.name for spec in registry.specs(DatasetSpec) if not spec.can_read]
+    remedy = did_you_mean(str(root), names).strip() or "Check the path, or see the names in: medvid-run plugins."
+    return ConfigError(f"There is no folder, file or data set {root}. {remedies.advise_on_path(root, remedy)}")
 
 
 def _make_unknown_layout_error(registry: Registry, root: Path, problems: list[PluginProblem]) -> ConfigError:
@@ -98,162 +154,13 @@ def find_matching_datasets(registry: Registry, root: Path | str, needs_labels: b
     matches only with ``needs_labels=False``.
     """
     if isinstance(root, str):
-        return [spec for spec in registry.specs(DatasetSpec) if spec.urls and spec.can_read]
+        return _list_url_readers(registry)
+    if not root.exists():
+        return []
     try:
-        return _list_readers(registry, find_root(registry, root), []) if root.exists() else []
+        return list_readers(registry, find_root(registry, root), problems=[])
     except ConfigError:
-        return [] if needs_labels else _list_readers(registry, root, [])
-
-
-def find_root(registry: Registry, root: Path, named_spec: DatasetSpec | None = None) -> Path:
-    """Return the folder below ``root`` that holds a data set with a specific layout, or else ``root`` itself.
-
-    Otherwise a generic layout would read these files, and lose their patients and splits. If the user chose a layout
-    with ``dataset=``, it is passed as ``named_spec``, and no other layout is considered.
-
-    Raises:
-        ConfigError: ``root`` is a subfolder of a published data set, or holds a data set beside other data.
-    """
-    specs = [named_spec] if named_spec else registry.specs(DatasetSpec)
-    specific_specs = [spec for spec in specs if spec.can_read and not (spec.generic or spec.fallback)]
-    if not root.is_dir() or not specific_specs:
-        return root
-    if not named_spec:  # a user who names the layout may predict on a subfolder
-        reject_dataset_subfolder(registry, root, specific_specs)
-    is_dataset = any(_can_read(spec, root) for spec in specific_specs)
-    if is_dataset or _find_enclosing_dataset(root.resolve(), specific_specs):
-        return root
-    # Converted copies (with an `origin`) are not searched for: shards may lie beside their original videos.
-    original_specs = [spec for spec in specific_specs if not spec.origin]
-    return _descend_to_dataset(registry, root, original_specs)
-
-
-def _descend_to_dataset(registry: Registry, root: Path, specs: Sequence[DatasetSpec]) -> Path:
-    """Return the only data set below ``root``, as in ``downloads`` → ``downloads/echo``; ``root`` if there is none."""
-    nested_datasets = _find_nested_datasets(root, specs)
-    if not nested_datasets:
-        return root
-    folder, spec = next(iter(nested_datasets.items()))
-    other_files = find_media(root, excluded_folder=folder).files
-    are_only_figures = len(other_files) <= _MAX_FIGURES and all(map(is_image_file, other_files))
-    if len(nested_datasets) > 1 or not are_only_figures:
-        problem = f"holds other data beside a data set ({spec.name}). Move that, or give its folder"
-        raise _make_folder_error(registry, root, problem, folder)
-    return folder
-
-
-def reject_dataset_subfolder(registry: Registry, root: Path, specs: Sequence[DatasetSpec]) -> None:
-    """Raise a `ConfigError` that names the right folder if ``root`` is a subfolder of one of these data sets."""
-    folder = root.resolve()
-    enclosing_spec = None
-    while spec := _find_enclosing_dataset(folder, specs):  # subfolders may be nested, as in A4C/Videos
-        enclosing_spec = spec
-        folder = folder.parent
-    if enclosing_spec:
-        raise _make_folder_error(
-            registry, root, f"is only a part of a data set ({enclosing_spec.name}). Give its folder", folder
-        )
-
-
-def _make_folder_error(registry: Registry, root: Path, problem: str, folder: Path) -> ConfigError:
-    lines = [f"{root} {problem}: {spell_argument('data', folder)}"]
-    if readers := _list_readers(registry, root, []):
-        lines.append(f"To read {root} without that data set's patients and split, add dataset={readers[0].name}.")
-    return ConfigError("\n".join(lines))
-
-
-def _find_nested_datasets(root: Path, specs: Sequence[DatasetSpec]) -> dict[Path, DatasetSpec]:
-    """Return the folders that one of these layouts reads, on the first level below ``root`` that has any."""
-    level = [root]
-    for _ in range(_MAX_SEARCH_DEPTH):
-        level = [subfolder for folder in level for subfolder in sorted(folder.glob("[!._]*/"))]
-        candidates = [folder for folder in level[:_MAX_FOLDERS_PER_LEVEL] if not is_result_folder(folder)]
-        datasets = {folder: spec for folder in candidates for spec in specs if _can_read(spec, folder)}
-        if datasets or len(level) > _MAX_FOLDERS_PER_LEVEL:
-            return datasets
-        level = candidates
-    return {}
-
-
-def _find_enclosing_dataset(folder: Path, specs: Sequence[DatasetSpec]) -> DatasetSpec | None:
-    """Return the data set of the parent folder, if this folder is only a part of it, as ``echo/Videos`` is of ``echo``.
-
-    A folder that can be read by itself, with the same layout or with an unpublished one, is a data set of its own.
-    """
-    parent_readers = [spec for spec in specs if _is_top_folder(folder, spec) and _can_read(spec, folder.parent)]
-    if not parent_readers:
-        return None
-    folder_readers = [spec for spec in specs if _can_read(spec, folder)]
-    has_unpublished_layout = any(not spec.folders for spec in folder_readers)  # only published ones list `folders`
-    if has_unpublished_layout:
-        return None
-    return next((spec for spec in parent_readers if spec not in folder_readers), None)
-
-
-def _is_top_folder(folder: Path, spec: DatasetSpec) -> bool:
-    """Return whether a layout expects this folder at its top level.
-
-    The pattern ``Videos`` matches a folder of that name, and ``*/*_frame.png`` any folder that holds such a file.
-    """
-    for pattern in spec.folders:
-        name, _, content = pattern.partition("/")
-        if folder.match(name) and (not content or any(folder.glob(content))):
-            return True
-    return False
-
-
-def _can_read(spec: DatasetSpec, folder: Path) -> bool:
-    # Any failure counts as "no": a neighbouring folder may be locked, and `_list_readers` reports a plugin's faults.
-    with suppress(Exception, SystemExit):
-        return bool(resolve(spec.can_read)(folder))
-    return False
-
-
-def _list_readers(registry: Registry, root: Path, problems: list[PluginProblem]) -> list[DatasetSpec]:
-    """List the data sets that can read ``root``. Generic layouts are listed only if no specific one can."""
-    readers = [spec for spec, can_read in registry.probe_path(DatasetSpec, "can_read", root, problems) if can_read]
-    return [spec for spec in readers if not spec.generic] or readers
-
-
-def choose_dataset(registry: Registry, data: str | None, user: Layers, default_name: str) -> tuple[DatasetSpec, str]:
-    """Return the data set and its root, from ``--data NAME|PATH`` and the user's settings, or else the default one."""
-    name, root = _read_name_and_root(registry, data, user)
-    location = parse_location(root)
-    if root and isinstance(location, Path):
-        layout = registry.get(DatasetSpec, str(name)) if name else None
-        location = get_or_compute(("root", location, layout), partial(find_root, registry, location, layout))
-    if root:
-        root = str(location.resolve()) if isinstance(location, Path) else location
-    if name is None and root:
-        return get_or_compute(("layout", location), partial(detect_dataset, registry, location)), root
-    spec = registry.get(DatasetSpec, str(name or default_name))
-    if isinstance(location, str) and not spec.urls:
-        raise ConfigError(f"dataset={spec.name} reads no URL. Leave it out, or copy the data to a folder.")
-    return spec, root
-
-
-def _read_name_and_root(registry: Registry, data: str | None, user: Layers) -> tuple[object, str]:
-    """Return the data set's name, or None, and its root, or "". ``--data`` may be a name or a path."""
-    name = user.get("dataset.name")
-    root = user.get("dataset.root") or ""
-    if data is None:
-        return name, root
-    if not data.strip():  # probably an unset shell variable: the phantom must not replace the user's data
-        raise ConfigError(
-            f"{spell_option('data')} is empty. Name a data set, or a folder or file of your own; or leave it out."
-        )
-    is_dataset_name = normalise_name(data) in registry.names("dataset") and not Path(data).exists()
-    if not is_dataset_name:
-        if user.origin("dataset.name") != COMMAND_LINE:
-            name = None  # a stored configuration names the data it was made with, not the new data
-        return name, data
-    named_spec = registry.find("dataset", data).spec
-    if isinstance(named_spec, DatasetSpec) and named_spec.can_read and not root:
-        raise ConfigError(
-            f"{spell_option('data')} {data}: there is no such folder or file here. {named_spec.name!r} is also the "
-            "name of a data set layout: give the folder that holds the data."
-        )
-    return data, ""
+        return [] if needs_labels else list_readers(registry, root, problems=[])
 
 
 def require_dataset_overrides(settings: Sequence[str]) -> None:
@@ -273,7 +180,11 @@ def require_dataset_overrides(settings: Sequence[str]) -> None:
 def parse_loose_settings(settings: Sequence[str]) -> dict[str, object] | None:
     """Return the options of `DatasetSpec.loose`, which finds videos to predict on in a folder of unknown layout.
 
-    Its only setting is ``dataset.stills``. The result is None if there is any other, which needs a known data set.
+    The result depends on the overrides:
+
+        no settings                 ``{}``
+        ``dataset.stills=true``     ``{"stills": True}``
+        any other setting           None, since it needs a known data set
     """
     overrides = dict(parse_overrides(settings))
     stills = overrides.pop("dataset.stills", None)

@@ -2,26 +2,22 @@
 
 For example, ``accelerate launch --mixed_precision bf16`` stands for ``train.precision=bf16``. The launcher passes most
 options on in ``ACCELERATE_…`` environment variables. The others are read from the command line of the parent process.
-
-`find_program` reconstructs how the program was launched, for messages that show a command to run.
 """
 
 import functools
 import os
 import re
-import shutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-import psutil
-
+from medvid.settings.launch_command import read_parent_commands
 from medvid.settings.origins import FROM_LAUNCHER, Origin
 from medvid_core.caller import spell_origin
-from medvid_core.errors import ConfigError, shell_quote
+from medvid_core.errors import ConfigError
 from medvid_core.specs import Settings
 
 LAUNCHER = str(FROM_LAUNCHER)
+"""The name of the launcher in messages."""
 
 _OPTIONS = {
     "train.precision": "mixed_precision",
@@ -33,9 +29,10 @@ _OPTIONS = {
 _SHARDING_BACKENDS = ("FSDP", "DEEPSPEED", "MEGATRON_LM", "PARALLELISM_CONFIG")
 _COMPILE_OPTIONS = ("MODE", "USE_FULLGRAPH", "USE_DYNAMIC", "USE_REGIONAL_COMPILATION")
 _UNSET = ("", "no", "none", "false", "0", "default")
-# The name of any launcher of several processes, and the spellings of Accelerate's program or module.
-_LAUNCHERS = re.compile(r"(torchrun|torch\.distributed\.\w+|accelerate[\w.-]*)(\.exe)?$")
-_PROGRAM = re.compile(r"accelerate([-_]launch|\.commands\.launch|\.commands\.accelerate_cli)?(\.exe|-script\.py)?")
+_ACCELERATE_PROGRAM = re.compile(
+    r"accelerate([-_]launch|\.commands\.launch|\.commands\.accelerate_cli)?(\.exe|-script\.py)?"
+)
+"""Accelerate's program or module, such as ``accelerate``, ``accelerate-launch`` or ``accelerate.commands.launch``."""
 
 
 def reject_launcher_sharding() -> None:
@@ -61,22 +58,24 @@ def read_launcher_settings() -> dict[str, Any]:
     reject_launcher_sharding()
     # The launcher always sets this variable, so without it there is no launcher's command line to read.
     command_options = _read_launcher_options() if "ACCELERATE_DYNAMO_BACKEND" in os.environ else {}
-    texts = {key: _read_variable(option.upper()) or command_options.get(option) for key, option in _OPTIONS.items()}
-    parsers: dict[str, Callable[[str], Any]] = {
-        "train.precision": _parse_precision,
-        "train.accumulate": int,
-        "train.compile": _parse_dynamo_backend,
-        "optimizer.clip_norm": float,
-    }
-    settings: dict[str, object] = {}
-    for key, text in texts.items():
-        if not text:
-            continue
-        try:
-            settings[key] = parsers[key](text)
-        except ValueError as error:
-            raise ConfigError(f"{text!r} is no number. Give {LAUNCHER} a number for --{_OPTIONS[key]}.") from error
+    settings = {}
+    for key, option in _OPTIONS.items():
+        text = _read_variable(option.upper()) or command_options.get(option)
+        if text:
+            settings[key] = _parse_option(key, text)
     return settings
+
+
+def _parse_option(key: str, text: str) -> Any:
+    """Convert the text of a launcher option to the value of the setting ``key``."""
+    if key == "train.precision":
+        return _parse_precision(text)
+    if key == "train.compile":
+        return _parse_dynamo_backend(text)
+    try:
+        return int(text) if key == "train.accumulate" else float(text)
+    except ValueError as error:
+        raise ConfigError(f"{text!r} is no number. Give {LAUNCHER} a number for --{_OPTIONS[key]}.") from error
 
 
 def check_launcher(settings: Settings, origin: Callable[[str], Origin]) -> None:
@@ -114,45 +113,16 @@ def _parse_precision(name: str) -> str:
 
 
 def _parse_dynamo_backend(backend: str) -> bool:
+    """Return ``train.compile``. medvid compiles only with the backend ``inductor``, and with no further options."""
     if backend == "no":
         return False
     extra_options = [f"--dynamo_{name.lower()}" for name in _COMPILE_OPTIONS if _read_variable(f"DYNAMO_{name}")]
-    if backend != "inductor" or extra_options:
-        raise ConfigError(
-            f"medvid does not compile with {', '.join(extra_options) if backend == 'inductor' else backend}. "
-            f"Give {LAUNCHER} --dynamo_backend inductor alone, or no."
-        )
-    return True
-
-
-def find_program(arguments: Sequence[str]) -> str:
-    """Return what was typed before medvid's own ``arguments``: the launcher with its options, or ``medvid-run``."""
-    program = _find_launcher(list(arguments))
-    # Under Slurm, add srun. SLURM_PTY_PORT marks an interactive shell, in which the user typed the command without it.
-    if "SLURM_STEP_NUM_TASKS" in os.environ and "SLURM_PTY_PORT" not in os.environ:
-        program = ["srun", "--ntasks", os.environ["SLURM_STEP_NUM_TASKS"], *program]
-    return " ".join(map(shell_quote, program))
-
-
-def _find_launcher(arguments: list[str]) -> list[str]:
-    """Return the command line of the launcher that started this process, without the trailing ``arguments``."""
-    if not {"TORCHELASTIC_RUN_ID", "ACCELERATE_DYNAMO_BACKEND"} & os.environ.keys():
-        return ["medvid-run"]
-    for command in _read_parent_commands():
-        if command[-len(arguments) :] == arguments and any(map(_LAUNCHERS.search, command[:3])):
-            name = os.path.basename(command[1])
-            # For a script, the system shows "python /path/to/torchrun ...", where the user typed "torchrun ...".
-            if _LAUNCHERS.search(name) and shutil.which(name):
-                return [name, *command[2 : -len(arguments)]]
-            return command[: -len(arguments)]
-    # A launcher is in use, but its process is not visible, as in a container. Suggest an equivalent command.
-    num_processes = os.environ.get("LOCAL_WORLD_SIZE", "1")
-    return ["medvid-run"] if num_processes == "1" else ["torchrun", "--nproc_per_node", num_processes, "-m", "medvid"]
-
-
-def _read_parent_commands() -> Iterator[list[str]]:
-    with suppress(psutil.Error):
-        yield from (parent.cmdline() for parent in psutil.Process().parents())
+    if backend == "inductor" and not extra_options:
+        return True
+    unsupported = ", ".join(extra_options) if backend == "inductor" else backend
+    raise ConfigError(
+        f"medvid does not compile with {unsupported}. Give {LAUNCHER} --dynamo_backend inductor alone, or no."
+    )
 
 
 @functools.cache
@@ -162,22 +132,36 @@ def _read_launcher_options() -> Mapping[str, str]:
     The environment variables are not enough: the launcher passes gradient accumulation and clipping on only to
     DeepSpeed, and its variables do not distinguish an explicit ``no`` from a default.
     """
-    return next(
-        (options for options in map(parse_launcher_options, _read_parent_commands()) if options is not None), {}
-    )
+    for command in read_parent_commands():
+        options = parse_launcher_options(command)
+        if options is not None:
+            return options
+    return {}
 
 
 def parse_launcher_options(command: Sequence[str]) -> dict[str, str] | None:
-    """Return the options on a command line that correspond to settings, or None if it is not ``accelerate launch``."""
-    names = [re.split(r"[/\\]", argument)[-1] for argument in command]
-    for index, name in enumerate(names):
-        if not _PROGRAM.fullmatch(name):
-            continue
-        if "launch" in name or names[index + 1 : index + 2] == ["launch"]:
-            from accelerate.commands.launch import launch_command_parser
+    """Return the options on a command line that correspond to settings, or None if it is not ``accelerate launch``.
 
-            first_argument = index + (1 if "launch" in name else 2)
-            namespace, _ = launch_command_parser().parse_known_args(list(command[first_argument:]))
-            parsed = vars(namespace)
-            return {option: str(parsed[option]).lower() for option in _OPTIONS.values() if parsed[option] is not None}
+    ``accelerate launch --mixed_precision no train.py`` gives ``{"mixed_precision": "no"}``.
+    """
+    arguments = _find_launch_arguments(command)
+    if arguments is None:
+        return None
+    from accelerate.commands.launch import launch_command_parser  # it imports torch
+
+    namespace, _ = launch_command_parser().parse_known_args(arguments)
+    parsed = vars(namespace)
+    return {option: str(parsed[option]).lower() for option in _OPTIONS.values() if parsed[option] is not None}
+
+
+def _find_launch_arguments(command: Sequence[str]) -> list[str] | None:
+    """Return the words after ``accelerate launch``, however that is spelt; None if the command line lacks it."""
+    names = [re.split(r"[/\\]", word)[-1] for word in command]  # without their folders, also on Windows
+    for index, name in enumerate(names):
+        if not _ACCELERATE_PROGRAM.fullmatch(name):
+            continue
+        if "launch" in name:  # one word, such as "accelerate-launch"
+            return list(command[index + 1 :])
+        if names[index + 1 : index + 2] == ["launch"]:  # two words
+            return list(command[index + 2 :])
     return None

@@ -23,28 +23,38 @@ _LOSS_NAME_KEY = "loss.name"
 def choose_loss(registry: Registry, layers: Layers, user: UserLayers, default_loss: str) -> tuple[LossTerm, ...]:
     """Return the terms of the user's loss, or else of the recipe's loss, or else of the default loss.
 
-    The loss settings in ``layers`` and ``user`` are renamed to the keys of these terms. A term keeps what a recipe, a
-    method, a plan or a file has set for it, even in another sum. Their settings for other terms are dropped.
+    ``layers`` holds what medvid has chosen (the recipe, method or plan), and ``user`` what the user has given. Both are
+    changed: their loss settings are renamed to the keys of the chosen terms, and those of other terms are dropped.
     """
-    # The settings of the recipe, method or plan.
     recipe_loss = layers.get(_LOSS_NAME_KEY)
     terms = find_terms(registry, user.get(_LOSS_NAME_KEY) or recipe_loss or default_loss)
     if recipe_loss is None:
         layers.drop("loss")
     else:
         inherit_settings(layers, find_terms(registry, recipe_loss), terms)
-    # The settings of a config file whose loss an override replaces. Between two single losses, the keys stay the same.
-    file_loss = user.file_settings.get(_LOSS_NAME_KEY)
-    if file_loss and file_loss != user.get(_LOSS_NAME_KEY):
-        earlier_terms = find_terms(registry, file_loss)
-        if is_sum(earlier_terms) or is_sum(terms):
-            inherit_settings(user, earlier_terms, terms, user.file_origin)
-    # The settings of a derived model's recipe, if the user has named a loss.
-    if user.derived_model_origin and user.origin(_LOSS_NAME_KEY).is_from_user:
-        derived_terms = find_terms(registry, user.derived_loss or recipe_loss or default_loss)
-        inherit_settings(user, derived_terms, terms, user.derived_model_origin)
+    _inherit_from_config_file(registry, user, terms)
+    _inherit_from_derived_model(registry, user, terms, base_loss=recipe_loss or default_loss)
     _qualify_keys(user, terms)
     return terms
+
+
+def _inherit_from_config_file(registry: Registry, user: UserLayers, terms: Sequence[LossTerm]) -> None:
+    """Rename the config file's loss settings, if the command line replaces the file's loss."""
+    file_loss = user.file_settings.get(_LOSS_NAME_KEY)
+    if not file_loss or file_loss == user.get(_LOSS_NAME_KEY):
+        return
+    file_terms = find_terms(registry, file_loss)
+    if is_sum(file_terms) or is_sum(terms):  # between two single losses, the keys stay the same
+        inherit_settings(user, file_terms, terms, user.file_origin)
+
+
+def _inherit_from_derived_model(
+    registry: Registry, user: UserLayers, terms: Sequence[LossTerm], base_loss: str
+) -> None:
+    """Rename the loss settings in the recipe of a model from ``medvid.derive``, if the user has named a loss."""
+    if user.derived_model_origin and user.origin(_LOSS_NAME_KEY).is_from_user:
+        derived_terms = find_terms(registry, user.derived_loss or base_loss)
+        inherit_settings(user, derived_terms, terms, user.derived_model_origin)
 
 
 def inherit_settings(
@@ -52,37 +62,49 @@ def inherit_settings(
 ) -> None:
     """Rename the loss settings in ``layers``, which were made for ``earlier_terms``, to the keys of ``terms``.
 
-    Settings of a term that ``terms`` lacks are dropped. With an ``origin``, only settings from that origin are touched.
-
-    A key without a label belongs to the first earlier term that has such a setting. A key with a label is kept for the
-    term with that label, even if the earlier loss had no such term.
+    Settings of a term that ``terms`` lacks are dropped. With an ``origin``, only settings from that origin are touched,
+    and they do not overwrite those from other origins.
     """
-    keys = [key for key in _list_keys(layers) if origin in (None, layers.origin(key))]
-    settings = {key: layers.values.pop(key) for key in keys}
+    keys = [key for key in _list_keys(layers) if origin is None or layers.origin(key) == origin]
     inherited = {}
-    for key, value_and_origin in settings.items():
-        has_label = key.count(".") > 1
-        if has_label:
-            owners = find_terms_with_setting(key, terms)
-        elif earlier_owners := find_terms_with_setting(key, earlier_terms):
-            owner, setting = earlier_owners[0]
-            owners = [(term, setting) for term in terms if term.is_same_as(owner)]
-        else:
-            owners = []
-            if not is_sum(earlier_terms) and any(map(earlier_terms[0].is_same_as, terms)):
-                inherited[key] = value_and_origin  # kept so that it is rejected as an unknown key
-        inherited |= {f"{term.section}.{setting}": value_and_origin for term, setting in owners}
+    for key in keys:
+        value_and_origin = layers.values.pop(key)
+        for new_key in _translate_key(key, earlier_terms, terms):
+            inherited[new_key] = value_and_origin
     layers.values = inherited | layers.values
+
+
+def _translate_key(key: str, earlier_terms: Sequence[LossTerm], terms: Sequence[LossTerm]) -> list[str]:
+    """Return the keys that a setting of ``earlier_terms`` has in ``terms``; none if the setting is to be dropped."""
+    # ``loss.focal.gamma`` goes to the term with that label, even if the earlier loss had no such term.
+    has_label = key.count(".") > 1
+    if has_label:
+        return [f"{term.section}.{setting}" for term, setting in find_terms_with_setting(key, terms)]
+
+    # ``loss.gamma`` follows the first earlier term that has a ``gamma``.
+    earlier_owners = find_terms_with_setting(key, earlier_terms)
+    if earlier_owners:
+        owner, setting = earlier_owners[0]
+        return [f"{term.section}.{setting}" for term in terms if term.is_same_as(owner)]
+
+    # No earlier term has the setting. If it was meant for a loss that is still used, keep it, to be rejected later.
+    is_earlier_loss_kept = not is_sum(earlier_terms) and any(term.is_same_as(earlier_terms[0]) for term in terms)
+    return [key] if is_earlier_loss_kept else []
 
 
 def _qualify_keys(user: UserLayers, terms: Sequence[LossTerm]) -> None:
     """Add term labels to the user's keys. If two keys name one setting, the command line wins, else the later key."""
-    # Sort by rising precedence, since later keys overwrite earlier ones: a derived recipe, the file, the command line.
-    keys = sorted(
-        _list_keys(user), key=lambda key: (user.origin(key).is_from_user, user.origin(key) != user.file_origin)
-    )
-    settings = [(qualify_key(key, terms), user.values.pop(key)) for key in keys]
-    user.values.update(settings)
+
+    def get_precedence(key: str) -> int:
+        origin = user.origin(key)
+        if not origin.is_from_user:  # a derived model's recipe
+            return 0
+        return 1 if origin == user.file_origin else 2
+
+    qualified = {}
+    for key in sorted(_list_keys(user), key=get_precedence):
+        qualified[qualify_key(key, terms)] = user.values.pop(key)
+    user.values.update(qualified)
 
 
 def _list_keys(layers: Layers) -> list[str]:

@@ -21,7 +21,7 @@ A data set's table may lie in a huge folder, such as a home folder, which would 
 _WRITTEN_BY_MEDVID = {*StoredRun.MARKS, "annotated.json", "entry.json", "explanation.json", "latency.json"}
 """A folder with one of these files holds medvid's results, and no data."""
 _IGNORED_NAME = re.compile(r"\..*|__MACOSX|@eaDir|(.*_)?fan\.\w+")
-"""Hidden files, the folders that archivers and file servers add, and masks of the ultrasound fan."""
+"""Hidden files, the folders that archivers and file servers add, and masks of the ultrasound fan (``a_fan.png``)."""
 
 
 class FoundMedia(NamedTuple):
@@ -41,26 +41,31 @@ def find_media(root: Path, known_paths: Iterable[str] = (), excluded_folder: Pat
     # The folders that hold a known file, and their ancestors. They are always searched, without a limit.
     related_folders = {*known_names, *(str(parent) for folder in known_names for parent in Path(folder).parents)}
     visited = {os.path.realpath(excluded_folder)} if excluded_folder else set[str]()
-    suffixes = (*list_clip_suffixes(), *SUFFIXES)
+    suffixes = (*list_clip_suffixes(), *SUFFIXES)  # of videos, and of still images
     files: list[str] = []
     num_unrelated_names = 0
     for folder, subfolders, names in os.walk(root, followlinks=True):
         real_path = os.path.realpath(folder)
-        is_skipped = real_path in visited
-        if real_path not in related_folders and not is_skipped:
-            num_unrelated_names += len(subfolders) + len(names)
-            is_skipped = num_unrelated_names > MAX_UNRELATED_NAMES or not _WRITTEN_BY_MEDVID.isdisjoint(names)
-        if is_skipped:
-            subfolders.clear()
+        if real_path in visited:
+            subfolders.clear()  # `os.walk` descends only into what is left in this list
             continue
-        visited.add(real_path)
-        subfolders[:] = sorted(name for name in subfolders if not _IGNORED_NAME.fullmatch(name))
-        for name in sorted(names):
-            if name.lower() in known_names.get(real_path, ()) or _IGNORED_NAME.fullmatch(name):
+        if real_path not in related_folders:
+            num_unrelated_names += len(subfolders) + len(names)
+            holds_results = not _WRITTEN_BY_MEDVID.isdisjoint(names)
+            if holds_results or num_unrelated_names > MAX_UNRELATED_NAMES:
+                subfolders.clear()
                 continue
-            if name.lower().endswith(suffixes) or _is_clip(folder, name):
+        visited.add(real_path)
+        subfolders[:] = _sort_relevant(subfolders)
+        for name in _sort_relevant(names):
+            is_known = name.lower() in known_names.get(real_path, ())
+            if not is_known and (name.lower().endswith(suffixes) or _is_clip_without_suffix(folder, name)):
                 files.append(Path(folder, name).relative_to(root).as_posix())
     return FoundMedia(files, is_complete=num_unrelated_names <= MAX_UNRELATED_NAMES)
+
+
+def _sort_relevant(names: Iterable[str]) -> list[str]:
+    return sorted(name for name in names if not _IGNORED_NAME.fullmatch(name))
 
 
 def is_image_file(name: str) -> bool:
@@ -83,10 +88,12 @@ def _group_by_folder(paths: Iterable[str]) -> dict[str, set[str]]:
     return names
 
 
-def _is_clip(folder: str, name: str) -> bool:
+def _is_clip_without_suffix(folder: str, name: str) -> bool:
     """Return whether a file has no suffix, as is usual for DICOM, and a reader recognises its content."""
-    has_suffix = os.path.splitext(name)[1][1:2].isalpha()  # a DICOM UID such as 1.2.840 has none
+    _, suffix = os.path.splitext(name)
+    has_suffix = suffix.removeprefix(".")[:1].isalpha()  # the ".840" of a DICOM UID such as 1.2.840 is no suffix
     path = Path(folder, name)
     if has_suffix or not os.path.isfile(path):
         return False
-    return any(is_recognised for _, is_recognised in registry().probe_path(ReaderSpec, "recognises", path, []))
+    answers = registry().probe_path(ReaderSpec, "recognises", path, failures=[])
+    return any(is_recognised for _reader, is_recognised in answers)

@@ -10,7 +10,9 @@ from typing import Any
 
 from medvid.fitting.session import Session
 from medvid.settings.evaluation import SCORING_KEYS
-from medvid.settings.method import TrainingLength, build_published_clips, describe_method, summarise_method
+from medvid.settings.method import describe_method, summarise_method
+from medvid.settings.method.differences import TrainingLength
+from medvid.settings.method.published import build_published_clips
 from medvid.settings.origins import read_origins
 from medvid.training.epoch import plan_batches
 from medvid.training.inputs import list_epoch_items

@@ -22,7 +22,8 @@ from medvid.prediction.class_order import find_order, find_orders, read_orders
 from medvid.prediction.loading import Ensemble
 from medvid.prediction.timelines import make_timelines
 from medvid.reports.render.previews import compute_frame_times
-from medvid.reports.render.timeline import render_cards, render_timeline
+from medvid.reports.render.segment_cards import render_cards
+from medvid.reports.render.timeline import render_timeline
 from medvid_core import Case
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.evaluation.scoring import CaseRow

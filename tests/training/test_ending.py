@@ -16,7 +16,7 @@ import torch
 from safetensors.torch import load_file
 
 from medvid.cli.main import main
-from medvid.settings import launcher
+from medvid.settings import launch_command
 from medvid.system import devices, error_reporting, groups
 from medvid_core.errors import ConfigError, MedvidError
 from medvid_core.runs.stored import StoredRun
@@ -300,9 +300,11 @@ ACCELERATE = "accelerate launch --multi_gpu --num_processes 2 --gpu_ids 2 -m med
 def test_the_hint_repeats_the_launcher(monkeypatch, environment, parent, program):
     arguments = ["--model", "unet"]
     monkeypatch.setattr(os, "environ", environment)
-    monkeypatch.setattr(launcher, "_read_parent_commands", lambda: [["sh", "-c", "x"], [*parent.split(), *arguments]])
-    monkeypatch.setattr(launcher.shutil, "which", lambda name: name)
-    assert launcher.find_program(arguments) == (program or parent)
+    monkeypatch.setattr(
+        launch_command, "read_parent_commands", lambda: [["sh", "-c", "x"], [*parent.split(), *arguments]]
+    )
+    monkeypatch.setattr(launch_command.shutil, "which", lambda name: name)
+    assert launch_command.find_program(arguments) == (program or parent)
 
 
 @pytest.mark.slow

@@ -1,4 +1,8 @@
-"""Charts as SVG, from a template. That takes a few milliseconds, and Matplotlib need not be imported."""
+"""Charts as SVG, from a template. That takes a few milliseconds, and Matplotlib need not be imported.
+
+Pixel coordinates count from the top left of the plot area. The shapes are SVG paths, in which ``M10 20`` moves to a
+point, ``L30 40`` draws a line to one, ``H30`` and ``V40`` draw horizontally and vertically, and ``z`` closes a shape.
+"""
 
 import math
 from collections.abc import Sequence
@@ -15,6 +19,8 @@ from medvid_core.arrays import Floats
 _PLOT_HEIGHT = 140
 """The height of a chart's plot area, in pixels. A long legend makes it higher."""
 _LEGEND_ROW_HEIGHT = 17
+_PIXELS_PER_X_TICK = 50
+_MAX_Y_TICKS = 6
 _MARGIN = 0.05
 """How far an axis extends beyond the values, as a fraction of their range."""
 
@@ -46,15 +52,23 @@ class _Axis(NamedTuple):
         return {f"{round(tick, 1 - power):,.10g}": float(self.place(tick)) for tick in ticks}
 
 
+class _TracedLine(NamedTuple):
+    """A line of a chart, with the SVG paths that draw it."""
+
+    line: ChartLine
+    stroke_path: str
+    points_path: str
+
+
 class _Panel(NamedTuple):
-    """A chart laid out in pixels. ``lines`` has each line with the SVG paths of its stroke and of its points."""
+    """A chart laid out in pixels. ``spans`` is the SVG path of the shaded ranges of x."""
 
     chart: Chart
     x: _Axis
     y: _Axis
     x_ticks: dict[str, float]
     y_ticks: dict[str, float]
-    lines: list[tuple[ChartLine, str, str]]
+    lines: list[_TracedLine]
     spans: str
 
 
@@ -69,7 +83,7 @@ def render_charts(charts: Sequence[Chart], alt: str, width: int = 380) -> Markup
     return render(
         "medvid/reports/templates/charts.svg",
         panels=[_lay_out(chart, width) for chart in charts],
-        names=[name for chart in charts for name in _list_names(chart)],
+        names=[name for chart in charts for name in _list_legend_names(chart)],
         alt=alt,
         width=width,
         row=_LEGEND_ROW_HEIGHT,
@@ -77,54 +91,69 @@ def render_charts(charts: Sequence[Chart], alt: str, width: int = 380) -> Markup
     )
 
 
-def _list_names(chart: Chart) -> list[str]:
+def _list_legend_names(chart: Chart) -> list[str]:
     return [*(line.name for line in chart.lines if line.name), *chart.spans]
 
 
 def _lay_out(chart: Chart, width: int) -> _Panel:
-    height = max(_PLOT_HEIGHT, _LEGEND_ROW_HEIGHT * len(_list_names(chart)))
-    x = _fit_axis([line.x for line in chart.lines], 0, width)
-    y = _fit_axis([line.y for line in chart.lines if line.y is not None], height, 0)
-    has_whole_numbers = all(np.asarray(line.x).dtype.kind == "i" for line in chart.lines[:1])
-    spans = dict.fromkeys(
-        tuple(x.place(span).clip(0, width)) for named_spans in chart.spans.values() for span in named_spans
-    )
+    height = max(_PLOT_HEIGHT, _LEGEND_ROW_HEIGHT * len(_list_legend_names(chart)))
+    x = _fit_axis([line.x for line in chart.lines], start=0, end=width)
+    y = _fit_axis([line.y for line in chart.lines if line.y is not None], start=height, end=0)
+    has_integer_x = not chart.lines or np.asarray(chart.lines[0].x).dtype.kind == "i"
     return _Panel(
         chart=chart,
         x=x,
         y=y,
-        x_ticks=x.list_ticks(width // 50, min_step=1 if has_whole_numbers else 0),
-        y_ticks=y.list_ticks(6),
-        lines=[(line, _trace_line(line, x, y), _trace_points(line, x, y)) for line in chart.lines],
-        spans="".join(f"M{left:g} 0H{max(right, left + 0.5):g}V{height}H{left:g}z" for left, right in spans),
+        x_ticks=x.list_ticks(width // _PIXELS_PER_X_TICK, min_step=1 if has_integer_x else 0),
+        y_ticks=y.list_ticks(_MAX_Y_TICKS),
+        lines=[_TracedLine(line, _trace_line(line, x, y), _trace_points(line, x, y)) for line in chart.lines],
+        spans=_trace_spans(chart, x, height),
     )
 
 
 def _fit_axis(series: Sequence[ArrayLike], start: float, end: float) -> _Axis:
-    values = np.concatenate([np.asarray(data, float) for data in ((), *series)])
-    values = values[np.isfinite(values)]
-    low, high = (float(values.min()), float(values.max())) if len(values) else (0.0, 1.0)
+    """Return an axis that covers the finite values of all series. Its range is never empty."""
+    values = np.concatenate([np.empty(0), *(np.asarray(data, float) for data in series)])
+    finite_values = values[np.isfinite(values)]
+    if not len(finite_values):
+        return _Axis(low=0.0, high=1.0, start=start, end=end)
+    low = float(finite_values.min())
+    high = float(finite_values.max())
     if math.isclose(low, high, rel_tol=1e-6, abs_tol=1e-30):
         padding = abs(low) / 20 or 1
         return _Axis(low - padding, high + padding, start, end)
     return _Axis(low, high, start, end)
 
 
+def _trace_spans(chart: Chart, x: _Axis, height: int) -> str:
+    """Return a path with a rectangle over the full height for each distinct span, at least half a pixel wide."""
+    spans = [span for spans_of_one_name in chart.spans.values() for span in spans_of_one_name]
+    distinct_edges = dict.fromkeys(tuple(x.place(span).clip(0, x.end)) for span in spans)
+    return "".join(f"M{left:g} 0H{max(right, left + 0.5):g}V{height}H{left:g}z" for left, right in distinct_edges)
+
+
 def _trace_line(line: ChartLine, x: _Axis, y: _Axis) -> str:
-    """Return the SVG path of a line. If there are many points per pixel column, only the extremes are kept."""
+    """Return the SVG path of a line, with a gap at each NaN. A line without ``y`` is a vertical rule at each ``x``."""
     columns = x.place(line.x)
     if line.y is None:
         return "".join(f"M{column:g} 0V{y.start}" for column in np.unique(columns))
     rows = y.place(line.y)
-    if len(rows) > 2 * x.end:
-        columns, first_indices = np.unique(columns.round(), return_index=True)
-        columns = columns.repeat(2)
-        rows = np.column_stack([np.fmin.reduceat(rows, first_indices), np.fmax.reduceat(rows, first_indices)]).ravel()
+    plot_width = x.end
+    if len(rows) > 2 * plot_width:
+        columns, rows = _keep_extremes(columns, rows)
     is_known = np.isfinite(rows)
-    # Move, rather than draw, to the first point and to each point after a gap.
-    commands = np.where(np.append(False, is_known[:-1]), "L", "M")
+    follows_known_point = np.append(False, is_known[:-1])
+    commands = np.where(follows_known_point, "L", "M")
     points = zip(commands[is_known], columns[is_known], rows[is_known], strict=True)
     return "".join(f"{command}{column:g} {row:g}" for command, column, row in points)
+
+
+def _keep_extremes(columns: Floats, rows: Floats) -> tuple[Floats, Floats]:
+    """Reduce a dense line to two points in each pixel column: its least and its greatest row."""
+    distinct_columns, first_indices = np.unique(columns.round(), return_index=True)
+    least_rows = np.fmin.reduceat(rows, first_indices)
+    greatest_rows = np.fmax.reduceat(rows, first_indices)
+    return distinct_columns.repeat(2), np.column_stack([least_rows, greatest_rows]).ravel()
 
 
 def _trace_points(line: ChartLine, x: _Axis, y: _Axis) -> str:

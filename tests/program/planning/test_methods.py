@@ -13,7 +13,8 @@ from medvid.planning.request import PlanRequest
 from medvid.planning.suitable import list_suitable
 from medvid.settings.composition import resolve_config
 from medvid.settings.layers import UserLayers
-from medvid.settings.method import TrainingLength, describe_method, summarise_method
+from medvid.settings.method import describe_method, summarise_method
+from medvid.settings.method.differences import TrainingLength
 from medvid.settings.plan import Plan
 from medvid_core import OutputSpec, plugins
 from medvid_core.errors import CheckpointError, ConfigError

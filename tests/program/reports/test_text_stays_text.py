@@ -7,7 +7,7 @@ import re
 import pytest
 from markdown_it import MarkdownIt
 
-from medvid.reports.render.latex import escape_tex
+from medvid.reports.render.latex_text import escape_tex
 from medvid.reports.render.markdown import escape
 from medvid.reports.render.plots import escape_legend_label, plot
 from medvid.reports.render.tables import TextTable, as_markdown, as_plain_text

@@ -26,7 +26,8 @@ from medvid.reports.render.charts import render_charts
 from medvid.reports.render.draw import compute_display_size, data_uri
 from medvid.reports.render.pages import render
 from medvid.reports.render.previews import compute_frame_times, draw_segment_thumbnails
-from medvid.reports.render.timeline import choose_cards, render_cards, render_timeline
+from medvid.reports.render.segment_cards import choose_cards, render_cards
+from medvid.reports.render.timeline import render_timeline
 from medvid.reports.render.video import VideoWriter, choose_display_fps, compute_timestamps_ms
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size

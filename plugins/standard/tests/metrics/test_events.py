@@ -7,7 +7,8 @@ import pytest
 from scipy.optimize import linear_sum_assignment
 
 from medvid.prediction.timelines import make_timelines
-from medvid.reports.render.timeline import render_cards, render_timeline
+from medvid.reports.render.segment_cards import render_cards
+from medvid.reports.render.timeline import render_timeline
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.sampling import draw_rare_start, get_window_indices

@@ -28,7 +28,7 @@ from medvid.experiments.compare.operations import ENERGY_CAVEAT
 from medvid.experiments.compare.page import log_comparison, write_comparison
 from medvid.experiments.compare.tables import list_tables
 from medvid.experiments.train_many import TrainingRow, check_folders, train_rows
-from medvid.reports.render.latex import escape_tex
+from medvid.reports.render.latex_text import escape_tex
 from medvid.statistics.bootstrap import bootstrap
 from medvid.statistics.intervals import mean_interval
 from medvid.statistics.patients import group_by_patient, pair_by_patient

@@ -5,7 +5,8 @@ import subprocess
 
 import pytest
 
-from medvid.reports.render.latex import as_latex, escape_tex
+from medvid.reports.render.latex import as_latex
+from medvid.reports.render.latex_text import escape_tex
 from medvid.reports.render.tables import TextTable
 
 NAME = "a_&%#^~\\{}<>$ Größe ą Δλ ж 心 R²"
