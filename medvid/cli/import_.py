@@ -16,7 +16,7 @@ from medvid_core.specs import ModelSpec, OutputSpec
 if TYPE_CHECKING:
     from torch import nn
 
-    from medvid.hub.published import WeightsFile
+    from medvid.hub.weights_file import WeightsFile
     from medvid_core.models.info import ModelInfo
 
 

@@ -44,7 +44,7 @@ from medvid_core.runs.stored import StoredRun, advise_on_run_path
 from medvid_core.specs import ModelSpec, Settings, Weights
 
 if TYPE_CHECKING:
-    from medvid.hub.published import WeightsFile
+    from medvid.hub.weights_file import WeightsFile
 
 _NON_ARCHITECTURE_KEYS = ("model.name", "model.scan_backend", "model.inputs")
 """Model settings that a user can give without turning off the planning of the network's size and weights."""
@@ -137,7 +137,8 @@ class TrainingRequest:
                 )
             return None
         model = self.model_spec
-        from medvid.hub.published import find_backbone, find_weights
+        from medvid.hub.backbones import find_backbone
+        from medvid.hub.published import find_weights
 
         located = find_weights([model], self.weights, self.source)
         return find_backbone(model, located, self.user_layers.to_dict())
@@ -180,7 +181,7 @@ class TrainingRequest:
         Raises:
             CheckpointError: the download has failed.
         """
-        from medvid.hub.published import WeightsFile
+        from medvid.hub.weights_file import WeightsFile
         from medvid_core.weights import get_download_folder
 
         return WeightsFile(get_download_folder() / weights.file, weights.source, weights, is_named=True).fetch(self.yes)

@@ -112,7 +112,7 @@ FOR_CERTAIN_TASKS = (
     "evaluation/analysis/shortcuts/problems.py",
     "evaluation/best_threshold.py",
     "evaluation/decisions.py",
-    "experiments/cv/pooled.py",
+    "experiments/cv/confusions.py",
     "fitting/shrinkage.py",
     "planning/rules.py",
     "planning/label_statistics.py",

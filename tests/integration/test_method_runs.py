@@ -15,7 +15,7 @@ import torch
 from safetensors.torch import load_file
 
 import medvid as api
-from medvid.hub import published
+from medvid.hub import weights_file
 from medvid.settings.method import describe_method
 from medvid.training.planner import resolve_run
 from medvid.training.request import TrainingRequest
@@ -117,7 +117,7 @@ def offline(monkeypatch, tmp_path):
             raise CheckpointError(f"No connection to get {found.description.name}.")
         return found.path
 
-    monkeypatch.setattr(published.WeightsFile, "fetch", fetch)
+    monkeypatch.setattr(weights_file.WeightsFile, "fetch", fetch)
 
 
 def compose_walks(*words, weights=None):

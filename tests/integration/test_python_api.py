@@ -22,7 +22,7 @@ import medvid
 import medvid_core
 from medvid import api
 from medvid.cohort import index
-from medvid.hub import published
+from medvid.hub import published, weights_file
 from medvid.hub.download import create_download_error
 from medvid.settings.parsing import parse_overrides
 from medvid.system.isolation import capture_output
@@ -176,9 +176,11 @@ def test_nobody_is_asked_a_question_that_is_not_shown(monkeypatch, tmp_path):
     listed = medvid.Weights(
         name="theirs", source="s", file="a.pth", url="http://127.0.0.1/a.pth", terms="research only"
     )
-    found = published.WeightsFile(tmp_path / "a.pth", "s", dataclasses.replace(listed, restricted=True), is_named=True)
+    found = weights_file.WeightsFile(
+        tmp_path / "a.pth", "s", dataclasses.replace(listed, restricted=True), is_named=True
+    )
     monkeypatch.setattr(published, "find_weights", lambda *_: found)
-    monkeypatch.setattr(published, "download", lambda *_: pytest.fail("nobody has agreed"))
+    monkeypatch.setattr(weights_file, "download", lambda *_: pytest.fail("nobody has agreed"))
     monkeypatch.setattr(sys, "stdin", Keyboard("y\n"))
     with pytest.raises(medvid.CheckpointError, match=r"(?s)add accept_terms=True.*terms: research only"):
         medvid.train("unet", weights="theirs")

@@ -18,7 +18,8 @@ from medvid.evaluation.staleness.inputs import ResultInputs
 from medvid.evaluation.staleness.video_files import check_video_files
 from medvid.experiments.comparable import list_missing_metrics
 from medvid.experiments.cv.cv import check_split, train_and_pool
-from medvid.experiments.cv.folds import FoldedData, find_fold_runs, load_or_create_folds
+from medvid.experiments.cv.folders import find_fold_runs
+from medvid.experiments.cv.folds import FoldedData, load_or_create_folds
 from medvid.experiments.cv.grid import GridPoint
 from medvid.experiments.cv.options import CvOptions, GridSearch
 from medvid.experiments.resuming import add_metrics, list_inputs, restore_original_defaults

@@ -14,7 +14,7 @@ from medvid.evaluation.plan import check_other_data
 from medvid.evaluation.staleness.check import check_result
 from medvid.evaluation.staleness.evaluations import record_evaluation
 from medvid.evaluation.staleness.inputs import CurrentData, ResultInputs
-from medvid.experiments.compare.grouping import check_comparable
+from medvid.experiments.compare.checks import check_comparable
 from medvid.formatting import counted
 from medvid.measuring.ventricle import find_left_ventricle_class
 from medvid.reports.show import show_scored

@@ -8,7 +8,11 @@ A plan holds the settings that medvid chooses from the data and the time budget,
     vivim, wider network         a plan of its own, but with the clips of the first
     unet                         a new plan, since it is another model
 
-A model that is derived from another counts as that base model. Its *recipe* is the defaults that it changes.
+So there are two levels of sharing. Rows with the same `_PlanKey` get the same plan. Rows with only the same `_ClipKey`
+get separate plans, but the first of these plans dictates the clip settings of the later ones.
+
+A *derived model* is a variant of a registered model, its *base model*, and is planned as that base model. It may add
+settings, and its *recipe* changes the defaults of others. An *override* is a setting as text: ``clip.frames=8``.
 """
 
 from collections.abc import Sequence
@@ -27,7 +31,7 @@ from medvid.training.weights import PlanAndWeights
 from medvid_core.plugins import registry
 from medvid_core.specs import ModelSpec
 
-_INHERITED_KEYS = (
+_CLIP_SETTINGS = (
     *("clip.size", "clip.frames", "clip.stride", "clip.rate", "clip.patch"),
     *("model.temporal_stage", "train.short_run"),
 )
@@ -48,6 +52,13 @@ class _PlanKey(NamedTuple):
     settings: tuple[str, ...]
 
 
+class _ClipKey(NamedTuple):
+    """Rows with equal keys get the same `_CLIP_SETTINGS`. ``method`` is the value of ``train.method``."""
+
+    base_model: str
+    method: object
+
+
 class _SharedPlan(NamedTuple):
     """A plan, and the overrides that were added to make it. The rows that use the plan need them too."""
 
@@ -61,9 +72,10 @@ class _RowToPlan(NamedTuple):
     Attributes:
         row: the row.
         request: its training request, with only settings of the base model.
-        variant: the model and the added settings that distinguish it from other rows with the same plan.
+        variant: the model and the added settings that distinguish it from other rows with the same plan. The
+            planner calls such a pair a `Relative`.
         started_run: the folder of a run that an earlier call has started, if any.
-        stored_clip_overrides: the `_INHERITED_KEYS` in the plan of that run.
+        stored_clip_overrides: the `_CLIP_SETTINGS` in the plan of that run.
     """
 
     row: TrainingRow
@@ -79,32 +91,66 @@ class _RowToPlan(NamedTuple):
         return _PlanKey(find_base_model(self.row.model), str(self.request.weights), settings)
 
     @property
-    def clip_key(self) -> tuple[str, object]:
-        """The base model and the training method. Rows with equal keys get the same clips."""
-        return find_base_model(self.row.model), self.request.fixed_settings.get("train.method") or ""
+    def clip_key(self) -> _ClipKey:
+        """Rows with equal keys get the same clips."""
+        return _ClipKey(find_base_model(self.row.model), self.request.fixed_settings.get("train.method") or "")
 
 
 def share_plans(
     rows: Sequence[TrainingRow], requests: Sequence[TrainingRequest], started_runs: Sequence[Path | None], folds: int
 ) -> list[TrainingRow]:
-    """Return the rows with their plans. The three sequences have one item per row."""
+    """Return the rows with their plans.
+
+    Args:
+        rows: the rows.
+        requests: the training request of each row, with only the settings that can affect a plan.
+        started_runs: for each row, the folder of a run that an earlier call has started, or None.
+        folds: the number of cross-validation folds; 0 for a single split.
+    """
     entries = list(map(_prepare_row, rows, requests, started_runs, strict=True))
-    clip_overrides_by_key: dict[tuple[str, object], list[str]] = {}
-    plans: dict[_PlanKey, _SharedPlan] = {}
+    cache = _PlanCache(entries, folds)
     planned_rows = list(rows)
-    for index in _order_for_planning(entries):
-        entry = entries[index]
-        if entry.plan_key in plans and not entry.started_run:
-            plan = plans[entry.plan_key]
-        else:
-            inherited = clip_overrides_by_key.get(entry.clip_key, [])
-            clip_overrides = [override for override in inherited if override not in entry.stored_clip_overrides]
-            variants = {other.variant for other in entries if other.plan_key == entry.plan_key}
-            plan = _make_shared_plan(entry.request, clip_overrides, sorted(variants), entry.started_run, folds)
-            plans.setdefault(entry.plan_key, plan)
-            clip_overrides_by_key.setdefault(entry.clip_key, _list_inherited_overrides(plan.plan_and_weights.plan))
-        planned_rows[index] = _apply_plan(entry, plan)
+    for index in sorted(range(len(entries)), key=lambda index: _rank_for_planning(entries[index])):
+        plan = cache.get_or_make(entries[index])
+        planned_rows[index] = _apply_plan(entries[index], plan)
     return planned_rows
+
+
+class _PlanCache:
+    """Makes the plans of all rows, and remembers the first plan for each key, which later rows then follow."""
+
+    def __init__(self, entries: Sequence[_RowToPlan], folds: int) -> None:
+        self._entries = entries
+        self._folds = folds
+        self._first_plans: dict[_PlanKey, _SharedPlan] = {}
+        self._first_clip_overrides: dict[_ClipKey, list[str]] = {}
+
+    def get_or_make(self, entry: _RowToPlan) -> _SharedPlan:
+        """Return the plan of a row. A row that has started training always gets the plan that its run has stored."""
+        if entry.plan_key in self._first_plans and not entry.started_run:
+            return self._first_plans[entry.plan_key]
+        plan = self._make_plan(entry)
+        self._first_plans.setdefault(entry.plan_key, plan)
+        self._first_clip_overrides.setdefault(entry.clip_key, _list_clip_overrides(plan.plan_and_weights.plan))
+        return plan
+
+    def _make_plan(self, entry: _RowToPlan) -> _SharedPlan:
+        """Make a plan that leaves enough time and memory for all rows that share it, or read that of a started run."""
+        overrides = self._list_planning_overrides(entry)
+        variants = sorted({other.variant for other in self._entries if other.plan_key == entry.plan_key})
+        model = _choose_planned_model(variants)
+        other_variants = [variant for variant in variants if variant != Relative(model)]
+        request = replace(entry.request, model=model, settings=[*overrides, *entry.request.settings])
+        planner = Planner(request, entry.started_run, self._folds, other_variants)
+        return _SharedPlan(overrides, planner.resolve(is_search=True))
+
+    def _list_planning_overrides(self, entry: _RowToPlan) -> list[str]:
+        """Return the overrides that make sure a row is planned, and with the clips of the rows before it."""
+        # Either all rows are planned or none, so "preset=auto" turns planning on for a row that might go without it.
+        might_go_unplanned = entry.request.weights or not entry.request.wants_plan()
+        overrides = ["preset=auto"] if might_go_unplanned else []
+        clip_overrides = self._first_clip_overrides.get(entry.clip_key, [])
+        return overrides + [override for override in clip_overrides if override not in entry.stored_clip_overrides]
 
 
 def _prepare_row(row: TrainingRow, request: TrainingRequest, started_run: Path | None) -> _RowToPlan:
@@ -113,42 +159,24 @@ def _prepare_row(row: TrainingRow, request: TrainingRequest, started_run: Path |
         variant=_describe_variant(request),
         request=_express_as_base_model(request),
         started_run=started_run,
-        stored_clip_overrides=_list_inherited_overrides(read_plan(started_run)) if started_run else [],
+        stored_clip_overrides=_list_clip_overrides(read_plan(started_run)) if started_run else [],
     )
 
 
-def _order_for_planning(entries: Sequence[_RowToPlan]) -> list[int]:
-    """Return the indices of the rows with stored clip settings, then of other started rows, then of the new ones.
-
-    A row that has started training keeps its stored plan, so the others must follow it.
-    """
-    return sorted(
-        range(len(entries)),
-        key=lambda index: (not entries[index].stored_clip_overrides, not entries[index].started_run),
-    )
+def _rank_for_planning(entry: _RowToPlan) -> int:
+    """Return the turn of a row, lowest first. Started rows keep their stored plans, so new rows must follow them."""
+    if entry.stored_clip_overrides:
+        return 0
+    if entry.started_run:
+        return 1
+    return 2
 
 
 def _apply_plan(entry: _RowToPlan, plan: _SharedPlan) -> TrainingRow:
     """Return the row with a plan and its overrides, except those that the recipe of the row's model sets."""
-    overrides = drop_overrides(plan.overrides, entry.request.model_spec.overrides.keys())
+    recipe = entry.request.model_spec.overrides
+    overrides = drop_overrides(plan.overrides, recipe.keys())
     return replace(entry.row, settings=[*overrides, *entry.row.settings], plan_and_weights=plan.plan_and_weights)
-
-
-def _make_shared_plan(
-    request: TrainingRequest,
-    clip_overrides: Sequence[str],
-    variants: Sequence[Relative],
-    started_run: Path | None,
-    folds: int,
-) -> _SharedPlan:
-    """Make one plan that leaves enough time and memory for all ``variants``, or take that of a ``started_run``."""
-    # Either all rows are planned or none, so "preset=auto" turns planning on for a row that might go without it.
-    overrides = ["preset=auto"] if request.weights or not request.wants_plan() else []
-    overrides += clip_overrides
-    model = _choose_planned_model(variants)
-    other_variants = [variant for variant in variants if variant != Relative(model)]
-    planning_request = replace(request, model=model, settings=[*overrides, *request.settings])
-    return _SharedPlan(overrides, Planner(planning_request, started_run, folds, other_variants).resolve(is_search=True))
 
 
 def _describe_variant(request: TrainingRequest) -> Relative:
@@ -160,6 +188,7 @@ def _describe_variant(request: TrainingRequest) -> Relative:
 def _express_as_base_model(request: TrainingRequest) -> TrainingRequest:
     """Return the request with only settings of the base model. A derived model's recipe becomes explicit overrides."""
     added_keys = list_added_keys(request.model_spec)
+    # `fixed_settings` holds the user's settings and the recipe, and `user_layers` only the user's.
     recipe = {
         key: value
         for key, value in request.fixed_settings.items()
@@ -176,9 +205,9 @@ def _choose_planned_model(variants: Sequence[Relative]) -> str:
     return find_base_model(first.model) if has_custom_settings else first.model
 
 
-def _list_inherited_overrides(plan: Plan | None) -> list[str]:
-    """Return the overrides that pass a plan's `_INHERITED_KEYS` settings on to another row."""
+def _list_clip_overrides(plan: Plan | None) -> list[str]:
+    """Return the overrides that pass a plan's `_CLIP_SETTINGS` on to another row."""
     choices = plan.choices if plan else ()
     return format_overrides(
-        {key: value for choice in choices for key, value in choice.settings.items() if key in _INHERITED_KEYS}
+        {key: value for choice in choices for key, value in choice.settings.items() if key in _CLIP_SETTINGS}
     )

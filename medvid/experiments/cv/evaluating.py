@@ -2,6 +2,9 @@
 
 On its original data, a cross-validation is scored fold by fold, and the folds are pooled. On any other cases, it is
 scored as one model: the ensemble of its folds.
+
+While an evaluation runs, its folder holds a *row cache* with the results of the cases scored so far, from which a
+stopped evaluation resumes. The cache is removed at the end, so its presence also marks the evaluation as unfinished.
 """
 
 from collections.abc import Sequence
@@ -63,7 +66,16 @@ class EvaluationRequest:
 
 @dataclass(frozen=True)
 class _ScoredFold:
-    """The fields of a fold's `Scored` that pooling needs. `Scored` holds the network, which must not stay in memory."""
+    """The fields of a fold's `Scored` that pooling needs. `Scored` holds the network, which must not stay in memory.
+
+    Attributes:
+        run: the fold's run, with the new scores.
+        index: the data set as it was read.
+        cases: the fold's test cases.
+        rows: the result of each of these cases.
+        columns: for each metadata column in ``--by``, its value in each row.
+        mapping_notes: notes on how ``evaluate.map`` has mapped the classes.
+    """
 
     run: FinishedRun
     index: Index
@@ -77,17 +89,27 @@ class _ScoredFold:
 def evaluate_stored(request: EvaluationRequest) -> Path:
     """Score a run, a model file or a cross-validation, and return the folder of the result. Errors: `score_model`."""
     stored = StoredRun(request.run_or_file)
-    is_cross_validation = bool(stored.runs)
-    wants_test_split = request.split in (None, "test")
-    # If the data set defines a test set, that is in no fold, and the ensemble of the folds is tested on it.
-    can_pool = is_cross_validation and wants_test_split and not Folds.read(stored.folds_file).held_out
-    if not can_pool or request.data is not None:
+    if not _can_evaluate_folds(stored, request.split):
+        return _evaluate_as_one_model(request)
+    if request.data is not None:
         try:
-            return score_model(**vars(request), show=show_scored).folder
-        except NoUnseenCasesError:  # the data are those of the cross-validation itself, so its folds are scored
-            if not can_pool:
-                raise
+            return _evaluate_as_one_model(request)
+        except NoUnseenCasesError:
+            pass  # the given data are those of the cross-validation itself
     return _evaluate_folds(stored, request)
+
+
+def _can_evaluate_folds(stored: StoredRun, split: str | None) -> bool:
+    """Return whether this is a cross-validation whose folds hold the requested cases as their test cases."""
+    is_cross_validation = bool(stored.runs)
+    if not is_cross_validation or split not in (None, "test"):
+        return False
+    # If the data set defines a test set, that is in no fold, and the ensemble of the folds is tested on it.
+    return not Folds.read(stored.folds_file).held_out
+
+
+def _evaluate_as_one_model(request: EvaluationRequest) -> Path:
+    return score_model(**vars(request), show=show_scored).folder
 
 
 def _evaluate_folds(cv: StoredRun, request: EvaluationRequest) -> Path:
@@ -96,9 +118,9 @@ def _evaluate_folds(cv: StoredRun, request: EvaluationRequest) -> Path:
     runs = [read_finished(run.path) for run in cv.runs]
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
-    folder = request.out or cv / ("evaluation-folds-bf16" if request.precision == "bf16" else "evaluation-folds")
+    default_folder = cv / ("evaluation-folds-bf16" if request.precision == "bf16" else "evaluation-folds")
+    folder = request.out or default_folder
     if request.numbered and not request.out:
-        default_folder = folder
         folder = broadcast_from_main(accelerator, lambda: find_free_folder(default_folder))
     with reserve_folder(accelerator, folder, check=require_free) as out, cache_indexing():
         broadcast_from_main(accelerator, lambda: _mark_unfinished(out))
@@ -119,10 +141,7 @@ def _evaluate_folds(cv: StoredRun, request: EvaluationRequest) -> Path:
 
 
 def _mark_unfinished(out: Path) -> None:
-    """Mark the evaluation as unfinished, by creating its row caches and deleting the summaries of the folds.
-
-    A row cache holds the results of single cases. Those of a stopped evaluation are checked and reused.
-    """
+    """Mark the evaluation as unfinished, by creating its row caches and deleting the summaries of the folds."""
     (out / ROW_CACHE_FOLDER).mkdir(exist_ok=True)
     for fold in out.glob("fold*/"):
         (fold / ROW_CACHE_FOLDER).mkdir(exist_ok=True)
@@ -155,7 +174,8 @@ def _write_pooled(cv: StoredRun, folds: Sequence[_ScoredFold], out: Path, progre
     runs = [fold.run for fold in folds]
     videos = tuple(video for fold in folds for case in fold.cases for video in case.videos)
     data = CurrentData(replace(folds[0].index, cases=videos), runs[0].info.outputs)
-    pooled = pool_folds(runs, FoldedData(Folds.read(cv.folds_file), data=data), out, RESAMPLES, folds[0].index)
+    cv_data = FoldedData(Folds.read(cv.folds_file), data=data)
+    pooled = pool_folds(runs, cv_data, out, RESAMPLES, original_index=folds[0].index)
     breakdowns = [_break_down_folds(column, folds, pooled.joined) for column in folds[0].columns]
     mapping_notes = dict.fromkeys(note for fold in folds for note in fold.mapping_notes)
     notes = [

@@ -22,9 +22,8 @@ from medvid.cohort.lineage import Lineage
 from medvid.cohort.preparation import plan_preparation, prepare_index
 from medvid.cohort.pseudonyms import write_paths
 from medvid.cohort.splits.assignment import has_predefined_splits
-from medvid.cohort.splits.scanning import find_damaged_masks
-from medvid.evaluation.staleness.data import can_score_new_annotations, list_train_and_val_ids
 from medvid.evaluation.staleness.inputs import CurrentData
+from medvid.experiments.cv.contents import read_contents
 from medvid.experiments.cv.make_folds import check_classes, find_missing_classes, get_fold_settings, make_folds
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator
@@ -33,15 +32,16 @@ from medvid.system.progress import Progress
 from medvid_core.caller import spell_option
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.io.json import read_json, write_json
+from medvid_core.io.json import write_json
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import find_mask_output, has_target, list_non_mask_outputs
+from medvid_core.tasks import has_target, list_non_mask_outputs
 
 DEFAULT_FOLDS = 5
-CONTENTS = "contents.json"
-"""The file next to the folds that caches the `CaseContent` of every case. A case is read again if its files change."""
+
+type _Contents = Mapping[str, CaseContent]
+"""The contents of each usable case, by case id."""
 
 
 @dataclass(frozen=True)
@@ -59,11 +59,6 @@ class FoldedData:
     contents: Mapping[str, CaseContent] = field(default_factory=dict)
     skipped_classes: Mapping[str, frozenset[str]] = field(default_factory=dict)
     data: CurrentData = field(default_factory=lambda: CurrentData(Index(cases=(), outputs=()), ()))
-
-
-def find_fold_runs(out: Path) -> list[StoredRun]:
-    """Return the runs of folds that have started in the folder of a cross-validation."""
-    return [*StoredRun.find(out, "fold*"), *StoredRun.find(out, "grid/*/fold*")]
 
 
 def load_or_create_folds(out: Path, resolved: ResolvedConfig, num_folds: int | None, progress: Progress) -> FoldedData:
@@ -90,56 +85,127 @@ def load_or_create_folds(out: Path, resolved: ResolvedConfig, num_folds: int | N
         index, prepared = prepare_index(index, resolved, preparation, accelerator, progress)
         prepared.check_classes(index.cases, resolved.outputs(index.outputs))
         cases = prepared.select(index.cases)
-    cv_data = broadcast_from_main(
-        accelerator, lambda: _load_or_create_on_main(out, resolved, index, cases, num_folds, progress)
-    )
+
+    def load_on_main() -> FoldedData:
+        outputs = resolved.outputs(index.outputs)
+        return _FoldLoader(out, resolved, index, cases, outputs, num_folds, progress).load()
+
+    cv_data = broadcast_from_main(accelerator, load_on_main)
     CaseContent.add_to_cache(cv_data.contents.values())
     return cv_data
 
 
-def _load_or_create_on_main(
-    out: Path, resolved: ResolvedConfig, index: Index, cases: Sequence[Case], num_folds: int | None, progress: Progress
-) -> FoldedData:
-    """Read the folds, or make and write them. ``cases`` are those of the index that could be prepared."""
-    outputs = resolved.outputs(index.outputs)
-    folds_path = StoredRun(out).folds_file
-    has_stored_folds = folds_path.is_file()
-    source_path = folds_path if has_stored_folds else Path(resolved.config.split.file or folds_path)
-    is_imported = source_path != folds_path
-    if has_stored_folds or is_imported:
-        folds = Folds.read(source_path, index.cases)
-        advice = f"Leave {spell_option('folds')} out" if is_imported else f"Choose another {spell_option('out')}"
-        _check_num_folds(folds, source_path, num_folds, advice)
-        if has_stored_folds:
-            _check_same_split(folds, folds_path, resolved, index.cases)
-        contents = _read_contents(out, cases, outputs, progress)
-        _check_cases_match(folds, source_path, index, contents)
+@dataclass(frozen=True)
+class _FoldLoader:
+    """Reads the folds, or makes and writes them. It runs only in the main process.
+
+    Attributes:
+        out: the folder of the cross-validation.
+        resolved: the configuration.
+        index: the data set, with all its cases.
+        cases: those of its cases whose videos could be prepared.
+        outputs: what the model predicts.
+        num_folds: the number of folds that the user has asked for, if any.
+        progress: shows lines of progress.
+    """
+
+    out: Path
+    resolved: ResolvedConfig
+    index: Index
+    cases: Sequence[Case]
+    outputs: Sequence[OutputSpec]
+    num_folds: int | None
+    progress: Progress
+
+    @property
+    def folds_path(self) -> Path:
+        """``folds.json`` in the output folder."""
+        return StoredRun(self.out).folds_file
+
+    def load(self) -> FoldedData:
+        """Return the folds from the first of the three sources that exists."""
+        split_file = self.resolved.config.split.file
+        if self.folds_path.is_file():
+            folds, contents = self._read_stored()
+        elif split_file and Path(split_file) != self.folds_path:
+            folds, contents = self._copy_from(Path(split_file))
+        else:
+            folds, contents = self._create()
+        if self.index.paths:  # the case ids are pseudonyms, so record which file each stands for
+            self.progress.say(write_paths(self.out, self.index.paths))
+        _log_folds(self.progress, folds, contents, self.folds_path)
+        skipped_classes = _list_skipped_classes(self.index, contents, self.outputs)
+        return FoldedData(folds, contents, skipped_classes, CurrentData(self.index, self.outputs))
+
+    def _read_stored(self) -> tuple[Folds, _Contents]:
+        folds = self._read_file(self.folds_path, advice=f"Choose another {spell_option('out')}")
+        _check_same_split(folds, self.folds_path, self.resolved, self.index.cases)
+        return self._check_and_complete(folds, self.folds_path)
+
+    def _copy_from(self, path: Path) -> tuple[Folds, _Contents]:
+        folds = self._read_file(path, advice=f"Leave {spell_option('folds')} out")
+        folds, contents = self._check_and_complete(folds, path)
+        _write_folds(self.folds_path, folds)
+        return folds, contents
+
+    def _create(self) -> tuple[Folds, _Contents]:
+        _, fold_cases = _hold_out_test_set(self.cases)
+        _check_annotated(fold_cases, self.outputs)
+        contents = read_contents(self.out, self.cases, self.outputs, self.progress)
+        folds = self._assign_cases(contents)
+        _write_folds(self.folds_path, folds)  # before they are checked, so that the user can edit rejected folds
+        self._check_classes(folds, contents, self.folds_path)
+        return folds, contents
+
+    def _read_file(self, path: Path, advice: str) -> Folds:
+        """Read folds, and raise a `ConfigError` with the ``advice`` if the user has asked for another number."""
+        folds = Folds.read(path, self.index.cases)
+        if self.num_folds not in (None, len(folds.test)):
+            raise ConfigError(f"{path} holds {len(folds.test)} folds, not {self.num_folds}. {advice}.")
+        return folds
+
+    def _check_and_complete(self, folds: Folds, path: Path) -> tuple[Folds, _Contents]:
+        """Check the folds of a file against the data, and sample validation cases if it lists only test cases."""
+        contents = read_contents(self.out, self.cases, self.outputs, self.progress)
+        _check_cases_match(folds, path, self.index, contents)
         if folds.lacks_validation:
-            folds = _add_validation_cases(folds, resolved, cases, outputs, contents)
-    else:
-        _, fold_cases = _hold_out_test_set(cases)
-        _check_annotated(fold_cases, outputs)
-        contents = _read_contents(out, cases, outputs, progress)
-        folds = _create_folds(resolved, index, cases, contents, DEFAULT_FOLDS if num_folds is None else num_folds)
-        _write_folds(folds_path, folds)  # before they are checked, so that the user can edit folds that are rejected
+            config = self.resolved.config
+            usable_cases = [case for case in self.cases if case.case_id in contents]
+            model_labelled = config.evaluate.model_labelled
+            folds = folds.sample_validation(usable_cases, self.outputs, contents, config.split, model_labelled)
+            folds = replace(folds, made_with=get_fold_settings(config.split))
+        self._check_classes(folds, contents, path)
+        return folds, contents
 
-    check_classes(folds, contents, str(source_path), CaseContent.list_optional_classes(outputs))
-    if is_imported:
-        _write_folds(folds_path, folds)
-    if index.paths:  # the case ids are pseudonyms, so record which file each stands for
-        progress.say(write_paths(out, index.paths))
-    _log_folds(progress, folds, contents, folds_path)
-    return FoldedData(folds, contents, _list_skipped_classes(index, contents, outputs), CurrentData(index, outputs))
+    def _check_classes(self, folds: Folds, contents: _Contents, path: Path) -> None:
+        check_classes(folds, contents, source=str(path), exempt=CaseContent.list_optional_classes(self.outputs))
 
-
-def _check_num_folds(folds: Folds, source_path: Path, num_folds: int | None, advice: str) -> None:
-    """Raise a `ConfigError` if the user has asked for another number of folds than the file holds."""
-    if num_folds not in (None, len(folds.test)):
-        raise ConfigError(f"{source_path} holds {len(folds.test)} folds, not {num_folds}. {advice}.")
+    def _assign_cases(self, contents: _Contents) -> Folds:
+        """Assign the usable cases, which are those in ``contents``, to new folds."""
+        config = self.resolved.config
+        num_folds = DEFAULT_FOLDS if self.num_folds is None else self.num_folds
+        usable_cases = [case for case in self.cases if case.case_id in contents]
+        held_out_ids, fold_cases = _hold_out_test_set(usable_cases)
+        has_manual_masks = any(case.drop_model_labels().mask_count for case in usable_cases)
+        # The lineage holds the patients that the initial weights, or a model that made the masks, were trained on.
+        # They must not be tested.
+        lineage = Lineage.from_run_inputs(self.resolved.weights_file, config.data_root)
+        lineage.reject_namesakes(self.index.cases, usable_cases, config)
+        folds = make_folds(
+            fold_cases,
+            self.outputs,
+            [contents[case.case_id] for case in fold_cases],
+            num_folds,
+            config.split,
+            model_labelled=config.evaluate.model_labelled or not has_manual_masks,
+            seen_ids=lineage.find_untestable(self.index.cases, config, num_folds),
+        )
+        unusable_ids = tuple(case.case_id for case in self.index.cases if case.case_id not in contents)
+        return replace(folds, held_out=tuple(held_out_ids), left_out=unusable_ids)
 
 
 def _list_skipped_classes(
-    index: Index, contents: Mapping[str, CaseContent], outputs: Sequence[OutputSpec]
+    index: Index, contents: _Contents, outputs: Sequence[OutputSpec]
 ) -> dict[str, frozenset[str]]:
     """Return, by id, the classes of the unusable cases, as far as they are known without reading masks."""
     unusable_cases = [case for case in index.cases if case.case_id not in contents]
@@ -148,55 +214,14 @@ def _list_skipped_classes(
     }
 
 
-def _check_cases_match(folds: Folds, source_path: Path, index: Index, contents: Mapping[str, CaseContent]) -> None:
+def _check_cases_match(folds: Folds, source_path: Path, index: Index, contents: _Contents) -> None:
     """Raise a `DataError` if folds that were read from a file do not match the cases of the data set."""
     # The folds lack the cases that were unusable when they were made, and may list cases that are unusable now.
     expected_ids = set(contents).union(*folds.test, folds.held_out, folds.training_only)
     folds.check([case for case in index.cases if case.case_id in expected_ids], str(source_path))
 
 
-def _add_validation_cases(
-    folds: Folds,
-    resolved: ResolvedConfig,
-    cases: Sequence[Case],
-    outputs: Sequence[OutputSpec],
-    contents: Mapping[str, CaseContent],
-) -> Folds:
-    """Sample the validation cases of each fold, for a file that lists only the test cases."""
-    config = resolved.config
-    usable_cases = [case for case in cases if case.case_id in contents]
-    folds = folds.sample_validation(usable_cases, outputs, contents, config.split, config.evaluate.model_labelled)
-    return replace(folds, made_with=get_fold_settings(config.split))
-
-
-def _create_folds(
-    resolved: ResolvedConfig, index: Index, cases: Sequence[Case], contents: Mapping[str, CaseContent], num_folds: int
-) -> Folds:
-    """Assign the usable cases, which are those in ``contents``, to folds."""
-    config = resolved.config
-    usable_cases = [case for case in cases if case.case_id in contents]
-    held_out, fold_cases = _hold_out_test_set(usable_cases)
-    has_manual_masks = any(case.drop_model_labels().mask_count for case in usable_cases)
-    # Patients that the initial weights, or a model that made the masks, were trained on must not be tested.
-    lineage = Lineage.from_run_inputs(resolved.weights_file, config.data_root)
-    lineage.reject_namesakes(index.cases, usable_cases, config)
-    seen_ids = lineage.find_untestable(index.cases, config, num_folds)
-    scores_model_labels = config.evaluate.model_labelled or not has_manual_masks
-    fold_contents = [contents[case.case_id] for case in fold_cases]
-    folds = make_folds(
-        fold_cases,
-        resolved.outputs(index.outputs),
-        fold_contents,
-        num_folds,
-        config.split,
-        scores_model_labels,
-        seen_ids,
-    )
-    excluded_ids = tuple(case.case_id for case in index.cases if case.case_id not in contents)
-    return replace(folds, held_out=tuple(held_out), left_out=excluded_ids)
-
-
-def _log_folds(progress: Progress, folds: Folds, contents: Mapping[str, CaseContent], path: Path) -> None:
+def _log_folds(progress: Progress, folds: Folds, contents: _Contents, path: Path) -> None:
     sizes = " + ".join(str(len(case_ids)) for case_ids in folds.test)
     held_out = f"; {len(folds.held_out)} held out" if folds.held_out else ""
     training_only = f"; {len(folds.training_only)} are only trained on" if folds.training_only else ""
@@ -208,60 +233,6 @@ def _log_folds(progress: Progress, folds: Folds, contents: Mapping[str, CaseCont
 def _write_folds(path: Path, folds: Folds) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     write_json(path, folds.to_dict())
-
-
-def _read_contents(
-    out: Path, cases: Sequence[Case], outputs: Sequence[OutputSpec], progress: Progress
-) -> dict[str, CaseContent]:
-    """Return the contents of each case, except those with unusable masks; only files changed since are read again.
-
-    Raises:
-        DataError: masks differ from those with which models in the folder were trained, or none can be used.
-    """
-    if find_mask_output(outputs) is None:
-        return {case.case_id: CaseContent.from_case(case, outputs) for case in cases}
-    cache_path = out / CONTENTS
-    cached_contents = _read_cached_contents(cache_path)
-    CaseContent.add_to_cache(cached_contents.values())
-    progress.say(f"looking  at the contents of {len(cases)} cases", "once")
-    scanned_cases = zip(progress.track(cases, "cases"), CaseContent.scan_cases(cases, outputs), strict=True)
-    contents = {case.case_id: content for case, content in scanned_cases}
-    edited_ids = [
-        case_id
-        for case_id, content in contents.items()
-        if case_id in cached_contents and cached_contents[case_id].digest != content.digest
-    ]
-    if edited_ids:
-        _reject_edited_training_masks(out, edited_ids)
-    if contents != cached_contents:
-        out.mkdir(parents=True, exist_ok=True)
-        write_json(cache_path, {case_id: content.to_dict() for case_id, content in contents.items()})
-    damaged_ids = find_damaged_masks(contents)
-    return {case_id: content for case_id, content in contents.items() if case_id not in damaged_ids}
-
-
-def _read_cached_contents(cache_path: Path) -> dict[str, CaseContent]:
-    """Return the contents that an earlier call has stored, by case id; empty if there is no such file."""
-    try:
-        return {case_id: CaseContent.from_dict(data) for case_id, data in read_json(cache_path).items()}
-    except (AttributeError, KeyError, TypeError) as error:
-        raise DataError(f"{cache_path} is damaged: {error!r}. Remove it to go on without it.") from error
-
-
-def _reject_edited_training_masks(out: Path, edited_ids: Sequence[str]) -> None:
-    """Raise a `DataError` if a run in the folder was trained on one of the cases whose masks were edited.
-
-    An edited test mask is accepted, provided that the run can be scored again with it.
-    """
-    for run in (*find_fold_runs(out), *StoredRun.find(out, "final")):
-        frozen_ids = list_train_and_val_ids(run) if can_score_new_annotations(run) else set(edited_ids)
-        if conflicts := [case_id for case_id in edited_ids if case_id in frozen_ids]:
-            raise DataError(
-                f"The masks of {len(conflicts)} case(s), e.g. {conflicts[0]!r}, are not those on which {run} was "
-                "trained, and results on different masks cannot be pooled. "
-                f"Choose another {spell_option('out')}, or restore the files "
-                "and the settings. If these are unchanged, this release of medvid reads the masks differently."
-            )
 
 
 def _hold_out_test_set(cases: Sequence[Case]) -> tuple[list[str], list[Case]]:
@@ -302,14 +273,3 @@ def _check_same_split(folds: Folds, path: Path, resolved: ResolvedConfig, cases:
 
 def _list_id_sets(folds: Folds) -> list[set[str]]:
     return [set(case_ids) for case_ids in (*folds.test, *folds.val, folds.held_out, folds.training_only)]
-
-
-def require_test_result(directory: Path, cv_data: FoldedData, fold: int | None) -> None:
-    """Raise a `DataError` if the run of a fold has ended without scoring a test case. None is the final model."""
-    run = StoredRun(directory)
-    if fold is not None and run.is_run and run.status == "done" and run.record.get("split") != "test":
-        raise DataError(
-            f"Fold {fold} has no result: none of its {len(cv_data.folds.test[fold])} test cases can be used "
-            f"(see 'skipped' in {run / run.RECORD}). Repair them, or remove them from the data and "
-            f"choose another {spell_option('out')}."
-        )

@@ -22,7 +22,7 @@ _MIN_EVENT_SENSITIVITY = 0.5
 
 
 def list_notes(
-    runs: Sequence[FinishedRun], cv_data: FoldedData, metrics: Metrics, excluded_outputs: Mapping[str, str] | None
+    runs: Sequence[FinishedRun], cv_data: FoldedData, metrics: Metrics, patient_notes: Sequence[str]
 ) -> list[Remark]:
     """Return the warnings and notes on the pooled folds. Notes that all runs logged at their start are included.
 
@@ -30,7 +30,7 @@ def list_notes(
         runs: the runs of the folds, in their order.
         cv_data: the data set with all its folds.
         metrics: the metrics that are pooled.
-        excluded_outputs: why some outputs have no result per patient; None if every patient has one case.
+        patient_notes: the notes on the results per patient.
     """
     runs_by_label = {f"Fold {number}": run for number, run in enumerate(runs)}
     warnings = [POSITION_WARNING] if any(run.info.depends_on_position for run in runs) else []
@@ -43,12 +43,7 @@ def list_notes(
             "Anomaly scores of different models differ in scale: pooled AUROC may be too low, see those of the folds."
         )
 
-    notes = [*_describe_untested(runs, cv_data), *_list_common_notes(runs)]
-    if excluded_outputs is None:
-        notes.append("Every patient has one case, as far as is known: results per case and per patient are the same.")
-    notes += [
-        f"The output {name} has no result per patient: {reason}." for name, reason in (excluded_outputs or {}).items()
-    ]
+    notes = [*_describe_untested(runs, cv_data), *_list_common_notes(runs), *patient_notes]
     missing_classes = find_missing_classes(cv_data.folds, cv_data.contents, "test")
     fold_notes = {
         name: _list_fold_notes(run, missing_classes.get(fold, []))

@@ -1,11 +1,17 @@
-"""The options of a cross-validation, its hyperparameter grid, and the plan and weights that all folds share."""
+"""The options of a cross-validation, its hyperparameter grid, and the plan and initial weights that all folds share.
+
+Settings with several values, such as ``optimizer.lr=1e-3,1e-4``, span a *grid*, whose *points* are the combinations.
+A *plan* holds the settings that medvid chooses from the data and the time budget, such as the clip size. To *compose*
+a config is to merge the defaults, the plan and the user's ``key=value`` overrides.
+"""
 
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from medvid.experiments.cv.folds import DEFAULT_FOLDS, find_fold_runs
+from medvid.experiments.cv.folders import find_fold_runs, get_default_cv_folder
+from medvid.experiments.cv.folds import DEFAULT_FOLDS
 from medvid.experiments.cv.grid import GridPoint, check_points_comparable, expand_grid
 from medvid.experiments.train_many import check_resamples
 from medvid.settings.composition import resolve_dataset_config
@@ -80,33 +86,37 @@ def resolve_grid_search(request: TrainingRequest, options: CvOptions) -> GridSea
         raise ConfigError(
             "preset=auto chooses its own initial weights, so it cannot be part of a grid search. Run it by itself."
         )
-    overrides = [*shared_overrides, *points[0].overrides]
-    out = request.out
-    if out is None and request.data:
-        model = replace(request, settings=overrides).model_spec
-        out = get_default_cv_folder(model.name, resolve_dataset_config(registry(), request.data, overrides)[0].name)
-    started_run = next((run.path for run in find_fold_runs(out)), None) if out else None
-    planner = Planner(replace(request, settings=overrides, out=out), started_run, options.folds or DEFAULT_FOLDS)
+    first_point_request = replace(request, settings=[*shared_overrides, *points[0].overrides])
+    out = _find_output_folder(first_point_request)
+    started_runs = find_fold_runs(out) if out else []
+    first_started_run = started_runs[0].path if started_runs else None
+    planner = Planner(replace(first_point_request, out=out), first_started_run, options.folds or DEFAULT_FOLDS)
     plan_and_weights = planner.resolve(is_search=len(points) > 1)
 
     def compose_with(*extra_overrides: str) -> ResolvedConfig:
         point_request = replace(request, settings=[*shared_overrides, *extra_overrides])
-        return point_request.compose(plan_and_weights.listed, plan_and_weights.plan)
+        return point_request.compose(weights=plan_and_weights.listed, plan=plan_and_weights.plan)
 
     search = GridSearch(compose_with, points, plan_and_weights)
     check_points_comparable(points, [search.compose(point) for point in points])
     return search
 
 
-def get_default_cv_folder(model: str, dataset: str) -> Path:
-    """Return the output folder of a cross-validation for which ``--out`` is not given."""
-    return Path("runs") / f"cv-{model}-{dataset}"
+def _find_output_folder(request: TrainingRequest) -> Path | None:
+    """Return ``--out``, or else the default folder; None if that is not known yet, since ``--data`` is not given."""
+    if request.out is not None or not request.data:
+        return request.out
+    model_name = request.model_spec.name
+    dataset, *_ = resolve_dataset_config(registry(), request.data, request.settings)
+    return get_default_cv_folder(model_name, dataset.name)
 
 
 def _complete_request(request: TrainingRequest) -> TrainingRequest:
     """Fill in the model from the initial weights, and the data set's layout from the folds that have started."""
-    if not request.model and not _has_override(request, "model=", "model.name="):
-        request = replace(request, model=replace(request, settings=()).complete_from_weights().model)
+    names_model = request.model or _has_override(request, "model=", "model.name=")
+    if not names_model:
+        model_of_weights = replace(request, settings=()).complete_from_weights().model
+        request = replace(request, model=model_of_weights)
     names_data = request.data or request.config or _has_override(request, "dataset")
     if request.weights and not names_data and StoredRun(request.weights).is_run:
         raise ConfigError(
@@ -124,7 +134,9 @@ def _find_stored_data_set(request: TrainingRequest) -> str:
         return ""
     fold_runs = find_fold_runs(request.out)
     config_file = fold_runs[0].config_file if fold_runs else None
-    stored = read_config_file(config_file) if config_file else {}
+    if config_file is None:
+        return ""
+    stored = read_config_file(config_file)
     has_same_data = stored.get("dataset.root") == os.path.realpath(request.data)
     return str(stored["dataset.name"]) if has_same_data else ""
 

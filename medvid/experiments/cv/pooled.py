@@ -5,12 +5,10 @@ table, and every metric is computed once over all of them. A mean over folds wou
 and for AUROC or F1 it is a different quantity.
 """
 
-import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-
-import numpy as np
+from typing import NamedTuple
 
 from medvid.cohort.folds import Folds
 from medvid.evaluation.analysis.breakdown import Breakdown
@@ -20,28 +18,17 @@ from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.analysis.measurements import MeasurementAgreement, analyse_measurements
 from medvid.evaluation.analysis.shortcuts.baselines import ShortcutComparison, compare_with_shortcuts
 from medvid.evaluation.analysis.shortcuts.find import Shortcut, find_shortcuts
-from medvid.evaluation.analysis.stored_predictions import read_pixels
-from medvid.evaluation.decisions import (
-    ClassResult,
-    compute_class_results,
-    compute_class_results_with_auroc,
-    count_class_confusions,
-)
 from medvid.evaluation.results import BASELINES, ResultRow, Results, average_rows, read_baselines, read_row
+from medvid.experiments.cv.confusions import Confusion, count_confusions
 from medvid.experiments.cv.folds import FoldedData
 from medvid.experiments.cv.grid import PointScore
 from medvid.experiments.cv.joining import JoinedFolds, join_folds
 from medvid.experiments.cv.notes import list_notes
 from medvid.experiments.cv.patients import average_by_patient, join_cases, select_patient_metrics
 from medvid.prediction.studies import merge_into_studies
-from medvid.reports.render.figures import confusion_plot
-from medvid.runs.records import count_frames_per_class
-from medvid_core.arrays import Integers
 from medvid_core.data.cases import Case, Index
 from medvid_core.metrics import ScoredCase
 from medvid_core.remarks import Remark
-from medvid_core.specs import OutputSpec
-from medvid_core.tasks import task_of
 
 FOLD_BASELINES = ("constant", "position", "single-frames")
 """The baselines of the folds' runs that are averaged and reported."""
@@ -52,36 +39,6 @@ class FoldResult(ResultRow):
     """The results of one fold on its test cases, with its ``run``."""
 
     run: FinishedRun
-
-
-@dataclass(frozen=True)
-class Confusion:
-    """The confusion matrix and per-class results of one output, over all folds.
-
-    Attributes:
-        output: what was predicted.
-        unit: what is counted: ``cases``, ``patients``, ``frames`` or ``pixels``.
-        counts: [K,K], one row per true class; None for multi-label outputs.
-        results: precision, recall and so on for each class.
-    """
-
-    output: OutputSpec
-    unit: str
-    counts: Integers | None
-    results: Sequence[ClassResult]
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        """The names of the classes."""
-        return self.output.mask_classes if self.unit == "pixels" else self.output.classes
-
-    @functools.cached_property
-    def picture(self) -> str:
-        """The matrix as inline SVG; empty if there is none."""
-        if self.counts is None:
-            return ""
-        title = f"{self.output.name}: {self.unit}"
-        return confusion_plot(self.counts, self.names, title, f"Confusion matrix of {title}")
 
 
 @dataclass(frozen=True)
@@ -155,34 +112,17 @@ def pool_folds(
     metrics = build_common_metrics([joined, *runs])
     directions = {metric.name: joined.metrics[metric.name] for metric in metrics}
     cases = collect_case_results([joined], metrics)
-
-    def estimate_row(label: str, results: Sequence[CaseResults], row_metrics: Metrics) -> ResultRow:
-        """Return the metrics of some cases, with bootstrap intervals."""
-        return ResultRow(label, ModelScores(results, row_metrics, directions, resamples).estimate_values())
-
-    pooled = estimate_row("pooled", cases, metrics)
-
-    has_repeated_patients = joined.patients < len(cases)
-    patient_predictions: list[ScoredCase] = []
-    excluded_outputs: dict[str, str] = {}
-    per_patient = ResultRow("per patient", {})
-    if has_repeated_patients:
-        patient_predictions, excluded_outputs = average_by_patient(list(joined.scored.values()), outputs)
-        if patient_metrics := select_patient_metrics(metrics, list(excluded_outputs)):
-            patients = join_cases(cases, patient_predictions, patient_metrics)
-            per_patient = estimate_row("per patient", patients, patient_metrics)
-
-    folds = []
-    for number, run in enumerate(runs):  # a metric that chooses a threshold does so on the cases of this fold alone
-        fold_row = estimate_row(f"fold {number}", collect_case_results([run], metrics), metrics)
-        folds.append(FoldResult(fold_row.label, fold_row.values, run=run))
+    bootstrap = _Bootstrap(directions, resamples)
+    pooled = bootstrap.estimate_row("pooled", cases, metrics)
+    by_patient = _score_by_patient(joined, cases, metrics, bootstrap)
+    folds = _score_each_fold(runs, metrics, bootstrap)
     over_folds = average_rows("mean ± SD over folds", _read_recorded_scores(runs, "results"))
     live = _average_scores("live", _read_recorded_scores(runs, "live"))
 
     studies, shortcuts = _find_metadata_shortcuts(joined, cv_data, original_index)
     predictions = [list(run.scored.values()) for run in runs]
     return CrossValidation(
-        rows=[row for row in (pooled, per_patient, over_folds, live) if row.values],
+        rows=[row for row in (pooled, by_patient.row, over_folds, live) if row.values],
         baselines=_average_baselines(runs),
         metrics=directions,
         outputs=outputs,
@@ -192,16 +132,61 @@ def pool_folds(
         division=cv_data.folds,
         folds=Results(rows=folds, metrics=directions, outputs=outputs, cases=len(cases), patients=joined.patients),
         pooled=pooled,
-        per_patient=per_patient,
+        per_patient=by_patient.row,
         over_folds=over_folds,
-        patient_predictions=patient_predictions,
-        confusions=list(count_confusions(joined, patient_predictions)),
+        patient_predictions=by_patient.predictions,
+        confusions=list(count_confusions(joined, by_patient.predictions)),
         measurements=analyse_measurements(list(joined.rows.values()), outputs),
         shortcuts=shortcuts,
         rivals=compare_with_shortcuts(shortcuts, studies, predictions, outputs, metrics, resamples),
-        notes=list_notes(runs, cv_data, metrics, excluded_outputs if has_repeated_patients else None),
+        notes=list_notes(runs, cv_data, metrics, by_patient.notes),
         resamples=resamples,
     )
+
+
+class _Bootstrap(NamedTuple):
+    """Computes metrics with bootstrap intervals. ``directions`` says, by metric name, whether higher is better."""
+
+    directions: Mapping[str, bool]
+    resamples: int
+
+    def estimate_row(self, label: str, cases: Sequence[CaseResults], metrics: Metrics) -> ResultRow:
+        """Return the metrics of some cases, as a row of the results."""
+        return ResultRow(label, ModelScores(cases, metrics, self.directions, self.resamples).estimate_values())
+
+
+class _PatientResults(NamedTuple):
+    """The metrics with each patient counted once, the mean prediction for each patient, and notes for the report."""
+
+    row: ResultRow
+    predictions: Sequence[ScoredCase]
+    notes: Sequence[str]
+
+
+def _score_by_patient(
+    joined: JoinedFolds, cases: Sequence[CaseResults], metrics: Metrics, bootstrap: _Bootstrap
+) -> _PatientResults:
+    """Average the cases of each patient, and score these averages. The row is empty if every patient has one case."""
+    row = ResultRow("per patient", {})
+    has_repeated_patients = joined.patients < len(cases)
+    if not has_repeated_patients:
+        note = "Every patient has one case, as far as is known: results per case and per patient are the same."
+        return _PatientResults(row, predictions=[], notes=[note])
+    predictions, excluded_outputs = average_by_patient(list(joined.scored.values()), joined.info.outputs)
+    if patient_metrics := select_patient_metrics(metrics, list(excluded_outputs)):
+        patients = join_cases(cases, predictions, patient_metrics)
+        row = bootstrap.estimate_row(row.label, patients, patient_metrics)
+    notes = [f"The output {name} has no result per patient: {reason}." for name, reason in excluded_outputs.items()]
+    return _PatientResults(row, predictions, notes)
+
+
+def _score_each_fold(runs: Sequence[FinishedRun], metrics: Metrics, bootstrap: _Bootstrap) -> list[FoldResult]:
+    """Return the results of each fold. A metric that chooses a threshold does so on the cases of that fold alone."""
+    folds = []
+    for number, run in enumerate(runs):
+        row = bootstrap.estimate_row(f"fold {number}", collect_case_results([run], metrics), metrics)
+        folds.append(FoldResult(row.label, row.values, run=run))
+    return folds
 
 
 def _find_metadata_shortcuts(
@@ -231,35 +216,3 @@ def _average_baselines(runs: Sequence[FinishedRun]) -> dict[str, ResultRow]:
     folds = [read_baselines(run.record) for run in runs]
     common = [name for name in FOLD_BASELINES if all(name in fold for fold in folds)]
     return {name: _average_scores(BASELINES[name], [fold[name] for fold in folds]) for name in common}
-
-
-def count_confusions(joined: FinishedRun, patient_predictions: Sequence[ScoredCase] = ()) -> Iterator[Confusion]:
-    """Yield the confusion matrices of every output, counted in pixels, in frames, or in cases and patients."""
-    cases = list(joined.scored.values())
-    for output in joined.info.outputs:
-        task = task_of(output)
-        if task.belongs_to == "pixel":
-            case_counts = [
-                matrix for run in joined.training_runs for matrix in read_pixels(run.tables.path, output).values()
-            ]
-            counts = np.sum(case_counts, 0)
-            frames = np.sum(
-                [count_frames_per_class(run.tables, output.mask_classes) for run in joined.training_runs], 0
-            )
-            yield Confusion(output, "pixels", counts, compute_class_results(counts, output.mask_classes, frames))
-        elif task.belongs_to == "frame" and task.exclusive:
-            counts = count_class_confusions(output, cases)
-            yield Confusion(output, "frames", counts, compute_class_results(counts, output.classes))
-        elif task.belongs_to == "clip" and task.classes(output):
-            yield _count_clips(output, "cases", cases)
-            if patient_predictions and output.name in patient_predictions[0].predicted:
-                yield _count_clips(output, "patients", patient_predictions)
-
-
-def _count_clips(output: OutputSpec, unit: str, cases: Sequence[ScoredCase]) -> Confusion:
-    """Return the confusion matrix and per-class results of an output with one label per case or patient."""
-    counts = count_class_confusions(output, cases) if task_of(output).exclusive else None
-    # Ordinal grades have no probability per class, so they get no AUROC.
-    if counts is not None and task_of(output).labels(output) != output.classes:
-        return Confusion(output, unit, counts, compute_class_results(counts, output.classes))
-    return Confusion(output, unit, counts, compute_class_results_with_auroc(output, cases))

@@ -15,7 +15,8 @@ from medvid.evaluation.analysis.shortcuts.find import list_shortcut_warnings
 from medvid.evaluation.analysis.withheld import list_withheld_warnings
 from medvid.evaluation.decisions import ClassResult
 from medvid.evaluation.results import read_baselines, read_row
-from medvid.experiments.cv.pooled import FOLD_BASELINES, Confusion, CrossValidation, FoldResult
+from medvid.experiments.cv.confusions import Confusion
+from medvid.experiments.cv.pooled import FOLD_BASELINES, CrossValidation, FoldResult
 from medvid.experiments.presentation import describe_data
 from medvid.formatting import UNDEFINED, format_with_deviation, format_with_interval, metric_name, number
 from medvid.prediction.loading import combine_initial_weights

@@ -7,7 +7,7 @@ import numpy as np
 
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.results import ResultRow
-from medvid.experiments.cv.pooled import count_confusions
+from medvid.experiments.cv.confusions import count_confusions
 from medvid.runs.experiment import describe_experiment
 from medvid.settings.composition import resolve_config
 from medvid.settings.parsing import format_override

@@ -8,7 +8,7 @@ import timm
 import torch
 from PIL import Image
 
-from medvid.hub.published import _has_keys
+from medvid.hub.matching import has_keys
 from medvid.testing.parity import fixture_file
 from medvid_core.cases import Case, Source
 from medvid_core.config.settings import ClipConfig
@@ -39,7 +39,7 @@ from medvid_encoders.importer import translate
 def test_a_fixture_at_the_published_width_is_recognised(file, widened, names):
     state = read_state(fixture_file(__file__, f"encoders/{file}"))
     state = {key: torch.empty([widened.get(n, n) for n in value.shape], device="meta") for key, value in state.items()}
-    assert [each.name for each in get_model_spec("probe").card.weights if _has_keys(state, each)] == names
+    assert [each.name for each in get_model_spec("probe").card.weights if has_keys(state, each)] == names
 
 
 @pytest.mark.parametrize("name", ["endovit", "echoclip"])

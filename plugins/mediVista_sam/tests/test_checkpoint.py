@@ -35,7 +35,7 @@ def tiny_card(monkeypatch, tmp_path):
     monkeypatch.setattr(TrainingRequest, "model_spec", replace(SAM, card=replace(SAM.card, weights=tiny)))
     monkeypatch.setenv("TORCH_HOME", str(tmp_path / "torch"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
-    monkeypatch.setattr("medvid.hub.published.download", lambda *_: pytest.fail("downloaded"))
+    monkeypatch.setattr("medvid.hub.weights_file.download", lambda *_: pytest.fail("downloaded"))
 
 
 def write_checkpoint(source, folder):

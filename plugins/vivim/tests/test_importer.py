@@ -10,7 +10,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from medvid.hub.published import _has_keys
+from medvid.hub.matching import has_keys
 from medvid_core.errors import CheckpointError
 from medvid_core.specs import OutputSpec
 from medvid_core.weights import ImportReport, read_state
@@ -272,4 +272,4 @@ def test_b3_is_recognised_by_the_names_in_transformers(depth, is_b3):
     config = transformers.SegformerConfig(depths=[3, 4, depth, 3], hidden_sizes=[64, 128, 320, 512])
     with torch.device("meta"):
         state = transformers.SegformerModel(config).state_dict()
-    assert _has_keys(state, WEIGHTS[0]) is is_b3
+    assert has_keys(state, WEIGHTS[0]) is is_b3

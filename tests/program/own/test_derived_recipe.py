@@ -10,7 +10,7 @@ from torch import nn
 
 import medvid
 from medvid import ConfigError, OutputSpec, Predictor
-from medvid.experiments.compare.rows import plan_training_rows
+from medvid.experiments.compare.row_planning import plan_training_rows
 from medvid.experiments.train_many import resolve_first_config, resolve_row_config
 from medvid.own.models import register_model_temporarily
 from medvid.settings.composition import resolve_config

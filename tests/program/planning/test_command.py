@@ -12,7 +12,7 @@ from safetensors.torch import save_file
 
 from medvid.cohort.folds import Folds
 from medvid.cohort.index import index_data
-from medvid.hub import published
+from medvid.hub import weights_file
 from medvid.planning.dataset_statistics import compute_dataset_statistics
 from medvid.settings.composition import resolve_config
 from medvid.settings.plan import Plan
@@ -29,7 +29,7 @@ def offline(monkeypatch, tmp_path):
 
     monkeypatch.setenv("TORCH_HOME", str(tmp_path / "torch"))
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
-    monkeypatch.setattr(published, "download", fail)
+    monkeypatch.setattr(weights_file, "download", fail)
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def served(monkeypatch, tmp_path):
             save_file(states[encoder], tmp_path / f"{encoder}.safetensors")
         return tmp_path / f"{encoder}.safetensors"
 
-    monkeypatch.setattr(published.WeightsFile, "fetch", fetch)
+    monkeypatch.setattr(weights_file.WeightsFile, "fetch", fetch)
     return states
 
 
@@ -161,7 +161,7 @@ def test_unusable_data_are_refused_before_any_timing_or_download(refused, offlin
     timer = Mock()
     fetch = Mock()
     monkeypatch.setattr("medvid.training.benchmark.benchmark_run", timer)
-    monkeypatch.setattr(published.WeightsFile, "fetch", fetch)
+    monkeypatch.setattr(weights_file.WeightsFile, "fetch", fetch)
     assert message in refused("--model", "cnn-mamba", "--data", table, *words)
     assert not timer.called
     assert not fetch.called
@@ -235,7 +235,7 @@ def test_a_planned_cross_validation_takes_the_folds_of_a_file(planned_cv, tmp_pa
 
 def test_an_unplanned_comparison_checks_the_data_before_any_download(refused, offline, monkeypatch, tmp_path):
     fetch = Mock()
-    monkeypatch.setattr(published.WeightsFile, "fetch", fetch)
+    monkeypatch.setattr(weights_file.WeightsFile, "fetch", fetch)
     words = ("--data", "motion-phantom", "dataset.patients=1", "--weights", "resnet18", "preset=small")
     assert "none can be held out" in refused("compare", "--models", "cnn-mamba", *words, "--out", tmp_path / "out")
     assert not fetch.called

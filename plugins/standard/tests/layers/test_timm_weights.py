@@ -9,7 +9,8 @@ import timm
 import torch
 from safetensors.torch import save_file
 
-from medvid.hub.published import _has_keys, find_weights
+from medvid.hub.matching import has_keys
+from medvid.hub.published import find_weights
 from medvid_core import Card, CheckpointError, ModelSpec
 from medvid_standard.pretrained import RESNET18, RESNET50, TIMM
 
@@ -59,4 +60,4 @@ def test_a_file_is_known_by_its_config_or_its_name(tmp_path):
 def test_keys_tell_the_shared_resnets_from_their_relatives(name):
     with torch.device("meta"):
         state = timm.create_model(name).state_dict()
-    assert [_has_keys(state, each) for each in (RESNET18, RESNET50)] == [name == "resnet18", name == "resnet50"]
+    assert [has_keys(state, each) for each in (RESNET18, RESNET50)] == [name == "resnet18", name == "resnet50"]

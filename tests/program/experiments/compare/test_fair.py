@@ -10,7 +10,8 @@ from scipy import stats
 from torch import nn
 
 import medvid as api
-from medvid.experiments.compare.rows import build_training_rows, plan_training_rows, tabulate_models
+from medvid.experiments.compare.row_planning import plan_training_rows
+from medvid.experiments.compare.rows import build_training_rows, tabulate_models
 from medvid.experiments.train_many import resolve_first_config, resolve_row_config
 from medvid.own.models import register_model_temporarily
 from medvid.training import benchmark

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from medvid.experiments.compare import untrained
-from medvid.experiments.compare.rows import build_training_rows, find_table, parse_row, plan_training_rows
+from medvid.experiments.compare.row_planning import plan_training_rows
+from medvid.experiments.compare.rows import build_training_rows, find_table, parse_row
 from medvid.settings.composition import accepts_settings
 from medvid.settings.parsing import parse_overrides
 from medvid.settings.plan import Plan

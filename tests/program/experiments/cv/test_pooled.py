@@ -14,8 +14,8 @@ from medvid.cohort.folds import Folds
 from medvid.evaluation.analysis.finished import read_finished
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.tables import write_tables
+from medvid.experiments.compare.checks import check_comparable
 from medvid.experiments.compare.compare import compare
-from medvid.experiments.compare.grouping import check_comparable
 from medvid.experiments.cv.folds import FoldedData
 from medvid.experiments.cv.joining import join_folds
 from medvid.experiments.cv.page import write_cv
