@@ -98,40 +98,49 @@ def train(
         MedvidError: the data, the settings or the weights cannot be used.
         KeyboardInterrupt: the run was stopped; the message explains how to resume it.
     """
-    options: dict[str, Any] = {
-        "data": expand_to_text("data", data),
-        "config": expand_to_path("config", config),
-        "out": expand_to_path("out", out),
-        "resume": expand_to_path("resume", resume),
-        "weights": expand_to_path("weights", weights),
-        "source": source,
-        "yes": accept_terms,
-    }
+    data_name = expand_to_text("data", data)
+    config_path = expand_to_path("config", config)
+    out_path = expand_to_path("out", out)
+    resume_path = expand_to_path("resume", resume)
+    weights_path = expand_to_path("weights", weights)
     settings, loss = extract_custom_loss(settings, loss)
+
     # If the run continues or starts from a stored model, a user-defined network must match that model.
-    stored_model_path = options["resume"] or options["weights"]
+    stored_model_path = resume_path or weights_path
     if not stored_model_path:
         model_registration = register_model_temporarily(model)
     elif resume:
         model_registration = register_trained_model(stored_model_path, model)
     else:
         model_registration = register_model_for_weights(stored_model_path, model)
+
     with (
         model_registration as model_name,
         register_components(loss, metrics, callbacks) as loss_and_metric_overrides,
-        register_optimizer_and_transform(optimizer, transform, settings, options["resume"]) as training_settings,
+        register_optimizer_and_transform(optimizer, transform, settings, resume_path) as training_settings,
     ):
+        # These overrides select the registered objects by name. A resumed run has stored the names already.
         component_overrides = [*loss_and_metric_overrides, *to_overrides(training_settings)]
         overrides = [*to_overrides(settings)]
         if not resume:
             overrides += component_overrides
         elif component_overrides:
-            # A resumed run has stored the names of its components, and needs only the objects.
-            _check_components(options["resume"], component_overrides)
+            assert resume_path is not None
+            _check_components(resume_path, component_overrides)
+
         keeps_stored_model_name = bool(resume) and not isinstance(model, str)
-        options = {"model": None if keeps_stored_model_name else model_name, **options}
-        request = TrainingRequest(settings=overrides, **options)
-        return run_as_command("train", lambda: runs.train(request), options, overrides, device, verbose)
+        command_options: dict[str, Any] = {
+            "model": None if keeps_stored_model_name else model_name,
+            "data": data_name,
+            "config": config_path,
+            "out": out_path,
+            "resume": resume_path,
+            "weights": weights_path,
+            "source": source,
+            "yes": accept_terms,
+        }
+        request = TrainingRequest(settings=overrides, **command_options)
+        return run_as_command("train", lambda: runs.train(request), command_options, overrides, device, verbose)
 
 
 def _check_components(run: Path, component_overrides: Sequence[str]) -> None:
@@ -198,14 +207,15 @@ def evaluate(
     columns = _list_breakdown_columns(by)
     options = {"run_or_file": run_path, "data": data_name, "split": split, "by": columns, "out": folder}
 
-    def run_evaluation() -> Path:
-        request = EvaluationRequest(
-            run_path, data_name, split, folder, overrides, columns, numbered=True, precision=precision
-        )
-        return evaluate_stored(request)
-
     with register_trained_model(run_path, model), register_components(None, metrics) as metric_overrides:
         overrides += metric_overrides
+
+        def run_evaluation() -> Path:
+            request = EvaluationRequest(
+                run_path, data_name, split, folder, overrides, columns, numbered=True, precision=precision
+            )
+            return evaluate_stored(request)
+
         return run_as_command("evaluate", run_evaluation, options, overrides, device, verbose)
 
 

@@ -52,11 +52,16 @@ def open_dataset(name_or_path: str | Path, dataset: str = "", **config: Any) -> 
         DataError: the path holds no usable case; see also `medvid.cohort.index.index_dataset`.
     """
     registry = plugins.registry()
-    path = parse_location(name_or_path)
+    location = parse_location(name_or_path)
     requested_spec = registry.get(DatasetSpec, dataset) if dataset else None
-    root: Path | str | None = path
-    if isinstance(path, Path):
-        root = find_root(registry, path, requested_spec) if path.exists() or requested_spec else None
+    root: Path | str | None
+    if not isinstance(location, Path):  # a URL
+        root = location
+    elif location.exists() or requested_spec:
+        root = find_root(registry, location, requested_spec)
+    else:  # not a path after all, but the name of a data set
+        root = None
+
     if requested_spec:
         spec = requested_spec
     elif root:

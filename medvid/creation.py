@@ -50,14 +50,18 @@ def create_model(
     with register_model_temporarily(name) as registered_name:
         model_name = str(registered_name)
         config_fields = {field.name for field in fields(resolve(build.get_model_spec(model_name).config))}
-        if weights is not None and "weights" in config_fields:
+        if weights is not None and "weights" in config_fields:  # the model's own setting of that name
             config["weights"] = weights
             weights = None
-        if "checkpoint" not in config_fields and (checkpoint := config.pop("checkpoint", "")):  # the spelling of 0.8.0
-            weights = checkpoint
-            preset = preset or "full"
+        if "checkpoint" not in config_fields:
+            checkpoint = config.pop("checkpoint", "")  # what release 0.8.0 called the argument `weights`
+            if checkpoint:
+                weights = checkpoint
+                preset = preset or "full"
+
         path = expand_to_path("weights", weights)
-        if path in (None, Path(RANDOM)) and not source:
+        has_random_weights = path in (None, Path(RANDOM)) and not source
+        if has_random_weights:
             network = build.create_model(model_name, outputs=outputs, preset=preset or "full", **config)
             require_modified_network(network, build.get_model_spec(model_name))
             return network

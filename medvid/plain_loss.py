@@ -2,6 +2,12 @@
 
 A `Loss` returns a sum and a count for each of its terms, so that it can be averaged correctly over processes.
 `PlainLoss.mean` reduces these to the scalar that an ordinary PyTorch loop expects.
+
+`PlainLoss.of` adds the mixin to an existing object, by changing its class. A ``DiceLoss`` becomes an instance of::
+
+    class DiceLoss(PlainLoss, DiceLoss): ...
+
+In the methods of `PlainLoss`, ``super()`` is therefore the original loss.
 """
 
 from __future__ import annotations
@@ -36,7 +42,7 @@ class PlainLoss:
     It is mixed into the loss's class rather than wrapped around it, so that the loss keeps its type and attributes.
     """
 
-    _built_as: tuple[str, tuple[OutputSpec, ...]]
+    _built_as: tuple[str, tuple[OutputSpec, ...]]  # the loss's name, and the outputs for which it was built
 
     @staticmethod
     def of(loss: Loss, name: str, outputs: tuple[OutputSpec, ...]) -> PlainLoss:
@@ -73,7 +79,9 @@ class PlainLoss:
         return _TermSums(cast(Loss, super()).__call__(outputs, batch))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _blank, (type(self).__bases__[1],), vars(self)  # the mixed class cannot be imported by name
+        """Pickle the original class and the attributes, because the mixed class cannot be imported by name."""
+        original_class = type(self).__bases__[1]
+        return _blank, (original_class,), vars(self)
 
 
 class _Holder:
@@ -92,7 +100,9 @@ class _Holder:
 @functools.cache
 def _make_mixed_class(loss_class: type) -> type:
     """Return a subclass of ``loss_class`` with `PlainLoss` mixed in."""
-    return loss_class if issubclass(loss_class, PlainLoss) else type(loss_class.__name__, (PlainLoss, loss_class), {})
+    if issubclass(loss_class, PlainLoss):
+        return loss_class
+    return type(loss_class.__name__, (PlainLoss, loss_class), {})
 
 
 def _blank(loss_class: type) -> object:

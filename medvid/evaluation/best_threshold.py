@@ -1,4 +1,14 @@
-"""Segmentation metrics at the optimal data set scale (ODS): the one threshold that is best for all cases together."""
+"""Segmentation metrics at the optimal data set scale (ODS): the one threshold that is best for all cases together.
+
+A *curve* [N] holds a metric's value at each of N thresholds. For a metric ``ods`` and the classes ``lv`` and ``la``,
+the row of a case has these columns::
+
+    ods                          the mean over the classes
+    ods/lv, ods/la               the value of each class at its best threshold
+    ods/lv/curve, ods/la/curve   the curve of each class; the suffix is `Metric.CURVE`
+
+With a single class, there are only ``ods`` and ``ods/curve``.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -21,7 +31,8 @@ def name_class_values(
     Classes that are not annotated in ``case`` are set to NaN.
     """
     if case is not None and case.unknown_classes:
-        values = values.index_fill(1, torch.tensor(case.unknown_classes, device=values.device) - 1, torch.nan)
+        unknown_columns = torch.tensor(case.unknown_classes, device=values.device) - 1  # the background has no column
+        values = values.index_fill(1, unknown_columns, torch.nan)
     classes = next(output for output in outputs if output.task == "segmentation").classes
     if len(classes) == 1:
         return {name: values[:, 0]}
@@ -59,16 +70,18 @@ class BestOfCurve(Metric):
         if not scored_rows:
             return
         for column in self._list_class_columns(scored_rows[0]):
-            best_threshold = int(np.argmax(_average_curves([row[f"{column}{Metric.CURVE}"] for row in scored_rows])))
-            for row in scored_rows:
-                row[column] = float(row[f"{column}{Metric.CURVE}"][best_threshold])
+            curves = [row[f"{column}{Metric.CURVE}"] for row in scored_rows]
+            best_index = int(np.argmax(_average_curves(curves)))
+            for row, curve in zip(scored_rows, curves, strict=True):
+                row[column] = float(curve[best_index])
         for row in scored_rows:
             row |= self._average_classes({column: row[column] for column in self._list_class_columns(row)})
 
     def _list_class_columns(self, row: Mapping[str, Any]) -> list[str]:
         """Return this metric's per-class columns of a row, or its only column if there is a single class."""
         metric_columns = [name for name in row if name.split("/")[0] == self.name and not name.endswith(Metric.CURVE)]
-        return [name for name in metric_columns if name != self.name] or metric_columns
+        class_columns = [name for name in metric_columns if name != self.name]
+        return class_columns or metric_columns
 
     def _average_classes(self, values: Mapping[str, float]) -> dict[str, float]:
         return {self.name: mean(list(values.values()))} if values else {}

@@ -1,4 +1,12 @@
-"""On-disk cache of scored cases, one file per case, from which an interrupted evaluation resumes."""
+"""On-disk cache of scored cases, one file per case, from which an interrupted evaluation resumes.
+
+::
+
+    evaluation-camus-test/
+        unfinished/
+            asked.json              {"asked": HASH}, the hash of the request
+            3f9c0e1a7b2d4c58.npz    the row of one case, named by the hash of the case and its files
+"""
 
 import dataclasses
 import json
@@ -53,11 +61,12 @@ class RowCache(UserDict[str, CaseRow]):
         self.folder = folder / FOLDER
         self._files = {case.case_id: f"{_hash_case(case)}.npz" for case in cases}
         # Only the main process reads the cache, so that all processes agree on which cases remain.
-        self.data = broadcast_from_main(accelerator, lambda: self._load_rows({"asked": hash_value(request)}))
+        self.data = broadcast_from_main(accelerator, lambda: self._load_rows(request))
         self.folder.mkdir(parents=True, exist_ok=True)  # other machines may not see it yet
 
-    def _load_rows(self, record: Mapping[str, Any]) -> dict[str, CaseRow]:
+    def _load_rows(self, request: Mapping[str, Any]) -> dict[str, CaseRow]:
         """Return the cached rows that are still valid. A cache of a different request is cleared first."""
+        record = {"asked": hash_value(request)}
         if read_json(self.folder / _REQUEST_FILE) != record:
             if (self.folder.parent / StoredRun.SUMMARY).exists():
                 raise DataError(
@@ -74,14 +83,17 @@ class RowCache(UserDict[str, CaseRow]):
 
     def __setitem__(self, case_id: str, row: CaseRow) -> None:
         super().__setitem__(case_id, row)
-        if "problem" not in row:
+        was_readable = "problem" not in row
+        if was_readable:
             _write_row(self.folder / self._files[case_id], row)
 
 
 def _hash_case(case: Case) -> str:
     """Return a hash of a case, and of the size and time of each of its files."""
-    scales = [case.spacing, case.stated_timing[0], case.view]
-    return hash_value([case.case_id, case.recording, scales, CaseFiles(case, find_fan_mask(case)).hash_times()])[:16]
+    frame_rate, _ = case.stated_timing
+    scales = [case.spacing, frame_rate, case.view]
+    files = CaseFiles(case, find_fan_mask(case))
+    return hash_value([case.case_id, case.recording, scales, files.hash_times()])[:16]
 
 
 def remove_row_cache(folder: Path) -> None:
@@ -90,10 +102,14 @@ def remove_row_cache(folder: Path) -> None:
 
 
 def _write_row(path: Path, row: CaseRow) -> None:
-    """Write a row to an ``.npz`` file as a JSON tree, in which ``{"": NAME}`` refers to the file's array NAME."""
+    """Write a row to an ``.npz`` file as JSON text, which is stored as the bytes of the array ``tree``.
+
+    Each NumPy array in the row is stored beside that text, which refers to it by name: ``{"": "array0"}``.
+    """
     arrays: dict[str, Any] = {}
 
     def encode(value: Any) -> object:
+        """Convert a value that JSON does not support. An array is moved to ``arrays``."""
         if isinstance(value, np.ndarray):
             name = f"array{len(arrays)}"
             arrays[name] = value
@@ -116,12 +132,18 @@ def _write_row(path: Path, row: CaseRow) -> None:
 
 def _read_row(path: Path) -> CaseRow:
     with np.load(path, allow_pickle=False) as stored:
-        decoder = json.JSONDecoder(object_hook=lambda entry: stored[entry[""]] if entry.keys() == {""} else entry)
-        tree = decoder.decode(stored["tree"].tobytes().decode())
+
+        def decode(entry: dict[str, Any]) -> Any:
+            refers_to_array = entry.keys() == {""}
+            return stored[entry[""]] if refers_to_array else entry
+
+        tree = json.JSONDecoder(object_hook=decode).decode(stored["tree"].tobytes().decode())
     row = CaseRow(tree["row"])
     row.pixels = tree["pixels"]
     row.frames_per_class = tree["holding"]
     row.classes = frozenset(tree["classes"])
-    if scored := tree["scored"]:
-        row.scored = ScoredCase(**scored | {"spacing": tuple(scored["spacing"])})
+    fields = tree["scored"]
+    if fields:
+        fields["spacing"] = tuple(fields["spacing"])  # JSON has made it a list
+        row.scored = ScoredCase(**fields)
     return row

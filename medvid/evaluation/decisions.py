@@ -1,4 +1,10 @@
-"""Confusion matrices and per-class precision, recall, specificity, F1 and AUROC, for cases and for frames."""
+"""Confusion matrices and per-class precision, recall, specificity, F1 and AUROC, for cases and for frames.
+
+``counts`` is a confusion matrix [K,K] with the true classes in the rows and the predicted ones in the columns.
+
+*Weighted* probabilities are the model's before they are corrected for the class weights of training. They decide which
+class is predicted. AUROC is computed from the corrected probabilities.
+"""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -100,17 +106,28 @@ def compute_class_results_with_auroc(output: OutputSpec, cases: Sequence[ScoredC
     weighted, _ = stack_predictions(cases, output, weighted=True)
     if output.task == "multilabel":
         problems = list(iterate_label_problems(output, predicted, true))
-        weighted_problems = iterate_label_problems(output, weighted, true)
-        results = [
-            compute_class_results(compute_confusion_matrix(y, p > 0.5, 2), ("", name))[1]
-            for name, p, y in weighted_problems
-        ]
+        results = [_compute_label_result(problem) for problem in iterate_label_problems(output, weighted, true)]
     else:
-        problems = [(name, predicted[:, k], true == k) for k, name in enumerate(output.classes)]
-        results = compute_class_results(
-            compute_confusion_matrix(true, task_of(output).decide(weighted), len(output.classes)), output.classes
-        )
-    return [replace(result, auroc=auroc(p, y)) for result, (_, p, y) in zip(results, problems, strict=True)]
+        problems = _list_one_vs_rest_problems(output, predicted, true)
+        predicted_classes = task_of(output).decide(weighted)
+        counts = compute_confusion_matrix(true, predicted_classes, len(output.classes))
+        results = compute_class_results(counts, output.classes)
+    return [
+        replace(result, auroc=auroc(probabilities, is_positive))
+        for result, (_, probabilities, is_positive) in zip(results, problems, strict=True)
+    ]
+
+
+def _compute_label_result(problem: BinaryProblem) -> ClassResult:
+    """Return the result of one label of a multilabel output, at the threshold 0.5."""
+    label, probabilities, is_positive = problem
+    counts = compute_confusion_matrix(is_positive, probabilities > 0.5, 2)
+    _, positive_result = compute_class_results(counts, classes=("", label))
+    return positive_result
+
+
+def _list_one_vs_rest_problems(output: OutputSpec, predicted: Floats, true: Floats) -> list[BinaryProblem]:
+    return [(name, predicted[:, index], true == index) for index, name in enumerate(output.classes)]
 
 
 def iterate_label_problems(output: OutputSpec, predicted: Floats, true: Floats) -> Iterator[BinaryProblem]:
@@ -134,11 +151,11 @@ def count_class_confusions(output: OutputSpec, cases: Sequence[ScoredCase]) -> I
     """Return the confusion matrix of classes, grades, or classes of frames, [K,K], rows true."""
     num_classes = len(output.classes)
     if task_of(output).belongs_to == "frame":
-        pairs = [select_annotated_frames(case, output) for case in cases]
-        return sum(
-            (compute_confusion_matrix(*pair, num_classes) for pair in pairs),
-            np.zeros((num_classes, num_classes), np.int64),
-        )
+        counts = np.zeros((num_classes, num_classes), np.int64)
+        for case in cases:
+            true_classes, predicted_classes = select_annotated_frames(case, output)
+            counts = counts + compute_confusion_matrix(true_classes, predicted_classes, num_classes)
+        return counts
     predicted, true = stack_predictions(cases, output, weighted=True)
     return compute_confusion_matrix(true, task_of(output).decide(predicted), num_classes)
 
@@ -148,10 +165,10 @@ def list_binary_problems(output: OutputSpec, predicted: Floats, true: Floats) ->
     if output.task == "multilabel":
         problems = list(iterate_label_problems(output, predicted, true))
     elif len(output.classes) == 2:
-        positive = 1 - find_normal(output.classes)
+        positive = 1 - find_normal(output.classes)  # the index of the class that is not the healthy one
         problems = [("", predicted[:, positive], true == positive)]
     else:
-        problems = [(name, predicted[:, k], true == k) for k, name in enumerate(output.classes)]
+        problems = _list_one_vs_rest_problems(output, predicted, true)
     if len(problems) == 1:
         _, probabilities, is_positive = problems[0]
         return [("", probabilities, is_positive)]

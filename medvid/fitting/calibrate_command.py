@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid.evaluation.analysis.validation_fit import describe_calibration
-from medvid.evaluation.evaluator import score_validation
+from medvid.evaluation.evaluator.validation import score_validation
 from medvid.evaluation.findings import TOO_FEW, has_findings
 from medvid.fitting.calibration import CalibrationGoals, add_calibration
 from medvid.fitting.operating_points import adjust_alarms, set_lesion_threshold

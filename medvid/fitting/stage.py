@@ -21,7 +21,8 @@ import torch
 from torch import nn
 
 from medvid.fitting.layers.temporal_stage import MIN_VIDEO_FRAMES, VALIDATION_CLIP_RATIO, cues
-from medvid.fitting.layers.temporal_stage.stage import MIN_OVERLAP, TemporalStage
+from medvid.fitting.layers.temporal_stage.fade_out import MIN_OVERLAP
+from medvid.fitting.layers.temporal_stage.stage import TemporalStage
 from medvid.fitting.session import Session
 from medvid.fitting.stage_clips import choose_clips, segment_clips, split_videos
 from medvid.fitting.stage_examples import SegmentedClip

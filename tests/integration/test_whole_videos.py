@@ -95,7 +95,7 @@ def test_validation_patients_judge_the_stage_and_a_setting_turns_it_off(medvid, 
     data, off = vtus(), "model.temporal_stage=false"
     run = api.train("vivim", data, f"{SHORT} {NETWORKS['vivim']} split.val=0.3".split(), out=tmp_path / "run")
     assert "The temporal stage is kept: on 1 validation patient" in run.printed
-    with mock.patch.object(TemporalStage, "_compute_blend_weights", side_effect=AssertionError("the stage has run")):
+    with mock.patch.object(TemporalStage, "compute_blend_weights", side_effect=AssertionError("the stage has run")):
         medvid("predict", run.path, data / "Test/d", off, "--no-video", "--out", tmp_path / "masks")
         medvid("evaluate", run.path, off)
         alone = api.Predictor.load(run)(data / "Test/d", settings=[off], mask_probabilities=True)

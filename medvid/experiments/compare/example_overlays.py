@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from medvid.evaluation.analysis.finished import FinishedRun
-from medvid.evaluation.evaluator import prepare_scoring
+from medvid.evaluation.evaluator.preparation import prepare_scoring
 from medvid.evaluation.plan import EvaluationPlan, plan_evaluation
 from medvid.experiments.compare.compare import ComparisonRow
 from medvid.experiments.compare.external_test import ExternalTestData

@@ -17,7 +17,8 @@ from medvid.evaluation.analysis.finished import FinishedRun, read_finished
 from medvid.evaluation.cache import FOLDER as ROW_CACHE_FOLDER
 from medvid.evaluation.cache import remove_row_cache
 from medvid.evaluation.config import check_settings
-from medvid.evaluation.evaluator import find_free_folder, require_free, score_model
+from medvid.evaluation.evaluator import score_model
+from medvid.evaluation.evaluator.output import find_free_folder, require_free
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.selection import NoUnseenCasesError
 from medvid.evaluation.staleness.inputs import CurrentData

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from medvid.fitting.layers.temporal_stage.stage import MARGIN
+from medvid.fitting.layers.temporal_stage.neighbours import MARGIN
 from medvid.fitting.session import Session
 from medvid.own.changes import is_changed
 from medvid.own.copying import copy_module

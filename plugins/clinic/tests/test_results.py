@@ -320,7 +320,7 @@ def test_volumes_have_the_scale_of_their_pane(data, out, border, measured):
 
 @pytest.mark.parametrize("unlike", [False, True])
 def test_cautions_accompany_every_result_and_strange_pictures_get_no_measurement(data, out, monkeypatch, unlike):
-    for module in ("medvid.apply", "medvid.prediction.predictor.concluding"):
+    for module in ("medvid.apply.case_files", "medvid.prediction.predictor.concluding"):
         monkeypatch.setattr(f"{module}.detect_distribution_shift", lambda *_: DistributionShift(["colour"] * unlike))
     cine(data / "a.dcm", ViewName="A4C")
     model = Known(MASKS, EF, ef=[60])

@@ -263,7 +263,7 @@ def test_a_stopped_evaluation_keeps_its_rows_unless_a_metric_is_edited(data, tmp
 
     run = medvid.train("unet", data, QUICK, out=tmp_path / "run")
     with monkeypatch.context() as patch:
-        patch.setattr("medvid.evaluation.evaluator.set_alarm_thresholds", stop)
+        patch.setattr("medvid.evaluation.evaluator.scoring.set_alarm_thresholds", stop)
         with pytest.raises(KeyboardInterrupt):
             medvid.evaluate(run, metrics=[agreement])
     offset = new_offset

@@ -9,8 +9,10 @@ import pytest
 import torch
 
 from medvid.fitting.layers.temporal_stage import cues
-from medvid.fitting.layers.temporal_stage.stage import MARGIN, SECTION_FRAMES, fit_parabolas
+from medvid.fitting.layers.temporal_stage.blending import fit_parabolas
+from medvid.fitting.layers.temporal_stage.neighbours import MARGIN
 from medvid.fitting.layers.temporal_stage.views import VIEW, Views
+from medvid.fitting.layers.temporal_stage.whole_video import SECTION_FRAMES
 from medvid.fitting.stage import measure_overlap
 from medvid.fitting.stage_clips import split_videos
 from medvid.fitting.stage_examples import SegmentedClip, sample_example

@@ -12,8 +12,8 @@ import torch
 from PIL import Image
 
 from medvid import create_metric
-from medvid.evaluation.evaluator import Scorer
 from medvid.evaluation.scored import Scored
+from medvid.evaluation.scorer import Scorer
 from medvid.prediction.colours import name_foreground_classes, palette, to_hex
 from medvid.prediction.drawing import find_contour, overlay_prediction, resize_image
 from medvid.prediction.outcome import Prediction

@@ -1,4 +1,13 @@
-"""The layer that a network holds: a decoder for each of its outputs."""
+"""The layer that turns per-frame class logits, such as those of surgical phases, into a consistent timeline.
+
+Each output has a `SequenceDecoder`. It blends the network's logits with those of linear probes on a frozen encoder's
+features. The result, the *evidence* [B,T,K], is decoded by the decoder's Markov chain in one of two ways:
+
+- *filtering* uses only the frames so far, as a stream must (`Decoders.step`);
+- *smoothing* uses all frames (`Decoders.forward`, and `Decoders.revise_answers` at the end of a stream).
+
+Axes are B clips, T frames, K classes and D features.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import cast
@@ -59,7 +68,16 @@ class Decoders(FittedLayer):
         )
 
     def step(self, logits: Mapping[str, Tensor], features: Tensor, state: State) -> tuple[dict[str, Tensor], State]:
-        """Continue a stream. Return the causal logits with the evidence that `revise_answers` needs, and the state."""
+        """Continue a stream. Return the outputs and the next state.
+
+        An output ``phase`` gives these entries, each [B,T,K]:
+
+        - ``phase``: the filtered logits.
+        - ``phase:evidence``: what `revise_answers` will smooth.
+        - ``phase:single-frames``: the probabilities from each frame alone. They come from the probe or, without one,
+          from the network. The entry is missing if there is no probe and the network sees other frames too.
+        """
+        has_probe = bool(self.width)
         outputs = {}
         next_states = []
         for (name, decoder), previous_state in zip(self.items(), state, strict=True):
@@ -67,13 +85,17 @@ class Decoders(FittedLayer):
             outputs[name + EVIDENCE] = evidence
             outputs[name], _, chain_state = decoder.chain.filter(evidence, decoder_state.chain)
             next_states.append(decoder_state._replace(chain=chain_state))
-            if self.width or not self.network_sees_time:
-                frame_logits = decoder.plain(features) if self.width else logits[name]
-                outputs[name + SINGLE_FRAMES_SUFFIX] = frame_logits.softmax(2)
+            if has_probe:
+                outputs[name + SINGLE_FRAMES_SUFFIX] = decoder.plain(features).softmax(2)
+            elif not self.network_sees_time:
+                outputs[name + SINGLE_FRAMES_SUFFIX] = logits[name].softmax(2)
         return outputs, tuple(next_states)
 
     def revise_answers(self, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the probabilities [T,K] given the whole recording, and the live ones beside them; see `ModelSpec`."""
+        """Smooth a whole recording, given the values [T,K] that were collected from its stream; see `ModelSpec`.
+
+        ``phase`` then holds the smoothed probabilities, and ``phase:live`` the streamed ones.
+        """
         revised = dict(values)
         for name, decoder in self.items():
             if name in revised:

@@ -1,4 +1,8 @@
-"""Mamba over the evidence of a whole recording. Unlike a Markov chain, it can recall what happened long before."""
+"""Mamba over the evidence of a whole recording. Unlike a Markov chain, it can recall what happened long before.
+
+The *evidence* [T,K] of a recording is a logit for each of T frames and K classes, such as surgical phases. Its labels
+[T] are -1 where the class is unknown. A *segment* is a run of consecutive frames of one class.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -74,7 +78,7 @@ class MambaRefiner(nn.Module):
         for _ in range(steps):
             inputs, targets = _take_batch(sequences)
             with torch.enable_grad():
-                logits = self(send(inputs, device))[0]
+                logits, _ = self(send(inputs, device))
                 loss = F.cross_entropy(
                     logits.flatten(0, 1), send(targets.flatten(), device), class_weights, ignore_index=-1
                 )
@@ -102,26 +106,37 @@ def _splice_recordings(
 
     Each follows the class order of one recording, filled with randomly stretched segments from any recording.
     """
-    timelines = []
-    segments_by_class = defaultdict(list)
-    for recording_evidence, recording_labels in zip(evidence, labels, strict=True):
-        order, lengths = list_segments(recording_labels)
-        timelines.append(list(zip(order, lengths, strict=True)))
-        is_known = recording_labels >= 0
-        _, known_lengths = list_segments(recording_labels[is_known])
-        for label, segment in zip(order, torch.split(recording_evidence[is_known], known_lengths), strict=True):
-            segments_by_class[label].append(segment)
+    timelines, segments_by_class = _cut_into_segments(evidence, labels)
     while True:
         timeline = timelines[rng.integers(len(timelines))]
         if rng.random() < _REORDER_PROBABILITY:
             jump_from, jump_to = rng.integers(len(timeline), size=2)
-            timeline = timeline[: jump_from + 1] + timeline[jump_to:]
+            timeline = timeline[: jump_from + 1] + timeline[jump_to:]  # a jump backwards repeats segments
         segments = []
         targets = []
         for label, length in timeline:
             example = segments_by_class[label][rng.integers(len(segments_by_class[label]))]
             new_length = max(1, round(length * 2 ** rng.uniform(-_MAX_LOG2_STRETCH, _MAX_LOG2_STRETCH)))
-            segments.append(example[torch.linspace(0, len(example) - 1, new_length).round().long()])
+            nearest_frames = torch.linspace(0, len(example) - 1, new_length).round().long()
+            segments.append(example[nearest_frames])
             targets += [label] * new_length
         start = int(rng.integers(len(targets))) if rng.random() < _LATE_START_PROBABILITY else 0
         yield torch.cat(segments)[start:], labels[0].new_tensor(targets[start:])
+
+
+def _cut_into_segments(
+    evidence: Sequence[Tensor], labels: Sequence[Tensor]
+) -> tuple[list[list[tuple[int, int]]], dict[int, list[Tensor]]]:
+    """Return each recording's timeline as ``[(label, length), …]``, and by class the evidence of all its segments."""
+    timelines = []
+    segments_by_class = defaultdict(list)
+    for recording_evidence, recording_labels in zip(evidence, labels, strict=True):
+        segment_labels, lengths = list_segments(recording_labels)
+        timelines.append(list(zip(segment_labels, lengths, strict=True)))
+        # The evidence of a segment is only that of its labelled frames.
+        is_known = recording_labels >= 0
+        _, known_lengths = list_segments(recording_labels[is_known])
+        segments = torch.split(recording_evidence[is_known], known_lengths)
+        for label, segment in zip(segment_labels, segments, strict=True):
+            segments_by_class[label].append(segment)
+    return timelines, segments_by_class

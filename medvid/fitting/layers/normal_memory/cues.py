@@ -1,4 +1,8 @@
-"""The features that are compared with the memory bank: the appearance and optical flow of each patch of a frame."""
+"""The features that are compared with the memory bank: the appearance and optical flow of each patch of a frame.
+
+Axes are B clips, T frames, P = `GRID`² patches, and D features of a patch. A *tick* is the unit of time: the typical
+interval between the frames of the training videos.
+"""
 
 import math
 from typing import Any
@@ -27,7 +31,13 @@ _HIDDEN_DISTANCE = 1e9
 
 
 class MemoryBank(nn.Module):
-    """A fixed number of normal feature vectors, each with a flag that hides it from the search."""
+    """A fixed number of normal feature vectors, each with a flag that hides it from the search.
+
+    Args:
+        size: the number of vectors, the *entries*.
+        width: their number of features, D.
+        neighbours: the k of the k-nearest-neighbour search.
+    """
 
     entries: Tensor
     is_hidden: Tensor
@@ -39,7 +49,10 @@ class MemoryBank(nn.Module):
         self.register_buffer("is_hidden", torch.zeros(size))
 
     def forward(self, features: Tensor, weights: Tensor | None = None) -> Tensor:
-        """Return the mean distance [...] of features [...,D] from their nearest entries, with any weights [...,D]."""
+        """Return the mean distance [...] of features [...,D] from their nearest entries.
+
+        The distance is Euclidean. If ``weights`` [...,D] are given, they multiply the squared differences.
+        """
         weights = features.new_ones(1, features.shape[-1]) if weights is None else weights
         # -|f - e|² = 2 f·e - |e|² - |f|², of which the last term is the same for all entries e.
         squared_norms = weights @ self.entries.square().T + _HIDDEN_DISTANCE * self.is_hidden
@@ -52,7 +65,14 @@ class MemoryBank(nn.Module):
 class PatchCues(nn.Module):
     """Measures how unusual the appearance of each of a frame's P patches is, and how the patch moves.
 
+    Args:
+        encoder: a frozen module with a timm network ``net``. If its ``width`` is 0, it has no network: only the motion
+            is then measured, and all appearance distances are 0.
+
     Attributes:
+        level: the index of the encoder's feature map from which the patches are taken.
+        width: the number of features of a patch, D; 0 without a network.
+        bank: the features of normal patches; None without a network.
         tick_s: the length of a tick in seconds. It is None if the memory bank is not filled yet, or was filled by
             release 0.6.0; time is then counted in frames.
     """
@@ -96,46 +116,62 @@ class PatchCues(nn.Module):
         patches = encoded[..., _GREY_SIDE**2 :]
         return torch.unflatten(grey, 2, (_GREY_SIDE, _GREY_SIDE)), torch.unflatten(patches, 2, (GRID**2, self.width))
 
-    def forward(self, batch: Batch, before: tuple[Tensor, Tensor] | None = None) -> tuple[Tensor, Tensor, Tensor]:
+    def forward(
+        self, batch: Batch, previous_frame: tuple[Tensor, Tensor] | None = None
+    ) -> tuple[Tensor, Tensor, Tensor]:
         """Return the appearance distances [B,T,P], the flow [B,T,2P], and the ticks since the previous frame [B,T,1].
 
-        In a stream, ``before`` is the result of `remember` for the previous batch.
+        In a stream, ``previous_frame`` is the result of `remember` for the previous batch.
         """
         grey, patches = self.read(batch)
-        previous_grey, previous_time_s = before or (None, None)
+        previous_grey, previous_time_s = previous_frame or (None, None)
         flow = estimate_flow(grey, previous_grey)
         ticks = torch.ones_like(flow[..., :1])
         if self.tick_s is not None:
             times_s = _read_times(batch)
-            first_s = times_s[:, :1] if previous_time_s is None else previous_time_s
-            previous_s = torch.cat([first_s, times_s], 1)[:, :-1]
-            gaps_s = (times_s - previous_s).to(flow)[..., None]
-            ticks = torch.where(gaps_s > 0, gaps_s / self.tick_s, ticks)  # an unknown gap counts as the usual one
+            gaps_s = (times_s - _shift_to_previous(times_s, previous_time_s)).to(flow)[..., None]
+            ticks = torch.where(gaps_s > 0, gaps_s / self.tick_s, ticks)  # an unknown gap counts as one tick
         distances = self.bank(patches) if self.bank else torch.zeros_like(flow[..., : GRID**2])
         return distances, flow, ticks
 
     def remember(self, batch: Batch) -> tuple[Tensor, Tensor]:
-        """Return the last grey image [B,1,H,W] and its time [B,1]."""
-        grey = self.read(batch)[0][:, -1:] if "features" in batch else batch["video"][:, -1:].mean(2)
-        return resize_frames(grey, _GREY_SIDE), _read_times(batch)[:, -1:]
+        """Return what the next batch of a stream needs: the last grey image [B,1,H,W] and its time [B,1]."""
+        if "features" in batch:
+            cached_grey, _ = self.read(batch)
+            last_grey = cached_grey[:, -1:]
+        else:
+            last_grey = batch["video"][:, -1:].mean(2)
+        return resize_frames(last_grey, _GREY_SIDE), _read_times(batch)[:, -1:]
+
+
+def _shift_to_previous(values: Tensor, before_first: Tensor | None) -> Tensor:
+    """Shift values [B,T,...] by one frame. The first frame gets ``before_first``, or else keeps its own value."""
+    if before_first is None:
+        before_first = values[:, :1]
+    return torch.cat([before_first, values], 1)[:, :-1]
 
 
 def _read_times(batch: Batch) -> Tensor:
     return batch["time_s"] if "time_s" in batch else batch["video"].new_zeros(batch["video"].shape[:2])
 
 
-def estimate_flow(grey: Tensor, before: Tensor | None = None) -> Tensor:
+def estimate_flow(grey: Tensor, previous_grey: Tensor | None = None) -> Tensor:
     """Return the optical flow of each patch of images [B,T,H,W] (Lucas and Kanade, 1981), as [B,T,2P]: all x, all y.
 
     Each shift is weighted by the fraction of the patch's change that it explains, so that flicker is not motion.
     OpenCV's flow could neither run on a GPU nor be exported with the model.
+
+    The first frame is compared with ``previous_grey`` [B,1,H,W] or, without that, with itself.
     """
-    previous = torch.cat([grey[:, :1] if before is None else before, grey], 1)[:, :-1]
-    pair = torch.stack([(grey + previous) / 2, grey - previous], 2).flatten(0, 1)
-    mean, change = F.avg_pool2d(pair, 2, stride=1).unbind(1)
+    # Differentiate along x, y and time. Space derivatives are central differences in the mean of the two frames.
+    previous = _shift_to_previous(grey, previous_grey)
+    mean_and_change = torch.stack([(grey + previous) / 2, grey - previous], 2).flatten(0, 1)  # [B*T,2,H,W]
+    mean, change = F.avg_pool2d(mean_and_change, 2, stride=1).unbind(1)  # smoothed
     dx = (mean[:, 1:-1, 2:] - mean[:, 1:-1, :-2]) / 2
     dy = (mean[:, 2:, 1:-1] - mean[:, :-2, 1:-1]) / 2
     dt = change[:, 1:-1, 1:-1]
+
+    # Average the products of the derivatives over each patch.
     products = [
         dx * dx + _FLOW_REGULARISATION,
         dx * dy,
@@ -144,8 +180,10 @@ def estimate_flow(grey: Tensor, before: Tensor | None = None) -> Tensor:
         dy * dt,
         dt * dt + 1e-6,
     ]
-    # Average the products over each patch, and solve its 2-by-2 system for the shift.
     xx, xy, yy, xt, yt, tt = F.avg_pool2d(torch.stack(products, 1), _GREY_SIDE // GRID).unbind(1)
-    flow = torch.stack([xy * yt - yy * xt, xy * xt - xx * yt], 1) / (xx * yy - xy * xy)[:, None]
-    explained = -(flow[:, 0] * xt + flow[:, 1] * yt) / tt
-    return torch.unflatten((explained[:, None] * flow).flatten(1), 0, grey.shape[:2])
+
+    # Solve [[xx, xy], [xy, yy]] @ flow = -[xt, yt] by Cramer's rule.
+    determinant = xx * yy - xy * xy
+    flow = torch.stack([xy * yt - yy * xt, xy * xt - xx * yt], 1) / determinant[:, None]  # [B*T,2,GRID,GRID]
+    explained_fraction = -(flow[:, 0] * xt + flow[:, 1] * yt) / tt
+    return torch.unflatten((explained_fraction[:, None] * flow).flatten(1), 0, grey.shape[:2])

@@ -1,6 +1,16 @@
-"""The network that scores frames by their distance to the memory bank of normal examples."""
+"""The network that scores frames by their distance to memory banks of normal examples.
 
-from functools import partial
+Each frame is described by seven *cues*, which are smoothed over time and then weighted into its anomaly score:
+
+    0      appearance: the distance of the frame's most unusual patches to the nearest normal patches
+    1      the distance of the frame's motion to the nearest normal motions
+    2-5    the speeds to the right, down, left and up
+    6      how well the motion agrees with its recent direction
+
+Time is measured in *ticks*: one tick is the typical interval between the frames of the training videos. Weights of
+release 0.6.0 have no tick, and count frames. Axes are B clips, T frames, and P patches on a `GRID` x `GRID` grid.
+"""
+
 from typing import Any, NamedTuple
 
 import torch
@@ -9,36 +19,41 @@ from torch import Tensor, nn
 
 from medvid.fitting.layers.base import FittedLayer
 from medvid.fitting.layers.normal_memory.cues import CUES, GRID, MemoryBank, PatchCues
+from medvid.fitting.layers.normal_memory.motion import (
+    HISTORY_FRAMES,
+    NUM_HEADINGS,
+    NUM_SPEEDS,
+    SUMMARY_INDICES,
+    describe_motion,
+    weigh_motion_features,
+)
 from medvid.prediction.capabilities import LIVE_SUFFIX
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError
 from medvid_core.metrics import LOCATION_SUFFIX
 from medvid_core.specs import OutputSpec
 
-_CUE_COUNT = 7
+_NUM_CUES = 7
 
-_HISTORY_TICKS = 24
-"""The heading is the mean direction of motion over this many ticks, or over fewer at the start of a recording."""
-
-_SPEED_FRAMES = 4
-"""A speed is the mean over the last tick, if that has no more frames than this."""
-
-_STATE_FRAMES = _HISTORY_TICKS + _SPEED_FRAMES
-
-_NUM_SPEEDS = 4
-"""`describe_motion` begins with the speeds to the right, down, left and up."""
-
-_SUMMARY_INDICES = [*range(_NUM_SPEEDS), _NUM_SPEEDS + _HISTORY_TICKS - 1]
-"""Indices into the result of `describe_motion`: the four speeds, and the agreement with the longest heading."""
+_NUM_UNUSUAL_PATCHES = GRID
+"""The appearance cue is the mean distance of this many patches."""
 
 _SMOOTHING_RADIUS = 5
 """Scores are smoothed over this many frames to either side. A stream gives the same scores with this much delay."""
 
 
 class MemoryState(NamedTuple):
-    """The state of a stream: `PatchCues.remember`, and the flow, ticks, cues and padding mask of the last frames."""
+    """The state of a stream. In the shapes, T is `HISTORY_FRAMES`: the latest frames, or zeros before the first.
 
-    before: tuple[Tensor, Tensor] | None
+    Attributes:
+        previous_frame: the last grey image and its time, from `PatchCues.remember`; None before the first frame.
+        flow: the optical flow of the patches, [B,T,2P].
+        ticks: the time since the previous frame, [B,T,1].
+        cues: before smoothing, [B,T,7].
+        real: 1 for a frame of the stream, and 0 before its first, [B,T].
+    """
+
+    previous_frame: tuple[Tensor, Tensor] | None
     flow: Tensor
     ticks: Tensor
     cues: Tensor
@@ -72,19 +87,20 @@ class NormalMemory(FittedLayer):
             raise ConfigError("model.anomaly=memory gives one anomaly score and nothing else. Choose outputs=[…].")
         self.output = outputs[0].name
         self.frames = PatchCues(encoder)
-        self.motions = MemoryBank(4096, width=5, neighbours=5)
-        self.gains = nn.Parameter(torch.ones(_CUE_COUNT))
-        self.register_buffer("usual", torch.zeros(_CUE_COUNT))
+        self.motions = MemoryBank(4096, width=len(SUMMARY_INDICES), neighbours=5)  # `set_tick` changes its width
+        self.gains = nn.Parameter(torch.ones(_NUM_CUES))
+        self.register_buffer("usual", torch.zeros(_NUM_CUES))
         self.register_buffer("is_fitted", torch.zeros(()))
 
     def set_tick(self, tick_s: Tensor | None) -> None:
         """Set `PatchCues.tick_s`. This clears the memory bank of motion, whose speeds are measured per tick."""
         self.frames.tick_s = None if tick_s is None else tick_s.to(self.usual, copy=True)
         self.counts_time = tick_s is not None
-        num_headings = _HISTORY_TICKS if self.counts_time else 1
-        self.motions.entries = self.usual.new_zeros(len(self.motions.entries), _NUM_SPEEDS + num_headings)
+        num_headings = NUM_HEADINGS if self.counts_time else 1
+        self.motions.entries = self.usual.new_zeros(len(self.motions.entries), NUM_SPEEDS + num_headings)
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any, **kwargs: Any) -> None:
+        """Give the memory bank of motion the width of the stored one, and then load the weights."""
         if prefix + "motions.entries" in state_dict:
             self.set_tick(state_dict.get(prefix + "frames.tick_s"))
         super()._load_from_state_dict(state_dict, prefix, *args, **kwargs)
@@ -95,78 +111,84 @@ class NormalMemory(FittedLayer):
 
     def describe_frames(self, batch: Batch) -> Tensor:
         """Return the smoothed `CUES` [B,T,7]."""
-        appearance, flow, ticks = self.frames(batch)
-        cues = self._measure_cues(appearance, flow, ticks, batch["frame_real"], new_frames=slice(None))
+        patch_distances, flow, ticks = self.frames(batch)
+        cues = self._measure_cues(patch_distances, flow, ticks, batch["frame_real"], num_past_frames=0)
         return _smooth(cues, batch["frame_real"])
 
-    def _measure_cues(self, appearance: Tensor, flow: Tensor, ticks: Tensor, real: Tensor, new_frames: slice) -> Tensor:
-        """Return the `CUES` of the new frames. The first frame of a video has no motion that could be unusual.
+    def _measure_cues(
+        self, patch_distances: Tensor, flow: Tensor, ticks: Tensor, real: Tensor, num_past_frames: int
+    ) -> Tensor:
+        """Return the cues [B,T,7] before smoothing.
 
-        Early in a recording, the heading is a mean over few ticks. It is compared with normal headings of that length.
+        In a stream, ``flow``, ``ticks`` and ``real`` begin with ``num_past_frames`` of history. ``patch_distances``
+        [B,T,P] and the result cover only the frames after these.
         """
-        has_previous = F.pad(real.to(flow), (1, 0))[:, :-1]
-        if not self.counts_time:
-            motion = describe_motion(flow, ticks * real[..., None])[:, new_frames]
-            motion_distance = self.motions(motion[..., _SUMMARY_INDICES])
-        else:
+        has_previous = F.pad(real.to(flow), (1, 0))[:, :-1]  # if not, a frame has no motion that could be unusual
+        if self.counts_time:
             ticks = ticks * (real * has_previous)[..., None]
-            motion = describe_motion(flow, ticks)[:, new_frames]
-            motion_distance = self.motions(motion, _weigh_motion_features(ticks, new_frames))
-        appearance_distance = appearance.topk(GRID).values.mean(2)  # over the most unusual patches
-        distances = torch.stack([appearance_distance, motion_distance * has_previous[:, new_frames]], 2)
-        return torch.cat([distances, motion[..., _SUMMARY_INDICES]], 2)
+            motion = describe_motion(flow, ticks)[:, num_past_frames:]
+            motion_distance = self.motions(motion, weigh_motion_features(ticks, first_frame=num_past_frames))
+        else:
+            motion = describe_motion(flow, ticks * real[..., None])[:, num_past_frames:]
+            motion_distance = self.motions(motion[..., SUMMARY_INDICES])
+        appearance_distance = patch_distances.topk(_NUM_UNUSUAL_PATCHES).values.mean(2)
+        distances = torch.stack([appearance_distance, motion_distance * has_previous[:, num_past_frames:]], 2)
+        return torch.cat([distances, motion[..., SUMMARY_INDICES]], 2)
 
     def score(self, cues: Tensor) -> Tensor:
         """Return the scores [...] of cues [...,7]: the larger of appearance and motion, so neither hides the other."""
-        appearance_score, motion_score = self._score_parts(cues)
-        return torch.maximum(appearance_score, motion_score) if self.counts_time else appearance_score + motion_score
+        appearance_score, motion_score = self._score_appearance_and_motion(cues)
+        if not self.counts_time:  # the weights of release 0.6.0 use the sum
+            return appearance_score + motion_score
+        return torch.maximum(appearance_score, motion_score)
 
-    def _score_parts(self, cues: Tensor) -> tuple[Tensor, Tensor]:
+    def _score_appearance_and_motion(self, cues: Tensor) -> tuple[Tensor, Tensor]:
         weighted = self.gains * (cues.to(self.usual) - self.usual)
-        return weighted[..., 0], weighted[..., 1:].sum(-1)  # appearance, motion
+        return weighted[..., 0], weighted[..., 1:].sum(-1)
 
     def initial_state(self, batch: int) -> MemoryState:
         """Return the initial state of ``batch`` streams."""
-        zeros = partial(self.usual.new_zeros, batch, _STATE_FRAMES)
-        return MemoryState(before=None, flow=zeros(2 * GRID**2), ticks=zeros(1), cues=zeros(_CUE_COUNT), real=zeros())
+        return MemoryState(
+            previous_frame=None,
+            flow=self.usual.new_zeros(batch, HISTORY_FRAMES, 2 * GRID**2),
+            ticks=self.usual.new_zeros(batch, HISTORY_FRAMES, 1),
+            cues=self.usual.new_zeros(batch, HISTORY_FRAMES, _NUM_CUES),
+            real=self.usual.new_zeros(batch, HISTORY_FRAMES),
+        )
 
     def step(self, frames: Batch, state: MemoryState) -> tuple[dict[str, Tensor], MemoryState]:
-        """Continue a stream by one or more frames."""
-        new_frames = slice(_STATE_FRAMES, None)
-        appearance, flow, ticks = self.frames(frames, state.before)
-        real = F.pad(state.real, (0, flow.shape[1]), value=1)
-        flow = torch.cat([state.flow, flow], 1)
-        ticks = torch.cat([state.ticks, ticks], 1)
-        cues = self._measure_cues(appearance, flow, ticks, real, new_frames)
-        outputs = {self.output + CUES: cues}
+        """Continue a stream by one or more frames. The outputs are their cues, locations and delayed scores."""
+        patch_distances, new_flow, new_ticks = self.frames(frames, state.previous_frame)
+
+        # Append the new frames to the history.
+        real = F.pad(state.real, (0, new_flow.shape[1]), value=1)
+        flow = torch.cat([state.flow, new_flow], 1)
+        ticks = torch.cat([state.ticks, new_ticks], 1)
+        new_cues = self._measure_cues(patch_distances, flow, ticks, real, num_past_frames=HISTORY_FRAMES)
+        cues = torch.cat([state.cues, new_cues], 1)
+
+        outputs = {self.output + CUES: new_cues}
         if "affine" in frames:
-            outputs[self.output + LOCATION_SUFFIX] = self._locate(frames, appearance, flow[:, new_frames], cues)
-        cues = torch.cat([state.cues, cues], 1)
-        outputs[self.output] = self.score(_smooth(cues, real, ahead=0))[:, new_frames]
+            patch = self._find_anomalous_patch(patch_distances, flow[:, HISTORY_FRAMES:], new_cues)
+            outputs[self.output + LOCATION_SUFFIX] = _locate_patch(patch, frames)
+        outputs[self.output] = self.score(_smooth(cues, real, lookahead=0))[:, HISTORY_FRAMES:]
         next_state = MemoryState(
-            before=self.frames.remember(frames),
-            flow=flow[:, -_STATE_FRAMES:],
-            ticks=ticks[:, -_STATE_FRAMES:],
-            cues=cues[:, -_STATE_FRAMES:],
-            real=real[:, -_STATE_FRAMES:],
+            previous_frame=self.frames.remember(frames),
+            flow=flow[:, -HISTORY_FRAMES:],
+            ticks=ticks[:, -HISTORY_FRAMES:],
+            cues=cues[:, -HISTORY_FRAMES:],
+            real=real[:, -HISTORY_FRAMES:],
         )
         return outputs, next_state
 
-    def _locate(self, frames: Batch, appearance: Tensor, flow: Tensor, cues: Tensor) -> Tensor:
-        """Return the position (`LOCATION_SUFFIX`) of the most unusual patch or, if motion scores higher, of the fastest
-        one.
-        """
-        appearance_score, motion_score = self._score_parts(cues)
-        speeds = torch.unflatten(flow, 2, (2, -1)).square().sum(2)
-        patch = torch.where(appearance_score > motion_score, appearance.argmax(2), speeds.argmax(2)).cpu()
-        height, width = frames["video"].shape[-2:]
-        x = (patch % GRID + 0.5) * width / GRID
-        y = (patch // GRID + 0.5) * height / GRID
-        to_recording = frames["affine"].cpu().inverse().float()
-        return torch.stack([x - 0.5, y - 0.5, torch.ones_like(x)], 2).matmul(to_recording.mT)[..., :2]
+    def _find_anomalous_patch(self, patch_distances: Tensor, flow: Tensor, cues: Tensor) -> Tensor:
+        """Return the index [B,T] of the most unusual patch or, if motion scores higher, of the fastest one."""
+        appearance_score, motion_score = self._score_appearance_and_motion(cues)
+        squared_speeds = torch.unflatten(flow, 2, (2, -1)).square().sum(2)
+        return torch.where(appearance_score > motion_score, patch_distances.argmax(2), squared_speeds.argmax(2)).cpu()
 
     def revise_answers(self, values: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Score a recording again without the delay of a stream."""
+        """Score a whole recording again from its streamed cues [T,7], with centred smoothing and thus no delay."""
         cues = values[self.output + CUES][None]
         cues = _smooth(cues, torch.ones_like(cues[..., 0]))[0]
         return values | {
@@ -176,50 +198,25 @@ class NormalMemory(FittedLayer):
         }
 
 
-def _weigh_motion_features(ticks: Tensor, new_frames: slice) -> Tensor:
-    """Return the weights [B,T,28] of `describe_motion` in a distance: all speeds, and the longest heading so far."""
-    elapsed_ticks = _stack_recent(ticks)[:, new_frames].sum(2).clamp(max=_HISTORY_TICKS)
-    heading_lengths = torch.arange(1, _HISTORY_TICKS + 1).to(elapsed_ticks)
-    heading_weights = (1 - (elapsed_ticks - heading_lengths).abs()).relu()  # interpolates between two lengths
-    return F.pad(heading_weights, (_NUM_SPEEDS, 0), value=1)
+def _locate_patch(patch: Tensor, frames: Batch) -> Tensor:
+    """Return the centres of the patches with the indices [B,T], as x and y [B,T,2] in the recording's pixels."""
+    height, width = frames["video"].shape[-2:]
+    x = (patch % GRID + 0.5) * width / GRID
+    y = (patch // GRID + 0.5) * height / GRID
+    homogeneous = torch.stack([x - 0.5, y - 0.5, torch.ones_like(x)], 2)  # pixel centres lie at whole numbers
+    input_to_recording = frames["affine"].cpu().inverse().float()
+    return homogeneous.matmul(input_to_recording.mT)[..., :2]
 
 
-def describe_motion(flow: Tensor, ticks: Tensor) -> Tensor:
-    """Return motion features [B,T,28] in pixels per tick, from the flow [B,T,2P] and its ticks [B,T,1] (0: no flow).
+def _smooth(cues: Tensor, real: Tensor, lookahead: int = _SMOOTHING_RADIUS) -> Tensor:
+    """Return the Gaussian moving mean of cues [B,T,7] over the frames that are ``real`` [B,T].
 
-    The highest speeds to the right, down, left and up come first. The rest say how well the motion agrees with its
-    heading, which is its mean over the last 1 to 24 ticks.
+    The window ends ``lookahead`` frames after each frame. By default it is centred, and with 0 it is causal.
     """
-    velocities = _average_recent(flow / ticks.clamp(min=1e-3), ticks, longest=1, frames=_SPEED_FRAMES)
-    velocities = torch.unflatten(velocities[:, :, 0], 2, (2, -1))
-    # A speed is the mean of the three fastest patches, [B,T,2]: along x and along y.
-    forwards = velocities.topk(3).values.mean(3)
-    backwards = (-velocities).topk(3).values.mean(3)
-    velocity = forwards - backwards
-    headings = _average_recent(velocity, ticks, longest=_HISTORY_TICKS, frames=_HISTORY_TICKS)
-    agreement = (velocity[:, :, None] * headings).sum(3)
-    signed_root = agreement / (agreement.abs() + 1e-4).sqrt()  # which has the unit of a speed
-    return torch.cat([forwards, backwards, signed_root], 2)
-
-
-def _stack_recent(values: Tensor, frames: int = _HISTORY_TICKS) -> Tensor:
-    """For values [B,T,D], return those of each frame and of the frames before it, or zeros: [B,T,frames,D]."""
-    padded = F.pad(values, (0, 0, frames, 0))
-    return torch.stack([padded.narrow(1, frames - back, values.shape[1]) for back in range(frames)], 2)
-
-
-def _average_recent(values: Tensor, ticks: Tensor, longest: int, frames: int) -> Tensor:
-    """Return the means [B,T,longest,D] of values [B,T,D] over the last 1 to ``longest`` ticks, within ``frames``."""
-    durations = _stack_recent(ticks, frames).mT  # [B,T,1,frames]
-    spans = torch.arange(1, longest + 1).to(ticks)[:, None]
-    weights = torch.minimum(spans - (durations.cumsum(3) - durations), durations).relu()
-    return weights @ _stack_recent(values, frames) / weights.sum(3, keepdim=True).clamp(min=1e-6)
-
-
-def _smooth(cues: Tensor, real: Tensor, ahead: int = _SMOOTHING_RADIUS) -> Tensor:
-    """Return the weighted moving mean of cues [B,T,D] over the frames that are ``real`` [B,T]."""
-    gaussian = (-2 * torch.linspace(-1, 1, 2 * _SMOOTHING_RADIUS + 1, device=real.device).square()).exp()
-    masked_cues = F.pad(cues, (0, 1), value=1) * real[..., None]  # the extra channel sums the weights
-    padded = F.pad(masked_cues, (0, 0, 2 * _SMOOTHING_RADIUS - ahead, ahead))
+    window_length = 2 * _SMOOTHING_RADIUS + 1
+    gaussian = (-2 * torch.linspace(-1, 1, window_length, device=real.device).square()).exp()
+    masked_cues = F.pad(cues, (0, 1), value=1) * real[..., None]  # the extra channel of ones sums the weights
+    lookback = window_length - 1 - lookahead
+    padded = F.pad(masked_cues, (0, 0, lookback, lookahead))
     sums = F.conv2d(padded[:, None], gaussian.view(1, 1, -1, 1))[:, 0]
     return sums[..., :-1] / sums[..., -1:].clamp(min=1e-6)

@@ -1,7 +1,9 @@
 """The temporal stage: temporal refinement of per-frame masks with the masks of neighbouring frames.
 
 - ``cues`` reduces images and masks to the stage's low-resolution input features.
-- ``stage`` is the network, for clips, whole videos and streams.
+- ``stage`` is the network, which computes the weights of each frame's ``neighbours``.
+- ``fade_out`` reduces these weights where the masks move too much, and ``blending`` applies them.
+- ``whole_video`` runs the stage over a video of any length.
 - ``views`` warps frames for the stages of release 0.5.0.
 """
 

@@ -10,6 +10,13 @@ CUE_SIDE = 24
 GRID_SIDE = 12
 """The side lengths at which images are read, masks are read, frames are compared, and blending weights are computed."""
 
+NUM_IMAGE_CUES = 2
+"""The channels of `compute_image_cues`: brightness and texture."""
+
+NUM_DIFFERENCES = 6
+NUM_IMAGE_DIFFERENCES = 4
+"""The channels of `compare_frames`: two each for brightness, texture and mask. The first four concern the image."""
+
 _FLOOR = 0.02
 """This is added before a logarithm, so that the noise of black or flat regions is not amplified."""
 
@@ -58,23 +65,32 @@ def compare_frames(cues: Tensor) -> tuple[Tensor, Tensor]:
         The log differences [N,D,6,12,12] in brightness, texture and mask, each per position and as a mean over the
         structures; and where any of the neighbours shows a structure, [N,1,12,12].
     """
-    changes = (cues - cues[:, :1]).abs()
-    mask_change = changes[:, :, 2:].sum(2, keepdim=True)
-    foreground = cues[:, :, 3:].sum(2).amax(1, keepdim=True)
-    changes = F.avg_pool2d(torch.cat([changes[:, :, :2], mask_change], 2).flatten(1, 2), CUE_SIDE // GRID_SIDE)
+    num_neighbours = cues.shape[1]
+    cue_changes = (cues - cues[:, :1]).abs()
+    mask_change = cue_changes[:, :, NUM_IMAGE_CUES:].sum(2, keepdim=True)
+    changes = torch.cat([cue_changes[:, :, :NUM_IMAGE_CUES], mask_change], 2)  # [N,D,3,24,24]
+    changes = F.avg_pool2d(changes.flatten(1, 2), CUE_SIDE // GRID_SIDE)  # [N,D*3,12,12]
+
+    structure_probabilities = cues[:, :, NUM_IMAGE_CUES + 1 :]  # all classes but the background
+    foreground = structure_probabilities.sum(2).amax(1, keepdim=True)
     foreground = F.avg_pool2d(foreground, CUE_SIDE // GRID_SIDE)
-    local_and_mean = torch.stack([changes, average_over(changes, foreground).expand_as(changes)], 2)
-    return (local_and_mean.reshape(-1, cues.shape[1], 6, GRID_SIDE, GRID_SIDE) + _FLOOR).log() + 2, foreground
+
+    mean_changes = average_over(changes, foreground).expand_as(changes)
+    local_and_mean = torch.stack([changes, mean_changes], 2)  # [N,D*3,2,12,12]
+    differences = local_and_mean.reshape(-1, num_neighbours, NUM_DIFFERENCES, GRID_SIDE, GRID_SIDE)
+    return (differences + _FLOOR).log() + 2, foreground
 
 
 def measure_mask_changes(masks: Tensor, previous: Tensor) -> Tensor:
     """Return the area in which two `compute_mask_cues` [N,K,24,24] differ, and the sum of their areas, [N,2]."""
     # The masks are sharpened, because the diffuse probabilities of an uncertain network would hide any movement.
     masks, previous = ((8 * probabilities).softmax(1)[:, 1:] for probabilities in (masks, previous))
-    return torch.stack([(masks - previous).abs().sum((1, 2, 3)), (masks + previous).sum((1, 2, 3)) + 1], 1)
+    differing_area = (masks - previous).abs().sum((1, 2, 3))
+    total_area = (masks + previous).sum((1, 2, 3)) + 1
+    return torch.stack([differing_area, total_area], 1)
 
 
-def pool_overlap(steps: Tensor) -> Tensor:
+def pool_overlap(mask_changes: Tensor) -> Tensor:
     """Return the soft Dice [...] of consecutive masks, over several `measure_mask_changes` [...,D,2]."""
-    difference, area = steps.sum(-2).unbind(-1)
-    return 1 - difference / area.clamp(min=1e-4)
+    differing_area, total_area = mask_changes.sum(-2).unbind(-1)
+    return 1 - differing_area / total_area.clamp(min=1e-4)

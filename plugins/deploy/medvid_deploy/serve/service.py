@@ -23,7 +23,8 @@ from typing import Any
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 
-from medvid.apply import check_positions, predict_into
+from medvid.apply import check_positions
+from medvid.apply.case_files import predict_into
 from medvid.audience import address_visitor
 from medvid.media.formats import collect_format_notes
 from medvid.media.held import cache_frames

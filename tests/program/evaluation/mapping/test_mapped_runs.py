@@ -112,7 +112,8 @@ def test_prompts_point_at_the_classes_of_the_model(medvid, chambers, tmp_path, m
         return follow(self, *arguments)
 
     monkeypatch.setattr(Prompted, "batches", noting)
-    monkeypatch.setattr("medvid.evaluation.evaluator._score_baselines", lambda *_: {})  # they have the data's classes
+    # The baselines have the data's classes.
+    monkeypatch.setattr("medvid.evaluation.evaluator.record._score_baselines", lambda *_: {})
     own = OutputSpec(name="mask", task="segmentation", classes=("background", "la", "rv", "ra"))
     medvid("evaluate", saved(tmp_path / "m", "medivista-sam", own), *chambers, "evaluate.prompt=box")
     assert given == {3}
