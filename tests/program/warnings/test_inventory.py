@@ -21,7 +21,7 @@ TESTS = {
     f"{HERE}/test_slopes.py::test_the_examples_support_the_claim": ["measurement_warnings"],
     f"{HERE}/test_changes.py::test_harmless_changes_rarely_break_a_model": ["_list_significant_harms"],
     f"{HERE}/test_baselines.py::test_a_model_that_guesses_rarely_beats_the_constant": [
-        "_compare_with_baselines",
+        "compare_with_baselines",
         "describe_weak_lead",
     ],
     f"{HERE}/test_exchanged.py::test_guesses_rarely_look_exchanged": ["warn_of_exchanged_classes"],
@@ -43,9 +43,17 @@ TESTS = {
     "tests/program/experiments/cv/test_pooled.py::test_what_holds_for_all_folds_is_said_once": ["_list_fold_warnings"],
     "tests/program/statistics/test_statistics.py::test_few_patients_are_said_to_be_few": [
         "warn_of_few_patients",
-        "_warn_of_narrow_interval",
+        "warn_if_few_patients",
     ],
     "tests/program/prediction/test_decisions.py": ["list_model_warnings"],
+    "plugins/deploy/tests/test_export.py::test_the_script_decides_and_cautions_as_medvid_does": [
+        "predict.list_cautions"
+    ],
+    "plugins/deploy/tests/test_publish.py": [
+        "_list_training_caveats",
+        "_list_evaluation_caveats",
+        "_list_setting_caveats",
+    ],
     f"{HERE}/test_inputs.py::test_dark_frames_are_not_called_black": ["list_input_warnings"],
     f"{HERE}/test_inputs.py::test_the_time_axis_may_be_the_last": ["_check_axes"],
     f"{HERE}/test_inputs.py::test_a_frame_rate_is_far_from_those_of_training": ["note_frame_rate_mismatch"],
