@@ -18,7 +18,7 @@ from medvid.cli.main import main
 from medvid.system.progress import Progress
 from medvid.testing.subject import find_heavy_imports
 from medvid_clinic.collect import kinds, scan
-from medvid_clinic.collect.records import read_record
+from medvid_clinic.collect.inspection import read_record
 from medvid_core.data.readers import read_images
 from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows
@@ -151,7 +151,7 @@ def regions(*specs):
 )
 def test_kinds(elements, kind, against):
     record = read_record(write("a", **elements))
-    assert (record.kind, [*record.against]) == (kind, against)
+    assert (record.kind, [*record.exclusions]) == (kind, against)
 
 
 @pytest.mark.parametrize("tint", [(1, 1, 1), (1, 0.75, 0.4), (0.8, 0.8, 1)])
@@ -169,12 +169,12 @@ def test_flow_is_told_from_tints_logos_and_traces(tint, jet):
 
 def test_a_real_grey_cine_stored_in_colour():
     record = read_record(examples.get_path("ybr_color"))
-    assert (record.kind, record.against, record.frames, record.metadata["vendor"]) == ("cine", {}, 30, "sonosite")
+    assert (record.kind, record.exclusions, record.frames, record.metadata["vendor"]) == ("cine", {}, 30, "sonosite")
 
 
 def test_files_with_one_fault_have_one_reason_whatever_their_sizes():
     paths = [write(str(frames), pixels=noise(0, frames), NumberOfFrames=20) for frames in (10, 12)]
-    (reason,) = {read_record(path).against[""] for path in paths}
+    (reason,) = {read_record(path).exclusions[""] for path in paths}
     assert reason.startswith("The DICOM file declares more frames than it holds")
     with pytest.raises(DataError, match=f"The DICOM file of {paths[0].stat().st_size:,} bytes declares"):
         Media("dicom", (paths[0],)).read_header()
@@ -447,7 +447,7 @@ def test_the_printed_commands_work(name, capsys):
 
 @pytest.mark.slow
 def test_processes_that_read_files_import_no_torch():
-    assert "torch" not in find_heavy_imports(("medvid_clinic.collect.records",))
+    assert "torch" not in find_heavy_imports(("medvid_clinic.collect.inspection",))
 
 
 def test_slices_of_cardiac_mr_read_back_as_they_were_listed(capsys):

@@ -63,16 +63,13 @@ def run(arguments: argparse.Namespace) -> None:
     results = read_results(arguments.results, table_format.is_per_study)
     if task == VIEW:
         predictions = get_view_predictions(results, arguments.column)
-    elif task in FINDINGS:
+    elif task in FINDINGS:  # present or absent, such as aortic stenosis
         predictions = get_binary_predictions(results, task, arguments.column, arguments.threshold)
     else:
         predictions = get_numeric_predictions(results, task, arguments.column)
     rows = _build_rows(predictions, table_format, results)
     results.notes.extend(_describe_coverage(rows, table_format, arguments.truth))
-    files: dict[Path, Rows] = {}
-    for row in rows:
-        name = f"{arguments.name}_{row.pop(VIEW).lower()}" if table_format.has_file_per_view else arguments.name
-        files.setdefault(arguments.out / dataset / task / f"{name}.csv", []).append(row)
+    files = _divide_into_files(rows, table_format, arguments.out / dataset / task, arguments.name)
     if existing := next((path for path in files if path.exists()), None):
         raise DataError(f"{existing} exists already. Choose another --name or --out.")
     if dataset == "EchoNet-Dynamic":
@@ -95,7 +92,9 @@ def _parse_task(arguments: argparse.Namespace) -> tuple[str, str]:
             f"CardioBench has no {arguments.task}. It has: {', '.join(map('/'.join, tasks_by_name.values()))}."
         )
     dataset, task = tasks_by_name[arguments.task.lower()]
-    if not re.fullmatch(r"[A-Za-z0-9-]+", arguments.name) or re.search("a[234]c", arguments.name.lower()):
+    has_allowed_characters = re.fullmatch(r"[A-Za-z0-9-]+", arguments.name)
+    names_a_view = re.search("a[234]c", arguments.name.lower())
+    if not has_allowed_characters or names_a_view:
         raise ConfigError(
             f"--name {arguments.name}: CardioBench ignores or misreads files with an underscore or a view in their "
             "name. Use letters, digits and -, such as my-model."
@@ -106,35 +105,53 @@ def _parse_task(arguments: argparse.Namespace) -> tuple[str, str]:
 
 
 def _build_rows(predictions: Predictions, table_format: TableFormat, results: ResultTable) -> Rows:
-    """Return one row per key and view; a number that belongs to a patient is the mean over the patient's videos."""
+    """Return CardioBench's rows, one per key and view, such as ``{"FileName": "x.avi", "EF_pred": 55, "view": "A4C"}``.
+
+    The *key* is CardioBench's name for a video or patient, and is derived from the case id.
+    """
     if not predictions:
         raise DataError(f"No case of {results.folder} has a number for this task. Name another --column.")
-    cases: dict[tuple[str, str], list[str]] = {}
-    for name in predictions:
-        cases.setdefault((table_format.extract_key(name), table_format.extract_view(name)), []).append(name)
+    case_ids_by_row: dict[tuple[str, str], list[str]] = {}
+    for case_id in predictions:
+        key = table_format.extract_key(case_id)
+        view = table_format.extract_view(case_id)
+        case_ids_by_row.setdefault((key, view), []).append(case_id)
     rows = []
-    for (key, view), names in sorted(cases.items()):
-        cells = predictions[names[0]]
-        if len(names) > 1:
-            # Several videos have this key. Only a single number per patient can be averaged, not a decision or a view.
-            if not table_format.is_per_study or len(cells) > 1:
-                advice = (
-                    "Give them one study_id, and set study.pool=mean"
-                    if table_format.is_per_study
-                    else "Keep one of them"
-                )
-                raise DataError(
-                    f"{join_truncated(names)} have the same {table_format.key}, {key}, which takes one prediction. "
-                    f"{advice}."
-                )
-            cells = {column: statistics.fmean(predictions[name][column] for name in names) for column in cells}
-        row = {table_format.key: key, **cells}
+    for (key, view), case_ids in sorted(case_ids_by_row.items()):
+        row = {table_format.key: key, **_combine_cases(predictions, case_ids, table_format, key)}
         if view:
             row[VIEW] = view
         rows.append(row)
     if len(rows) < len(predictions):
         results.notes.append("The prediction for a patient is the mean over the patient's videos.")
     return rows
+
+
+def _combine_cases(
+    predictions: Predictions, case_ids: list[str], table_format: TableFormat, key: str
+) -> dict[str, Any]:
+    """Return the prediction for the cases that share a row. Only a single number per patient can be averaged."""
+    first_cells = predictions[case_ids[0]]
+    if len(case_ids) == 1:
+        return first_cells
+    conflict = f"{join_truncated(case_ids)} have the same {table_format.key}, {key}, which takes one prediction."
+    if not table_format.is_per_study:
+        raise DataError(f"{conflict} Keep one of them.")
+    is_class_prediction = len(first_cells) > 1  # a decision and its probabilities
+    if is_class_prediction:
+        raise DataError(f"{conflict} Give them one study_id, and set study.pool=mean.")
+    return {column: statistics.fmean(predictions[case_id][column] for case_id in case_ids) for column in first_cells}
+
+
+def _divide_into_files(rows: Rows, table_format: TableFormat, folder: Path, model_name: str) -> dict[Path, Rows]:
+    """Return the rows of each file: all in ``MODEL.csv``, or in ``MODEL_VIEW.csv`` without a column for the view."""
+    if not table_format.has_file_per_view:
+        return {folder / f"{model_name}.csv": rows}
+    files: dict[Path, Rows] = {}
+    for row in rows:
+        path = folder / f"{model_name}_{row[VIEW].lower()}.csv"
+        files.setdefault(path, []).append({column: cell for column, cell in row.items() if column != VIEW})
+    return files
 
 
 def _describe_coverage(rows: Rows, table_format: TableFormat, truth: Path | None) -> Iterator[str]:
@@ -150,6 +167,7 @@ def _describe_coverage(rows: Rows, table_format: TableFormat, truth: Path | None
     notes: list[Note] = []
     table = read_table(truth, (column,), notes=notes)
     yield from map(str, notes)
+    # EchoNet-Pediatric's splits are folds, of which 0 is the test fold.
     test_keys = {row[column] for _, row in table if row.get("split", "test").lower() in ("test", "0")}
     keys = {row[table_format.key] for row in rows}
     if not keys & test_keys:
@@ -167,16 +185,19 @@ def _build_file_list(results: ResultTable, truth: Path | None, copy_path: Path) 
     CardioBench finds no test rows in the original, which says ``TEST``. The result is empty if the copy exists already,
     or if the original cannot be found.
     """
-    root = results.record.get("dataset", {}).get("root")
-    table = truth or (Path(root) / copy_path.name if root else None)
     reason = "CardioBench finds no test rows unless the Split of FileList.csv is in lower case."
-    if copy_path.exists() or table is None or not table.is_file():
-        results.notes.append(
-            reason if copy_path.exists() else f"{reason} With --truth FileList.csv, such a copy is written."
-        )
+    if copy_path.exists():
+        results.notes.append(reason)
+        return {}
+    dataset_root = results.record.get("dataset", {}).get("root")
+    original = truth
+    if original is None and dataset_root:
+        original = Path(dataset_root) / copy_path.name
+    if original is None or not original.is_file():
+        results.notes.append(f"{reason} With --truth FileList.csv, such a copy is written.")
         return {}
     results.notes.append(f"{reason} Give it {copy_path}.")
-    header, *lines = (cells for _, cells in read_lines(table, {}, []))
+    header, *lines = (cells for _, cells in read_lines(original, expected_columns={}, notes=[]))
     rows = []
     for line in lines:
         cells_by_column = zip(header, line, strict=False)

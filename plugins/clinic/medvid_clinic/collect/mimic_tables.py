@@ -13,6 +13,7 @@ from statistics import fmean
 from medvid_core.errors import DataError
 from medvid_standard.formats import parse_numbers
 
+# The file names of the tables, without their suffix.
 RECORDS = "echo-record-list"
 STUDIES = "echo-study-list"
 MEASUREMENTS = "structured-measurement"
@@ -27,7 +28,10 @@ FIELDS = {
     "lvpwd": ("inf_lat_thickness",),
     "la_volume": ("la_vol",),
 }
-"""Measurement → the report fields that hold it, in order of preference. Two fields in one string are a range."""
+"""Measurement → the report fields that hold it, in order of preference.
+
+``"lvef lvef_upper"`` is a range: the mean of those two fields is taken.
+"""
 
 _WALL_FIELDS = ("septal_thickness", "inf_lat_thickness")
 _MAX_WALL_CM = 3  # larger wall thicknesses were entered in mm
@@ -61,19 +65,20 @@ def iterate_rows(root: Path, name: str, *columns: str) -> Iterator[tuple[str, ..
     """
     if (path := find_table(root, name)) is None:
         raise DataError(f"{root} has no {name}.csv or {name}.csv.gz. Download it from MIMIC-IV-ECHO 1.0 or later.")
+    open_file = gzip.open if path.suffix == ".gz" else open
     try:
-        with (gzip.open if path.suffix == ".gz" else open)(path, "rt", encoding="utf-8-sig", newline="") as file:
+        with open_file(path, "rt", encoding="utf-8-sig", newline="") as file:
             header_line = next(file, "")
-            lines = csv.reader(
-                itertools.chain([header_line], file), delimiter=max(",;\t", key=header_line.count), strict=True
-            )
+            delimiter = max(",;\t", key=header_line.count)
+            lines = csv.reader(itertools.chain([header_line], file), delimiter=delimiter, strict=True)
             header = [column.strip().lower() for column in next(lines, [])]
             if absent := [column for column in columns if column not in header]:
                 raise DataError(
                     f"{path} has no column {absent[0]}; it has {', '.join(header)}. Use the table of MIMIC-IV-ECHO 1.0 "
                     "or later, or rename the column."
                 )
-            yield from map(operator.itemgetter(*map(header.index, columns)), filter(None, lines))
+            pick_cells = operator.itemgetter(*(header.index(column) for column in columns))
+            yield from (pick_cells(line) for line in lines if line)
     except (EOFError, IndexError, UnicodeDecodeError, csv.Error, gzip.BadGzipFile, zlib.error) as error:
         raise DataError(f"{path} is cut off or damaged. Download it again.") from error
 
@@ -85,15 +90,19 @@ def get_measurement(report: Mapping[str, str], name: str) -> tuple[float | None,
     """
     reason = "not filled in"
     for source in FIELDS.get(name, (name,)):
-        fields = [field for field in source.split() if field in report]
-        if values := [value for field in fields for value in _parse_plausible_values(field, report[field])]:
-            return fmean(values), f"from {source.split()[0]}"
-        if fields:
+        source_fields = source.split()  # one field, or the two ends of a range
+        filled_fields = [field for field in source_fields if field in report]
+        values = [value for field in filled_fields for value in _parse_plausible_values(field, report[field])]
+        if values:
+            return fmean(values), f"from {source_fields[0]}"
+        if filled_fields:
             reason = "implausible or not a number"
     return None, reason
 
 
 def _parse_plausible_values(field: str, text: str) -> list[float]:
     low, high = _PLAUSIBLE_RANGES.get(field, (-math.inf, math.inf))
-    in_cm = [value / 10 if field in _WALL_FIELDS and value > _MAX_WALL_CM else value for value in parse_numbers(text)]
-    return [value for value in in_cm if low <= value <= high]
+    values = parse_numbers(text)
+    if field in _WALL_FIELDS:
+        values = [value / 10 if value > _MAX_WALL_CM else value for value in values]
+    return [value for value in values if low <= value <= high]

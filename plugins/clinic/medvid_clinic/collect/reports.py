@@ -8,6 +8,7 @@ Biplane values are preferred, then those from 3D. Values that were measured unde
 excluded, and estimates from a single diameter get separate columns.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
@@ -36,7 +37,7 @@ _METHODS_BY_CODE = {
     METHOD_CODES["teichholz"]: "teichholz",
     "125206": "cube",
 }
-_PREFERRED_METHODS = ("biplane", "3d", "", "a4c", "a2c", "single_plane", "2d", "m_mode", "other")
+_PREFERRED_METHODS = ("biplane", "3d", "", "a4c", "a2c", "single_plane", "2d", "m_mode", "other")  # "": not stated
 _DIAMETER_METHODS = ("teichholz", "teichholz_m_mode", "cube")
 
 
@@ -67,22 +68,31 @@ def extract_measurements(item: Dataset, inherited: Mapping[str, Dataset]) -> Ite
     children = item.get("ContentSequence") or ()
     modifiers = {read_code(child, _NAME): child for child in children if child.get("ValueType") in ("CODE", "TEXT")}
     context = {**inherited, **modifiers}
-    if item.get("ValueType") != "NUM":  # the children of a number are only its inputs, and are skipped
-        for child in children:
-            yield from extract_measurements(child, context)
-    elif quantity_and_method := QUANTITIES_BY_CODE.get(read_code(item, _NAME)):
-        quantity, method = quantity_and_method
-        for measured in item.get("MeasuredValueSequence") or ():
-            factor = _UNIT_FACTORS[quantity.unit].get(read_code(measured, "MeasurementUnitsCodeSequence").lower(), 0.0)
-            # Machines also attach the name of a volume formula to the diameters that go into it. That is not how the
-            # diameter was measured, so the method modifier of a length is ignored.
-            method = method or ("" if quantity.unit == "cm" else _find_method(context))
-            for value in parse_numbers(measured.get("NumericValue")):
-                converted = value * factor
-                reason = _find_exclusion_reason(context, converted, quantity.unit) if factor else "in an unknown unit"
-                yield ReportMeasurement(
-                    quantity.name, method, converted, selected=_SELECTED in modifiers, unusable=reason
-                )
+    if item.get("ValueType") == "NUM":  # the children of a number are only its inputs, and are skipped
+        yield from _read_numeric_item(item, context, is_selected=_SELECTED in modifiers)
+        return
+    for child in children:
+        yield from extract_measurements(child, context)
+
+
+def _read_numeric_item(item: Dataset, context: Mapping[str, Dataset], is_selected: bool) -> Iterator[ReportMeasurement]:
+    """Yield the values of a numeric item, if its quantity is known. ``context`` holds the modifiers that apply."""
+    code = read_code(item, _NAME)
+    if code not in QUANTITIES_BY_CODE:
+        return
+    quantity, method = QUANTITIES_BY_CODE[code]  # the method is empty unless the code itself implies one
+    # Machines also attach the name of a volume formula to the diameters that go into it. That is not how the diameter
+    # was measured, so the method modifier of a length is ignored.
+    is_length = quantity.unit == "cm"
+    for measured in item.get("MeasuredValueSequence") or ():
+        report_unit = read_code(measured, "MeasurementUnitsCodeSequence").lower()
+        factor = _UNIT_FACTORS[quantity.unit].get(report_unit)
+        if not method and not is_length:
+            method = _find_method(context)
+        for number in parse_numbers(measured.get("NumericValue")):
+            value = number * (factor or 0.0)
+            reason = "in an unknown unit" if factor is None else _find_exclusion_reason(context, value, quantity.unit)
+            yield ReportMeasurement(quantity.name, method, value, selected=is_selected, unusable=reason)
 
 
 def _find_method(context: Mapping[str, Dataset]) -> str:
@@ -105,23 +115,29 @@ def _find_exclusion_reason(context: Mapping[str, Dataset], value: float, unit: s
 def build_measurement_columns(study_measurements: Sequence[ReportMeasurement]) -> dict[str, str]:
     """Return a study's measurements as manifest cells: the best method's selected value, or else its mean.
 
-    Volumes and ejection fractions that were estimated from a single diameter get separate columns.
+    Volumes and ejection fractions that were estimated from a single diameter get separate columns. For example::
+
+        {"ejection_fraction": "55", "ejection_fraction_method": "biplane", "ejection_fraction_teichholz": "61"}
     """
     cells = {}
-    for name in (quantity.name for quantity in QUANTITIES):
-        values = {}
-        for method in (*_PREFERRED_METHODS, *_DIAMETER_METHODS):
-            usable = [
-                measurement
-                for measurement in study_measurements
-                if measurement.name == name and measurement.method == method and not measurement.unusable
-            ]
-            selected = [measurement for measurement in usable if measurement.selected]
-            if usable:
-                values[method] = f"{fmean(measurement.value for measurement in selected or usable):g}"
-        for method, value in values.items():
-            if method in _DIAMETER_METHODS:
-                cells[f"{name}_{method}"] = value
-            elif name not in cells:
-                cells |= {name: value, f"{name}_method": method or "not stated"}
+    for quantity in QUANTITIES:
+        name = quantity.name
+        usable_by_method = defaultdict(list)
+        for measurement in study_measurements:
+            if measurement.name == name and not measurement.unusable:
+                usable_by_method[measurement.method].append(measurement)
+
+        best_method = next((method for method in _PREFERRED_METHODS if method in usable_by_method), None)
+        if best_method is not None:
+            cells[name] = _format_mean(usable_by_method[best_method])
+            cells[f"{name}_method"] = best_method or "not stated"
+        for method in _DIAMETER_METHODS:
+            if method in usable_by_method:
+                cells[f"{name}_{method}"] = _format_mean(usable_by_method[method])
     return cells
+
+
+def _format_mean(measurements: Sequence[ReportMeasurement]) -> str:
+    """Return the mean of the measurements that the report marks as selected, or of all if it marks none."""
+    selected = [measurement for measurement in measurements if measurement.selected]
+    return f"{fmean(measurement.value for measurement in selected or measurements):g}"

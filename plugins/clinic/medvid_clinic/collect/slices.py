@@ -5,19 +5,21 @@ several slices. ``data collect`` calls `find_slices` to regroup such frames by t
 same functions that other commands use. Each `SliceCine` then replaces the entries of its files, and is one row of the
 manifest. Files that belong to no cine also become a `SliceCine`, whose record gives the reason to exclude them.
 
-In a file's `Record`, ``against`` holds the reasons to exclude it, ``placed`` is whether its header gives the positions
-of its frames, and ``pixels`` is the hash of its pixel data.
+A `Record` summarises one file. Its ``exclusions`` are the reasons not to use the file, each under the value of
+``--include`` that overrides it, or under `ALWAYS_EXCLUDED`.
 """
 
 import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from medvid.cohort.pseudonyms import pseudonym
 from medvid.system.progress import Progress
+from medvid_clinic.collect.inspection import inspect_frames
 from medvid_clinic.collect.kinds import NOT_ULTRASOUND
-from medvid_clinic.collect.records import ALWAYS_EXCLUDED, Record, inspect_frames, mark_damaged
+from medvid_clinic.collect.records import ALWAYS_EXCLUDED, Record, mark_damaged
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard.datasets import Media, group_into_clips, join_folders, list_clips
@@ -41,6 +43,13 @@ class SliceCine:
     notes: tuple[Note, ...] = ()
 
 
+class _Candidate(NamedTuple):
+    """A file whose frames may belong to slices: its path relative to the root, and its record."""
+
+    name: str
+    record: Record
+
+
 def admit_mr(records: dict[str, Record]) -> None:
     """Accept MR files as cines, unless the export also has ultrasound cines, with which they would be mixed."""
     if any(record.kind in ("cine", "colour") for record in records.values()):
@@ -48,100 +57,117 @@ def admit_mr(records: dict[str, Record]) -> None:
     for record in records.values():
         if record.is_mr and record.kind == "other modality":
             record.kind = "cine" if record.frames > 1 else "still"
-            record.against = {option: why for option, why in record.against.items() if why != NOT_ULTRASOUND}
+            record.exclusions = {option: why for option, why in record.exclusions.items() if why != NOT_ULTRASOUND}
             if record.frames < 2:
-                record.against.setdefault(ALWAYS_EXCLUDED, "one frame")
+                record.exclusions.setdefault(ALWAYS_EXCLUDED, "one frame")
 
 
 def find_slices(root: Path, records: Mapping[str, Record], include_other: bool, progress: Progress) -> list[SliceCine]:
     """Group frames into slices by the positions in their headers. Other modalities need ``include_other``."""
-    names = {
-        root / name: name
+    candidates = {
+        root / name: _Candidate(name, record)
         for name, record in records.items()
-        if record.placed and (include_other or record.kind != "other modality")
+        if record.has_frame_positions and (include_other or record.kind != "other modality")
     }
-    batches = progress.track(_group_folders({path: records[name].study for path, name in names.items()}), "slices")
-    return [cine_slice for folders in batches for cine_slice in _find_slices_in_folders(folders, names, records)]
+    study_by_path = {path: candidate.record.study for path, candidate in candidates.items()}
+    slices = []
+    for folders in progress.track(_group_folders(study_by_path), "slices"):
+        slices += _find_slices_in_folders(folders, candidates)
+    return slices
 
 
 def _group_folders(study_by_path: Mapping[Path, str]) -> list[list[Path]]:
-    """Group the folders that share a study, so that the headers of one batch stay in the reader's cache."""
+    """Group the folders that share a study, so that the headers of one batch stay in the reader's cache.
+
+    If study 1 is in the folders a and b, study 2 in b and c, and study 3 in d, the batches are [a, b, c] and [d].
+    """
+    # All folders of a batch map to the same list object.
     batch_by_folder: dict[Path, list[Path]] = {}
     first_folder_by_study: dict[str, Path] = {}
     for path, study in study_by_path.items():
         folder_batch = batch_by_folder.setdefault(path.parent, [path.parent])
         first_folder = first_folder_by_study.setdefault(study, path.parent)
         study_batch = batch_by_folder[first_folder]
-        if study_batch is not folder_batch:
+        if study_batch is not folder_batch:  # this file links two batches, so they are merged
             study_batch += folder_batch
             batch_by_folder.update(dict.fromkeys(folder_batch, study_batch))
+    # Each batch is listed once, at its first folder.
     return [batch for folder, batch in batch_by_folder.items() if batch[0] == folder]
 
 
-def _find_slices_in_folders(
-    folders: list[Path], names: Mapping[Path, str], records: Mapping[str, Record]
-) -> list[SliceCine]:
-    """Return the slices in a batch of folders. ``names`` maps each candidate file to its path relative to the root."""
-    files: list[Path] = []
-    clips: list[Media] = []
+def _find_slices_in_folders(folders: list[Path], candidates: Mapping[Path, _Candidate]) -> list[SliceCine]:
+    """Return the slices in a batch of folders, and an excluded entry for each file that repeats a frame."""
+    paths: list[Path] = []
+    clips: list[Media] = []  # each is a group of files or frames that medvid's readers take for one video
     for folder in folders:
-        folder_files = list_clips(folder)
-        files += folder_files
-        clips += group_into_clips(folder_files)
-    clips = join_folders(clips)
-    candidates = [_make_slice(media, names, records) for media in clips]
-    slices = [candidate for candidate in candidates if candidate]
+        folder_paths = list_clips(folder)
+        paths += folder_paths
+        clips += group_into_clips(folder_paths)
+    clips = join_folders(clips)  # a slice may be spread over several folders
+
+    slices = []
+    for clip in clips:
+        if cine_slice := _make_slice(clip, candidates):
+            slices.append(cine_slice)
+
     # A candidate file that ended up in no clip repeats a frame of another file.
-    used = {path for media in clips for path in media.paths}
-    copies = (names[path] for path in files if path in names and path not in used)
-    for name in copies:
-        record = replace(records[name], against={ALWAYS_EXCLUDED: "a copy of another frame"}, pixels="")
-        slices.append(SliceCine((name,), cine="", record=record))
+    paths_in_clips = {path for clip in clips for path in clip.paths}
+    copies = [candidates[path] for path in paths if path in candidates and path not in paths_in_clips]
+    for name, record in copies:
+        excluded = replace(record, exclusions={ALWAYS_EXCLUDED: "a copy of another frame"}, pixel_hash="")
+        slices.append(SliceCine((name,), cine="", record=excluded))
     return slices
 
 
-def _make_slice(media: Media, names: Mapping[Path, str], records: Mapping[str, Record]) -> SliceCine | None:
+def _make_slice(clip: Media, candidates: Mapping[Path, _Candidate]) -> SliceCine | None:
     """Return the slice for a clip, or None if the record of its single file already describes it."""
-    first_path = media.paths[0]
-    if first_path not in names:
+    first_path = clip.paths[0]
+    if first_path not in candidates:
         return None
-    files = tuple(names[path] for path in dict.fromkeys(media.paths) if path in names)
-    record = records[names[first_path]]
-    if media.error_message:
-        record = replace(record, kind="no cine", against={ALWAYS_EXCLUDED: media.error_message}, pixels="")
+    files = tuple(candidates[path].name for path in dict.fromkeys(clip.paths) if path in candidates)
+    record = candidates[first_path].record
+    if clip.error_message:
+        record = replace(record, kind="no cine", exclusions={ALWAYS_EXCLUDED: clip.error_message}, pixel_hash="")
         return SliceCine(files, cine="", record=record)
-    if media.reader == series.READER:
-        # "frame-3" is the slice that begins with the third frame of the first file. "-up-1" is added if its files are
-        # spread over the folders below the parent of that file's folder.
-        first_frame = media.frame_indices[0] if media.frame_indices else 0
-        cine = f"frame-{first_frame + 1}"
-        levels_up = len(first_path.parent.parts) - len(media.origin.parts)
-        if levels_up > 0:
-            cine += f"-up-{levels_up}"
-        return SliceCine(files, cine, _build_slice_record(media, record), media.notes)
+    has_regrouped_frames = clip.reader == series.READER
+    if has_regrouped_frames:
+        return SliceCine(files, cine=_format_location(clip), record=_build_slice_record(clip, record), notes=clip.notes)
     if record.frames == 1:
-        record = replace(record, kind="still", against={ALWAYS_EXCLUDED: "one frame"})
+        record = replace(record, kind="still", exclusions={ALWAYS_EXCLUDED: "one frame"})
         return SliceCine(files, cine="", record=record)
     return None
 
 
+def _format_location(clip: Media) -> str:
+    """Return the manifest's ``cine`` for a slice, such as ``frame-3`` or ``frame-3-up-1``.
+
+    ``frame-3`` is the slice that begins with the third frame of its first file. ``-up-1`` is added if its files are
+    spread over the folders below the parent of that file's folder.
+    """
+    first_frame = clip.frame_indices[0] if clip.frame_indices else 0
+    location = f"frame-{first_frame + 1}"
+    levels_up = len(clip.paths[0].parent.parts) - len(clip.origin.parts)
+    return f"{location}-up-{levels_up}" if levels_up > 0 else location
+
+
 @dicom.omit_sizes_from_errors()
-def _build_slice_record(media: Media, first_record: Record) -> Record:
+def _build_slice_record(clip: Media, first_record: Record) -> Record:
     """Return the record of a cine, given that of the file of its first frame."""
     # The reasons that the single file could not be used or was too short do not apply to the whole slice.
     exclusions = {
-        option: reason for option, reason in first_record.against.items() if option not in (ALWAYS_EXCLUDED, "short")
+        option: reason for option, reason in first_record.exclusions.items() if option not in (ALWAYS_EXCLUDED, "short")
     }
     if first_record.kind == "other modality":
         exclusions = {"other": NOT_ULTRASOUND, **exclusions}
     kind = "cine" if first_record.kind == "still" else first_record.kind
-    record = replace(first_record, kind=kind, against=exclusions, pixels="")
+    record = replace(first_record, kind=kind, exclusions=exclusions, pixel_hash="")
     try:
-        frame = series.list_frames_metadata(media.source())[0]
+        frame = series.list_frames_metadata(clip.source())[0]
+        # Several slices may begin in the same file, so the first frame is part of a slice's identity.
         record.instance = pseudonym("file", f"{first_record.instance} {frame.stored} {frame.number} {frame.position}")
-        images = inspect_frames(media, record)
+        images = inspect_frames(clip, record)
     except DataError as error:
         return mark_damaged(record, error)
-    if ALWAYS_EXCLUDED not in record.against:
-        record.pixels = hashlib.sha256(f"{record.frames} ".encode() + images.tobytes()).hexdigest()[:32]
+    if not record.is_always_excluded:
+        record.pixel_hash = hashlib.sha256(f"{record.frames} ".encode() + images.tobytes()).hexdigest()[:32]
     return record

@@ -15,12 +15,13 @@ from medvid_clinic.collect.labels import Cells
 from medvid_clinic.collect.mimic_tables import RECORDS, find_table
 from medvid_clinic.collect.scan import has_dicom
 from medvid_clinic.collect.studies import ExportFile
-from medvid_clinic.measurements import QUANTITIES
+from medvid_clinic.measurements import QUANTITIES, EchoQuantity
 from medvid_core.errors import join_truncated, shell_quote
 from medvid_core.plugins import registry
 from medvid_standard.formats import parse_numbers
 
 _CLASS_COLUMNS = ("label", "anomaly")
+_MIN_PATIENTS_TO_TRAIN = 3
 
 
 def hint(root: Path) -> str:
@@ -47,64 +48,86 @@ def describe_counts(files: Sequence[ExportFile], rows: Sequence[Cells]) -> Itera
     for (kind, reason, option), count in reasons.most_common():
         yield f"{count:8} {kind}: {reason}" + (f" (--include {option})" if option else "")
     unusable = Counter(
-        measurement.unusable for file in files for measurement in file.record.measured if measurement.unusable
+        measurement.unusable for file in files for measurement in file.record.measurements if measurement.unusable
     )
     for reason, count in unusable.items():
         yield f"note     The reports have {counted(count, 'measurement')} that cannot be used: {reason}."
 
 
 def describe_label_coverage(rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
-    """Yield how many studies have each label; ``columns`` are those from the user's table."""
-    total = len({row["study_id"] for row in rows})
+    """Yield how many studies have each label, and warnings about its values."""
+    num_studies = len({row["study_id"] for row in rows})
     quantities = {quantity.name: quantity for quantity in QUANTITIES}
-    names = dict.fromkeys([*columns, *(name for row in rows for name in row)])
-    # The user's labels, and the columns from structured reports: measurements, and their "..._method".
-    label_names = [name for name in names if name in columns or name.startswith(tuple(quantities))]
-    for name in label_names:
-        values = list({row["study_id"]: row[name] for row in rows if row.get(name)}.values())
-        if name in columns or not name.endswith("_method"):
-            source = "the table" if name in columns else "reports"
-            yield f"labels   {name}: {len(values)} of {total} studies, from {source}"
-        elif len(methods := Counter(values)) > 1:
-            method_counts = ", ".join(f"{count} {method}" for method, count in methods.most_common())
-            yield f"note     The method of measuring {name} varies: {method_counts}."
-        # Classes are listed with the rarest first, so that a misspelt one is seen even if the list is cut off.
+    # Structured reports add columns such as ejection_fraction and ejection_fraction_method.
+    report_columns = [name for row in rows for name in row if name.startswith(tuple(quantities))]
+    for name in dict.fromkeys([*columns, *report_columns]):
+        value_by_study = {row["study_id"]: row[name] for row in rows if row.get(name)}
+        values = list(value_by_study.values())
+        if name in columns:
+            yield f"labels   {name}: {len(values)} of {num_studies} studies, from the table"
+        elif name.endswith("_method"):
+            yield from _warn_of_mixed_methods(name, values)
+        else:
+            yield f"labels   {name}: {len(values)} of {num_studies} studies, from reports"
         if name == "label":
-            classes = Counter(row[name] for row in rows if row.get(name)).most_common()[::-1]
-            yield "classes  " + join_truncated([f"{label} ({counted(count, 'cine')})" for label, count in classes], 12)
-        if values and (quantity := quantities.get(name)):
-            median_value = median(map(float, values))
-            low, high = quantity.typical_range
-            if not low <= median_value <= high:
-                yield f"note     The median {name} is {median_value:g}: is it in {quantity.unit}?"
+            yield _describe_classes(rows)
+        if values and name in quantities:
+            yield from _warn_of_wrong_unit(quantities[name], values)
+
+
+def _warn_of_mixed_methods(column: str, methods: Sequence[str]) -> Iterator[str]:
+    counts = Counter(methods)
+    if len(counts) > 1:
+        listing = ", ".join(f"{count} {method}" for method, count in counts.most_common())
+        yield f"note     The method of measuring {column} varies: {listing}."
+
+
+def _describe_classes(rows: Sequence[Cells]) -> str:
+    """List the classes with the rarest first, so that a misspelt one is seen even if the list is cut off."""
+    counts = Counter(row["label"] for row in rows if row.get("label"))
+    descriptions = [f"{label} ({counted(count, 'cine')})" for label, count in reversed(counts.most_common())]
+    return "classes  " + join_truncated(descriptions, 12)
+
+
+def _warn_of_wrong_unit(quantity: EchoQuantity, values: Sequence[str]) -> Iterator[str]:
+    median_value = median(map(float, values))
+    low, high = quantity.typical_range
+    if not low <= median_value <= high:
+        yield f"note     The median {quantity.name} is {median_value:g}: is it in {quantity.unit}?"
 
 
 def suggest_next_steps(root: Path, out: Path, rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
     """Yield the commands to run next, with the class column or else the first numeric column as the target."""
-    if not columns and find_table(root, RECORDS):  # MIMIC-IV-ECHO includes labels
+    is_mimic_without_table = not columns and find_table(root, RECORDS)  # MIMIC-IV-ECHO brings its own labels
+    if is_mimic_without_table:
         yield f"next     medvid-run data check {shell_quote(root)} dataset=mimic-iv-echo"
         return
-    targets = [
-        name
-        for name in (*_CLASS_COLUMNS, *columns, *(quantity.name for quantity in QUANTITIES))
-        if _is_target(name, rows)
-    ]
-    if not targets:
+
+    manifest = shell_quote(out)
+    predict_instead = f"or       medvid-run predict RUN {manifest} --out predictions"
+    candidates = (*_CLASS_COLUMNS, *columns, *(quantity.name for quantity in QUANTITIES))
+    target = next((name for name in candidates if _is_target(name, rows)), None)
+    if target is None:
         yield "next     to train, repeat this with --labels TABLE --overwrite (classes: --columns label=COLUMN)"
-        yield f"or       medvid-run predict RUN {shell_quote(out)} --out predictions"
+        yield predict_instead
         return
-    target = targets[0]
-    if "label" in targets and len({row["label"] for row in rows if row.get("label")}) < 2:
+
+    classes = {row["label"] for row in rows if row.get("label")}
+    if len(classes) == 1:
         yield "next     all labels are the same: add studies of another class to train"
-    elif (num_patients := len({row["group_id"] for row in rows if row.get(target)})) < 3:
+        return
+
+    num_patients = len({row["group_id"] for row in rows if row.get(target)})
+    if num_patients < _MIN_PATIENTS_TO_TRAIN:
         patients = counted(num_patients, "patient")
         yield f"next     {target} is known for {patients}: to train, add --labels TABLE --overwrite"
-        yield f"or       medvid-run predict RUN {shell_quote(out)} --out predictions"
-    else:
-        setting = "" if target in _CLASS_COLUMNS else f" {quote_setting('dataset.targets', [target])}"
-        yield f"next     medvid-run data check {shell_quote(out)}{setting}"
-        if "cnn-mamba" in registry().names("model"):
-            yield f"then     medvid-run --model cnn-mamba --data {shell_quote(out)}{setting} preset=small"
+        yield predict_instead
+        return
+
+    setting = "" if target in _CLASS_COLUMNS else f" {quote_setting('dataset.targets', [target])}"
+    yield f"next     medvid-run data check {manifest}{setting}"
+    if "cnn-mamba" in registry().names("model"):
+        yield f"then     medvid-run --model cnn-mamba --data {manifest}{setting} preset=small"
 
 
 def _is_target(name: str, rows: Sequence[Cells]) -> bool:

@@ -1,7 +1,8 @@
 """EchoNet-LVH: walls and diameters of the left ventricle in the parasternal long axis, each a line in one frame.
 
-``MeasurementsList.csv`` has a row per line: HashedFileName, Calc, CalcValue in cm, Frame, the ends X1, Y1, X2, Y2 in
-pixels of Width × Height, FPS and split. The videos are in ``Batch1/`` to ``Batch4/``. One video is one patient.
+``MeasurementsList.csv`` has a row per line: HashedFileName, Calc (the kind of line, such as IVSd), CalcValue (its
+length in cm), Frame, the ends X1, Y1, X2, Y2 in pixels of Width × Height, FPS and split. The videos are in ``Batch1/``
+to ``Batch4/``. One video is one patient.
 
 Each line runs from the upper point ``…_start`` to ``…_end``. The first of repeated measurements is used, and frames are
 assumed to count from 0.
@@ -9,7 +10,7 @@ assumed to count from 0.
 
 import math
 import statistics
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -49,7 +50,7 @@ class _CaliperLine:
 
     split: str
     fps: float
-    calcvalue: float
+    length_cm: float
     frame: float
     x1: float
     y1: float
@@ -62,6 +63,11 @@ class _CaliperLine:
     def length_pixels(self) -> float:
         """Its length in the table's pixels."""
         return math.hypot(self.x2 - self.x1, self.y2 - self.y1)
+
+    @property
+    def mm_per_pixel(self) -> float:
+        """The size of the table's pixels."""
+        return 10 * self.length_cm / self.length_pixels
 
     def fits_video(self, num_frames: int) -> bool:
         """Whether the line has valid coordinates, and its frame exists in a video of this length."""
@@ -96,9 +102,9 @@ def index(root: Path | None, config: NoSettings) -> Index:
         list(lines_by_video), lambda name: _make_case(name, paths.get(name), lines_by_video[name]), listing
     )
     without_points = [
-        f"{calc} of {case.case_id}"
+        f"{kind} of {case.case_id}"
         for case in cases
-        for calc, line in lines_by_video[case.case_id].items()
+        for kind, line in lines_by_video[case.case_id].items()
         if not line.fits_video(case.frames)
     ]
     note = (
@@ -116,21 +122,29 @@ def _read_lines(table: Path, notes: list[Note]) -> dict[str, dict[str, _CaliperL
     with collect_data_errors() as checked:
         columns = ("hashedfilename", "calc", "calcvalue", *_POSITION_COLUMNS, "split")
         for number, row in read_table(table, columns, optional=("fps",), notes=notes):
-            location = f"{table}, row {number}"
-            split = row["split"].lower()
-            with checked():
-                if split not in SPLITS:
-                    raise DataError(f"{location}: the split {split!r} is not train, val or test.")
-                cells = {
-                    column: read_number(row, column, location) for column in ("fps", "calcvalue", *_POSITION_COLUMNS)
-                }
-                line = _CaliperLine(
-                    split, **{column: math.nan if cell is None else cell for column, cell in cells.items()}
-                )
+            with checked():  # a wrong row is recorded, and all are reported together
+                line = _parse_line(row, location=f"{table}, row {number}")
                 lines = lines_by_video.setdefault(row["hashedfilename"].removesuffix(".avi"), {})
-                if row["calc"] in LINES and line.calcvalue > 0:
+                if row["calc"] in LINES and line.length_cm > 0:
                     lines.setdefault(row["calc"], line)
     return lines_by_video
+
+
+def _parse_line(row: dict[str, str], location: str) -> _CaliperLine:
+    split = row["split"].lower()
+    if split not in SPLITS:
+        raise DataError(f"{location}: the split {split!r} is not train, val or test.")
+
+    def read_or_nan(column: str) -> float:
+        number = read_number(row, column, location)
+        return math.nan if number is None else number
+
+    return _CaliperLine(
+        split=split,
+        fps=read_or_nan("fps"),
+        length_cm=read_or_nan("calcvalue"),
+        **{column: read_or_nan(column) for column in _POSITION_COLUMNS},
+    )
 
 
 def _make_case(name: str, path: Path | None, lines: Mapping[str, _CaliperLine]) -> Case:
@@ -141,26 +155,33 @@ def _make_case(name: str, path: Path | None, lines: Mapping[str, _CaliperLine]) 
     if len({line.split for line in lines.values()}) > 1:
         raise DataError(f"its rows in {TABLE} name different splits")
     case = Media("video", (path,)).case(name)
-    first_line = next(iter(lines.values()))
     height, width = load_format("video").size(str(path))
-    valid_lines = {calc: line for calc, line in lines.items() if line.fits_video(case.frames)}
-    points: dict[int, list[Point]] = {}
-    for calc, line in valid_lines.items():
-        start = 2 * LINES.index(calc)
-        frame_points = points.setdefault(int(line.frame), [(math.nan, math.nan)] * len(POINTS.classes))
-        frame_points[start : start + 2] = line.get_endpoints(height, width)
+    valid_lines = {kind: line for kind, line in lines.items() if line.fits_video(case.frames)}
     if valid_lines:
-        # The table's pixel size in mm, estimated from each line, is rescaled to the size of the video.
-        pixel_sizes = [(10 * line.calcvalue / line.length_pixels, line) for line in valid_lines.values()]
-        row_spacing = statistics.median(size * line.height / height for size, line in pixel_sizes)
-        column_spacing = statistics.median(size * line.width / width for size, line in pixel_sizes)
-        points_by_frame = {frame: tuple(coordinates) for frame, coordinates in sorted(points.items())}
-        case = replace(case, points={POINTS.name: points_by_frame}, spacing=(row_spacing, column_spacing))
-    return replace(
-        case,
-        split=first_line.split,
-        fps=first_line.fps if first_line.fps > 0 else case.fps,
-        times_s=() if first_line.fps > 0 else case.times_s,
-        view="PLAX",
-        targets={MEASUREMENTS.name: tuple(lines[calc].calcvalue if calc in lines else math.nan for calc in LINES)},
-    )
+        points = _build_points(valid_lines, height, width)
+        spacing = _estimate_spacing(valid_lines.values(), height, width)
+        case = replace(case, points={POINTS.name: points}, spacing=spacing)
+    first_line = next(iter(lines.values()))
+    if first_line.fps > 0:  # the table's frame rate overrides the video's timing
+        case = replace(case, fps=first_line.fps, times_s=())
+    lengths_cm = tuple(lines[kind].length_cm if kind in lines else math.nan for kind in LINES)
+    return replace(case, split=first_line.split, view="PLAX", targets={MEASUREMENTS.name: lengths_cm})
+
+
+def _build_points(lines: Mapping[str, _CaliperLine], height: int, width: int) -> dict[int, tuple[Point, ...]]:
+    """Return the points of each annotated frame, in the order of ``POINTS.classes``; NaN if not drawn in that frame."""
+    undrawn_endpoints = [(math.nan, math.nan)] * 2
+    points_by_frame = {}
+    for frame in sorted({int(line.frame) for line in lines.values()}):
+        endpoints = {
+            kind: line.get_endpoints(height, width) for kind, line in lines.items() if int(line.frame) == frame
+        }
+        points_by_frame[frame] = tuple(point for kind in LINES for point in endpoints.get(kind, undrawn_endpoints))
+    return points_by_frame
+
+
+def _estimate_spacing(lines: Collection[_CaliperLine], height: int, width: int) -> tuple[float, float]:
+    """Return height and width of a pixel in mm, in a video of this size: the median of what the lines imply."""
+    row_spacing = statistics.median(line.mm_per_pixel * line.height / height for line in lines)
+    column_spacing = statistics.median(line.mm_per_pixel * line.width / width for line in lines)
+    return row_spacing, column_spacing

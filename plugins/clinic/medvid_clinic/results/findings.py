@@ -3,12 +3,13 @@
 ``writer.py`` calls `extract_findings` after each prediction, and ``report.py`` builds the report from the results.
 Numbers and classes of the whole video become structured values. Any other output becomes a comment in words.
 
-They identify nobody, and are stored in the case's folder until all cases of the study have been predicted.
+A *cine* is a DICOM video, and a *case* is what gets one prediction: a single cine, or the pooled cines of a study.
+The findings identify nobody, and are stored in the case's folder until the whole study has been predicted.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from PIL import Image
@@ -60,6 +61,13 @@ class StoredFindings:
         return replace(StoredFindings(**stored), values=[Value(**value) for value in stored["values"]])
 
 
+class CaseFindings(NamedTuple):
+    """The findings of a case, and the cines that contributed to them."""
+
+    findings: StoredFindings
+    cines: Sequence[SourceCine]
+
+
 def extract_findings(predicted: Predicted, cines: Sequence[SourceCine], cine_pseudonyms: list[str]) -> StoredFindings:
     """Extract the findings from the prediction for a case, which consists of these cines."""
     findings = StoredFindings(
@@ -82,9 +90,13 @@ def _add_output(findings: StoredFindings, predicted: Predicted, output: OutputSp
     assert scored is not None
     task = task_of(output)
     values = scored.predicted[output.name]
-    is_number_or_class = task.numeric or task.exclusive or task.several
-    if task.belongs_to != "clip" or not is_number_or_class:
-        findings.comments += task.words(output, scored) or [f"{output.name}: not part of this report."]
+    is_for_whole_video = task.belongs_to == "clip"  # as opposed to each frame or pixel
+    is_multiclass = task.exclusive
+    is_multilabel = task.several
+    is_number_or_class = task.numeric or is_multiclass or is_multilabel
+    if not (is_for_whole_video and is_number_or_class):
+        sentences = task.words(output, scored)
+        findings.comments += sentences or [f"{output.name}: not part of this report."]
         return
     if not np.isfinite(values).any():
         findings.comments.append(f"{output.name}: the model gave no prediction.")
@@ -109,8 +121,8 @@ def _describe_masks(predicted: Predicted, mask_output: OutputSpec) -> list[str]:
 def _add_ventricle_measurements(findings: StoredFindings, predicted: Predicted, header_case: Case) -> None:
     """Add the measurements of the left ventricle, if the cine's header allows standard codes for them."""
     prediction = predicted.prediction
-    # Measure again if the masks are annotations, which have no measurements yet, or if the header has another view.
-    if prediction.pixels is None or get_view(header_case) != get_view(predicted.case):
+    is_measured = prediction.pixels is not None  # masks that are annotations have no measurements yet
+    if not is_measured or get_view(header_case) != get_view(predicted.case):
         header_prediction = Prediction(
             case=header_case, outputs=predicted.outputs, quality=prediction.quality, agreement=prediction.agreement
         ).add_remarks(prediction.remarks)
@@ -118,7 +130,8 @@ def _add_ventricle_measurements(findings: StoredFindings, predicted: Predicted, 
     ef = next((value for value in prediction.values if value.name == "ejection_fraction"), None)
     if ef is None:
         return
-    findings.unmeasured = str(code_obstacle(header_case) or ef.withheld)
+    reason_against_standard_codes = code_obstacle(header_case)
+    findings.unmeasured = str(reason_against_standard_codes or ef.withheld)
     if not findings.unmeasured:
         findings.values = [value for value in prediction.values if value.title]
         findings.discs = list_discs(prediction)
@@ -151,15 +164,30 @@ def _decide_classes(output: OutputSpec, values: Floats, decisions: Sequence[Deci
     default_class = default_decision[0]
     is_ordinal = labels != output.classes  # then each label means "above this grade"
     if is_ordinal:
-        reached = [grade for grade, label in enumerate(labels, 1) if is_positive.get(label, grade <= default_class)]
-        return [max(reached, default=0)]
-    if len(labels) == 2:  # a threshold for one of two classes also decides the other
-        first, second = labels
-        is_first = is_positive.get(first, not is_positive.get(second))
-        is_second = is_positive.get(second, not is_positive.get(first))
-        if is_first != is_second:
-            return [0 if is_first else 1]
+        return [_decide_grade(labels, is_positive, default_class)]
+    if len(labels) == 2:
+        return [_decide_between_two_classes(labels, is_positive, default_class)]
     return [int(default_class)]
+
+
+def _decide_grade(labels: Sequence[str], is_positive: Mapping[str, bool], default_grade: int) -> int:
+    """Return the highest grade that is reached. A grade without a threshold is reached up to ``default_grade``."""
+    highest_grade = 0
+    for grade, label in enumerate(labels, start=1):
+        if is_positive.get(label, grade <= default_grade):
+            highest_grade = grade
+    return highest_grade
+
+
+def _decide_between_two_classes(labels: Sequence[str], is_positive: Mapping[str, bool], default_class: int) -> int:
+    """Return 0 or 1. A threshold for one class also decides the other; if two thresholds conflict, neither counts."""
+    first, second = labels
+    votes = set()
+    if first in is_positive:
+        votes.add(0 if is_positive[first] else 1)
+    if second in is_positive:
+        votes.add(1 if is_positive[second] else 0)
+    return votes.pop() if len(votes) == 1 else int(default_class)
 
 
 def _list_used_cines(predicted: Predicted, cines: Sequence[SourceCine]) -> list[int]:
@@ -173,4 +201,6 @@ def _list_used_cines(predicted: Predicted, cines: Sequence[SourceCine]) -> list[
         for clip, clip_weights in zip(predicted.case.clips, pooling_weights, strict=True)
         if not np.isnan(clip_weights).all()
     }
-    return [index for index, cine in enumerate(cines) if not readable_ids or cine.case.case_id in readable_ids]
+    if not readable_ids:
+        return list(range(len(cines)))
+    return [index for index, cine in enumerate(cines) if cine.case.case_id in readable_ids]

@@ -13,9 +13,9 @@ from pydicom.dataset import Dataset
 from medvid.prediction.results import PredictRequest
 from medvid.system.folder import remove_partial_writes
 from medvid_clinic.results.cines import SourceCine, read_cine
-from medvid_clinic.results.findings import StoredFindings
+from medvid_clinic.results.findings import CaseFindings, StoredFindings
 from medvid_clinic.results.objects import ModelIdentity, save_dicom
-from medvid_clinic.results.report import CaseFindings, build_report, supersede
+from medvid_clinic.results.report import build_report, supersede
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.io.json import read_json
@@ -100,7 +100,7 @@ class Study:
             findings = StoredFindings.from_dict(stored)
             cines = read_cines(case)
             used_cines = [cines[index] for index in findings.used]
-            findings_by_cines[tuple(findings.cines)] = findings, used_cines
+            findings_by_cines[tuple(findings.cines)] = CaseFindings(findings, used_cines)
         return list(findings_by_cines.values())
 
     def write_report(self, case_findings: Sequence[CaseFindings], request: PredictRequest) -> None:

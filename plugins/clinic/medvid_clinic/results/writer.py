@@ -31,7 +31,7 @@ from medvid_clinic.results.cines import REQUIRED_ELEMENTS, SourceCine, is_dicom
 from medvid_clinic.results.findings import extract_findings, list_notes
 from medvid_clinic.results.objects import ModelIdentity, save_dicom, to_long_string
 from medvid_clinic.results.overlay import build_overlay
-from medvid_clinic.results.report import identify_quantity
+from medvid_clinic.results.prediction_group import identify_quantity
 from medvid_clinic.results.segmentation import build_segmentation
 from medvid_clinic.results.study import FINDINGS, Study, read_cines
 from medvid_core.data.cases import Case
