@@ -4,6 +4,7 @@
 and Split, a fold from 0 to 9). A file is named ``patient-study-clip.avi``. The tracings are not read.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -58,41 +59,62 @@ def index(root: Path | None, config: PediatricConfig) -> Index:
     """
     root = require_folder(root, LAYOUT)
     available_views = [view for view in VIEWS if (root / view / "FileList.csv").is_file()]
-    if missing := [view for view in config.views if view not in available_views]:
-        advice = (
-            f"Add it, or set {quote_setting('dataset.views', available_views[:1])}"
-            if available_views
-            else f"Expected: {LAYOUT}"
-        )
-        raise DataError(f"{root / missing[0] / 'FileList.csv'} does not exist. {advice}.")
-    listing = Listing(
-        root, LAYOUT, unread_files={f"{view}/*": "" for view in available_views if view not in config.views}
-    )
+    _require_views(root, config.views, available_views)
+    other_views = [view for view in available_views if view not in config.views]
+    listing = Listing(root, LAYOUT, unread_files={f"{view}/*": "" for view in other_views})  # "": needs no message
+
+    # The tables of all views are read, so that a child's split does not depend on the views that are selected.
     listed_cases = [case for view in available_views for case in _read_file_list(root / view, config, listing.notes)]
-    # SPLITS is ordered train, val, test, so a child in several splits ends up with the last of them.
-    split_by_patient = {case.group_id: split for split in SPLITS for case in listed_cases if case.split == split}
+    split_by_patient = _choose_patient_splits(listed_cases)
     selected_cases = {case.case_id: case for case in listed_cases if case.view in config.views}
     listing.excluded = {
         name: f"the same child is in the {split_by_patient[case.group_id]} fold"
         for name, case in selected_cases.items()
         if case.split != split_by_patient[case.group_id]
     }
+
     paths = {
         f"{view}/{name}": path for view in available_views for name, path in find_videos(root / view / "Videos").items()
     }
-
-    def open_case(name: str) -> Case:
-        if name not in paths:
-            raise DataError("FileList.csv names it, but there is no such video in the folder Videos")
-        media = Media("video", (paths[name],))
-        row = selected_cases[name]
-        table_fields = ("case_id", "group_id", "study_id", "split", "view", "targets", "metadata")
-        return media.read_header().case(
-            streams={"video": media.source()}, **{key: getattr(row, key) for key in table_fields}
-        )
-
-    cases = open_cases([name for name in selected_cases if name not in listing.excluded], open_case, listing)
+    names = [name for name in selected_cases if name not in listing.excluded]
+    cases = open_cases(names, lambda name: _attach_video(selected_cases[name], paths.get(name)), listing)
     return listing.make_index(cases, (EJECTION_FRACTION,))
+
+
+def _require_views(root: Path, views: Sequence[str], available_views: list[str]) -> None:
+    """Raise a DataError if one of the views has no table."""
+    missing = [view for view in views if view not in available_views]
+    if not missing:
+        return
+    problem = f"{root / missing[0] / 'FileList.csv'} does not exist."
+    if not available_views:
+        raise DataError(f"{problem} Expected: {LAYOUT}.")
+    raise DataError(f"{problem} Add it, or set {quote_setting('dataset.views', available_views[:1])}.")
+
+
+def _choose_patient_splits(cases: Sequence[Case]) -> dict[str, str]:
+    """Return the split of each child. If a child's videos are in several, test wins over val, and val over train."""
+    split_by_patient = {}
+    for split in SPLITS:  # train, val, test
+        split_by_patient |= {case.group_id: split for case in cases if case.split == split}
+    return split_by_patient
+
+
+def _attach_video(listed: Case, path: Path | None) -> Case:
+    """Return a case from the table with its video, whose header gives the number of frames and their rate."""
+    if path is None:
+        raise DataError("FileList.csv names it, but there is no such video in the folder Videos")
+    media = Media("video", (path,))
+    return media.read_header().case(
+        streams={"video": media.source()},
+        case_id=listed.case_id,
+        group_id=listed.group_id,
+        study_id=listed.study_id,
+        split=listed.split,
+        view=listed.view,
+        targets=listed.targets,
+        metadata=listed.metadata,
+    )
 
 
 def _read_file_list(folder: Path, config: PediatricConfig, notes: list[Note]) -> list[Case]:

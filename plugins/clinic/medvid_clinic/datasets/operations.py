@@ -53,7 +53,11 @@ class VideoSplitConfig:
         video_numbers: set[int] = set()
         for entry in getattr(self, split):
             match = re.fullmatch(r"([0-9]{1,4})(?:-([0-9]{1,4}))?", str(entry))
-            numbers = range(int(match[1]), int(match[2] or match[1]) + 1) if match else range(0)
+            numbers = range(0)
+            if match:  # "8" or "33-40"
+                first = int(match[1])
+                last = int(match[2] or first)
+                numbers = range(first, last + 1)
             if not numbers:
                 raise ConfigError(f"dataset.{split}: {entry!r} is neither a number nor a range such as 41-80.")
             video_numbers.update(numbers)
@@ -82,24 +86,38 @@ def subsample_to_one_fps(path: Path) -> Case:
     info = video.probe(str(path))
     if info.fps is None or info.fps < 1:
         raise DataError(f"{path} states no frame rate of at least 1 a second. Use the published video.")
-    nearest = (round(second * info.fps) for second in range(math.ceil(info.frames / info.fps)))
-    frames = tuple(frame for frame in nearest if frame < info.frames)
-    # With a variable frame rate, the nearest frame is found among the midpoints between consecutive frame times.
-    if info.times_s:
-        times = np.asarray(info.times_s) - info.times_s[0]
-        frames = tuple(np.searchsorted((times[1:] + times[:-1]) / 2, np.arange(int(times[-1]) + 1)).tolist())
-    source = Source(reader=f"{__name__}:read_seconds", paths=(str(path),), options=frames if info.times_s else info.fps)
+    reader = f"{__name__}:read_seconds"
+    if info.times_s:  # the frame rate varies
+        frames = _find_nearest_frames(info.times_s)
+        source = Source(reader=reader, paths=(str(path),), options=frames)
+    else:
+        nearest = (round(second * info.fps) for second in range(math.ceil(info.frames / info.fps)))
+        frames = tuple(frame for frame in nearest if frame < info.frames)
+        source = Source(reader=reader, paths=(str(path),), options=info.fps)
     name = path.stem
     return Case(
         case_id=name, group_id=name, frames=len(frames), streams={"video": source}, fps=1.0, source_frames=frames
     )
 
 
+def _find_nearest_frames(times_s: Sequence[float]) -> tuple[int, ...]:
+    """Return the frame nearest to each whole second, counted from the first frame."""
+    times = np.asarray(times_s) - times_s[0]
+    midpoints = (times[1:] + times[:-1]) / 2  # where the nearest frame changes
+    seconds = np.arange(int(times[-1]) + 1)
+    return tuple(np.searchsorted(midpoints, seconds).tolist())
+
+
 def read_seconds(source: Source, frames: Sequence[int]) -> Array:
-    """Read the frames at these seconds, uint8 [T,H,W,3]; those in between are neither converted nor kept."""
-    if isinstance(source.options, tuple):  # the frame of each second, in place of a constant rate
-        return video.read(source.paths[0], [source.options[second] for second in frames])
-    return video.read(source.paths[0], [round(int(second) * source.options) for second in frames])
+    """Read some frames of a subsampled case, uint8 [T,H,W,3]; those in between are neither converted nor kept.
+
+    ``source.options`` is the video's frame rate or, if that varies, a tuple with the video's frame for each second.
+    """
+    if isinstance(source.options, tuple):
+        video_frames = [source.options[second] for second in frames]
+    else:
+        video_frames = [round(int(second) * source.options) for second in frames]
+    return video.read(source.paths[0], video_frames)
 
 
 read_seconds.by_frame = True  # type: ignore[attr-defined]
@@ -108,7 +126,11 @@ read_seconds.by_frame = True  # type: ignore[attr-defined]
 def read_labels(
     table: Path, columns: Sequence[str], class_tokens: Sequence[str], first_frame: int, fps: int
 ) -> FrameLabels:
-    """Read the class of every whole second from a table whose first column is ``Frame``.
+    """Read the class of every whole second from a table whose first column is ``Frame``, such as this::
+
+        Frame   Phase
+        0       Preparation
+        1       Preparation
 
     Args:
         table: the path of the table.
@@ -137,8 +159,8 @@ def read_labels(
             raise DataError(
                 f"{table}, row {row_number}: {cells[0]!r} is not the number of a frame, counted from {first_frame}."
             )
-        second, remainder = divmod(int(cells[0]) - first_frame, fps)
-        if remainder:
+        second, frames_past_second = divmod(int(cells[0]) - first_frame, fps)
+        if frames_past_second:
             continue
         if len(cells) > len(header):
             raise DataError(
