@@ -142,7 +142,7 @@ def test_no_clip_stays_open(answer, held, tmp_path, monkeypatch, name):
     made = {".mkv": as_video(), ".nii": volume, ".gz": gzip.compress(volume), ".dcm": as_dicom(tmp_path)}
     answer(finder(), UploadedClip(name, made[Path(name).suffix]))
     assert held == [[]]
-    assert nifti._open_volume.cache_info().currsize == 0
+    assert nifti.opening.open_volume.cache_info().currsize == 0
 
 
 def test_nor_after_an_error_in_its_reader(answer, held, monkeypatch):

@@ -1,10 +1,21 @@
-"""The pixel data of a DICOM file: how many frames it holds, and decoding some without reading the others."""
+"""The pixel data of a DICOM file: how many frames it holds, and decoding some without reading the others.
+
+``dataset`` is the parsed header. The pixel data element follows it in the file (lengths in bytes)::
+
+    implicit VR:  tag (4)                        length (4)  value
+    explicit VR:  tag (4)  VR (2)  reserved (2)  length (4)  value
+
+Compressed ("encapsulated") pixel data has an undefined length. Its value is a sequence of *items*, each laid out like
+an element with implicit VR. The first item is the table of offsets, and the others are *fragments* of frames.
+
+In a *deflated* file, header and pixels are compressed together, so the file can only be read as a whole.
+"""
 
 import functools
 import os
 import struct
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import numpy as np
 
@@ -15,21 +26,33 @@ from medvid_standard.formats.dicom_pixels import decode_with_any, list_decoders
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
 
-DEFLATED = "1.2.840.10008.1.2.1.99"
+DEFLATED = "1.2.840.10008.1.2.1.99"  # the transfer syntax Deflated Explicit VR Little Endian
 DECODING_TAGS = ("ExtendedOffsetTable", "ExtendedOffsetTableLengths")
+"""Elements of the header that decoding needs."""
 
+_TAG_BYTES = 4
+_LENGTH_BYTES = 4
+_IMPLICIT_HEADER_BYTES = 8  # the bytes before the value of an element with implicit VR, or of an item
+_EXPLICIT_HEADER_BYTES = 12
 _UNDEFINED_LENGTH = 0xFFFFFFFF
 _PIXEL_KEYWORD_BY_ELEMENT = {0x0008: "FloatPixelData", 0x0009: "DoubleFloatPixelData", 0x0010: "PixelData"}
-_DEPTH_OPTIONS = ("samples_per_pixel", "bits_allocated", "bits_stored", "pixel_representation")
+_8_BIT_COLOUR_OPTIONS = {"samples_per_pixel": 3, "bits_allocated": 8, "bits_stored": 8, "pixel_representation": 0}
 _YBR = ("YBR_FULL", "YBR_FULL_422")
-_YBR_TO_RGB = np.array([[1, 1, 1], [0, -0.114 * 1.772 / 0.587, 1.772], [1.402, -0.299 * 1.402 / 0.587, 0]], np.float32)
+_YBR_TO_RGB = np.array(
+    [
+        [1, 1, 1],  # the contribution of Y to R, G and B
+        [0, -0.114 * 1.772 / 0.587, 1.772],  # of Cb
+        [1.402, -0.299 * 1.402 / 0.587, 0],  # of Cr
+    ],
+    np.float32,
+)
 _JPEG_START_MARKERS = (b"\xff\xd8\xff", b"\xff\x4f\xff")  # JPEG and JPEG-LS; JPEG 2000
 
 
 def is_at_pixel_data(file: BinaryIO, dataset: Dataset) -> bool:
     """Whether pixels begin at the current position of the file."""
     start = file.tell()
-    has_element = len(file.read(8)) == 8
+    has_element = len(file.read(_IMPLICIT_HEADER_BYTES)) == _IMPLICIT_HEADER_BYTES
     file.seek(start)
     return has_element or dataset.file_meta.TransferSyntaxUID == DEFLATED
 
@@ -43,12 +66,14 @@ def count_stored_frames(file: BinaryIO, dataset: Dataset, file_size: int, num_de
 
     syntax = dataset.file_meta.TransferSyntaxUID
     if syntax == DEFLATED:
-        return num_declared if file_size * MAX_DEFLATE_RATIO >= get_expected_length(dataset) else 0
-    # Skip the element's tag (and VR) to read its length. An undefined length means that the pixels are compressed.
-    file.seek(4 if syntax.is_implicit_VR else 8, os.SEEK_CUR)
-    (length,) = struct.unpack("<L" if syntax.is_little_endian else ">L", file.read(4))
+        may_hold_all_frames = file_size * MAX_DEFLATE_RATIO >= get_expected_length(dataset)
+        return num_declared if may_hold_all_frames else 0
+    header_bytes = _IMPLICIT_HEADER_BYTES if syntax.is_implicit_VR else _EXPLICIT_HEADER_BYTES
+    file.seek(header_bytes - _LENGTH_BYTES, os.SEEK_CUR)
+    (length,) = struct.unpack("<L" if syntax.is_little_endian else ">L", file.read(_LENGTH_BYTES))
     if length == _UNDEFINED_LENGTH:
         return _count_compressed_frames(file, dataset, file_size, num_declared)
+
     expected_bytes = get_expected_length(dataset)
     present_bytes = min(length, file_size - file.tell())
     if present_bytes < expected_bytes:
@@ -61,32 +86,33 @@ def count_stored_frames(file: BinaryIO, dataset: Dataset, file_size: int, num_de
 
 
 def _count_compressed_frames(file: BinaryIO, dataset: Dataset, file_size: int, num_declared: int) -> int:
-    """Count the frames of encapsulated pixel data; 0 if it is truncated.
-
-    Such data is a sequence of items, each with a tag and a length of 4 bytes each. The first item is the table of
-    offsets, and the others are fragments of frames.
-    """
+    """Count the frames of encapsulated pixel data; 0 if it is truncated."""
     from pydicom.encaps import parse_fragments
 
     num_items, item_offsets = parse_fragments(file)
     num_fragments = num_items - 1
-    file.seek(item_offsets[-1] + 4)
+    last_item_offset = item_offsets[-1]
+    file.seek(last_item_offset + _TAG_BYTES)
     if num_fragments < num_declared:
         return 0
-    (last_item_length,) = struct.unpack("<L", file.read(4))
-    if item_offsets[-1] + 8 + last_item_length > file_size:
+    (last_item_length,) = struct.unpack("<L", file.read(_LENGTH_BYTES))
+    data_end = last_item_offset + _IMPLICIT_HEADER_BYTES + last_item_length
+    if data_end > file_size:
         return 0
     if num_fragments == num_declared or dataset.file_meta.TransferSyntaxUID.name == "RLE Lossless":
         return num_fragments  # one fragment for each frame
-    num_image_starts = 0  # a frame may be split into several fragments
-    for offset in item_offsets[1:]:
-        file.seek(offset + 8)
-        num_image_starts += file.read(3) in _JPEG_START_MARKERS
-    return num_image_starts or num_declared
+    # A frame may be split into several fragments. If no fragment is recognised as JPEG, the header is believed.
+    num_jpeg_images = sum(_begins_jpeg_image(file, fragment_offset) for fragment_offset in item_offsets[1:])
+    return num_jpeg_images or num_declared
+
+
+def _begins_jpeg_image(file: BinaryIO, fragment_offset: int) -> bool:
+    file.seek(fragment_offset + _IMPLICIT_HEADER_BYTES)
+    return file.read(3) in _JPEG_START_MARKERS
 
 
 def decode(path: str, start: int, dataset: Dataset, frames: Sequence[int], file_description: str) -> Iterator[Array]:
-    """Yield the pixels of some frames, colours as RGB, given the header and the offset at which it ends."""
+    """Yield the pixels of some frames, colours as RGB. ``start`` is the byte offset of the pixel data element."""
     from pydicom import dcmread
     from pydicom.pixels.utils import iter_pixels
 
@@ -96,12 +122,13 @@ def decode(path: str, start: int, dataset: Dataset, frames: Sequence[int], file_
         read = functools.partial(iter_pixels, dcmread(path))
     else:
         read = functools.partial(_iter_pixels_from_file, path, start, dataset)
-    batches = [frames] if frames else []
-    if dataset.PhotometricInterpretation == "YBR_FULL_422" and not syntax.is_encapsulated:
-        # pydicom 3.0 treats the second frame it yields, and all that follow, as not subsampled
-        batches = [[number] for number in frames]
-    for indices in batches:
-        yield from decode_with_any(decoders, read, indices)
+    is_raw_ybr_422 = dataset.PhotometricInterpretation == "YBR_FULL_422" and not syntax.is_encapsulated
+    if is_raw_ybr_422:
+        # One call for each frame: pydicom 3.0 treats all frames after the first that it yields as not subsampled.
+        for frame in frames:
+            yield from decode_with_any(decoders, read, [frame])
+    elif frames:
+        yield from decode_with_any(decoders, read, frames)
 
 
 def _iter_pixels_from_file(
@@ -112,19 +139,12 @@ def _iter_pixels_from_file(
     pydicom's function would parse it again for each clip, which is slow in a file with many frames.
     """
     from pydicom.pixels.decoders.base import get_decoder
-    from pydicom.pixels.utils import as_pixel_options
 
     syntax = dataset.file_meta.TransferSyntaxUID
     with open(path, "rb") as file:
         file.seek(start)
-        element_header = file.read(8 if syntax.is_implicit_VR else 12)
-        _, element_number = struct.unpack("<HH" if syntax.is_little_endian else ">HH", element_header[:4])
-        options = as_pixel_options(
-            dataset, transfer_syntax_uid=syntax, pixel_keyword=_PIXEL_KEYWORD_BY_ELEMENT[element_number]
-        )
-        if not syntax.is_implicit_VR:
-            options["pixel_vr"] = element_header[4:6].decode()
-        is_8_bit_colour = [options.get(name) for name in _DEPTH_OPTIONS] == [3, 8, 8, 0]
+        options = _read_decoder_options(file, dataset)
+        is_8_bit_colour = all(options.get(name) == value for name, value in _8_BIT_COLOUR_OPTIONS.items())
         if is_8_bit_colour:
             # YBR is converted below by `ybr_to_rgb`, which is faster than pydicom.
             options["as_rgb"] = False
@@ -132,6 +152,19 @@ def _iter_pixels_from_file(
         for pixels, properties in frames:  # a JPEG stream may overrule the header
             is_ybr = is_8_bit_colour and properties["photometric_interpretation"] in _YBR
             yield ybr_to_rgb(pixels) if is_ybr else pixels
+
+
+def _read_decoder_options(file: BinaryIO, dataset: Dataset) -> dict[str, Any]:
+    """Return pydicom's options for the pixel data element at the file's position, and advance the file to its value."""
+    from pydicom.pixels.utils import as_pixel_options
+
+    syntax = dataset.file_meta.TransferSyntaxUID
+    element_header = file.read(_IMPLICIT_HEADER_BYTES if syntax.is_implicit_VR else _EXPLICIT_HEADER_BYTES)
+    _group, element = struct.unpack("<HH" if syntax.is_little_endian else ">HH", element_header[:_TAG_BYTES])
+    options = as_pixel_options(dataset, transfer_syntax_uid=syntax, pixel_keyword=_PIXEL_KEYWORD_BY_ELEMENT[element])
+    if not syntax.is_implicit_VR:
+        options["pixel_vr"] = element_header[_TAG_BYTES : _TAG_BYTES + 2].decode()
+    return options
 
 
 def ybr_to_rgb(pixels: Array) -> Array:
@@ -143,5 +176,5 @@ def ybr_to_rgb(pixels: Array) -> Array:
 
     centred = cv2.subtract(pixels, np.array([0.0, 128, 128, 0]), dtype=cv2.CV_32F)
     rgb: Array = centred.reshape(-1, 3) @ _YBR_TO_RGB
-    rgb += 0.5
+    rgb += 0.5  # so that the conversion to integers rounds
     return rgb.clip(0, 255, out=rgb).astype(np.uint8).reshape(pixels.shape)

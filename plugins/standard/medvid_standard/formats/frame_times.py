@@ -6,6 +6,8 @@ A *time axis* is a list with one value for each frame. It holds one of these:
 - *clock times*: the time of day;
 - instance numbers.
 
+An empty list means that the frames have no such axis: a value is unknown, or all are equal.
+
 For example, the trigger times 0, 40, 80, 0, 40, 80 are two *acquisitions* of the same slice.
 """
 
@@ -18,9 +20,8 @@ from medvid_standard.formats.dicom_frames import Frame
 from medvid_standard.formats.frame_planes import group_by
 
 MIN_PHASES = 5  # the fewest frames for which different series or positions are merged into one cine
-# Limits on a time step, as multiples of the median step (of the mean step, for even spacing).
-_MIN_EVEN_STEP = 0.75
-_MAX_CONTINUOUS_STEP = 3.5
+_MIN_EVEN_STEP = 0.75  # evenly spaced times have no step below this fraction of their mean step
+_MAX_CONTINUOUS_STEP = 3.5  # a step above this multiple of the median step is a pause
 _MIN_STILL_INTERVAL_S = 0.5  # an operator takes still images no faster than this
 
 
@@ -50,7 +51,8 @@ def is_continuous(clock_times_s: list[float], frames: list[Frame]) -> bool:
     steps = list_steps(sorted(clock_times_s))
     median_step_s = statistics.median(steps)
     has_no_pause = max(steps) <= _MAX_CONTINUOUS_STEP * median_step_s
-    may_be_stills = median_step_s >= _MIN_STILL_INTERVAL_S and not frames[0].position
+    has_patient_position = bool(frames[0].position)
+    may_be_stills = median_step_s >= _MIN_STILL_INTERVAL_S and not has_patient_position
     return has_no_pause and not may_be_stills
 
 
@@ -58,10 +60,12 @@ def is_cardiac_cycle(frames: list[Frame]) -> bool:
     """Whether frames are clearly the phases of one acquisition: evenly spaced from the trigger on, or numbered."""
     if len(frames) < MIN_PHASES:
         return False
-    if triggers := make_time_axis([frame.trigger_ms for frame in frames]):
+    trigger_times = make_time_axis([frame.trigger_ms for frame in frames])
+    if trigger_times:
         # A heart beat is recorded from the trigger on, so its first frame must lie in the first third.
-        return are_evenly_spaced(triggers) and min(triggers) < max(triggers) / 3
-    return are_distinct(make_time_axis([frame.phase for frame in frames]))
+        return are_evenly_spaced(trigger_times) and min(trigger_times) < max(trigger_times) / 3
+    phases = make_time_axis([frame.phase for frame in frames])
+    return are_distinct(phases)
 
 
 def is_t1_mapping(frames: list[Frame]) -> bool:
@@ -82,8 +86,11 @@ def remove_duplicates(frames: list[Frame], hash_pixels: Callable[[Frame], Hashab
 
     unique_frames = []
     for same_time in group_by(frames, identify_time):
-        spans_files = len({frame.path for frame in same_time}) > 1
-        unique_frames += [copies[0] for copies in group_by(same_time, hash_pixels)] if spans_files else same_time
+        is_from_one_file = len({frame.path for frame in same_time}) == 1
+        if is_from_one_file:
+            unique_frames += same_time
+        else:
+            unique_frames += [copies[0] for copies in group_by(same_time, hash_pixels)]
     return unique_frames
 
 
@@ -92,18 +99,25 @@ def split_into_acquisitions(
 ) -> list[tuple[list[Frame], list[float]]]:
     """Return the frames and cardiac times of each acquisition of a slice; nothing if there are not several.
 
-    The first proposal is accepted in which each acquisition has a valid time axis, and all overlap in the heart beat.
+    The result is the first grouping from `_propose_acquisitions` in which all groups overlap in the heart beat, and the
+    cardiac times within each group are regular.
     """
     time_by_frame = dict(zip(frames, cardiac_times, strict=True))
-    is_valid_time_axis = are_evenly_spaced if are_distinct(cardiac_times) else are_distinct
-    for acquisitions in _propose_acquisitions(frames, time_by_frame, clock_times, instance_numbers):
-        time_axes = [[time_by_frame[frame] for frame in acquisition] for acquisition in acquisitions]
-        latest_start = max(map(min, time_axes))
-        earliest_end = min(map(max, time_axes))
-        is_overlapping = len(acquisitions) > 1 and latest_start < earliest_end
-        if is_overlapping and all(map(is_valid_time_axis, time_axes)):
-            return list(zip(acquisitions, time_axes, strict=True))
+    # If times repeat (0, 40, 0, 40), a grouping must remove the repeats. If they do not (0, 40, 5, 45), any group has
+    # distinct times, so a grouping must make them evenly spaced.
+    is_regular = are_evenly_spaced if are_distinct(cardiac_times) else are_distinct
+    for groups in _propose_acquisitions(frames, time_by_frame, clock_times, instance_numbers):
+        time_axes = [[time_by_frame[frame] for frame in group] for group in groups]
+        if _overlap(time_axes) and all(is_regular(times) for times in time_axes):
+            return list(zip(groups, time_axes, strict=True))
     return []
+
+
+def _overlap(time_axes: list[list[float]]) -> bool:
+    """Whether there are several time axes, and some span of time lies within all of them."""
+    latest_start = max(min(times) for times in time_axes)
+    earliest_end = min(max(times) for times in time_axes)
+    return len(time_axes) > 1 and latest_start < earliest_end
 
 
 def _propose_acquisitions(
@@ -118,15 +132,23 @@ def _propose_acquisitions(
         instance_numbers: the instance number of each frame; empty likewise.
     """
     frames_in_order = sort_frames(frames, instance_numbers) if instance_numbers else frames
-    # Try each DICOM element that may identify an acquisition, such as StackID or AcquisitionNumber.
-    for element_values in zip(*(frame.repeats for frame in frames_in_order), strict=True):
-        groups = group_by(zip(element_values, frames_in_order, strict=True), lambda pair: pair[0])
-        yield [[frame for _, frame in group] for group in groups]
+    # ``repeats`` has a value for each DICOM element that may identify an acquisition, such as StackID.
+    for values_of_one_element in zip(*(frame.repeats for frame in frames_in_order), strict=True):
+        yield _group_by_values(frames_in_order, values_of_one_element)
     yield group_by(frames_in_order, lambda frame: frame.path)
     yield group_by(frames_in_order, lambda frame: frame.phase)
     yield group_by(frames_in_order, lambda frame: frame.clock_s)
-    for sort_keys in filter(are_distinct, (clock_times, instance_numbers)):
-        yield _split_where_time_restarts(sort_frames(frames, sort_keys), time_by_frame)
+    for recording_order in (clock_times, instance_numbers):
+        if are_distinct(recording_order):
+            yield _split_where_time_restarts(sort_frames(frames, recording_order), time_by_frame)
+
+
+def _group_by_values(frames: Sequence[Frame], values: Sequence[Hashable]) -> list[list[Frame]]:
+    """Group the frames that have the same entry in ``values``, which has one for each frame."""
+    groups: dict[Hashable, list[Frame]] = {}
+    for value, frame in zip(values, frames, strict=True):
+        groups.setdefault(value, []).append(frame)
+    return list(groups.values())
 
 
 def _split_where_time_restarts(frames: Sequence[Frame], time_by_frame: dict[Frame, float]) -> list[list[Frame]]:

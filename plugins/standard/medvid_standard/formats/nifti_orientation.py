@@ -21,12 +21,27 @@ from medvid_standard.formats.nifti_header import (
 )
 from medvid_standard.formats.planes import SAME_SLICE_MM, InPlaneTransform, find_alignment, max_distance_from_plane
 
+_XY_AND_OFFSET = [0, 1, 3]
+"""The columns of an affine [4,4] that map (x, y, 1) of the first image, where z = 0."""
+
 
 class MaskOrientation(NamedTuple):
     """How a mask is aligned with its cine: the in-plane transform, and whether its frames are in reverse order."""
 
     transform: InPlaneTransform = InPlaneTransform()
     is_reversed: bool = False
+
+
+class _ZPosition(NamedTuple):
+    """Where the mask's first image lies along the cine's z axis.
+
+    Attributes:
+        is_on_first_frame: it lies on the cine's first frame.
+        is_flipped: it lies on the cine's last frame, and the mask's z axis runs the other way.
+    """
+
+    is_on_first_frame: bool
+    is_flipped: bool
 
 
 def find_orientation(mask_path: str, mask_header: Any, cine_path: str, cine_header: Any) -> MaskOrientation:
@@ -43,27 +58,7 @@ def find_orientation(mask_path: str, mask_header: Any, cine_path: str, cine_head
     cine_affines = read_valid_affines(cine_header)
     if not mask_affines or not cine_affines or np.allclose(mask_affines[0], cine_affines[0], atol=1e-4):
         return MaskOrientation()
-    mask_shape = read_cine_shape(mask_header, mask_path)
-    cine_shape = read_cine_shape(cine_header, cine_path)
-    is_time_along_z = len(mask_header.get_data_shape()) == 3 and mask_shape.frames > 1
-    orientations: set[MaskOrientation] = set()
-    is_aligned_in_plane = False
-    mask_lps_affines = read_lps_affines(mask_header)
-    with report_damage("NIfTI", cine_path):
-        cine_lps_affines = read_lps_affines(cine_header)
-    for mask_affine, cine_affine in itertools.product(mask_lps_affines, cine_lps_affines):
-        mask_to_cine = np.linalg.solve(cine_affine, mask_affine)  # from voxel index to voxel index
-        # Only the mask's first image (z = 0) is mapped, so the z column is dropped.
-        transform = find_alignment(mask_to_cine[:2, [0, 1, 3]], mask_shape.image_size, cine_shape.image_size)
-        if transform is None:
-            continue
-        is_aligned_in_plane = True
-        is_on_first_frame, is_flipped_along_z = _locate_along_z(mask_to_cine, cine_affine, mask_shape, cine_shape)
-        # If time is stored along z, a program that reorients the mask like a volume may reverse it.
-        is_reversed = is_time_along_z and is_flipped_along_z
-        # The position along z is checked only if mask and cine have the same number of frames.
-        if is_on_first_frame or is_reversed or mask_shape.frames != cine_shape.frames:
-            orientations.add(MaskOrientation(transform, is_reversed))
+    orientations, is_aligned_in_plane = _try_affine_pairs(mask_path, mask_header, cine_path, cine_header)
     if len(orientations) > 1:
         raise DataError(
             f"The orientation of the mask {mask_path} on its cine {cine_path} is ambiguous: qform and sform contradict "
@@ -80,17 +75,50 @@ def find_orientation(mask_path: str, mask_header: Any, cine_path: str, cine_head
     )
 
 
+def _try_affine_pairs(
+    mask_path: str, mask_header: Any, cine_path: str, cine_header: Any
+) -> tuple[set[MaskOrientation], bool]:
+    """Try each affine of the mask with each affine of the cine.
+
+    Returns:
+        The orientations from the pairs that fit, both in the image plane and along z; and whether any pair fits at
+        least in the image plane.
+    """
+    mask_shape = read_cine_shape(mask_header, mask_path)
+    cine_shape = read_cine_shape(cine_header, cine_path)
+    is_time_along_z = len(mask_header.get_data_shape()) == 3 and mask_shape.frames > 1
+    is_z_checked = mask_shape.frames == cine_shape.frames
+    mask_affines = read_lps_affines(mask_header)
+    with report_damage("NIfTI", cine_path):
+        cine_affines = read_lps_affines(cine_header)
+
+    orientations: set[MaskOrientation] = set()
+    is_aligned_in_plane = False
+    for mask_affine, cine_affine in itertools.product(mask_affines, cine_affines):
+        mask_to_cine = np.linalg.solve(cine_affine, mask_affine)  # from voxel index to voxel index
+        transform = find_alignment(mask_to_cine[:2, _XY_AND_OFFSET], mask_shape.image_size, cine_shape.image_size)
+        if transform is None:
+            continue
+        is_aligned_in_plane = True
+        z_position = _locate_along_z(mask_to_cine, cine_affine, mask_shape, cine_shape)
+        if is_time_along_z and z_position.is_flipped:  # a program has reoriented the mask like a volume
+            orientations.add(MaskOrientation(transform, is_reversed=True))
+        elif z_position.is_on_first_frame or not is_z_checked:
+            orientations.add(MaskOrientation(transform, is_reversed=False))
+    return orientations, is_aligned_in_plane
+
+
 def _locate_along_z(
     mask_to_cine: Array, cine_affine: Array, mask_shape: CineShape, cine_shape: CineShape
-) -> tuple[bool, bool]:
-    """Return whether the mask's first image lies on the cine's first frame, and whether its z axis is flipped.
-
-    With a flipped z axis, the first image lies on the cine's last frame. Distances are in voxels along the cine's z.
-    """
+) -> _ZPosition:
+    """Locate the mask's first image. Distances are in voxels along the cine's z axis."""
     voxel_depth_mm = float(np.linalg.norm(cine_affine[:3, 2]))
     tolerance = max(0.5, SAME_SLICE_MM / voxel_depth_mm)
-    pixel_to_z = mask_to_cine[2, [0, 1, 3]]  # from (x, y, 1) in the mask's first image
-    distance_to_first = max_distance_from_plane(pixel_to_z, mask_shape.image_size)
-    distance_to_last = max_distance_from_plane(pixel_to_z - (0, 0, cine_shape.frames - 1), mask_shape.image_size)
-    is_flipped = bool(mask_to_cine[2, 2] < 0) and distance_to_last < min(tolerance, distance_to_first)
-    return distance_to_first <= tolerance, is_flipped
+    # Each of these maps (x, y, 1) of a pixel in the mask's first image to its signed distance from a frame of the cine.
+    pixel_to_first_frame = mask_to_cine[2, _XY_AND_OFFSET]
+    pixel_to_last_frame = pixel_to_first_frame - (0, 0, cine_shape.frames - 1)
+    distance_to_first = max_distance_from_plane(pixel_to_first_frame, mask_shape.image_size)
+    distance_to_last = max_distance_from_plane(pixel_to_last_frame, mask_shape.image_size)
+    runs_backwards = bool(mask_to_cine[2, 2] < 0)
+    is_on_last_frame = distance_to_last < min(tolerance, distance_to_first)
+    return _ZPosition(is_on_first_frame=distance_to_first <= tolerance, is_flipped=runs_backwards and is_on_last_frame)

@@ -14,7 +14,6 @@ The volume may be cropped or oriented differently from the clip that it annotate
 it as a `Placement`.
 """
 
-import itertools
 import re
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -30,10 +29,19 @@ from medvid_standard.formats.nrrd_storage import NrrdHeader, iter_slices
 from medvid_standard.formats.planes import InPlaneTransform
 
 OFFSET = "Segmentation_ReferenceImageExtentOffset"
+"""The header field that says where a cropped segmentation begins in the image that it was drawn on, in voxels."""
 PARAMETERS = "Segmentation_ConversionParameters"
+"""The header field that lists parameters, each as ``name|value|description&``."""
 REFERENCE = "Reference image geometry"
+"""The name of the parameter that describes the image that the segmentation was drawn on."""
 MODEL_TAG = "medvid.ModelLabelled"
-"""A tag of predicted segments, which Slicer preserves. It holds each frame's `checksum`, to detect manual edits."""
+"""A tag of predicted segments, which Slicer preserves. It holds each frame's `checksum`, to detect manual edits.
+
+For a segment that the second of three frames lacks: ``Segment0_Tags:=medvid.ModelLabelled:9f3c01aa - 41d7be02``.
+"""
+
+_EMPTY_CHECKSUM = "-"
+_RAS_TO_LPS = np.diag([-1, -1, 1, 1])
 
 
 class SlicerSegment(NamedTuple):
@@ -45,13 +53,21 @@ class SlicerSegment(NamedTuple):
     tags: Mapping[str, str]
 
 
+class LabelledFrame(NamedTuple):
+    """A frame of the clip, with the segments on it and their masks, bool [H,W]."""
+
+    frame: int
+    masks: list[tuple[SlicerSegment, Array]]
+    is_unedited_prediction: bool
+
+
 @dataclass(frozen=True)
 class Placement:
     """The mapping from the axes of an NRRD volume to the frames of a clip.
 
     Attributes:
-        x: the axis of the file that runs along the rows, before ``turn`` is applied.
-        y: the axis that runs down the columns.
+        x: the axis of the file that counts the columns of a slice, before ``turn`` is applied.
+        y: the axis that counts its rows.
         time: the axis that counts frames.
         frames: the clip's frame index for each index along that axis.
         plane: (slice axis, slice index) if the file has several slices at each time.
@@ -74,8 +90,10 @@ def make_damage_error(header: NrrdHeader, reason: str) -> DataError:
 def time_axis(header: NrrdHeader) -> int | None:
     """Return the axis that counts the frames of a sequence; None if the file is no sequence.
 
-    An axis that is not spatial counts either time or layers. It is time if it has index values or the kind ``time``, if
-    it is the last of several such axes, or if the file lists no segments and so has no layers.
+    An axis that is not spatial counts either time or layers. The time axis is:
+
+    1. the last such axis that has index values or the kind ``time``;
+    2. else the last such axis, unless it is the only one in a file that lists segments: then it counts layers.
     """
     non_spatial_axes = [axis for axis, size in enumerate(header.sizes) if axis not in header.spatial_axes and size > 1]
     for axis in reversed(non_spatial_axes):
@@ -98,13 +116,19 @@ def read_times(header: NrrdHeader) -> Array | None:
 def read_segment_list(header: NrrdHeader) -> list[SlicerSegment]:
     """Return the segments that the header lists. DataError: it is damaged, or the values are no labels."""
     fields = header.fields
-    source = fields.get("Segmentation_SourceRepresentation") or fields.get("Segmentation_MasterRepresentation")
-    if source not in (None, "Binary labelmap"):
-        raise DataError(f"{header.file.path} holds a {source}. In 3D Slicer, make the binary labelmap its source.")
+    representation = fields.get("Segmentation_SourceRepresentation") or fields.get("Segmentation_MasterRepresentation")
+    if representation not in (None, "Binary labelmap"):
+        raise DataError(
+            f"{header.file.path} holds a {representation}. In 3D Slicer, make the binary labelmap its source."
+        )
     non_layer_axes = (*header.spatial_axes, time_axis(header))
     num_layers = int(np.prod([size for axis, size in enumerate(header.sizes) if axis not in non_layer_axes]))
-    segment_numbers = itertools.takewhile(lambda number: f"Segment{number}_ID" in fields, itertools.count())
-    return [_read_segment(header, number, num_layers) for number in segment_numbers]
+    segments = []
+    number = 0
+    while f"Segment{number}_ID" in fields:
+        segments.append(_read_segment(header, number, num_layers))
+        number += 1
+    return segments
 
 
 def _read_segment(header: NrrdHeader, number: int, num_layers: int) -> SlicerSegment:
@@ -117,15 +141,21 @@ def _read_segment(header: NrrdHeader, number: int, num_layers: int) -> SlicerSeg
         layer = int(fields.get(f"{prefix}Layer", default_layer))
         value = int(fields.get(f"{prefix}LabelValue", 1))
     except ValueError:
-        layer = value = -1
+        layer = value = -1  # invalid, which only a file of a single voxel may be
+    has_valid_layer = 0 <= layer < num_layers
     is_single_voxel = header.sizes == (1, 1, 1)
-    if not 0 <= layer < num_layers and not is_single_voxel:
+    if not has_valid_layer and not is_single_voxel:
         raise make_damage_error(header, f"segment {number} has no valid layer and label value")
+    return SlicerSegment(name, layer, value, _parse_tags(fields.get(f"{prefix}Tags", "")))
+
+
+def _parse_tags(text: str) -> dict[str, str]:
+    """Parse the tags of a segment: ``key:value|other key:other value``."""
     tags = {}
-    for tag in fields.get(f"{prefix}Tags", "").split("|"):
-        key, _, text = tag.partition(":")
-        tags[key] = text
-    return SlicerSegment(name, layer, value, tags)
+    for tag in text.split("|"):
+        key, _, value = tag.partition(":")
+        tags[key] = value
+    return tags
 
 
 def _unescape(text: str) -> str:
@@ -134,22 +164,37 @@ def _unescape(text: str) -> str:
 
 
 def read_reference_geometry(header: NrrdHeader) -> tuple[Array, tuple[int, ...]] | None:
-    """Return the reference image geometry: its affine [4,4] from voxels to LPS, and its shape; None if unknown."""
-    # The parameters are "name|value|description&...". This value has 16 numbers of a matrix and 6 of an extent.
-    match = re.search(rf"(?:^|&){REFERENCE}\|([^|&]+)", header.fields.get(PARAMETERS, ""))
+    """Return the affine [4,4] from voxels to LPS, and the shape, of the image that was annotated; None if unknown."""
+    match = re.search(rf"(?:^|&){REFERENCE}\|(?P<value>[^|&]+)", header.fields.get(PARAMETERS, ""))
     if not match:
         return None
     try:
-        numbers = np.array([float(token) for token in match[1].strip(";").split(";")])
-        affine = np.diag([-1, -1, 1, 1]) @ numbers[:16].reshape(4, 4)  # from RAS to LPS
-        first_voxel, last_voxel = numbers[16:].reshape(3, 2).T  # the extent: first and last voxel on each axis
-        if not np.isfinite(numbers).all() or np.linalg.matrix_rank(affine[:3, :3]) < 3:
-            raise ValueError
+        affine, extent = _parse_geometry(match["value"])
     except ValueError:
         raise make_damage_error(header, "its reference geometry is not valid") from None
-    affine[:3, 3] += affine[:3, :3] @ first_voxel
+    first_voxel, last_voxel = extent.T
+    affine[:3, 3] += affine[:3, :3] @ first_voxel  # so that the extent begins at the voxel (0, 0, 0)
     shape = tuple(int(length) for length in last_voxel - first_voxel + 1)
-    return (affine, shape) if (last_voxel >= first_voxel).all() else None
+    is_empty = (last_voxel < first_voxel).any()
+    return None if is_empty else (affine, shape)
+
+
+def _parse_geometry(text: str) -> tuple[Array, Array]:
+    """Return the affine [4,4] to LPS, and the extent [3,2]: the first and the last voxel on each axis.
+
+    The text has the 16 numbers of an affine to RAS, and then the extent. For 30 frames of 640 × 480 pixels::
+
+        -1;0;0;0;0;-1;0;0;0;0;1;0;0;0;0;1;0;639;0;479;0;29;
+
+    Raises:
+        ValueError: the text is malformed, or the affine is not invertible.
+    """
+    numbers = np.array([float(token) for token in text.strip(";").split(";")])
+    affine = _RAS_TO_LPS @ numbers[:16].reshape(4, 4)
+    extent = numbers[16:].reshape(3, 2)
+    if not np.isfinite(numbers).all() or np.linalg.matrix_rank(affine[:3, :3]) < 3:
+        raise ValueError("the geometry is not finite, or not invertible")
+    return affine, extent
 
 
 def iter_layers(header: NrrdHeader, placement: Placement, frames: list[int]) -> Iterator[Array]:
@@ -172,34 +217,39 @@ def iter_layers(header: NrrdHeader, placement: Placement, frames: list[int]) -> 
         yield placement.turn.apply(layers)
 
 
-def iter_labelled_frames(
-    header: NrrdHeader, placement: Placement, num_frames: int
-) -> Iterator[tuple[int, list[tuple[SlicerSegment, Array]], bool]]:
-    """Yield the frames that have manual or predicted segments.
-
-    Yields:
-        The frame index; its segments with their masks, bool [H,W]; and whether they are unedited predictions.
+def iter_labelled_frames(header: NrrdHeader, placement: Placement, num_frames: int) -> Iterator[LabelledFrame]:
+    """Yield the frames that have segments; of a file that a model predicted, all frames, even the empty ones.
 
     Raises:
         DataError: the file is damaged.
     """
     segment_list = read_segment_list(header)
-    tagged_checksums = (segment.tags.get(MODEL_TAG, "").split() for segment in segment_list)
-    segment_checksums = [checksums for checksums in tagged_checksums if len(checksums) == num_frames]
-    layers = iter_layers(header, placement, [frame for frame in range(num_frames) if frame in placement.frames])
+    checksums_by_segment = _read_model_checksums(segment_list, num_frames)
+    was_predicted = bool(checksums_by_segment)
+    covered_frames = [frame for frame in range(num_frames) if frame in placement.frames]
+    layers_of_covered_frames = iter_layers(header, placement, covered_frames)
     for frame in range(num_frames):
         masks = []
         if frame in placement.frames:
-            masks = list(_iter_segment_masks(header, frame, next(layers), segment_list))
-        if segment_checksums:
-            # The file was predicted, so every frame is labelled, even an empty one. A frame is unedited if its masks
-            # still have the checksums that were stored with the prediction.
-            stored_checksums = [checksums[frame] for checksums in segment_checksums if checksums[frame] != "-"]
-            current_checksums = [checksum(mask) for _, mask in masks]
-            is_unedited = sorted(stored_checksums) == sorted(current_checksums)
-            yield frame, masks, is_unedited
+            masks = list(_iter_segment_masks(header, frame, next(layers_of_covered_frames), segment_list))
+        if was_predicted:
+            stored_checksums = [checksums[frame] for checksums in checksums_by_segment]
+            yield LabelledFrame(frame, masks, is_unedited_prediction=_have_checksums(masks, stored_checksums))
         elif masks:
-            yield frame, masks, False
+            yield LabelledFrame(frame, masks, is_unedited_prediction=False)
+
+
+def _read_model_checksums(segment_list: Sequence[SlicerSegment], num_frames: int) -> list[list[str]]:
+    """Return the checksums in the `MODEL_TAG` of each segment that has one for every frame."""
+    checksums_by_segment = (segment.tags.get(MODEL_TAG, "").split() for segment in segment_list)
+    return [checksums for checksums in checksums_by_segment if len(checksums) == num_frames]
+
+
+def _have_checksums(masks: Sequence[tuple[SlicerSegment, Array]], stored_checksums: Sequence[str]) -> bool:
+    """Whether the masks of a frame still have the checksums that were stored with the prediction, in any order."""
+    expected = [stored for stored in stored_checksums if stored != _EMPTY_CHECKSUM]
+    actual = [checksum(mask) for _, mask in masks]
+    return sorted(expected) == sorted(actual)
 
 
 def _iter_segment_masks(
@@ -220,4 +270,4 @@ def _iter_segment_masks(
 
 def checksum(mask: Array) -> str:
     """Return the CRC-32 of a segment's mask [H,W], as stored in `MODEL_TAG`; ``-`` for an empty mask."""
-    return f"{zlib.crc32(np.packbits(mask).tobytes()):x}" if mask.any() else "-"
+    return f"{zlib.crc32(np.packbits(mask).tobytes()):x}" if mask.any() else _EMPTY_CHECKSUM

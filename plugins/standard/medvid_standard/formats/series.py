@@ -15,9 +15,7 @@ Reading raises a `DataError` if a file cannot be read, or differs in size from t
 """
 
 import itertools
-import math
 from collections.abc import Hashable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,12 +23,13 @@ import numpy as np
 
 from medvid.media.files import check_range
 from medvid_core.arrays import Array
-from medvid_core.data.cases import Source, is_same_scale
+from medvid_core.data.cases import Source
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError
-from medvid_standard.formats import cines, dicom, ultrasound
+from medvid_standard.formats import cines, dicom
 from medvid_standard.formats.cines import Cine
 from medvid_standard.formats.dicom_frames import Frame
+from medvid_standard.formats.series_spacing import add_frame_spacing, discard_spacing, has_changing_spacing
 from medvid_standard.formats.series_timing import add_frame_timing
 
 __all__ = ["READER", "is_dicom", "list_frames_metadata"]
@@ -41,7 +40,6 @@ DICOM_READERS = ("dicom", READER)
 _MOVING_PLANE_NOTE = (
     "The DICOM file states a frame rate, but each frame lies in another plane, like the slices of a volume."
 )
-_SPACINGS_DIFFER_NOTE = "The frames differ in PixelSpacing or in the scale of their regions, so no spacing is used."
 
 
 class StoredIndices(tuple[int, ...]):
@@ -52,7 +50,7 @@ class StoredIndices(tuple[int, ...]):
 
 
 def is_dicom(source: Source) -> bool:
-    """Whether the frames of a source come from DICOM files, directly or by way of shards."""
+    """Whether the frames of a source come from DICOM files, directly or from shards that were made of such files."""
     return source.reader in DICOM_READERS or getattr(source.options, "dicom", False)
 
 
@@ -64,6 +62,7 @@ def list_frames_metadata(source: Source) -> tuple[Frame, ...]:
 
 
 def _stored_indices(source: Source) -> Sequence[int]:
+    """Return the index of each frame in its file. Without options, each frame is the first of its own file."""
     return source.options or (0,) * len(source.paths)
 
 
@@ -82,7 +81,7 @@ def arrange(paths: Sequence[Path], pool_all_files: bool = False) -> tuple[list[C
 
     Returns:
         The cines, including groups of frames that form none (see `Cine.fault`); and the files that cannot be read, or
-        for which `dicom.read_frame_layout` is empty.
+        whose header does not say how their frames are laid out (`dicom.read_frame_layout`).
     """
     file_cines: list[Cine] = []
     pooled_frames: list[Frame] = []
@@ -93,7 +92,7 @@ def arrange(paths: Sequence[Path], pool_all_files: bool = False) -> tuple[list[C
             other_paths.append(path)
             continue
         is_fragment = len(frames) == 1 or frames[0].continued  # a single frame, or a part of a DICOM concatenation
-        complete_cines = [] if pool_all_files or is_fragment else _cines_of_file(frames)
+        complete_cines = [] if pool_all_files or is_fragment else _find_cines_in_file(frames)
         if complete_cines:
             file_cines += complete_cines
         else:
@@ -118,8 +117,10 @@ def arrange_across_folders(frames: Sequence[Frame]) -> list[Cine]:
         frame_without_path = replace(frame, path="")  # equal for copies of a frame in different folders
         unique_frames.setdefault(frame_without_path, frame)
     arranged = cines.arrange(unique_frames.values(), _hash_pixels)
-    spanning = [cine for cine in arranged if cine.fault != cines.VOLUME_FAULT and _spans_folders(cine)]
-    return arranged if spanning and all(map(_has_certain_order, spanning)) else []
+    cines_across_folders = [cine for cine in arranged if cine.fault != cines.VOLUME_FAULT and _spans_folders(cine)]
+    if not cines_across_folders:
+        return []
+    return arranged if all(_has_certain_order(cine) for cine in cines_across_folders) else []
 
 
 def _spans_folders(cine: Cine) -> bool:
@@ -132,17 +133,20 @@ def _has_certain_order(cine: Cine) -> bool:
     return has_unique_numbers and cine.is_timed and not cine.fault
 
 
-def _cines_of_file(frames: tuple[Frame, ...]) -> list[Cine]:
+def _find_cines_in_file(frames: tuple[Frame, ...]) -> list[Cine]:
     """Return the cines of one file. A volume has none, unless it states a frame rate, as a probe's sweep does."""
     arranged = cines.arrange(frames, _hash_pixels)
     is_volume = all(cine.fault in (cines.VOLUME_FAULT, cines.SINGLE_FRAME_FAULT) for cine in arranged)
     if not is_volume:
         return arranged
-    with suppress(DataError):
-        if dicom.probe(frames[0].path).fps:
-            has_moving_plane = len(cines.group_by_plane(frames)) > 1
-            return [Cine(frames, notes=(_MOVING_PLANE_NOTE,) if has_moving_plane else ())]
-    return []
+    try:
+        states_frame_rate = bool(dicom.probe(frames[0].path).fps)
+    except DataError:
+        return []
+    if not states_frame_rate:
+        return []
+    has_moving_plane = len(cines.group_by_plane(frames)) > 1
+    return [Cine(frames, notes=(_MOVING_PLANE_NOTE,) if has_moving_plane else ())]
 
 
 def _hash_pixels(frame: Frame) -> Hashable:
@@ -155,79 +159,50 @@ def _hash_pixels(frame: Frame) -> Hashable:
 
 def probe(paths: Sequence[Path], stored: Sequence[int] = ()) -> CineInfo:
     """Return the metadata of a cine, given the file of each frame in order, and its index in that file."""
-    infos = [dicom.probe(path) for path in dict.fromkeys(map(str, paths))]
-    frames = _select_frames(list(map(str, paths)), stored or (0,) * len(paths))
-    notes = dict.fromkeys(note for file_info in infos for note in file_info.notes)
-    info = replace(infos[0], frames=len(frames), notes=tuple(notes))
-    if _has_changing_spacing(infos):  # the depth was changed while recording
-        return _discard_spacing(add_frame_metadata(info, frames))
-    is_subset_of_one_file = len(infos) == 1 and len(frames) < infos[0].frames
+    frame_paths = [str(path) for path in paths]
+    file_infos = [dicom.probe(path) for path in dict.fromkeys(frame_paths)]
+    frames = _select_frames(frame_paths, stored or (0,) * len(paths))
+    unique_notes = dict.fromkeys(note for file_info in file_infos for note in file_info.notes)
+    info = replace(file_infos[0], frames=len(frames), notes=tuple(unique_notes))
+    if has_changing_spacing(file_infos):  # the depth was changed while recording
+        return discard_spacing(add_frame_metadata(info, frames))
+    is_subset_of_one_file = len(file_infos) == 1 and len(frames) < file_infos[0].frames
     if is_subset_of_one_file and info.times_s:  # the file's time stamps, one per stored frame, do not fit the cine
         info = replace(info, fps=None, times_s=())
     return add_frame_metadata(info, frames)
-
-
-def _has_changing_spacing(infos: Sequence[CineInfo]) -> bool:
-    """Whether any file has a pixel spacing that the first calibrated file lacks."""
-    spacings_by_file = [spacings for spacings in map(_list_spacings, infos) if spacings]
-    for spacing in itertools.chain.from_iterable(spacings_by_file):
-        if not any(is_same_scale(spacing, first_spacing) for first_spacing in spacings_by_file[0]):
-            return True
-    return False
-
-
-def _list_spacings(info: CineInfo) -> list[tuple[float, float]]:
-    """Return the pixel spacing of a file; if it has no single one, that of each calibrated ultrasound region."""
-    return [info.spacing] if info.spacing else ultrasound.list_sector_spacings(info.regions)
-
-
-def _discard_spacing(info: CineInfo) -> CineInfo:
-    notes = tuple(dict.fromkeys((*info.notes, _SPACINGS_DIFFER_NOTE)))
-    return replace(info, spacing=None, regions=(), has_changing_scale=True, notes=notes)
 
 
 def add_frame_metadata(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
     """Update the info from a cine's first header with the times and spacing of all its frames."""
     if len(frames) < 2:
         return info
-    return _add_frame_spacing(add_frame_timing(info, frames), frames)
-
-
-def _add_frame_spacing(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
-    """Use the PixelSpacing of the frames if all have the same; if they differ, the cine has no spacing."""
-    if not all(frame.spacing and min(frame.spacing) > 0 for frame in frames):
-        return info
-    spacing = frames[0].spacing
-    for frame in frames:
-        if not all(math.isclose(a, b, rel_tol=1e-3) for a, b in zip(spacing, frame.spacing, strict=True)):
-            return _discard_spacing(info)
-    is_placeholder = info.modality == "US" and tuple(spacing) == (1, 1)
-    # The info's spacing may instead come from ultrasound regions, which take precedence.
-    is_from_pixel_spacing = info.spacing == dicom.read_frame_layout(frames[0].path)[0].spacing
-    if is_from_pixel_spacing and not is_placeholder:
-        row_mm, column_mm = spacing
-        return replace(info, spacing=(row_mm, column_mm), pixel_aspect=column_mm / row_mm)
-    return info
+    return add_frame_spacing(add_frame_timing(info, frames), frames)
 
 
 def read_series(source: Source, frames: Sequence[int]) -> Array:
     """Read the requested frames, uint8 [T,H,W,3]; the grey window of the first frame applies to all."""
     if not len(frames):
         return np.empty((0, 0, 0, 3), np.uint8)
-    stored_indices = _stored_indices(source)
     unique_frames = sorted(set(frames))
     check_range("a DICOM cine", unique_frames, len(source.paths))
-    window = dicom.find_window(source.paths, stored_indices)
-    images: dict[int, Array] = {}
-    for path, run in itertools.groupby(unique_frames, source.paths.__getitem__):
-        file_frames = list(run)
-        file_images = dicom.read_windowed(path, [stored_indices[frame] for frame in file_frames], window)
-        images.update(zip(file_frames, file_images, strict=True))
-    video = _stack([images[frame] for frame in frames])
-    if source.as_recorded:
+    image_by_frame = _read_images(source, unique_frames)
+    video = _stack([image_by_frame[frame] for frame in frames])
+    if source.as_recorded:  # burned-in text is kept
         return video
     burned_in_marks = dicom.find_marks(list(dict.fromkeys(source.paths)))
     return burned_in_marks.black_out(video) if burned_in_marks else video
+
+
+def _read_images(source: Source, sorted_frames: Sequence[int]) -> dict[int, Array]:
+    """Return the image of each of these frames. Consecutive frames of one file are read together."""
+    stored_indices = _stored_indices(source)
+    window = dicom.find_window(source.paths, stored_indices)
+    image_by_frame: dict[int, Array] = {}
+    for path, run in itertools.groupby(sorted_frames, key=lambda frame: source.paths[frame]):
+        file_frames = list(run)
+        file_images = dicom.read_windowed(path, [stored_indices[frame] for frame in file_frames], window)
+        image_by_frame.update(zip(file_frames, file_images, strict=True))
+    return image_by_frame
 
 
 def read_values(source: Source, frames: Sequence[int]) -> Array:

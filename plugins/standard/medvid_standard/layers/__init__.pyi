@@ -7,8 +7,8 @@ from .backbone import fit_frames as fit_frames
 from .backbone import prune_backbone as prune_backbone
 from .backbone import try_backbone as try_backbone
 from .backbone_import import adopt_normalisation as adopt_normalisation
-from .backbone_import import list_stems as list_stems
 from .backbone_import import match_backbone as match_backbone
+from .backbone_keys import list_stems as list_stems
 from .blocks import AliasedModule as AliasedModule
 from .blocks import Video as Video
 from .blocks import as_batch as as_batch

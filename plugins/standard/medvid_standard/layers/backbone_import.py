@@ -12,9 +12,8 @@ remaining keys (``4.`` to ``layer1.``), and counts the tensors that then do not 
 """
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -23,21 +22,21 @@ from medvid.runs.weights import list_prefixes, record_normalisation
 from medvid_core.caller import spell_argument
 from medvid_core.errors import CheckpointError
 from medvid_core.weights import ImportReport, load_strictly
-from medvid_standard.layers.backbone import create_backbone
-from medvid_standard.layers.dinov2 import dinov2_for_timm
-
-type State = dict[str, Tensor]
-type Translation = Callable[[State], State]
-"""A function that renames the keys of a state dict from some other convention to timm's."""
+from medvid_standard.layers.backbone_keys import (
+    TRANSLATION_ERRORS,
+    State,
+    Translation,
+    get_timm_config,
+    list_config_layers,
+    list_stems,
+    list_translations,
+)
 
 BATCH_COUNTER_KEY = "num_batches_tracked"
 """BatchNorm's count of batches: old files lack it, and nothing here reads it."""
 
 _WRAPPERS = ("module", "_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 """The components that PyTorch's wrappers insert into keys, at any depth."""
-
-_TRANSLATION_ERRORS = (LookupError, RuntimeError, ValueError, AttributeError, TypeError, AssertionError)
-"""The ways in which a translation fails on keys of another convention."""
 
 
 @dataclass(frozen=True)
@@ -75,9 +74,9 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
         model,
         {encoder_prefix + key: tensor for key, tensor in match.tensors.items()},
         source="timm",
-        dead={},
-        fresh=[*non_encoder_keys, f"*.{BATCH_COUNTER_KEY}"],
-        hint=f"The model's encoder is {_get_config(net)['architecture']}. {hint}",
+        dead={},  # no key is dropped: the match has already done that
+        fresh=[*non_encoder_keys, f"*.{BATCH_COUNTER_KEY}"],  # these may stay as initialised
+        hint=f"The model's encoder is {get_timm_config(net)['architecture']}. {hint}",
     )
     adopt_normalisation(model, net)
     return replace(report, dropped=tuple(match.dropped.items()))
@@ -88,7 +87,7 @@ def adopt_normalisation(model: nn.Module, net: nn.Module) -> None:
     weights_info = getattr(getattr(model, "medvid", None), "weights", {})
     is_from_catalogue = bool(weights_info.get("terms"))  # only catalogued weights have terms of use
     if not is_from_catalogue:
-        config = _get_config(net)
+        config = get_timm_config(net)
         record_normalisation(model, tuple(config["mean"]), tuple(config["std"]))
 
 
@@ -110,14 +109,15 @@ def match_backbone(
     Raises:
         CheckpointError: several parts fit, and their values differ.
     """
-    keep_keys: Translation = dict
-    translations = translations or (keep_keys, _make_published_translation(net), _make_sequential_translation(net))
+    translations = translations or list_translations(net)
     prefixes = list_prefixes(state, min_keys=len(net.state_dict()) // 3)
     matches = [_match_prefix(state, prefix, net, translations) for prefix in prefixes]
     exact_matches = _list_distinct_exact_matches(matches)
     if len(exact_matches) > 1:
         raise CheckpointError(_describe_ambiguity(exact_matches, source))
-    return exact_matches[0] if exact_matches else min(matches, key=_count_mismatches)
+    if exact_matches:
+        return exact_matches[0]
+    return min(matches, key=lambda match: match.num_mismatches)
 
 
 def _match_prefix(
@@ -130,7 +130,7 @@ def _match_prefix(
     for translate in translations:
         try:
             match = _assign_tensors(translate(dict(tensors)), net, prefix)
-        except _TRANSLATION_ERRORS:
+        except TRANSLATION_ERRORS:
             continue
         if match.num_mismatches < best_match.num_mismatches:
             best_match = match
@@ -148,12 +148,15 @@ def _select_prefix(state: Mapping[str, Tensor], prefix: str) -> State:
 
 
 def _assign_tensors(tensors: State, net: nn.Module, prefix: str) -> BackboneMatch:
-    """Match each tensor to a key of the network, or record why it is dropped."""
+    """Match each tensor to a key of the network, or record why it is dropped.
+
+    A tensor of a pruned layer, of the classifier or of a module that the network lacks is dropped. An unknown tensor
+    within one of the network's modules, such as ``layer3.22`` of a ResNet-101 in a ResNet-50, counts as a mismatch.
+    """
     net_state = net.state_dict()
     net_key_by_normalised = {_normalise_key(key): key for key in net_state}
     pruned_keys = {_normalise_key(key) for key in getattr(net, "pruned_keys", ())}
-    classifiers = _get_config(net).get("classifier") or ()
-    head_modules = {name.partition(".")[0] for name in _as_sequence(classifiers)}
+    head_modules = {layer.partition(".")[0] for layer in list_config_layers(net, "classifier")}
     stem_keys = list_stems(net)
     assigned: State = {}
     dropped = {}
@@ -166,8 +169,8 @@ def _assign_tensors(tensors: State, net: nn.Module, prefix: str) -> BackboneMatc
             dropped[prefix + key] = "beyond the encoder's last level"
         elif top_module in head_modules:
             dropped[prefix + key] = "timm's classifier"
-        elif hasattr(net, top_module):  # as layer3.22 of a ResNet-101 in a ResNet-50: it counts as a mismatch
-            assigned[key] = tensor
+        elif hasattr(net, top_module):
+            assigned[key] = tensor  # an unexpected key
         else:
             dropped[prefix + key] = "not part of the encoder"
     return BackboneMatch(prefix, assigned, dropped, num_mismatches=_count_differences(assigned, net_state))
@@ -184,8 +187,11 @@ def _count_differences(tensors: State, net_state: Mapping[str, Tensor]) -> int:
 def _list_distinct_exact_matches(matches: Sequence[BackboneMatch]) -> list[BackboneMatch]:
     """Return the matches that fit exactly. Of several with equal tensors, keep the one with the innermost prefix."""
     distinct: list[BackboneMatch] = []
-    for match in reversed(matches):
-        if not match.num_mismatches and not any(_are_equal(match.tensors, other.tensors) for other in distinct):
+    for match in reversed(matches):  # the longest prefix first
+        if match.num_mismatches > 0:
+            continue
+        is_copy = any(_are_equal(match.tensors, other.tensors) for other in distinct)
+        if not is_copy:
             distinct.append(match)
     return distinct
 
@@ -197,10 +203,6 @@ def _describe_ambiguity(matches: Sequence[BackboneMatch], source: str) -> str:
     locations = " and ".join(["at its top level", *names] if has_top_level_match else names)
     options = " or ".join(spell_argument("source", f"{source}:{name}") for name in names)
     return f"The file holds {len(matches)} encoders that fit: {locations}. Choose one with {options}"
-
-
-def _count_mismatches(match: BackboneMatch) -> int:
-    return match.num_mismatches
 
 
 def _are_equal(first: State, second: State) -> bool:
@@ -216,70 +218,14 @@ def _normalise_key(key: str) -> str:
     return key.replace("_", ".")
 
 
-def list_stems(net: nn.Module) -> list[str]:
-    """Return the keys of the convolutions that read the frames."""
-    layers = _get_config(net).get("first_conv") or ()
-    stems = {f"{layer}.weight" for layer in _as_sequence(layers)}
-    return [key for key, _ in net.named_parameters() if key in stems]
-
-
 def _adapt_channels(weight: Tensor, target: Tensor) -> Tensor:
     """Adapt a convolution [O,I,h,w] from or to one channel, so that it gives the same for a grey image."""
     if weight.ndim != 4 or target.ndim != 4:
         return weight
-    channels = target.shape[1]
-    if weight.shape[1] == 1:
-        return weight.float().repeat(1, channels, 1, 1) / channels
-    return weight.float().sum(1, keepdim=True) if channels == 1 else weight
-
-
-def _make_published_translation(net: Any) -> Translation:
-    """Return the function that renames the keys of a network's authors, and resamples the positions of a ViT."""
-    architecture = _get_config(net).get("architecture", "")
-
-    def translate(state: State) -> State:
-        original_sizes = {tensor.numel() for tensor in state.values()}
-        if "dinov2" in architecture and "reg_token" not in state:
-            state = dinov2_for_timm(state, net.patch_embed.grid_size)
-            state.pop("mask_token", None)
-        unpruned_net = _restore_pruned_layers(net, architecture)  # timm looks up the shapes of all layers
-        convert_checkpoint = sys.modules[type(unpruned_net).__module__].checkpoint_filter_fn  # one per family in timm
-        converted: dict[str, Tensor] = convert_checkpoint(state, unpruned_net)
-        was_stem_resized = any(converted[key].numel() not in original_sizes for key in list_stems(unpruned_net))
-        if was_stem_resized:
-            raise ValueError("timm has resampled the patches of another network")
-        return converted
-
-    return translate
-
-
-def _restore_pruned_layers(net: nn.Module, architecture: str) -> nn.Module:
-    """Return the network or, if its last layers were removed, a complete one without weights."""
-    if not getattr(net, "pruned_keys", ()):
-        return net
-    with torch.device("meta"):
-        complete_network: nn.Module = create_backbone(architecture)
-    return complete_network
-
-
-def _make_sequential_translation(net: nn.Module) -> Translation:
-    """Return the function that renames the keys of ``nn.Sequential(*net.children())``."""
-    name_by_index = {str(index): name for index, (name, _) in enumerate(net.named_children())}
-
-    def rename(key: str) -> str:
-        index, dot, rest = key.partition(".")
-        return name_by_index.get(index, index) + dot + rest
-
-    def translate(state: State) -> State:
-        return {rename(key): tensor for key, tensor in state.items()}
-
-    return translate
-
-
-def _get_config(net: nn.Module) -> dict[str, Any]:
-    return dict(getattr(net, "pretrained_cfg", {}))
-
-
-def _as_sequence(names: str | Sequence[str]) -> Sequence[str]:
-    """Return an entry of timm's config, which may be one name or several, as a sequence."""
-    return [names] if isinstance(names, str) else names
+    file_channels = weight.shape[1]
+    net_channels = target.shape[1]
+    if file_channels == 1:
+        return weight.float().repeat(1, net_channels, 1, 1) / net_channels
+    if net_channels == 1:
+        return weight.float().sum(1, keepdim=True)
+    return weight

@@ -308,8 +308,9 @@ def test_functional_images_are_refused_with_the_reason():
 def test_a_header_is_read_once_for_each_version_of_its_file(tmp_path, monkeypatch):
     path = tmp_path / "cine.nii.gz"
     opened = []
-    read_header = nifti._read_header
-    monkeypatch.setattr(nifti, "_read_header", lambda name: opened.append(name) or read_header(name))
+    read_header = nifti.opening.read_header
+    for module in (nifti.opening, nifti.summary):
+        monkeypatch.setattr(module, "read_header", lambda name: opened.append(name) or read_header(name))
     for version, rows in enumerate((6, 40), 1):
         nibabel.save(nibabel.Nifti1Image(np.ones((8, rows, 3), np.uint8), np.eye(4)), path)
         assert nifti.probe(str(path)).frames == 3

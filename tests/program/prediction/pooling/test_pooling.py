@@ -18,7 +18,7 @@ from medvid.settings.evaluation import StudyConfig
 from medvid_core import Case, ConfigError, DataError, OutputSpec, load_model
 from medvid_core.io.tables import read_rows
 from medvid_standard.datasets import manifest
-from medvid_standard.layers import fitted_pooling as fitted
+from medvid_standard.layers.fitted_pooling import by_attention, by_view
 
 NUMBER = OutputSpec(name="y", task="regression", classes=("y",))
 CLASS = OutputSpec(name="y", task="classification", classes=("normal", "ill"))
@@ -90,7 +90,7 @@ def test_a_classifier_of_views_is_not_pooled():
     ],
 )
 def test_fits_find_the_video_that_is_right(output, truths, answers, monkeypatch):
-    monkeypatch.setattr(fitted, "NUM_STEPS", 40)
+    monkeypatch.setattr(by_attention, "NUM_STEPS", 40)
     torch.manual_seed(0)
     studies = []
     for number in range(60):
@@ -99,12 +99,12 @@ def test_fits_find_the_video_that_is_right(output, truths, answers, monkeypatch)
         features = 0.1 * torch.randn(count, 4) + torch.eye(count)[:, :1]
         bag = bags.Bag(torch.ones(count, dtype=bool), ("good", *["bad"] * (count - 1)), {"y": said}, features)
         studies.append((bag, video("s", patient=str(number), targets={"y": truths[number % 2]})))
-    scores = fitted.fit_view_scores(studies, [output])
+    scores = by_view.fit_view_scores(studies, [output])
     assert (scores["good"] - scores["bad"])[0].exp() > 10
-    state = fitted.fit_attention_state(studies[:50], [output], seed=0)
+    state = by_attention.fit_attention_state(studies[:50], [output], seed=0)
     assert (
         min(
-            fitted.compute_gated_attention(state, fitted._make_attention_inputs(bag)).softmax(0)[0, 0]
+            by_attention.compute_gated_attention(state, by_attention._make_attention_inputs(bag)).softmax(0)[0, 0]
             for bag, _ in studies[50:]
         )
         > 0.8
@@ -131,7 +131,7 @@ def answers(table):
 
 @pytest.mark.slow
 def test_commands_count_studies(words, medvid, refused, monkeypatch):
-    monkeypatch.setattr(fitted, "NUM_STEPS", 20)
+    monkeypatch.setattr(by_attention, "NUM_STEPS", 20)
     medvid(*words, "--out", "run")
     medvid("evaluate", "run", "study.pool=none", "--out", "videos")
     single = answers("videos/cases.csv")
@@ -194,8 +194,10 @@ def test_a_refit_notices_other_parts(words, medvid):
 @pytest.mark.exhaustive
 @pytest.mark.slow
 def test_attention_does_not_depend_on_the_cache_of_features(words, medvid, monkeypatch):
-    uneven = {"w": torch.ones(fitted.ATTENTION_WIDTH, 1), "std": torch.ones(1)}
-    monkeypatch.setattr(fitted, "fit_attention_state", lambda *given: next(fitted._train_attention(*given)) | uneven)
+    uneven = {"w": torch.ones(by_attention.ATTENTION_WIDTH, 1), "std": torch.ones(1)}
+    monkeypatch.setattr(
+        by_attention, "fit_attention_state", lambda *given: next(by_attention._train_attention(*given)) | uneven
+    )
     medvid(*words[2:], "--model", "probe", "model.tuning=frozen", "study.pool=attention", "--out", "run")
     for out in ("cold", "warm"):
         medvid("evaluate", "run", "--split", "all", "cache=new", "--out", out)

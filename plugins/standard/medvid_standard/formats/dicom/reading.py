@@ -39,6 +39,7 @@ from medvid_standard.formats.dicom_pixels import (
 )
 from medvid_standard.formats.dicom_storage import decode
 from medvid_standard.formats.marks import BurnedInMarks
+from medvid_standard.formats.ultrasound_regions import SECTOR_FORMATS, STRIP_FORMATS, region_boxes
 
 _MAX_SIDE_WITHOUT_TEXT = 32  # pixels
 
@@ -125,8 +126,8 @@ def _find_marks(*files: FileVersion) -> BurnedInMarks | None:
             raise DataError(f"The DICOM file is a screenshot: {BurnedInMarks.UNSAFE}")
         if not ultrasound.is_ultrasound(dataset) or max(dataset.Rows, dataset.Columns) <= _MAX_SIDE_WITHOUT_TEXT:
             return None
-        sector_boxes = ultrasound.region_boxes(dataset, ultrasound.SECTOR_FORMATS)
-        strip_boxes = ultrasound.region_boxes(dataset, ultrasound.STRIP_FORMATS)
+        sector_boxes = region_boxes(dataset, SECTOR_FORMATS)
+        strip_boxes = region_boxes(dataset, STRIP_FORMATS)
     sample_frames = choose_sample_frames(num_frames)
     clips = [read_windowed(file.path, sample_frames, find_window([first_path])) for file in files]
     same_size_clips = [clip for clip in clips if clip.shape == clips[0].shape]
