@@ -22,7 +22,7 @@ from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.specs import ClipSpec, DatasetSpec, NoSettings
 from medvid_standard.datasets.layouts import echonet
-from medvid_standard.datasets.layouts.echonet import rasterise_tracing
+from medvid_standard.datasets.layouts.echonet_tracings import rasterise_tracing
 
 HEADER = "FileName,EF,ESV,EDV,FrameHeight,FrameWidth,FPS,NumberOfFrames,Split"
 CHORDS = [(8, 2, 8, 13), (6, 3, 10, 3), (4, 6, 12, 6), (5, 9, 11, 9), (7, 12, 9, 12)]

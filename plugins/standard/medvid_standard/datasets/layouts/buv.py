@@ -47,6 +47,10 @@ class _FramePair(NamedTuple):
     case_id: str
     files: tuple[str, str]
 
+    def has_same_content(self, other: _FramePair) -> bool:
+        file_pairs = zip(self.files, other.files, strict=True)
+        return all(filecmp.cmp(file, other_file, shallow=False) for file, other_file in file_pairs)
+
 
 def can_read(root: Path) -> bool:
     """Return whether there are frames with masks or diagnoses."""
@@ -70,9 +74,10 @@ def index(root: Path | None, config: BUVConfig) -> Index:
     mask_plan = make_mask_plan(config)
     has_masks = (root / "masks").is_dir()
     case_folders = _list_case_folders(root / "rawframes")
-    splits = read_splits(root, [name for name, _ in case_folders], root / "rawframes") or _read_coco_splits(root)
+    case_names = [name for name, _ in case_folders]
+    splits = read_splits(root, case_names, root / "rawframes") or _read_coco_splits(root)
     listing = Listing(root, LAYOUT)
-    for name in sorted(splits.keys() - dict(case_folders)):
+    for name in sorted(splits.keys() - set(case_names)):
         listing.skipped[name] = f"there is no folder {root / 'rawframes' / name}"
     cases = _read_cases(listing, case_folders, splits, mask_plan, has_masks)
     if splits and not NewData.get_current():
@@ -135,20 +140,24 @@ def _group_overlapping_videos(cases: list[Case]) -> list[Case]:
 
 
 def _find_overlaps(cases: list[Case]) -> list[tuple[str, str]]:
-    """Return the pairs of videos that share two successive, different frames. Only files of equal sizes are read."""
+    """Return the (later, earlier) ids of videos that share two successive, different frames.
+
+    To avoid reading every file, two frames are only compared with the first two that had the same file sizes.
+    """
     overlaps = []
     first_pair_by_sizes: dict[tuple[int, int], _FramePair] = {}
     for case in cases:
         for first_file, second_file in itertools.pairwise(case.streams["video"].paths):
-            files = (first_file, second_file)
             first_size = Path(first_file).stat().st_size
             second_size = Path(second_file).stat().st_size
-            earlier = first_pair_by_sizes.setdefault((first_size, second_size), _FramePair(case.case_id, files))
-            is_new_overlap = earlier.case_id != case.case_id and (case.case_id, earlier.case_id) not in overlaps
-            if not is_new_overlap or first_size == second_size:
+            may_be_one_repeated_frame = first_size == second_size
+            if may_be_one_repeated_frame:
                 continue
-            if all(filecmp.cmp(*file_pair, shallow=False) for file_pair in zip(files, earlier.files, strict=True)):
-                overlaps.append((case.case_id, earlier.case_id))
+            pair = _FramePair(case.case_id, (first_file, second_file))
+            earlier = first_pair_by_sizes.setdefault((first_size, second_size), pair)
+            overlap = (case.case_id, earlier.case_id)
+            if earlier.case_id != case.case_id and overlap not in overlaps and pair.has_same_content(earlier):
+                overlaps.append(overlap)
     return overlaps
 
 

@@ -21,6 +21,7 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -51,6 +52,7 @@ _PATIENT = re.compile(r"patient\d+", re.IGNORECASE)
 _SPLITS = {"subgroup_training.txt": "train", "subgroup_validation.txt": "val", "subgroup_testing.txt": "test"}
 _VOLUMES = {"lvedv": "edv_ml", "edv": "edv_ml", "lvesv": "esv_ml", "esv": "esv_ml"}
 _METADATA_KEYS = {"sex": "sex", "age": "age", "imagequality": "image_quality", **_VOLUMES}
+"""A key of a ``cfg`` file, in lower case → its name in the metadata of a case."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,12 +66,46 @@ class CAMUSConfig:
     views: tuple[str, ...] = VIEWS
 
 
+class _View(NamedTuple):
+    """One view of one patient, and the names of its files. The examples are for ``patient0001`` and ``4CH``."""
+
+    folder: Path
+    name: str
+
+    @property
+    def patient(self) -> str:
+        return self.folder.name
+
+    @property
+    def case_id(self) -> str:
+        return f"{self.patient}/{self.name}"
+
+    @property
+    def stem(self) -> str:
+        """The start of the names of its images: ``patient0001_4CH``."""
+        return f"{self.patient}_{self.name}"
+
+    @property
+    def cfg_path(self) -> Path:
+        return self.folder / f"Info_{self.name}.cfg"
+
+    def find_nifti(self, ending: str) -> Path | None:
+        """Return ``patient0001_4CH_<ending>.nii``, compressed or not; None if there is no such file."""
+        paths = (self.folder / f"{self.stem}_{ending}{suffix}" for suffix in get_format_spec("nifti").suffixes)
+        return next((path for path in paths if path.is_file()), None)
+
+
+class _Masks(NamedTuple):
+    """The masks of a clip. ``labelled_frames`` is None if all frames have one."""
+
+    source: Source
+    labelled_frames: tuple[int, ...] | None
+
+
 def can_read(root: Path) -> bool:
     """Return whether a patient has a half sequence of a view."""
     return root.is_dir() and any(
-        _find_nifti(folder, f"{folder.name}_{view}_half_sequence")
-        for folder in _list_patient_folders(root)
-        for view in VIEWS
+        _View(folder, name).find_nifti("half_sequence") for folder in _list_patient_folders(root) for name in VIEWS
     )
 
 
@@ -93,16 +129,16 @@ def index(root: Path | None, config: CAMUSConfig) -> Index:
     listing = Listing(root, LAYOUT)
     splits = _read_splits(root)
     cases = []
-    for folder, view in _list_views(root, config):
-        name = f"{folder.name}/{view}"
-        if not any(folder.glob(f"{folder.name}_{view}_*")):
+    for view in _list_views(root, config):
+        if not any(view.folder.glob(f"{view.stem}_*")):  # the patient lacks this view
             continue
-        if not any(folder.glob(f"{folder.name}_{view}_*_gt.nii*")):
-            listing.unannotated.add(name)
-        with listing.skip_on_error(name):
-            if splits and folder.name not in splits:
+        if not any(view.folder.glob(f"{view.stem}_*_gt.nii*")):
+            listing.unannotated.add(view.case_id)
+        with listing.skip_on_error(view.case_id):
+            if splits and view.patient not in splits:
                 raise DataError(f"the patient is in none of the lists {', '.join(_SPLITS)}")
-            cases.append(mark_nifti_predictions(_read_annotated_case(folder, view, splits.get(folder.name))))
+            case = _read_annotated_case(view, splits.get(view.patient))
+            cases.append(mark_nifti_predictions(case))
     outputs = [MASK] if any("mask" in case.streams for case in cases) else []
     if any(case.targets for case in cases):
         outputs.append(EJECTION_FRACTION)
@@ -132,34 +168,28 @@ def unlabelled(root: Path | None, config: CAMUSConfig) -> Index:
     listing = Listing(root, LAYOUT, unread_files=dict.fromkeys(("*CH_E[DS].nii*", *other_views), ""))
     splits = _read_splits(root)
     cases = []
-    for folder, view in _list_views(root, config):
-        if _find_nifti(folder, f"{folder.name}_{view}_half_sequence"):
-            with listing.skip_on_error(f"{folder.name}/{view}"):
-                cases.append(_read_clip(folder, view, splits.get(folder.name)))
+    for view in _list_views(root, config):
+        if view.find_nifti("half_sequence"):
+            with listing.skip_on_error(view.case_id):
+                cases.append(_read_clip(view, splits.get(view.patient)))
     return listing.make_index(cases)
 
 
-def _list_views(root: Path, config: CAMUSConfig) -> list[tuple[Path, str]]:
-    """Return all pairs of a patient's folder and a chosen view. Raises `ConfigError` for an unknown view."""
+def _list_views(root: Path, config: CAMUSConfig) -> list[_View]:
+    """Return the chosen views of all patients. Raises `ConfigError` for an unknown view."""
     for view in config.views:
         if view not in VIEWS:
             raise ConfigError(
                 f"dataset.views={list(config.views)}: CAMUS has the views {' and '.join(VIEWS)}, not {view!r}."
                 f"{did_you_mean(view, VIEWS)}"
             )
-    return [(folder, view) for folder in _list_patient_folders(root) for view in config.views]
+    return [_View(folder, view) for folder in _list_patient_folders(root) for view in config.views]
 
 
 def _list_patient_folders(root: Path) -> Iterator[Path]:
     """Yield the patient folders, which are in the root or in ``database_nifti``."""
     parent = root / "database_nifti" if (root / "database_nifti").is_dir() else root
     return (folder for folder in list_folders(parent) if _PATIENT.fullmatch(folder.name))
-
-
-def _find_nifti(folder: Path, stem: str) -> Path | None:
-    """Return the NIfTI file of this name, compressed or not; None if there is none."""
-    paths = (folder / f"{stem}{suffix}" for suffix in get_format_spec("nifti").suffixes)
-    return next((path for path in paths if path.is_file()), None)
 
 
 def _read_splits(root: Path) -> dict[str, str]:
@@ -183,60 +213,57 @@ def _read_splits(root: Path) -> dict[str, str]:
     return splits
 
 
-def _read_clip(folder: Path, view: str, split: str | None) -> Case:
+def _read_clip(view: _View, split: str | None) -> Case:
     """Return a clip without its annotation, with the metadata of its ``cfg`` file if there is one.
 
     Raises:
         DataError: if the clip is missing or cannot be read.
     """
-    stem = f"{folder.name}_{view}"
-    path = _find_nifti(folder, f"{stem}_half_sequence")
+    path = view.find_nifti("half_sequence")
     if path is None:
-        raise DataError(hint(folder.parent) or f"there is no {stem}_half_sequence.nii.gz")
-    info = nifti.probe(str(path))
-    cfg_path = folder / f"Info_{view}.cfg"
-    entries = read_info(cfg_path) if cfg_path.is_file() else {}
+        raise DataError(hint(view.folder.parent) or f"there is no {view.stem}_half_sequence.nii.gz")
+    header = nifti.probe(str(path))
+    entries = read_info(view.cfg_path) if view.cfg_path.is_file() else {}
     metadata = {_METADATA_KEYS[key]: value for key, value in entries.items() if key in _METADATA_KEYS and value}
-    if entries.keys() >= {"ed", "es"}:
-        metadata |= {
-            f"{key}_frame": str(_parse_frame_index(entries, key, info.frames, cfg_path)) for key in ("ed", "es")
-        }
-    return info.case(
-        case_id=f"{folder.name}/{view}",
-        group_id=folder.name,
-        study_id=folder.name,
+    if "ed" in entries and "es" in entries:
+        metadata["ed_frame"] = str(_parse_frame_index(entries, "ed", header.frames, view.cfg_path))
+        metadata["es_frame"] = str(_parse_frame_index(entries, "es", header.frames, view.cfg_path))
+    return header.case(
+        case_id=view.case_id,
+        group_id=view.patient,
+        study_id=view.patient,
         streams={"video": Source(reader="nifti", paths=(str(path),))},
         split=split,
-        fps=read_number(entries, "framerate", str(cfg_path)),
-        view=view,
+        fps=read_number(entries, "framerate", str(view.cfg_path)),
+        view=view.name,
         metadata=metadata,
     )
 
 
-def _read_annotated_case(folder: Path, view: str, split: str | None) -> Case:
+def _read_annotated_case(view: _View, split: str | None) -> Case:
     """Return a clip with its masks and ejection fraction.
 
     Raises:
         DataError: if a file is missing, cannot be read, or does not belong to the others.
     """
-    clip = _read_clip(folder, view, split)
-    cfg_path = folder / f"Info_{view}.cfg"
+    clip = _read_clip(view, split)
+    cfg_path = view.cfg_path
     entries = read_info(cfg_path)
     ed = _parse_frame_index(entries, "ed", clip.frames, cfg_path)
     es = _parse_frame_index(entries, "es", clip.frames, cfg_path)
     if ed == es:
         raise DataError(f"{cfg_path}: ED and ES are the same frame, {ed + 1}")
-    stem = f"{folder.name}_{view}"
-    mask, labelled = _find_masks(folder, stem, Path(clip.streams["video"].paths[0]), (ed, es))
-    ef = read_number({"EF": entries.get("ef", entries.get("lvef", ""))}, "EF", str(cfg_path))
-    if ef is None and mask is None:
-        raise DataError(f"there are no masks {stem}_…_gt.nii.gz, and {cfg_path.name} holds no EF")
-    return replace(
-        clip,
-        streams=clip.streams if mask is None else {**clip.streams, "mask": mask},
-        labelled=labelled,
-        targets={} if ef is None else {EJECTION_FRACTION.name: ef},
-    )
+    clip_path = Path(clip.streams["video"].paths[0])
+    masks = _find_masks(view, clip_path, phase_frames=(ed, es))
+    ef_text = entries.get("ef", entries.get("lvef", ""))
+    ef = read_number({"EF": ef_text}, "EF", str(cfg_path))
+    if ef is None and masks is None:
+        raise DataError(f"there are no masks {view.stem}_…_gt.nii.gz, and {cfg_path.name} holds no EF")
+    targets = {} if ef is None else {EJECTION_FRACTION.name: ef}
+    if masks is None:
+        return replace(clip, labelled=None, targets=targets)
+    streams = {**clip.streams, "mask": masks.source}
+    return replace(clip, streams=streams, labelled=masks.labelled_frames, targets=targets)
 
 
 def read_info(path: Path) -> dict[str, str]:
@@ -263,37 +290,31 @@ def _parse_frame_index(entries: dict[str, str], key: str, num_frames: int, path:
     return int(text) - 1
 
 
-def _find_masks(
-    folder: Path, stem: str, clip: Path, phase_frames: tuple[int, int]
-) -> tuple[Source | None, tuple[int, ...] | None]:
-    """Return the masks of a clip (None if it has none), and the labelled frames (None if all are).
-
-    Args:
-        folder: the patient's folder.
-        stem: the common prefix of the file names.
-        clip: the file of the clip.
-        phase_frames: the frame indices of end diastole and end systole.
+def _find_masks(view: _View, clip: Path, phase_frames: tuple[int, int]) -> _Masks | None:
+    """Return the masks of all frames, or else those of ED and ES, whose indices are ``phase_frames``, or else None.
 
     Raises:
         DataError: if one of the two masks is missing, or they do not fit the clip.
     """
     label_values = tuple(range(len(MASK.classes)))
-    sequence_masks = _find_nifti(folder, f"{stem}_half_sequence_gt")
+    sequence_masks = view.find_nifti("half_sequence_gt")
     if sequence_masks is not None:
         nifti.require_matching_mask(str(sequence_masks), str(clip), nifti.probe(str(clip)).frames)
-        return Source(reader="nifti", paths=(str(sequence_masks), str(clip)), values=label_values), None
-    phase_files = {phase: _find_nifti(folder, f"{stem}_{phase}_gt") for phase in ("ED", "ES")}
+        source = Source(reader="nifti", paths=(str(sequence_masks), str(clip)), values=label_values)
+        return _Masks(source, labelled_frames=None)
+
+    phase_files = {phase: view.find_nifti(f"{phase}_gt") for phase in ("ED", "ES")}
     existing = [path for path in phase_files.values() if path is not None]
     if not existing:
-        return None, None
+        return None
     if len(existing) == 1:
         missing = next(phase for phase, path in phase_files.items() if path is None)
-        raise DataError(f"there is {existing[0].name}, but no {stem}_{missing}_gt.nii.gz")
+        raise DataError(f"there is {existing[0].name}, but no {view.stem}_{missing}_gt.nii.gz")
     for path in existing:
-        nifti.require_matching_mask(str(path), str(clip), 1)
+        nifti.require_matching_mask(str(path), str(clip), 1)  # each holds one frame
     paths = (*map(str, existing), str(clip))
     source = Source(reader=f"{__name__}:read_ends", paths=paths, values=label_values, options=phase_frames)
-    return source, tuple(sorted(phase_frames))
+    return _Masks(source, labelled_frames=tuple(sorted(phase_frames)))
 
 
 def read_ends(source: Source, frames: Sequence[int]) -> Array:

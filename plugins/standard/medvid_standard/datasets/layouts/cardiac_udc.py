@@ -19,6 +19,9 @@ Facts that the files do not state:
 - The download has two normal people, both in ``label_all_frame``. A model that tells them from the patients may have
   learned to recognise the ultrasound machine, or the text on its screen.
 
+Terms, for the first file above: its *site* is the folder ``Site_G_20``, its *hospital* ``G``, and its *person*
+``patient-1``, as the file name has it. Its *group*, which a split keeps together, is ``G/patient-1``.
+
 Finding the labelled frames unpacks every label file once per run, about 0.2 s each.
 """
 
@@ -50,6 +53,8 @@ DIAGNOSIS = OutputSpec(name="diagnosis", task="classification", classes=DIAGNOSE
 _ALL_FRAMES = "label_all_frame"
 _FOUR_CHAMBERS = ("background", "lv", "la", "ra", "rv")
 _NAME = re.compile(r"(normal|patient)[-_ ]?0*(.+)[-_]([0-9]+)_image(\.nii|\.nii\.gz)", re.IGNORECASE)
+"""Finds the diagnosis, the id and the view in ``patient-1-4_image.nii.gz``."""
+_FOUR_CHAMBER_VIEW = 4
 _MIN_FILLED_FRACTION = 0.4  # a label that encloses less of the area that it spans is an outline with a gap
 _MIN_AREA_FRACTION = 0.001  # of the image area: even the outline of a single chamber covers more
 _MAX_AREA_RATIO = 30  # a label that is this many times smaller than the clip's largest is a stray mark
@@ -94,11 +99,27 @@ class _ClipFile:
 
     @property
     def name(self) -> str:
+        """The case id, such as ``Site_G_20/patient-1-4``."""
         return f"{self.folder}/{self.path.name.rpartition('_')[0]}"
 
     @property
     def label_path(self) -> Path:
         return self.path.with_name(re.sub("_image(?=[^_]*$)", "_label", self.path.name, flags=re.IGNORECASE))
+
+
+@dataclass(frozen=True)
+class _Placement:
+    """Where a clip belongs in the data set.
+
+    Attributes:
+        site: the clip's folder; for a copy in ``label_all_frame``, the folder of its original.
+        group: the person with their hospital, if that is known.
+        split: "test" for the held-out site, "train" for the others, and None if no site is held out.
+    """
+
+    site: str
+    group: str
+    split: str | None
 
 
 def can_read(root: Path) -> bool:
@@ -119,27 +140,23 @@ def index(root: Path | None, config: CardiacUDCConfig) -> Index:
     _check_classes(config)
     clips = _list_clips(root)
     originals = _find_originals(clips)  # copy in label_all_frame → the same recording in a site's folder
-    sites = {clip: originals.get(clip, clip).folder for clip in clips}  # a copy has the site of its original
-    patients = _name_patients(sites)
-    held_out_folders = _find_held_out_folders(config.held_out_site, {clip.folder for clip in clips})
-    test_clips = {clip for clip in clips if sites[clip] in held_out_folders or clip.folder in held_out_folders}
-    listing = Listing(root, LAYOUT)
+    placements = _place_clips(clips, originals, config.held_out_site)
+    test_groups = {placement.group for placement in placements.values() if placement.split == "test"}
     selected = [clip for clip in clips if clip.view in config.views]
-    test_patients = {patients[clip] for clip in test_clips}
     has_diagnosis = {clip.diagnosis for clip in selected} == set(DIAGNOSES)
 
+    listing = Listing(root, LAYOUT)
     case_by_clip: dict[_ClipFile, Case] = {}
     for clip in selected:
-        would_leak_test_patient = patients[clip] in test_patients and clip not in test_clips
-        if would_leak_test_patient:
+        placement = placements[clip]
+        if placement.split == "train" and placement.group in test_groups:
             listing.excluded[clip.name] = f"the patient is also in the held-out site {config.held_out_site}"
             continue
-        split = None
-        if held_out_folders:
-            split = "test" if clip in test_clips else "train"
         with listing.skip_on_error(clip.name):
-            case_by_clip[clip] = _make_case(clip, patients[clip], sites[clip], split, config, has_diagnosis)
-    cases = _drop_duplicates(case_by_clip, originals, listing.excluded)
+            case_by_clip[clip] = _make_case(clip, placement, config, has_diagnosis)
+    duplicates = _find_duplicates(case_by_clip, originals)
+    listing.excluded |= {clip.name: reason for clip, reason in duplicates.items()}
+    cases = [case for clip, case in case_by_clip.items() if clip not in duplicates]
 
     outputs = _list_outputs(cases, config, has_diagnosis)
     if not outputs and not config.masks:
@@ -162,7 +179,7 @@ def _list_outputs(cases: Sequence[Case], config: CardiacUDCConfig, has_diagnosis
 
 def _explain_unread_files(clips: Sequence[_ClipFile], views: Sequence[int]) -> dict[str, str]:
     """Return a reason for each of the clips' files, in case it is not read. An empty one keeps it out of the report."""
-    other_view_reason = "they show other views than dataset.views=[4]" if tuple(views) == (4,) else ""
+    other_view_reason = "they show other views than dataset.views=[4]" if tuple(views) == (_FOUR_CHAMBER_VIEW,) else ""
     reason_by_file = {}
     for clip in clips:
         reason = "" if clip.view in views else other_view_reason
@@ -173,7 +190,7 @@ def _explain_unread_files(clips: Sequence[_ClipFile], views: Sequence[int]) -> d
 
 def _check_classes(config: CardiacUDCConfig) -> None:
     """Raise `ConfigError` if the chamber names of view 4 would be applied to the labels of another view."""
-    if config.masks and tuple(config.views) != (4,) and tuple(config.classes) == _FOUR_CHAMBERS:
+    if config.masks and tuple(config.views) != (_FOUR_CHAMBER_VIEW,) and tuple(config.classes) == _FOUR_CHAMBERS:
         raise ConfigError(
             f"dataset.views={list(config.views)}: label values mean the chambers {', '.join(_FOUR_CHAMBERS[1:])} in "
             "view 4 only. Name what they mean here with dataset.classes=[background,…], or ignore the labels with "
@@ -199,14 +216,24 @@ def _find_hospital(site: str) -> str:
     return re.sub("_[0-9]+$", "", site.upper().removeprefix("SITE_"))
 
 
-def _name_patients(sites: dict[_ClipFile, str]) -> dict[_ClipFile, str]:
-    """Return the patient id of each clip, given its site.
-
-    That is ``G/patient-1``, or just ``patient-1`` if the hospital of any clip with that id is unknown.
-    """
-    without_hospital = {clip.person for clip, site in sites.items() if site.lower() == _ALL_FRAMES}
-    patients = {clip: f"{_find_hospital(site)}/{clip.person}" for clip, site in sites.items()}
-    return patients | {clip: clip.person for clip in sites if clip.person in without_hospital}
+def _place_clips(
+    clips: Sequence[_ClipFile], originals: dict[_ClipFile, _ClipFile], held_out_site: str
+) -> dict[_ClipFile, _Placement]:
+    """Return the site, group and split of each clip. Raises `ConfigError` if the held-out site does not exist."""
+    site_by_clip = {clip: originals.get(clip, clip).folder for clip in clips}
+    people_without_hospital = {clip.person for clip, site in site_by_clip.items() if site.lower() == _ALL_FRAMES}
+    held_out_folders = _find_held_out_folders(held_out_site, {clip.folder for clip in clips})
+    placements = {}
+    for clip, site in site_by_clip.items():
+        group = clip.person if clip.person in people_without_hospital else f"{_find_hospital(site)}/{clip.person}"
+        if not held_out_folders:
+            split = None
+        elif site in held_out_folders or clip.folder in held_out_folders:
+            split = "test"
+        else:
+            split = "train"
+        placements[clip] = _Placement(site, group, split)
+    return placements
 
 
 def _find_originals(clips: Sequence[_ClipFile]) -> dict[_ClipFile, _ClipFile]:
@@ -245,22 +272,19 @@ def _find_held_out_folders(site_name: str, sites: set[str]) -> set[str]:
     return folders
 
 
-def _drop_duplicates(
-    case_by_clip: dict[_ClipFile, Case], originals: dict[_ClipFile, _ClipFile], excluded: dict[str, str]
-) -> list[Case]:
-    """Return the cases, keeping of two copies the one with more labelled frames. The other is added to ``excluded``."""
-    remaining = dict(case_by_clip)
+def _find_duplicates(
+    case_by_clip: dict[_ClipFile, Case], originals: dict[_ClipFile, _ClipFile]
+) -> dict[_ClipFile, str]:
+    """Of each recording that is there twice, return the file with fewer labelled frames, and the reason to drop it."""
+    duplicates = {}
     for copy, original in originals.items():
         if copy in case_by_clip and original in case_by_clip:
-            fewer, more = sorted((original, copy), key=lambda clip: case_by_clip[clip].mask_count)
-            excluded[fewer.name] = f"the same clip is in {more.folder}, with as many labelled frames or more"
-            remaining.pop(fewer, None)
-    return list(remaining.values())
+            dropped, kept = sorted((original, copy), key=lambda clip: case_by_clip[clip].mask_count)
+            duplicates[dropped] = f"the same clip is in {kept.folder}, with as many labelled frames or more"
+    return duplicates
 
 
-def _make_case(
-    clip: _ClipFile, patient: str, site: str, split: str | None, config: CardiacUDCConfig, has_diagnosis: bool
-) -> Case:
+def _make_case(clip: _ClipFile, placement: _Placement, config: CardiacUDCConfig, has_diagnosis: bool) -> Case:
     """Return one clip as a case.
 
     Raises:
@@ -270,14 +294,14 @@ def _make_case(
     info = nifti.probe(path)
     case = info.case(
         case_id=clip.name,
-        group_id=patient,
+        group_id=placement.group,
         listed_group=clip.person,
         streams={"video": Source(reader="nifti", paths=(path,))},
-        split=split,
+        split=placement.split,
         stratum=clip.diagnosis,
         view=str(clip.view),
         targets={DIAGNOSIS.name: DIAGNOSES.index(clip.diagnosis)} if has_diagnosis else {},
-        metadata={"site": site},
+        metadata={"site": placement.site},
     )
     if config.masks and clip.label_path.is_file():
         case = _add_masks(case, clip, config)
@@ -321,13 +345,15 @@ def fill_contours(mask: Array) -> Array:
 
     filled = mask.copy()
     for value, box in enumerate(ndimage.find_objects(mask), start=1):
-        if box is not None:
-            label_pixels = mask[box] == value
-            enclosed = ndimage.binary_fill_holes(label_pixels)
-            spanned = _fill_rows(label_pixels) | _fill_rows(label_pixels.T).T
-            has_gap = enclosed.sum() < _MIN_FILLED_FRACTION * spanned.sum()
-            interior = spanned if has_gap else enclosed
-            filled[box][interior & (mask[box] == 0)] = value
+        if box is None:  # this value does not occur
+            continue
+        label_pixels = mask[box] == value
+        enclosed = ndimage.binary_fill_holes(label_pixels)
+        spanned = _fill_rows(label_pixels) | _fill_rows(label_pixels.T).T  # between label pixels of a row or column
+        has_gap = enclosed.sum() < _MIN_FILLED_FRACTION * spanned.sum()
+        interior = spanned if has_gap else enclosed
+        is_background = mask[box] == 0
+        filled[box][interior & is_background] = value
     return filled
 
 

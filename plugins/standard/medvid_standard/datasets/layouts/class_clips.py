@@ -33,7 +33,8 @@ from medvid_standard.datasets.stills import Stills, divide_stills
 from medvid_standard.formats.series import READER as DICOM_SERIES_READER
 
 _NERTHUS_VIDEO = re.compile(r"bowel_[0-9]+(?=_score_)")
-"""Nerthus files the segments of one video under several grades. This part of their names is their group."""
+"""Nerthus files the segments of one video under several grades. Their names start like ``bowel_7_score_3``,
+where ``bowel_7`` is the video, and so the patient."""
 
 
 class _NamedClip(NamedTuple):
@@ -70,19 +71,18 @@ class ClassClipFinder:
         """Return the cases of one class. A clip whose images turn out to be separate stills gives one for each."""
         cases = []
         for name, patient, media in self.find_clips(folder):
-            is_own_file_or_folder = media.origin != folder  # otherwise its images lie directly in the class folder
-            name_in_class = name.partition("/")[2]
-            clips = divide_stills(
-                replace(media, label=name_in_class), folder, stills, expects_clip=is_own_file_or_folder
-            )
-            are_stills = len(clips) > 1
+            is_in_class_folder = media.origin == folder  # loose images, and not a file or subfolder of their own
+            name_in_class = name.partition("/")[2]  # "p1/a" for "benign/p1/a"
+            labelled_media = replace(media, label=name_in_class)
+            parts = divide_stills(labelled_media, folder, stills, expects_clip=not is_in_class_folder)
+            # Stills from one subfolder are of one patient; those directly in the class folder are unrelated.
+            stills_patient = "" if is_in_class_folder else (patient or name)
             try:
-                if are_stills:
-                    # Stills from one subfolder are of one patient; those directly in the class folder are unrelated.
-                    stills_patient = (patient or name) if is_own_file_or_folder else ""
-                    cases += [still.case(get_relative_name(folder.parent, still), stills_patient) for still in clips]
+                if len(parts) > 1:
+                    cases += [still.case(get_relative_name(folder.parent, still), stills_patient) for still in parts]
                 else:
-                    cases.append(replace(clips[0], label=media.label).case(name, patient))
+                    whole_clip = replace(parts[0], label=media.label)
+                    cases.append(whole_clip.case(name, patient))
             except DataError as error:
                 self.skipped[media.format_name(name)] = str(error)
         return cases
@@ -115,20 +115,31 @@ class ClassClipFinder:
             clip_name = name if media.origin == folder else f"{name}/{get_relative_name(folder, media)}"
             yield _NamedClip(clip_name, patient, media)
 
-        # One level deeper, a patient may have folders of DICOM files, and folders of frames.
-        images_by_folder = {subfolder: self._list_folder(subfolder).images for subfolder in content.subfolders}
-        frame_folders = [subfolder for subfolder, images in images_by_folder.items() if images]
-        other_folders = [subfolder for subfolder, images in images_by_folder.items() if not images]
-        nested_clips = [media for subfolder in other_folders for media in group_into_clips(list_clips(subfolder))]
-        cines = [media for media in join_folders(nested_clips) if media.reader == DICOM_SERIES_READER or media.label]
-        for media in cines:
-            yield _NamedClip(f"{name}/{get_relative_name(folder, media)}", folder.name, media)
-        for subfolder in frame_folders:
-            media = join_frames(subfolder, images_by_folder[subfolder])
-            yield _NamedClip(f"{name}/{subfolder.name}", folder.name, media)
-        if not (clips or cines or frame_folders):
+        has_clips = bool(clips)
+        for clip in self._find_in_patient_subfolders(name, folder, content.subfolders):
+            has_clips = True
+            yield clip
+        if not has_clips:
             self.skipped[name] = "the folder holds neither frames nor clips"
             self.found_empty_folder = True
+
+    def _find_in_patient_subfolders(
+        self, name: str, patient_folder: Path, subfolders: list[Path]
+    ) -> Iterator[_NamedClip]:
+        """Yield the clips one level below a patient's folder: first the cines, then the folders of images."""
+        patient = patient_folder.name
+        images_by_folder = {subfolder: self._list_folder(subfolder).images for subfolder in subfolders}
+        nested_clips: list[Media] = []
+        for subfolder, images in images_by_folder.items():
+            if not images:
+                nested_clips += group_into_clips(list_clips(subfolder))
+        for media in join_folders(nested_clips):
+            is_one_of_several_cines = bool(media.label)  # in its file or folder, as a slice is
+            if media.reader == DICOM_SERIES_READER or is_one_of_several_cines:
+                yield _NamedClip(f"{name}/{get_relative_name(patient_folder, media)}", patient, media)
+        for subfolder, images in images_by_folder.items():
+            if images:
+                yield _NamedClip(f"{name}/{subfolder.name}", patient, join_frames(subfolder, images))
 
     def _list_folder(self, folder: Path, *, includes_nrrd: bool = False) -> _FolderContent:
         """Return the content of a folder without its masks, which are added to `masks`."""

@@ -11,11 +11,10 @@ however many frames there are. Without a folder for the group, each clip is a gr
 patient it names (as a pseudonym, see `medvid.cohort.pseudonyms`). If patients are listed in a
 table, use the ``manifest`` layout.
 
-This module decides whether the folders are classes, and not patients or splits. `class_clips` finds the clips in each.
+`class_clips` finds the clips in each folder, and `patient_folders` rejects folders that are patients, not classes.
 """
 
-import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
@@ -24,22 +23,26 @@ from medvid.cohort.new_data import NewData
 from medvid.formatting import counted
 from medvid.media.frames import SUFFIXES as IMAGES
 from medvid_core.data.cases import Case, Index
-from medvid_core.errors import DataError, did_you_mean, join_truncated
+from medvid_core.errors import DataError, did_you_mean
 from medvid_core.remarks import Remark
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.clips import group_into_clips, list_clips
 from medvid_standard.datasets.folders import list_files, list_folders, order_for_model, require_folder
 from medvid_standard.datasets.layouts import buv, camus, cardiac_udc, echonet, ovarian, polyps, videos, vos, vtus
 from medvid_standard.datasets.layouts.class_clips import ClassClipFinder
+from medvid_standard.datasets.layouts.patient_folders import (
+    MASKS_ADVICE,
+    format_examples,
+    reject_hospital_export,
+    reject_numbered_folders_with_masks,
+)
 from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
-from medvid_standard.datasets.mask_detection import find_masks_among
 from medvid_standard.datasets.masks.mask_names import are_parallel
 from medvid_standard.datasets.media import get_relative_name, is_one_series
 from medvid_standard.datasets.same_name_patients import merge_same_name_patients
 from medvid_standard.datasets.stills import Stills
-from medvid_standard.formats import dicom
 from medvid_standard.formats.detect import reader_by_name
 from medvid_standard.formats.series import DICOM_READERS
 
@@ -61,9 +64,6 @@ _CONTENT_WORDS = [
 ]
 _NON_CLASS_NAMES = (*_CONTENT_WORDS, *(f"{name}s" for name in _CONTENT_WORDS))
 """Names that describe the kind of files, not their class."""
-
-_MAX_GRADES = 5
-_MASKS_ADVICE = "To train on the masks, write a manifest with the columns file, mask and group_id."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,7 +92,8 @@ def can_read(root: Path) -> bool:
     One clip per folder means one folder per case, and folders called images or test are not classes.
     """
     counts = count_clips(root)
-    return sum(count > 0 for count in counts) > 1 and max(counts) > 1
+    num_folders_with_clips = sum(count > 0 for count in counts)
+    return num_folders_with_clips > 1 and max(counts) > 1
 
 
 def count_clips(root: Path) -> list[int]:
@@ -134,7 +135,7 @@ def _count_class_clips(folder: Path, includes_nrrd: bool = False) -> int:
             continue
         names = [entry.name for entry in path.iterdir()] if path.is_dir() else [path.name]
         readers = {reader_by_name(name) for name in names if not name.lower().endswith(ignored_suffix)}
-        has_video_file = bool(readers - {"", "frames"})
+        has_video_file = bool(readers - {"", "frames"})  # "" is the reader of an unknown file, "frames" of an image
         is_frame_folder = path.is_dir() and "frames" in readers
         if has_video_file or is_frame_folder:
             count += 1
@@ -152,51 +153,61 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
     _check_folder_names(root, folders, config.classes)
     candidate_classes = config.classes or order_for_model(folders)
     finder, cases_by_class = _find_cases([folders[name] for name in candidate_classes], config.stills)
-    skipped = finder.skipped
-    masks = finder.masks
+    are_classes_confirmed = bool(config.classes) or _does_model_know_any(folders)
+    if not are_classes_confirmed:
+        reject_numbered_folders_with_masks(root, folders, cases_by_class.values(), finder.masks)
 
-    # One folder per patient looks the same as one per class, unless the user or a trained model names the classes.
-    trained_model = NewData.get_current()
-    model_classes = trained_model.list_classes("classification", "ordinal") if trained_model else ()
-    are_classes_confirmed = config.classes or any(name in folders for name in model_classes)
-    if not are_classes_confirmed and _are_numbered(folders):
-        _reject_patients_with_masks(root, [*masks, *_find_masks_across_folders(cases_by_class.values())])
-
+    listing = Listing(root, LAYOUT, skipped=finder.skipped)
     empty_folders = [name for name, cases in cases_by_class.items() if not cases and name not in config.classes]
-    skipped |= dict.fromkeys(empty_folders, "no clip in this folder can be read: it is not treated as a class")
-    class_names = tuple(name for name in cases_by_class if name not in empty_folders)
-    if len(class_names) == 1 and not trained_model:
+    for name in empty_folders:
+        listing.skipped[name] = "no clip in this folder can be read: it is not treated as a class"
+        del cases_by_class[name]
+    class_names = tuple(cases_by_class)
+    is_for_trained_model = bool(NewData.get_current())
+    if len(class_names) == 1 and not is_for_trained_model:
         raise DataError(
             f"{root}: every clip is in the folder {class_names[0]!r}. There must be at least two classes to "
             f"distinguish; expected: {LAYOUT}."
         )
     if not are_classes_confirmed:
-        _reject_hospital_export(root, [cases_by_class[name] for name in class_names])
+        reject_hospital_export(root, cases_by_class.values())
 
-    cases = [
-        replace(case, targets={"label": label}, stratum=name)
-        for label, name in enumerate(class_names)
-        for case in cases_by_class[name]
-    ]
-    cases = merge_same_name_patients(cases, root, config.stills)
-    if trained_model:
+    cases = merge_same_name_patients(_label_cases(cases_by_class), root, config.stills)
+    if is_for_trained_model:
         for clip in group_into_clips(list_clips(root)):
-            skipped[get_relative_name(root, clip)] = "it is not in a class folder"
+            listing.skipped[get_relative_name(root, clip)] = "it is not in a class folder"
     unused_folders = [f"{name}/*" for name in folders if name not in candidate_classes]
-    listing = Listing(root, LAYOUT, skipped, unread_files=dict.fromkeys((*unused_folders, *map(str, masks)), ""))
-    if masks:
-        listing.notes.append(_describe_ignored_masks(masks, root, config))
+    listing.unread_files = dict.fromkeys((*unused_folders, *map(str, finder.masks)), "")  # "": do not report them
+    if finder.masks:
+        listing.notes.append(_describe_ignored_masks(finder.masks, root, config))
     task = "ordinal" if config.ordinal else "classification"
     return listing.make_index(cases, [OutputSpec(name="label", task=task, classes=class_names)])
 
 
+def _does_model_know_any(folder_names: Collection[str]) -> bool:
+    """Return whether the data are read for a trained model, and one of its classes has a folder."""
+    trained_model = NewData.get_current()
+    if not trained_model:
+        return False
+    return any(name in folder_names for name in trained_model.list_classes("classification", "ordinal"))
+
+
+def _label_cases(cases_by_class: dict[str, list[Case]]) -> list[Case]:
+    """Return all cases, each with the index of its class as its target."""
+    return [
+        replace(case, targets={"label": label}, stratum=name)
+        for label, (name, cases) in enumerate(cases_by_class.items())
+        for case in cases
+    ]
+
+
 def _describe_ignored_masks(masks: Sequence[Path], root: Path, config: ClassFoldersConfig) -> Remark:
-    examples = _format_examples(masks, root)
+    examples = format_examples(masks, root)
     text = (
         f"The class folders hold {counted(len(masks), 'mask')} among the clips ({examples}). Masks are ignored, since "
         "each folder is a class"
     )
-    return Remark("note" if config.classes else "doubt", f"{text}. {_MASKS_ADVICE}")
+    return Remark("note" if config.classes else "doubt", f"{text}. {MASKS_ADVICE}")
 
 
 def _find_cases(class_folders: Sequence[Path], stills: Stills) -> tuple[ClassClipFinder, dict[str, list[Case]]]:
@@ -207,16 +218,6 @@ def _find_cases(class_folders: Sequence[Path], stills: Stills) -> tuple[ClassCli
         if any(cases_by_class.values()):
             break
     return finder, cases_by_class
-
-
-def _reject_hospital_export(root: Path, cases_per_folder: list[list[Case]]) -> None:
-    """Raise `DataError` if the DICOM headers show that the folders are patients."""
-    if _are_patients(cases_per_folder):
-        raise DataError(
-            f"Each folder in {root} holds the DICOM files of one patient: this looks like a hospital export, not like "
-            "classes. List its cines with medvid-run data collect (from medvid-clinic). If the folders are classes, "
-            "name them with dataset.classes=[…]."
-        )
 
 
 def _check_folder_names(root: Path, folder_names: Collection[str], chosen_classes: Sequence[str]) -> None:
@@ -231,49 +232,6 @@ def _check_folder_names(root: Path, folder_names: Collection[str], chosen_classe
             f"{root} has no folder {missing[0]!r}, which dataset.classes names."
             f"{did_you_mean(missing[0], folder_names)} Folders found: {', '.join(folder_names)}."
         )
-
-
-def _find_masks_across_folders(cases_per_class: Iterable[Sequence[Case]]) -> list[Path]:
-    """Return the clips that turn out to be masks when all subfolders of a class are compared."""
-    masks: list[Path] = []
-    for cases in cases_per_class:
-        masks += find_masks_among([Path(case.streams["video"].paths[0]) for case in cases])
-    return sorted(masks)
-
-
-def _reject_patients_with_masks(root: Path, masks: Sequence[Path]) -> None:
-    """Raise `DataError` if numbered folders hold masks, since they are then probably patients."""
-    if masks:
-        raise DataError(
-            f"The folders in {root} are numbered and hold clips with masks ({_format_examples(masks, root)}): they "
-            f"look like patients, not like classes. {_MASKS_ADVICE} If the folders are classes, name them with "
-            "dataset.classes=[…]."
-        )
-
-
-def _format_examples(paths: Sequence[Path], root: Path) -> str:
-    return join_truncated([path.relative_to(root).as_posix() for path in paths], 3)
-
-
-def _are_numbered(names: Collection[str]) -> bool:
-    """Return whether folder names differ only in a number, and are too many or too long to be grades.
-
-    ``case01``, ``case02`` are numbered; ``grade0`` to ``grade3`` are not.
-    """
-    have_one_pattern = len({re.sub("[0-9]+", "#", name) for name in names}) == 1
-    return have_one_pattern and (len(names) > _MAX_GRADES or all(re.search("[0-9]{2}", name) for name in names))
-
-
-def _are_patients(folders: list[list[Case]]) -> bool:
-    """Return whether no folder holds more than one patient, and there are three patients or more."""
-    all_patients: set[str] = set()
-    for cases in folders:
-        videos = [case.streams["video"] for case in cases]
-        patients = {dicom.probe(video.paths[0]).patient if video.reader in DICOM_READERS else "" for video in videos}
-        if len(patients) > 1 or "" in patients:
-            return False
-        all_patients |= patients
-    return len(all_patients) > 2
 
 
 def unlabelled(root: Path | None, config: ClassFoldersConfig) -> Index:
@@ -291,7 +249,12 @@ def unlabelled(root: Path | None, config: ClassFoldersConfig) -> Index:
 def _may_not_be_classes(root: Path) -> bool:
     """Return whether the folders hold DICOM or masks; or, for a trained model, whether `index` would miss clips."""
     finder = ClassClipFinder()
-    clips = (clip for folder in list_folders(root) for clip in finder.find_clips(folder))
-    if any(clip.media.reader in DICOM_READERS for clip in clips) or finder.masks:
+    for folder in list_folders(root):
+        if any(clip.media.reader in DICOM_READERS for clip in finder.find_clips(folder)):
+            return True
+    if finder.masks:  # recorded during the search above
         return True
-    return bool(NewData.get_current() and (list_clips(root) or finder.found_empty_folder))
+    if not NewData.get_current():
+        return False
+    has_clips_outside_classes = bool(list_clips(root))
+    return has_clips_outside_classes or finder.found_empty_folder

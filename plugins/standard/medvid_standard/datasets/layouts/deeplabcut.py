@@ -69,49 +69,63 @@ def index(root: Path | None, config: object) -> Index:
         DataError: if a table or an image is missing, or they do not match.
     """
     root = require_folder(root, _LAYOUT).absolute()
-    table_paths = _list_tables(root)
-    if missing := [table for table in table_paths if not table.is_file()]:
-        raise DataError(f"{missing[0]} is missing, and .h5 files are not read. Save its labels again in DeepLabCut.")
-    point_column = find_points([(number, {"points": str(table)}) for number, table in enumerate(table_paths)], (), root)
-    if point_column is None or any(
-        file.coordinates and not file.image_by_row for file in point_column.file_by_row.values()
-    ):
-        raise DataError(f"The tables of {root} give no points, or name no images. Expected: {_LAYOUT}.")
+    point_column = _read_tables(root)
     points_by_folder, recording_by_folder, test_folders = _group_by_folder(point_column, root)
 
     is_single_recording = len(set(recording_by_folder.values())) == 1
+    num_blocks = NUM_PSEUDO_PATIENTS if is_single_recording else 1
     splits = {folder: "test" if folder in test_folders else "train" for folder in points_by_folder}
     has_fixed_split = len(set(splits.values())) > 1 and not is_single_recording
     notes: list[Note] = [SINGLE_RECORDING_WARNING] if is_single_recording else []
-    notes += dict.fromkeys(note for file in point_column.file_by_row.values() for note in file.notes)
-    case_rows = read_cases(root, list(points_by_folder), notes)
+    notes += dict.fromkeys(note for table in point_column.file_by_row.values() for note in table.notes)
+    row_by_folder = read_cases(root, list(points_by_folder), notes)  # an optional cases.csv may name the patients
+
     cases = []
     for folder, points_by_image in points_by_folder.items():
-        patient = case_rows.get(folder, {}).get("group_id") or recording_by_folder[folder]
-        folder_cases = build_image_cases(
-            folder, patient, points_by_image, NUM_PSEUDO_PATIENTS if is_single_recording else 1
-        )
-        cases += [replace(case, split=splits[folder] if has_fixed_split else None) for case in folder_cases]
+        patient = row_by_folder.get(folder, {}).get("group_id") or recording_by_folder[folder]
+        split = splits[folder] if has_fixed_split else None
+        folder_cases = build_image_cases(folder, patient, points_by_image, num_blocks)
+        cases += [replace(case, split=split) for case in folder_cases]
     return Index(cases=tuple(cases), outputs=(point_column.output,), notes=tuple(notes), left_out=_UNREAD_FILES)
+
+
+def _read_tables(root: Path) -> PointColumn:
+    """Read all tables of the project. Raises `DataError` if one is missing, or they do not give images points.
+
+    They are read like a manifest whose column ``points`` names one table in each row. So in the result, ``file_by_row``
+    holds the tables and ``points_by_row`` their points, both by the number of the table.
+    """
+    table_paths = _list_tables(root)
+    if missing := [table for table in table_paths if not table.is_file()]:
+        raise DataError(f"{missing[0]} is missing, and .h5 files are not read. Save its labels again in DeepLabCut.")
+    manifest_rows = [(number, {"points": str(table)}) for number, table in enumerate(table_paths)]
+    point_column = find_points(manifest_rows, (), root)
+    tables = [] if point_column is None else list(point_column.file_by_row.values())
+    has_points_without_images = any(table.coordinates and not table.image_by_row for table in tables)
+    if point_column is None or has_points_without_images:
+        raise DataError(f"The tables of {root} give no points, or name no images. Expected: {_LAYOUT}.")
+    return point_column
 
 
 def _group_by_folder(point_column: PointColumn, root: Path) -> _LabelledFolders:
     """Group the rows of all tables by folder. Raises `DataError` if an image is missing or has conflicting points."""
     folders = _LabelledFolders(points={}, recordings={}, test_folders=set())
-    for number, file in point_column.file_by_row.items():
+    for table_number, table in point_column.file_by_row.items():
         # Lightning Pose names a table like CollectedData_left_new.csv: the camera, and then a mark of the test split.
-        suffix = file.path.stem.removeprefix("CollectedData") if file.path.parent == root else ""
+        suffix = table.path.stem.removeprefix("CollectedData") if table.path.parent == root else ""
         camera = suffix.removesuffix("_new").removesuffix("_test")
         is_test_table = camera != suffix
-        for row, points in point_column.points_by_row[number].items():
-            image = file.image_by_row[row]
+        for row, points in point_column.points_by_row[table_number].items():
+            image = table.image_by_row[row]
             folder = image.parent.name
-            location = f"{file.path}, row {row}"
+            location = f"{table.path}, row {row}"
             if not image.is_file():
                 raise DataError(f"{location}: there is no image {image}. Copy the project with its images.")
-            if folders.points.setdefault(folder, {}).setdefault(image, points) != points:
+            points_by_image = folders.points.setdefault(folder, {})
+            first_points = points_by_image.setdefault(image, points)
+            if first_points != points:
                 raise DataError(f"{location}: another row or table gives {image.name} other points. Keep only one.")
-            folders.recordings[folder] = folder.removesuffix(camera)
+            folders.recordings[folder] = folder.removesuffix(camera)  # session1_left → session1
             if is_test_table:
                 folders.test_folders.add(folder)
     return folders

@@ -34,35 +34,16 @@ _ORGAN_ADVICE = (
 def index_with_masks(
     listing: Listing, cases: Sequence[Case], mask_plan: MaskPlan | None, config: MaskConfig, *other_outputs: OutputSpec
 ) -> Index:
-    """Return the index of cases with mask files, after `resolve_masks` and `add_healthy`."""
+    """Finish a layout with mask files: settle the classes of the masks, add the healthy clips, and build the index."""
     cases, outputs = resolve_masks(cases, mask_plan, config)
     return listing.make_index(add_healthy(cases, outputs, listing), [*outputs, *other_outputs])
 
 
-def _find_healthy_folders(root: Path, cases: Sequence[Case], classes: tuple[str, ...]) -> list[PairedFolder]:
-    """Return the folders, with those below them, whose clips show none of these classes.
-
-    They must not contain any annotation. Data sets of organs often have a folder ``normal``, so that name counts only
-    if a class has the name of a lesion.
-    """
-    candidates = [folder for folder in list_folders(root) if is_healthy(folder.name) and not is_output_folder(folder)]
-    if any(map(is_organ_name, classes)) or any(has_mask_word(folder.name) for folder in candidates):
-        return []
-    if not any(map(is_lesion_name, classes)):
-        candidates = [folder for folder in candidates if "healthy" in folder.name.lower()]
-    annotated_paths = [Path(path) for case in cases if case.mask_count for path in case.streams["video"].paths[:1]]
-    healthy_folders = []
-    for candidate in candidates:
-        if any(candidate in path.parents for path in annotated_paths):
-            continue
-        folders = list(walk_pairs(candidate))
-        if not any(folder.masks or folder.mask_candidates for folder in folders):
-            healthy_folders += folders
-    return healthy_folders
-
-
 def add_healthy(cases: list[Case], outputs: Sequence[OutputSpec], listing: Listing) -> list[Case]:
-    """Return the cases plus the clips of a folder ``healthy``. With a fixed split, these default to training."""
+    """Return the cases plus the clips of a folder ``healthy``, with empty masks.
+
+    ``listing`` is updated: a healthy clip no longer counts as skipped or excluded, and an unreadable one is skipped.
+    """
     mask_output = find_mask_output(outputs)
     if mask_output is None or not listing.root.is_dir():
         return cases
@@ -72,24 +53,57 @@ def add_healthy(cases: list[Case], outputs: Sequence[OutputSpec], listing: Listi
     if not folders or has_duplicate_ids:
         return cases
 
-    patients_by_name: dict[str, set[str]] = {}
-    for case in cases:
-        patients_by_name.setdefault(case.group_id.rpartition("/")[2], set()).add(case.group_id)
-    has_fixed_split = any(case.split for case in cases)
     healthy_listing = Listing(listing.root, listing.layout)  # separate, to avoid duplicate notes on cases.csv
     known_ids = [*case_by_id, *listing.skipped, *listing.excluded]
-    for case, _ in list_cases(healthy_listing, folders, stills=None, other_case_ids=known_ids):
-        split = (case.split or "train") if has_fixed_split else None
-        # The notes about stills or frames refer to `dataset.stills`, a setting that few layouts have.
-        notes = tuple(note for note in case.notes if as_remark(note).code not in DECISION_CODES)
-        new_case = replace(case, group_id=_find_patient(case, patients_by_name), split=split, notes=notes)
-        healthy_case = case_by_id.get(case.case_id, new_case)  # the layout may have listed the clip already
-        case_by_id[case.case_id] = declare_healthy(healthy_case, mask_output.classes)
+    healthy_cases = [case for case, _ in list_cases(healthy_listing, folders, stills=None, other_case_ids=known_ids)]
+    for case in _adapt_to_data_set(healthy_cases, cases):
+        listed_case = case_by_id.get(case.case_id, case)  # the layout may have listed the clip already
+        case_by_id[case.case_id] = declare_healthy(listed_case, mask_output.classes)
         listing.skipped.pop(case.case_id, None)
         listing.excluded.pop(case.case_id, None)
     listing.skipped |= healthy_listing.skipped
     listing.unannotated -= healthy_listing.skipped.keys()
     return list(case_by_id.values())
+
+
+def _find_healthy_folders(root: Path, cases: Sequence[Case], classes: tuple[str, ...]) -> list[PairedFolder]:
+    """Return the folders ``healthy`` or ``normal`` and all folders below them, if their clips get empty masks."""
+    candidates = [folder for folder in list_folders(root) if is_healthy(folder.name) and not is_output_folder(folder)]
+    if any(map(is_organ_name, classes)):  # healthy people have organs too
+        return []
+    if any(has_mask_word(folder.name) for folder in candidates):  # with healthy_masks, the masks are given
+        return []
+    if not any(map(is_lesion_name, classes)):  # data sets of organs often have a folder "normal"
+        candidates = [folder for folder in candidates if "healthy" in folder.name.lower()]
+
+    annotated_paths = [Path(path) for case in cases if case.mask_count for path in case.streams["video"].paths[:1]]
+    healthy_folders = []
+    for candidate in candidates:
+        holds_annotated_case = any(candidate in path.parents for path in annotated_paths)
+        if holds_annotated_case:
+            continue
+        folders = list(walk_pairs(candidate))
+        holds_mask_files = any(folder.masks or folder.mask_candidates for folder in folders)
+        if not holds_mask_files:
+            healthy_folders += folders
+    return healthy_folders
+
+
+def _adapt_to_data_set(healthy_cases: Sequence[Case], other_cases: Sequence[Case]) -> list[Case]:
+    """Assign healthy clips to the patients of the other cases. If those have a fixed split, default to training."""
+    patients_by_name: dict[str, set[str]] = {}
+    for case in other_cases:
+        name = case.group_id.rpartition("/")[2]  # "p7" for "benign/p7"
+        patients_by_name.setdefault(name, set()).add(case.group_id)
+    has_fixed_split = any(case.split for case in other_cases)
+
+    adapted = []
+    for case in healthy_cases:
+        split = (case.split or "train") if has_fixed_split else None
+        # Drop the notes on whether images are stills or frames: they refer to `dataset.stills`, which few layouts have.
+        notes = tuple(note for note in case.notes if as_remark(note).code not in DECISION_CODES)
+        adapted.append(replace(case, group_id=_find_patient(case, patients_by_name), split=split, notes=notes))
+    return adapted
 
 
 def _find_patient(case: Case, patients_by_name: Mapping[str, set[str]]) -> str:

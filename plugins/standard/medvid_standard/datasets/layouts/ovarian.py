@@ -3,6 +3,7 @@
 ``<case>/<number>_frame.png`` with ``<number>_<class>.png``, one file per class (``0001_background.png``,
 ``0001_solid.png``, ``0001_non-solid.png``), or with ``<number>_mask.png``, one file of class numbers. A fan mask
 ``<case>/fan.png`` marks the sector (`medvid.media.fan`). Frames without any mask are unlabelled.
+The *kind* of a file is what follows its number: ``frame``, ``mask``, or the name of a class.
 
 A table ``cases.csv`` may be next to the cases, with the columns ``case_id``, and ``group_id`` (the patient) or
 ``stratum`` (balanced over folds, such as the histological type). Without it, every case is a separate patient, and
@@ -69,6 +70,7 @@ def can_read(root: Path) -> bool:
 
 
 def _is_case(folder: Path) -> bool:
+    """Return False only for a folder ``healthy`` without ``…_frame`` images, whose clips are added separately."""
     return not is_healthy(folder.name) or bool(list_frames(folder))
 
 
@@ -90,7 +92,9 @@ def index(root: Path | None, config: OvarianConfig) -> Index:
     config = _infer_classes_of_new_data(config, files)
     mask_plan = make_mask_plan(config)
     class_names = mask_plan.classes if len(mask_plan.classes) > 1 else ("background", *mask_plan.classes)
-    _check_kinds(files, class_names, root)
+    _reject_unknown_kinds(files, class_names, root)
+    if not NewData.get_current():  # only training needs every class
+        _require_every_class(files, class_names, root)
     listing = Listing(root, LAYOUT)
     table = read_cases(root, list(files), listing.notes)
     cases = []
@@ -100,7 +104,8 @@ def index(root: Path | None, config: OvarianConfig) -> Index:
                 listing.skipped[name] = "the folder holds no <number>_frame images"
                 continue
             with checked():
-                cases.append(apply_case_row(_make_case(name, case_files, class_names, mask_plan), table.get(name, {})))
+                case = _make_case(name, case_files, class_names, mask_plan)
+                cases.append(apply_case_row(case, table.get(name, {})))
     return index_with_masks(listing, cases, mask_plan, config)
 
 
@@ -140,28 +145,32 @@ def _group_files(folder: Path) -> _CaseFiles:
     return _CaseFiles(frames, masks)
 
 
-def _check_kinds(files: Mapping[str, _CaseFiles], class_names: Sequence[str], root: Path) -> None:
-    """Reject masks of unnamed classes, and foreground classes without any file.
+def _reject_unknown_kinds(files: Mapping[str, _CaseFiles], class_names: Sequence[str], root: Path) -> None:
+    """Raise `DataError` if a mask file is named after something that is no class."""
+    case_by_unknown_kind = {}
+    for case_name, case_files in files.items():
+        for kind in sorted(case_files.kinds - {*class_names, _INDEX_MASK}):
+            case_by_unknown_kind[kind] = case_name
+    if not case_by_unknown_kind:
+        return
+    kind, case_name = next(iter(case_by_unknown_kind.items()))
+    suggestion = quote_setting("dataset.classes", [*class_names, *case_by_unknown_kind])
+    raise DataError(
+        f"{root / case_name} holds masks of {kind!r}, which is not a class.{did_you_mean(kind, class_names)} Name all "
+        f"classes, background first: {suggestion}."
+    )
 
-    Raises:
-        DataError: naming one class.
-    """
-    present_kinds = {kind for case in files.values() for kind in case.kinds}
-    unknown = {kind: name for name, case in files.items() for kind in sorted(case.kinds - {*class_names, _INDEX_MASK})}
-    if unknown:
-        kind, name = next(iter(unknown.items()))
-        raise DataError(
-            f"{root / name} holds masks of {kind!r}, which is not a class.{did_you_mean(kind, class_names)} Name all "
-            f"classes, background first: {quote_setting('dataset.classes', [*class_names, *unknown])}."
-        )
-    if _INDEX_MASK in present_kinds or not present_kinds or NewData.get_current():  # only training needs every class
+
+def _require_every_class(files: Mapping[str, _CaseFiles], class_names: Sequence[str], root: Path) -> None:
+    """Raise `DataError` if the masks are files per class, and some foreground class has no file in any case."""
+    present_kinds = sorted({kind for case_files in files.values() for kind in case_files.kinds})
+    if not present_kinds or _INDEX_MASK in present_kinds:
         return
     for name in class_names[1:]:
         if name not in present_kinds:
             raise DataError(
-                f"No case in {root} has a mask of {name!r} "
-                f"(<number>_{name}.png).{did_you_mean(name, sorted(present_kinds))} Found: "
-                f"{', '.join(sorted(present_kinds)) or 'no mask'}. Correct dataset.classes."
+                f"No case in {root} has a mask of {name!r} (<number>_{name}.png).{did_you_mean(name, present_kinds)} "
+                f"Found: {', '.join(present_kinds)}. Correct dataset.classes."
             )
 
 
@@ -172,7 +181,9 @@ def _make_case(name: str, files: _CaseFiles, class_names: Sequence[str], mask_pl
         DataError: some of its masks contain class numbers, and some are separate files per class.
     """
     has_index_masks = _INDEX_MASK in files.kinds
-    if has_index_masks and (other := min(files.kinds - {_INDEX_MASK}, default="")):
+    class_kinds = files.kinds - {_INDEX_MASK}
+    if has_index_masks and class_kinds:
+        other = min(class_kinds)
         folder = next(iter(files.frames.values())).parent
         raise DataError(f"{folder} has masks of class numbers (…_mask) and of one class (…_{other}). Keep one kind.")
     frame_masks = [files.masks.get(number, {}) for number in files.frames]
@@ -180,6 +191,7 @@ def _make_case(name: str, files: _CaseFiles, class_names: Sequence[str], mask_pl
     case = mask_plan.make_case(name, [*files.frames.values()], index_mask_paths, split=None)
     if has_index_masks:
         return case
+    # One path for each frame and class, frame by frame; "" stands for a missing file.
     source = Source(
         reader=class_masks.READER,
         paths=tuple(str(by_kind.get(kind, "")) for by_kind in frame_masks for kind in class_names),

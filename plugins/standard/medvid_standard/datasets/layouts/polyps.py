@@ -8,9 +8,13 @@ Frames are in folders ``Frame``, masks in ``GT`` next to them, nested in one of 
 | ``Frame/<video>/*.jpg`` with ``GT/<video>/*.png`` | ``CVC-ClinicDB-612-Test``, ``CVC-ColonDB-300``, SUN-SEG |
 
 Folders with the word ``Train`` in their name are for training. If there are any, everything else is for testing.
-PNS-Net's ``IVPS-TrainSet`` holds the stills of Kvasir, and the frames of the training videos once more.
-SUN-SEG's ``TestEasyDataset`` and ``TestHardDataset`` each contain ``Seen`` and ``Unseen``: seen are other clips of the
-polyps used in training, which are excluded unless ``dataset.seen=true``.
+
+Two downloads need special handling:
+
+- PNS-Net's folder ``IVPS-TrainSet`` holds single images: the stills of Kvasir, whose names begin with K, and copies of
+  the frames of the training videos. The copies are excluded if those videos are there too.
+- SUN-SEG names its clips ``case3_1``, ``case3_2`` and so on, after their polyp. Its test folders each contain ``Seen``,
+  with further clips of the polyps used in training, and ``Unseen``. ``dataset.seen`` chooses one of the two.
 """
 
 import re
@@ -33,10 +37,10 @@ _PROBE_DEPTH = 4
 _MAX_DEPTH = 7
 _MAX_PROBED_FOLDERS = 20
 _WEAK_LABEL_FILES = dict.fromkeys(("*Edge/*", "*Polygon/*", "*Scribble/*"), "the masks are those in GT")
-_TRAINING = re.compile(r"(^|[-_ /])train", re.IGNORECASE)
-_SUN_CLIP = re.compile(r"case(\d+)(_\d+)?", re.IGNORECASE)
-_STILLS = re.compile(r"kvasir|IVPS-TrainSet$", re.IGNORECASE)
-_FRAME_AS_STILL = re.compile(r"IVPS-TrainSet/[^K][^/]*$", re.IGNORECASE)  # the names of Kvasir's stills begin with K
+_TRAINING = re.compile(r"(^|[-_ /])train", re.IGNORECASE)  # fits TrainDataset and IVPS-TrainSet
+_SUN_CLIP = re.compile(r"case(?P<polyp>\d+)(_\d+)?", re.IGNORECASE)
+_STILLS_FOLDER = re.compile(r"kvasir|IVPS-TrainSet$", re.IGNORECASE)
+_COPIED_FRAME = re.compile(r"IVPS-TrainSet/[^K][^/]*$", re.IGNORECASE)  # any image there that is not Kvasir's
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,7 +110,8 @@ def index(root: Path | None, config: PolypsConfig) -> Index:
             if has_fixed_split:
                 split = "train" if _TRAINING.search(name) else "test"
             with checked():
-                cases += [_assign_group(case, config.seen) for case in _make_cases(video, frames, split, mask_plan)]
+                video_cases = _make_cases(video, frames, split, mask_plan)
+                cases += [_assign_group(case, is_each_clip_a_patient=config.seen) for case in video_cases]
     listing.excluded |= dict.fromkeys(_find_repeated_stills(cases), "they repeat the frames of the training videos")
     wanted_cases = [case for case in cases if case.case_id not in listing.excluded]
     return index_with_masks(listing, wanted_cases, mask_plan, config)
@@ -115,9 +120,10 @@ def index(root: Path | None, config: PolypsConfig) -> Index:
 def _find_repeated_stills(cases: list[Case]) -> list[str]:
     """Return the ids of the stills in ``IVPS-TrainSet`` that are video frames, if the training videos are there too."""
     training_videos = (case for case in cases if case.split == "train" and case.frames > 1)
-    if all(_SUN_CLIP.search(video.case_id) for video in training_videos):  # the stills do not repeat SUN-SEG
+    has_source_videos = any(not _SUN_CLIP.search(video.case_id) for video in training_videos)  # SUN-SEG is not copied
+    if not has_source_videos:
         return []
-    return [case.case_id for case in cases if _FRAME_AS_STILL.search(case.case_id)]
+    return [case.case_id for case in cases if _COPIED_FRAME.search(case.case_id)]
 
 
 def _list_videos(folder: Path, root: Path) -> list[_Video]:
@@ -134,7 +140,7 @@ def _make_cases(video: _Video, frames: list[Path], split: str | None, mask_plan:
     """Return one case for a video, or one per annotated image for a folder of stills."""
     name = video.name.as_posix() if video.name.parts else video.frames.parent.name
     paths = pair_with_folder(frames, video.masks)
-    if _STILLS.search(name):
+    if _STILLS_FOLDER.search(name):
         annotated = [(frame, mask) for frame, mask in zip(frames, paths, strict=True) if mask]
         return [mask_plan.make_case(f"{name}/{frame.stem}", [frame], (mask,), split) for frame, mask in annotated]
     return [mask_plan.make_case(name, frames, paths, split)]
@@ -144,11 +150,14 @@ def _assign_group(case: Case, is_each_clip_a_patient: bool) -> Case:
     """Return the case with its subset of the data as metadata, and with its polyp or video as the group."""
     subset, _, name = case.case_id.rpartition("/")
     case = replace(case, metadata={"part": subset})
-    if not is_each_clip_a_patient and (clip := _SUN_CLIP.fullmatch(name)):
-        polyp = f"case{clip[1]}"
-        if hospital := find_hospital(PurePosixPath(subset)):  # each hospital numbers its own patients
+    sun_clip = _SUN_CLIP.fullmatch(name)
+    if sun_clip and not is_each_clip_a_patient:
+        polyp = f"case{sun_clip['polyp']}"
+        hospital = find_hospital(PurePosixPath(subset))
+        if hospital:  # each hospital numbers its own patients
             return replace(case, group_id=f"{hospital}/{polyp}", listed_group=polyp)
         return replace(case, group_id=polyp)
-    if _FRAME_AS_STILL.search(case.case_id):  # the digits at its end count the frames of a video
-        return replace(case, group_id=case.case_id.rstrip("0123456789"))
+    if _COPIED_FRAME.search(case.case_id):
+        source_video = case.case_id.rstrip("0123456789")  # the digits at the end are the number of the frame
+        return replace(case, group_id=source_video)
     return case

@@ -9,7 +9,7 @@ other names, use the ``manifest`` layout.
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from medvid.cohort.new_data import NewData
 from medvid.media.formats import strip_media_suffix
@@ -33,8 +33,9 @@ from medvid_standard.formats.detect import reader_by_name
 LAYOUT = "video files name.mp4 (or another kind), each with a folder name_mask/ of PNGs or a video name_mask.avi"
 MASK_SUFFIXES = ("_mask", "-mask", ".mask", "_masks", "-masks", ".masks")
 """Suffixes that masks add to the names of their videos."""
-_FALLBACK_LAYOUTS = ("normal-videos", "paired")
-_READERS = ("video", "nifti", "dicom")
+_FALLBACK_LAYOUTS = ("normal-videos", "paired")  # these give way to this layout, if it fits too
+_VIDEO_READER = ("video",)  # MP4, AVI and the like
+_ALL_READERS = ("video", "nifti", "dicom")
 _MASK_WORDS = ("label", "labels", "labelmap", "seg", "segmentation", "gt", "groundtruth", "annotation", "annotations")
 _ALL_MASK_SUFFIXES = (*MASK_SUFFIXES, *(separator + word for word in _MASK_WORDS for separator in "_-. "))
 """All suffixes of masks, the most certain first. Other layouts also use those that are not in `MASK_SUFFIXES`."""
@@ -55,20 +56,41 @@ class VideosConfig(MaskConfig):
     OF_FOLDER = MaskConfig.OF_FOLDER | {"stills"}
 
 
+class _ClipFile(NamedTuple):
+    """The file of a clip, and the file or folder of its masks, if there is one."""
+
+    path: Path
+    mask_path: Path | None
+
+    @property
+    def reader(self) -> str:
+        return reader_by_name(self.path.name)
+
+    @property
+    def path_without_extension(self) -> Path:
+        return self.path.with_name(strip_media_suffix(self.path))
+
+    def has_certain_mask(self) -> bool:
+        """Return whether its masks have one of the `MASK_SUFFIXES`, as ``a_mask`` has and ``a_seg`` has not."""
+        if self.mask_path is None:
+            return False
+        suffix = strip_media_suffix(self.mask_path).removeprefix(strip_media_suffix(self.path))
+        return suffix in MASK_SUFFIXES
+
+
 def can_read(root: Path) -> bool:
     """Return whether there is a video with masks next to it, and no manifest, which would be more precise."""
     if not root.is_dir() or find_manifests(root):
         return False
-    pairs = _find_pairs(root, ("video",))
-    return any(
-        masks and strip_media_suffix(masks).removeprefix(strip_media_suffix(path)) in MASK_SUFFIXES
-        for path, masks in pairs
-    )
+    return any(file.has_certain_mask() for file in _walk_clip_files(root, _VIDEO_READER))
 
 
 def recognises(root: Path) -> bool:
-    """Return whether `can_read` is true, or clips have masks with any known suffix and no other layout fits."""
-    if not root.is_dir() or not any(masks for _, masks in _find_pairs(root, _READERS)):
+    """Return whether to choose this layout for a folder.
+
+    This is wider than `can_read`: if no other layout fits, NIfTI and DICOM clips and suffixes like ``_seg`` count too.
+    """
+    if not root.is_dir() or not any(file.mask_path for file in _walk_clip_files(root, _ALL_READERS)):
         return False
     others = (spec for spec in registry().specs(DatasetSpec) if spec.name not in _FALLBACK_LAYOUTS)
     return can_read(root) or not fits_another_layout(root, recognises, others)
@@ -86,16 +108,16 @@ def index(root: Path | None, config: VideosConfig) -> Index:
     cases: list[Case] = []
     listing = Listing(root, LAYOUT)
     # Next to annotated video files, files in other formats are usually their originals, and are ignored.
-    has_only_video_files = can_read(root) and not NewData.get_current()
-    for path, mask_path in _drop_originals(list(_find_pairs(root, ("video",) if has_only_video_files else _READERS))):
-        base_path = path.with_name(strip_media_suffix(path))
-        name = base_path.relative_to(root).as_posix()
-        if mask_path is None:
-            listing.skip_unannotated(name, f"no mask beside {path.name}")
+    ignores_other_formats = can_read(root) and not NewData.get_current()
+    readers = _VIDEO_READER if ignores_other_formats else _ALL_READERS
+    for file in _drop_originals(list(_walk_clip_files(root, readers))):
+        name = file.path_without_extension.relative_to(root).as_posix()
+        if file.mask_path is None:
+            listing.skip_unannotated(name, f"no mask beside {file.path.name}")
             continue
-        for clip in group_into_clips([path]):
+        for clip in group_into_clips([file.path]):  # one file may hold several clips, such as slices
             try:
-                masks = locate_masks(root, str(mask_path.relative_to(root)))
+                masks = locate_masks(root, str(file.mask_path.relative_to(root)))
                 case = clip.case(name)
                 require_readable(masks)
             except DataError as error:
@@ -105,46 +127,53 @@ def index(root: Path | None, config: VideosConfig) -> Index:
     return index_with_masks(listing, cases, mask_plan, config)
 
 
-def _drop_originals(pairs: list[tuple[Path, Path | None]]) -> Iterator[tuple[Path, Path | None]]:
-    """Yield the (clip, masks) pairs, except NIfTI or DICOM files that seem to be the originals of the videos.
+def _drop_originals(files: list[_ClipFile]) -> Iterator[_ClipFile]:
+    """Yield the files, except NIfTI or DICOM files that seem to be the originals from which the videos were made.
 
-    Those are named like a video file, or are in a format of which no file has masks.
+    An original is named like a video file (``a.dcm`` beside ``a.mp4``), or is in a format of which no file has masks.
     """
-    used_readers = {"video", *(reader_by_name(path.name) for path, mask_path in pairs if mask_path)}
-    video_names = {
-        path.with_name(strip_media_suffix(path)) for path, _ in pairs if reader_by_name(path.name) == "video"
-    }
-    for path, mask_path in pairs:
-        reader = reader_by_name(path.name)
-        is_named_like_video = reader != "video" and path.with_name(strip_media_suffix(path)) in video_names
-        if reader in used_readers and not is_named_like_video:
-            yield path, mask_path
+    annotated_readers = {file.reader for file in files if file.mask_path}
+    video_names = {file.path_without_extension for file in files if file.reader == "video"}
+    for file in files:
+        may_be_original = file.reader not in annotated_readers or file.path_without_extension in video_names
+        if file.reader == "video" or not may_be_original:
+            yield file
 
 
-def _find_pairs(
-    folder: Path, readers: tuple[str, ...], ancestors: tuple[Path, ...] = ()
-) -> Iterator[tuple[Path, Path | None]]:
-    """Yield each clip with its masks or None, in natural order, subfolders last; circular links are not followed."""
+def _walk_clip_files(folder: Path, readers: tuple[str, ...], ancestors: tuple[Path, ...] = ()) -> Iterator[_ClipFile]:
+    """Yield the clips in the formats of these readers, in natural order, and then those of the subfolders.
+
+    ``ancestors`` are the folders above this one in the recursion, so that a circular link is not followed.
+    """
     resolved = folder.resolve()
     if resolved in ancestors:
         return
-    folders = list_folders(folder)
-    suffixes = tuple(suffix for reader in readers for suffix in get_format_spec(reader).suffixes)
-    files = [path for path in folder.iterdir() if not path.name.startswith(".")]
-    clips = [path for path in files if path.name.lower().endswith(suffixes) and path.is_file()]
-    mask_candidates = _index_mask_candidates(folders, files) if clips else {}
-    names = {path: strip_media_suffix(path).lower() for path in sorted(clips, key=lambda path: natural_key(path.name))}
-    masks_by_clip = {
-        path: [mask_candidates[name + suffix] for suffix in _ALL_MASK_SUFFIXES if name + suffix in mask_candidates]
-        for path, name in names.items()
-    }
-    masks = {path for mask_paths in masks_by_clip.values() for path in mask_paths}
-    for path, mask_paths in masks_by_clip.items():
-        if path not in masks and not names[path].endswith(MASK_SUFFIXES):
-            yield path, mask_paths[0] if mask_paths else None
-    for subfolder in folders:
-        if subfolder not in masks:
-            yield from _find_pairs(subfolder, readers, (*ancestors, resolved))
+    subfolders = list_folders(folder)
+    masks_by_file = _match_masks(folder, subfolders, readers)
+    all_masks = {path for mask_paths in masks_by_file.values() for path in mask_paths}
+    for path, mask_paths in masks_by_file.items():
+        is_mask = path in all_masks or strip_media_suffix(path).lower().endswith(MASK_SUFFIXES)
+        if not is_mask:
+            yield _ClipFile(path, mask_path=mask_paths[0] if mask_paths else None)
+    for subfolder in subfolders:
+        if subfolder not in all_masks:
+            yield from _walk_clip_files(subfolder, readers, (*ancestors, resolved))
+
+
+def _match_masks(folder: Path, subfolders: list[Path], readers: tuple[str, ...]) -> dict[Path, list[Path]]:
+    """Return each file that these readers can open, with all that is named like its masks, the most certain first."""
+    extensions = tuple(extension for reader in readers for extension in get_format_spec(reader).suffixes)
+    entries = [path for path in folder.iterdir() if not path.name.startswith(".")]
+    files = [path for path in entries if path.name.lower().endswith(extensions) and path.is_file()]
+    if not files:
+        return {}
+    candidate_by_name = _index_mask_candidates(subfolders, entries)
+    masks_by_file = {}
+    for file in sorted(files, key=lambda path: natural_key(path.name)):
+        stem = strip_media_suffix(file).lower()
+        mask_names = [stem + suffix for suffix in _ALL_MASK_SUFFIXES]
+        masks_by_file[file] = [candidate_by_name[name] for name in mask_names if name in candidate_by_name]
+    return masks_by_file
 
 
 def _index_mask_candidates(folders: list[Path], files: list[Path]) -> dict[str, Path]:

@@ -16,7 +16,7 @@ Unless the settings list the mask values, `_infer_mask_plan` infers the classes 
 import functools
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import numpy as np
@@ -43,7 +43,12 @@ from medvid_standard.tables import read_label_file
 LAYOUT = "JPEGImages/<case>/*.jpg with Annotations/<case>/*.png"
 _SPLITS = ("train", "val", "test")
 _RESOLUTIONS = ("480p", "1080p", "Full-Resolution")  # DAVIS has the folders of its cases in these
-_DAVIS_FRAME = re.compile(r"^/JPEGImages/[^/]+/([^/]+)/.*")  # DAVIS 2016 lists frames, not cases
+_DAVIS_FRAME = re.compile(r"^/JPEGImages/[^/]+/([^/]+)/.*")
+"""Finds the case ``bear`` in ``/JPEGImages/480p/bear/00000.jpg …``: DAVIS 2016 lists frames, not cases."""
+_NO_IGNORED_VALUE = -1
+
+_MasksByCase = dict[str, tuple[str, ...]]
+"""The name of each case → the mask file of each of its frames, or "" for a frame without one."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,30 +85,40 @@ def index(root: Path | None, config: VOSConfig) -> Index:
     resolution = _find_resolution(root / "JPEGImages")
     images = root / "JPEGImages" / resolution
     frames = {folder.name: drop_other_streams(list_files(folder, SUFFIXES)) for folder in list_folders(images)}
-    lists = root / "ImageSets"
-    splits = read_splits(lists, list(frames), images)
+    splits = _read_image_sets(root / "ImageSets", resolution, list(frames), images)
     listing = Listing(root, LAYOUT)
-    if resolution:
-        splits = splits or read_splits(lists / "2017", list(frames), images)
-        splits = splits or read_splits(lists / resolution, list(frames), images)
+    is_davis = bool(resolution)
+    if is_davis:
         listing.excluded = {name: "no list of a split names them" for name in frames if splits and name not in splits}
         listing.unread_files = {f"*/{other}/*": "" for other in _RESOLUTIONS if other != resolution}
     masks = _pair_annotations(frames, root / "Annotations" / resolution, listing)
+
     if config.mask_ignore in config.mask_values:  # the user's mask values override the default of 255
-        config = replace(config, mask_ignore=-1)
-    if config.mask_values or NewData.get_current():
+        config = replace(config, mask_ignore=_NO_IGNORED_VALUE)
+    is_for_trained_model = bool(NewData.get_current())
+    if config.mask_values or is_for_trained_model:
         mask_plan = make_mask_plan(config)
     else:
-        mask_plan = _infer_mask_plan(config, masks, listing)
+        survey = _survey_masks(masks, config)
+        listing.skipped |= survey.error_by_case
+        masks = {name: paths for name, paths in masks.items() if name not in survey.error_by_case}
+        mask_plan = _infer_mask_plan(survey, config, root / "Annotations")
     cases = [mask_plan.make_case(name, frames[name], masks[name], splits.get(name)) for name in masks]
     return index_with_masks(listing, cases, mask_plan, config)
 
 
-def _pair_annotations(
-    frames_by_case: dict[str, list[Path]], annotation_root: Path, listing: Listing
-) -> dict[str, tuple[str, ...]]:
-    """Return, by case, the mask file of each frame or "". Unusable cases are recorded in ``listing``."""
-    masks: dict[str, tuple[str, ...]] = {}
+def _read_image_sets(folder: Path, resolution: str, cases: Sequence[str], case_folder: Path) -> dict[str, str]:
+    """Return the split of each case. DAVIS keeps its lists one level deeper, in ``2017`` or a folder like ``480p``."""
+    list_locations = [folder, folder / "2017", folder / resolution] if resolution else [folder]
+    for location in list_locations:
+        if splits := read_splits(location, cases, case_folder):
+            return splits
+    return {}
+
+
+def _pair_annotations(frames_by_case: dict[str, list[Path]], annotation_root: Path, listing: Listing) -> _MasksByCase:
+    """Return the mask files of each case. Unusable cases are recorded in ``listing``."""
+    masks: _MasksByCase = {}
     with collect_data_errors() as checked:
         for name, frames in frames_by_case.items():
             if name in listing.excluded:
@@ -155,47 +170,66 @@ def read_splits(folder: Path, cases: Sequence[str], case_folder: Path) -> dict[s
     return splits
 
 
-def _infer_mask_plan(config: MaskConfig, masks: dict[str, tuple[str, ...]], listing: Listing) -> MaskPlan:
-    """Infer the classes from the values in all annotations.
+@dataclass
+class _MaskSurvey:
+    """The pixel values in the hand-made masks. Masks that a model predicted are not opened: they store their classes.
 
-    A case with a damaged annotation is removed from ``masks``, and recorded as skipped in ``listing``.
+    Attributes:
+        values: all values that occur.
+        values_with_ignore: the values of those masks that also contain ``mask_ignore``.
+        paths: the mask files that these values come from.
+        error_by_case: the cases with an unreadable mask, which contribute nothing to the above.
+        has_manual_case: whether any case with hand-made masks could be read.
+        has_predicted_case: whether any case has predicted masks.
     """
-    values: set[int] = set()
-    values_with_ignore: set[int] = set()  # the values of those masks that also contain `mask_ignore`
-    manual_cases = [name for name, paths in masks.items() if not are_predicted(paths)]  # predictions store classes
-    for name in manual_cases:
+
+    values: set[int] = field(default_factory=set)
+    values_with_ignore: set[int] = field(default_factory=set)
+    paths: list[str] = field(default_factory=list)
+    error_by_case: dict[str, str] = field(default_factory=dict)
+    has_manual_case: bool = False
+    has_predicted_case: bool = False
+
+
+def _survey_masks(masks: _MasksByCase, config: MaskConfig) -> _MaskSurvey:
+    manual_masks = {name: paths for name, paths in masks.items() if not are_predicted(paths)}
+    survey = _MaskSurvey(has_predicted_case=len(manual_masks) < len(masks))
+    for name, path_per_frame in manual_masks.items():
+        paths = [path for path in path_per_frame if path]
         try:
-            for mask_values in _read_mask_values(masks[name], config.mask_nonzero):
-                values |= mask_values
-                if config.mask_ignore in mask_values:
-                    values_with_ignore |= mask_values
+            values_per_mask = [_list_values(_read_grey_mask(path, config.mask_nonzero)) for path in paths]
         except DataError as error:
-            listing.skipped[name] = str(error)
-            del masks[name]
-    subject = f"The annotations in {listing.root / 'Annotations'}"
+            survey.error_by_case[name] = str(error)
+            continue
+        survey.has_manual_case = True
+        survey.paths += paths
+        for values in values_per_mask:
+            survey.values |= values
+            if config.mask_ignore in values:
+                survey.values_with_ignore |= values
+    return survey
+
+
+def _infer_mask_plan(survey: _MaskSurvey, config: MaskConfig, annotation_root: Path) -> MaskPlan:
+    """Decide which pixel value is which class, as in the table at the top. Raises `DataError` if no class occurs."""
+    error_subject = f"The annotations in {annotation_root}"
+    values = survey.values
     has_grey_values = max(values - {WHITE}, default=0) > NOISE_MARGIN
     if has_grey_values:
-        manual_paths = [path for name in manual_cases for path in masks.get(name, ()) if path]
         read_mask = functools.partial(_read_grey_mask, nonzero=True)
-        values = drop_noise_values(values, manual_paths, read_mask, subject, config)
-    are_all_manual = masks.keys() <= {*manual_cases}
-    if masks and are_all_manual and values <= {0}:
-        raise DataError(f"{subject} are all background. Check that they are the masks.")
-    return plan_classes(config, values, values_with_ignore, subject)
+        values = drop_noise_values(values, survey.paths, read_mask, error_subject, config)
+    is_all_background = values <= {0}
+    if is_all_background and survey.has_manual_case and not survey.has_predicted_case:
+        raise DataError(f"{error_subject} are all background. Check that they are the masks.")
+    return plan_classes(config, values, survey.values_with_ignore, error_subject)
 
 
-def _read_mask_values(paths: Sequence[str], nonzero: bool) -> list[set[int]]:
-    """Return the set of raw values in each mask. With ``nonzero``, colour masks are reduced to their largest channel.
-
-    Raises:
-        DataError: if one cannot be read, or is in colour.
-    """
-    values = []
-    for path in filter(None, paths):
-        raw = _read_grey_mask(path, nonzero)
-        mask_values = np.flatnonzero(np.bincount(raw.ravel(), minlength=1)) if raw.dtype == np.uint8 else np.unique(raw)
-        values.append({int(value) for value in mask_values})
-    return values
+def _list_values(mask: Array) -> set[int]:
+    """Return the distinct values of a mask."""
+    if mask.dtype != np.uint8:
+        return {int(value) for value in np.unique(mask)}
+    pixel_counts = np.bincount(mask.ravel(), minlength=1)
+    return {int(value) for value in np.flatnonzero(pixel_counts)}
 
 
 def _read_grey_mask(path: str, nonzero: bool) -> Array:

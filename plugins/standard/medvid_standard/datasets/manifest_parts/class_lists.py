@@ -15,7 +15,6 @@ number of frames before the class: ``walk/a 120 0``.
 import functools
 import os
 from collections.abc import Collection
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path, PureWindowsPath
 
@@ -45,7 +44,7 @@ from medvid_standard.datasets.tables import respell_path
 from medvid_standard.formats.detect import reader_by_name
 from medvid_standard.tables import ParsedTable, read_label_file
 
-_FRAME_COUNT = "listed frames"
+_FRAME_COUNT = "listed frames"  # the column of a row that holds the 120 of "walk/a 120 0"
 _LIST_SUFFIXES = (".csv", ".tsv", ".txt")
 _SPLIT_PRIORITY = ("test", "val", "train")  # a video stays in the first of these that lists it
 
@@ -53,17 +52,25 @@ _SPLIT_PRIORITY = ("test", "val", "train")  # a video stays in the first of thes
 def find_lists(root: Path) -> dict[Path, str]:
     """Return the split of each list. ``root`` is one list, or a folder with a training list and no manifest."""
     if root.is_file():
-        return {root: ""} if root.suffix.lower() in _LIST_SUFFIXES and read_first_lines(root) else {}
-    paths = list_files(root, _LIST_SUFFIXES) if root.is_dir() and not find_manifests(root) else []
-    splits = {path: split for path in paths if (split := _find_split(path))}
-    # A file that is called exactly val.csv is never ignored: if it is not a valid list, reading it reports why.
-    lists = [path for path in splits if path.stem.lower() in SPLITS or read_first_lines(path)]
-    training_lists = [path for path in lists if splits[path] == "train" and _has_classes(path)]
+        is_list = root.suffix.lower() in _LIST_SUFFIXES and bool(read_first_lines(root))
+        return {root: ""} if is_list else {}
+    if not root.is_dir() or find_manifests(root):
+        return {}
+
+    split_by_list = {}
+    for path in list_files(root, _LIST_SUFFIXES):
+        split = _find_split(path)
+        # A file that is called exactly val.csv is never ignored: if it is not a valid list, reading it reports why.
+        is_named_exactly = path.stem.lower() in SPLITS
+        if split and (is_named_exactly or read_first_lines(path)):
+            split_by_list[path] = split
+    training_lists = [path for path, split in split_by_list.items() if split == "train" and _has_classes(path)]
     if not training_lists:
         return {}
-    if training_lists == lists and all(map(_repeats_class_folders, lists)):
+    has_only_training_lists = len(training_lists) == len(split_by_list)
+    if has_only_training_lists and all(map(_repeats_class_folders, training_lists)):
         return {}  # the layout class-folders reads these data instead
-    return {path: split for split in _SPLIT_PRIORITY for path in lists if splits[path] == split}
+    return {path: split for split in _SPLIT_PRIORITY for path in split_by_list if split_by_list[path] == split}
 
 
 def _find_split(path: Path) -> str:
@@ -89,9 +96,11 @@ def _repeats_class_folders(path: Path) -> bool:
 
     The folders are then read instead, since that layout also finds the patients.
     """
-    if not resolve(registry().get(DatasetSpec, "class-folders").can_read)(path.parent):
+    has_class_folders = resolve(registry().get(DatasetSpec, "class-folders").can_read)
+    if not has_class_folders(path.parent):
         return False
-    return _is_one_to_one(_pair_with_top_folders(split_lines(path, path.read_bytes(), []), path.parent))
+    lines = split_lines(path, path.read_bytes(), notes=[])
+    return _is_one_to_one(_pair_with_top_folders(lines, path.parent))
 
 
 def _pair_with_top_folders(lines: list[Line], root: Path) -> set[tuple[str, str]]:
@@ -99,9 +108,16 @@ def _pair_with_top_folders(lines: list[Line], root: Path) -> set[tuple[str, str]
     finder = index_files(root, with_frames=True)
     pairs = set()
     for line in lines:
-        with suppress(DataError):  # several videos have that name
-            if line.cells and (video_path := finder.find(line.name, line.path)):
-                pairs.add((line.cells[-1], video_path.partition("/")[0]))
+        if not line.cells:
+            continue
+        try:
+            video_path = finder.find(line.name, line.path)
+        except DataError:  # several videos have that name
+            continue
+        if video_path:
+            label = line.cells[-1]
+            top_folder = video_path.partition("/")[0]
+            pairs.add((label, top_folder))
     return pairs
 
 
@@ -118,7 +134,8 @@ def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[Man
     """
     if len(set(lists.values())) < len(lists):
         raise DataError(f"Several of {', '.join(map(str, lists))} list the same split. Keep one for each split.")
-    table = ParsedTable(list(lists)[-1], [], {}, [])
+    last_list = list(lists)[-1]
+    table = ParsedTable(last_list, header=[], found={}, rows=[])  # only its path and its notes are used
     list_folder = Path(os.path.abspath(table.path.parent))
     lines = [line for path in lists for line in split_lines(path, path.read_bytes(), table.notes)]
     rows = _make_rows(lines, lists, list_folder)
@@ -166,14 +183,14 @@ def _find_videos(lines: list[Line], list_folder: Path) -> list[Path]:
     )
     get_finder = functools.cache(lambda: index_files(list_folder, with_frames=True))
     # The search by name is loose. If run/a.mp4 is missing, its line must not get walk/a.mp4, which has its own line.
-    listed_folders: dict[Path, str] = {}
+    first_listed_folder: dict[Path, str] = {}  # video → the folder in the first line that led to it, such as "walk"
     videos = []
     for line in lines:
         candidates = (folder / respell_path(folder, line.name) for folder in (*folders, list_folder / line.path.stem))
         match = next(filter(os.path.exists, candidates), None) or get_finder().find(line.name, line.path)
         video = Path(os.path.abspath(list_folder / match))
         listed_folder = PureWindowsPath(line.name).parent.name
-        is_taken_by_other_line = listed_folders.setdefault(video, listed_folder) != listed_folder
+        is_taken_by_other_line = first_listed_folder.setdefault(video, listed_folder) != listed_folder
         if not match or is_taken_by_other_line:
             raise line.make_error(f"no video of its own is found for {line.name!r} in {list_folder}. {FORMAT_ADVICE}")
         videos.append(video)
@@ -203,17 +220,22 @@ def _name_classes(
     trained_model = NewData.get_current()  # None unless the data are read for a trained model
     model_classes = trained_model.list_classes("classification", "ordinal") if trained_model else ()
     known_classes = config.labels or config.classes or model_classes
-    column = replace(table, rows=[(number, row.cells) for number, row in enumerate(rows, 1)]).column("label")
-    labels = set(column.texts.values())
-    names = _find_class_names(rows, table)
-    are_named_numbers = all(label.isdecimal() and label in names and label not in known_classes for label in labels)
-    if not are_named_numbers:
-        names = column.classes(known_classes, "labels")
-    elif not known_classes:
-        config = replace(config, labels=tuple(names[label] for label in sorted(labels, key=int)))
+    numbered_cells = [(number, row.cells) for number, row in enumerate(rows, 1)]
+    label_column = replace(table, rows=numbered_cells).column("label")
+    labels = set(label_column.texts.values())
+    name_by_number = _find_class_names(rows, table)
+    are_named_numbers = all(label.isdecimal() and label in name_by_number for label in labels)
+    are_known_as_they_are = any(label in known_classes for label in labels)
+    if are_named_numbers and not are_known_as_they_are:
+        name_by_label = name_by_number
+        if not known_classes:  # keep the classes in the order of their numbers
+            config = replace(config, labels=tuple(name_by_number[label] for label in sorted(labels, key=int)))
+    else:
+        name_by_label = label_column.classes(known_classes, "labels")  # each spelling → its class
+
     named_rows = []
     for row in rows:
-        name = names.get(row.cells["label"], "")
+        name = name_by_label.get(row.cells["label"], "")
         named_rows.append(replace(row, cells=row.cells | {"label": name, "stratum": name}))
     return named_rows, table, config
 
