@@ -9,9 +9,9 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 from medvid.formatting import counted
+from medvid_clinic.collect.export_file import ExportFile
 from medvid_clinic.collect.label_matching import build_file_keys, match_keys
 from medvid_clinic.collect.labels import Cells, JoinKey, LabelRow, LabelTable
-from medvid_clinic.collect.studies import ExportFile
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note
 from medvid_standard.tables import format_rows

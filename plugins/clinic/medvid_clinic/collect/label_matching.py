@@ -16,12 +16,12 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from medvid_clinic.collect.export_file import ExportFile
 from medvid_clinic.collect.label_columns import (
     normalise_path,
 )
 from medvid_clinic.collect.labels import LOOSE_KINDS, JoinKey, LabelTable
 from medvid_clinic.collect.records import LOOSE_PREFIX
-from medvid_clinic.collect.studies import ExportFile
 from medvid_core.errors import DataError
 from medvid_standard.tables import format_rows
 

@@ -6,10 +6,8 @@ choice: a wrong merge costs little, whereas a missed one leaks a patient across 
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from medvid_clinic.collect.studies import ExportFile
+from medvid_clinic.collect.export_file import ExportFile
 
 
 class _DisjointSets:

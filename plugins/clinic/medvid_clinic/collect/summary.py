@@ -11,10 +11,10 @@ from statistics import median
 
 from medvid.formatting import counted
 from medvid.settings.parsing import quote_setting
+from medvid_clinic.collect.export_file import ExportFile
 from medvid_clinic.collect.labels import Cells
 from medvid_clinic.collect.mimic_tables import RECORDS, find_table
 from medvid_clinic.collect.scan import has_dicom
-from medvid_clinic.collect.studies import ExportFile
 from medvid_clinic.measurements import QUANTITIES, EchoQuantity
 from medvid_core.errors import join_truncated, shell_quote
 from medvid_core.plugins import registry

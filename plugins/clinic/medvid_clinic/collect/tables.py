@@ -12,11 +12,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from medvid.cohort.pseudonyms import pseudonym
+from medvid_clinic.collect.export_file import ExportFile
 from medvid_clinic.collect.label_join import join_labels
 from medvid_clinic.collect.labels import Cells, LabelTable
 from medvid_clinic.collect.records import ALWAYS_EXCLUDED, Record
 from medvid_clinic.collect.reports import ReportMeasurement, build_measurement_columns
-from medvid_clinic.collect.studies import ExportFile
 from medvid_clinic.measurements import find_quantity
 from medvid_core.remarks import Note
 from medvid_standard.formats import clip_reader

@@ -35,7 +35,7 @@ from medvid_standard.datasets import make_index, read_table, require_folder
 from medvid_standard.tables import strip_decimal_zeros
 
 if TYPE_CHECKING:
-    from medvid_clinic.collect.studies import ExportFile
+    from medvid_clinic.collect.export_file import ExportFile
 
 LAYOUT = f"{RECORDS}.csv, {STUDIES}.csv, {MEASUREMENTS}.csv.gz and B-mode cines below files/"
 
@@ -95,7 +95,14 @@ def index(root: Path | None, config: MimicConfig) -> Index:
         DataError: a table, a column or a field is missing, or no study has a label and a usable cine.
     """
     root = require_folder(root, LAYOUT)
-    labels = read_study_labels(root, config)
+    labels = read_study_labels(
+        root,
+        targets=config.targets,
+        label=config.label,
+        grades=config.grades,
+        ordinal=config.ordinal,
+        test_types=config.test_types,
+    )
     cine_index = _index_cines(root, config, studies=labels.targets_by_study)
     cases = tuple(_add_labels(case, labels) for case in cine_index.cases)
     notes = (*make_remarks("note", labels.notes), *cine_index.notes)

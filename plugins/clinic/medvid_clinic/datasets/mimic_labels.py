@@ -9,19 +9,15 @@ The numeric fields in ``dataset.targets`` become regression outputs, and the tex
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from medvid_clinic.collect.mimic_tables import FIELDS, MEASUREMENTS, STUDIES, get_measurement, iterate_rows
 from medvid_core.data.cases import Target
 from medvid_core.errors import DataError, did_you_mean, join_truncated
 from medvid_core.specs import OutputSpec
 from medvid_standard.tables import UNKNOWN, open_table, strip_decimal_zeros
-
-if TYPE_CHECKING:
-    from medvid_clinic.datasets.mimic_iv_echo import MimicConfig
 
 Reports = Mapping[str, Mapping[str, str]]
 """Study → field → result, for the fields that were filled in."""
@@ -53,13 +49,19 @@ class _OutputLabels:
     note: str
 
 
-def read_study_labels(root: Path, config: MimicConfig) -> StudyLabels:
-    """Read the labels that the settings ask for. DataError: a table or a field is missing, or an output has none."""
-    default_targets = () if config.label else ("ejection_fraction",)
-    target_names = tuple(dict.fromkeys(config.targets)) or default_targets
-    reports, notes = _read_reports(root, config, required_fields=(*target_names, config.label))
+def read_study_labels(
+    root: Path, *, targets: Sequence[str], label: str, grades: str, ordinal: bool, test_types: Collection[str]
+) -> StudyLabels:
+    """Read the labels. The keyword arguments are the settings ``dataset.…`` of the same names.
+
+    Raises:
+        DataError: a table or a field is missing, or an output has no labels.
+    """
+    default_targets = () if label else ("ejection_fraction",)
+    target_names = tuple(dict.fromkeys(targets)) or default_targets
+    reports, notes = _read_reports(root, test_types, required_fields=(*target_names, label))
     numeric_labels = [_build_numeric_labels(reports, name) for name in target_names]
-    class_labels = [_build_class_labels(reports, config)] if config.label else []
+    class_labels = [_build_class_labels(reports, label, grades, ordinal)] if label else []
 
     targets_by_study: dict[str, dict[str, Target]] = defaultdict(dict)
     for labels in (*numeric_labels, *class_labels):
@@ -68,7 +70,7 @@ def read_study_labels(root: Path, config: MimicConfig) -> StudyLabels:
             targets_by_study[study][labels.output.name] = target
 
     outputs = tuple(labels.output for labels in (*class_labels, *numeric_labels))
-    labelled_names = {name for targets in targets_by_study.values() for name in targets}
+    labelled_names = {name for study_targets in targets_by_study.values() for name in study_targets}
     for output in outputs:
         if output.name not in labelled_names:
             raise DataError(
@@ -77,7 +79,9 @@ def read_study_labels(root: Path, config: MimicConfig) -> StudyLabels:
     return StudyLabels(outputs, targets_by_study, reports, notes)
 
 
-def _read_reports(root: Path, config: MimicConfig, required_fields: Collection[str]) -> tuple[Reports, list[str]]:
+def _read_reports(
+    root: Path, test_types: Collection[str], required_fields: Collection[str]
+) -> tuple[Reports, list[str]]:
     """Return the reports of the chosen kinds of examination, and a note on the other studies."""
     report_id_by_study = {
         strip_decimal_zeros(study): strip_decimal_zeros(report_id)
@@ -87,7 +91,7 @@ def _read_reports(root: Path, config: MimicConfig, required_fields: Collection[s
     measurements = _read_measurements(root, report_ids)
     _require_fields(required_fields, measurements.field_names)
 
-    chosen_types = {kind.lower() for kind in config.test_types}
+    chosen_types = {kind.lower() for kind in test_types}
     reports = {}
     exclusion_counts = Counter[str]()
     for study, report_id in report_id_by_study.items():
@@ -156,16 +160,16 @@ def _build_numeric_labels(reports: Reports, name: str) -> _OutputLabels:
     return _OutputLabels(OutputSpec(name=name, task="regression", classes=(name,)), value_by_study, note)
 
 
-def _build_class_labels(reports: Reports, config: MimicConfig) -> _OutputLabels:
-    """Return the text field ``config.label`` as an output whose targets are class indices."""
-    text_by_study = {study: report[config.label] for study, report in reports.items() if config.label in report}
+def _build_class_labels(reports: Reports, field: str, grades_table: str, is_ordinal: bool) -> _OutputLabels:
+    """Return a text field as an output whose targets are class indices. Without ``grades_table``, a text is a class."""
+    text_by_study = {study: report[field] for study, report in reports.items() if field in report}
     texts = sorted(set(text_by_study.values()))
     note = (
-        f"The field {config.label} is filled in for {len(text_by_study)} of {len(reports)} reports; an empty field is "
+        f"The field {field} is filled in for {len(text_by_study)} of {len(reports)} reports; an empty field is "
         "unknown, not normal, so negatives are selected."
     )
-    if config.grades:
-        class_by_text, grade_notes = _read_grades(config.grades, texts)
+    if grades_table:
+        class_by_text, grade_notes = _read_grades(grades_table, texts)
         note = " ".join([note, *grade_notes])
     else:
         class_by_text = {text: text for text in texts}
@@ -173,7 +177,7 @@ def _build_class_labels(reports: Reports, config: MimicConfig) -> _OutputLabels:
     classes = tuple(dict.fromkeys(name for name in class_by_text.values() if name))
     if len(classes) < 2:
         raise DataError(f"There must be two classes or more, not {list(classes)}. {note} Choose another dataset.label.")
-    output = OutputSpec(name="label", task="ordinal" if config.ordinal else "classification", classes=classes)
+    output = OutputSpec(name="label", task="ordinal" if is_ordinal else "classification", classes=classes)
     class_by_study = {study: class_by_text[text] for study, text in text_by_study.items()}
     class_index_by_study = {study: classes.index(name) for study, name in class_by_study.items() if name}
     return _OutputLabels(output, class_index_by_study, note)
