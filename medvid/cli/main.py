@@ -21,7 +21,8 @@ from medvid.system.error_reporting import is_distributed_launch, is_first_on_hos
 from medvid.system.lifetime import is_cli_process, reduce_gc_frequency, skip_teardown
 from medvid.system.open_files import release_files
 from medvid.system.packages import suggest_missing_package
-from medvid.system.signals import Watchdog, is_killed_soon
+from medvid.system.signals.stop_request import is_killed_soon
+from medvid.system.signals.watchdog import Watchdog
 from medvid_core import plugins
 from medvid_core.errors import MedvidError, PluginError, StoppedError, describe_system_error, did_you_mean
 from medvid_core.runs.stored import StoredRun

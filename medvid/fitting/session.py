@@ -21,7 +21,7 @@ from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import RunConfig
 from medvid.system.clocks import Clock
 from medvid.system.progress import Progress
-from medvid.system.signals import StopRequest
+from medvid.system.signals.stop_request import StopRequest
 from medvid_core.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import ClipItem, RankBatchSampler

@@ -26,7 +26,7 @@ from medvid.formatting import escape_control_characters
 from medvid.system.console import Printer
 from medvid.system.error_reporting import ExitReport, print_after_torchrun
 from medvid.system.folder import broadcast_from_main
-from medvid.system.signals import Watchdog
+from medvid.system.signals.watchdog import Watchdog
 from medvid_core.errors import MedvidError
 from medvid_core.runtime.processes import Accelerator
 

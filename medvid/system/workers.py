@@ -43,21 +43,12 @@ class HostResources:
     @staticmethod
     def detect(root: Path = Path("/")) -> HostResources:
         """Measure the resources of this process. ``root`` is the folder that holds ``proc``, ``sys`` and ``dev``."""
-        core_limits = [float(os.process_cpu_count() or 1)]  # the lowest applies
-        slurm_cores = os.environ.get("SLURM_CPUS_PER_TASK") or os.environ.get("SLURM_CPUS_ON_NODE", "")
-        if slurm_cores.isdigit():
-            core_limits.append(int(slurm_cores))
-        host_memory = psutil.virtual_memory()
-        total_bytes = min(host_memory.total, _read_slurm_memory() or math.inf)
-        free_bytes = min(host_memory.available, total_bytes)
-        for cgroup in _list_cgroups(root):
-            core_limits += _read_core_limits(cgroup)
-            for limit_bytes in _read_numbers(cgroup, "memory.max", "memory.limit_in_bytes"):
-                total_bytes = min(total_bytes, limit_bytes)
-                free_bytes = min(free_bytes, limit_bytes - _read_cgroup_usage(cgroup))
+        cgroups = list(_list_cgroups(root))
+        cores = _count_granted_cores(cgroups)
+        total_bytes, free_bytes = _measure_memory(cgroups)
         num_processes = int(os.environ.get("LOCAL_WORLD_SIZE") or os.environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") or 1)
         return HostResources(
-            cores=min(core_limits) / num_processes,
+            cores=cores / num_processes,
             memory=free_bytes / num_processes,
             shared_memory=_measure_free_shared_memory(root) / num_processes,
             used_memory=(total_bytes - free_bytes) / num_processes,
@@ -70,7 +61,7 @@ class HostResources:
         of which half is left to that process and to the page cache; shared memory; the number of batches; and
         `MAX_WORKERS`. The result is 0 (load in the training process) only if memory is too short for a worker.
         """
-        prefetched_bytes = (PREFETCH + 1) * batch_bytes
+        prefetched_bytes = (PREFETCH + 1) * batch_bytes  # per worker: its queued batches, and one more
         memory_limit = self.memory / 2 / (WORKER_BYTES + 2 * prefetched_bytes)  # one shared and one pinned copy
         if memory_limit < 0.5:
             return 0
@@ -79,6 +70,29 @@ class HostResources:
         shared_memory_limit = max(2, self.shared_memory / prefetched_bytes) if prefetched_bytes else math.inf
         workload_limit = min(batches, max(4, batches / _MIN_BATCHES_PER_WORKER))
         return max(1, int(min(self.cores - 1, memory_limit, shared_memory_limit, workload_limit, MAX_WORKERS)))
+
+
+def _count_granted_cores(cgroups: list[Path]) -> float:
+    """Return the lowest limit on the cores: that of the CPU affinity, of Slurm, or of a cgroup."""
+    limits = [float(os.process_cpu_count() or 1)]
+    slurm_cores = os.environ.get("SLURM_CPUS_PER_TASK") or os.environ.get("SLURM_CPUS_ON_NODE", "")
+    if slurm_cores.isdigit():
+        limits.append(int(slurm_cores))
+    for cgroup in cgroups:
+        limits += _read_core_limits(cgroup)
+    return min(limits)
+
+
+def _measure_memory(cgroups: list[Path]) -> tuple[float, float]:
+    """Return the total and the free bytes, within the limits of the host, of Slurm and of the cgroups."""
+    host_memory = psutil.virtual_memory()
+    total_bytes = min(host_memory.total, _read_slurm_memory_limit())
+    free_bytes = min(host_memory.available, total_bytes)
+    for cgroup in cgroups:
+        for limit_bytes in _read_numbers(cgroup, "memory.max", "memory.limit_in_bytes"):  # cgroup v2, v1
+            total_bytes = min(total_bytes, limit_bytes)
+            free_bytes = min(free_bytes, limit_bytes - _read_cgroup_usage(cgroup))
+    return total_bytes, free_bytes
 
 
 def _measure_free_shared_memory(root: Path) -> float:
@@ -90,7 +104,7 @@ def _measure_free_shared_memory(root: Path) -> float:
 
 
 def _read_core_limits(cgroup: Path) -> Iterator[float]:
-    """Yield the CPU quota of a cgroup in cores, if it has one."""
+    """Yield the CPU quota of a cgroup in cores, if it has one: 2.0 for a ``cpu.max`` of ``200000 100000``."""
     for quota_files in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):  # cgroup v2, v1
         numbers = _read_numbers(cgroup, *quota_files)
         if len(numbers) == 2:
@@ -98,21 +112,40 @@ def _read_core_limits(cgroup: Path) -> Iterator[float]:
             yield quota / period
 
 
-def _read_slurm_memory() -> int:
-    """Return the bytes that Slurm grants on this host, which not every cluster enforces with a cgroup; 0 for all."""
-    values = (os.environ.get(f"SLURM_{name}", "") for name in ("MEM_PER_NODE", "MEM_PER_CPU", "CPUS_ON_NODE"))
-    per_node, per_core, cores = (int(value) if value.isdigit() else 0 for value in values)
-    return (per_node or per_core * cores) * 2**20
+def _read_slurm_memory_limit() -> float:
+    """Return the bytes that Slurm grants on this host, or infinity. Not every cluster enforces them with a cgroup."""
+    node_mib = _read_integer_variable("SLURM_MEM_PER_NODE")
+    cores_mib = _read_integer_variable("SLURM_MEM_PER_CPU") * _read_integer_variable("SLURM_CPUS_ON_NODE")
+    granted_mib = node_mib or cores_mib
+    return granted_mib * 2**20 if granted_mib else math.inf
+
+
+def _read_integer_variable(name: str) -> int:
+    """Return the value of an environment variable; 0 if it is unset or no whole number."""
+    value = os.environ.get(name, "")
+    return int(value) if value.isdigit() else 0
 
 
 def _list_cgroups(root: Path) -> Iterator[Path]:
-    """Yield the folders of this process's cgroups, of version 1 or 2, and all above them: any may set a limit."""
-    with suppress(OSError):
-        for line in (root / "proc" / "self" / "cgroup").read_text("utf-8", "replace").splitlines():
-            _, controllers, name = line.split(":", 2)
-            if not controllers or {"cpu", "memory"} & {*controllers.split(",")}:
-                cgroup = Path(name.lstrip("/"))
-                yield from (root / "sys" / "fs" / "cgroup" / controllers / level for level in (cgroup, *cgroup.parents))
+    """Yield the folders of this process's cgroups, and all above them: any may set a limit.
+
+    A line of ``/proc/self/cgroup``, and its folder::
+
+        0::/slurm/job7              /sys/fs/cgroup/slurm/job7               (cgroup v2)
+        4:cpu,cpuacct:/slurm/job7   /sys/fs/cgroup/cpu,cpuacct/slurm/job7   (cgroup v1)
+    """
+    try:
+        lines = (root / "proc" / "self" / "cgroup").read_text("utf-8", "replace").splitlines()
+    except OSError:
+        return
+    for line in lines:
+        _, controllers, name = line.split(":", 2)
+        is_v2 = not controllers
+        limits_cpu_or_memory = not {"cpu", "memory"}.isdisjoint(controllers.split(","))
+        if is_v2 or limits_cpu_or_memory:
+            mount_point = root / "sys" / "fs" / "cgroup" / controllers
+            cgroup = Path(name.lstrip("/"))
+            yield from (mount_point / level for level in (cgroup, *cgroup.parents))
 
 
 def _read_tokens(path: Path) -> list[str]:
@@ -128,7 +161,7 @@ def _read_numbers(group: Path, *files: str) -> list[int]:
 
 def _read_cgroup_usage(group: Path) -> int:
     """Return the bytes that a cgroup's processes use, without the page cache, which the kernel can reclaim."""
-    tokens = _read_tokens(group / "memory.stat")
+    tokens = _read_tokens(group / "memory.stat")  # lines such as "anon 4096" (v2) or "total_rss 4096" (v1)
     table = dict(zip(tokens[::2], tokens[1::2], strict=False))
     return int(table.get("anon") or table.get("total_rss") or 0)
 
@@ -141,7 +174,7 @@ def limit_threads(from_python: bool = True) -> None:
     Args:
         from_python: whether a user's program runs in this process, which may have called ``torch.set_num_threads``.
     """
-    visible_cores = os.process_cpu_count() or 1
+    visible_cores = os.process_cpu_count() or 1  # by CPU affinity; a quota of Slurm or a cgroup may grant fewer
     granted_cores = max(1, int(HostResources.detect().cores))
     user_threads = os.environ.get("OMP_NUM_THREADS", "")
     if not user_threads and not os.environ.get("MKL_NUM_THREADS"):
@@ -158,7 +191,8 @@ def limit_threads(from_python: bool = True) -> None:
 def _limit_torch_threads(granted_cores: int, visible_cores: int, from_python: bool) -> None:
     """Lower PyTorch's thread count, in this process and its children; see `limit_threads`."""
     logical_cores = os.cpu_count() or 1
-    physical_cores = max(1, visible_cores * (psutil.cpu_count(logical=False) or logical_cores) // logical_cores)
+    host_physical_cores = psutil.cpu_count(logical=False) or logical_cores
+    physical_cores = max(1, visible_cores * host_physical_cores // logical_cores)  # among the visible ones
     torch = sys.modules.get("torch")
     if torch and torch.get_num_threads() > granted_cores:
         # PyTorch does not record whether the user has set its thread count. A count in the range of its default is

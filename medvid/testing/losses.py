@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid.own.probing import copy_for_trial
-from medvid.testing.samples import without_labels
+from medvid.testing.batches import without_labels
 from medvid_core.data.cases import Batch
 from medvid_core.losses.base import Loss
 from medvid_core.optional_methods import find_optional_methods

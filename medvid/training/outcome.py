@@ -35,7 +35,7 @@ from medvid.system.folder import broadcast_from_main, make_run_folder_name, requ
 from medvid.system.gpu_errors import explain_gpu_error
 from medvid.system.progress import Progress
 from medvid.system.sharing import unfreeze_gc_afterwards
-from medvid.system.signals import StopRequest
+from medvid.system.signals.stop_request import StopRequest
 from medvid.training.checkpoint_stub import restore_best
 from medvid.training.pretrained.network import describe_weights_file
 from medvid.training.resume import ResumeState

@@ -8,7 +8,7 @@ from medvid.settings.origins import Origin
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.clocks import Clock
 from medvid.system.progress import Progress
-from medvid.system.signals import StopRequest
+from medvid.system.signals.stop_request import StopRequest
 from medvid.training.resume import ResumeState
 from medvid_core.runs.record import Run
 from medvid_core.runtime.processes import Accelerator

@@ -17,6 +17,6 @@ def test_readers_of_the_program_count_as_our_own():
     from medvid.system.background.readers import thread_safe
     from medvid.system.hashes import get_stable_reader_name
 
-    assert get_stable_reader_name("medvid.testing.samples:read_video") == "read_video"
+    assert get_stable_reader_name("medvid.testing.scenes:read_video") == "read_video"
     assert get_stable_reader_name("medvid_core.testing.samples:read_video") == "read_video"
     assert thread_safe(video)

@@ -9,7 +9,8 @@ import torch
 from torch import Tensor
 
 from medvid import create_metric
-from medvid.testing.samples import ModelUnderTest, compute_total_loss, run_without_gradients
+from medvid.testing.batches import compute_total_loss, run_without_gradients
+from medvid.testing.models import ModelUnderTest
 from medvid.testing.subject import make_test_outputs
 from medvid_core import create_model, plugins
 from medvid_core.data.cases import Batch

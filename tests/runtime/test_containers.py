@@ -11,7 +11,7 @@ import sys
 import pytest
 import torch
 
-from medvid.system.signals import StopRequest
+from medvid.system.signals.stop_request import StopRequest
 from medvid.training.feeding.handover import pack_for_handover
 
 WORDS = ("--model", "unet", "preset=tiny", "dataset.cases=7", "dataset.frames=5", "evaluate.overlays=0")

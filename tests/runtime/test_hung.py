@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from medvid.cli.main import main, watch_command
-from medvid.system.signals import StopRequest
+from medvid.system.signals.stop_request import StopRequest
 from medvid_core.io import checkpoint
 from medvid_core.training import step
 
@@ -27,12 +27,12 @@ WORDS = (
 HANGING = """
 import os, signal, sys, time
 from pathlib import Path
-from medvid.system import signals
+from medvid.system.signals import timeouts
 from medvid.cli.main import main
 from medvid_core.training import feeder, loop, step, validate
 
 name, call, how, *words = sys.argv[1:]
-signals.GRACE_S, signals.STALLED_S = 0.5, 1.5
+timeouts.GRACE_S, timeouts.STALLED_S = 0.5, 1.5
 module = next(each for each in (feeder, loop, step, validate) if hasattr(each, name))
 real, calls = getattr(module, name), []
 
@@ -136,11 +136,11 @@ def test_no_watchdog_stays_in_the_process_of_a_caller(monkeypatch):
 
 ONE_OF_TWO = """
 import os, signal, sys
-from medvid.system import signals
+from medvid.system.signals import timeouts
 from medvid.cli.main import main
 from medvid_core.training import feeder
 
-signals.GRACE_S, real, calls = 2.0, feeder._take_micro_batches, []
+timeouts.GRACE_S, real, calls = 2.0, feeder._take_micro_batches, []
 
 def hanging(*given):
     calls.append(None)
@@ -165,11 +165,11 @@ def test_the_main_process_saves_while_another_hangs(forked, tmp_path):
 
 
 BLOCKED = """
-import multiprocessing, os, sys, time
+import multiprocessing, os, signal, sys, time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from medvid.cli.main import watch_command
-from medvid.system import signals
+from medvid.system.signals import timeouts
 from medvid_core.runtime.stopping import end_with_parent
 
 def work():
@@ -179,8 +179,8 @@ def work():
     time.sleep(600)
 
 if __name__ == "__main__":
-    signals.GRACE_S = 0.3
-    signals.signal.signal(signals.signal.SIGINT, signals.signal.default_int_handler)
+    timeouts.GRACE_S = 0.3
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     with watch_command():  # Python waits for the thread after the command has ended
         read = ThreadPoolExecutor().submit(os.read, os.pipe()[0], 1)
         multiprocessing.get_context("spawn").Process(target=work).start()

@@ -15,18 +15,18 @@ import pytest
 import torch
 from torch import Tensor
 
-from medvid.testing.losses import RepeatableLoss, make_repeatable, select_supervised
-from medvid.testing.samples import (
-    ModelUnderTest,
+from medvid.testing.batches import (
     compute_total_loss,
     make_random_outputs,
-    make_sample,
     select_batch_clips,
     with_all_frames_labelled,
     with_other_padding,
     with_unlabelled_pixels,
     without_labels,
 )
+from medvid.testing.losses import RepeatableLoss, make_repeatable, select_supervised
+from medvid.testing.models import ModelUnderTest
+from medvid.testing.samples import make_sample
 from medvid.testing.subject import get_plugin_under_test, make_test_outputs
 from medvid.testing.worker import RunInSubprocess
 from medvid_core.data.batches import collate

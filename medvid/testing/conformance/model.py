@@ -19,15 +19,15 @@ from torch.utils._pytree import tree_leaves
 from medvid.own.stepping import has_exact_steps
 from medvid.prediction.capabilities import detect_capabilities
 from medvid.prediction.stages.states import stream_step
-from medvid.testing.losses import TOTAL_STEPS, make_repeatable, select_supervised
-from medvid.testing.samples import (
-    ModelUnderTest,
+from medvid.testing.batches import (
     make_random_outputs,
     run_without_gradients,
     select_batch_clips,
     with_all_frames_labelled,
     with_other_padding,
 )
+from medvid.testing.losses import TOTAL_STEPS, make_repeatable, select_supervised
+from medvid.testing.models import ModelUnderTest
 from medvid.testing.subject import get_plugin_under_test, make_test_outputs
 from medvid.testing.worker import RunInSubprocess
 from medvid.training.optimizer import freeze
@@ -143,7 +143,8 @@ def test_gradients_arrive(model: ModelUnderTest) -> None:
     without_gradient = _find_parameters_without_gradient(network, batch, model.spec.unused_parameters)
     if without_gradient:
         problem = f"no gradient reaches {join_truncated(without_gradient)}: use them or name them unused_parameters"
-        assert find_optional_methods(network).has_step_hooks, problem
+        trains_in_phases = find_optional_methods(network).has_step_hooks
+        assert trains_in_phases, problem
         warnings.warn(problem, stacklevel=1)  # they may belong to a training phase that was not tried
     non_finite = [
         name for name, weight in parameters.items() if weight.grad is not None and not weight.grad.isfinite().all()
@@ -166,42 +167,57 @@ def _find_parameters_without_gradient(network: nn.Module, batch: Batch, unused_p
         find_optional_methods(network).call_before_step(step, TOTAL_STEPS)
         torch.manual_seed(step)
         trained |= {name for name, parameter in parameters.items() if parameter.requires_grad}
-        outputs = [value for value in tree_leaves(network(batch)) if torch.is_tensor(value) and value.requires_grad]
-        assert outputs or step < last_step, "no output has a gradient at the end: leave out detach() and no_grad()"
-        if outputs:
-            torch.autograd.backward([(value * torch.rand_like(value)).sum() for value in outputs])
+        is_differentiable = _backpropagate_all_outputs(network, batch)
+        if step == last_step:
+            assert is_differentiable, "no output has a gradient at the end: leave out detach() and no_grad()"
         without_gradient = sorted(name for name in trained - declared_unused if parameters[name].grad is None)
         if not without_gradient:
             break
     return without_gradient
 
 
+def _backpropagate_all_outputs(network: nn.Module, batch: Batch) -> bool:
+    """Backpropagate a randomly weighted sum of the outputs. Return False if none of them has a gradient."""
+    outputs = [value for value in tree_leaves(network(batch)) if torch.is_tensor(value) and value.requires_grad]
+    if outputs:
+        torch.autograd.backward([(value * torch.rand_like(value)).sum() for value in outputs])
+    return bool(outputs)
+
+
 def test_frozen_parts_keep_their_mode(model: ModelUnderTest) -> None:
     """Warn if training turns on dropout or batch statistics in a frozen module that was built in eval()."""
     network = create_model(model.provided.full_name, outputs=(model.output,), preset="tiny")
-    frozen = {
-        layer
-        for module in filter(_is_frozen, network.modules())
-        for layer in module.modules()
-        if not layer.training and _depends_on_mode(layer)
-    }
-    if not frozen:
+    eval_layers = _find_frozen_eval_layers(network)
+    if not eval_layers:
         return
-    ran_in_training: dict[nn.Module, bool] = {}
-    for layer in frozen:
-        layer.register_forward_pre_hook(lambda called, _: ran_in_training.update({called: called.training}))
+    ran_in_training_mode: dict[nn.Module, bool] = {}
+
+    def record_mode(layer: nn.Module, inputs: object) -> None:
+        ran_in_training_mode[layer] = layer.training
+
+    for layer in eval_layers:
+        layer.register_forward_pre_hook(record_mode)
     find_optional_methods(network.train()).call_before_step(0, TOTAL_STEPS)
     network(model.batch())
-    if switched := [name for name, layer in network.named_modules() if ran_in_training.get(layer)]:
+    switched = [name for name, layer in network.named_modules() if ran_in_training_mode.get(layer)]
+    if switched:
         problem = (
             f"training undoes the eval() of the frozen {join_truncated(switched)}: call eval() in every before_step"
         )
-        warnings.warn(problem, stacklevel=1)  # some methods want a noisy teacher
+        warnings.warn(problem, stacklevel=1)  # no failure, since some methods want a noisy teacher
+
+
+def _find_frozen_eval_layers(network: nn.Module) -> set[nn.Module]:
+    """Return the dropout and batch norm layers that are in evaluation mode and belong to a frozen module."""
+    frozen_modules = [module for module in network.modules() if _is_frozen(module)]
+    layers = {layer for module in frozen_modules for layer in module.modules()}
+    return {layer for layer in layers if not layer.training and _depends_on_mode(layer)}
 
 
 def _is_frozen(module: nn.Module) -> bool:
     """Whether a module has parameters, and none of them is trained."""
-    return {weight.requires_grad for weight in module.parameters()} == {False}
+    parameters = list(module.parameters())
+    return bool(parameters) and not any(parameter.requires_grad for parameter in parameters)
 
 
 def _depends_on_mode(layer: nn.Module) -> bool:
@@ -219,7 +235,8 @@ def test_declared_parts_exist(model: ModelUnderTest) -> None:
     for choice in model.spec.trainable:  # a choice may be meant for another preset, so one match is enough
         freeze(network, model.spec, choice)
         trainable_counts.append(sum(parameter.requires_grad for parameter in network.parameters()))
-    assert any(trainable_counts) or not trainable_counts, "no choice of trainable fits any parameter"
+    if model.spec.trainable:
+        assert any(trainable_counts), "no choice of trainable fits any parameter"
 
 
 def test_streams_if_it_says_so(model: ModelUnderTest) -> None:
@@ -333,9 +350,7 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
     loss_parameters = loss.parameters() if isinstance(loss, nn.Module) else ()
     optimizer = torch.optim.Adam([*network.parameters(), *loss_parameters], lr)
     losses: list[float] = []
-    initial_terms: dict[str, float] = {}
-    is_instants = model.output.task == "instants"
-    target_fraction = OVERFIT_TARGET_FRACTION_FOR_INSTANTS if is_instants else OVERFIT_TARGET_FRACTION
+    initial_supervised_terms: dict[str, float] = {}
     for step in range(OVERFIT_STEPS + 1):
         for component in (network, loss):
             find_optional_methods(component).call_before_step(step, OVERFIT_STEPS + 1)
@@ -344,13 +359,11 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
         terms = {name: value / max(1, float(counts[name])) for name, value in loss(outputs, batch).items()}
         if step == 0:
             check_logits([model.output], outputs)
-            initial_terms = {name: value.item() for name, value in select_supervised(loss, terms, batch).items()}
+            supervised_terms = select_supervised(loss, terms, batch)
+            initial_supervised_terms = {name: value.item() for name, value in supervised_terms.items()}
         total_loss = torch.stack(list(terms.values())).sum()
         losses.append(total_loss.item())
-        has_reached_target = any(
-            initial_terms.get(name, 0) > 0 and terms[name] <= target_fraction * initial_terms[name] for name in terms
-        )
-        if has_reached_target:
+        if _has_any_term_fallen(terms, initial_supervised_terms, model.output.task):
             _assert_logits(model.output, outputs)
             return
         optimizer.zero_grad()
@@ -359,3 +372,10 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
         for component in (network, loss):
             find_optional_methods(component).call_after_step(step + 1)
     pytest.fail(f"the loss fell from {losses[0]:.4f} to {min(losses):.4f} only, with lr={lr} (the tiny preset's)")
+
+
+def _has_any_term_fallen(terms: Mapping[str, Tensor], initial_terms: Mapping[str, float], task: str) -> bool:
+    """Whether one of the loss terms that began above zero has fallen to the target fraction of its initial value."""
+    target_fraction = OVERFIT_TARGET_FRACTION_FOR_INSTANTS if task == "instants" else OVERFIT_TARGET_FRACTION
+    targets = {name: target_fraction * value for name, value in initial_terms.items() if value > 0}
+    return any(value <= targets[name] for name, value in terms.items() if name in targets)

@@ -14,7 +14,7 @@ from medvid.own.probing import copy_for_trial
 from medvid.system.gpu_errors import is_out_of_memory
 from medvid.system.memory import measure_peak_bytes
 from medvid.system.progress import Progress
-from medvid.system.signals import StopRequest
+from medvid.system.signals.stop_request import StopRequest
 from medvid.training.benchmark.timing import autocast_bfloat16
 from medvid.training.epoch import plan_batches
 from medvid.training.replay import EAGER, STEPS_UNTIL_REPLAY, open_step_replay

@@ -19,7 +19,7 @@ from medvid.settings.composition import resolve_config
 from medvid.settings.plan import Plan
 from medvid.settings.stored import format_config
 from medvid.testing.conformance import model as conformance
-from medvid.testing.samples import ModelUnderTest
+from medvid.testing.models import ModelUnderTest
 from medvid_core import OutputSpec, create_model, import_weights, load_model, plugins
 from medvid_core.models.build import get_model_spec
 from medvid_medivista_sam import plugin

@@ -17,7 +17,7 @@ Data:
 - ``datasets/`` lists the cases in a user's files. ``datasets/layouts/`` reads folder layouts,
   ``datasets/manifest_parts/`` reads a table of clips, and ``datasets/manifest_parts/events/`` reads temporal
   annotations. ``datasets/masks/`` matches masks to frames.
-- ``annotations/`` reads and writes the files of annotation tools. ``annotated.py`` reads the folder of ``annotate``.
+- ``annotations/`` reads and writes the files of annotation tools. ``annotated/`` reads the folder of ``annotate``.
 - ``formats/`` reads DICOM, NIfTI and NRRD, ``tables/`` reads CSV and Excel, and ``shards/`` reads and writes tar files.
   ``formats/dicom/`` reads a single DICOM file.
 - ``phantoms/`` generates synthetic videos. ``limits.py`` limits the sizes of inputs.

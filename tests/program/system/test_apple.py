@@ -23,7 +23,9 @@ from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from medvid.system.devices import choose_backends, create_accelerator
-from medvid.testing.samples import ModelUnderTest, compute_total_loss, make_random_outputs, make_sample
+from medvid.testing.batches import compute_total_loss, make_random_outputs
+from medvid.testing.models import ModelUnderTest
+from medvid.testing.samples import make_sample
 from medvid.testing.subject import make_test_outputs
 from medvid_cnn_mamba.network.encoder import average_pool
 from medvid_core.data.batches import collate, to_device

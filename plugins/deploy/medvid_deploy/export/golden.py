@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.windows import Windows
-from medvid.testing import samples
+from medvid.testing import samples, scenes
 from medvid_core.arrays import Array
 from medvid_core.data.batches import collate
 from medvid_core.data.cases import Case, Source
@@ -54,7 +54,7 @@ def has_decoder(predictor: Predictor) -> bool:
 def read_coloured(source: Source, frames: Sequence[int]) -> Array:
     """Render a moving disc with different noise in each colour channel, uint8 [T,H,W,3]."""
     noise = [np.random.default_rng(frame).integers(0, (90, 60, 30), (*source.options.size, 3)) for frame in frames]
-    return (samples.read_video(source, frames)[..., None] + np.array(noise)).astype(np.uint8)
+    return (scenes.read_video(source, frames)[..., None] + np.array(noise)).astype(np.uint8)
 
 
 def make_golden_case(info: ModelInfo, frames: int = 0, scene: int = 0) -> Case:

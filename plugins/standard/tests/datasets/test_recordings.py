@@ -16,7 +16,7 @@ from medvid.media.whole_folders import keep_folders
 from medvid.system.file_names import natural_key
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
-from medvid_standard.annotated import AnnotatedFolder, VideoIdentity
+from medvid_standard.annotated.folder import AnnotatedFolder, VideoIdentity
 from medvid_standard.annotations.picture_clips import divide_folder
 from medvid_standard.datasets.auxiliary_streams import drop_other_streams
 from medvid_standard.datasets.clips import Media

@@ -7,7 +7,8 @@ import torch
 from torchvision.ops import sigmoid_focal_loss
 
 from medvid import create_loss
-from medvid.testing.samples import compute_total_loss, make_random_outputs, make_sample
+from medvid.testing.batches import compute_total_loss, make_random_outputs
+from medvid.testing.samples import make_sample
 from medvid_core import ConfigError, OutputSpec
 from medvid_core.data.batches import collate
 
