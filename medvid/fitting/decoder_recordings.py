@@ -53,7 +53,7 @@ def collect_recordings(
     decoders: Mapping[str, SequenceDecoder], outputs: Sequence[OutputSpec], session: Session
 ) -> dict[str, list[AnalysedRecording]]:
     """Run the network over the training and validation videos, and return the inputs of each output's decoder."""
-    recordings = defaultdict(list)
+    recordings: dict[str, list[AnalysedRecording]] = defaultdict(list)
     has_probe = any(decoder.width for decoder in decoders.values())
     for split in ("train", "val"):
         if has_probe or split == "val":

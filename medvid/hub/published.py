@@ -70,7 +70,7 @@ def _describe_local_file(
     models: Sequence[ModelSpec], listed_weights: Mapping[str, Weights], file: Path, source: str | None
 ) -> WeightsFile:
     """Describe an existing file by ``source``, by its header, or by its tensors, in this order of preference."""
-    if source in listed_weights:  # the user has said which published weights the file holds
+    if source and source in listed_weights:  # the user has said which published weights the file holds
         weights = listed_weights[source]
         return WeightsFile(file, weights.source, weights)
 

@@ -51,7 +51,8 @@ def _correlate_at_shifts(pair: Array) -> Array:
     first, second = pair.astype(np.float32)
     search_area = first[2:-2, 2:-2]
     template = second[4:-4, 4:-4]
-    return cv2.matchTemplate(search_area, template, cv2.TM_CCOEFF_NORMED)
+    correlations: Array = cv2.matchTemplate(search_area, template, cv2.TM_CCOEFF_NORMED)
+    return correlations
 
 
 def measure_jump(paths: Sequence[Path]) -> float:

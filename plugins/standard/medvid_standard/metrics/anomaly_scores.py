@@ -119,7 +119,8 @@ def list_labelled_videos(cases: Sequence[ScoredCase], output: OutputSpec) -> Lab
 def has_video_label(cases: Sequence[ScoredCase], output: OutputSpec) -> Bools:
     """Return which of the cases `list_labelled_videos` includes, [N]."""
     _, _, labels = _stack_video_rows(cases, output).T
-    return ~np.isnan(labels)
+    is_labelled: Bools = ~np.isnan(labels)
+    return is_labelled
 
 
 def _stack_video_rows(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats:

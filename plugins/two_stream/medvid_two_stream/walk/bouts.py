@@ -101,8 +101,8 @@ class _BoutFinder:
 
     def _find_strikes(self, interval: slice) -> Array:
         """Return the heel strike near each peak of the ankle distance in a slice of the grid."""
-        peaks: Array = _find_peaks(self.ankle_distance)
-        peaks = peaks[(interval.start <= peaks) & (peaks < interval.stop)]
+        all_peaks = _find_peaks(self.ankle_distance)
+        peaks: Array = all_peaks[(interval.start <= all_peaks) & (all_peaks < interval.stop)]
         if len(peaks) < 2:
             return peaks
         heel_reach = smooth(self.signals.times_s, self._measure_heel_reach(), self.signals.grid_s, cutoff_hz=10)
